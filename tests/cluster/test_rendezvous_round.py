@@ -91,7 +91,7 @@ def test_a_rank_that_comes_late_is_waited_for() -> None:
 def test_what_a_job_keeps(kept: bool) -> None:
     job = HashStore() if kept else None
     found = [
-        JoinedRanks(None, PrefixStore("round", HashStore()), 0, job).keep("run/0", value)  # type: ignore[arg-type]
+        JoinedRanks(None, PrefixStore("round", HashStore()), 0, job).share_across_restarts("run/0", value)  # type: ignore[arg-type]
         for value in ("first", "second")
     ]
     assert found == ["first", "first" if kept else "second"]

@@ -161,7 +161,7 @@ def main(folder: str) -> None:
 
     facts = measure_recipe(load_recipe(str(Path(folder) / RECIPE_FILE)), place, request, report)
     if place.rank == 0:
-        job.keep(facts.to_json())
+        job.save_measurements(facts.to_json())
 
 
 def measure_on_this_host(

@@ -71,7 +71,7 @@ class Worker:
     def save(self, value: Any) -> None:
         """Save rank 0's measurements so far, so that they survive an interruption. They have the return type."""
         if self.rank == 0:
-            self.files.keep(_to_json(value))
+            self.files.save_measurements(_to_json(value))
 
     def request_rate(self, rate: str, *, timeout_s: float = 60.0) -> None:
         """Have the lab change the rate of all links, and wait for that. Call this on one rank only."""

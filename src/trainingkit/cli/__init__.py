@@ -50,7 +50,7 @@ def make_app() -> App:
         help_format="plaintext",
         default_parameter=cyclopts.Parameter(converter=convert_option),
     )
-    named = {
+    commands = {
         "train": train,
         "join": join,
         "resume": resume,
@@ -63,23 +63,22 @@ def make_app() -> App:
         "verify": verify,
         "doctor": doctor,
     }
-    for place, (name, command) in enumerate(named.items()):
-        app.command(command, name=name, sort_key=place, help_epilogue="")
-    data = cyclopts.App(name="data", help=DATA_HELP, help_format="plaintext", help_epilogue="", sort_key=len(named))
+    for position, (name, command) in enumerate(commands.items()):
+        app.command(command, name=name, sort_key=position, help_epilogue="")
+    tools_key = len(commands) + 1  # commands with the same sort key are listed alphabetically
+    data = cyclopts.App(name="data", help=DATA_HELP, help_format="plaintext", help_epilogue="", sort_key=len(commands))
     data.command(data_build, name="build")
     app.command(data)
-    app.command(advise, name="advise", sort_key=len(named) + 1, help_epilogue="")
-    planner = cyclopts.App(
-        name="plan", help_format="plaintext", help_epilogue="", sort_key=len(named) + 1, version_flags=()
-    )
+    app.command(advise, name="advise", sort_key=tools_key, help_epilogue="")
+    planner = cyclopts.App(name="plan", help_format="plaintext", help_epilogue="", sort_key=tools_key, version_flags=())
     planner.default(plan)
     planner.command(plan_score, name="score")
     app.command(planner)
-    app.command(tune, name="tune", sort_key=len(named) + 1, help_epilogue="")
-    app.command(memory, name="memory", sort_key=len(named) + 1, help_epilogue="")
-    app.command(probe, name="probe", sort_key=len(named) + 1, help_epilogue="")
-    app.command(netlab, name="netlab", sort_key=len(named) + 2, help_epilogue="")
-    app.command("trainingkit.cli.bench:bench", name="bench", help=BENCH_HELP, sort_key=len(named) + 3)
+    app.command(tune, name="tune", sort_key=tools_key, help_epilogue="")
+    app.command(memory, name="memory", sort_key=tools_key, help_epilogue="")
+    app.command(probe, name="probe", sort_key=tools_key, help_epilogue="")
+    app.command(netlab, name="netlab", sort_key=tools_key + 1, help_epilogue="")
+    app.command("trainingkit.cli.bench:bench", name="bench", help=BENCH_HELP, sort_key=tools_key + 2)
     app.register_install_completion_command()
     return app
 

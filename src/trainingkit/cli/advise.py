@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
+from trainingkit.cli.options import Flag
 from trainingkit.cli.output import print_table, write_json_file
 from trainingkit.cli.progress import progress
-from trainingkit.cli.recipe_options import Flag, OtherData, OtherModel, Settings, recipe_overrides, workers_overrides
+from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides, workers_overrides
+from trainingkit.cluster.rank import find_place
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import Status
 from trainingkit.core.units import format_bytes, format_count, format_seconds, parse_seconds
@@ -30,9 +32,11 @@ if TYPE_CHECKING:
 
 EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
 COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "extra steps")
-BEYOND = "*"
+UNPROVEN_MARK = "*"
 BEST, OWN = "best", "recipe's own"
-COMPARED = "The best level has the shortest step after counting its extra steps to a loss, which are rough estimates."
+RANKING_NOTE = (
+    "The best level has the shortest step after counting its extra steps to a loss, which are rough estimates."
+)
 FORMAT = 1
 
 
@@ -106,21 +110,20 @@ def advise(
     if params is not None:
         from trainingkit.advise.facts import estimate_inputs
 
-        return _report_advice(estimate_inputs(options.numbers()), None, json_)
+        return _report_advice(estimate_inputs(options.stated_workload()), None, json_)
     from trainingkit.config.recipe import load_recipe
 
     settings = [*(set_ or []), *workers_overrides(workers)]  # here --workers takes precedence over --set
     name = recipe or "default"
     loaded = load_recipe(name, recipe_overrides(name, model=model, data=data, settings=settings))
     loaded.model_section().download()
-    facts = _run_measurements(loaded, options)
-    return 0 if facts is None else _report_advice(facts, loaded, json_)
+    inputs = _run_measurements(loaded, options)
+    return 0 if inputs is None else _report_advice(inputs, loaded, json_)
 
 
 def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs | None:
     """Run the measurements. Under an external launcher, ranks other than 0 return None."""
     from trainingkit.advise import run
-    from trainingkit.cluster.rank import find_place
 
     place = find_place()
     if options.lab is None:
@@ -136,11 +139,11 @@ def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs 
             if place.rank == 0:
                 show(Status(part, done))
 
-        facts = run.measure_recipe(recipe, place, request, report)
-    return facts if place.rank == 0 else None
+        inputs = run.measure_recipe(recipe, place, request, report)
+    return inputs if place.rank == 0 else None
 
 
-def _report_advice(facts: ForecastInputs, recipe: Recipe | None, json_path: Path | None) -> int:
+def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Path | None) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
     from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_MARGIN
     from trainingkit.sync.auto.levels import LOCAL_STEPS_MARGIN
@@ -149,11 +152,11 @@ def _report_advice(facts: ForecastInputs, recipe: Recipe | None, json_path: Path
     section = SyncSection() if recipe is None else recipe.sync
     worth = LOCAL_STEPS_MARGIN if section.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN
     advice = advice_of(
-        facts.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
+        inputs.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
     )
-    print_advice(advice, facts.notes, section)
+    print_advice(advice, inputs.notes, section)
     if json_path is not None:
-        write_json_file(json_path, json.dumps(to_table(advice, facts.notes, section), indent=1) + "\n")
+        write_json_file(json_path, json.dumps(to_table(advice, inputs.notes, section), indent=1) + "\n")
         sys.stdout.write(f"Written: {json_path}\n")
     return 0
 
@@ -175,7 +178,7 @@ class AdviseOptions:
 
     def check(self) -> None:
         """Raise `ConfigError` if options are missing or conflict."""
-        self._check_numbers()
+        self._check_stated_workload()
         self._check_lab()
         if self.ranks is not None and self.ranks < 2:
             raise _option_error(
@@ -186,9 +189,9 @@ class AdviseOptions:
             found = "--ranks or --delay without --link"
             raise _option_error("link", found, "a rate", "Add it, for example --link 25mbit; or leave the others out.")
 
-    def check_ranks(self, here: int) -> None:
+    def check_ranks(self, measuring_ranks: int) -> None:
         """Raise `ConfigError` if only one rank is measuring and `--ranks` was not given."""
-        if here == 1 and self.ranks is None:
+        if measuring_ranks == 1 and self.ranks is None:
             raise ConfigError(
                 "A job with one worker sends no gradients, so there is nothing to recommend.",
                 field="workers",
@@ -197,7 +200,7 @@ class AdviseOptions:
                 next_step="Use --workers 2, or describe the job that you plan: --ranks 4 --link 100mbit.",
             )
 
-    def numbers(self) -> StatedWorkload:
+    def stated_workload(self) -> StatedWorkload:
         """Return the workload described by `--params` and the related options."""
         from trainingkit.advise.facts import StatedWorkload
 
@@ -234,7 +237,7 @@ class AdviseOptions:
         delay_s = parse_seconds(self.delay, field="--delay")
         return LabSpec(hosts=self.lab, link=self.link or UNSHAPED, delay_s=delay_s)
 
-    def _check_numbers(self) -> None:
+    def _check_stated_workload(self) -> None:
         if self.params is None:
             if self.step is not None or self.time_codecs:
                 raise _option_error(
@@ -245,12 +248,8 @@ class AdviseOptions:
             raise _option_error(
                 "params", "a recipe, --model, --data, --workers or --lab, too", "one of the two", "Remove one."
             )
-        missing = [
-            f"--{name}"
-            for name, value in (("step", self.step), ("link", self.link), ("ranks", self.ranks))
-            if value is None
-        ]
-        if missing:
+        required = {"--step": self.step, "--link": self.link, "--ranks": self.ranks}
+        if missing := [option for option, value in required.items() if value is None]:
             expected = "--step, --link and --ranks as well"
             raise _option_error("params", f"no {' and no '.join(missing)}", expected, f"For example: {EXAMPLE}")
         if not 1 <= self.params < 1e14:
@@ -314,8 +313,8 @@ def script_line(level: Level, sync: SyncSection) -> str:
 def paste_line(level: Level, sync: SyncSection) -> str:
     """Format the shell options for this level, and any recipe edits that are also needed."""
     options = " ".join(f"--set {shlex.quote(text)}" for text in overrides_of(level, sync))
-    if out := list_settings_to_delete(level, sync):
-        return f"Take {' and '.join(out)} out of the recipe; then, for trainingkit train: {options}"
+    if obsolete := list_settings_to_delete(level, sync):
+        return f"Take {' and '.join(obsolete)} out of the recipe; then, for trainingkit train: {options}"
     return f"For trainingkit train: {options}"
 
 
@@ -330,20 +329,22 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     """Print the measurements, a table of compression levels, and the recommended changes to the recipe's `sync`."""
     from trainingkit.report.tables import Table
 
-    sys.stdout.write("\n".join(_situation(advice, notes)) + "\n\n")
+    sys.stdout.write("\n".join(_situation_lines(advice, notes)) + "\n\n")
     own = advice.situation.own
     unrated = own.index if own is not None and own.added else None
-    rows = tuple(_cells(row, best=at == advice.best, unrated=at == unrated) for at, row in enumerate(advice.rows))
-    note = "" if all(row.allowed for row in advice.rows) else f"{BEYOND} is used only once a run has proved stable"
+    rows = tuple(_row_cells(row, best=at == advice.best, unrated=at == unrated) for at, row in enumerate(advice.rows))
+    note = (
+        "" if all(row.allowed for row in advice.rows) else f"{UNPROVEN_MARK} is used only once a run has proved stable"
+    )
     print_table(Table("Predicted time of a step with each compression", COLUMNS, rows, note))
     options = [] if advice.keeps_own else [line(advice.chosen.level, sync) for line in (script_line, paste_line)]
-    sys.stdout.write("\n".join([COMPARED, *advice.sentences, *options]) + "\n")
+    sys.stdout.write("\n".join([RANKING_NOTE, *advice.sentences, *options]) + "\n")
 
 
 def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dict[str, Any]:
     """Convert the advice to JSON values. Key names include their units."""
     situation = advice.situation
-    rows = [{**_level(row.level), **{n: v for n, v in asdict(row).items() if n != "level"}} for row in advice.rows]
+    rows = [{**_level_json(row.level), **{n: v for n, v in asdict(row).items() if n != "level"}} for row in advice.rows]
     return {
         "format": FORMAT,
         "best": advice.best,
@@ -362,25 +363,25 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
     }
 
 
-def _level(level: Level) -> dict[str, Any]:
+def _level_json(level: Level) -> dict[str, Any]:
     """Describe a compression level with the JSON file's released key names."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
     return {"rung": level.codec, "normalise": level.normalise, **rounds, "extra_steps": level.extra_steps}
 
 
-def _situation(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
+def _situation_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
     situation, window, link = advice.situation, advice.situation.window, advice.situation.link
     parameters = format_count(notes["parameters"])
     return [
         f"model   {parameters} parameters in {notes['buckets']} buckets, {situation.ranks} ranks",
         f"step    {format_seconds(situation.none_s)} without communication; "
         f"gradients are ready over the last {format_seconds(window.hide_s)} of it",
-        f"link    {_rate(link, notes)}, {format_seconds(link.latency_s)} per collective; {notes['link']}",
+        f"link    {_format_link_rate(link, notes)}, {format_seconds(link.latency_s)} per collective; {notes['link']}",
         f"rho     {advice.rho:.3g}: sending fp32 gradients takes {advice.rho:.3g} times as long as computing a step",
     ]
 
 
-def _rate(link: Link, notes: Mapping[str, Any]) -> str:
+def _format_link_rate(link: Link, notes: Mapping[str, Any]) -> str:
     """Format the link rate. A rate given by the user is shown with its payload rate after headers."""
     from trainingkit.advise.link_rate import STATED, wire_bps
     from trainingkit.netlab.spec import format_rate
@@ -391,11 +392,11 @@ def _rate(link: Link, notes: Mapping[str, Any]) -> str:
     return f"{format_rate(wire_bps(link))} per rank ({payload} after headers)"
 
 
-def _cells(row: LevelForecast, *, best: bool, unrated: bool) -> tuple[str, ...]:
+def _row_cells(row: LevelForecast, *, best: bool, unrated: bool) -> tuple[str, ...]:
     marks = [mark for mark, holds in ((BEST, best), (OWN, row.own)) if holds]
     return (
         ", ".join(marks),
-        _name(row),
+        _level_name(row),
         format_bytes(row.sent_bytes),
         format_seconds(row.step_s),
         format_seconds(row.exposed_s),
@@ -406,10 +407,10 @@ def _cells(row: LevelForecast, *, best: bool, unrated: bool) -> tuple[str, ...]:
     )
 
 
-def _name(row: LevelForecast) -> str:
+def _level_name(row: LevelForecast) -> str:
     from trainingkit.sync.auto.levels import PLAIN
 
     if row.level.codec == PLAIN:
         return "plain DDP, fp32"
     name = row.own or str(row.level)
-    return name if row.allowed else f"{name} {BEYOND}"
+    return name if row.allowed else f"{name} {UNPROVEN_MARK}"

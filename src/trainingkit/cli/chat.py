@@ -10,11 +10,9 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Literal
 
-from cyclopts import Parameter
-
-from trainingkit.cli.options import run_folder
+from trainingkit.cli.options import Flag, run_folder
 from trainingkit.core.errors import ConfigError, ModelError
 
 if TYPE_CHECKING:
@@ -32,13 +30,13 @@ def chat(
     prompt: str | None = None,
     *,
     system: str | None = None,
-    compare: Annotated[bool, Parameter(negative="")] = False,
+    compare: Flag = False,
     base: str | None = None,
     temperature: float | None = None,
     max_new_tokens: int = 1024,
     seed: int | None = None,
     step: int | None = None,
-    best: Annotated[bool, Parameter(negative="")] = False,
+    best: Flag = False,
     device: Literal["auto", "cpu", "cuda"] = "auto",
 ) -> int:
     """Chat with a run's model, an exported model or an adapter.

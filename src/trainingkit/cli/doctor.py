@@ -7,10 +7,9 @@ import json as json_module
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-from cyclopts import Parameter
-
+from trainingkit.cli.options import Flag
 from trainingkit.cli.output import print_text, write_json_file
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE, FAILED
@@ -22,6 +21,8 @@ if TYPE_CHECKING:
     from trainingkit.launch.host_group import HostGroup
 
 MAX_HOSTS = 64
+FORMAT = 1
+"""The version of the JSON file's format."""
 
 
 def doctor(
@@ -30,7 +31,7 @@ def doctor(
     hosts: int = 1,
     listen: str | None = None,
     folder: Path = Path("runs"),
-    quick: Annotated[bool, Parameter(negative="")] = False,
+    quick: Flag = False,
     wait: str = "10min",
     json: Path | None = None,
 ) -> int:
@@ -113,9 +114,6 @@ def _join(address: str, wait_s: float) -> Iterator[HostGroup]:
     with contextlib.closing(client):
         client.receive_offer()
         yield client.wait_for_start()
-
-
-FORMAT = 1
 
 
 def print_diagnosis(diagnosis: Diagnosis) -> None:

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from trainingkit.cli.options import run_folder
+from trainingkit.cli.options import Flag, run_folder
 from trainingkit.core.errors import ConfigError
 
 
@@ -17,7 +17,7 @@ def evaluate(
     run: Path,
     *,
     step: int | None = None,
-    best: Annotated[bool, Parameter(negative="")] = False,
+    best: Flag = False,
     samples: int | None = None,
     device: Literal["auto", "cpu", "cuda"] = "auto",
     json_: Annotated[bool, Parameter(name="--json", negative="")] = False,

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from pathlib import Path
 from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from trainingkit.cli.options import run_folder
+from trainingkit.cli.options import Flag, run_folder
 from trainingkit.cli.progress import display_progress
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import print_line
 
 
 def export(
@@ -19,13 +19,13 @@ def export(
     output: Path | None = None,
     *,
     step: int | None = None,
-    best: Annotated[bool, Parameter(negative="")] = False,
-    merge: Annotated[bool, Parameter(negative="")] = False,
+    best: Flag = False,
+    merge: Flag = False,
     dtype: Literal["auto", "fp32", "bf16", "fp16"] = "auto",
     gguf: Annotated[list[str] | None, Parameter(consume_multiple=(0, 1), negative="", metavar="[TYPE]")] = None,
     llama_cpp: Annotated[Path | None, Parameter(env_var="LLAMA_CPP")] = None,
     push_to_hub: str | None = None,
-    public: Annotated[bool, Parameter(negative="")] = False,
+    public: Flag = False,
 ) -> int:
     """Write a run's trained model as a folder that transformers loads.
 
@@ -80,28 +80,28 @@ def export(
         trained = load_trained(root, step=step, best=best, deferred=True)
         repository = None if push_to_hub is None else create_repository(push_to_hub, public=public)
         merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
-        is_adapter = export_model(trained, target, merge=merge, dtype=dtype, notify=_print)
-    _print(f"{'Adapter' if is_adapter else 'Model'} of step {trained.step}: {target}")
+        is_adapter = export_model(trained, target, merge=merge, dtype=dtype, notify=print_line)
+    print_line(f"{'Adapter' if is_adapter else 'Model'} of step {trained.step}: {target}")
     if is_adapter:
-        _print("Loading it requires peft and the base model. Use --merge for a standalone model.")
+        print_line("Loading it requires peft and the base model. Use --merge for a standalone model.")
         if trained.info.classes is not None and trained.recipe.lora.rank:
-            _print(f"Load the base model with {ADAPTER_MODEL_CONFIG}, which has the labels: see docs/export.md.")
+            print_line(f"Load the base model with {ADAPTER_MODEL_CONFIG}, which has the labels: see docs/export.md.")
     if programs is not None:
         with display_progress(patience_s=0.0) as show:
-            file = write_gguf(target, programs, end_of_turn_id=trained.info.end_of_turn_id, notify=_print, show=show)
-        _print(f"GGUF: {file}")
-        _print(f"For Ollama: ollama create my-model -f {shlex.quote(str(target / 'Modelfile'))}")
+            file = write_gguf(
+                target, programs, end_of_turn_id=trained.info.end_of_turn_id, notify=print_line, show=show
+            )
+        print_line(f"GGUF: {file}")
+        print_line(f"For Ollama: ollama create my-model -f {shlex.quote(str(target / 'Modelfile'))}")
     if repository is not None:
         if is_adapter and trained.recipe.model_section().hub_commit() is None:
-            _print("Note: The adapter's base model is a local folder, which those who download the adapter also need.")
+            print_line(
+                "Note: The adapter's base model is a local folder, which those who download the adapter also need."
+            )
         if withheld := withheld_files(target):
-            _print(f"Note: These files from the base's folder may be private, and are not uploaded: {withheld}")
-        _print(f"Uploading {sum(path.is_file() for path in target.rglob('*')) - len(withheld)} files to {repository}")
+            print_line(f"Note: These files from the base's folder may be private, and are not uploaded: {withheld}")
+        file_count = sum(path.is_file() for path in target.rglob("*")) - len(withheld)
+        print_line(f"Uploading {file_count} files to {repository}")
         url = upload(target, repository, message=f"Upload step {trained.step} with TrainingKit")
-        _print(f"{'Public' if public else 'Private'} repository: {url}")
+        print_line(f"{'Public' if public else 'Private'} repository: {url}")
     return 0
-
-
-def _print(line: str) -> None:
-    sys.stdout.write(line + "\n")
-    sys.stdout.flush()

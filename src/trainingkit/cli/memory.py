@@ -92,7 +92,6 @@ def _print_phases(title: str, phases: Phases, process: int = 0) -> None:
 
 
 def _print_fit(fit: MemoryFit) -> None:
-
     prediction = fit.prediction
     _print_phases(f"Peak {'GPU ' if prediction.host else ''}memory per worker", prediction.phases, prediction.process)
     if prediction.host:
@@ -107,7 +106,6 @@ def _print_fit(fit: MemoryFit) -> None:
 
 
 def _verdict(fit: MemoryFit) -> str:
-
     limit = f"{format_bytes(fit.limit)} ({fit.limited_by})"
     if fit.prediction.total <= fit.limit:
         return f"It fits into {limit}."
@@ -120,7 +118,6 @@ def _verdict(fit: MemoryFit) -> str:
 
 
 def _write_json(fit: MemoryFit, path: Path) -> None:
-
     prediction = fit.prediction
     table: dict[str, Any] = {
         "parts": dict(prediction.parts),

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from trainingkit.netlab import Lab, PairRate, RateMatrix
 
 SIGNAL_BASE = 128
+"""Shells report a process that signal N has ended with this exit code plus N."""
 
 
 def netlab(
@@ -92,7 +93,6 @@ def netlab(
 
 
 def _run(lab: Lab, command: tuple[str, ...]) -> int:
-
     def show(rank: int, stream: str, line: str) -> None:
         target = sys.stderr if stream == "stderr" else sys.stdout
         target.write(f"{lab.name(rank)} | {line}\n")

@@ -43,9 +43,5 @@ def newest_step(run: RunFolder) -> int | None:
     """Return the step of the latest snapshot whose file names and sizes are complete. Contents are not verified."""
     from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 
-    complete = (
-        place.step
-        for place in list_snapshot_folders(run.snapshots)
-        if verify_snapshot(place, contents=False).problem is None
-    )
-    return max(complete, default=None)
+    folders = list_snapshot_folders(run.snapshots)
+    return max((each.step for each in folders if verify_snapshot(each, contents=False).problem is None), default=None)

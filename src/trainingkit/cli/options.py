@@ -8,13 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Literal, get_origin
+from typing import Annotated, Any, Literal, get_origin
 
 import cyclopts
 
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.runfolder import RunFolder
+
+MAX_SUGGESTED_RUNS = 3
+
+Flag = Annotated[bool, cyclopts.Parameter(negative="")]
+"""An option without a value, and without a --no- form."""
 
 
 def convert_option(kind: Any, tokens: Sequence[cyclopts.Token]) -> Any:
@@ -38,10 +43,6 @@ def _convert(kind: Any, text: str) -> Any:
         except ValueError:
             raise ValueError("a whole number is expected") from None
     return cyclopts.convert(kind, [text])
-
-
-MAX_SUGGESTED_RUNS = 3
-"""The maximum number of runs to suggest."""
 
 
 def run_folder(path: Path) -> RunFolder:

@@ -20,19 +20,20 @@ from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.core.errors import ClusterError, ConfigError, PeerLost, TrainingKitError
 from trainingkit.core.exitcodes import CLOSED_PIPE
 from trainingkit.core.files import write_atomic
+from trainingkit.core.logging import print_line
 
 if TYPE_CHECKING:
     from trainingkit.report.tables import Table
 
 PLAIN_WIDTH = 160
+PEERS_SHOWN = 16
 
 
 def print_text(text: str) -> None:
     """Print text at once, with control characters escaped, because parts of it come from other hosts."""
     from trainingkit.cluster.channel import printable
 
-    sys.stdout.write(printable(text) + "\n")
-    sys.stdout.flush()
+    print_line(printable(text))
 
 
 def print_table(table: Table) -> None:
@@ -43,14 +44,14 @@ def print_table(table: Table) -> None:
     from rich.text import Text
 
     sys.stdout.write(f"{table.title}\n")
-    drawn = RichTable(box=box.SIMPLE_HEAD, pad_edge=False)
+    rich_table = RichTable(box=box.SIMPLE_HEAD, pad_edge=False)
     for column in table.columns:
-        drawn.add_column(column, overflow="fold")
+        rich_table.add_column(column, overflow="fold")
     for row in table.rows:
-        drawn.add_row(*(Text(cell) for cell in row))
+        rich_table.add_row(*(Text(cell) for cell in row))
     console = Console(file=sys.stdout, width=None if sys.stdout.isatty() else PLAIN_WIDTH)
     console.on_broken_pipe = _raise_broken_pipe  # by default, rich exits with 1, which means a failed check here
-    console.print(drawn)
+    console.print(rich_table)
     if table.note:
         sys.stdout.write(table.note + "\n")
 
@@ -91,9 +92,6 @@ def exit_on_closed_pipe() -> Iterator[None]:
         sys.exit(CLOSED_PIPE)
 
 
-PEERS_SHOWN = 16
-
-
 def prints_full_message(error: BaseException) -> bool:
     """Return whether this rank prints the full message, which the first rank to fail on each host does.
 
@@ -128,7 +126,8 @@ def full_message(error: TrainingKitError) -> str:
 def one_line(error: BaseException) -> str:
     """Summarize an error in one line, for a rank that was not the first to fail."""
     if isinstance(error, TrainingKitError):
-        parts = [error.problem, *(f"{name}: {value}" for name, value in _details(error) if value is not None)]
+        details = {"field": error.field, "found": error.found}
+        parts = [error.problem, *(f"{name}: {value}" for name, value in details.items() if value is not None)]
     else:
         frames = traceback.extract_tb(error.__traceback__)
         where = f" in {frames[-1].filename}, line {frames[-1].lineno}" if frames else ""
@@ -141,10 +140,6 @@ def show_reading(line: str) -> None:
     """Print, on rank 0, how an inexact value was interpreted."""
     if _place().rank == 0:
         sys.stderr.write(f"Read as: {line}\n")
-
-
-def _details(error: TrainingKitError) -> tuple[tuple[str, object], ...]:
-    return (("field", error.field), ("found", error.found))
 
 
 def _spans_hosts(place: Place) -> bool:

@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.options import Flag
 from trainingkit.cli.output import print_table
 from trainingkit.cli.progress import display_progress
+from trainingkit.cli.recipe_options import Settings
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import write_atomic
@@ -52,11 +54,6 @@ class StackOptions:
         return Stack(**asdict(self))
 
 
-PLAN_HELP = """Find the best layout of a model on a cluster, in seconds, without a GPU.
-
-Example: trainingkit plan --model llama3-70b --cluster h100:16x8 --target-tokens 1T --page plan.html"""
-
-
 def plan(
     *,
     model: str | None = None,
@@ -78,8 +75,8 @@ def plan(
     link: str | None = None,
     mtbf: str | None = None,
     lora: int | None = None,
-    compress_embeddings: Annotated[bool, Parameter(negative="")] = False,
-    set_: Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)] = None,
+    compress_embeddings: Flag = False,
+    set_: Settings = None,
     stack: StackOptions | None = None,
 ) -> int:
     """Find the fastest way to split a model over a cluster (data, tensor, pipeline and expert parallel), without a GPU.

@@ -8,6 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from trainingkit.cli.output import print_table
+from trainingkit.cluster.rank import find_place
+from trainingkit.core import toml
+from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_bytes, format_seconds
 
 Row = tuple[str, ...]
@@ -39,8 +44,6 @@ def probe(
     seconds
         How long to measure links; pairs that remain after this time are skipped.
     """
-    from trainingkit.cluster.rank import find_place
-
     place = find_place()
     if workers is not None and place.alone:
         return _print_and_save(_launch(workers, seconds), output, json)
@@ -54,7 +57,6 @@ def _launch(workers: int, seconds: float) -> dict[str, Any]:
     import tempfile
 
     from trainingkit.cluster.machine import threads_per_worker
-    from trainingkit.core.errors import ClusterError
     from trainingkit.launch.pool import launch
 
     with tempfile.TemporaryDirectory(prefix="trainingkit-probe-") as folder:
@@ -62,14 +64,11 @@ def _launch(workers: int, seconds: float) -> dict[str, Any]:
         arguments = ("-m", "trainingkit.cluster.probe.inventory", str(file), str(seconds))
         result = launch(arguments, workers=workers, threads=threads_per_worker(workers), grace_s=5.0)
         if result.crashed or not file.exists():
-            how = (
-                ", ".join(f"rank {rank}: {end}" for rank, end in result.crashed.items())
-                or "no measurements were written"
-            )
+            crashes = ", ".join(f"rank {rank}: {end}" for rank, end in result.crashed.items())
             raise ClusterError(
                 "The probe's workers failed.",
                 field="workers",
-                found=how,
+                found=crashes or "no measurements were written",
                 expected="every worker to finish its measurements",
                 next_step="Try fewer workers; the full error is printed above.",
             )
@@ -77,10 +76,6 @@ def _launch(workers: int, seconds: float) -> dict[str, Any]:
 
 
 def _print_and_save(table: dict[str, Any], output: Path, json: Path | None) -> int:
-    from trainingkit.core import toml
-    from trainingkit.core.errors import ConfigError
-    from trainingkit.core.files import write_atomic
-
     print_inventory(table)
     try:
         write_atomic(output, toml.dump(table))
@@ -100,7 +95,6 @@ def _print_and_save(table: dict[str, Any], output: Path, json: Path | None) -> i
 
 def print_inventory(inventory: dict[str, Any]) -> None:
     """Print the hosts, the link matrices, the collectives and the outliers."""
-    from trainingkit.cli.output import print_table
     from trainingkit.report.tables import Table
 
     for title, columns, rows in _tables(inventory):

@@ -18,9 +18,6 @@ from trainingkit.core.files import user_path
 
 _RANGE = re.compile(r"(\d+):(\d+)")
 
-
-Flag = Annotated[bool, Parameter(negative="")]
-"""An option without a value, and without a --no- form."""
 Settings = Annotated[list[str] | None, Parameter(name="--set", negative="", consume_multiple=False)]
 DataPaths = Annotated[list[str] | None, Parameter(negative="", consume_multiple=False, json_list=False)]
 """A `--data` that may be repeated."""
@@ -89,8 +86,8 @@ def workers_overrides(workers: int | str | None) -> list[str]:
             expected="a number of workers, or MIN:MAX",
             next_step="For example: --workers 4",
         )
-    least, most = int(match[1]), int(match[2])
-    return [f"workers={most}", f"run.min_workers={least}", f"run.restarts={most - least}"]
+    minimum, maximum = int(match[1]), int(match[2])
+    return [f"workers={maximum}", f"run.min_workers={minimum}", f"run.restarts={maximum - minimum}"]
 
 
 def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:
@@ -102,14 +99,12 @@ def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:
 
     table = toml.read(user_path(path), field="--plan")
     layout = table.get("layout")
-    why = (
-        launch.obstacle(layout, table["job"]["global_batch"])
-        if isinstance(layout, dict)
-        else "it has no table [layout]"
-    )
-    if why is not None:
+    obstacle = "it has no table [layout]"
+    if isinstance(layout, dict):
+        obstacle = launch.obstacle(layout, table["job"]["global_batch"])
+    if obstacle is not None:
         raise ConfigError(
-            f"`train` cannot run this plan: {why}.",
+            f"`train` cannot run this plan: {obstacle}.",
             field="--plan",
             found=path,
             expected="a file from `trainingkit plan -o`, with `runs_with_train = true`",

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 from trainingkit.cli.next_step import resume_command
-from trainingkit.cli.options import run_folder
+from trainingkit.cli.options import Flag, run_folder
 from trainingkit.core import decisions, toml
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.runfolder import RunFolder
@@ -23,11 +23,17 @@ if TYPE_CHECKING:
     from trainingkit.recovery.journal import RecoveryPoint, Rollback, Scan, Survey
     from trainingkit.trainer.state.skipped_batches import Span
 
+MAX_SPAN_STEPS = 10_000
+"""Maximum number of steps in one range. Skipped batches are still loaded, which takes time."""
+MAX_RANGES_SHOWN = 6
+"""How many ranges are printed at each end of a long list."""
+_SPAN = re.compile(r"(\d+)\.\.(\d+)")
+
 
 def recover(
     run: Path,
     *,
-    inspect: Annotated[bool, Parameter(negative="")] = False,
+    inspect: Flag = False,
     to_step: int | None = None,
     skip_batches: Annotated[list[str] | None, Parameter(negative="", consume_multiple=False)] = None,
     collect: Annotated[list[Path] | None, Parameter(negative="", consume_multiple=False)] = None,
@@ -99,17 +105,17 @@ def _inspect(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
     point = snapshot_for_step(inventory, step)
     if point is None:
         raise unrecoverable_step_error(inventory, folder, step)
-    print_rollback_preview(inventory, point, folder, step, Skips.at(step, read_skips(folder), spans))
+    print_rollback_preview(inventory, point, folder, step, Skips.for_rollback(step, read_skips(folder), spans))
 
 
 def _roll_back_and_skip(folder: RunFolder, step: int, spans: list[Span]) -> None:
     from trainingkit.trainer.state.skipped_batches import read_skips, write_skips
 
     before = read_skips(folder)
-    skips = Skips.at(step, before, spans)
-    rollback = _roll_back(folder, step, lambda: write_skips(folder, [*before, *skips.listed]) if spans else None)
+    skips = Skips.for_rollback(step, before, spans)
+    rollback = _roll_back(folder, step, lambda: write_skips(folder, [*before, *skips.stored]) if spans else None)
     if skips.dropped or spans:
-        write_skips(folder, [*skips.kept, *skips.listed])
+        write_skips(folder, [*skips.retained, *skips.stored])
     _record_decision(folder, step, skips)
     print_rollback(rollback, folder, skips)
 
@@ -127,18 +133,10 @@ def _roll_back(folder: RunFolder, step: int, ready: Callable[[], object]) -> Rol
 
 
 def _record_decision(folder: RunFolder, step: int, skips: Skips) -> None:
-
-    skipped = "".join(f"; batches of steps {first} to {last} are skipped" for first, last in skips.asked)
+    skipped = "".join(f"; batches of steps {first} to {last} are skipped" for first, last in skips.requested)
     dropped = f"; no longer skipped: batches of {format_skip_spans(skips.dropped)}" if skips.dropped else ""
     reason = f"asked for with trainingkit recover{skipped}{dropped}"
     decisions.record(folder.decisions, step=step, choice="set back to step", value=step, reason=reason)
-
-
-MAX_SPAN_STEPS = 10_000
-"""Maximum number of steps in one range. Skipped batches are still loaded, which takes time."""
-MAX_RANGES_SHOWN = 6
-"""How many ranges are printed at each end of a long list."""
-_SPAN = re.compile(r"(\d+)\.\.(\d+)")
 
 
 @dataclass(frozen=True)
@@ -146,28 +144,28 @@ class Skips:
     """The batches to skip after a rollback, as (first step, last step) ranges.
 
     Args:
-        kept: Earlier ranges that start at or before the rollback step.
-        asked: The new ranges, numbered as the user typed them.
-        listed: The new ranges, numbered as in `skips.json` (see `trainer.state.skipped_batches`).
+        retained: Earlier ranges that start at or before the rollback step.
+        requested: The new ranges, numbered as the user typed them.
+        stored: The new ranges, numbered as in `skips.json` (see `trainer.state.skipped_batches`).
         dropped: Earlier ranges that start after the rollback step and were not requested again, as typed.
     """
 
-    kept: tuple[Span, ...]
-    asked: tuple[Span, ...]
-    listed: tuple[Span, ...]
+    retained: tuple[Span, ...]
+    requested: tuple[Span, ...]
+    stored: tuple[Span, ...]
     dropped: tuple[Span, ...]
 
     @staticmethod
-    def at(step: int, before: Sequence[Span], asked: Sequence[Span]) -> Skips:
+    def for_rollback(step: int, before: Sequence[Span], requested: Sequence[Span]) -> Skips:
         """Combine the existing ranges `before` with the new ones for a rollback to `step`."""
         from trainingkit.trainer.state.skipped_batches import merge_spans, to_original_spans, to_relative_spans
 
-        kept = tuple(span for span in before if span[0] <= step)
+        retained = tuple(span for span in before if span[0] <= step)
         later = to_original_spans(span for span in before if span[0] > step)
-        merged = merge_spans(asked)
+        merged = merge_spans(requested)
         requested_again = [old for old in later if any(first <= old[0] and old[1] <= last for first, last in merged)]
         dropped = tuple(old for old in later if old not in requested_again)
-        return Skips(kept, tuple(merged), tuple(to_relative_spans(merged)), dropped)
+        return Skips(retained, tuple(merged), tuple(to_relative_spans(merged)), dropped)
 
 
 def parse_skip_span(text: str, to_step: int | None) -> Span:
@@ -221,8 +219,9 @@ def advice_without_snapshot(survey: Survey, run: RunFolder) -> str:
     """Return advice for a run that has no intact snapshot."""
     from trainingkit.trainer.resume_advice import restart_advice
 
-    taken = any(not point.found.unfinished for point in survey.leads)
-    return f"{restart_advice(run, has_snapshots=taken)}{', or restore the folder from a backup' if taken else ''}."
+    has_snapshots = any(not point.found.unfinished for point in survey.leads)
+    restore = ", or restore the folder from a backup" if has_snapshots else ""
+    return f"{restart_advice(run, has_snapshots=has_snapshots)}{restore}."
 
 
 def format_step_ranges(ranges: Sequence[Span]) -> str:
@@ -244,18 +243,18 @@ def total_steps(run: RunFolder) -> int | None:
     return steps if isinstance(steps, int) else None
 
 
-def past_end_notice(asked: Span, listed: Span, length: int | None) -> str | None:
-    """Return a notice if a skipped range extends past the end of the run. See `Skips` for `asked` and `listed`."""
-    if length is None or listed[1] <= length:
+def past_end_notice(requested: Span, stored: Span, length: int | None) -> str | None:
+    """Return a notice if a skipped range extends past the end of the run. `Skips` explains its two numberings."""
+    if length is None or stored[1] <= length:
         return None
-    first, last = asked
-    if listed[0] > length:
+    first, last = requested
+    if stored[0] > length:
         return f"All of {first} to {last} lies beyond run.steps = {length}: it applies only if the run is extended."
-    beyond_end = last - (listed[1] - length) + 1
+    beyond_end = last - (stored[1] - length) + 1
     more = f"{beyond_end} to {last}" if beyond_end < last else str(last)
     return (
         f"The run ends at step {length} (run.steps), so it would not have taken the batches of {more} anyway; "
-        f"step {listed[0]} uses the batches of step {last + 1}."
+        f"step {stored[0]} uses the batches of step {last + 1}."
     )
 
 
@@ -352,10 +351,10 @@ def _describe_resume(step: int, snapshot: int, replayed: int, resumes: str) -> s
 
 def _describe_skips(skips: Skips, length: int | None, verb: str, tense: str) -> list[str]:
     lines: list[str] = []
-    for asked, listed in zip(skips.asked, skips.listed, strict=True):
-        lines.append(f"It {verb} the batches of steps {asked[0]} to {asked[1]}.")
-        more = past_end_notice(asked, listed, length)
-        lines += [more] if more else []
+    for requested, stored in zip(skips.requested, skips.stored, strict=True):
+        lines.append(f"It {verb} the batches of steps {requested[0]} to {requested[1]}.")
+        if notice := past_end_notice(requested, stored, length):
+            lines.append(notice)
     if skips.dropped:
         lines.append(
             f"The earlier --skip-batches {format_skip_spans(skips.dropped)} {tense} dropped, because it begins after "

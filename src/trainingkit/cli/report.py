@@ -14,6 +14,8 @@ from trainingkit.core.errors import ConfigError
 if TYPE_CHECKING:
     from trainingkit.report.live import LiveReport, ReportServer
 
+DEFAULT_PORT = 8642
+
 
 def report(run: Path, *, output: Path | None = None, price_per_hour: float | None = None) -> None:
     """Write a run's report as a single HTML file that works offline.
@@ -45,9 +47,6 @@ def _check_price(price_per_hour: float | None) -> None:
             expected="a finite number, 0 or more",
             next_step="Pass the hourly price of all machines together, such as 2.40.",
         )
-
-
-DEFAULT_PORT = 8642
 
 
 def watch(run: Path, *, port: int | None = None, price_per_hour: float | None = None) -> None:

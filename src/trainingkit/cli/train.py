@@ -11,14 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from trainingkit.cli.recipe_options import (
-    DataPaths,
-    Flag,
-    Settings,
-    path_overrides,
-    recipe_overrides,
-    workers_overrides,
-)
+from trainingkit.cli.options import Flag, run_folder
+from trainingkit.cli.recipe_options import DataPaths, Settings, path_overrides, recipe_overrides, workers_overrides
 from trainingkit.cluster.rank import find_place
 from trainingkit.core.errors import ConfigError
 
@@ -221,8 +215,6 @@ def resume(
         Change a setting, as section.key=value; the report lists the change. May be repeated. Settings that the snapshot
         or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
     """
-    from trainingkit.cli.options import run_folder
-
     folder, multi_host = run_folder(run), _host_options(hosts, listen)
     from trainingkit.launch.start import resume_run
 
@@ -230,7 +222,7 @@ def resume(
 
 
 def _run(launcher: Callable[[Conclude], int]) -> int:
-    """Call a function of `launch` with the means to print how the run has ended, and return the exit code."""
+    """Call `launcher` with the callback that prints how the run has ended, and return the exit code."""
     from trainingkit.cli.train_output import conclude, conclude_interrupted
     from trainingkit.launch.supervisor import RunInterrupted
 
@@ -254,7 +246,7 @@ def _host_options(given: int | str, listen: str | None) -> HostOptions | None:
             expected="a number of machines, or MIN:MAX with 1 <= MIN <= MAX",
             next_step="For example: --hosts 2",
         )
-    fewest, hosts = int(match[1] or 0), int(match[2])
+    min_hosts, hosts = int(match[1] or 0), int(match[2])
     if not (1 if listen is None else 2) <= hosts <= MAX_HOSTS:
         raise ConfigError(
             "`--listen` needs `--hosts`." if hosts == 1 else "`--hosts` is out of range.",
@@ -268,7 +260,7 @@ def _host_options(given: int | str, listen: str | None) -> HostOptions | None:
             _quiet_native_warnings()
         return None
     _prepare_multi_host("--hosts")
-    return HostOptions(hosts, parse_address(listen or "", field="--listen", listening=True), fewest)
+    return HostOptions(hosts, parse_address(listen or "", field="--listen", listening=True), min_hosts)
 
 
 def _prepare_multi_host(option: str) -> None:

@@ -28,7 +28,7 @@ from trainingkit.launch.supervisor import RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
-FULL_BYTES = 100_000
+MIN_FREE_BYTES = 100_000
 """A disk with less free space is reported as full."""
 
 SAMPLE_BYTES_PER_PARAMETER = 6
@@ -142,8 +142,8 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
     """Describe the memory per worker, by pipeline stage for a model-parallel run."""
     hosts = world_size // recipe.workers
     if not recipe.parallel.spreads:
-        least = minimum_memory(recipe, info, hosts=hosts)[0] if parameters else format_bytes(PROCESS_BYTES)
-        return [f"# memory:   at least {least} per worker, activations not counted"]
+        minimum = minimum_memory(recipe, info, hosts=hosts)[0] if parameters else format_bytes(PROCESS_BYTES)
+        return [f"# memory:   at least {minimum} per worker, activations not counted"]
     import torch
 
     from trainingkit.parallel.stage_planning import preview_stages
@@ -154,12 +154,12 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
     speeds = recipe.balance if len(recipe.balance) == degrees.pipeline and not isinstance(recipe.balance, str) else None
     shares = preview_stages(model, degrees, recipe.parallel.schedule, tokens=info.seq_len or 0, speeds=speeds)
     bounds = minimum_memory(recipe, info, hosts=hosts)
-    stage = degrees.shard * degrees.tensor
+    stage_ranks = degrees.shard * degrees.tensor
     lines = [f"# mesh:     {degrees}"]
-    for place, share in enumerate(shares):
-        first = [copy * len(shares) * stage + place * stage for copy in range(degrees.replicate)]
-        ranks = ", ".join(f"{rank}" if stage == 1 else f"{rank} to {rank + stage - 1}" for rank in first)
-        lines.append(f"#   ranks {ranks}: {share.holds}; at least {bounds[place]} each")
+    for stage, share in enumerate(shares):
+        starts = [(replica * len(shares) + stage) * stage_ranks for replica in range(degrees.replicate)]
+        ranks = ", ".join(f"{rank}" if stage_ranks == 1 else f"{rank} to {rank + stage_ranks - 1}" for rank in starts)
+        lines.append(f"#   ranks {ranks}: {share.holds}; at least {bounds[stage]} each")
     return lines
 
 
@@ -185,7 +185,7 @@ def _disk_full_hint(run: RunFolder) -> list[str]:
     except OSError:
         return []
     line = f"  found:     {format_bytes(free)} free in {short_path(run.root)}: the disk is full. Free space first."
-    return [line] if free < FULL_BYTES else []
+    return [line] if free < MIN_FREE_BYTES else []
 
 
 def _next_steps(run: RunFolder, verdict: Verdict) -> list[str]:

@@ -8,8 +8,10 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from trainingkit.cli.options import Flag
 from trainingkit.cli.output import print_table, write_json_file
-from trainingkit.cli.recipe_options import Flag, OtherData, OtherModel, Settings, recipe_overrides
+from trainingkit.cli.recipe_options import OtherData, OtherModel, Settings, recipe_overrides
+from trainingkit.cluster.rank import find_place
 from trainingkit.core import decisions
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.runfolder import RunFolder
@@ -85,8 +87,6 @@ def tune(
 
 def _check(recipe: Recipe) -> None:
     """Raise ConfigError if this recipe or launcher does not support tuning in advance."""
-    from trainingkit.cluster.rank import find_place
-
     if not find_place().alone:
         raise ConfigError(
             "`trainingkit tune` starts its own workers.",

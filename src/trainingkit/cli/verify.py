@@ -8,6 +8,7 @@ from pathlib import Path
 from trainingkit.cli.output import print_text, write_json_file
 from trainingkit.cli.progress import progress
 from trainingkit.cli.recipe_options import Settings, recipe_overrides
+from trainingkit.cluster.rank import find_place
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_json_path
@@ -15,6 +16,21 @@ from trainingkit.verify.result import CannotVerify, Result
 
 MAX_STEPS = 100
 """Adaptive clipping and spike detection start later, and the reference has neither."""
+EXIT_CODES = {
+    "match": exitcodes.DONE,
+    "differs": exitcodes.FAILED,
+    "failed": exitcodes.FAILED,
+    "inconclusive": CannotVerify.exit_code,
+}
+NAMES_SHOWN = 4
+_ADVICE = {
+    "initial value": "Build the same model on every rank, with random numbers from the global generators only.",
+    "replicas": "Look for code that modifies this parameter outside the optimizer.",
+}
+_GENERAL_ADVICE = (
+    "Look for code that depends on the rank, keeps state between calls or modifies parameters or gradients. To find "
+    "the setting involved, verify again with --workers 1 and with one [parallel] setting at a time."
+)
 
 
 def verify(
@@ -87,8 +103,6 @@ def verify(
 
 
 def _check_options(steps: int, json: Path | None) -> None:
-    from trainingkit.cluster.rank import find_place
-
     if not 1 <= steps <= MAX_STEPS:
         raise ConfigError(
             "`--steps` is out of range.",
@@ -105,23 +119,6 @@ def _check_options(steps: int, json: Path | None) -> None:
             found=find_place().launcher,
             next_step="Run it without the launcher: trainingkit verify RECIPE --workers N.",
         )
-
-
-EXIT_CODES = {
-    "match": exitcodes.DONE,
-    "differs": exitcodes.FAILED,
-    "failed": exitcodes.FAILED,
-    "inconclusive": CannotVerify.exit_code,
-}
-NAMES_SHOWN = 4
-_ADVICE = {
-    "initial value": "Build the same model on every rank, with random numbers from the global generators only.",
-    "replicas": "Look for code that modifies this parameter outside the optimizer.",
-}
-_GENERAL_ADVICE = (
-    "Look for code that depends on the rank, keeps state between calls or modifies parameters or gradients. To find "
-    "the setting involved, verify again with --workers 1 and with one [parallel] setting at a time."
-)
 
 
 def _table(result: Result) -> Iterator[str]:

@@ -29,12 +29,12 @@ class CpuCap:
 
     Args:
         folder: The cgroup's folder.
-        home: The folder of the process's original cgroup.
+        original: The folder of the process's original cgroup.
     """
 
-    def __init__(self, folder: Path, home: Path) -> None:
+    def __init__(self, folder: Path, original: Path) -> None:
         self._folder = folder
-        self._home = home
+        self._original = original
 
     def command(self, argv: Sequence[str]) -> list[str]:
         """Return a command that runs `argv` under this limit, which it shares with the other processes."""
@@ -53,7 +53,7 @@ class CpuCap:
         """Move the remaining processes back to the original cgroup, and delete this one."""
         for pid in (self._folder / "cgroup.procs").read_text().split():
             with contextlib.suppress(ProcessLookupError):  # it has just ended
-                (self._home / "cgroup.procs").write_text(pid)
+                (self._original / "cgroup.procs").write_text(pid)
         self._folder.rmdir()
 
 
@@ -70,9 +70,9 @@ def capped(pid: int, share: float, *, root: Path = CGROUP_ROOT, proc: Path = Pat
         ClusterError: If the process does not exist, or a CPU cgroup cannot be created.
     """
     quota_of(share)
-    home, parent = _home(pid, root, proc)
+    original, parent = _find_cgroups(pid, root, proc)
     folder = parent / f"trainingkit-cap-{pid}-{os.getpid()}"
-    cap = CpuCap(folder, home)
+    cap = CpuCap(folder, original)
     with contextlib.ExitStack() as stack:
         try:
             folder.mkdir()
@@ -108,7 +108,7 @@ def quota_of(share: float) -> tuple[int, int]:
     return max(LEAST_QUOTA_US, round(share * period_us)), period_us
 
 
-def _home(pid: int, root: Path, proc: Path) -> tuple[Path, Path]:
+def _find_cgroups(pid: int, root: Path, proc: Path) -> tuple[Path, Path]:
     """Return the folder of the process's CPU cgroup, and the folder in which a new cgroup can be created."""
     try:
         lines = (proc / str(pid) / "cgroup").read_text(encoding="ascii").splitlines()
@@ -124,11 +124,11 @@ def _home(pid: int, root: Path, proc: Path) -> tuple[Path, Path]:
     for names, path in groups.items():
         if "cpu" in names.split(",") and (root / "cpu" / path).is_dir():
             return root / "cpu" / path, root / "cpu" / path
-    home = root / groups.get("", "")
-    for folder in (home, *home.parents):
+    original = root / groups.get("", "")
+    for folder in (original, *original.parents):
         control = folder / "cgroup.subtree_control"
         if control.exists() and "cpu" in control.read_text(encoding="ascii").split():
-            return home, folder  # in version 2, a cgroup that delegates CPU time cannot contain processes
+            return original, folder  # in version 2, a cgroup that delegates CPU time cannot contain processes
         if folder == root:
             break
     raise ClusterError(

@@ -65,9 +65,9 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
             )
         return DeviceChoice(CPU, "" if wanted == "cpu" else f"Training on the CPU: {reason}.")
     rank, cuda = place.rank, find_cuda()
-    identities = collect("cuda/seen", _identity(cuda.count, place.local_world_size))
+    identities = collect("cuda/seen", _visible_devices_key(cuda.count, place.local_world_size))
     index = first_index + identities[:rank].count(identities[rank])
-    problem = _problem(cuda, index, ranks=identities.count(identities[rank]))
+    problem = _device_problem(cuda, index, ranks=identities.count(identities[rank]))
     answers = collect("cuda/tried", json.dumps([host_key().split()[0], problem]))
     problems = {at: (host, text) for at, (host, text) in enumerate(map(json.loads, answers)) if text is not None}
     if not problems:
@@ -77,7 +77,7 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
     reasons = {at: (host, text) for at, (host, text) in problems.items() if text}
     own_launch = rendezvous is None or place.launcher == "trainingkit"
     if wanted == "cuda" or not (own_launch or len(problems) == len(answers)):
-        raise _refusal(wanted, reasons or problems, len(answers))
+        raise _no_device_error(wanted, reasons or problems, len(answers))
     return DeviceChoice(CPU, f"Training on the CPU: {next(iter(reasons.values()))[1]}." if reasons else "")
 
 
@@ -92,7 +92,7 @@ def try_device(device: torch.device) -> str | None:
     return None if total == SIDE**3 else f"it computes {total:g} where {SIDE**3} is right"
 
 
-def _identity(count: int, local_ranks: int) -> str:
+def _visible_devices_key(count: int, local_ranks: int) -> str:
     """Return a key that is equal on ranks that see the same devices.
 
     Under `srun --gpus-per-task=1`, each task sees a different GPU as device 0. The key therefore identifies the devices
@@ -105,17 +105,17 @@ def _identity(count: int, local_ranks: int) -> str:
     return json.dumps([host_key(), os.environ.get("CUDA_VISIBLE_DEVICES"), names])
 
 
-def _problem(cuda: CudaDevices, index: int, *, ranks: int) -> str | None:
+def _device_problem(cuda: CudaDevices, index: int, *, ranks: int) -> str | None:
     """Explain why this rank has no usable device. Return None if it has one, and "" if the host has no GPU."""
     if cuda.count == 0:
         return f"the CUDA device cannot be used ({cuda.problem})" if cuda.problem else ""
     if ranks > cuda.count:
         return f"there are {ranks} workers and {cuda.count} CUDA device{'s' if cuda.count > 1 else ''}"
-    wrong = try_device(torch.device("cuda", index))
-    return f"the CUDA device {index} cannot compute ({wrong})" if wrong else None
+    failure = try_device(torch.device("cuda", index))
+    return f"the CUDA device {index} cannot compute ({failure})" if failure else None
 
 
-def _refusal(wanted: str, problems: dict[int, tuple[str, str]], ranks: int) -> ConfigError:
+def _no_device_error(wanted: str, problems: dict[int, tuple[str, str]], ranks: int) -> ConfigError:
     rank, (host, text) = next(iter(problems.items()))
     return ConfigError(
         "Not every worker has a usable CUDA device.",

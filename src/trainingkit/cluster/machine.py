@@ -27,7 +27,7 @@ OWN_CGROUPS = Path("/proc/self/cgroup")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 VERSIONED = ("trainingkit", "torch", "transformers", "numpy")
 CPU_STAGING_BYTES = 64 << 20
-"""The default limit on a CPU, where staging competes with training for memory. It is small next to the imports."""
+"""The default limit of `snapshot.staging` on a CPU, where staging competes with training for memory."""
 AVAILABLE_FRACTION = 0.5
 """The part of a host's available memory that its ranks together may use by default."""
 
@@ -57,20 +57,14 @@ def host_key() -> str:
 
 def cpu_name() -> str:
     """Return the CPU's model name."""
-    for line in _cpuinfo():
-        if line.startswith("model name"):
-            return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
+    name = _cpuinfo("model name")
+    return (platform.processor() or platform.machine()) if name is None else name
 
 
 def has_fast_bf16() -> bool:
     """Return whether the CPU has native bf16 matmuls (AVX-512 BF16, AMX or Arm BF16)."""
-    flags: set[str] = set()
-    for line in _cpuinfo():
-        if line.startswith(("flags", "Features")):
-            flags = set(line.partition(":")[2].split())
-            break
-    return bool(flags & {"avx512_bf16", "amx_bf16", "bf16"})
+    flags = _cpuinfo("flags", "Features") or ""
+    return bool(set(flags.split()) & {"avx512_bf16", "amx_bf16", "bf16"})
 
 
 def cpu_quota(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> float | None:
@@ -124,7 +118,7 @@ def staging_limit(
     local_ranks: int = 1,
     available_bytes: int | None = None,
 ) -> int:
-    """Return the most host memory in which one rank stages a snapshot. It never stages more than it writes.
+    """Return the maximum bytes of host memory that one rank may use to stage a snapshot.
 
     Args:
         setting: The value of `snapshot.staging`.
@@ -154,11 +148,11 @@ class OomKills:
 def memory_kills(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS, host: Path = Path("/proc/vmstat")) -> OomKills:
     """Count the OOM kills in this process's cgroup, or on the host if there is no count per cgroup."""
     for folder in _cgroup_folders("memory", root, own):
-        count = _oom_kill(folder / "memory.events")
-        count = _oom_kill(folder / "memory.oom_control") if count is None else count
+        count = _oom_kill_count(folder / "memory.events")
+        count = _oom_kill_count(folder / "memory.oom_control") if count is None else count
         if count is not None:
             return OomKills(count, own=True)
-    return OomKills(_oom_kill(host) or 0, own=False)
+    return OomKills(_oom_kill_count(host) or 0, own=False)
 
 
 @functools.cache
@@ -169,18 +163,20 @@ def _version(package: str) -> str:
         return "not installed"
 
 
-def _cpuinfo() -> list[str]:
+def _cpuinfo(*keys: str) -> str | None:
+    """Return the value of the first line of /proc/cpuinfo that starts with one of `keys`."""
     path = Path("/proc/cpuinfo")
-    return path.read_text(encoding="utf-8", errors="replace").splitlines() if path.exists() else []
+    lines = path.read_text(encoding="utf-8", errors="replace").splitlines() if path.exists() else []
+    return next((line.partition(":")[2].strip() for line in lines if line.startswith(keys)), None)
 
 
 def _own_cores(env: Mapping[str, str]) -> int | None:
     """Count the cores that srun reserved for this task. Return None if they are shared or srun is not used."""
     if find_place(env).launcher != "srun":
         return None
-    asked = env.get("SLURM_CPUS_PER_TASK", "")
-    if asked.isdecimal() and int(asked) > 0:
-        return min(physical_cores(), int(asked))
+    requested = env.get("SLURM_CPUS_PER_TASK", "")
+    if requested.isdecimal() and int(requested) > 0:
+        return min(physical_cores(), int(requested))
     return physical_cores() if "mask_cpu" in env.get("SLURM_CPU_BIND", "") else None
 
 
@@ -190,7 +186,7 @@ def _page_cache_bytes(folder: Path) -> int:
     return int(rows.get("total_inactive_file", rows.get("inactive_file", "0")))
 
 
-def _oom_kill(counters: Path) -> int | None:
+def _oom_kill_count(counters: Path) -> int | None:
     return next((int(row.split()[1]) for row in _read_text(counters).splitlines() if row.startswith("oom_kill ")), None)
 
 

@@ -13,7 +13,7 @@ STATUS = Path("/proc/self/status")
 PEAKS = Path("/proc/self/clear_refs")
 FORGET_PEAK = "5"
 """Writing this to `PEAKS` resets the peak resident size; see proc(5)."""
-_highest = {"VmHWM": 0}
+_lifetime_peak = {"VmHWM": 0}
 
 
 class PeakRam:
@@ -33,8 +33,8 @@ def reset_peak(device: torch.device) -> None:
     """Reset the peak. Free heap pages are released first, because the kernel would count them."""
     if device.type == "cuda":
         reset_peak_allocated(device)
-        return
-    _reset_resident_peak()
+    else:
+        _reset_resident_peak()
 
 
 def peak_bytes(device: torch.device) -> int:
@@ -46,8 +46,8 @@ def peak_bytes(device: torch.device) -> int:
 
 def lifetime_peak_bytes() -> int:
     """Return the highest resident memory of this process, regardless of `reset_peak`."""
-    _highest["VmHWM"] = max(_highest["VmHWM"], process_bytes().get("VmHWM", 0))
-    return _highest["VmHWM"]
+    _lifetime_peak["VmHWM"] = max(_lifetime_peak["VmHWM"], process_bytes().get("VmHWM", 0))
+    return _lifetime_peak["VmHWM"]
 
 
 def process_bytes() -> dict[str, int]:

@@ -33,8 +33,6 @@ MPI_RANKS_WITHOUT_SIZE = ("PMIX_RANK", "PALS_RANKID")
 """Rank variables of launchers that do not export the world size."""
 MPI_JOB_NAMES = ("PMIX_NAMESPACE", "OMPI_MCA_ess_base_jobid", "OMPI_MCA_orte_ess_jobid", "PMI_JOBID", "LSB_JOBID")
 MPI_DEFAULT_PORT = 29500
-
-
 FIRST_SPECIAL_STEP = 0xFFFFFFF0
 """Step IDs from this value up denote the batch script or an salloc shell, not an srun step."""
 
@@ -96,7 +94,7 @@ def apply_host_slot() -> None:
     if HOST_SLOT in os.environ:
         slot = HostSlot(**json.loads(os.environ.pop(HOST_SLOT)))
         os.environ.update(
-            RANK=str(slot.first_rank + _number(os.environ, "LOCAL_RANK")),
+            RANK=str(slot.first_rank + _int_variable(os.environ, "LOCAL_RANK")),
             WORLD_SIZE=str(slot.world_size),
             MASTER_ADDR=slot.master_addr,
             MASTER_PORT=str(slot.master_port),
@@ -119,7 +117,7 @@ def find_place(env: Mapping[str, str] | None = None) -> Place:
 
 
 def _from_torchrun(env: Mapping[str, str], launcher: str) -> Place:
-    rank, world_size = _number(env, "RANK"), _number(env, "WORLD_SIZE")
+    rank, world_size = _int_variable(env, "RANK"), _int_variable(env, "WORLD_SIZE")
     if not 0 <= rank < world_size:
         raise ClusterError(
             "RANK is out of range for WORLD_SIZE.",
@@ -136,7 +134,7 @@ def _from_torchrun(env: Mapping[str, str], launcher: str) -> Place:
             expected="the host of rank 0",
             next_step="Start with torchrun, or unset RANK and WORLD_SIZE for a single process.",
         )
-    port = _number(env, "MASTER_PORT")
+    port = _int_variable(env, "MASTER_PORT")
     if not 0 < port < 65536:
         raise ClusterError(
             "MASTER_PORT is not a valid port.",
@@ -148,20 +146,20 @@ def _from_torchrun(env: Mapping[str, str], launcher: str) -> Place:
     return Place(
         rank=rank,
         world_size=world_size,
-        local_rank=_number(env, "LOCAL_RANK", 0),
-        local_world_size=_number(env, "LOCAL_WORLD_SIZE", 1),
+        local_rank=_int_variable(env, "LOCAL_RANK", 0),
+        local_world_size=_int_variable(env, "LOCAL_WORLD_SIZE", 1),
         launcher=launcher,
         master_addr=env["MASTER_ADDR"],
         master_port=port,
-        attempt=_number(env, "TORCHELASTIC_RESTART_COUNT", 0),
-        max_restarts=_number(env, "TORCHELASTIC_MAX_RESTARTS", 0),
+        attempt=_int_variable(env, "TORCHELASTIC_RESTART_COUNT", 0),
+        max_restarts=_int_variable(env, "TORCHELASTIC_MAX_RESTARTS", 0),
         agent_store=env.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         hosts_known="LOCAL_RANK" in env and "LOCAL_WORLD_SIZE" in env,
         job=env.get("JOB", ""),
     )
 
 
-def _number(env: Mapping[str, str], name: str, default: int | None = None) -> int:
+def _int_variable(env: Mapping[str, str], name: str, default: int | None = None) -> int:
     text = env.get(name)
     if text is None and default is not None:
         return default
@@ -184,10 +182,10 @@ def _mpi_variables(env: Mapping[str, str]) -> dict[str, str] | None:
         ClusterError: If MASTER_ADDR is needed but unset, or the world size is unknown.
     """
     if "SLURM_STEP_ID" not in env:
-        _refuse_sizeless(env)
+        _require_world_size(env)
     for rank, ranks, local_rank, local_ranks in MPI_LAUNCHERS:
-        ours = rank in env and ranks in env and (local_rank in env or "SLURM_STEP_ID" not in env)
-        if not ours or env[ranks].strip() == "1":
+        is_used = rank in env and ranks in env and (local_rank in env or "SLURM_STEP_ID" not in env)
+        if not is_used or env[ranks].strip() == "1":
             continue
         job = next((env[name] for name in MPI_JOB_NAMES if env.get(name)), "")
         variables = {
@@ -220,7 +218,7 @@ def _loopback_if_one_host(variables: Mapping[str, str]) -> str:
     )
 
 
-def _refuse_sizeless(env: Mapping[str, str]) -> None:
+def _require_world_size(env: Mapping[str, str]) -> None:
     name = next((name for name in MPI_RANKS_WITHOUT_SIZE if name in env), None)
     if name is None or any(ranks in env for _, ranks, _, _ in MPI_LAUNCHERS):
         return

@@ -42,14 +42,15 @@ MET = "met"
 """The store key that is set after the job's first rendezvous."""
 _SERVED: dict[int, Store] = {}
 """The stores that this process serves, by port. They are never closed, because peers and later runs may use them."""
-_OPEN: list[JoinedRanks] = []
+_JOINED_JOBS: list[JoinedRanks] = []
 """The jobs that this process has joined and not yet left."""
 _HOST_NAMES: list[str] = []
-_MET = threading.Event()
+_HAS_JOINED = threading.Event()
 """Set once this process has completed a rendezvous."""
 POLL_S = (0.02, 0.5)
 """The initial and maximum interval between polls of the store."""
-ASK_S = 3.0
+CLAIM_TIMEOUT_S = 3.0
+"""How long `is_first_on_host` waits for the store."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -72,7 +73,7 @@ class JoinedRanks:
             self.store.set(key, value)
         return self.store.get(key).decode()
 
-    def keep(self, key: str, value: str) -> str:
+    def share_across_restarts(self, key: str, value: str) -> str:
         """Share rank 0's `value`, unless an earlier round of this job has stored one under `key`."""
         if self.rank == 0 and self.job_store is not None:
             if not self.job_store.check([key]):
@@ -82,9 +83,9 @@ class JoinedRanks:
 
     def leave(self) -> None:
         """Leave the job, and close the groups if it was the last one in this process. Safe to call twice."""
-        if self in _OPEN:
-            _OPEN.remove(self)
-            if not _OPEN:
+        if self in _JOINED_JOBS:
+            _JOINED_JOBS.remove(self)
+            if not _JOINED_JOBS:
                 groups.close_groups()
 
 
@@ -112,14 +113,14 @@ class Rendezvous:
         """Create the process group, with `timeout_s` per collective. All ranks must call this."""
         rank, ranks = self.place.rank, self.place.world_size
         if dist.is_initialized():
-            if not _OPEN:
+            if not _JOINED_JOBS:
                 groups.forget_groups()
             group = groups.new_group(range(ranks), timeout_s, backend=backend)
         else:
             group = groups.open_default(self.store, rank, ranks, timeout_s, backend=backend)
         joined = JoinedRanks(group, self.store, rank, self.job_store)
-        _OPEN.append(joined)
-        _MET.set()
+        _JOINED_JOBS.append(joined)
+        _HAS_JOINED.set()
         return joined
 
 
@@ -143,7 +144,7 @@ def find_ranks(place: Place, *, join_s: float) -> Rendezvous | None:
     if place.alone:
         return None
     uses_script_store = dist.is_initialized() and not place.agent_store
-    job_store = PrefixStore("trainingkit", default_store() if uses_script_store else _store(place, join_s))
+    job_store = PrefixStore("trainingkit", default_store() if uses_script_store else _open_store(place, join_s))
     if not (uses_script_store or place.agent_store):
         _forget_scripts_groups(place)
         _check_job(job_store, place, join_s)
@@ -172,12 +173,12 @@ def joined_before(place: Place, *, join_s: float) -> bool:
     """
     if place.alone or not place.agent_store:
         return place.max_restarts > 0
-    return PrefixStore("trainingkit", _store(place, join_s)).check([MET])
+    return PrefixStore("trainingkit", _open_store(place, join_s)).check([MET])
 
 
 def has_joined() -> bool:
     """Return whether this process has joined a process group, so that its peers would notice its exit."""
-    return _MET.is_set()
+    return _HAS_JOINED.is_set()
 
 
 def is_first_on_host(place: Place, what: str) -> bool | None:
@@ -192,8 +193,8 @@ def is_first_on_host(place: Place, what: str) -> bool | None:
     try:
         if not place.agent_store and place.rank != 0:
             # Rank 0 may have died. TCPStore would retry its closed port and print native stack traces.
-            connect(address, timeout_s=ASK_S).close()
-        store = PrefixStore(f"trainingkit/{place.attempt}", connect_store(address, timeout_s=ASK_S))
+            connect(address, timeout_s=CLAIM_TIMEOUT_S).close()
+        store = PrefixStore(f"trainingkit/{place.attempt}", connect_store(address, timeout_s=CLAIM_TIMEOUT_S))
         return store.add(f"first/{host_key()}/{what}", 1) == 1
     except (RuntimeError, OSError):
         return None
@@ -201,7 +202,7 @@ def is_first_on_host(place: Place, what: str) -> bool | None:
 
 def leave() -> None:
     """Leave every job that this process has joined. Safe to call twice."""
-    for joined in tuple(_OPEN):
+    for joined in tuple(_JOINED_JOBS):
         joined.leave()
 
 
@@ -260,7 +261,7 @@ def _serve_on_master_addr(place: Place) -> None:
             _SERVED[place.master_port] = serve_store(place.master_addr, place.master_port)
 
 
-def _store(place: Place, join_s: float) -> Store:
+def _open_store(place: Place, join_s: float) -> Store:
     serve = place.rank == 0 and not place.agent_store
     if serve and place.master_port not in _SERVED:
         _serve_on_master_addr(place)
@@ -312,22 +313,22 @@ def join_round(
     token = uuid.uuid4().hex
     store.set(f"here/{rank}", token)
     polls = _poll_until_deadline(deadline_s)
-    name = _lead(store, token, world_size, polls) if rank == 0 else _follow(store, token, rank, polls)
+    name = _call_roll(store, token, world_size, polls) if rank == 0 else _answer_roll(store, token, rank, polls)
     if name is None:
         raise missing(_find_absent_ranks(store, world_size))
     return name
 
 
-def _lead(store: Store, token: str, world_size: int, polls: Iterator[None]) -> str | None:
+def _call_roll(store: Store, token: str, world_size: int, polls: Iterator[None]) -> str | None:
     keys = [f"here/{rank}" for rank in range(world_size)]
-    called: list[str] = []
+    called_tokens: list[str] = []
     name = ""
     for _ in polls:
         if not store.check(keys):
             continue
         tokens = [value.decode() for value in store.multi_get(keys)]
-        if tokens != called:
-            called, name = tokens, uuid.uuid4().hex
+        if tokens != called_tokens:
+            called_tokens, name = tokens, uuid.uuid4().hex
             store.set("roll", json.dumps({"name": name, "tokens": tokens}))
             store.set(f"{name}/answer/0", token)
         if store.check([f"{name}/answer/{rank}" for rank in range(world_size)]):
@@ -336,7 +337,7 @@ def _lead(store: Store, token: str, world_size: int, polls: Iterator[None]) -> s
     return None
 
 
-def _follow(store: Store, token: str, rank: int, polls: Iterator[None]) -> str | None:
+def _answer_roll(store: Store, token: str, rank: int, polls: Iterator[None]) -> str | None:
     for _ in polls:
         if not store.check(["roll"]):
             continue

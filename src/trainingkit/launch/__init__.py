@@ -6,7 +6,7 @@
     supervisor, verdicts       launch the workers, judge how they ended, and restart them
     pool, fork_server          start the worker processes, and forward signals to them
     elastic                    replace single workers of a run that continues without them
-    host_record, jobfolder     files through which a launcher informs a later one, or a tool its workers
+    host_record, jobfolder     files that describe a launch to the next one, and a job to its workers
 
 Only the launcher's process needs this package. What workers need to find and watch each other is in `cluster`.
 """

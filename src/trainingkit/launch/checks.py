@@ -64,7 +64,7 @@ def check_host(recipe: Recipe, run: RunFolder, *, resuming: bool) -> DataInfo:
             with contextlib.suppress(ModelError, ConfigError):  # the snapshot replaces all weights
                 recipe.model_section().download()
             return open_data(recipe).info
-    info = _check_inputs(recipe, hosts=2)  # at least
+    info = _check_inputs(recipe, hosts=2)  # the number of hosts is not known yet, but it is at least two
     recipe.model_section().download()
     return info
 

@@ -63,9 +63,9 @@ class ElasticJob:
         return [Address(member.ip, member.port) for member in self.members]
 
     def run(self, pool: WorkerPool, should_kill: Callable[[], bool], on_change: Callable[[], None]) -> WorkerEnds:
-        """Start the workers, wait for them, and return the ends that decide the result.
+        """Start the workers, wait for them, and return how they ended.
 
-        The run has continued without the other workers.
+        Workers without which the run has continued are omitted.
 
         Args:
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.

@@ -14,11 +14,11 @@ from trainingkit.core.runfolder import RunFolder
 
 @dataclass(frozen=True)
 class HostOptions:
-    """The values of `--hosts` and `--listen`. For a range, `count` is MAX and `fewest` is MIN; otherwise that is 0."""
+    """The values of `--hosts` and `--listen`. `count` is N or MAX, and `min_hosts` is MIN, or 0 without a range."""
 
     count: int
     listen: Address
-    fewest: int = 0
+    min_hosts: int = 0
 
 
 @dataclass(frozen=True)

@@ -38,7 +38,8 @@ from trainingkit.launch.worker_count import with_host_workers
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.trainer.session.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 
-ANSWER_S = 3.0
+LOOKUP_TIMEOUT_S = 3.0
+"""How long a late joiner waits for an updated list of members."""
 
 
 @dataclass(frozen=True)
@@ -67,12 +68,13 @@ def coordinate_run(
     Args:
         changes: The settings that this resume changes.
     """
-    hosts, listen, fewest = options.count, options.listen, options.fewest
+    hosts, listen, min_hosts = options.count, options.listen, options.min_hosts
+    max_hosts = hosts if min_hosts else 0
     with contextlib.closing(Lobby(listen, print_line)) as lobby:
         announce_checks()
         info = check_host(recipe, run, resuming=resuming)
         show_warnings(info)
-        offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, fewest, hosts if fewest else 0)
+        offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, min_hosts, max_hosts)
         with _lock_folder(run, offer.launch_id):
             is_default = listen == Address("", DEFAULT_PORT)
             replace(HostRecord.read(run), listen="" if is_default else str(listen)).write(run)
@@ -80,7 +82,8 @@ def coordinate_run(
             print_line(f"Run this on {where}:\n  trainingkit join {lobby.address}")
             if not listen.host and (others := host_addresses()[1:]):
                 print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
-            group = lobby.wait_for_hosts(hosts, asdict(offer), fewest=fewest, last_call_s=recipe.membership.start_s)
+            last_call_s = recipe.membership.start_s
+            group = lobby.wait_for_hosts(hosts, asdict(offer), min_hosts=min_hosts, last_call_s=last_call_s)
             return conclude(run, _train(recipe, run, group, offer, info, changes=changes, port=lobby.address.port))
 
 
@@ -198,7 +201,7 @@ def _join_late(
     """Join a run that is training. Its members are looked up again, since loading the model may have taken long."""
     with (
         contextlib.suppress(ClusterError),
-        contextlib.closing(LobbyClient(address, print_line, timeout_s=ANSWER_S)) as again,
+        contextlib.closing(LobbyClient(address, print_line, timeout_s=LOOKUP_TIMEOUT_S)) as again,
     ):
         offer = replace(offer, members=[*parse_body(Offer, again.receive_offer()).members, *offer.members])
     if owns_folder:

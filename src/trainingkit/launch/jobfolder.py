@@ -49,7 +49,7 @@ class JobFolder:
         """The file of rank 0's measurements so far."""
         return self.path / "measured.json"
 
-    def keep(self, measured: str) -> None:
+    def save_measurements(self, measured: str) -> None:
         """Save the measurements so far."""
         write_atomic(self.measured, measured)
 
@@ -86,13 +86,13 @@ class JobFolder:
 
     def follow(self, on_report: OnReport, is_over: Callable[[], bool]) -> None:
         """Forward rank 0's reports until the job ends."""
-        offset, over = 0, False
-        while not over:
-            over = is_over()
+        offset, has_ended = 0, False
+        while not has_ended:
+            has_ended = is_over()
             lines, offset = self.reports(offset)
             for line in lines:
                 on_report(**line)
-            if not over:
+            if not has_ended:
                 time.sleep(POLL_S)
 
     @contextlib.contextmanager

@@ -36,13 +36,12 @@ from trainingkit.launch.host_group import HostGroup
 POLL_S = 0.1
 RETRY_S = 1.0
 CONNECT_S = 10.0
+ANSWER_S = 10.0
 REMINDER_S = 60.0
 DOCTOR = "doctor"
 """The command that diagnoses hosts, and its offer in place of a recipe."""
 
 Notify = Callable[[str], None]
-
-ANSWER_S = 10.0
 
 
 class Lobby:
@@ -66,12 +65,12 @@ class Lobby:
         self._ready: list[Channel] = []
 
     def wait_for_hosts(
-        self, hosts: int, offer: Any, *, timeout_s: float = math.inf, fewest: int = 0, last_call_s: float = 0.0
+        self, hosts: int, offer: Any, *, timeout_s: float = math.inf, min_hosts: int = 0, last_call_s: float = 0.0
     ) -> HostGroup:
         """Send `offer` to each host that connects, until `hosts` are ready, this one included.
 
         Args:
-            fewest: If given, this many ready hosts are enough once no other has connected for `last_call_s`.
+            min_hosts: If given, this many ready hosts are enough once no other has connected for `last_call_s`.
 
         Raises:
             ConfigError: If a host runs another version.
@@ -80,7 +79,7 @@ class Lobby:
         shown, shown_at, deadline = "", 0.0, time.monotonic() + timeout_s
         active_at = time.monotonic()
         while len(self._ready) < hosts - 1:
-            is_enough = 0 < fewest <= len(self._ready) + 1 and len(self._ready) == len(self._names)
+            is_enough = 0 < min_hosts <= len(self._ready) + 1 and len(self._ready) == len(self._names)
             if not is_enough:
                 active_at = time.monotonic()
             elif time.monotonic() - active_at >= last_call_s:

@@ -105,12 +105,12 @@ def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allo
     table = {key: value for key, value in offer.recipe.items() if key not in _NEVER_SHARED}
     table |= {key: stored[key] for key in _NEVER_SHARED if key in stored}
     local = {key: value for key, value in flatten(stored).items() if key in _KEPT_ON_RESUME}
-    typed = flatten(toml.apply_overrides({}, overrides))
+    explicit = flatten(toml.apply_overrides({}, overrides))
     previous = input_paths(stored)
-    if "data.path" in typed:  # `--data` names all of this host's data
+    if "data.path" in explicit:  # `--data` names all of this host's data
         table["data"] = {key: value for key, value in table.get("data", {}).items() if key != "extra_paths"}
     per_host = bool(flatten(table).get("data.per_host"))
-    inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in typed}
+    inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in explicit}
     located = {
         key: _locate(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()
     }
@@ -119,7 +119,7 @@ def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allo
         key = f"{section}.path"
         if key in previous and key not in local and input_exists(previous[key]):
             local[key] = str(previous[key])  # a local copy that replaced a Hub name
-        if (typed | local).get(key, flatten(table).get(key)) != flatten(table).get(key):
+        if (explicit | local).get(key, flatten(table).get(key)) != flatten(table).get(key):
             table[section] = {name: value for name, value in table.get(section, {}).items() if name != "revision"}
     table = toml.apply_overrides(
         table, [*as_overrides(local), *overrides, *as_overrides({"run.folder": str(run.root)})]

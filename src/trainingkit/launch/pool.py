@@ -240,7 +240,7 @@ def reap_children() -> Iterator[None]:
     try:
         yield
     finally:
-        psutil.wait_procs(_kill_children(but=before), timeout=REAP_S)
+        psutil.wait_procs(_kill_children(spare=before), timeout=REAP_S)
 
 
 @contextlib.contextmanager
@@ -271,7 +271,7 @@ def _kill_when(condition: Callable[[], bool]) -> Iterator[threading.Event]:
         while not finished.wait(POLL_S):
             if condition():
                 killed.set()
-                _kill_children(but=before)
+                _kill_children(spare=before)
 
     thread = threading.Thread(target=poll, name="trainingkit-launch", daemon=True)
     thread.start()
@@ -282,8 +282,8 @@ def _kill_when(condition: Callable[[], bool]) -> Iterator[threading.Event]:
         thread.join()
 
 
-def _kill_children(*, but: Container[int] = ()) -> list[psutil.Process]:
-    killed = [child for child in psutil.Process().children(recursive=True) if child.pid not in but]
+def _kill_children(*, spare: Container[int] = ()) -> list[psutil.Process]:
+    killed = [child for child in psutil.Process().children(recursive=True) if child.pid not in spare]
     for child in killed:
         with contextlib.suppress(psutil.NoSuchProcess):
             child.kill()

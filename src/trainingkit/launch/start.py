@@ -73,7 +73,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     given = check(Recipe, table, options=True)
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
     if has_snapshots(run) and run.recipe.is_file():
-        chosen = ("parallel", "batch.size", "step.accumulate") if given.parallel.auto else ()
+        planned = ("parallel", "batch.size", "step.accumulate") if given.parallel.auto else ()
         unchanged = (
             "name",
             "run.folder",
@@ -82,11 +82,11 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             "data.revision",
             "data.validation_revision",
             "data.tokenizer_revision",
-            *chosen,
+            *planned,
         )
         settings = flatten(given.model_dump(mode="json", exclude_none=True))
         changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, unchanged)})
-        _note_kept_settings(given, run, ignore=(*chosen, *(["workers"] if hosts or workers_given(overrides) else [])))
+        _note_kept_settings(given, run, ignore=(*planned, *(["workers"] if hosts or workers_given(overrides) else [])))
         return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
     recipe = load_for_host(name, overrides, hosts)
     return _check_and_run(recipe, run, hosts, conclude, resuming=True)  # another host may have a snapshot
@@ -96,14 +96,13 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
     """Continue a run with `overrides` applied to its stored recipe, and return its exit code."""
     recipe, changes = resumed_recipe(run, overrides)
     preload_workers(recipe, multi_host=hosts is not None)
-    if hosts is None and find_place().world_size == 1 and not has_snapshots(run):
-        raise no_snapshot_error(run, [])
     if hosts is None:
+        if find_place().world_size == 1 and not has_snapshots(run):
+            raise no_snapshot_error(run, [])
         recipe = fit_workers_to_devices(recipe, overrides)
         check_resume(recipe)
     else:
         recipe = with_host_workers(recipe, overrides, keep=HostRecord.read(run).hosts > 1)
-
     return _run(recipe, run, hosts, conclude, resuming=True, changes=changes)
 
 

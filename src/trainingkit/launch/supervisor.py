@@ -127,9 +127,9 @@ class Supervisor:
         """Return the limits within which the workers continue without a restart, or None if they cannot."""
         recipe, offer = self._recipe, self._offer
         if offer is None:
-            fewest = recipe.run.min_workers or workers
-            is_elastic = fewest < workers and continues_in_process(recipe)
-            return Elastic(max_hosts=1, min_workers=fewest) if is_elastic else None
+            min_workers = recipe.run.min_workers or workers
+            is_elastic = min_workers < workers and continues_in_process(recipe)
+            return Elastic(max_hosts=1, min_workers=min_workers) if is_elastic else None
         is_elastic = offer.members or (offer.min_hosts and continues_in_process(recipe))
         return Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None
 
@@ -213,7 +213,8 @@ class Supervisor:
     def _judge(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:
         """Store the other hosts' outcomes on this disk, and derive one result from those of all ranks."""
         names, own = self._group.names, results[self._group.index]
-        answered = [(name and f" on {name}", result) for name, result in zip(names, results, strict=True) if result]
+        suffixes = [f" on {name}" if name else "" for name in names]
+        answered = [(where, result) for where, result in zip(suffixes, results, strict=True) if result]
         outcomes = {each.rank: each for _, result in answered for each in result.outcomes}
         signals = [result.signal + where for where, result in answered if result.signal]
         if self._owns_folder:

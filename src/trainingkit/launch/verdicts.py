@@ -47,13 +47,14 @@ def judge_launch(
         crashed: The ranks that exited abnormally and how, including those that wrote an outcome first.
         signal: Names the signal that stopped the launch, which is then never restarted.
     """
-    silent = {rank: how for rank, how in crashed.items() if rank not in outcomes}
-    verdict = outcome.verdict(outcomes, ranks, silent)
+    unreported = {rank: how for rank, how in crashed.items() if rank not in outcomes}
+    verdict = outcome.verdict(outcomes, ranks, unreported)
     failures = [each for each in outcomes.values() if each.status == "failed"]
     has_own_error = any(not each.secondary for each in failures)
     if signal is None:
         should_restart = verdict.exit_code not in (exitcodes.DONE, exitcodes.PREEMPTED) and not has_own_error
-        return Attempt(verdict, tuple(sorted(silent)), should_restart, max((each.step for each in failures), default=0))
+        step = max((each.step for each in failures), default=0)
+        return Attempt(verdict, tuple(sorted(unreported)), should_restart, step)
     if not has_own_error and len(outcomes) - len(failures) < max(1, ranks):
         text = f"Stopped by {signal} before every rank could finish a step and save."
         verdict = Verdict(exitcodes.PREEMPTED, "preempted", text)

@@ -68,9 +68,9 @@ def fit_workers_to_devices(recipe: Recipe, overrides: Iterable[str]) -> Recipe:
     count = 0 if recipe.workers == 1 else _usable_gpus(recipe)
     if count == 0 or recipe.workers <= count:
         return recipe
-    devices, end = (f"{count} CUDA devices", "s") if count > 1 else ("1 CUDA device", "")
+    devices, plural = (f"{count} CUDA devices", "s") if count > 1 else ("1 CUDA device", "")
     if not workers_given(overrides):
-        print_line(f"{devices} here: training with {count} worker{end}, not {recipe.workers}.")
+        print_line(f"{devices} here: training with {count} worker{plural}, not {recipe.workers}.")
         return recipe.model_copy(update={"workers": count})
     if recipe.run.device == "auto":
         return recipe

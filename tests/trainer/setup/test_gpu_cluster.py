@@ -29,7 +29,7 @@ def test_an_unknown_gpu_on_any_rank_gives_no_description() -> None:
 
 
 def measure_on(context: Context, hosts: str) -> tuple[list[RankGpu], list[PairLink]]:
-    effort = ProbeEffort(pings=3, most_bytes=1, transfers=1)
+    effort = ProbeEffort(pings=3, max_bytes=1, transfers=1)
     with mock.patch.multiple(auto_parallel, host_key=lambda: hosts[context.rank], GPU_PROBE_EFFORT=effort):
         return auto_parallel.measure_gpus(context.group, torch.device("cuda", 0))
 

@@ -151,7 +151,7 @@ class Peer:
         status: Its latest status, or None before the first.
         silent_s: The time since its last heartbeat, without the time in which this process was frozen.
         doubted_at: When contact was last lost for long enough that the peer may have moved on unnoticed. Its exit then
-            proves nothing about the side that it was on. A new connection clears this.
+            does not prove which side of a partition it was on. A new connection clears this.
     """
 
     member: Member
@@ -184,7 +184,7 @@ class Heartbeats(LivenessService):
         self.peers: dict[str, Peer] = {}
         self.changed = threading.Condition()
         self._grace_s = grace_s
-        self._patience_s = min(10.0, max(1.5, grace_s / 4))
+        self._timeout_s = min(10.0, max(1.5, grace_s / 4))
         self._on_change = on_change
         self._watchers: set[asyncio.StreamWriter] = set()
         self._ticked_at = time.monotonic()
@@ -225,7 +225,7 @@ class Heartbeats(LivenessService):
         Raises:
             OSError, ValueError: If no worker answers there.
         """
-        with connect(address, timeout_s=self._patience_s) as connection:
+        with connect(address, timeout_s=self._timeout_s) as connection:
             connection.sendall(_MEMBER.dump_json(self.status.member) + b"\n")
             with connection.makefile("rb") as file:
                 status = _STATUS.validate_json(file.readline(MAX_LINE_BYTES))
@@ -244,7 +244,7 @@ class Heartbeats(LivenessService):
         with self.changed:
             now = time.monotonic()
             elapsed_s, self._ticked_at = now - self._ticked_at, now
-            doubt_s = max(self._grace_s / 2, self._patience_s + TICK_S)
+            doubt_s = max(self._grace_s / 2, self._timeout_s + TICK_S)
             for peer in self.peers.values():
                 if not peer.exited:
                     peer.silent_s += min(elapsed_s, 3 * TICK_S)
@@ -271,7 +271,7 @@ class Heartbeats(LivenessService):
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             with contextlib.suppress(OSError, ValueError):
-                async with asyncio.timeout(self._patience_s):
+                async with asyncio.timeout(self._timeout_s):
                     self.watch(_MEMBER.validate_json(await reader.readline()))
                 with self.changed:
                     writer.write(_STATUS.dump_json(self.status) + b"\n")
@@ -298,11 +298,11 @@ class Heartbeats(LivenessService):
 
     async def _read(self, peer: Peer) -> None:
         opened_at = time.monotonic()
-        reader, writer = await self._connect(Address(peer.member.ip, peer.member.port), self._patience_s)
+        reader, writer = await self._connect(Address(peer.member.ip, peer.member.port), self._timeout_s)
         try:
             writer.write(_MEMBER.dump_json(self.status.member) + b"\n")
             while (peer.doubted_at or -math.inf) <= opened_at:
-                async with asyncio.timeout(self._patience_s):
+                async with asyncio.timeout(self._timeout_s):
                     line = await reader.readline()
                 if not line.endswith(b"\n"):
                     raise ConnectionResetError
@@ -356,7 +356,7 @@ class PeerWatch(LivenessService):
             self._token = bytes.fromhex(token)
             super().__init__(listen(Address(source_address(host) or LOOPBACK, 0)), name="peerwatch")
             self.start()
-            asyncio.run_coroutine_threadsafe(self._greet(Address(host, port)), self._loop).result()
+            asyncio.run_coroutine_threadsafe(self._connect_to_rank_zero(Address(host, port)), self._loop).result()
 
     def check(self) -> None:
         """Raise `PeerLost` if a rank was lost."""
@@ -391,15 +391,15 @@ class PeerWatch(LivenessService):
         self._is_closed = True
         self.stop(CONNECT_S)  # `on_lost` may never return
 
-    async def _greet(self, first: Address) -> None:
+    async def _connect_to_rank_zero(self, rank_zero: Address) -> None:
         """Connect to rank 0, and watch it from then on."""
         try:
-            reader, writer = await self._connect(first, CONNECT_S)
+            reader, writer = await self._connect(rank_zero, CONNECT_S)
         except OSError as error:
-            LOG.warning("cannot reach rank 0 at %s: only timeouts will detect a lost rank (%s)", first.host, error)
+            LOG.warning("cannot reach rank 0 at %s: only timeouts will detect a lost rank (%s)", rank_zero.host, error)
             return
         writer.write(_HELLO.pack(self._token, self._rank, bound_address(self._listener).port))
-        self._spawn(self._watch(0, first, reader, writer))
+        self._spawn(self._watch(0, rank_zero, reader, writer))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, EOFError):
@@ -421,7 +421,7 @@ class PeerWatch(LivenessService):
         if report is None and not _has_exited(address):
             LOG.warning("the idle connection to rank %d was closed, but that rank is still running", rank)
             if rank == 0:
-                await self._greet(address)
+                await self._connect_to_rank_zero(address)
             return
         self.lost = lost_rank = rank if report is None else int(report)
         if self._rank == 0:

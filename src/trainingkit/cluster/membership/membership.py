@@ -1,8 +1,8 @@
 """One worker's view of who belongs to the run.
 
 `Elastic` holds the limits of a run whose members may change, and is how TrainingKit's launcher and its workers tell
-each other about it. `Membership` names silent peers, interrupts the collectives when a member is lost, and waits until
-the workers have agreed on a new roster.
+each other about it. `Membership` reports silent peers, interrupts the collectives when a member is lost, and waits
+until the workers have agreed on a new roster.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ JOIN = "TRAININGKIT_JOIN"
 """The environment variable that makes a script join a running job, at a member's IP:PORT."""
 
 NAME_AFTER_S = 3.0
-"""The silence after which a peer is named on screen."""
+"""The silence after which a peer is reported to the user."""
 POLL_S = 0.25
 REMINDER_S = 60.0
 Notify = Callable[[str, Sequence[str]], None]
@@ -78,9 +78,8 @@ class Elastic:
     @staticmethod
     def from_environment() -> Elastic | None:
         """Return what this worker's launcher has passed, if anything."""
-        return (
-            TypeAdapter(Elastic).validate_json(os.environ[ELASTIC_VARIABLE]) if ELASTIC_VARIABLE in os.environ else None
-        )
+        text = os.environ.get(ELASTIC_VARIABLE)
+        return None if text is None else TypeAdapter(Elastic).validate_json(text)
 
     def environment(self) -> dict[str, str]:
         """Return the variable from which `from_environment` reads this."""
@@ -89,9 +88,9 @@ class Elastic:
     def shortage(self, members: Sequence[Member]) -> str | None:
         """Say why these members are too few to train, or return None."""
         hosts = len({member.host_id for member in members})
-        for count, least, unit in ((hosts, self.min_hosts, "hosts"), (len(members), self.min_workers, "workers")):
-            if count < least:
-                return f"{count} of at least {least} {unit}"
+        for count, minimum, unit in ((hosts, self.min_hosts, "hosts"), (len(members), self.min_workers, "workers")):
+            if count < minimum:
+                return f"{count} of at least {minimum} {unit}"
         return None
 
     def has_room(self, members: Sequence[Member], joiner: Member) -> bool:
@@ -126,7 +125,7 @@ class Membership:
 
     Args:
         ip: The address at which the other hosts reach this one.
-        elastic: None for a run of fixed size, in which silent peers are only named.
+        elastic: None for a run of fixed size, in which silent peers are only reported.
         grace_s: The silence after which a peer is dropped.
         device: The device whose NCCL collectives are aborted when a member is lost.
         port: The preferred port for heartbeats. If it is in use, a free one is taken.
@@ -156,26 +155,27 @@ class Membership:
         self._grace_s = grace_s
         self._device = device
         self._aborting: threading.Thread | None = None
-        self._named: set[str] = set()
+        self._silent_ids: set[str] = set()
         self._downloads: set[tuple[str, int]] = set()
-        self._beats = self._listen()
+        self._heartbeats = self._listen()
 
     @property
     def member(self) -> Member:
         """This worker."""
-        return self._beats.status.member
+        return self._heartbeats.status.member
 
     @property
     def roster(self) -> Roster:
         """The roster that this worker has adopted last."""
-        return self._beats.status.rosters[-1]
+        return self._heartbeats.status.rosters[-1]
 
     def begin(self, members: Sequence[Member]) -> None:
         """Start as one of the first members of a run."""
-        with self._beats.changed:
+        with self._heartbeats.changed:
             first = Roster(1, tuple(members))
-            self._beats.watch(*members)
-            self._beats.publish(replace(self._beats.status, phase=Phase.TRAINING, generation=1, pending=(first,)))
+            self._heartbeats.watch(*members)
+            status = replace(self._heartbeats.status, phase=Phase.TRAINING, generation=1, pending=(first,))
+            self._heartbeats.publish(status)
             self.confirm()
 
     def introduce(self, addresses: Iterable[Address]) -> None:
@@ -183,7 +183,7 @@ class Membership:
         problems = []
         for address in addresses:
             try:
-                self._beats.introduce(address)
+                self._heartbeats.introduce(address)
                 return
             except (OSError, ValueError) as error:
                 reason = (error.strerror or str(error)) if isinstance(error, OSError) else "not a worker"
@@ -196,47 +196,47 @@ class Membership:
 
     def start_over(self) -> None:
         """Become a new worker that is not a member, after the others have dropped this one."""
-        known = [peer.member for peer in self._beats.peers.values() if not peer.exited]
-        self._beats.stop()
-        self._named.clear()
-        self._beats = self._listen()
-        self._beats.watch(*known)
+        known = [peer.member for peer in self._heartbeats.peers.values() if not peer.exited]
+        self._heartbeats.stop()
+        self._silent_ids.clear()
+        self._heartbeats = self._listen()
+        self._heartbeats.watch(*known)
 
     def confirm(self) -> None:
         """Record that all members have adopted the current roster, which its first collective proves."""
-        with self._beats.changed:
-            self._beats.publish(replace(self._beats.status, confirmed=self.roster, pending=()))
+        with self._heartbeats.changed:
+            self._heartbeats.publish(replace(self._heartbeats.status, confirmed=self.roster, pending=()))
         if self.elastic is not None:
             self.elastic.report("members", [self.roster.generation, [asdict(each) for each in self.roster.members]])
 
     @property
     def has_roster(self) -> bool:
         """Whether this worker has adopted a roster since it started, or started over."""
-        return bool(self._beats.status.rosters)
+        return bool(self._heartbeats.status.rosters)
 
     def abandon(self) -> None:
         """Make the collectives of the current roster fail on this worker. The others notice, and do the same."""
-        with self._beats.changed:
+        with self._heartbeats.changed:
             self._interrupt()
         if self._aborting is not None:
             self._aborting.join(self._grace_s)
 
     def has_exited(self, member: Member) -> bool:
         """Return whether a worker's process is known to have ended."""
-        peer = self._beats.peers.get(member.id)
+        peer = self._heartbeats.peers.get(member.id)
         return peer is None or peer.exited
 
     def wait_for_interruption(self, timeout_s: float) -> bool:
         """Return whether the collectives have been interrupted, waiting up to `timeout_s` for it."""
-        with self._beats.changed:
-            return self._beats.changed.wait_for(lambda: self.interrupted, timeout_s)
+        with self._heartbeats.changed:
+            return self._heartbeats.changed.wait_for(lambda: self.interrupted, timeout_s)
 
     def has_joiner(self) -> bool:
         """Return whether a worker is ready and could be admitted."""
         assert self.elastic is not None
-        with self._beats.changed:
-            heard = self._beats.heard()
-            members = [self._beats.status, *(heard[key] for key in self.roster.ids if key in heard)]
+        with self._heartbeats.changed:
+            heard = self._heartbeats.heard()
+            members = [self._heartbeats.status, *(heard[key] for key in self.roster.ids if key in heard)]
             return bool(joiners(members, heard, self.elastic.has_room))
 
     def running_members(self) -> list[Member]:
@@ -245,16 +245,16 @@ class Membership:
         Raises:
             ClusterError: If all known members have exited or are silent.
         """
-        with self._beats.changed:
+        with self._heartbeats.changed:
             while True:
-                heard = self._beats.heard()
+                heard = self._heartbeats.heard()
                 rosters = [status.confirmed for status in heard.values() if status.confirmed]
                 newest = max(rosters, key=lambda roster: roster.generation, default=Roster(0, ()))
-                peers = self._beats.peers
-                unheard = [key for key, peer in peers.items() if not (peer.status or self._beats.is_lost(peer))]
+                peers = self._heartbeats.peers
+                unheard = [key for key, peer in peers.items() if not (peer.status or self._heartbeats.is_lost(peer))]
                 if not unheard:
                     break
-                self._beats.changed.wait(POLL_S)
+                self._heartbeats.changed.wait(POLL_S)
         members = [member for member in newest.members if member.id in heard]
         if not members:
             raise ClusterError(
@@ -265,9 +265,9 @@ class Membership:
 
     def request_download(self, donor: Member) -> int:
         """Ask a member for the training state, and return the number of the request."""
-        with self._beats.changed:
-            status = self._beats.status
-            self._beats.publish(replace(status, donor=donor.id, request=status.request + 1))
+        with self._heartbeats.changed:
+            status = self._heartbeats.status
+            self._heartbeats.publish(replace(status, donor=donor.id, request=status.request + 1))
             return status.request + 1
 
     def agree(self, phase: Phase, *, patience_s: float, check: Callable[[float], None]) -> Roster:
@@ -282,19 +282,19 @@ class Membership:
             Dropped: If the others have continued without this worker.
         """
         assert self.elastic is not None
-        beats, began_s, reminded_s = self._beats, time.monotonic(), NAME_AFTER_S - REMINDER_S
-        with beats.changed:
-            beats.publish(replace(beats.status, phase=phase))
+        heartbeats, began_s, reminded_s = self._heartbeats, time.monotonic(), NAME_AFTER_S - REMINDER_S
+        with heartbeats.changed:
+            heartbeats.publish(replace(heartbeats.status, phase=phase))
             while True:
-                if was_dropped(beats.status, [peer.status for peer in beats.peers.values() if peer.status]):
+                if was_dropped(heartbeats.status, [peer.status for peer in heartbeats.peers.values() if peer.status]):
                     raise Dropped("The other workers have continued without this one.")
-                waited_s, heard = time.monotonic() - began_s, beats.heard()
+                waited_s, heard = time.monotonic() - began_s, heartbeats.heard()
                 if waited_s > patience_s:
                     heard = {key: each for key, each in heard.items() if not self._is_stuck(each)}
-                exited = {key for key, peer in beats.peers.items() if peer.exited and peer.doubted_at is None}
+                exited = {key for key, peer in heartbeats.peers.items() if peer.exited and peer.doubted_at is None}
                 if not self._awaits_first_status():
-                    beats.publish(next_status(beats.status, heard, exited, self.elastic.has_room))
-                if beats.status.phase == Phase.TRAINING:
+                    heartbeats.publish(next_status(heartbeats.status, heard, exited, self.elastic.has_room))
+                if heartbeats.status.phase == Phase.TRAINING:
                     GROUP_SOCKETS.cut()
                     GROUP_SOCKETS.reset()
                     self.interrupted = False
@@ -305,11 +305,11 @@ class Membership:
                 if phase == Phase.READY:
                     self.running_members()
                 check(waited_s)
-                beats.changed.wait(POLL_S)
+                heartbeats.changed.wait(POLL_S)
 
     def close(self) -> None:
         """Leave the run. Safe to call twice."""
-        self._beats.stop()
+        self._heartbeats.stop()
         GROUP_SOCKETS.reset(enabled=False)
 
     def _listen(self) -> Heartbeats:
@@ -323,29 +323,29 @@ class Membership:
             store_port=own_store(self._ip).port if self.elastic else 0,
         )
         status = Status(member, Phase.STARTING)
-        self._beats = Heartbeats(listener, status, grace_s=self._grace_s, on_change=self._on_change)
-        self._beats.start()
-        return self._beats
+        self._heartbeats = Heartbeats(listener, status, grace_s=self._grace_s, on_change=self._on_change)
+        self._heartbeats.start()
+        return self._heartbeats
 
     def _awaits_first_status(self) -> bool:
         """Return whether a member has not been heard yet, but is still within its grace period."""
-        peers = (self._beats.peers.get(member.id) for member in self._beats.status.candidates)
-        return any(peer and peer.status is None and not self._beats.is_lost(peer) for peer in peers)
+        peers = (self._heartbeats.peers.get(member.id) for member in self._heartbeats.status.candidates)
+        return any(peer and peer.status is None and not self._heartbeats.is_lost(peer) for peer in peers)
 
     def _is_stuck(self, peer: Status) -> bool:
-        return peer.phase == Phase.TRAINING and peer.generation <= self._beats.status.generation
+        return peer.phase == Phase.TRAINING and peer.generation <= self._heartbeats.status.generation
 
     def _on_change(self) -> None:
-        status, peers = self._beats.status, self._beats.peers
+        status, peers = self._heartbeats.status, self._heartbeats.peers
         if not status.rosters:
             return
         members = [peers[key] for key in self.roster.ids if key in peers]
-        self._name_silent(members)
+        self._report_silent(members)
         if self.elastic is None or status.phase != Phase.TRAINING:
             return
         if any(self._disrupts(peer) for peer in members):
             self._interrupt()
-        for peer in self._beats.heard().values() if self.on_download else ():
+        for peer in self._heartbeats.heard().values() if self.on_download else ():
             if peer.donor == status.member.id and (peer.member.id, peer.request) not in self._downloads:
                 self._downloads.add((peer.member.id, peer.request))
                 assert self.on_download is not None
@@ -361,36 +361,36 @@ class Membership:
             self._aborting.start()
 
     def _disrupts(self, peer: Peer) -> bool:
-        return self._beats.is_lost(peer) or (peer.status is not None and has_abandoned(peer.status, self.roster))
+        return self._heartbeats.is_lost(peer) or (peer.status is not None and has_abandoned(peer.status, self.roster))
 
-    def _name_silent(self, members: Sequence[Peer]) -> None:
+    def _report_silent(self, members: Sequence[Peer]) -> None:
         silent = [peer for peer in members if not peer.exited and peer.silent_s >= NAME_AFTER_S]
-        returned = [peer for peer in members if peer.member.id in self._named and peer.silent_s < NAME_AFTER_S]
-        if any(peer.member.id not in self._named and peer.silent_s >= NAME_AFTER_S for peer in silent):
-            self._named |= {peer.member.id for peer in silent}
+        returned = [peer for peer in members if peer.member.id in self._silent_ids and peer.silent_s < NAME_AFTER_S]
+        if any(peer.member.id not in self._silent_ids for peer in silent):
+            self._silent_ids |= {peer.member.id for peer in silent}
             limit = (
                 f" It is dropped after {format_seconds(self._grace_s)} (membership.grace_s)." if self.elastic else ""
             )
-            self._tell(f"Waiting for {{}}: no heartbeat for {NAME_AFTER_S:g} s.{limit}", silent)
+            self._notify_about(f"Waiting for {{}}: no heartbeat for {NAME_AFTER_S:g} s.{limit}", silent)
         if returned:
-            self._named -= {peer.member.id for peer in returned}
-            self._tell("The heartbeats of {} are back.", returned)
+            self._silent_ids -= {peer.member.id for peer in returned}
+            self._notify_about("The heartbeats of {} are back.", returned)
 
     def _explain_wait(self, heard: dict[str, Status], exited: set[str]) -> None:
-        status, peers = self._beats.status, self._beats.peers
+        status, peers = self._heartbeats.status, self._heartbeats.peers
         others = [peers[member.id] for member in status.candidates if member.id in peers and member.id not in exited]
         if status.phase == Phase.READY:
             self.notify("Waiting to be admitted. That needs a free place, and a link to every other host.", ())
         elif busy := [peer for peer in others if peer.member.id in heard and not heard[peer.member.id].is_stopped]:
-            self._tell("Waiting for {} to finish computing.", busy)
-        elif lost := [peer for peer in others if self._beats.is_lost(peer)]:
-            self._tell(
+            self._notify_about("Waiting for {} to finish computing.", busy)
+        elif lost := [peer for peer in others if self._heartbeats.is_lost(peer)]:
+            self._notify_about(
                 "Training is paused: without {}, this side has no majority, and the other side may be training. "
                 "If those hosts are down for good, stop this command and use `trainingkit resume`.",
                 lost,
             )
 
-    def _tell(self, template: str, peers: Sequence[Peer]) -> None:
+    def _notify_about(self, template: str, peers: Sequence[Peer]) -> None:
         members = [peer.member for peer in peers]
         self.notify(template.format(describe(members, self.roster)), host_names(members))
 

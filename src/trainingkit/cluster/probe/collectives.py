@@ -44,20 +44,20 @@ class ProbeEffort:
 
     Args:
         pings: The number of round trips, including two for warm-up.
-        first_bytes, most_bytes: The initial and maximum transfer size.
+        first_bytes, max_bytes: The initial and maximum transfer size.
         enough_s: The size stops doubling once a transfer takes this long.
         transfers: The number of transfers at the final size. The fastest is used.
     """
 
     pings: int = 12
     first_bytes: int = 256 << 10
-    most_bytes: int = 64 << 20
+    max_bytes: int = 64 << 20
     enough_s: float = 0.3
     transfers: int = 3
 
 
 THOROUGH = ProbeEffort()
-QUICK = ProbeEffort(pings=5, first_bytes=32 << 10, most_bytes=1 << 20, enough_s=0.04, transfers=2)
+QUICK = ProbeEffort(pings=5, first_bytes=32 << 10, max_bytes=1 << 20, enough_s=0.04, transfers=2)
 
 
 @dataclass(frozen=True)
@@ -123,12 +123,12 @@ def measure_tiny_all_reduce(group: dist.ProcessGroup) -> float:
 
 
 def measure_growing_all_reduces(
-    group: dist.ProcessGroup, most_bytes: int, device: torch.device, min_over_ranks: Callable[[float], float]
+    group: dist.ProcessGroup, max_bytes: int, device: torch.device, min_over_ranks: Callable[[float], float]
 ) -> tuple[int, float, float]:
     """Time all-reduces of growing size, until one is long enough to show the bandwidth. All ranks must call this.
 
     Args:
-        min_over_ranks: Returns the shortest of the ranks' times. It counts, because the others also waited for a peer.
+        min_over_ranks: Returns the shortest of the ranks' times. Longer ones include waiting for a late peer.
 
     Returns:
         The last size in bytes, its seconds beyond the latency, and the latency of an all-reduce in seconds.
@@ -138,13 +138,13 @@ def measure_growing_all_reduces(
         return _time_all_reduce(group, torch.zeros(max(1, n_bytes // 4), dtype=torch.float32, device=device))
 
     latency_s = min_over_ranks(min(time_s(4) for _ in range(2)))  # the first one may set up connections
-    size = min(GROWTH_FIRST_BYTES, most_bytes)
+    size = min(GROWTH_FIRST_BYTES, max_bytes)
     while True:
         total_s = min_over_ranks(time_s(size))
         seconds = max(total_s - latency_s, total_s / 4)
-        if seconds >= GROWTH_ENOUGH_S or size >= most_bytes:
+        if seconds >= GROWTH_ENOUGH_S or size >= max_bytes:
             return size, seconds, latency_s
-        size = min(most_bytes, round(size * min(MAX_GROWTH, 1.5 * GROWTH_ENOUGH_S / seconds)))
+        size = min(max_bytes, round(size * min(MAX_GROWTH, 1.5 * GROWTH_ENOUGH_S / seconds)))
 
 
 def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEffort) -> list[PairLink]:
@@ -218,10 +218,10 @@ def best_measurements(links: Sequence[PairLink]) -> list[PairLink]:
     """Keep the lowest latency and highest bandwidth seen in each direction, since noise only slows a link down."""
     best: dict[tuple[int, int], PairLink] = {}
     for link in links:
-        way = (link.source, link.target)
-        seen = best.get(way, link)
-        latency_s = min(seen.latency_s, link.latency_s)
-        best[way] = PairLink(*way, latency_s, max(seen.bandwidth_bps, link.bandwidth_bps))
+        direction = (link.source, link.target)
+        previous = best.get(direction, link)
+        latency_s = min(previous.latency_s, link.latency_s)
+        best[direction] = PairLink(*direction, latency_s, max(previous.bandwidth_bps, link.bandwidth_bps))
     return list(best.values())
 
 
@@ -299,7 +299,7 @@ def _receive_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffo
             dist.recv(block, group=group, group_src=peer)
             arrivals.append(time.perf_counter())
         second_half_s = arrivals[-1] - arrivals[BLOCKS // 2 - 1]
-        if 2 * second_half_s >= effort.enough_s or n_bytes >= effort.most_bytes:
+        if 2 * second_half_s >= effort.enough_s or n_bytes >= effort.max_bytes:
             rates.append(4 * n_bytes / max(second_half_s, 1e-9))
             n_bytes = 0 if len(rates) == effort.transfers else n_bytes
         else:

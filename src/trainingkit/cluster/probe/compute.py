@@ -163,17 +163,9 @@ def measure_training(
     for parameter in block.parameters():
         parameter.grad = torch.ones_like(parameter)
     millions = sum(parameter.numel() for parameter in block.parameters()) / 1e6
-    return TrainingRates(
-        rank=rank,
-        precision=precision,
-        widths=WIDTHS,
-        start_s=tuple(starts),
-        flops=tuple(rates),
-        update_s=seconds(torch.optim.AdamW(block.parameters(), lr=0.0).step) / millions,
-        messages={**_message_costs(group), **_parallelism_overheads(group, try_s)}
-        if group is not None and fast_links
-        else {},
-    )
+    update_s = seconds(torch.optim.AdamW(block.parameters(), lr=0.0).step) / millions
+    messages = _message_costs(group) | _parallelism_overheads(group, try_s) if group is not None and fast_links else {}
+    return TrainingRates(rank, precision, WIDTHS, tuple(starts), tuple(rates), update_s, messages)
 
 
 def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, tuple[float, float]]:
@@ -181,7 +173,7 @@ def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, 
     mesh = DeviceMesh.from_group(group, "cpu")
 
     def extra_s(width: int, tokens: int, parallelize: Callable[[Block], object], *, part: float = 1.0) -> float:
-        walls = []
+        wall_times = []
         for change in (lambda _block: None, parallelize):
             block = Block(width)
             change(block)
@@ -189,15 +181,15 @@ def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, 
             dist.barrier(group=group)
             work()  # warm-up
             runs = max_over_ranks(group, try_s / median(_time_runs(work, MIN_RUNS)))[0]
-            walls.append(max_over_ranks(group, median(_time_runs(work, max(MIN_RUNS, int(runs)))))[0])
-        return max(0.0, walls[1] - part * walls[0])  # each rank still does this fraction of the work
+            wall_times.append(max_over_ranks(group, median(_time_runs(work, max(MIN_RUNS, int(runs)))))[0])
+        return max(0.0, wall_times[1] - part * wall_times[0])  # each rank still does this fraction of the work
 
     def shard(block: Block) -> None:
         fully_shard(block, mesh=mesh)
 
     def split(block: Block) -> None:
         plan = dict.fromkeys(("query", "key", "value", "gate", "up"), ColwiseParallel())
-        parallelize_module(block, mesh, {**plan, **dict.fromkeys(("joined", "down"), RowwiseParallel())})
+        parallelize_module(block, mesh, {**plan, **dict.fromkeys(("output", "down"), RowwiseParallel())})
 
     few, many = TOKENS
     wide = WIDTHS[-1]
@@ -253,7 +245,7 @@ class Block(nn.Module):
         super().__init__()
         wide = width * 11 // 4
         self.scales = nn.ParameterList(torch.ones(width) for _ in range(2))
-        self.query, self.key, self.value, self.joined = (nn.Linear(width, width, bias=False) for _ in range(4))
+        self.query, self.key, self.value, self.output = (nn.Linear(width, width, bias=False) for _ in range(4))
         self.gate, self.up = (nn.Linear(width, wide, bias=False) for _ in range(2))
         self.down = nn.Linear(wide, width, bias=False)
         angles = torch.outer(torch.arange(SEQ), 10_000.0 ** -(torch.arange(HEAD) % (HEAD // 2) / (HEAD // 2)))
@@ -268,7 +260,7 @@ class Block(nn.Module):
         mixed = F.scaled_dot_product_attention(
             self._apply_rotary(query), self._apply_rotary(key), value, is_causal=True
         )
-        hidden = hidden + self.joined(mixed.transpose(1, 2).flatten(2))
+        hidden = hidden + self.output(mixed.transpose(1, 2).flatten(2))
         normed = _rms_norm(hidden, self.scales[1])
         return hidden + self.down(F.silu(self.gate(normed)) * self.up(normed))
 

@@ -30,6 +30,8 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_seconds
 
 K = TypeVar("K")
+T = TypeVar("T")
+
 OUTLIER_RATIO = 1.5
 LATENCY_SLACK_S = 0.5e-3
 """Smaller latency differences are treated as scheduling noise."""
@@ -41,7 +43,6 @@ _HOST_ADVICE = "Check what else runs there, its clock and its cooling; or give i
 FORMAT = 1
 FAST_BPS = 2e8
 """An all-reduce throughput that only links within a host or a data center reach."""
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -128,8 +129,8 @@ def describe_outliers(hosts: Sequence[HostRates], links: Sequence[PairLink]) -> 
     """
     names = {host.rank: host.name for host in hosts}
     between = [link for link in links if names[link.source] != names[link.target]]
-    shown = {host.rank: f"rank {host.rank} ({host.name})" for host in hosts}
-    return _slow_links(shown, between) + _far_hosts(shown, between) + _slow_hosts(hosts)
+    labels = {host.rank: f"rank {host.rank} ({host.name})" for host in hosts}
+    return _slow_links(labels, between) + _high_latency_hosts(labels, between) + _slow_hosts(hosts)
 
 
 def outliers(values: Mapping[K, float], *, lower_is_worse: bool, slack: float = 0.0) -> list[tuple[K, float]]:
@@ -166,18 +167,18 @@ def _slow_links(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
         + _NETWORK_ADVICE
         for rank, median in slow
     ]
-    named = {rank for rank, _ in slow}
-    ways = {number: link.bandwidth_bps for number, link in enumerate(links)}
-    for number, median in outliers(ways, lower_is_worse=True):
+    slow_ranks = {rank for rank, _ in slow}
+    bandwidths = {number: link.bandwidth_bps for number, link in enumerate(links)}
+    for number, median in outliers(bandwidths, lower_is_worse=True):
         link = links[number]
-        if not named & {link.source, link.target}:
+        if not slow_ranks & {link.source, link.target}:
             where = f"{names[link.source]} to {names[link.target]}"
             comparison = f"{link.bandwidth_bps / 1e6:.3g} Mbit/s, where the median is {median / 1e6:.3g}"
             sentences.append(f"The link from {where} is slow: {comparison}. Check the route between the two.")
     return sentences
 
 
-def _far_hosts(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
+def _high_latency_hosts(names: dict[int, str], links: Sequence[PairLink]) -> list[str]:
     latencies = _median_by_rank({(link.source, link.target): link.latency_s for link in links})
     return [
         f"{names[rank]} is far away: {format_seconds(latencies[rank])} one way, where the median is "

@@ -372,7 +372,7 @@ def _agreed_path(joined: JoinedRanks | None, number: int, config: KitConfig, pla
     if joined is None:
         return own.absolute()
     number = broadcast_json(number, joined.group)  # ranks may have opened different numbers of sessions before
-    first = Path(joined.keep(f"run/{number}", str(own)))
+    first = Path(joined.share_across_restarts(f"run/{number}", str(own)))
     paths = all_gather_json([host_key(), str(_local_path(config.run.folder, first, place.rank))], joined.group)
     return Path(next(path for host, path in paths if host == host_key())).absolute()
 
