@@ -62,7 +62,7 @@ LOCAL_SWITCH_MARGIN = 0.1
 """Other local steps must be faster than the current ones by this fraction, because a change costs a sync round."""
 MAX_MERGE_STEPS = 20
 MERGE_BYTES_RATIO = 1.5
-"""Ending local steps sends this multiple of an uncompressed exchange, which may take at most `MAX_MERGE_STEPS` steps."""
+"""Ending local steps sends this multiple of an uncompressed exchange, and may take `MAX_MERGE_STEPS` at most."""
 MIN_ROUNDS = 2
 """Minimum number of sync rounds for measuring a level with local steps."""
 SETTLE_STEPS = 2

@@ -1,8 +1,8 @@
 """The compression levels of "auto", the schedule of a run's level changes, and its records in `decisions.jsonl`.
 
-To add a level, add a row to `LEVELS` or `LOCAL_STEP_LEVELS`, with the extra training steps that it costs. The latter exchange
-weight updates every H steps instead of gradients (`sync.local_steps`). docs/decisions/0010-controller.md gives the
-sources of the figures.
+To add a level, add a row with the extra training steps that it costs to `LEVELS` or `LOCAL_STEP_LEVELS`. The latter
+exchange weight updates every H steps instead of gradients (`sync.local_steps`). docs/decisions/0010-controller.md gives
+the sources of the figures.
 
 A step's level depends only on the earlier changes, so replaying them reproduces a run bitwise. This module avoids
 torch, so that planning can use it.
@@ -188,7 +188,7 @@ def within_limits(level: Level, *, max_ratio: float | None = None, min_density: 
 
 
 def initial_level(*, max_ratio: float | None, min_density: float | None) -> Level:
-    """Return the initial level unless the link is slow: the strongest compression within the limits, up to `START_CODEC`.
+    """Return the initial level for a fast link: the strongest compression within the limits, up to `START_CODEC`.
 
     Raises:
         ConfigError: If the limits exclude even plain DDP.

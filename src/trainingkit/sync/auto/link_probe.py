@@ -22,7 +22,7 @@ from trainingkit.sync.control import RowExchange
 MAX_PROBE_BYTES = 16 << 20
 SLOW_EXCHANGE_S = 0.25
 FAST_RATE = 2.5e8
-"""A link is slow if an uncompressed exchange takes over `SLOW_EXCHANGE_S`, unless it carries this many bytes per second."""
+"""A link below this rate, in bytes per second, is slow if an uncompressed exchange takes over `SLOW_EXCHANGE_S`."""
 
 
 @dataclass(frozen=True)
