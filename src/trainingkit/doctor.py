@@ -23,7 +23,7 @@ from trainingkit.cluster.interface import (
     interface_address,
     interface_variables,
 )
-from trainingkit.cluster.machine import VERSIONED, available_memory, cpu_name, describe_versions, usable_cores
+from trainingkit.cluster.machine import NUMERIC_PACKAGES, available_memory, cpu_name, describe_versions, usable_cores
 from trainingkit.cluster.probe.tcp import measure_download
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.host_group import (
@@ -78,7 +78,7 @@ def inspect_host(folder: Path) -> HostFacts:
     gpus, gpu_error = _find_gpus()
     return HostFacts(
         name=socket.gethostname(),
-        versions=describe_versions((*VERSIONED, "peft", "numba", "triton")),
+        versions=describe_versions((*NUMERIC_PACKAGES, "peft", "numba", "triton")),
         cpu=cpu_name(),
         cores=usable_cores(),
         free_memory_bytes=available_memory(),

@@ -8,7 +8,7 @@ import pytest
 from cli_inside import Command
 
 from trainingkit.advise.codec_time import read_recipe_codec
-from trainingkit.cli.advise import list_settings_to_delete, paste_line
+from trainingkit.cli.advise import list_settings_to_delete, train_options_line
 from trainingkit.config.recipe import load_recipe
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, Level, all_levels
 from trainingkit.sync.auto.policy import AutoSettings, check_auto_settings
@@ -29,7 +29,7 @@ def pasted(line: str) -> list[str]:
 )
 @pytest.mark.parametrize("level", ALL_LEVELS, ids=str)
 def test_the_options_make_a_recipe_take_the_level(level: Level, before: list[str]) -> None:
-    overrides = pasted(paste_line(level, load_recipe("default", before).sync))
+    overrides = pasted(train_options_line(level, load_recipe("default", before).sync))
     sync = load_recipe("default", [*before, *overrides]).sync
     named = read_recipe_codec(sync)
     assert named is not None and not named.index_in([level]).added
@@ -41,12 +41,12 @@ def test_the_options_make_a_recipe_take_the_level(level: Level, before: list[str
 
 def test_what_no_option_can_do_is_said() -> None:
     sync = load_recipe("default", ["sync.codec=all|int4", "sync.warmup_steps=5"]).sync
-    assert paste_line(LOCAL_STEP_LEVELS[0], sync).startswith("Take sync.warmup_steps out of the recipe")
+    assert train_options_line(LOCAL_STEP_LEVELS[0], sync).startswith("Take sync.warmup_steps out of the recipe")
     assert (
         list_settings_to_delete(LOCAL_STEP_LEVELS[0], sync) == ["sync.warmup_steps"]
         and list_settings_to_delete(ALL_LEVELS[1], sync) == []
     )
-    assert paste_line(ALL_LEVELS[1], sync).startswith("For trainingkit train: --set ")
+    assert train_options_line(ALL_LEVELS[1], sync).startswith("For trainingkit train: --set ")
 
 
 def test_the_last_line_is_taken_by_a_dry_run(command: Command) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ranks.cli import run_cli
-from trainingkit.cluster.peak_memory import PEAKS
+from trainingkit.cluster.peak_memory import CLEAR_REFS
 
 BLOCK_BYTES = 128 << 20
 PROGRAM = f"""
@@ -25,7 +25,7 @@ print(peak_bytes(cpu) - before)
 """
 
 
-@pytest.mark.skipif(not PEAKS.exists(), reason="this kernel cannot reset the peak")
+@pytest.mark.skipif(not CLEAR_REFS.exists(), reason="this kernel cannot reset the peak")
 def test_the_peak_includes_freed_memory_until_it_is_reset(tmp_path: Path) -> None:
     """A new process maps the block itself, so neither earlier tests nor malloc affect the result."""
     done = run_cli(["-c", PROGRAM], cwd=tmp_path, command=(sys.executable,))

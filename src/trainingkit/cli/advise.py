@@ -282,7 +282,7 @@ def _option_error(option: str, found: object, expected: str, next_step: str) -> 
     )
 
 
-def overrides_of(level: Level, sync: SyncSection) -> list[str]:
+def level_overrides(level: Level, sync: SyncSection) -> list[str]:
     """Return the `--set` overrides that change the recipe's `sync` section to this level."""
     changes: dict[str, object] = {"codec": level.setting}
     # Settings that are already on are repeated, because they may come from flags of the codec that is replaced.
@@ -310,9 +310,9 @@ def script_line(level: Level, sync: SyncSection) -> str:
     return f'In a script: trainingkit.compress(model, "{level.setting}"{normalise}{embeddings}{optimizer})'
 
 
-def paste_line(level: Level, sync: SyncSection) -> str:
+def train_options_line(level: Level, sync: SyncSection) -> str:
     """Format the shell options for this level, and any recipe edits that are also needed."""
-    options = " ".join(f"--set {shlex.quote(text)}" for text in overrides_of(level, sync))
+    options = " ".join(f"--set {shlex.quote(text)}" for text in level_overrides(level, sync))
     if obsolete := list_settings_to_delete(level, sync):
         return f"Take {' and '.join(obsolete)} out of the recipe; then, for trainingkit train: {options}"
     return f"For trainingkit train: {options}"
@@ -337,7 +337,9 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
         "" if all(row.allowed for row in advice.rows) else f"{UNPROVEN_MARK} is used only once a run has proved stable"
     )
     print_table(Table("Predicted time of a step with each compression", COLUMNS, rows, note))
-    options = [] if advice.keeps_own else [line(advice.chosen.level, sync) for line in (script_line, paste_line)]
+    options = (
+        [] if advice.keeps_own else [line(advice.chosen.level, sync) for line in (script_line, train_options_line)]
+    )
     sys.stdout.write("\n".join([RANKING_NOTE, *advice.sentences, *options]) + "\n")
 
 
@@ -351,7 +353,7 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
         "rho": advice.rho,
         "sentences": list(advice.sentences),
         "keeps_own": advice.keeps_own,
-        "set": [] if advice.keeps_own else overrides_of(advice.chosen.level, sync),
+        "set": [] if advice.keeps_own else level_overrides(advice.chosen.level, sync),
         "take_out": [] if advice.keeps_own else list_settings_to_delete(advice.chosen.level, sync),
         "ranks": situation.ranks,
         "none_s": situation.none_s,

@@ -143,9 +143,9 @@ def show_reading(line: str) -> None:
 
 
 def _spans_hosts(place: Place) -> bool:
-    from trainingkit.cluster.interface import LOCAL  # imports psutil, which --help does not need
+    from trainingkit.cluster.interface import LOCAL_ADDRESSES  # imports psutil, which --help does not need
 
-    return place.master_addr not in LOCAL
+    return place.master_addr not in LOCAL_ADDRESSES
 
 
 def _place() -> Place:

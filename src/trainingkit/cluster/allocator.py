@@ -14,10 +14,10 @@ from trainingkit.core.logging import LOG
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 M_MMAP_MAX = -4
-LARGEST_MMAP_THRESHOLD = 32 << 20
+MAX_MMAP_THRESHOLD = 32 << 20
 """The largest value that glibc accepts on 64-bit systems (DEFAULT_MMAP_THRESHOLD_MAX in malloc.c)."""
-SMALLEST_RETURNED = 1 << 20
-NEVER = -1
+MIN_RETURNED_BYTES = 1 << 20
+NEVER_TRIM = -1
 """The trim threshold that disables trimming; see mallopt(3)."""
 
 
@@ -29,7 +29,7 @@ def keep_freed_memory() -> bool:
     Returns:
         Whether the settings were applied. C libraries other than glibc are not changed.
     """
-    return _set_thresholds(LARGEST_MMAP_THRESHOLD, NEVER)
+    return _set_thresholds(MAX_MMAP_THRESHOLD, NEVER_TRIM)
 
 
 def keep_all_freed_memory() -> None:
@@ -46,7 +46,7 @@ def return_freed_memory() -> bool:
     Returns:
         Whether the settings were applied.
     """
-    return _set_thresholds(SMALLEST_RETURNED, SMALLEST_RETURNED)
+    return _set_thresholds(MIN_RETURNED_BYTES, MIN_RETURNED_BYTES)
 
 
 def return_free_pages() -> None:

@@ -19,7 +19,7 @@ from trainingkit.cluster.machine import CGROUP_ROOT
 from trainingkit.core.errors import ClusterError, ConfigError
 
 PERIOD_US = 10_000
-LEAST_QUOTA_US = 1_000
+MIN_QUOTA_US = 1_000
 """The kernel's minimum quota. Smaller shares use a longer period instead."""
 _NEEDS_ROOT = "Run it as root on the machine itself, or in a container that may write to /sys/fs/cgroup."
 
@@ -42,7 +42,7 @@ class CpuCap:
 
     def change(self, share: float) -> None:
         """Set the limit, in cores. Raise `ConfigError` if it is not positive."""
-        quota_us, period_us = quota_of(share)
+        quota_us, period_us = quota_and_period(share)
         if (self._folder / "cpu.max").exists():
             (self._folder / "cpu.max").write_text(f"{quota_us} {period_us}")
             return
@@ -69,7 +69,7 @@ def capped(pid: int, share: float, *, root: Path = CGROUP_ROOT, proc: Path = Pat
         ConfigError: If `share` is not positive.
         ClusterError: If the process does not exist, or a CPU cgroup cannot be created.
     """
-    quota_of(share)
+    quota_and_period(share)
     original, parent = _find_cgroups(pid, root, proc)
     folder = parent / f"trainingkit-cap-{pid}-{os.getpid()}"
     cap = CpuCap(folder, original)
@@ -90,7 +90,7 @@ def capped(pid: int, share: float, *, root: Path = CGROUP_ROOT, proc: Path = Pat
         yield cap
 
 
-def quota_of(share: float) -> tuple[int, int]:
+def quota_and_period(share: float) -> tuple[int, int]:
     """Return the CPU quota and its period, in microseconds.
 
     >>> quota_of(0.25), quota_of(0.05)
@@ -104,8 +104,8 @@ def quota_of(share: float) -> tuple[int, int]:
             expected="a number of cores above 0",
             next_step="Pass for example 0.25 for a quarter of a core.",
         )
-    period_us = max(PERIOD_US, round(LEAST_QUOTA_US / share))
-    return max(LEAST_QUOTA_US, round(share * period_us)), period_us
+    period_us = max(PERIOD_US, round(MIN_QUOTA_US / share))
+    return max(MIN_QUOTA_US, round(share * period_us)), period_us
 
 
 def _find_cgroups(pid: int, root: Path, proc: Path) -> tuple[Path, Path]:

@@ -25,7 +25,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.device import CudaDevices, find_cuda, gpu_uuid, set_current_device
 
 CPU = torch.device("cpu")
-SIDE = 8
+TEST_MATRIX_SIZE = 8
 
 
 @dataclass(frozen=True)
@@ -84,12 +84,12 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
 def try_device(device: torch.device) -> str | None:
     """Run a small matmul on the device. Return a description of the failure, or None."""
     try:
-        ones = torch.ones(SIDE, SIDE, device=device)
+        ones = torch.ones(TEST_MATRIX_SIZE, TEST_MATRIX_SIZE, device=device)
         total = float((ones @ ones).sum())
     except Exception as error:  # torch raises AssertionError, RuntimeError and others of its own
         lines = str(error).strip().splitlines()
         return lines[0].rstrip(".") if lines else type(error).__name__
-    return None if total == SIDE**3 else f"it computes {total:g} where {SIDE**3} is right"
+    return None if total == TEST_MATRIX_SIZE**3 else f"it computes {total:g} where {TEST_MATRIX_SIZE**3} is right"
 
 
 def _visible_devices_key(count: int, local_ranks: int) -> str:

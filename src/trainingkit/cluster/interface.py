@@ -20,7 +20,7 @@ GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
 ROUTES = Path("/proc/net/route")
 LOOPBACK = "127.0.0.1"
-LOCAL = ("localhost", "127.0.0.1", "::1", "")
+LOCAL_ADDRESSES = ("localhost", "127.0.0.1", "::1", "")
 
 
 @contextlib.contextmanager
@@ -52,7 +52,7 @@ def find_interface(master_addr: str) -> str | None:
 
     On rank 0's host the name may resolve to loopback. The default route's interface is used in that case.
     """
-    if master_addr in LOCAL:
+    if master_addr in LOCAL_ADDRESSES:
         return None
     source = source_address(master_addr)
     if source is None:

@@ -1,7 +1,7 @@
 """Find islands, which are groups of ranks connected by fast links, by single-linkage clustering.
 
 The edges of the minimum spanning tree (Kruskal 1956) are sorted by cost, and cut at the last point where the cost jumps
-by a factor of at least `RATIO`. Costs within an island may vary freely. Takes O(N^2 log N) time.
+by a factor of at least `MIN_COST_RATIO`. Costs within an island may vary freely. Takes O(N^2 log N) time.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from dataclasses import dataclass
 
 from trainingkit.core.errors import ConfigError
 
-RATIO = 4.0
+MIN_COST_RATIO = 4.0
 """The minimum ratio of the cost between islands to the cost within them."""
-FEWEST_RANKS = 4
+MIN_RANKS = 4
 """The smallest useful layout is two islands of two ranks."""
 SAMPLE_BYTES = 256 << 10
 """A link's cost is the time to send this many bytes, which combines latency and bandwidth."""
@@ -109,12 +109,12 @@ def find_islands(costs_s: Sequence[Sequence[float]]) -> DetectedIslands:
             labels.append([label[a] if each == label[b] else each for each in label])
     if not tree:
         return DetectedIslands(Islands.flat(ranks), "there is one rank only")
-    cut = max((edge for edge in range(1, len(tree)) if tree[edge] / tree[edge - 1] >= RATIO), default=0)
+    cut = max((edge for edge in range(1, len(tree)) if tree[edge] / tree[edge - 1] >= MIN_COST_RATIO), default=0)
     if not cut:
         return DetectedIslands(
             Islands.flat(ranks),
             f"{SAMPLE_BYTES >> 10} kB take {tree[0] * 1e3:.3g} to {tree[-1] * 1e3:.3g} ms between nearest ranks, and "
-            f"no step from one to the next is {RATIO:g} times",
+            f"no step from one to the next is {MIN_COST_RATIO:g} times",
         )
     label, inside, between = labels[cut], tree[cut - 1], tree[cut]
     islands = Islands.from_groups([rank for rank in range(ranks) if label[rank] == island] for island in set(label))

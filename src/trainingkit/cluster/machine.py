@@ -25,7 +25,7 @@ CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-VERSIONED = ("trainingkit", "torch", "transformers", "numpy")
+NUMERIC_PACKAGES = ("trainingkit", "torch", "transformers", "numpy")
 CPU_STAGING_BYTES = 64 << 20
 """The default limit of `snapshot.staging` on a CPU, where staging competes with training for memory."""
 AVAILABLE_FRACTION = 0.5
@@ -44,7 +44,7 @@ def describe_machine() -> dict[str, Any]:
     }
 
 
-def describe_versions(packages: Iterable[str] = VERSIONED) -> dict[str, str]:
+def describe_versions(packages: Iterable[str] = NUMERIC_PACKAGES) -> dict[str, str]:
     """Return the versions of Python and of packages, by default those that affect numerical results."""
     return {"python": platform.python_version(), **{name: _version(name) for name in packages}}
 

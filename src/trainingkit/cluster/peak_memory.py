@@ -10,9 +10,9 @@ from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.device import peak_allocated_bytes, reset_peak_allocated
 
 STATUS = Path("/proc/self/status")
-PEAKS = Path("/proc/self/clear_refs")
-FORGET_PEAK = "5"
-"""Writing this to `PEAKS` resets the peak resident size; see proc(5)."""
+CLEAR_REFS = Path("/proc/self/clear_refs")
+RESET_PEAK = "5"
+"""Writing this to `CLEAR_REFS` resets the peak resident size; see proc(5)."""
 _lifetime_peak = {"VmHWM": 0}
 
 
@@ -64,7 +64,7 @@ def _reset_resident_peak() -> bool:
     lifetime_peak_bytes()
     return_free_pages()
     try:
-        PEAKS.write_text(FORGET_PEAK)
+        CLEAR_REFS.write_text(RESET_PEAK)
     except OSError:
         return False
     return True

@@ -38,7 +38,7 @@ from trainingkit.cluster.rank import Place
 from trainingkit.compat.distributed import PrefixStore, Store, default_store
 from trainingkit.core.errors import ClusterError
 
-MET = "met"
+JOINED_KEY = "met"
 """The store key that is set after the job's first rendezvous."""
 _SERVED: dict[int, Store] = {}
 """The stores that this process serves, by port. They are never closed, because peers and later runs may use them."""
@@ -150,7 +150,7 @@ def find_ranks(place: Place, *, join_s: float) -> Rendezvous | None:
         _check_job(job_store, place, join_s)
     missing = partial(_missing_ranks_error, place=place, join_s=join_s)
     name = join_round(job_store, place.rank, place.world_size, deadline_s=join_s, missing=missing)
-    job_store.set(MET, "1")
+    job_store.set(JOINED_KEY, "1")
     rendezvous = Rendezvous(place, PrefixStore(name, job_store), job_store)
     hosts = rendezvous.collect("host", host_key())
     _HOST_NAMES[:] = [host.partition(" ")[0] for host in hosts]
@@ -173,7 +173,7 @@ def joined_before(place: Place, *, join_s: float) -> bool:
     """
     if place.alone or not place.agent_store:
         return place.max_restarts > 0
-    return PrefixStore("trainingkit", _open_store(place, join_s)).check([MET])
+    return PrefixStore("trainingkit", _open_store(place, join_s)).check([JOINED_KEY])
 
 
 def has_joined() -> bool:

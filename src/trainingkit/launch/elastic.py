@@ -32,7 +32,7 @@ POLL_S = 0.1
 
 
 @dataclass
-class WorkerEnds:
+class WorkerResults:
     """The outcomes and crashes of some workers, by the ranks with which they started."""
 
     outcomes: dict[int, Outcome] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class ElasticJob:
         """Where a new worker can reach the members."""
         return [Address(member.ip, member.port) for member in self.members]
 
-    def run(self, pool: WorkerPool, should_kill: Callable[[], bool], on_change: Callable[[], None]) -> WorkerEnds:
+    def run(self, pool: WorkerPool, should_kill: Callable[[], bool], on_change: Callable[[], None]) -> WorkerResults:
         """Start the workers, wait for them, and return how they ended.
 
         Workers without which the run has continued are omitted.
@@ -71,7 +71,7 @@ class ElasticJob:
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.
             on_change: Called after `members` has changed.
         """
-        ends, fatal = WorkerEnds(), None
+        ends, fatal = WorkerResults(), None
         with tempfile.TemporaryDirectory() as reports:
             self._elastic = replace(self._elastic, reports=reports)
             for local_rank in range(pool.size):
@@ -82,7 +82,7 @@ class ElasticJob:
                     on_change()
                 if not self.members and should_kill():
                     pool.stop(signal.SIGKILL)
-                    fatal = fatal or WorkerEnds()
+                    fatal = fatal or WorkerResults()
                 for worker in pool.poll():
                     end = self._read_end(worker, pool.first_rank + worker.local_rank)
                     if fatal is None and not self._continues_without(worker, end, pool):
@@ -93,7 +93,7 @@ class ElasticJob:
                     ends.outcomes |= end.outcomes
                     ends.crashed |= end.crashed
         finished = {rank: each for rank, each in ends.outcomes.items() if each.status != "failed"}
-        return fatal or (WorkerEnds(finished) if finished else ends)
+        return fatal or (WorkerResults(finished) if finished else ends)
 
     def _read_members(self, workers: Sequence[Worker]) -> bool:
         """Update `members` from the workers' newest report, and return whether they have changed."""
@@ -102,12 +102,12 @@ class ElasticJob:
         before, self.members = self.members, parse_body(list[Member], newest) if newest else self.members
         return self.members != before
 
-    def _read_end(self, worker: Worker, rank: int) -> WorkerEnds:
+    def _read_end(self, worker: Worker, rank: int) -> WorkerResults:
         if report := self._elastic.read_report(worker.process.pid, "outcome"):
-            return WorkerEnds({rank: Outcome(**report)})
-        return WorkerEnds(crashed={rank: describe_exit(worker.process.poll())})
+            return WorkerResults({rank: Outcome(**report)})
+        return WorkerResults(crashed={rank: describe_exit(worker.process.poll())})
 
-    def _continues_without(self, worker: Worker, end: WorkerEnds, pool: WorkerPool) -> bool:
+    def _continues_without(self, worker: Worker, end: WorkerResults, pool: WorkerPool) -> bool:
         """Handle a worker's end, and return False if this host's other workers must stop too."""
         failure = next((each for each in end.outcomes.values() if each.status == "failed"), None)
         if pool.signal is not None or not (failure or end.crashed):

@@ -40,7 +40,7 @@ from trainingkit.device import find_cuda
 if TYPE_CHECKING:
     from trainingkit.config.recipe import Recipe
 
-DISABLE = "TRAININGKIT_NO_FORK"
+NO_FORK_VARIABLE = "TRAININGKIT_NO_FORK"
 """If this environment variable is set, every worker starts as a new interpreter."""
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
 FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
@@ -140,7 +140,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
         preload: Modules that only the workers need. The server imports them in the background.
     """
     stop_fork_server()
-    if not sys.platform.startswith("linux") or os.environ.get(DISABLE):
+    if not sys.platform.startswith("linux") or os.environ.get(NO_FORK_VARIABLE):
         return
     sys.stdout.flush()
     sys.stderr.flush()

@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import HashStore
 from ranks import Context, Fault, Pool, RankFailed
 from ranks.polling import until
 from trainingkit.cluster.interface import own_address
-from trainingkit.cluster.membership.liveness import KEY, PeerWatch
+from trainingkit.cluster.membership.liveness import STORE_KEY, PeerWatch
 from trainingkit.core.errors import PeerLost, StepError
 
 LOCAL = own_address("")
@@ -87,7 +87,7 @@ def test_slow_ranks_and_uneven_ends_are_no_loss(pool: Pool, order: list[int]) ->
 def test_a_stranger_is_not_taken_for_a_rank() -> None:
     store = HashStore()
     first = PeerWatch(store, 0, address=LOCAL, on_lost=lambda _rank: None)
-    address, port = json.loads(store.get(KEY))[:2]
+    address, port = json.loads(store.get(STORE_KEY))[:2]
     with socket.create_connection((address, port)) as stranger:
         stranger.sendall(bytes(22))
         assert stranger.recv(1) == b""

@@ -25,7 +25,7 @@ from typing import Any, Literal
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import CONFIDENCE, RESAMPLES, Interval, median_interval
-from trainingkit.cluster.machine import VERSIONED, describe_versions
+from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.codec import Codec, message_bytes, parse
 from trainingkit.codec.packings import PACKINGS
 from trainingkit.codec.quantizers import QUANTIZERS
@@ -188,7 +188,7 @@ def summarize(settings: CodecSettings, timings: Timings) -> Result:
         checks, rows = _summarize_gpu(timings.seconds, settings.size_bytes // 4)
         return make_result("codec", checks=checks, rows=rows, facts={"device": timings.gpu, **facts})
     checks, rows = _summarize_cpu(timings, settings.size_bytes)
-    versions = describe_versions((*VERSIONED, "numba"))
+    versions = describe_versions((*NUMERIC_PACKAGES, "numba"))
     return make_result("codec", checks=checks, rows=rows, facts={"threads": 1, **facts}, versions=versions)
 
 

@@ -46,12 +46,12 @@ RETRY_S = (0.02, 0.5)
 
 CONNECT_S = 20.0
 HELLO_S = 2.0
-ENDING_S = 0.5
+EXIT_DELAY_S = 0.5
 """The time that an exiting process may need to close all its sockets."""
-KEY = "peerwatch"
+STORE_KEY = "peerwatch"
 """The store key of rank 0's address and the job's token."""
 TOKEN_BYTES = 16
-LEFT = -1
+CLEAN_EXIT = -1
 """Sent instead of a lost rank's number when the sender exits normally."""
 
 _NUMBER = struct.Struct("!i")
@@ -349,10 +349,10 @@ class PeerWatch(LivenessService):
         if rank == 0:
             self._token = secrets.token_bytes(TOKEN_BYTES)
             super().__init__(listen(Address(address, 0)), name="peerwatch")
-            store.set(KEY, json.dumps([address, bound_address(self._listener).port, self._token.hex()]))
+            store.set(STORE_KEY, json.dumps([address, bound_address(self._listener).port, self._token.hex()]))
             self.start()
         else:
-            host, port, token = json.loads(store.get(KEY))
+            host, port, token = json.loads(store.get(STORE_KEY))
             self._token = bytes.fromhex(token)
             super().__init__(listen(Address(source_address(host) or LOOPBACK, 0)), name="peerwatch")
             self.start()
@@ -387,7 +387,7 @@ class PeerWatch(LivenessService):
             failed: Report this rank as lost to the others, even if its process keeps running.
         """
         if not (failed or self._is_closed):
-            self._call(self._send, LEFT)
+            self._call(self._send, CLEAN_EXIT)
         self._is_closed = True
         self.stop(CONNECT_S)  # `on_lost` may never return
 
@@ -416,7 +416,7 @@ class PeerWatch(LivenessService):
         with contextlib.suppress(OSError, EOFError):
             (report,) = _NUMBER.unpack(await reader.readexactly(_NUMBER.size))
         self._disconnect(writer)
-        if self.lost is not None or report == LEFT:
+        if self.lost is not None or report == CLEAN_EXIT:
             return
         if report is None and not _has_exited(address):
             LOG.warning("the idle connection to rank %d was closed, but that rank is still running", rank)
@@ -451,7 +451,7 @@ def _has_exited(address: Address) -> bool:
     for _ in range(3):
         try:
             with connect(address, timeout_s=CONNECT_S) as probe:
-                probe.settimeout(ENDING_S)
+                probe.settimeout(EXIT_DELAY_S)
                 probe.recv(1)
         except ConnectionRefusedError:
             return True

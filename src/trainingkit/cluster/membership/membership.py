@@ -46,10 +46,10 @@ from trainingkit.device import is_gpu
 
 ELASTIC_VARIABLE = "TRAININGKIT_ELASTIC"
 """The environment variable that passes an `Elastic` to the workers, as JSON."""
-JOIN = "TRAININGKIT_JOIN"
+JOIN_VARIABLE = "TRAININGKIT_JOIN"
 """The environment variable that makes a script join a running job, at a member's IP:PORT."""
 
-NAME_AFTER_S = 3.0
+REPORT_AFTER_S = 3.0
 """The silence after which a peer is reported to the user."""
 POLL_S = 0.25
 REMINDER_S = 60.0
@@ -282,7 +282,7 @@ class Membership:
             Dropped: If the others have continued without this worker.
         """
         assert self.elastic is not None
-        heartbeats, began_s, reminded_s = self._heartbeats, time.monotonic(), NAME_AFTER_S - REMINDER_S
+        heartbeats, began_s, reminded_s = self._heartbeats, time.monotonic(), REPORT_AFTER_S - REMINDER_S
         with heartbeats.changed:
             heartbeats.publish(replace(heartbeats.status, phase=phase))
             while True:
@@ -364,14 +364,14 @@ class Membership:
         return self._heartbeats.is_lost(peer) or (peer.status is not None and has_abandoned(peer.status, self.roster))
 
     def _report_silent(self, members: Sequence[Peer]) -> None:
-        silent = [peer for peer in members if not peer.exited and peer.silent_s >= NAME_AFTER_S]
-        returned = [peer for peer in members if peer.member.id in self._silent_ids and peer.silent_s < NAME_AFTER_S]
+        silent = [peer for peer in members if not peer.exited and peer.silent_s >= REPORT_AFTER_S]
+        returned = [peer for peer in members if peer.member.id in self._silent_ids and peer.silent_s < REPORT_AFTER_S]
         if any(peer.member.id not in self._silent_ids for peer in silent):
             self._silent_ids |= {peer.member.id for peer in silent}
             limit = (
                 f" It is dropped after {format_seconds(self._grace_s)} (membership.grace_s)." if self.elastic else ""
             )
-            self._notify_about(f"Waiting for {{}}: no heartbeat for {NAME_AFTER_S:g} s.{limit}", silent)
+            self._notify_about(f"Waiting for {{}}: no heartbeat for {REPORT_AFTER_S:g} s.{limit}", silent)
         if returned:
             self._silent_ids -= {peer.member.id for peer in returned}
             self._notify_about("The heartbeats of {} are back.", returned)
@@ -392,7 +392,7 @@ class Membership:
 
     def _notify_about(self, template: str, peers: Sequence[Peer]) -> None:
         members = [peer.member for peer in peers]
-        self.notify(template.format(describe(members, self.roster)), host_names(members))
+        self.notify(template.format(describe_members(members, self.roster)), host_names(members))
 
 
 def host_names(members: Iterable[Member]) -> list[str]:
@@ -400,7 +400,7 @@ def host_names(members: Iterable[Member]) -> list[str]:
     return list({member.host_id: printable(member.host) for member in members}.values())
 
 
-def describe(members: Sequence[Member], roster: Roster) -> str:
+def describe_members(members: Sequence[Member], roster: Roster) -> str:
     """Name members by host, with their ranks in `roster`, as in "h1 (ranks 2, 3) and h2 (rank 4)"."""
     parts = []
     for host_id, name in {member.host_id: printable(member.host) for member in members}.items():

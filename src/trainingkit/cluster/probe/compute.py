@@ -36,7 +36,7 @@ HOST_TRIAL_S = 0.15
 
 WIDTHS = (128, 512)
 TOKENS = (32, 256)
-HEAD = 64
+HEAD_DIM = 64
 SEQ = 32
 """The sequence length. It is short because the cost of attention is estimated from matmul speed instead."""
 TRAINING_TRIAL_S = 0.5
@@ -195,7 +195,7 @@ def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, 
     wide = WIDTHS[-1]
     overheads = {"shard": _fit_line(*((49 * width**2, extra_s(width, few, shard)) for width in WIDTHS))}
     ranks = dist.get_world_size(group)
-    if (wide // HEAD) % ranks == 0:
+    if (wide // HEAD_DIM) % ranks == 0:
         points = ((4 * tokens * wide, extra_s(wide, tokens, split, part=1 / ranks)) for tokens in (few, many))
         overheads["split"] = _fit_line(*points)
     return overheads
@@ -248,14 +248,16 @@ class Block(nn.Module):
         self.query, self.key, self.value, self.output = (nn.Linear(width, width, bias=False) for _ in range(4))
         self.gate, self.up = (nn.Linear(width, wide, bias=False) for _ in range(2))
         self.down = nn.Linear(wide, width, bias=False)
-        angles = torch.outer(torch.arange(SEQ), 10_000.0 ** -(torch.arange(HEAD) % (HEAD // 2) / (HEAD // 2)))
+        angles = torch.outer(
+            torch.arange(SEQ), 10_000.0 ** -(torch.arange(HEAD_DIM) % (HEAD_DIM // 2) / (HEAD_DIM // 2))
+        )
         self.cosine, self.sine = angles.cos(), angles.sin()
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
         """Transform hidden states of shape [samples, SEQ, width]."""
         normed = _rms_norm(hidden, self.scales[0])
         query, key, value = (
-            layer(normed).unflatten(-1, (-1, HEAD)).transpose(1, 2) for layer in (self.query, self.key, self.value)
+            layer(normed).unflatten(-1, (-1, HEAD_DIM)).transpose(1, 2) for layer in (self.query, self.key, self.value)
         )
         mixed = F.scaled_dot_product_attention(
             self._apply_rotary(query), self._apply_rotary(key), value, is_causal=True

@@ -22,7 +22,7 @@ from torch.utils.data import DistributedSampler
 from trainingkit.cluster import groups
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.garbage_collection import unfreeze_gc
-from trainingkit.cluster.membership.membership import JOIN, POLL_S, REMINDER_S, Dropped, Membership
+from trainingkit.cluster.membership.membership import JOIN_VARIABLE, POLL_S, REMINDER_S, Dropped, Membership
 from trainingkit.cluster.membership.roster import Member, Phase, Roster
 from trainingkit.cluster.network import Address
 from trainingkit.core.errors import ClusterError, PeerLost
@@ -97,7 +97,9 @@ class MembershipChanges:
         self._offer_downloads(runtime)
         if not self._elastic.host_id:  # otherwise the launcher says how to join
             own = self._membership.member
-            self._events.notify("membership", f"To add a worker, start it with {JOIN}={Address(own.ip, own.port)}")
+            self._events.notify(
+                "membership", f"To add a worker, start it with {JOIN_VARIABLE}={Address(own.ip, own.port)}"
+            )
 
     def join(self) -> None:
         """Download the state of a running job, wait to be admitted, and install the first runtime."""

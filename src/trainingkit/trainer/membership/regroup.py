@@ -27,7 +27,7 @@ from torch.distributed import ProcessGroup
 from trainingkit.cluster import groups
 from trainingkit.cluster.disks import detect_disks
 from trainingkit.cluster.groups import GROUP_SOCKETS
-from trainingkit.cluster.membership.membership import Membership, describe, host_names
+from trainingkit.cluster.membership.membership import Membership, describe_members, host_names
 from trainingkit.cluster.membership.roster import Member, Roster
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.network import Address, connect_store
@@ -283,9 +283,11 @@ def report_change(
     if left and before:
         reason = "exited" if all(map(membership.has_exited, left)) else "silent"
         how = "has exited" if reason == "exited" else "does not answer and was dropped"
-        changes.append(("leave", f"{describe(left, before)} {how}.", {"hosts": host_names(left), "reason": reason}))
+        changes.append(
+            ("leave", f"{describe_members(left, before)} {how}.", {"hosts": host_names(left), "reason": reason})
+        )
     if joined:
-        changes.append(("join", f"{describe(joined, now)} has joined.", {"hosts": host_names(joined)}))
+        changes.append(("join", f"{describe_members(joined, now)} has joined.", {"hosts": host_names(joined)}))
     for event, text, more in changes or [("regroup", "The workers have reconnected.", {"hosts": []})]:
         events.defer(event, f"{text} {ending}", detail=detail | more)
     if replica.received_bytes:

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, keep_freed_memory, return_free_pages
+from trainingkit.cluster.allocator import MAX_MMAP_THRESHOLD, keep_freed_memory, return_free_pages
 from trainingkit.compat.tensors import TorchDispatchMode, storage_key, tree_leaves
 from trainingkit.models.deferred import DeferredTensor
 
@@ -238,7 +238,7 @@ class GlibcHeap(Heap):
 
     def allocate(self, size: int) -> int:
         """Allocate a block. If an address space limit prevents that, count it as mmapped."""
-        if size < LARGEST_MMAP_THRESHOLD:
+        if size < MAX_MMAP_THRESHOLD:
             refused = self._libc.posix_memalign(ctypes.byref(self._pointer), ALIGNMENT, size)
             if not refused and self._pointer.value:
                 return self._pointer.value

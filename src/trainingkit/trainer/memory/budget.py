@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from trainingkit.cluster.allocator import LARGEST_MMAP_THRESHOLD, return_freed_memory
+from trainingkit.cluster.allocator import MAX_MMAP_THRESHOLD, return_freed_memory
 from trainingkit.cluster.peak_memory import peak_bytes, reset_peak
 from trainingkit.compat.tensors import never_compiled, tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.config.recipe import KitConfig, Recipe
@@ -261,7 +261,7 @@ def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> Non
     costs one page fault per page and micro-batch.
     """
     for module in model.modules():
-        if isinstance(module, nn.Embedding) and module.weight.is_cpu and module.weight.nbytes >= LARGEST_MMAP_THRESHOLD:
+        if isinstance(module, nn.Embedding) and module.weight.is_cpu and module.weight.nbytes >= MAX_MMAP_THRESHOLD:
             module.register_forward_hook(partial(_hook_output, release))
 
 

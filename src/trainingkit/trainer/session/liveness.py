@@ -17,7 +17,7 @@ from trainingkit.cluster.groups import abort_collectives
 from trainingkit.cluster.interface import GLOO_VARIABLE, interface_variables, own_address
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.membership.liveness import lost_rank_error
-from trainingkit.cluster.membership.membership import JOIN, Elastic, Membership, Notify
+from trainingkit.cluster.membership.membership import JOIN_VARIABLE, Elastic, Membership, Notify
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import DEFAULT_PORT, parse_address
 from trainingkit.cluster.rank import OWN_LAUNCH, Place, find_place
@@ -43,11 +43,11 @@ def find_elastic(config: KitConfig) -> Elastic | None:
     """
     if OWN_LAUNCH in os.environ:
         return Elastic.from_environment()
-    join = (parse_address(os.environ[JOIN], field=JOIN),) if os.environ.get(JOIN) else ()
+    join = (parse_address(os.environ[JOIN_VARIABLE], field=JOIN_VARIABLE),) if os.environ.get(JOIN_VARIABLE) else ()
     if not (config.membership.min_hosts and continues_in_process(config)):
         if join:
             raise ConfigError(
-                f"{JOIN} is set, but the members of this run are fixed.",
+                f"{JOIN_VARIABLE} is set, but the members of this run are fixed.",
                 field="membership.min_hosts",
                 next_step="Set membership.min_hosts on all hosts, and use whole replicas.",
             )

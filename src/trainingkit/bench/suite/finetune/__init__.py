@@ -36,7 +36,7 @@ from trainingkit.bench.paired import order
 from trainingkit.bench.result import Check, Result, make_check, make_result, read, write
 from trainingkit.bench.stats import FEWEST, Interval, figure_interval
 from trainingkit.bench.workers import STOPPED
-from trainingkit.cluster.machine import VERSIONED, describe_versions
+from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.files import check_json_path
@@ -316,7 +316,7 @@ def summarize(settings: FinetuneSettings, measured: Measurements) -> Result:
         rows=rows,
         facts=facts | {"launches": [asdict(each) for each in launches]},
         notes=[*remarks, *measured.notes],
-        versions=describe_versions((*VERSIONED, "trl", "peft")),
+        versions=describe_versions((*NUMERIC_PACKAGES, "trl", "peft")),
     )
 
 

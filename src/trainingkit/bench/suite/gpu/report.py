@@ -11,7 +11,7 @@ from typing import Any, Literal
 from pydantic import BaseModel
 
 from trainingkit.bench.result import write_output
-from trainingkit.cluster.machine import VERSIONED, describe_machine, describe_versions
+from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_machine, describe_versions
 
 INT4 = "all|int4(block=64)"
 VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_SOCKET_IFNAME", "NCCL_P2P_DISABLE", "PYTORCH_ALLOC_CONF", "CC")
@@ -111,7 +111,7 @@ class Report(BaseModel):
             command=command,
             date=datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC"),
             machine=describe_machine(),
-            versions=describe_versions((*VERSIONED, "triton")),
+            versions=describe_versions((*NUMERIC_PACKAGES, "triton")),
             environment={name: os.environ[name] for name in VARIABLES if name in os.environ},
             checks={name: CheckResult(status="not run") for name in names},
         )
