@@ -337,9 +337,8 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
         "" if all(row.allowed for row in advice.rows) else f"{UNPROVEN_MARK} is used only once a run has proved stable"
     )
     print_table(Table("Predicted time of a step with each compression", COLUMNS, rows, note))
-    options = (
-        [] if advice.keeps_own else [line(advice.chosen.level, sync) for line in (script_line, train_options_line)]
-    )
+    level = advice.chosen.level
+    options = [] if advice.keeps_own else [script_line(level, sync), train_options_line(level, sync)]
     sys.stdout.write("\n".join([RANKING_NOTE, *advice.sentences, *options]) + "\n")
 
 

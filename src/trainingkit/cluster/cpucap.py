@@ -93,7 +93,7 @@ def capped(pid: int, share: float, *, root: Path = CGROUP_ROOT, proc: Path = Pat
 def quota_and_period(share: float) -> tuple[int, int]:
     """Return the CPU quota and its period, in microseconds.
 
-    >>> quota_of(0.25), quota_of(0.05)
+    >>> quota_and_period(0.25), quota_and_period(0.05)
     ((2500, 10000), (1000, 20000))
     """
     if not 0 < share < float("inf"):

@@ -71,7 +71,7 @@ class ElasticJob:
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.
             on_change: Called after `members` has changed.
         """
-        ends, fatal = WorkerResults(), None
+        results, fatal = WorkerResults(), None
         with tempfile.TemporaryDirectory() as reports:
             self._elastic = replace(self._elastic, reports=reports)
             for local_rank in range(pool.size):
@@ -84,16 +84,16 @@ class ElasticJob:
                     pool.stop(signal.SIGKILL)
                     fatal = fatal or WorkerResults()
                 for worker in pool.poll():
-                    end = self._read_end(worker, pool.first_rank + worker.local_rank)
-                    if fatal is None and not self._continues_without(worker, end, pool):
-                        fatal = end
+                    result = self._read_result(worker, pool.first_rank + worker.local_rank)
+                    if fatal is None and not self._continues_without(worker, result, pool):
+                        fatal = result
                         pool.stop(signal.SIGTERM if self.members else signal.SIGKILL)
-                    if any(each.status != "failed" for each in end.outcomes.values()):
+                    if any(each.status != "failed" for each in result.outcomes.values()):
                         pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
-                    ends.outcomes |= end.outcomes
-                    ends.crashed |= end.crashed
-        finished = {rank: each for rank, each in ends.outcomes.items() if each.status != "failed"}
-        return fatal or (WorkerResults(finished) if finished else ends)
+                    results.outcomes |= result.outcomes
+                    results.crashed |= result.crashed
+        finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
+        return fatal or (WorkerResults(finished) if finished else results)
 
     def _read_members(self, workers: Sequence[Worker]) -> bool:
         """Update `members` from the workers' newest report, and return whether they have changed."""
@@ -102,15 +102,15 @@ class ElasticJob:
         before, self.members = self.members, parse_body(list[Member], newest) if newest else self.members
         return self.members != before
 
-    def _read_end(self, worker: Worker, rank: int) -> WorkerResults:
+    def _read_result(self, worker: Worker, rank: int) -> WorkerResults:
         if report := self._elastic.read_report(worker.process.pid, "outcome"):
             return WorkerResults({rank: Outcome(**report)})
         return WorkerResults(crashed={rank: describe_exit(worker.process.poll())})
 
-    def _continues_without(self, worker: Worker, end: WorkerResults, pool: WorkerPool) -> bool:
+    def _continues_without(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> bool:
         """Handle a worker's end, and return False if this host's other workers must stop too."""
-        failure = next((each for each in end.outcomes.values() if each.status == "failed"), None)
-        if pool.signal is not None or not (failure or end.crashed):
+        failure = next((each for each in result.outcomes.values() if each.status == "failed"), None)
+        if pool.signal is not None or not (failure or result.crashed):
             return True
         is_only_host = self._elastic.max_hosts == 1
         if not self.members or (is_only_host and failure and not failure.secondary):  # the error would only recur

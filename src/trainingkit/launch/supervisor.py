@@ -153,18 +153,18 @@ class Supervisor:
             self._open_pool(host_of_rank, needs_store=not elastic.join) as pool,
             self._accepting_joins(job) as on_change,
         ):
-            ends = job.run(pool, self._should_kill, on_change)
-        attempt = judge_launch(ends.outcomes, 0, ends.crashed, pool.signal.name if pool.signal else None)
+            results = job.run(pool, self._should_kill, on_change)
+        attempt = judge_launch(results.outcomes, 0, results.crashed, pool.signal.name if pool.signal else None)
         if self._offer is None:
-            return attempt, ends.crashed
+            return attempt, results.crashed
         self._group.abort()  # only hosts whose workers have not met yet act on this
-        if not (ends.outcomes or ends.crashed):
+        if not (results.outcomes or results.crashed):
             message = "Another host failed before training began. See its output."
             return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}
         if attempt.verdict.exit_code == exitcodes.FAILED and len({member.host_id for member in job.members}) > 1:
             other = next(member for member in job.members if member.host_id != job.host_id)
             print_line(f"The other hosts may still be training. To return: trainingkit join {other.ip}")
-        return Attempt(attempt.verdict), ends.crashed  # a host returns by joining, not by a restart
+        return Attempt(attempt.verdict), results.crashed  # a host returns by joining, not by a restart
 
     def _accepting_joins(self, job: ElasticJob) -> contextlib.AbstractContextManager[Callable[[], None]]:
         if self._offer is None:

@@ -248,9 +248,8 @@ class Block(nn.Module):
         self.query, self.key, self.value, self.output = (nn.Linear(width, width, bias=False) for _ in range(4))
         self.gate, self.up = (nn.Linear(width, wide, bias=False) for _ in range(2))
         self.down = nn.Linear(wide, width, bias=False)
-        angles = torch.outer(
-            torch.arange(SEQ), 10_000.0 ** -(torch.arange(HEAD_DIM) % (HEAD_DIM // 2) / (HEAD_DIM // 2))
-        )
+        frequencies = 10_000.0 ** -(torch.arange(HEAD_DIM) % (HEAD_DIM // 2) / (HEAD_DIM // 2))
+        angles = torch.outer(torch.arange(SEQ), frequencies)
         self.cosine, self.sine = angles.cos(), angles.sin()
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
