@@ -13,7 +13,7 @@ from trainingkit.core.errors import ConfigError
 
 MIN_COST_RATIO = 4.0
 """The minimum ratio of the cost between islands to the cost within them."""
-MIN_RANKS = 4
+MIN_RANKS_FOR_ISLANDS = 4
 """The smallest useful layout is two islands of two ranks."""
 SAMPLE_BYTES = 256 << 10
 """A link's cost is the time to send this many bytes, which combines latency and bandwidth."""

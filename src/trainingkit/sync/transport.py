@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.cluster.groups import new_group
-from trainingkit.cluster.islands import MIN_RANKS, DetectedIslands, Islands
+from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands
 from trainingkit.cluster.probe.collectives import probe_islands
 from trainingkit.codec import Codec
 from trainingkit.codec.size import factor_spec, is_low_rank
@@ -176,7 +176,7 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
                 next_step=f'Name each of them once, or set {ISLANDS_FIELD} = "auto".',
             )
         return DetectedIslands(islands, f"{ISLANDS_FIELD} says so")
-    if ranks < MIN_RANKS:
+    if ranks < MIN_RANKS_FOR_ISLANDS:
         return probe_islands(group)
     measuring = new_group(dist.get_process_group_ranks(group), timeout_s)
     try:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.islands import MIN_RANKS, DetectedIslands, Islands, find_islands, transfer_seconds
+from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands, find_islands, transfer_seconds
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.device import synchronize
@@ -185,7 +185,7 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
         group: A Gloo group that is not in use during the call.
     """
     ranks = dist.get_world_size(group)
-    if ranks < MIN_RANKS:
+    if ranks < MIN_RANKS_FOR_ISLANDS:
         return DetectedIslands(Islands.flat(ranks), f"{ranks} ranks are too few for islands of several ranks each")
     own_host = torch.frombuffer(bytearray(hashlib.sha256(host_key().encode()).digest()[:8]), dtype=torch.int64)
     hosts = [torch.zeros_like(own_host) for _ in range(ranks)]

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from trainingkit.cluster.islands import MIN_RANKS
+from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS
 from trainingkit.core.errors import CheckpointError
 from trainingkit.sync.auto.forecast import (
     SLACK,
@@ -303,7 +303,9 @@ class Controller:
         allowed = [
             index >= usual
             and within_limits(level, **self._limits)
-            and not (level.local_steps or level.normalise or (level.low_rank and self.network.ranks >= MIN_RANKS))
+            and not (
+                level.local_steps or level.normalise or (level.low_rank and self.network.ranks >= MIN_RANKS_FOR_ISLANDS)
+            )
             for index, level in enumerate(self.levels)
         ]
         return first_level(self.levels, allowed, link, self.network.plain_bytes)

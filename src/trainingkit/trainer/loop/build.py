@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.cluster.islands import MIN_RANKS
+from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.config.recipe import KitConfig
 from trainingkit.core.datainfo import DataInfo
@@ -204,7 +204,7 @@ def make_sync(
                 ddp, section.codec, embeddings=section.embeddings, optimizer=switching, auto=auto, **common
             )
     facts = sync.describe()
-    if session.world_size >= MIN_RANKS and "islands" in facts:  # fewer ranks leave no choice of islands
+    if session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts:  # fewer ranks leave no choice of islands
         session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])
     return sync
 
