@@ -172,7 +172,7 @@ def test_waiting_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     loader = Loader(SlowStart(40), 2, seed=1, threads=1)
     next(loader)
     assert loader.waited_s == 0.4
-    assert until(lambda: loader._ahead is not None and len(loader._ahead._shared.ready) == 4)
+    assert until(lambda: loader._prefetcher is not None and len(loader._prefetcher._shared.ready) == 4)
     next(loader)
     assert loader.waited_s == 0.0
     loader.close()
@@ -181,8 +181,8 @@ def test_waiting_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_forgotten_loader_is_collected_and_its_threads_end() -> None:
     loader = Loader(Numbers(40), 2, seed=1)
     next(loader)
-    assert loader._ahead is not None
-    threads, gone = loader._ahead.threads, weakref.ref(loader)
+    assert loader._prefetcher is not None
+    threads, gone = loader._prefetcher.threads, weakref.ref(loader)
     assert all(thread.is_alive() and thread.daemon for thread in threads)
     del loader
     gc.collect()

@@ -92,7 +92,7 @@ def load_part(_context, folder, degrees):
     mesh, parts = Mesh(Degrees(**degrees), "cpu"), []
 
     def load(model):
-        parts.append(parallelize(model, mesh, loss=find_loss, weigh=len, sample=SAMPLE, micro_batches=2).parts)
+        parts.append(parallelize(model, mesh, loss=find_loss, weigh=len, sample=SAMPLE, micro_batches=2).shards)
 
     model = build(folder, deferred=True)
     assert isinstance(model.lm_head.weight, DeferredTensor)

@@ -261,7 +261,7 @@ def test_groups_hold_each_sample_and_return_the_row(lengths, prefix, call_cost):
     tokens = np.arange(len(lengths) * 12).reshape(-1, 12)
     tokens[:, :prefix] = tokens[0, :prefix]
     layout, groups = Layout(lengths, 12, torch.device("cpu"), prefix), group_by_length(lengths, call_cost)
-    row = tokens.ravel()[layout.places]
+    row = tokens.ravel()[layout.batch_indices]
     spread, collect = layout.regroup(groups)
     assert len(row) == lengths.sum() - prefix * (len(lengths) - 1)
     assert np.array_equal(row[spread][collect], row)

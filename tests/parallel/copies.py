@@ -35,10 +35,10 @@ def local_steps(
     placed = parallelize(
         MODELS[family](), mesh, loss=find_loss, weigh=lambda b: len(b["labels"]), sample=own, **options
     )
-    optimizer = torch.optim.SGD(placed.parts.parameters(), lr=0.05, momentum=0.9)
+    optimizer = torch.optim.SGD(placed.shards.parameters(), lr=0.05, momentum=0.9)
     group = mesh.group("replicate")
     copies = build_local_steps(
-        placed.parts, optimizer, text, group=group, islands="off", bucket_mb=0.001, all_agree=placed.all_agree
+        placed.shards, optimizer, text, group=group, islands="off", bucket_mb=0.001, all_agree=placed.all_agree
     )
     with contextlib.closing(MeshSync(placed, copies)) as sync:
         assert sync.local_steps
@@ -48,13 +48,13 @@ def local_steps(
             with sync.micro_batch(last=True):
                 find_loss(placed.module(**own)).backward()
             optimizer.step()
-            if broken and step == 2 and mesh.place("replicate") == 0:
-                _break(placed.parts, broken)
+            if broken and step == 2 and mesh.coordinate("replicate") == 0:
+                _break(placed.shards, broken)
             sync.commit()
         sync.settle()
         return {
             name: (spread.full_tensor() if spread is not None else part).detach().clone()
-            for name, part, spread in placed.parts.named_shards()
+            for name, part, spread in placed.shards.named_shards()
         }
 
 

@@ -46,18 +46,18 @@ def differences(context: Context, family: str, degrees: dict[str, int], options:
     for chunk in split.chunks:
         checkpoint_blocks(chunk.model, chunk.blocks, options.get("recomputed", "none"))
     placed = shard_model(split)
-    optimizer = torch.optim.SGD(placed.parts.parameters(), lr=RATE)
+    optimizer = torch.optim.SGD(placed.shards.parameters(), lr=RATE)
     for _ in range(STEPS):
         optimizer.zero_grad()
-        placed.parts.clear_model_gradients()
+        placed.shards.clear_model_gradients()
         find_loss(placed.module(**own)).backward()
-        placed.parts.take_gradients()
+        placed.shards.take_gradients()
         placed.all_reduce_tied_gradients()
         optimizer.step()
     norms, norm = placed.norms()
     found = {"norm": abs(float(placed.norm()) / known[1] - 1), "norm of all tensors": abs(norm / known[1] - 1)}
     found |= {f"norm of {name}": abs(each - known[2][name]) / known[1] for name, each in norms.items()}
-    for name, part, spread in placed.parts.named_shards():
+    for name, part, spread in placed.shards.named_shards():
         whole = (spread.full_tensor() if spread is not None else part).detach()
         found[name] = float((whole - expected[name]).abs().max() / expected[name].abs().max().clamp(min=1e-3))
     return found

@@ -123,16 +123,16 @@ def tied_gradient_after_exchange(_context: Context) -> torch.Tensor | None:
     torch.manual_seed(0)
     model, sample = llama(tie_word_embeddings=True, vocab_size=1001), batch("llama", 2)
     placed = parallelize(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2)
-    codec = ("all|int4(block=64)", "none")[mesh.place("pipeline")]  # levels that "auto" may choose
-    ddp = wrap_in_ddp(placed.parts, mesh.group("replicate"), bucket_mb=1.0, kind=StepDDP)
+    codec = ("all|int4(block=64)", "none")[mesh.coordinate("pipeline")]  # levels that "auto" may choose
+    ddp = wrap_in_ddp(placed.shards, mesh.group("replicate"), bucket_mb=1.0, kind=StepDDP)
     with contextlib.closing(MeshSync(placed, build_sync(ddp, codec, warmup_steps=0))) as sync:
         for _ in range(3):
-            placed.parts.zero_grad()
+            placed.shards.zero_grad()
             sync.begin()
             with sync.micro_batch(last=True):
                 placed.module(**sample).backward()
             sync.commit()
-    return placed.parts.get_parameter("model.embed_tokens.weight").grad
+    return placed.shards.get_parameter("model.embed_tokens.weight").grad
 
 
 def test_stages_with_different_compression_levels_agree_on_a_tied_gradient(pool: Any) -> None:
@@ -168,7 +168,7 @@ def frozen_tie_gradients(_context: Context) -> list[Any]:
     )
     placed.module(**sample).backward()
     placed.all_reduce_tied_gradients()
-    return [placed.parts.get_parameter(name).grad for name in placed.ties]
+    return [placed.shards.get_parameter(name).grad for name in placed.tied_groups]
 
 
 def test_a_frozen_tied_embedding_has_no_gradient_to_send(pool: Any) -> None:

@@ -26,14 +26,14 @@ def tied_update(_context, local_steps):
     # With these sizes, quantization blocks straddle the tied weight and its neighbors, which differ between stages.
     model, sample = llama(tie_word_embeddings=True, vocab_size=1001, intermediate_size=301), batch("llama", 2)
     placed = parallelize(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2)
-    optimizer, group = torch.optim.SGD(placed.parts.parameters(), lr=0.1), mesh.group("replicate")
+    optimizer, group = torch.optim.SGD(placed.shards.parameters(), lr=0.1), mesh.group("replicate")
     if local_steps:
         replicas = build_local_steps(
-            placed.parts, optimizer, f"every(2)|{INT4}", group=group, all_agree=placed.all_agree, embeddings=True
+            placed.shards, optimizer, f"every(2)|{INT4}", group=group, all_agree=placed.all_agree, embeddings=True
         )
     else:
-        replicas = build_sync(wrap_in_ddp(placed.parts, group, bucket_mb=1.0, kind=StepDDP), INT4, embeddings=True)
-    weight = placed.parts.get_parameter("model.embed_tokens.weight")
+        replicas = build_sync(wrap_in_ddp(placed.shards, group, bucket_mb=1.0, kind=StepDDP), INT4, embeddings=True)
+    weight = placed.shards.get_parameter("model.embed_tokens.weight")
     initial = weight.detach().clone()
     with contextlib.closing(MeshSync(placed, replicas)) as sync:
         for _ in range(4):
@@ -58,12 +58,12 @@ def tied_gradient(_context, embeddings):
     model, sample = llama(tie_word_embeddings=True, vocab_size=8000), batch("llama", 2)
     mesh = Mesh(Degrees(pipeline=2), "cpu")
     placed = parallelize(model, mesh, loss=find_loss, weigh=len, sample=sample, micro_batches=2, boundary="int8")
-    with contextlib.closing(MeshSync(placed, SingleProcess(placed.parts), embeddings=embeddings)) as sync:
+    with contextlib.closing(MeshSync(placed, SingleProcess(placed.shards), embeddings=embeddings)) as sync:
         before = written_bytes()
         sync.begin()
         with sync.micro_batch(last=True):
             placed.module(**sample).backward()
-        return placed.parts.get_parameter("model.embed_tokens.weight").grad, written_bytes() - before
+        return placed.shards.get_parameter("model.embed_tokens.weight").grad, written_bytes() - before
 
 
 def written_bytes():

@@ -20,7 +20,7 @@ from trainingkit.parallel.tensor import check_heads
 
 def place_of(_context: Context, degrees: dict[str, int]) -> tuple[int, dict[str, int]]:
     mesh = Mesh(Degrees(**degrees), "cpu")
-    return mesh.data_rank, mesh.places()
+    return mesh.data_rank, mesh.coordinates()
 
 
 def test_ranks_draw_alike_where_they_work_on_the_same_samples(pool: Pool) -> None:
@@ -35,7 +35,7 @@ def matrices_on(_context: Context) -> list[str]:
     mesh = Mesh(Degrees(pipeline=2), "cpu")
     placed = parallelize(MODELS["llama"](), mesh, loss=find_loss, weigh=len, sample=batch("llama", 2), micro_batches=2)
     found = {id(parameter) for parameter in hidden_matrices(placed.module)}
-    return [name for name, parameter in placed.parts.named_parameters() if id(parameter) in found]
+    return [name for name, parameter in placed.shards.named_parameters() if id(parameter) in found]
 
 
 def test_the_ranks_of_a_pipeline_give_muon_the_matrices_of_the_whole_model(pool: Pool) -> None:

@@ -42,16 +42,16 @@ def over_ranks(context: Context, family: str, degrees: dict[str, int], form: str
         MODELS[family](), mesh, loss=find_loss, weigh=lambda piece: len(piece["labels"]), sample=samples
     )
     optimizer = OPTIMIZERS.get("muon")(ns_form=form).build(placed.module)
-    placed.parts.replace_optimizer_params(optimizer)
+    placed.shards.replace_optimizer_params(optimizer)
     gradients = []
     for _ in range(STEPS):
         optimizer.zero_grad()
-        placed.parts.clear_model_gradients()
+        placed.shards.clear_model_gradients()
         find_loss(placed.module(**samples)).backward()
-        placed.parts.take_gradients()
-        gradients.append({name: gathered(part.grad, whole) for name, part, whole in placed.parts.named_shards()})
+        placed.shards.take_gradients()
+        gradients.append({name: gathered(part.grad, whole) for name, part, whole in placed.shards.named_shards()})
         optimizer.step()
-    return {name: gathered(part, whole) for name, part, whole in placed.parts.named_shards()}, gradients
+    return {name: gathered(part, whole) for name, part, whole in placed.shards.named_shards()}, gradients
 
 
 def assert_matches_one_process(weights, family, form, *, tolerance, gradients=None):

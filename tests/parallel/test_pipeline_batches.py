@@ -28,7 +28,7 @@ def compare_with_one_process(_context: Context, unlabelled: int) -> None:
     loss.backward()
     expected.backward()
     torch.testing.assert_close(loss.detach(), expected.detach().nan_to_num())
-    for name, part in placed.parts.named_parameters():
+    for name, part in placed.shards.named_parameters():
         torch.testing.assert_close(part.grad, plain.get_parameter(name).grad)
 
 
@@ -46,7 +46,7 @@ def compare_ragged_batches(_context: Context) -> None:
         placed.module(**batches[mesh.data_rank]).backward()
         for each in batches:
             (plain(**each).loss / 2).backward()
-    for name, _, parameter in placed.parts.named_shards():
+    for name, _, parameter in placed.shards.named_shards():
         assert parameter is not None and isinstance(parameter.grad, DTensor)
         torch.testing.assert_close(parameter.grad.full_tensor(), plain.get_parameter(name).grad)
 

@@ -31,8 +31,8 @@ def select(full: torch.Tensor, region: Region) -> torch.Tensor:
 def misplaced_shards(_context: Context, degrees: Degrees) -> list[str]:
     full = combinations.mixtral().state_dict()
     placed = parallelize(combinations.mixtral(), Mesh(degrees, "cpu"), loss=find_loss, weigh=len)
-    regions = {part: Region.from_parameter(parameter) for part, parameter in placed.parts.pairs()}
-    named = placed.parts.named_parameters()
+    regions = {part: Region.from_parameter(parameter) for part, parameter in placed.shards.pairs()}
+    named = placed.shards.named_parameters()
     return [name for name, part in named if not torch.equal(part, select(full[name], regions[part]))]
 
 

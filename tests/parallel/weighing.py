@@ -45,9 +45,9 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
     mesh = Mesh(Degrees(**degrees), "cpu")
     placed = parallelize(MODELS["plain"](), mesh, loss=find_loss, weigh=_labels, sample=samples())
     group = mesh.group("replicate")
-    copies: Any = SingleProcess(placed.parts)
+    copies: Any = SingleProcess(placed.shards)
     if mesh.degrees.replicate > 1:
-        copies = build_sync(wrap_in_ddp(placed.parts, group, bucket_mb=None, kind=StepDDP), codec, islands="off")
+        copies = build_sync(wrap_in_ddp(placed.shards, group, bucket_mb=None, kind=StepDDP), codec, islands="off")
     pieces = mesh.degrees.data_ranks * MICRO_BATCHES
     with contextlib.closing(MeshSync(placed, copies)) as sync:
         weights = StepWeights(sync, placed.module, MICRO_BATCHES)
@@ -63,7 +63,7 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
                 weights.scaled(loss, _labels(piece), last=last).backward()
         sync.commit()
         found = {}
-        for name, part, spread in placed.parts.named_shards():
+        for name, part, spread in placed.shards.named_shards():
             assert part.grad is not None
             found[name] = part.grad if spread is None else _joined(part.grad, mesh)
         return found

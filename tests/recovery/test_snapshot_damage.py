@@ -157,13 +157,14 @@ def test_the_newest_stay_and_the_last_good_one_is_never_removed(tmp_path):
 def test_damaged_ones_below_the_newest_good_go_with_a_reason(folder):
     (folder / "step-00000001" / "rank-0.json").unlink()
     removed = layout.prune(folder, keep=5, just_written=2)
-    assert [(r.step, r.reason.split(",")[0]) for r in removed] == [(1, "damaged: rank-0.json is missing")]
+    reasons = {layout.step_of(path): reason.split(",")[0] for path, reason in removed.items()}
+    assert reasons == {1: "damaged: rank-0.json is missing"}
 
 
 def test_what_was_read_and_found_changed_does_not_count_as_kept(folder):
     changed = folder / "step-00000001"
     removed = layout.prune(folder, keep=5, just_written=2, distrusted={changed, folder / "step-00000002"})
-    assert [(r.path, r.reason) for r in removed] == [(changed, "damaged: its contents have changed")]
+    assert removed == {changed: "damaged: its contents have changed"}
 
 
 def test_going_back_keeps_what_was_just_written(folder):

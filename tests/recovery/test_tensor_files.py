@@ -39,7 +39,7 @@ def test_files_are_interchangeable_with_those_of_dcp(tmp_path: Path, monkeypatch
     assert contents(tmp_path / FILE) == contents(next((tmp_path / "dcp").glob("*.safetensors")))
     by_dcp, by_us = ({name: torch.zeros_like(tensor) for name, tensor in dense.items()} for _ in range(2))
     dcp.load(by_dcp, storage_reader=dcp.HuggingFaceStorageReader(str(tmp_path)), no_dist=True)
-    store.read(tmp_path / "dcp", by_us)
+    store.Reader(tmp_path / "dcp").read(by_us)
     assert all(same_bits(loaded[name], dense[name]) for loaded in (by_dcp, by_us) for name in dense)
     assert tensors["f32"].untyped_storage().resizable()
 

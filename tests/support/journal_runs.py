@@ -212,7 +212,7 @@ def _fails(*_: Any) -> None:
 
 def _kill(context: Context, kit: Kit, after_s: float) -> None:
     """Wait until every rank's journal holds this step. Then die, immediately or while training continues."""
-    until(lambda: kit.journal is None or not kit.journal._writer._waiting, deadline_s=120, what="the journal")
+    until(lambda: kit.journal is None or not kit.journal._writer._queued_records, deadline_s=120, what="the journal")
     context.store.set(f"journal {context.rank}", "")
     context.store.wait([f"journal {rank}" for rank in range(context.world_size)])
     if not after_s:

@@ -45,7 +45,7 @@ def on_a_mesh(context: Context, model: nn.Module, _optimizer: Any) -> Sync:
     """Two copies of the model on a mesh, which exchange in a codec."""
     mesh = Mesh(Degrees(replicate=2), "cpu")
     placed = parallelize(model, mesh, loss=lambda output: output, weigh=lambda _batch: 1.0)
-    ddp = wrap_in_ddp(placed.parts, mesh.group("replicate"), bucket_mb=None, kind=StepDDP)
+    ddp = wrap_in_ddp(placed.shards, mesh.group("replicate"), bucket_mb=None, kind=StepDDP)
     return MeshSync(placed, build_sync(ddp, INT4))
 
 

@@ -34,7 +34,7 @@ def collate(samples: Sequence[dict[str, np.ndarray]], padding: Padding | None = 
                 expected=_describe(first),
                 next_step="Give all samples the same keys, dtypes and shapes. Only samples with input_ids are padded.",
             )
-    return {name: _tensor(name, [sample[name] for sample in samples]) for name in first}
+    return {name: _stack(name, [sample[name] for sample in samples]) for name in first}
 
 
 def gather(source: Source, indices: np.ndarray, position: int = 0) -> Batch:
@@ -52,9 +52,9 @@ def eval_batches(
     Args:
         limit: The total number of samples over all ranks, or None for all. The subset is the same for any world size.
     """
-    own = select_indices(len(source), limit)[rank::world_size]
-    for start in range(0, len(own), batch_size):
-        yield gather(source, own[start : start + batch_size])
+    indices = select_indices(len(source), limit)[rank::world_size]
+    for start in range(0, len(indices), batch_size):
+        yield gather(source, indices[start : start + batch_size])
 
 
 def select_indices(n: int, limit: int | None) -> np.ndarray:
@@ -89,7 +89,7 @@ def _describe(sample: dict[str, np.ndarray]) -> str:
     return ", ".join(f"{name}: {value.dtype}{list(value.shape)}" for name, value in sample.items())
 
 
-def _tensor(name: str, values: list[np.ndarray]) -> torch.Tensor:
+def _stack(name: str, values: list[np.ndarray]) -> torch.Tensor:
     stacked = np.stack(values)
     try:
         return torch.from_numpy(stacked)

@@ -90,16 +90,16 @@ class Padding:
         first = samples[0]
         if "input_ids" not in first or any(sample.keys() != first.keys() for sample in samples):
             return samples
-        targets: dict[str, int] = {}
+        lengths: dict[str, int] = {}
         for name in first:
             if all(sample[name].ndim == 1 for sample in samples):
                 sizes = {len(sample[name]) for sample in samples}
                 if len(sizes) > 1 or name in self.lengths:
-                    targets[name] = max(*sizes, self.lengths.get(name, 0))
-        if self.add_mask and "input_ids" in targets and "attention_mask" not in first:
+                    lengths[name] = max(*sizes, self.lengths.get(name, 0))
+        if self.add_mask and "input_ids" in lengths and "attention_mask" not in first:
             samples = [{**sample, "attention_mask": np.ones_like(sample["input_ids"])} for sample in samples]
-            targets["attention_mask"] = targets["input_ids"]
-        return [{**each, **{key: self._pad(key, each[key], size) for key, size in targets.items()}} for each in samples]
+            lengths["attention_mask"] = lengths["input_ids"]
+        return [{**each, **{key: self._pad(key, each[key], size) for key, size in lengths.items()}} for each in samples]
 
     def _pad(self, name: str, values: np.ndarray, length: int) -> np.ndarray:
         fill = self.token_id if name.endswith("input_ids") else 0

@@ -1,4 +1,4 @@
-"""Normalize a chat row, in any of its spellings, to the messages and tools that transformers' templates expect.
+"""Normalize a chat row, in any supported format, to the messages and tools that transformers' templates expect.
 
 `trainingkit.data.chats` finds the columns. This module reads their contents as OpenAI, `datasets`, pandas, axolotl,
 torchtune and LLaMA-Factory write them. A normalized message has `role` and a string `content`, and may have:
@@ -68,8 +68,8 @@ class Conversation:
 
 def is_answer(message: Message) -> bool:
     """Return whether the loss is computed on a message."""
-    filled = message["content"].strip() or message.get("tool_calls")
-    return message["role"] == "assistant" and message.get("weight") != 0 and bool(filled)
+    has_content = message["content"].strip() or message.get("tool_calls")
+    return message["role"] == "assistant" and message.get("weight") != 0 and bool(has_content)
 
 
 def split_reasoning(text: str, *, opened: bool = False) -> tuple[str | None, str]:
@@ -116,7 +116,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     """Normalize a row from `plain_row`.
 
     Args:
-        named: Whether the user named the columns, and thereby chose what to teach of preference data.
+        named: Whether the user named the columns, and thereby chose which answer of preference data to train on.
 
     Raises:
         ValueError: If the row is malformed, or holds media or preference data.
@@ -124,14 +124,14 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     if layout.body[0] not in row.values and cell(row, layout.body[0]) is None:
         raise ValueError(f"it has no column {layout.body[0]!r}, only {excerpt(', '.join(row.values), 80)}")
     columns = {name.strip().lower(): value for name, value in row.values.items()}
-    prose = [name for name in ("history", "tools", "functions", *MEDIA_COLUMNS) if _is_prose(columns.get(name))]
-    columns = {name: value for name, value in columns.items() if name not in prose}
-    notes = [f"The column {name!r} holds plain text, and is not shown to the model." for name in prose]
+    prose_columns = [name for name in ("history", "tools", "functions", *MEDIA_COLUMNS) if _is_prose(columns.get(name))]
+    columns = {name: value for name, value in columns.items() if name not in prose_columns}
+    notes = [f"The column {name!r} holds plain text, and is not shown to the model." for name in prose_columns]
     notes += _check_columns(columns, named=named)
     turns = [_decode_cell(turn) for turn in _turns(row, layout, _decode_cell(columns.get("history")))]
     # Only a writer that fills in missing keys gives a question `"tool_calls": null`. Other nulls are real values.
-    filled = any(isinstance(t, dict) and _speaker(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
-    messages = [each for number, turn in enumerate(turns, 1) for each in _messages(turn, number, filled, notes)]
+    null_filled = any(isinstance(t, dict) and _speaker(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
+    messages = [each for number, turn in enumerate(turns, 1) for each in _messages(turn, number, null_filled, notes)]
     system = _text(cell(row, layout.system)) if layout.system else ""
     if system and messages and messages[0]["role"] not in ("system", "developer"):
         messages.insert(0, {"role": "system", "content": system})
@@ -141,7 +141,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     if not isinstance(variables, dict):
         raise ValueError("chat_template_kwargs is not an object")
     variables = _without_nulls(variables)
-    tools = _tools(columns.get("tools") or columns.get("functions") or variables.pop("tools", None), filled)
+    tools = _tools(columns.get("tools") or columns.get("functions") or variables.pop("tools", None), null_filled)
     return Conversation(messages, tools, variables, notes)
 
 
@@ -151,7 +151,7 @@ def _is_prose(value: Any) -> bool:
 
 
 def _check_columns(columns: Mapping[str, Any], *, named: bool) -> list[str]:
-    """Refuse rows that would teach the wrong thing, and return warnings about doubtful ones."""
+    """Reject rows with media or preference data, and return warnings about columns that may be misread."""
     notes = []
     for name in columns.keys() & MEDIA_COLUMNS:
         if _decode_cell(columns[name]):
@@ -208,7 +208,7 @@ def _is_csv(row: Row) -> bool:
 
 
 def _history(history: Any) -> list[Any]:
-    """Convert LLaMA-Factory's pairs of earlier questions and answers. As there, the answers are taught."""
+    """Convert LLaMA-Factory's pairs of earlier questions and answers. As there, the answers are in the loss."""
     if turns := as_turns(history):
         return turns
     if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
@@ -229,7 +229,7 @@ def _speaker(turn: Mapping[str, Any]) -> str:
     return "assistant" if name in _CALL_ROLES else ROLES.get(name, name)
 
 
-def _messages(turn: Any, number: int, filled: bool, notes: list[str]) -> list[Message]:
+def _messages(turn: Any, number: int, null_filled: bool, notes: list[str]) -> list[Message]:
     """Normalize one message. Tool results that it embeds, as in Gemma's format, become messages of their own."""
     if not isinstance(turn, dict):
         raise ValueError(f"message {number} is of type {type(turn).__name__}, not an object with a role and content")
@@ -237,46 +237,46 @@ def _messages(turn: Any, number: int, filled: bool, notes: list[str]) -> list[Me
         raise ValueError(f"message {number} has no role; use system, user, assistant or tool")
     if not {*_CONTENT_KEYS, "tool_calls", "function_call", "tool_responses"} & turn.keys():
         raise ValueError(f"message {number} has no content")
-    given = {key: value for key, value in turn.items() if value is not None}
-    if any(given.get(key) for key in MEDIA_COLUMNS):
+    fields = {key: value for key, value in turn.items() if value is not None}
+    if any(fields.get(key) for key in MEDIA_COLUMNS):
         raise RowError(f"message {number} has images, audio or video", MEDIA_ADVICE)
-    content = next((given[key] for key in (*_CONTENT_KEYS, "refusal") if key in given), "")
-    reasoning = next((_text(given[key]) for key in REASONING_KEYS if given.get(key)), "")
-    calls = _as_list(given.get("tool_calls") or given.get("function_call"))
-    if str(given.get("role") or given.get("from")).strip().lower() in _CALL_ROLES:
+    content = next((fields[key] for key in (*_CONTENT_KEYS, "refusal") if key in fields), "")
+    reasoning = next((_text(fields[key]) for key in REASONING_KEYS if fields.get(key)), "")
+    calls = _as_list(fields.get("tool_calls") or fields.get("function_call"))
+    if str(fields.get("role") or fields.get("from")).strip().lower() in _CALL_ROLES:
         thought, text = split_reasoning(content) if isinstance(content, str) else (None, content)
-        written = _TAGGED_CALL.split(text) if isinstance(text, str) else [text]
-        calls += [call for each in written for call in _as_list(each)]
+        call_texts = _TAGGED_CALL.split(text) if isinstance(text, str) else [text]
+        calls += [call for each in call_texts for call in _as_list(each)]
         content, reasoning = "", thought or reasoning
     elif role == "tool" and isinstance(content, dict | list) and not _has_parts(content):
-        content = json.dumps(_without_nulls(content) if filled else content, ensure_ascii=False)
+        content = json.dumps(_without_nulls(content) if null_filled else content, ensure_ascii=False)
     text, thought, more_calls, untaught = _join_parts(content, notes)
     reasoning, calls = reasoning + thought, calls + more_calls
-    for detail in _as_list(given.get("train_detail") or given.get("training_detail")):  # axolotl's end is inclusive
+    for detail in _as_list(fields.get("train_detail") or fields.get("training_detail")):  # axolotl's end is inclusive
         if not isinstance(detail, dict) or not all(type(detail.get(k)) is int for k in ("begin_offset", "end_offset")):
             raise ValueError(f"the train_detail of message {number} has no begin_offset and end_offset")
         untaught += [] if _is_taught(detail, notes) else [(detail["begin_offset"], detail["end_offset"] + 1)]
-    used = {"role", "from", "masked", "untaught", "tool_calls", "function_call", "tool_responses"}
-    used |= {*_CONTENT_KEYS, *REASONING_KEYS, *_WEIGHT_KEYS}
-    message = {"role": role, "content": text} | {key: value for key, value in given.items() if key not in used}
+    consumed = {"role", "from", "masked", "untaught", "tool_calls", "function_call", "tool_responses"}
+    consumed |= {*_CONTENT_KEYS, *REASONING_KEYS, *_WEIGHT_KEYS}
+    message = {"role": role, "content": text} | {key: value for key, value in fields.items() if key not in consumed}
     optional = {"reasoning_content": reasoning.strip() and reasoning, "untaught": sorted(untaught)}
-    optional["tool_calls"] = [_tool_call(call, number, filled) for call in calls]
+    optional["tool_calls"] = [_tool_call(call, number, null_filled) for call in calls]
     message |= {key: value for key, value in optional.items() if value}
     all_untaught = untaught and not calls and sum(end - start for start, end in untaught) >= len(text)
-    if role == "assistant" and (all_untaught or not _is_taught(given, notes)):
+    if role == "assistant" and (all_untaught or not _is_taught(fields, notes)):
         message["weight"] = 0
-    elif role != "assistant" and (given.get("train") is True or given.get("training") is True):
+    elif role != "assistant" and (fields.get("train") is True or fields.get("training") is True):
         notes.append("A message that is marked for training is not taught, because it is not the assistant's.")
     results = [
         {"role": "tool", "name": result.get("name"), "content": result.get("response")}
-        for result in _as_list(given.get("tool_responses"))
+        for result in _as_list(fields.get("tool_responses"))
         if isinstance(result, dict)
     ]
-    return [message, *(each for result in results for each in _messages(result, number, filled, notes))]
+    return [message, *(each for result in results for each in _messages(result, number, null_filled, notes))]
 
 
 def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], list[tuple[int, int]]]:
-    """Return the text, reasoning and tool calls in a message's content, and the ranges of text that are not taught."""
+    """Return the text, reasoning and tool calls in a message's content, and the ranges excluded from the loss."""
     if not _has_parts(content):
         return _text(content), "", [], []
     text, reasoning, calls, untaught = "", "", [], []
@@ -295,7 +295,7 @@ def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], li
 
 
 def _is_taught(marked: Mapping[str, Any], notes: list[str]) -> bool:
-    """Read the marks by which the various tools exclude a message, or a part of one, from the loss."""
+    """Return False if a key such as `weight` or `masked` excludes a message, or a part of one, from the loss."""
     marks = {key: str(marked[key]).strip().lower() for key in _WEIGHT_KEYS if marked.get(key) is not None}
     if any(key != "label" and mark not in (*_OFF, *_ON) for key, mark in marks.items()):
         notes.append("An answer's weight is neither 0 nor 1, and counts as 1.")
@@ -345,14 +345,14 @@ def _as_list(value: Any) -> list[Any]:
     return [_decode_cell(each) for each in value] if isinstance(value, list) else [value] if value else []
 
 
-def _tool_call(call: Any, number: int, filled: bool) -> dict[str, Any]:
+def _tool_call(call: Any, number: int, null_filled: bool) -> dict[str, Any]:
     function = (_decode_cell(call.get("function")) or call) if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise ValueError(f"a tool call in message {number} is not an object with a name and arguments")
     arguments = next((function[key] for key in ("arguments", "parameters", "args") if function.get(key)), {})
     if isinstance(arguments, str):  # Some files encode them twice. Text that is not JSON, such as code, stays text.
         arguments = _decode_cell(_decode_cell(arguments, anything=True))
-    elif filled:
+    elif null_filled:
         arguments = _without_nulls(arguments)
     identifier = {"id": call["id"]} if call.get("id") else {}
     return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments or {}}}
@@ -368,9 +368,9 @@ def _decoded_schema(value: Any) -> Any:
     return list(map(_decoded_schema, value)) if isinstance(value, list) else value
 
 
-def _tools(value: Any, filled: bool) -> list[Any] | None:
+def _tools(value: Any, null_filled: bool) -> list[Any] | None:
     tools = []
-    for given in _without_nulls(_decoded_schema(_as_list(value)), keep=() if filled else ("default", "const")):
+    for given in _without_nulls(_decoded_schema(_as_list(value)), keep=() if null_filled else ("default", "const")):
         if not isinstance(tool := given, dict):
             raise ValueError("the tools are not a list of objects")
         if "function" not in tool and tool.get("type", "function") == "function":
@@ -393,7 +393,7 @@ def _as_json_value(value: Any) -> Any:
 
 
 def _decode_cell(value: Any, *, anything: bool = False) -> Any:
-    """Return the list or object that a string spells, or else `value`. With `anything`, decode any JSON value."""
+    """Return the list or object that a string encodes, or else `value`. With `anything`, decode any JSON value."""
     if not isinstance(value, str) or not (anything or value.lstrip().startswith(("[", "{"))):
         return value
     try:

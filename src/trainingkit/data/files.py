@@ -58,9 +58,8 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
     root, candidates, hidden = _candidates(path, field)
     readable = [each for each in candidates if each.is_file()]  # not a pipe, a device or a broken link
     if len(candidates) == 1 and not readable:
-        raise _unreadable_error(
-            candidates[0], field, "not a regular file" if candidates[0].exists() else "a broken symbolic link"
-        )
+        reason = "not a regular file" if candidates[0].exists() else "a broken symbolic link"
+        raise _unreadable_error(candidates[0], field, reason)
     files = [_data_file(each, root, field) for each in readable]
     nonempty = sorted((file for file in files if file.n_bytes), key=lambda file: file.name)
     if not nonempty:
@@ -73,8 +72,9 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
         )
     notes = [(len(files) - len(nonempty), "empty files were skipped."), (hidden, "hidden files were skipped.")]
     irregular = [each.relative_to(root).as_posix() for each in sorted(set(candidates) - set(readable))]
-    named = f"broken links, pipes and devices were skipped: {', '.join(irregular[:5])}{', ...' * (len(irregular) > 5)}"
-    return nonempty, tuple(f"{count} {text}" for count, text in (*notes, (len(irregular), named)) if count)
+    names = ", ".join(irregular[:5]) + ", ..." * (len(irregular) > 5)
+    notes.append((len(irregular), f"broken links, pipes and devices were skipped: {names}"))
+    return nonempty, tuple(f"{count} {text}" for count, text in notes if count)
 
 
 def missing_path_error(path: str, field: str, expected: str) -> DataError:
@@ -109,8 +109,8 @@ def _candidates(path: str, field: str) -> tuple[Path, list[Path], int]:
     root = Path(path).expanduser()
     if root.is_dir():
         all_files = _walk_folder(root, field)
-        shown = [each for each in all_files if not any(part.startswith(".") for part in each.relative_to(root).parts)]
-        return root, shown, len(all_files) - len(shown)
+        visible = [each for each in all_files if not any(part.startswith(".") for part in each.relative_to(root).parts)]
+        return root, visible, len(all_files) - len(visible)
     if root.exists() or root.is_symlink():
         return root.parent, [root], 0
     expanded = glob.glob(str(root), recursive=True) if glob.has_magic(path) else []  # noqa: PTH207 - it is absolute
@@ -149,9 +149,9 @@ def _data_file(path: Path, root: Path, field: str) -> DataFile:
     return DataFile(path.relative_to(root).as_posix(), path, status.st_size)
 
 
-def _unreadable_error(path: Path, field: str, why: str) -> DataError:
+def _unreadable_error(path: Path, field: str, reason: str) -> DataError:
     return DataError(
-        f"A data file cannot be read: {why}.",
+        f"A data file cannot be read: {reason}.",
         field=field,
         found=str(path),
         expected="a readable file",
@@ -171,12 +171,12 @@ def digest_files(files: Sequence[DataFile]) -> str:
         DataError: If a file cannot be read.
     """
     digest = hashlib.sha256()
-    whole = sum(file.n_bytes for file in files) <= FULL_UP_TO_BYTES
+    hash_all = total_bytes(files) <= FULL_UP_TO_BYTES
     for file in files:
         digest.update(f"{file.name}\0{file.n_bytes}\0".encode("utf-8", "surrogateescape"))
-        if whole:
+        if hash_all:
             _hash_range(digest, file, 0, file.n_bytes)
-    if not whole:
+    if not hash_all:
         for file, start in _sampled_blocks(files):
             _hash_range(digest, file, start, min(BLOCK_BYTES, file.n_bytes - start))
     return digest.hexdigest()
@@ -184,15 +184,15 @@ def digest_files(files: Sequence[DataFile]) -> str:
 
 def sampled_digest_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
     """Return a note for `DataInfo.notes` if the digest covers only sampled blocks."""
-    if sum(file.n_bytes for file in files) <= FULL_UP_TO_BYTES:
+    if total_bytes(files) <= FULL_UP_TO_BYTES:
         return ()
     return (f"sha256 covers names, sizes and {SAMPLED_BLOCKS} evenly spread blocks of {BLOCK_BYTES} bytes.",)
 
 
 def _sampled_blocks(files: Sequence[DataFile]) -> list[tuple[DataFile, int]]:
     """Return the (file, offset) of each sampled block, in order."""
-    total = sum(file.n_bytes for file in files)
-    places: list[tuple[DataFile, int]] = []
+    total = total_bytes(files)
+    blocks: list[tuple[DataFile, int]] = []
     remaining = iter(files)
     file, begin = next(remaining), 0
     for block in range(SAMPLED_BLOCKS):
@@ -200,8 +200,8 @@ def _sampled_blocks(files: Sequence[DataFile]) -> list[tuple[DataFile, int]]:
         while position >= begin + file.n_bytes:
             begin += file.n_bytes
             file = next(remaining)
-        places.append((file, position - begin))
-    return places
+        blocks.append((file, position - begin))
+    return blocks
 
 
 def _hash_range(digest: hashlib._Hash, file: DataFile, start: int, count: int) -> None:

@@ -21,15 +21,7 @@ from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
 from trainingkit.data.files import DataFile, missing_path_error
-from trainingkit.data.images.pixels import (
-    CommonShape,
-    Normalizer,
-    common_shape,
-    pixels_of,
-    require_usable,
-    scan_headers,
-    unusable_image_notes,
-)
+from trainingkit.data.images import pixels
 from trainingkit.data.splits import find_splits, split_rows
 from trainingkit.data.text.streams import JoinedRows, TokenStream
 
@@ -58,15 +50,10 @@ def open_saved(
         if not Path(validation_path).expanduser().exists():
             raise missing_path_error(validation_path, "data.validation_path", SAVED)
         train, validation = open_saved(path, share)[0].table, open_saved(validation_path, share)[1].table
-        return DatasetSplit(train, np.arange(len(train))), DatasetSplit(validation, np.arange(len(validation))), ()
+        return _all_rows(train), _all_rows(validation), ()
     loaded = _load_dataset(path)
     if not isinstance(loaded, dict):
-        train, validation = split_rows(len(loaded), share)
-        return (
-            DatasetSplit(loaded, train),
-            DatasetSplit(loaded, validation),
-            ("Validation is a fixed random share of the rows.",),
-        )
+        return *_hold_out(loaded, share), ("Validation is a fixed random share of the rows.",)
     train_name, validation_name = find_splits(loaded)
     if train_name is None:
         raise _open_error(f"splits {', '.join(loaded)} in {path}", "a split called 'train'")
@@ -74,14 +61,17 @@ def open_saved(
     unread = sorted(set(loaded) - {train_name, validation_name})
     notes = (f"Splits that were not read: {', '.join(unread)}.",) if unread else ()
     if validation_name:
-        validation = loaded[validation_name]
-        return DatasetSplit(train, np.arange(len(train))), DatasetSplit(validation, np.arange(len(validation))), notes
-    train_rows, validation_rows = split_rows(len(train), share)
-    return (
-        DatasetSplit(train, train_rows),
-        DatasetSplit(train, validation_rows),
-        (*notes, "Validation is a fixed random share of the rows of train."),
-    )
+        return _all_rows(train), _all_rows(loaded[validation_name]), notes
+    return *_hold_out(train, share), (*notes, "Validation is a fixed random share of the rows of train.")
+
+
+def _all_rows(table: Any) -> DatasetSplit:
+    return DatasetSplit(table, np.arange(len(table)))
+
+
+def _hold_out(table: Any, share: float) -> tuple[DatasetSplit, DatasetSplit]:
+    train_rows, validation_rows = split_rows(len(table), share)
+    return DatasetSplit(table, train_rows), DatasetSplit(table, validation_rows)
 
 
 def arrow_files(path: str) -> list[DataFile]:
@@ -92,14 +82,14 @@ def arrow_files(path: str) -> list[DataFile]:
     return [DataFile(each.relative_to(root).as_posix(), each, each.stat().st_size) for each in paths]
 
 
-def typed_column(part: DatasetSplit, name: str, field: str, fits: Callable[[Any], bool], expected: str) -> Any:
+def typed_column(split: DatasetSplit, name: str, field: str, fits: Callable[[Any], bool], expected: str) -> Any:
     """Return the Arrow column `name`, after checking its type with `fits`.
 
     Raises:
         DataError: If the column is missing or has the wrong type.
     """
-    require_column(part, name, field)
-    values = part.table.data.column(name)
+    require_column(split, name, field)
+    values = split.table.data.column(name)
     if not fits(values.type):
         raise DataError(
             f"The column {name!r} has the wrong type.",
@@ -111,9 +101,9 @@ def typed_column(part: DatasetSplit, name: str, field: str, fits: Callable[[Any]
     return values
 
 
-def require_column(part: DatasetSplit, name: str, field: str) -> None:
+def require_column(split: DatasetSplit, name: str, field: str) -> None:
     """Raise a DataError if the table has no column `name`."""
-    names = part.table.column_names
+    names = split.table.column_names
     if name not in names:
         close = nearest(name, names)
         raise DataError(
@@ -215,36 +205,36 @@ def _row_tokens(scalar: Any) -> np.ndarray:
 class HubImages:
     """Labeled images from selected rows, converted to a common `shape`."""
 
-    part: DatasetSplit
+    split: DatasetSplit
     image_column: str
     label_column: str
-    shape: CommonShape
-    normalizer: Normalizer
+    shape: pixels.CommonShape
+    normalizer: pixels.Normalizer
 
     def __len__(self) -> int:
-        return len(self.part.rows)
+        return len(self.split.rows)
 
     def sample(self, index: int) -> dict[str, np.ndarray]:
         """Return a normalized image and its label."""
-        row = self.part.table[int(self.part.rows[index])]
+        row = self.split.table[int(self.split.rows[index])]
         channels, height, width = self.shape.shape
-        pixels = pixels_of(row[self.image_column], channels, size=(height, width) if self.shape.resize else None)
-        return self.normalizer.sample(pixels, row[self.label_column])
+        image = pixels.pixels_of(row[self.image_column], channels, size=(height, width) if self.shape.resize else None)
+        return self.normalizer.sample(image, row[self.label_column])
 
     def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
         """Return the upright uint8 pixels at their original size, and the label."""
-        row = self.part.table[int(self.part.rows[index])]
-        return pixels_of(row[self.image_column], channels), row[self.label_column]
+        row = self.split.table[int(self.split.rows[index])]
+        return pixels.pixels_of(row[self.image_column], channels), row[self.label_column]
 
 
 def usable_images(
-    parts: Sequence[DatasetSplit], name: str, labels: Sequence[Any], key: str, total_bytes: int, image_size: int | None
-) -> tuple[list[DatasetSplit], CommonShape, tuple[str, ...]]:
+    splits: Sequence[DatasetSplit], name: str, labels: Sequence[Any], key: str, total_bytes: int, image_size: int | None
+) -> tuple[list[DatasetSplit], pixels.CommonShape, tuple[str, ...]]:
     """Drop unusable images, and return the remaining rows, their common shape, and notes for the user.
 
     Args:
         name: The name of the image column.
-        labels: The Arrow column of class labels for each part.
+        labels: The Arrow column of class labels for each split.
         key: A cache key that changes whenever the data does.
         total_bytes: The approximate size of the data.
         image_size: The height and width to resize to. None selects the most common size.
@@ -252,28 +242,28 @@ def usable_images(
     Raises:
         DataError: If the column does not hold images, or a class has no usable image.
     """
-    tables = [_undecoded_column(part, name) for part in parts]
-    openers = [
-        partial(_open_image, table, int(r), name) for table, part in zip(tables, parts, strict=True) for r in part.rows
-    ]
-    rows = [int(row) for part in parts for row in part.rows]
-    chosen = hashlib.sha256(np.array(rows, dtype=np.int64).tobytes()).hexdigest()
-    headers = scan_headers(openers, f"{key} {name} {chosen}", total_bytes)
-    classes = [each for part, column in zip(parts, labels, strict=True) for each in column.to_numpy()[part.rows]]
+    tables = [_undecoded_column(split, name) for split in splits]
+    pairs = zip(tables, splits, strict=True)
+    openers = [partial(_open_image, table, int(row), name) for table, split in pairs for row in split.rows]
+    rows = [int(row) for split in splits for row in split.rows]
+    rows_digest = hashlib.sha256(np.array(rows, dtype=np.int64).tobytes()).hexdigest()
+    headers = pixels.scan_headers(openers, f"{key} {name} {rows_digest}", total_bytes)
+    classes = [each for split, column in zip(splits, labels, strict=True) for each in column.to_numpy()[split.rows]]
     names = [f"row {row}" for row in rows]
-    require_usable([int(each) for each in classes], names, headers, "data.image_column")
-    good = np.array([not header.problem for header in headers])
-    splits = np.split(good, np.cumsum([len(part.rows) for part in parts])[:-1])
-    usable = [DatasetSplit(part.table, part.rows[split]) for part, split in zip(parts, splits, strict=True)]
-    shape = common_shape([header for header in headers if not header.problem], channels=None, image_size=image_size)
-    return usable, shape, (*unusable_image_notes(names, headers), *shape.notes)
+    pixels.require_usable([int(each) for each in classes], names, headers, "data.image_column")
+    is_usable = np.array([not header.problem for header in headers])
+    masks = np.split(is_usable, np.cumsum([len(split.rows) for split in splits])[:-1])
+    usable = [DatasetSplit(split.table, split.rows[mask]) for split, mask in zip(splits, masks, strict=True)]
+    usable_headers = [header for header in headers if not header.problem]
+    shape = pixels.common_shape(usable_headers, channels=None, image_size=image_size)
+    return usable, shape, (*pixels.unusable_image_notes(names, headers), *shape.notes)
 
 
-def _undecoded_column(part: DatasetSplit, name: str) -> Any:
+def _undecoded_column(split: DatasetSplit, name: str) -> Any:
     """Return the image column with decoding disabled."""
     from datasets import Image
 
-    feature = part.table.features[name]
+    feature = split.table.features[name]
     if not isinstance(feature, Image):
         raise DataError(
             f"The column {name!r} holds no images.",
@@ -282,7 +272,7 @@ def _undecoded_column(part: DatasetSplit, name: str) -> Any:
             expected="a column with the feature datasets.Image()",
             next_step="Cast it: dataset.cast_column(name, datasets.Image()), then save it again.",
         )
-    return part.table.select_columns([name]).cast_column(name, Image(decode=False))
+    return split.table.select_columns([name]).cast_column(name, Image(decode=False))
 
 
 def _open_image(table: Any, row: int, name: str) -> IO[bytes]:

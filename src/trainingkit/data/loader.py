@@ -83,7 +83,7 @@ class Loader:
         self.counts = (batch_size,) * world_size
         self.waited_s = 0.0
         self._samples = 0
-        self._ahead: Prefetcher[Batch] | None = None
+        self._prefetcher: Prefetcher[Batch] | None = None
 
     def __iter__(self) -> Loader:
         return self
@@ -91,9 +91,9 @@ class Loader:
     def __next__(self) -> Batch:
         """Return the next batch. If one of its samples is unreadable, raise a DataError without advancing."""
         began = time.perf_counter()
-        if self._ahead is None:
-            self._ahead = self._start()
-        batch = self._ahead.take()
+        if self._prefetcher is None:
+            self._prefetcher = self._start()
+        batch = self._prefetcher.take()
         self.waited_s = time.perf_counter() - began
         self._samples += self.global_batch
         return batch
@@ -140,9 +140,9 @@ class Loader:
 
     def close(self) -> None:
         """Stop the threads. A later `next` restarts them at the first undelivered batch."""
-        if self._ahead is not None:
-            self._ahead.close()
-            self._ahead = None
+        if self._prefetcher is not None:
+            self._prefetcher.close()
+            self._prefetcher = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of samples that all ranks have consumed, and the settings that fix their order."""
@@ -161,9 +161,9 @@ class Loader:
         Raises:
             DataError: If the state is incomplete, or was saved with a different dataset size, seed or order.
         """
-        for name, own in (("length", self.order.n), ("seed", self.order.seed), ("shuffle", self.shuffle)):
-            if state_dict.get(name, "nothing") != own:
-                raise _data_mismatch_error(name, state_dict.get(name, "nothing"), own)
+        for name, expected in (("length", self.order.n), ("seed", self.order.seed), ("shuffle", self.shuffle)):
+            if state_dict.get(name, "nothing") != expected:
+                raise _data_mismatch_error(name, state_dict.get(name, "nothing"), expected)
         samples = state_dict.get("samples")
         if not isinstance(samples, int) or samples < 0:
             raise _data_mismatch_error("samples", samples, "a number of samples")
@@ -229,23 +229,23 @@ class HostLoader(Loader):
         )
 
 
-def _require_at_least(field: str, value: int, least: int) -> None:
-    if value < least:
+def _require_at_least(field: str, value: int, minimum: int) -> None:
+    if value < minimum:
         raise ConfigError(
             f"`{field}` is too small.",
             field=field,
             found=value,
-            expected=f"at least {least}",
+            expected=f"at least {minimum}",
             next_step=f"Raise {field}.",
         )
 
 
-def _data_mismatch_error(name: str, found: Any, own: Any) -> DataError:
+def _data_mismatch_error(name: str, found: Any, expected: Any) -> DataError:
     return DataError(
         "The saved loader position belongs to other data or another sample order.",
         field=f"loader.{name}",
         found=found,
-        expected=str(own),
+        expected=str(expected),
         next_step="Resume with the data and the seed the run began with, or start a new run.",
     )
 

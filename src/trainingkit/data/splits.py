@@ -37,7 +37,7 @@ def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
     With two or more names, neither split is left empty: the name with the lowest or highest hash is moved.
     """
     hashes = [_hash_to_unit_interval(name) for name in names]
-    held_out = [place < share for place in hashes]
+    held_out = [value < share for value in hashes]
     if len(names) > 1 and not any(held_out):
         held_out[hashes.index(min(hashes))] = True
     if len(names) > 1 and all(held_out):
@@ -56,9 +56,9 @@ def split_rows(n: int, share: float) -> tuple[np.ndarray, np.ndarray]:
 
     Both splits get at least one row if n >= 2.
     """
-    wanted = min(max(round(n * share), 1), n - 1) if n > 1 else 0
-    drawn = SampleOrder(n, seed=0).indices(0, n) if n else np.zeros(0, np.int64)
-    return np.sort(drawn[wanted:]), np.sort(drawn[:wanted])
+    validation_size = min(max(round(n * share), 1), n - 1) if n > 1 else 0
+    shuffled = SampleOrder(n, seed=0).indices(0, n) if n else np.zeros(0, np.int64)
+    return np.sort(shuffled[validation_size:]), np.sort(shuffled[:validation_size])
 
 
 def _hash_to_unit_interval(name: str) -> float:
@@ -75,12 +75,12 @@ def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
     """
     ordered = list(names)
     train_candidates = [
-        (name.lower() not in TRAIN, place) for place, name in enumerate(ordered) if _group_index(name, (TRAIN,)) == 0
+        (name.lower() not in TRAIN, index) for index, name in enumerate(ordered) if _group_index(name, (TRAIN,)) == 0
     ]
     train = ordered[min(train_candidates)[1]] if train_candidates else None
     validation_candidates = [
-        (rank, _words(name)[1:] != _words(train or "")[1:], name.lower() not in HELD_OUT[rank], place)
-        for place, name in enumerate(ordered)
+        (rank, _words(name)[1:] != _words(train or "")[1:], name.lower() not in HELD_OUT[rank], index)
+        for index, name in enumerate(ordered)
         if name != train and (rank := _group_index(name, HELD_OUT)) is not None
     ]
     return train, ordered[min(validation_candidates)[-1]] if validation_candidates else None

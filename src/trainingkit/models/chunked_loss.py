@@ -24,10 +24,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn.functional import cross_entropy, linear, nll_loss
 
-from trainingkit.compat.modules import (
-    has_output_hooks,
-    parameter_table,
-)
+from trainingkit.compat.modules import has_output_hooks, parameter_table
 from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
 from trainingkit.models.forward_wrappers import Forward, Slot, wrap_forward
@@ -38,7 +35,7 @@ CPU_CHUNK, GPU_CHUNK = 1 << 20, 1 << 25
 """Elements in a slice of the logits or of the weight. A GPU needs larger slices to hide its launch overhead."""
 MIN_COLUMNS = 256
 CPU_ROWS, GPU_ROWS = 256, 1024
-"""The most tokens whose logits exist at once. Matmuls with fewer rows are limited by reading the weight."""
+"""The maximum number of tokens whose logits exist at once. Matmuls with fewer rows are memory-bound."""
 
 LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
 """With "auto", a loss is chunked if the vocabulary and the batch's logits have at least this many elements."""
@@ -333,10 +330,10 @@ class _OnePassLogProbabilities(torch.autograd.Function):
     def forward(ctx: Any, project: Projection, target: Tensor, hidden: Tensor, *rest: Any) -> tuple[Tensor, Tensor]:
         """Return a tensor [N], and the number of targets that have the top logit."""
         weight, bias, grad_enabled = rest
-        wanted = [grad_enabled and needed for needed in ctx.needs_input_grad[2:5]]
+        needs_grad = [grad_enabled and needed for needed in ctx.needs_input_grad[2:5]]
         totals: list[Any] = [
             torch.zeros_like(each, dtype=torch.float32) if needed else None
-            for each, needed in zip((hidden, weight, bias), wanted, strict=True)
+            for each, needed in zip((hidden, weight, bias), needs_grad, strict=True)
         ]
         values, correct = hidden.new_empty(len(hidden), dtype=torch.float32), target.new_zeros(())
         weight, bias = weight.to(project.dtype), None if bias is None else bias.to(project.dtype)
@@ -347,7 +344,7 @@ class _OnePassLogProbabilities(torch.autograd.Function):
                 rows = slice(chunk * len(hidden) // chunks, (chunk + 1) * len(hidden) // chunks)
                 raw = torch.mm(hidden[rows], weight.t(), out=buffer[: rows.stop - rows.start])
                 raw = raw if bias is None else raw.add_(bias)
-                values[rows], hits, gradient = _softmax_step(project, raw.detach(), target[rows, None], any(wanted))
+                values[rows], hits, gradient = _softmax_step(project, raw.detach(), target[rows, None], any(needs_grad))
                 correct += hits
                 if gradient is not None:
                     _accumulate(totals, rows, gradient, hidden[rows], weight)
@@ -378,12 +375,12 @@ def _softmax_step(
     with torch.set_grad_enabled(is_transformed):
         logits = project.transform(raw.requires_grad_(is_transformed)).float()
     shifted = logits.detach().clone() if is_transformed else logits
-    own = shifted.sub_(shifted.amax(1, keepdim=True)).gather(1, target)
+    target_logits = shifted.sub_(shifted.amax(1, keepdim=True)).gather(1, target)
     sums = shifted.exp_().sum(1, keepdim=True)
-    values, hits = (own - sums.log()).squeeze(1), (own == 0).sum()
+    values, hits = (target_logits - sums.log()).squeeze(1), (target_logits == 0).sum()
     if not with_gradient:
         return values, hits, None
-    gradient = shifted.div_(sums).scatter_(1, target, own.exp() / sums - 1)
+    gradient = shifted.div_(sums).scatter_(1, target, target_logits.exp() / sums - 1)
     return values, hits, torch.autograd.grad(logits, raw, gradient)[0] if is_transformed else gradient.to(raw.dtype)
 
 

@@ -27,6 +27,7 @@ from trainingkit.compat.tensors import (
 )
 from trainingkit.core.errors import ModelError
 
+_CHUNK_ELEMENTS = 1 << 18
 _aten: Any = torch.ops.aten
 _COPIES = (_aten.clone.default, _aten.cat.default, _aten.stack.default, UNSAFE_VIEW)
 
@@ -120,10 +121,10 @@ def values_of(tensor: Tensor) -> Tensor:
     return tensor._load().to(tensor.dtype) if isinstance(tensor, DeferredTensor) else tensor.detach()
 
 
-def value_chunks(tensor: Tensor, elements: int = 1 << 18) -> Iterator[Tensor]:
-    """Yield a matrix in blocks of rows with about `elements` values, without converting all of it at once."""
+def value_chunks(tensor: Tensor) -> Iterator[Tensor]:
+    """Yield a matrix in blocks of rows with about `_CHUNK_ELEMENTS` values, without converting all of it at once."""
     values = tensor._load() if isinstance(tensor, DeferredTensor) else tensor.detach()
-    for rows in values.split(max(1, elements * len(values) // max(1, values.numel()))):
+    for rows in values.split(max(1, _CHUNK_ELEMENTS * len(values) // max(1, values.numel()))):
         yield rows.to(tensor.dtype)
 
 

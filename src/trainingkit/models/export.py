@@ -1,4 +1,4 @@
-"""The steps of an export that concern the output folder, rounding and adapters."""
+"""Prepare an export: create its output folder, round the weights, and save LoRA adapters."""
 
 from __future__ import annotations
 

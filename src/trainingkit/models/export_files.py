@@ -1,6 +1,6 @@
 """Copy a base model's small files into an export, and patch only what training changed.
 
-`save_pretrained` of transformers 5 respells these files. transformers 4, and the servers and converters that are built
+`save_pretrained` of transformers 5 rewrites these files. transformers 4, and the servers and converters that are built
 on it, then misread them: a missing `rope_theta`, for example, silently becomes 10,000.
 """
 
@@ -144,7 +144,7 @@ def _patch_key(values: dict[str, Any], key: str, before: Any, after: Any) -> Non
 
 
 def _patch_dtype(values: dict[str, Any], dtype: str) -> bool:
-    """Replace the dtype in either spelling, also in nested configurations. Return whether `values` itself had one."""
+    """Replace the dtype under either key, also in nested configurations. Return whether `values` itself had one."""
     for key, value in values.items():
         if key.endswith("_config") and isinstance(value, dict):
             _patch_dtype(value, dtype)
@@ -157,12 +157,12 @@ def _class_name(model: Any, config: Any) -> str:
     """Return the model's class, or the class of the whole checkpoint if the model is only its language model."""
     from transformers.models.auto import modeling_auto as auto
 
-    whole = auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.get(config.model_type)
-    return whole if whole and type(model.config) is not type(config) else type(model).__name__
+    multimodal = auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.get(config.model_type)
+    return multimodal if multimodal and type(model.config) is not type(config) else type(model).__name__
 
 
 def add_version_4_keys(path: Path) -> None:
-    """Repeat the rotary settings and the dtype of a config.json from transformers 5 in the spelling of version 4."""
+    """Repeat the rotary settings and the dtype of a config.json from transformers 5 under the keys of version 4."""
     values = read_json(path)
     rope = dict(values.get("rope_parameters") or {})
     if "rope_theta" in rope:
@@ -308,11 +308,8 @@ def _patch_special_tokens(folder: Path, original: Any, tokenizer: Any) -> dict[s
 def _patch_chat_template(folder: Path, template: str | dict[str, str] | None) -> None:
     """Replace the template wherever the base has one, because servers and processors prefer different places."""
     shutil.rmtree(folder / "additional_chat_templates", ignore_errors=True)
-    settings, jinja, legacy = (
-        read_json(folder / TOKENIZER_CONFIG),
-        folder / TEMPLATE_FILE,
-        folder / "chat_template.json",
-    )
+    settings = read_json(folder / TOKENIZER_CONFIG)
+    jinja, legacy = folder / TEMPLATE_FILE, folder / "chat_template.json"
     default = template.get("default") if isinstance(template, dict) else template
     if isinstance(template, str) and jinja.is_file():
         jinja.write_bytes(template.encode())

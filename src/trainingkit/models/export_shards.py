@@ -141,14 +141,14 @@ def save_weights(
 ) -> None:
     """Write the model's tensors and the base's other tensors, which are converted to `dtype` if it is given."""
     state = model.state_dict(keep_vars=True)
-    own = {name: state[name] for name in (*layout.sources, *_tensors_without_source(model, state, layout.sources))}
+    to_save = {*layout.sources, *_tensors_without_source(model, state, layout.sources)}
     copied = {tensor.name: tensor.deferred() for tensor in layout.copied}
     copied = {name: value.to(dtype) if dtype and value.is_floating_point() else value for name, value in copied.items()}
     # The two groups can have equal names, so a key also says whether the tensor is the model's.
     blocks: dict[object, dict[tuple[bool, str], Tensor]] = defaultdict(dict)
-    for name in (name for name in state if name in own):
+    for name in (name for name in state if name in to_save):
         prefix = re.match(r".*?\.\d+\.", name)
-        blocks[prefix and prefix.group()][True, name] = own[name]
+        blocks[prefix and prefix.group()][True, name] = state[name]
     shards = _fill_shards([*blocks.values(), *({(False, name): value} for name, value in copied.items())])
     weight_map, total = {}, 0
     for number, shard in enumerate(shards, 1):
@@ -169,9 +169,9 @@ def _write_shard(
 ) -> dict[str, int]:
     """Write one file, and return the size in bytes of each tensor in it."""
     tensors, fused = {}, {}
-    for (is_own, name), tensor in shard.items():
+    for (from_model, name), tensor in shard.items():
         values = values_of(tensor)
-        if not is_own:
+        if not from_model:
             tensors[name] = values
         elif name in layout.sources:
             tensors[layout.sources[name].name] = values

@@ -182,7 +182,7 @@ def _lora_forward(layer: Any, _compiled: bool, forward: Forward, /, *args: Any, 
 
 
 def _mlp_forward(mlp: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    is_covered = len(args) == 1 and not kwargs and _is_unobserved(mlp.down_proj) and _is_unobserved(mlp.act_fn)
+    is_covered = len(args) == 1 and not kwargs and _can_bypass(mlp.down_proj) and _can_bypass(mlp.act_fn)
     operands = _operands(mlp.down_proj) if is_covered else None
     if operands is None:
         return forward(*args, **kwargs)
@@ -203,13 +203,13 @@ def _operands(layer: Any) -> _Operands | None:
         return None
     name = layer.active_adapters[0]
     a, b = layer.lora_A[name], layer.lora_B[name]
-    base = _operands(layer.base_layer) if all(map(_is_unobserved, (layer.base_layer, a, b))) else None
+    base = _operands(layer.base_layer) if all(map(_can_bypass, (layer.base_layer, a, b))) else None
     if base is None or not isinstance(layer.lora_dropout[name], nn.Identity) or b.bias is not None:
         return None
     return base._replace(a=a.weight, b=b.weight, scale=layer.scaling[name]) if _is_plain(a.weight) else None
 
 
-def _is_unobserved(module: nn.Module) -> bool:
+def _can_bypass(module: nn.Module) -> bool:
     """Return whether nothing depends on the module being called, such as a hook or a per-layer precision."""
     has_hooks = has_output_hooks(module) or forward_pre_hooks(module)
     return not has_hooks and wrapped_slots(module) <= {Slot.FUSED_KERNEL}
@@ -251,7 +251,7 @@ class _FusedLinear(torch.autograd.Function):
         device = x.device.type
         dtype = ctx.dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else x.dtype
         ctx.shape = x.shape
-        x, up, low = x.flatten(0, -2).to(dtype), None if up is None else up.flatten(0, -2).to(dtype), None
+        x, up, low_rank = x.flatten(0, -2).to(dtype), None if up is None else up.flatten(0, -2).to(dtype), None
         with torch.autocast(device, enabled=False):
             inputs = x if up is None else _maybe_compiled(_gate, ctx.compiled)(x, up, ctx.activation)
             output = inputs.new_empty((*ctx.shape[:-1], len(weight)))
@@ -261,24 +261,24 @@ class _FusedLinear(torch.autograd.Function):
             else:
                 torch.addmm(bias.to(dtype), inputs, weight.to(dtype).t(), out=rows)
             if a is not None:
-                low = linear(inputs, a.to(dtype))
-                rows.addmm_(low, b.to(dtype).t(), alpha=ctx.scale)
-        ctx.save_for_backward(x, up, weight, a, b, low)
+                low_rank = linear(inputs, a.to(dtype))
+                rows.addmm_(low_rank, b.to(dtype).t(), alpha=ctx.scale)
+        ctx.save_for_backward(x, up, weight, a, b, low_rank)
         return output
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the gradients of `x`, `up`, the weight, the bias and the adapter."""
-        x, up, weight, a, b, low = ctx.saved_tensors
+        x, up, weight, a, b, low_rank = ctx.saved_tensors
         needs_x, needs_up, needs_weight, needs_bias, needs_a, needs_b = ctx.needs_input_grad[:6]
         gradient, grad_x, grad_up = gradients[0].flatten(0, -2), None, None
         with torch.autocast(x.device.type, enabled=False):
-            grad_low: Any = None if a is None else (gradient @ b.to(ctx.dtype)).mul_(ctx.scale)
+            grad_low_rank: Any = None if a is None else (gradient @ b.to(ctx.dtype)).mul_(ctx.scale)
             if needs_x or up is not None:
                 grad_x = gradient @ weight.to(ctx.dtype)
                 if a is not None:
-                    grad_x.addmm_(grad_low, a.to(ctx.dtype))
+                    grad_x.addmm_(grad_low_rank, a.to(ctx.dtype))
                 if up is not None:
                     x, grad_x, grad_up = _maybe_compiled(_gate_backward, ctx.compiled)(grad_x, x, up, ctx.activation)
             return (
@@ -286,8 +286,8 @@ class _FusedLinear(torch.autograd.Function):
                 grad_up.view(ctx.shape) if needs_up and grad_up is not None else None,
                 gradient.t() @ x if needs_weight else None,
                 gradient.sum(0) if needs_bias else None,
-                grad_low.t() @ x if needs_a else None,
-                (low.t() @ gradient).mul_(ctx.scale).t().contiguous() if needs_b else None,
+                grad_low_rank.t() @ x if needs_a else None,
+                (low_rank.t() @ gradient).mul_(ctx.scale).t().contiguous() if needs_b else None,
                 *(None,) * 3,
             )
 
@@ -369,11 +369,11 @@ class _RotaryFusion(Fusion):
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
         """Return a trial of the function alone."""
-        apply = _own_rotary_function(self.modules[0])
+        apply = _original_rotary_function(self.modules[0])
         if implementation != REFERENCE:
             apply = partial(_apply_rotary, apply, implementation == COMPILED)
         inputs = [random_tensor((1, tokens, heads, self.width), device).requires_grad_() for heads in TRIAL_HEADS]
-        rotated = self.width // 4 * 2 if _rotates_a_part(_own_rotary_function(self.modules[0])) else self.width
+        rotated = self.width // 4 * 2 if _is_partial_rotary(_original_rotary_function(self.modules[0])) else self.width
         angles = random_tensor((1, tokens, rotated), device, seed=1)
         cos, sin = angles.cos(), angles.sin()
         return Trial(lambda: apply(*(each.transpose(1, 2) for each in inputs), cos, sin), inputs)
@@ -385,14 +385,14 @@ def _find_rotary_embeddings(model: nn.Module) -> list[Fusion]:
     return [_RotaryFusion("rotary embeddings", group, _attention_forward, group[0].head_dim) for group in groups]
 
 
-def _own_rotary_function(module: nn.Module) -> Any:
+def _original_rotary_function(module: nn.Module) -> Any:
     return getattr(sys.modules[type(module).__module__], ROTARY_FUNCTION, None)
 
 
 def _rotates_halves(module: nn.Module) -> bool:
     if ROTARY_FUNCTION not in _forward_code(module).co_names or not hasattr(module, "head_dim"):
         return False
-    function = _own_rotary_function(module)
+    function = _original_rotary_function(module)
     if not inspect.isfunction(function) or list(inspect.signature(function).parameters)[:4] != ["q", "k", "cos", "sin"]:
         return False
     rotate_half = getattr(sys.modules[type(module).__module__], "rotate_half", None)
@@ -401,28 +401,28 @@ def _rotates_halves(module: nn.Module) -> bool:
 
 def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     """Replace the function for this call only, so that other models in the process keep theirs."""
-    namespace, own = sys.modules[type(attention).__module__], _own_rotary_function(attention)
-    setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, own, compiled))
+    namespace, original = sys.modules[type(attention).__module__], _original_rotary_function(attention)
+    setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled))
     try:
         return forward(*args, **kwargs)
     finally:
-        setattr(namespace, ROTARY_FUNCTION, own)
+        setattr(namespace, ROTARY_FUNCTION, original)
 
 
-def _apply_rotary(own: Forward, compiled: bool, /, *args: Any, **kwargs: Any) -> Any:
+def _apply_rotary(original: Forward, compiled: bool, /, *args: Any, **kwargs: Any) -> Any:
     if len(args) == 4 and not kwargs and all(map(_is_plain, args)):
         query, key, cos, sin = args
         if query.dim() == 4 and query.shape[2:] == key.shape[2:] and cos.dim() == 3 and not cos.requires_grad:
             if cos.shape[1:] == query.shape[2:]:
                 return tuple(_FusedRotary.apply(x, cos[:, None], sin[:, None], compiled) for x in (query, key))
-            if cos.shape[1] == query.shape[2] and _rotates_a_part(own):
+            if cos.shape[1] == query.shape[2] and _is_partial_rotary(original):
                 parts = (x.tensor_split([cos.shape[-1]], -1) for x in (query, key))
                 rotated = [(_FusedRotary.apply(x, cos[:, None], sin[:, None], compiled), rest) for x, rest in parts]
                 return tuple(torch.cat(each, -1) for each in rotated)
-    return own(*args, **kwargs)
+    return original(*args, **kwargs)
 
 
-def _rotates_a_part(function: Any) -> bool:
+def _is_partial_rotary(function: Any) -> bool:
     """Return whether the function rotates as many features as there are angles, and appends the others."""
     return "cat" in inspect.unwrap(function).__code__.co_names
 

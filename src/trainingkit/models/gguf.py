@@ -20,12 +20,7 @@ from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.models.export import patched_view
-from trainingkit.models.export_files import (
-    GENERATION_CONFIG,
-    TOKENIZER_CONFIG,
-    load_tokenizer,
-    read_json,
-)
+from trainingkit.models.export_files import GENERATION_CONFIG, TOKENIZER_CONFIG, load_tokenizer, read_json
 
 CONVERTER = "convert_hf_to_gguf.py"
 QUANTIZER = "llama-quantize"
@@ -72,8 +67,8 @@ def find_llama_cpp(kind: str, checkout: Path | None) -> LlamaCpp:
             next_step="Run `git clone --depth 1 https://github.com/ggml-org/llama.cpp` and "
             "`pip install sentencepiece`, then add --llama-cpp llama.cpp.",
         )
-    own_python = converter.parent / ".venv/bin/python"
-    python = str(own_python) if own_python.is_file() else sys.executable
+    venv_python = converter.parent / ".venv/bin/python"
+    python = str(venv_python) if venv_python.is_file() else sys.executable
     check = f"import importlib.util as u; print(*(n for n in {_CONVERTER_IMPORTS} if not u.find_spec(n)))"
     if missing := subprocess.run([python, "-c", check], capture_output=True, text=True, check=False).stdout.split():
         raise ConfigError(
@@ -128,19 +123,19 @@ def write_gguf(
     return target
 
 
-def _run(command: list[Any], part: str, folder: Path, show: ShowStatus) -> None:
+def _run(command: list[Any], title: str, folder: Path, show: ShowStatus) -> None:
     """Run a program, show that it is alive, and keep the end of its output for the error."""
-    show(Status(part))
+    show(Status(title))
     tail: deque[str] = deque(maxlen=5)
     options: Any = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, text=True, errors="replace", **options) as process:
         for line in process.stdout or ():
             tail.extend([line.strip()] if line.strip() else [])
-            if written := re.match(r"Writing: +(\d+)%()|\[ *(\d+)/ *(\d+)\]", line):
-                show(Status(part, int(written[1] or written[3]) / int(written[4] or 100)))
+            if progress := re.match(r"Writing: +(\d+)%()|\[ *(\d+)/ *(\d+)\]", line):
+                show(Status(title, int(progress[1] or progress[3]) / int(progress[4] or 100)))
     if process.returncode:
         raise TrainingKitError(
-            f"{part} failed with exit code {process.returncode}.",
+            f"{title} failed with exit code {process.returncode}.",
             field="--gguf",
             found="\n".join(tail),
             next_step=f"The model in {folder} is complete. Update llama.cpp, or check that it supports this model.",

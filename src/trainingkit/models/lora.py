@@ -85,8 +85,8 @@ class LoraSection(Section):
         for key, value in shape.items():
             if key in self.model_fields_set and getattr(self, key) != value:
                 LOG.warning("lora.%s is %s, as in lora.adapter, instead of %s.", key, value, getattr(self, key))
-        place = {"adapter_revision": saved.commit} if saved.commit else {"adapter": str(saved.folder.absolute())}
-        return self.model_copy(update=shape | place)
+        location = {"adapter_revision": saved.commit} if saved.commit else {"adapter": str(saved.folder.absolute())}
+        return self.model_copy(update=shape | location)
 
 
 def add_adapters(model: nn.Module, section: LoraSection) -> None:
@@ -224,8 +224,8 @@ def _add_token_rows(model: Any, config: Any, section: LoraSection, in_heads: set
 
     if not section.train_tokens:
         return
-    if own := config.trainable_token_indices:
-        known = {token for tokens in (own.values() if isinstance(own, dict) else [own]) for token in tokens}
+    if indices := config.trainable_token_indices:
+        known = {token for tokens in (indices.values() if isinstance(indices, dict) else [indices]) for token in tokens}
         if missing := sorted(set(added_tokens(model)) - known):
             raise ModelError(
                 "The adapter trains its own token rows, and more cannot be added to it.",

@@ -7,6 +7,7 @@ learn to copy its input. With a tokenizer, `trainingkit.tasks.kinds.masked_lm` m
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -20,6 +21,7 @@ _MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)
 """The multipliers of the splitmix64 hash, as signed 64-bit integers."""
 
 
+@dataclass(eq=False)
 class MaskInputs:
     """A forward pre-hook that masks `input_ids`, except padding, and sets the labels to match.
 
@@ -31,9 +33,8 @@ class MaskInputs:
         vocab_size: The exclusive upper bound for random tokens.
     """
 
-    def __init__(self, mask_id: int, vocab_size: int) -> None:
-        self.mask_id = mask_id
-        self.vocab_size = vocab_size
+    mask_id: int
+    vocab_size: int
 
     def __call__(self, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
         """Return the arguments with `input_ids` and `labels` ([batch, length] int64) masked."""

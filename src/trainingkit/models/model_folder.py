@@ -145,15 +145,12 @@ def _check_index(folder: Path) -> None:
     try:
         names = _indexed_names(folder)
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        pointer = is_lfs_pointer_file(folder / WEIGHTS_INDEX)
-        raise _incomplete_error(
-            folder / WEIGHTS_INDEX, "a git-lfs pointer" if pointer else "not a list of weights"
-        ) from error
+        problem = "a git-lfs pointer" if is_lfs_pointer_file(folder / WEIGHTS_INDEX) else "not a list of weights"
+        raise _incomplete_error(folder / WEIGHTS_INDEX, problem) from error
     missing = [name for name in names if not (folder / name).is_file()]
     if missing:
-        raise _incomplete_error(
-            folder, f"{len(missing)} of {len(names)} files of weights are missing: {format_names(missing, 3)}"
-        )
+        problem = f"{len(missing)} of {len(names)} files of weights are missing: {format_names(missing, 3)}"
+        raise _incomplete_error(folder, problem)
     for name in names:
         check_weight_file(folder / name)
 
@@ -202,12 +199,12 @@ def _check_no_unsupported_weights(folder: Path) -> None:
         raise _incomplete_error(folder, f"{format_names(others, 3)}, without {WEIGHTS_FILE} or {WEIGHTS_INDEX}")
 
 
-def _incomplete_error(path: Path, what: str) -> ModelError:
-    fetch = LFS_REMEDY if "git-lfs" in what else "Fetch the missing files again"
+def _incomplete_error(path: Path, problem: str) -> ModelError:
+    remedy = LFS_REMEDY if "git-lfs" in problem else "Fetch the missing files again"
     return ModelError(
         "The model's weights are not complete.",
         field="model.path",
-        found=f"{path}: {what}",
+        found=f"{path}: {problem}",
         expected=f"{WEIGHTS_FILE}, or {WEIGHTS_INDEX} with all files that it names",
-        next_step=f"{fetch}, {FROM_SCRATCH_HINT}.",
+        next_step=f"{remedy}, {FROM_SCRATCH_HINT}.",
     )

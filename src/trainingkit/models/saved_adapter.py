@@ -67,11 +67,11 @@ class SavedAdapter:
         """Raise ModelError if the adapter's folder has a tokenizer whose added tokens `tokenizer` lacks."""
         try:
             entries = json.loads((self.folder / "tokenizer.json").read_bytes())["added_tokens"]
-            own = {entry["content"]: entry["id"] for entry in entries}
+            added_tokens = {entry["content"]: entry["id"] for entry in entries}
         except (OSError, ValueError, LookupError, TypeError, RecursionError):
             return
         vocabulary = tokenizer.get_vocab()
-        if missing := [token for token, number in own.items() if vocabulary.get(token) != number]:
+        if missing := [token for token, token_id in added_tokens.items() if vocabulary.get(token) != token_id]:
             raise ModelError(
                 "The adapter was trained with tokens that this run lacks or numbers differently.",
                 field="lora.adapter",
@@ -101,18 +101,18 @@ class SavedAdapter:
         state, trained = model.state_dict(keep_vars=True), set()
         for key, tensor in self._read(adapters=False).items():
             name = key.removeprefix(_PREFIX).replace(".base_layer.", ".").replace(".token_adapter.", ".")
-            own = state.get(name)
-            if own is None or own.shape != tensor.shape:
-                shape = "missing" if own is None else list(own.shape)
+            target = state.get(name)
+            if target is None or target.shape != tensor.shape:
+                shape = "missing" if target is None else list(target.shape)
                 raise self.mismatch(f"{name} is {list(tensor.shape)} in the adapter and {shape} in the model")
             is_trained = any(f".{each}." in f".{name}" for each in self.settings.get("modules_to_save") or ())
-            if is_trained and id(own) not in tied:
+            if is_trained and id(target) not in tied:
                 trained.add(name.rpartition(".")[0])
-                if isinstance(own, torch.nn.Parameter):
-                    replace_data(own, tensor.to(own.device, own.dtype))
+                if isinstance(target, torch.nn.Parameter):
+                    replace_data(target, tensor.to(target.device, target.dtype))
                 else:
-                    own.copy_(tensor)
-            elif _has_values(own) and not torch.equal(values_of(own).to(tensor.dtype), tensor):
+                    target.copy_(tensor)
+            elif _has_values(target) and not torch.equal(values_of(target).to(tensor.dtype), tensor):
                 raise self._unsupported(f"its own copy of {name}")
         return trained
 
@@ -169,11 +169,11 @@ class SavedAdapter:
             if not supported:
                 raise self._unsupported(f"{key} = {settings.get(key)!r:.100}")
 
-    def _unsupported(self, what: str) -> ModelError:
+    def _unsupported(self, feature: str) -> ModelError:
         return ModelError(
             "Training cannot continue from this kind of adapter.",
             field="lora.adapter",
-            found=f"{self.name} with {what}",
+            found=f"{self.name} with {feature}",
             expected="a LoRA, rsLoRA or DoRA adapter",
             next_step="Merge it with peft (merge_and_unload, then save_pretrained), and pass that folder as --model.",
         )

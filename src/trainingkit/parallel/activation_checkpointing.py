@@ -17,11 +17,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
-from trainingkit.compat.modules import (
-    buffer_table,
-    non_persistent_buffers,
-    state_containers,
-)
+from trainingkit.compat.modules import buffer_table, non_persistent_buffers, state_containers
 from trainingkit.compat.tensors import ATTENTION_OPERATORS, never_compiled
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 

@@ -101,19 +101,17 @@ def check_chain(
             loss = run()
         if [call.module for call in calls] != blocks:
             raise _cannot_partition_error(model, f"{outline.blocks} does not run its blocks once each, in order")
-        for place, (call, following) in enumerate(itertools.pairwise(calls)):
+        for index, (call, following) in enumerate(itertools.pairwise(calls)):
             if not isinstance(call.output, torch.Tensor) or following.input is not call.output:
-                raise _cannot_partition_error(
-                    model, f"{outline.blocks}[{place + 1}] does not take one tensor from the previous block"
-                )
+                reason = f"{outline.blocks}[{index + 1}] does not take one tensor from the previous block"
+                raise _cannot_partition_error(model, reason)
         for start in starts:
             sent = calls[start].input
             with forward_hooks([*early, *blocks[:start]], lambda _module, _args, _output, sent=sent: sent):
-                again = run()
-            if not torch.allclose(loss, again, rtol=1e-4, atol=1e-6, equal_nan=True):
-                raise _cannot_partition_error(
-                    model, f"more than one tensor is needed after {outline.blocks}[{start - 1}]"
-                )
+                loss_after_cut = run()
+            if not torch.allclose(loss, loss_after_cut, rtol=1e-4, atol=1e-6, equal_nan=True):
+                reason = f"more than one tensor is needed after {outline.blocks}[{start - 1}]"
+                raise _cannot_partition_error(model, reason)
 
 
 def trace_loss(model: nn.Module, outline: ModelOutline, run: Callable[[], torch.Tensor]) -> torch.Tensor:
@@ -180,12 +178,12 @@ def preserve_buffers(model: nn.Module) -> Iterator[None]:
             buffer_table(module).update(buffers)
 
 
-def _cannot_partition_error(model: nn.Module, why: str) -> ConfigError:
+def _cannot_partition_error(model: nn.Module, reason: str) -> ConfigError:
     """Return the error for a model that a pipeline would compute incorrectly."""
     return ConfigError(
         "This model cannot be cut into pipeline stages.",
         field="parallel.pipeline",
-        found=f"{type(model).__name__}: {why}",
+        found=f"{type(model).__name__}: {reason}",
         expected="blocks that run in sequence, each on the output of the previous block",
         next_step="Use parallel.shard or parallel.tensor instead of parallel.pipeline.",
     )
@@ -212,9 +210,8 @@ def check_side_paths(model: nn.Module, outline: ModelOutline, starts: Sequence[i
             gradients = torch.autograd.grad(output, list(sources), seed, retain_graph=True, allow_unused=True)
             for name, gradient in zip(sources.values(), gradients, strict=True):
                 if gradient is not None and gradient.nan_to_num().any():
-                    raise _cannot_partition_error(
-                        model, f"an auxiliary loss or a skip connection sends a gradient to {name}"
-                    )
+                    reason = f"an auxiliary loss or a skip connection sends a gradient to {name}"
+                    raise _cannot_partition_error(model, reason)
     return True
 
 
@@ -240,9 +237,9 @@ def _side_paths(
     for start, stop in zip(starts, [*starts[1:], len(blocks)], strict=True):
         if blocks[start - 1] not in outputs or blocks[stop - 1] not in outputs:  # skipped by LayerDrop
             continue
-        own = {each for module in (*blocks[start:stop], *late) for each in module.parameters()}
+        stage_parameters = {each for module in (*blocks[start:stop], *late) for each in module.parameters()}
         earlier = (pair for module in (*early, *blocks[:start]) for pair in module.named_parameters(names[module]))
-        foreign: dict[Tensor, str] = {each: name for name, each in earlier if each not in own}
+        foreign: dict[Tensor, str] = {each: name for name, each in earlier if each not in stage_parameters}
         foreign |= {leaf: names[module] for leaf, module in leaves.items() if module is not blocks[start - 1]}
         reached = _graph_leaves(outputs[blocks[stop - 1]])
         if sources := {tensor: name for tensor, name in foreign.items() if tensor in reached}:

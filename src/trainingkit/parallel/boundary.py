@@ -37,8 +37,8 @@ class CompressedStage(WithoutWarmUpToSelf, PipelineStage):
         codec: The codec, or None to send tensors uncompressed.
     """
 
-    def __init__(self, *args: Any, codec: Codec | None, **named: Any) -> None:
-        super().__init__(*args, **named)
+    def __init__(self, *args: Any, codec: Codec | None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self._codec = codec
         self._incoming: dict[tuple[str, int], list[tuple[torch.Tensor, torch.Tensor]]] = {}
 
@@ -58,15 +58,15 @@ class CompressedStage(WithoutWarmUpToSelf, PipelineStage):
         """Return the operations that receive gradients from the next stage."""
         return self._receive_encoded(super().get_bwd_recv_ops(bwd_chunk_id), ("backward", bwd_chunk_id))
 
-    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **named: Any) -> Any:
+    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Decode the received activations, then run the forward pass."""
         self._decode("forward", fwd_chunk_id)
-        return super().forward_one_chunk(fwd_chunk_id, *args, **named)
+        return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
 
-    def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **named: Any) -> Any:
+    def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Decode the received gradients, then run the backward pass."""
         self._decode("backward", bwd_chunk_id)
-        return super().backward_one_chunk(bwd_chunk_id, *args, **named)
+        return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
 
     def _encode_sends(self, operations: list[dist.P2POp]) -> list[dist.P2POp]:
         if self._codec is not None:
@@ -74,12 +74,12 @@ class CompressedStage(WithoutWarmUpToSelf, PipelineStage):
                 operation.tensor = encode(self._codec, operation.tensor)
         return operations
 
-    def _receive_encoded(self, operations: list[dist.P2POp], of: tuple[str, int]) -> list[dist.P2POp]:
+    def _receive_encoded(self, operations: list[dist.P2POp], key: tuple[str, int]) -> list[dist.P2POp]:
         if self._codec is not None:
-            wanted = [operation.tensor for operation in operations]
+            destinations = [operation.tensor for operation in operations]
             for operation in operations:
                 operation.tensor = empty_message(self._codec, operation.tensor)
-            self._incoming[of] = [(each.tensor, out) for each, out in zip(operations, wanted, strict=True)]
+            self._incoming[key] = [(each.tensor, out) for each, out in zip(operations, destinations, strict=True)]
         return operations
 
     def _decode(self, direction: str, number: int) -> None:
@@ -90,9 +90,9 @@ class CompressedStage(WithoutWarmUpToSelf, PipelineStage):
 
 def all_reduce_compressed(codec: Codec, values: torch.Tensor, group: dist.ProcessGroup) -> None:
     """Replace `values` with the sum of all ranks' decoded messages. Summing in rank order gives all the same bits."""
-    own = encode(codec, values)
-    messages = [torch.empty_like(own) for _ in range(dist.get_world_size(group))]
-    dist.all_gather(messages, own, group=group)
+    local_message = encode(codec, values)
+    messages = [torch.empty_like(local_message) for _ in range(dist.get_world_size(group))]
+    dist.all_gather(messages, local_message, group=group)
     decode(codec, messages[0], values)
     other = torch.empty_like(values)
     for message in messages[1:]:

@@ -25,7 +25,7 @@ class LocalShards(nn.Module):
     Args:
         parameters: The parameters on this rank, by their names in the full model.
         buffers: Persistent buffers by name.
-        ends: Names of the embedding and head parameters, which codecs treat differently.
+        embedding_and_head: Names of the embedding and head parameters, which codecs treat differently.
         buffer_owners: Modules whose buffers are mirrored by name, even after a module replaces one of them.
         replicated: Unsharded parameters that still get a separate proxy tensor, because DDP must not see their
             gradients before they are averaged within the replica.
@@ -35,7 +35,7 @@ class LocalShards(nn.Module):
         self,
         parameters: Mapping[str, nn.Parameter],
         buffers: Mapping[str, torch.Tensor],
-        ends: Collection[str] = (),
+        embedding_and_head: Collection[str] = (),
         *,
         buffer_owners: Mapping[str, nn.Module] | None = None,
         replicated: Collection[nn.Parameter] = frozenset(),
@@ -48,7 +48,7 @@ class LocalShards(nn.Module):
                 shard = nn.Parameter(local_shard(parameter), requires_grad=parameter.requires_grad)
                 self._parameter_of_shard[mark_proxy(shard, parameter)] = parameter
             owner, _, leaf = name.rpartition(".")
-            kind = EmbeddingOrHeadShards if name in ends else nn.Module
+            kind = EmbeddingOrHeadShards if name in embedding_and_head else nn.Module
             _ensure_submodule(self, owner, kind).register_parameter(leaf, shard)
         for name, buffer in buffers.items():
             owner, _, leaf = name.rpartition(".")
@@ -120,8 +120,8 @@ class LocalShards(nn.Module):
 
 def embedding_and_head_names(model: nn.Module) -> set[str]:
     """Return the names of the embedding and head parameters."""
-    ends = parameter_ids([*embeddings(model), *head(model)])
-    return {name for name, parameter in model.named_parameters() if id(parameter) in ends}
+    ids = parameter_ids([*embeddings(model), *head(model)])
+    return {name for name, parameter in model.named_parameters() if id(parameter) in ids}
 
 
 def _ensure_submodule(root: nn.Module, path: str, kind: type[nn.Module] = nn.Module) -> nn.Module:

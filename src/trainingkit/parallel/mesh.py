@@ -31,17 +31,17 @@ class Mesh:
         self._timeout_s = timeout_s
         self._backend = "nccl" if device_type == "cuda" else "gloo"
         sizes = tuple(getattr(degrees, axis) for axis in AXES)
-        self.devices = self._experts = connect_mesh(device_type, sizes, AXES, timeout_s=timeout_s)
+        self.devices = self._expert_mesh = connect_mesh(device_type, sizes, AXES, timeout_s=timeout_s)
         if degrees.expert > 1:
-            rest = degrees.shard * degrees.tensor // degrees.expert
-            sizes = (degrees.replicate, degrees.pipeline, rest, degrees.expert)
-            self._experts = connect_mesh(device_type, sizes, EXPERT_AXES, timeout_s=timeout_s)
-        on_gpu = [axis for axis in AXES if device_type == "cuda" and getattr(degrees, axis) > 1]
-        self._host_groups = {axis: new_group(self._ranks_along(axis), timeout_s) for axis in on_gpu}
+            expert_shards = degrees.shard * degrees.tensor // degrees.expert
+            sizes = (degrees.replicate, degrees.pipeline, expert_shards, degrees.expert)
+            self._expert_mesh = connect_mesh(device_type, sizes, EXPERT_AXES, timeout_s=timeout_s)
+        gpu_axes = [axis for axis in AXES if device_type == "cuda" and getattr(degrees, axis) > 1]
+        self._host_groups = {axis: new_group(self._ranks_along(axis), timeout_s) for axis in gpu_axes}
 
     def axis(self, name: str) -> DeviceMesh:
         """Return the one-dimensional submesh along an axis that contains this rank."""
-        return (self._experts if name in ("expert", "expert_shard") else self.devices)[name]
+        return (self._expert_mesh if name in ("expert", "expert_shard") else self.devices)[name]
 
     def group(self, axis: str) -> dist.ProcessGroup:
         """Return this rank's process group along an axis."""
@@ -51,23 +51,23 @@ class Mesh:
         """Return a group along an axis for CPU tensors, whose collectives do not wait for the GPU."""
         return self._host_groups[axis] if axis in self._host_groups else self.group(axis)
 
-    def place(self, axis: str) -> int:
+    def coordinate(self, axis: str) -> int:
         """Return this rank's index along an axis."""
         return self.axis(axis).get_local_rank()
 
-    def places(self) -> dict[str, int]:
+    def coordinates(self) -> dict[str, int]:
         """Return this rank's index along each axis in use."""
-        return {axis: self.place(axis) for axis in AXES if getattr(self.degrees, axis) > 1}
+        return {axis: self.coordinate(axis) for axis in AXES if getattr(self.degrees, axis) > 1}
 
     @property
     def data_rank(self) -> int:
         """The data-parallel rank. Tensor-parallel and pipeline-parallel peers share it."""
-        return self.place("replicate") * self.degrees.shard + self.place("shard")
+        return self.coordinate("replicate") * self.degrees.shard + self.coordinate("shard")
 
     @property
     def counts_samples(self) -> bool:
         """Whether this rank counts the samples that it shares with its tensor and pipeline peers."""
-        return self.place("tensor") == self.place("pipeline") == 0
+        return self.coordinate("tensor") == self.coordinate("pipeline") == 0
 
     def new_buffer_group(self) -> dist.ProcessGroup | None:
         """Create a group of the ranks that hold the same buffers, or return None if there is only one.
@@ -77,12 +77,12 @@ class Mesh:
         ranks = self._ranks_along("replicate", "shard")
         return new_group(ranks, self._timeout_s, backend=self._backend) if len(ranks) > 1 else None
 
-    def new_stage_group(self, places: tuple[int, ...]) -> dist.ProcessGroup | None:
+    def new_stage_group(self, positions: tuple[int, ...]) -> dist.ProcessGroup | None:
         """Create a group of the ranks at these pipeline positions, which must all call this. Others get None."""
-        if self.place("pipeline") not in places:
+        if self.coordinate("pipeline") not in positions:
             return None
         ranks = self._ranks_along("pipeline")
-        return new_group([ranks[place] for place in places], self._timeout_s, backend=self._backend)
+        return new_group([ranks[position] for position in positions], self._timeout_s, backend=self._backend)
 
     def sum_over(self, value: torch.Tensor, *axes: str) -> torch.Tensor:
         """Sum a tensor in place over the ranks along these axes, and return it."""
@@ -98,5 +98,5 @@ class Mesh:
     def _ranks_along(self, *axes: str) -> list[int]:
         """Return the ranks whose position differs from this rank's only along these axes."""
         ranks: Any = self.devices.mesh
-        own = [slice(None) if axis in axes else self.place(axis) for axis in AXES]
-        return ranks[tuple(own)].flatten().tolist()
+        index = [slice(None) if axis in axes else self.coordinate(axis) for axis in AXES]
+        return ranks[tuple(index)].flatten().tolist()

@@ -24,7 +24,7 @@ class MeshSync(ReplicaSync):
     """The synchronizer for a `ParallelModel`.
 
     Args:
-        inner: The synchronizer between replicas, built over `model.parts`.
+        inner: The synchronizer between replicas, built over `model.shards`.
         embeddings: Send the gradient of a tied weight between stages in the format of `parallel.boundary`.
     """
 
@@ -34,10 +34,10 @@ class MeshSync(ReplicaSync):
         self._tied_codec = model.module.codec if embeddings and isinstance(model.module, Pipeline) else None
         self._reference_weight = 0.0
         self._latest_weight = self._weight_correction = 0.0
-        self._early: EarlyExchange | None = None
+        self._exchange: EarlyExchange | None = None
         degrees = model.mesh.degrees
         if isinstance(inner.module, StepDDP) and degrees.shard > 1 == degrees.pipeline == degrees.tensor:
-            self._early = EarlyExchange(model.parts, inner.module, self._gradient_factor, late=model.replicated)
+            self._exchange = EarlyExchange(model.shards, inner.module, self._gradient_factor, late=model.replicated)
 
     @property
     def weighs(self) -> bool:
@@ -65,51 +65,51 @@ class MeshSync(ReplicaSync):
     @contextlib.contextmanager
     def micro_batch(self, *, last: bool) -> Iterator[None]:
         """Wrap one micro-batch. The last one of a step also exchanges gradients between replicas."""
-        if last and self._early is not None:
-            with self._replica_sync.micro_batch(last=True):
-                self._early.open()
+        if last and self._exchange is not None:
+            with self._inner.micro_batch(last=True):
+                self._exchange.open()
                 yield
-                for part in self._model.replicated:
-                    self._model.parts.take_gradient(part)
+                for shard in self._model.replicated:
+                    self._model.shards.take_gradient(shard)
                 self._model.average_replicated_gradients()
-                self._early.close()
-                self._model.parts.share_gradients()
+                self._exchange.close()
+                self._model.shards.share_gradients()
             return
         yield
         if isinstance(self._model.module, Pipeline):
             self._weight_correction += self._latest_weight * (self._model.module.weight_ratio - 1.0)
         if not last:
             return
-        self._model.parts.take_gradients()
+        self._model.shards.take_gradients()
         self._model.average_replicated_gradients()
         self._model.all_reduce_tied_gradients(self._tied_codec)
         factor = self._gradient_factor()
-        for part in self._model.parts.parameters() if factor != 1.0 else ():
-            if part.grad is not None:
-                part.grad.mul_(factor)
-        with self._replica_sync.micro_batch(last=True):
-            if isinstance(self._replica_sync.module, StepDDP):
-                backward(self._replica_sync.module, torch.zeros(()))
-                self._model.parts.share_gradients()
+        for shard in self._model.shards.parameters() if factor != 1.0 else ():
+            if shard.grad is not None:
+                shard.grad.mul_(factor)
+        with self._inner.micro_batch(last=True):
+            if isinstance(self._inner.module, StepDDP):
+                backward(self._inner.module, torch.zeros(()))
+                self._model.shards.share_gradients()
         if self._model.mesh.degrees.replicate > 1 and not self.local_steps:
             self._model.equalize_tied_gradients(compressed=self.compresses)
 
     def begin(self) -> None:
         """Start a step by clearing the gradients."""
         self._weight_correction = 0.0
-        self._model.parts.refresh_views()
-        self._model.parts.clear_model_gradients()
-        self._replica_sync.begin()
-        if isinstance(self._replica_sync.module, StepDDP):
-            self._replica_sync.module()
+        self._model.shards.refresh_views()
+        self._model.shards.clear_model_gradients()
+        self._inner.begin()
+        if isinstance(self._inner.module, StepDDP):
+            self._inner.module()
 
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Clip by the gradient norm of the full model, and return that norm."""
-        return clip_to_norm(list(self._model.parts.parameters()), norm, self._model.norm(), scale)
+        return clip_to_norm(list(self._model.shards.parameters()), norm, self._model.norm(), scale)
 
     def named_gradients(self) -> dict[str, torch.Tensor]:
         """Return the gradients of the local shards by name."""
-        return {name: part.grad for name, part in self._model.parts.named_parameters() if part.grad is not None}
+        return {name: shard.grad for name, shard in self._model.shards.named_parameters() if shard.grad is not None}
 
     def norms(self) -> tuple[dict[str, float], float]:
         """Return the gradient norm of each full parameter, and the total norm."""
@@ -125,8 +125,8 @@ class MeshSync(ReplicaSync):
 
     def close(self) -> None:
         """Remove the gradient hooks and stop the exchange threads."""
-        if self._early is not None:
-            self._early.detach()
+        if self._exchange is not None:
+            self._exchange.detach()
         super().close()
 
     @contextlib.contextmanager
@@ -135,7 +135,7 @@ class MeshSync(ReplicaSync):
         if not self.local_steps:
             yield
             return
-        with self._replica_sync.global_weights():
+        with self._inner.global_weights():
             self._model.reshard()
             yield
         self._model.reshard()
@@ -143,9 +143,9 @@ class MeshSync(ReplicaSync):
     def _gradient_factor(self) -> float:
         """Return the factor that turns the accumulated gradients into the mean over the step's samples."""
         degrees = self._model.mesh.degrees
-        total = self._replica_sync.weight = self._model.mesh.sum_number(self.weight + self._weight_correction, "shard")
+        total = self._inner.weight = self._model.mesh.sum_number(self.weight + self._weight_correction, "shard")
         if not self._reference_weight or not total:
             return 1.0
-        if degrees.replicate > 1 and not self._replica_sync.weighs:
+        if degrees.replicate > 1 and not self._inner.weighs:
             total = self._model.mesh.sum_number(total, "replicate") / degrees.replicate
         return self._reference_weight * degrees.shard / total

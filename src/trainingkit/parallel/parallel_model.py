@@ -35,32 +35,32 @@ class ParallelModel:
 
     Args:
         module: The module to call with a batch. A pipeline returns the loss instead of the model's output.
-        parts: This rank's parameter shards, for the optimizer.
+        shards: This rank's parameter shards, for the optimizer.
         mesh: The device mesh.
-        copies: For each parameter, how many ranks of one replica hold the same shard.
-        ties: For each parameter that several stages share, the process group of those stages.
-        facts: A description of the full model, for the report.
+        holder_counts: For each parameter, how many ranks of one replica hold the same shard.
+        tied_groups: For each parameter that several stages share, the process group of those stages.
+        summary: A description of the full model, for the report.
         stages: The assignment of blocks to stages, or None without a pipeline.
-        replicated: The members of `parts` that FSDP ignores, although the mesh has a shard axis.
+        replicated: The members of `shards` that FSDP ignores, although the mesh has a shard axis.
     """
 
     module: nn.Module
-    parts: LocalShards
+    shards: LocalShards
     mesh: Mesh
-    copies: Mapping[str, int]
-    ties: Mapping[str, dist.ProcessGroup]
-    facts: dict[str, Any]
+    holder_counts: Mapping[str, int]
+    tied_groups: Mapping[str, dist.ProcessGroup]
+    summary: dict[str, Any]
     stages: StagePartition | None = None
     replicated: tuple[nn.Parameter, ...] = ()
 
     @property
     def device(self) -> torch.device:
         """The device that holds this rank's shards."""
-        return next(self.parts.parameters()).device
+        return next(self.shards.parameters()).device
 
-    def all_agree(self, yes: bool) -> bool:
-        """Return whether `yes` is true on all ranks of this replica. All of them must call this."""
-        return not self.mesh.sum_number(0.0 if yes else 1.0, "pipeline", "shard", "tensor")
+    def all_agree(self, condition: bool) -> bool:
+        """Return whether `condition` is true on all ranks of this replica. All of them must call this."""
+        return not self.mesh.sum_number(0.0 if condition else 1.0, "pipeline", "shard", "tensor")
 
     def reshard(self) -> None:
         """Drop FSDP's gathered parameters, which are stale after the shards were modified."""
@@ -79,17 +79,17 @@ class ParallelModel:
         Args:
             codec: The format in which they are sent, or None to send them uncompressed.
         """
-        parameters = dict(self.parts.named_parameters())
-        for name, group in self.ties.items():
-            part = parameters[name]
-            if not part.requires_grad:
+        parameters = dict(self.shards.named_parameters())
+        for name, group in self.tied_groups.items():
+            shard = parameters[name]
+            if not shard.requires_grad:
                 continue
-            if part.grad is None:
-                part.grad = torch.zeros_like(part)
+            if shard.grad is None:
+                shard.grad = torch.zeros_like(shard)
             if codec is None:
-                dist.all_reduce(part.grad, group=group)
+                dist.all_reduce(shard.grad, group=group)
             else:
-                all_reduce_compressed(codec, part.grad, group)
+                all_reduce_compressed(codec, shard.grad, group)
 
     def equalize_tied_gradients(self, *, compressed: bool) -> None:
         """Average a tied parameter's gradients over its stages if compression has made them differ.
@@ -97,8 +97,8 @@ class ParallelModel:
         Each stage exchanges its own copy with the other replicas, possibly at a different compression level. The stages
         compare checksums first, so equal gradients are not sent again.
         """
-        for name, group in self.ties.items():
-            gradient = self.parts.get_parameter(name).grad
+        for name, group in self.tied_groups.items():
+            gradient = self.shards.get_parameter(name).grad
             if gradient is None:
                 continue
             bits = gradient.view(torch.int16 if gradient.element_size() == 2 else torch.int32)
@@ -112,19 +112,19 @@ class ParallelModel:
     def norm(self) -> torch.Tensor:
         """Return the gradient norm of the full model, which is equal on all ranks of a replica."""
         squares = torch.zeros((), dtype=torch.float64, device=self.device)
-        for name, part in self.parts.named_parameters():
-            if part.grad is not None:
-                squares += _sum_of_squares(part.grad) / self.copies[name]
+        for name, shard in self.shards.named_parameters():
+            if shard.grad is not None:
+                squares += _sum_of_squares(shard.grad) / self.holder_counts[name]
         return self.mesh.sum_over(squares, "pipeline", "shard", "tensor").sqrt()
 
     def norms(self) -> tuple[dict[str, float], float]:
         """Return the gradient norm of each full parameter in this rank's stages, and the model's total norm."""
-        named = dict(self.parts.named_parameters())
-        stages = {name: dist.get_world_size(self.ties[name]) if name in self.ties else 1 for name in named}
+        named = dict(self.shards.named_parameters())
+        stages = dict.fromkeys(named, 1) | {name: dist.get_world_size(each) for name, each in self.tied_groups.items()}
         squares = torch.zeros(len(named), dtype=torch.float64, device=self.device)
-        for index, (name, part) in enumerate(named.items()):
-            if part.grad is not None:
-                squares[index] = _sum_of_squares(part.grad) * (stages[name] / self.copies[name])
+        for index, (name, shard) in enumerate(named.items()):
+            if shard.grad is not None:
+                squares[index] = _sum_of_squares(shard.grad) * (stages[name] / self.holder_counts[name])
         squares = self.mesh.sum_over(squares, "shard", "tensor")
         shared = to_device(torch.tensor([stages[name] for name in named], dtype=torch.float64), self.device)
         total = self.mesh.sum_over((squares / shared).sum(), "pipeline")
@@ -156,13 +156,13 @@ def shard_model(
         for path, module in model.named_modules()
         if any(name in persistent for name, _ in module.named_buffers(prefix=path, recurse=False))
     }
-    ties, holders = _find_tied_parameters(parameters, mesh)
-    copies = {name: holders[name] * _count_shard_holders(parameter, mesh) for name, parameter in parameters.items()}
-    parts = LocalShards(parameters, {}, split.ends, buffer_owners=owners, replicated=ignored)
-    for name in ties:
-        mark_tied(parts.get_parameter(name))
-    replicated = tuple(part for part, parameter in parts.pairs() if parameter in ignored)
-    return ParallelModel(split.module, parts, mesh, copies, ties, split.facts, split.stages, replicated)
+    tied_groups, stage_counts = _find_tied_parameters(parameters, mesh)
+    holders = {name: stage_counts[name] * _count_shard_holders(each, mesh) for name, each in parameters.items()}
+    shards = LocalShards(parameters, {}, split.embedding_and_head, buffer_owners=owners, replicated=ignored)
+    for name in tied_groups:
+        mark_tied(shards.get_parameter(name))
+    replicated = tuple(shard for shard, parameter in shards.pairs() if parameter in ignored)
+    return ParallelModel(split.module, shards, mesh, holders, tied_groups, split.summary, split.stages, replicated)
 
 
 def parallelize(model: nn.Module, mesh: Mesh, **options: Any) -> ParallelModel:
@@ -182,14 +182,12 @@ def _find_tied_parameters(parameters: Iterable[str], mesh: Mesh) -> tuple[dict[s
     if mesh.degrees.pipeline == 1:
         return {}, dict.fromkeys(names, 1)
     names_by_stage = [set(stage_names) for stage_names in all_gather_json(names, mesh.group("pipeline"))]
-    places = {
-        name: tuple(place for place, stage_names in enumerate(names_by_stage) if name in stage_names) for name in names
-    }
+    positions = {name: tuple(i for i, on_stage in enumerate(names_by_stage) if name in on_stage) for name in names}
     groups: dict[tuple[int, ...], Any] = {
-        shared: mesh.new_stage_group(shared) for shared in sorted(set(places.values())) if len(shared) > 1
+        shared: mesh.new_stage_group(shared) for shared in sorted(set(positions.values())) if len(shared) > 1
     }
-    ties = {name: group for name, shared in places.items() if (group := groups.get(shared)) is not None}
-    return ties, {name: len(shared) for name, shared in places.items()}
+    tied_groups = {name: group for name, shared in positions.items() if (group := groups.get(shared)) is not None}
+    return tied_groups, {name: len(shared) for name, shared in positions.items()}
 
 
 def _count_shard_holders(parameter: torch.Tensor, mesh: Mesh) -> int:

@@ -102,7 +102,7 @@ class Pipeline(nn.Module):
     """Runs this rank's stages with a PyTorch pipeline schedule.
 
     Args:
-        parts: This rank's stages by index.
+        local_stages: This rank's stages by index.
         stages: The total number of stages.
         micro_batches: The number of micro-batches per batch.
         weighting: Determines how much each micro-batch counts.
@@ -116,10 +116,10 @@ class Pipeline(nn.Module):
 
     def __init__(
         self,
-        parts: Mapping[int, Stage],
+        local_stages: Mapping[int, Stage],
         stages: int,
         *,
-        kind: ScheduleSpec,
+        spec: ScheduleSpec,
         mesh: Mesh,
         micro_batches: int,
         weighting: Weighting,
@@ -127,10 +127,10 @@ class Pipeline(nn.Module):
         hidden: Collection[str] = (),
     ) -> None:
         super().__init__()
-        self.stages = nn.ModuleDict({str(number): part for number, part in parts.items()})
-        self._parts = dict(parts)
+        self.stages = nn.ModuleDict({str(number): stage for number, stage in local_stages.items()})
+        self._local_stages = dict(local_stages)
         self._stage_count = stages
-        self._kind = kind
+        self._spec = spec
         self._mesh = mesh
         self._group = mesh.group("pipeline")
         self._host_group = mesh.host_group("pipeline")
@@ -155,12 +155,12 @@ class Pipeline(nn.Module):
 
     def hidden_layers_of_full_model(self) -> list[nn.Module]:
         """Return the full model's hidden linear layers that are on this rank."""
-        named = (each for part in self._parts.values() for each in part.model.named_modules())
+        named = (each for stage in self._local_stages.values() for each in stage.model.named_modules())
         return [module for name, module in named if name in self._hidden]
 
     def hidden_matrices(self) -> list[nn.Parameter]:
         """Return the full model's hidden matrices that are on this rank."""
-        named = (each for part in self._parts.values() for each in part.model.named_parameters())
+        named = (each for stage in self._local_stages.values() for each in stage.model.named_parameters())
         return [parameter for name, parameter in named if name in self._hidden]
 
     def _train(self, batch: Mapping[str, Any], scale: torch.Tensor, dtype: torch.dtype | None) -> float:
@@ -169,8 +169,8 @@ class Pipeline(nn.Module):
         losses = self._losses = MicroBatchLosses(self._weighting, batch, self._micro_batches, scale)
         seed = torch.randint(SEED_RANGE, (), device="cpu")
         dist.broadcast(seed, group_src=0, group=self._host_group)
-        for part in self._parts.values():
-            part.begin(int(seed), device.type, dtype)
+        for stage in self._local_stages.values():
+            stage.begin(int(seed), device.type, dtype)
         self._schedule(batch, dtype).step(target=torch.arange(self._micro_batches), return_outputs=False, **batch)
         totals = torch.tensor(losses.totals(), dtype=torch.float64, device="cpu")
         dist.broadcast(totals, group_src=self._rank_of(self._stage_count - 1), group=self._host_group)
@@ -185,13 +185,13 @@ class Pipeline(nn.Module):
             device = next(self.parameters()).device
             stages = [
                 TimedStage(
-                    part, number, self._stage_count, device, group=self._group, codec=self.codec, timer=self._timed
+                    stage, number, self._stage_count, device, group=self._group, codec=self.codec, timer=self._timed
                 )
-                for number, part in self._parts.items()
+                for number, stage in self._local_stages.items()
             ]
-            of: Any = stages if self._kind.chunks > 1 else stages[0]
-            self._schedules[shapes, dtype] = self._kind.schedule(
-                of, self._micro_batches, loss_fn=self._weight_loss, scale_grads=False
+            stage_or_stages: Any = stages if self._spec.chunks > 1 else stages[0]
+            self._schedules[shapes, dtype] = self._spec.schedule(
+                stage_or_stages, self._micro_batches, loss_fn=self._weight_loss, scale_grads=False
             )
         return self._schedules[shapes, dtype]
 
@@ -207,24 +207,24 @@ class Pipeline(nn.Module):
         received: Any = ()
         output: Any = None
         for number in range(self._stage_count):
-            rank, following = self._rank_of(number), self._rank_of(min(number + 1, self._stage_count - 1))
-            if number in self._parts:
-                output = self._parts[number](*received, **batch)
-            if number + 1 < self._stage_count and rank != following:
-                received = self._send_outputs(output, rank, following)
-            elif number in self._parts:
+            rank, next_rank = self._rank_of(number), self._rank_of(min(number + 1, self._stage_count - 1))
+            if number in self._local_stages:
+                output = self._local_stages[number](*received, **batch)
+            if number + 1 < self._stage_count and rank != next_rank:
+                received = self._send_outputs(output, rank, next_rank)
+            elif number in self._local_stages:
                 received = output
-        return output if self._stage_count - 1 in self._parts else None
+        return output if self._stage_count - 1 in self._local_stages else None
 
-    def _send_outputs(self, outputs: Any, rank: int, following: int) -> tuple[torch.Tensor, ...]:
-        """Send a stage's outputs from `rank` to `following`. All ranks of the pipeline must call this."""
-        own, device = dist.get_rank(self._group), next(self.parameters()).device
-        sent = outputs if own == rank else ()
+    def _send_outputs(self, outputs: Any, rank: int, next_rank: int) -> tuple[torch.Tensor, ...]:
+        """Send a stage's outputs from `rank` to `next_rank`. All ranks of the pipeline must call this."""
+        this_rank, device = dist.get_rank(self._group), next(self.parameters()).device
+        sent = outputs if this_rank == rank else ()
         specs = [[list(tensor.shape), str(tensor.dtype).removeprefix("torch.")] for tensor in sent]
         specs = broadcast_json(specs, self._group, src=rank)
         for tensor in sent:
-            dist.send(tensor.contiguous(), group_dst=following, group=self._group)
-        if own != following:
+            dist.send(tensor.contiguous(), group_dst=next_rank, group=self._group)
+        if this_rank != next_rank:
             return ()
         received = tuple(torch.empty(shape, dtype=getattr(torch, dtype), device=device) for shape, dtype in specs)
         for tensor in received:
@@ -233,35 +233,35 @@ class Pipeline(nn.Module):
 
     def _rank_of(self, stage: int) -> int:
         ranks = dist.get_world_size(self._group)
-        return next(rank for rank in range(ranks) if stage in self._kind.stages_of(rank, ranks))
+        return next(rank for rank in range(ranks) if stage in self._spec.stages_of(rank, ranks))
 
 
 class TimedStage(CompressedStage):
     """A pipeline stage that times its computation, excluding waits for other stages."""
 
-    def __init__(self, part: Stage, *args: Any, timer: Timer, **named: Any) -> None:
-        super().__init__(part, *args, **named)
+    def __init__(self, stage: Stage, *args: Any, timer: Timer, **kwargs: Any) -> None:
+        super().__init__(stage, *args, **kwargs)
         self._timer = timer
         # PyTorch infers shapes with an extra pass before the first micro-batch. If that pass left a trace, the first
         # step after a resume would differ from the same step of an uninterrupted run.
         self._inference_context = contextlib.ExitStack()
-        self._inference_context.enter_context(part.preserve_state())
+        self._inference_context.enter_context(stage.preserve_state())
 
-    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **named: Any) -> Any:
+    def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Run and time the forward pass of a micro-batch."""
         self._inference_context.close()
         with self._timer("forward", f"forward {fwd_chunk_id + 1} in stage {self.stage_index}"):
-            return super().forward_one_chunk(fwd_chunk_id, *args, **named)
+            return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
 
-    def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **named: Any) -> Any:
+    def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Run and time a backward pass, or only its input gradients if the schedule splits it."""
         with self._timer("backward", f"backward {bwd_chunk_id + 1} in stage {self.stage_index}"):
-            return super().backward_one_chunk(bwd_chunk_id, *args, **named)
+            return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
 
-    def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **named: Any) -> Any:
+    def backward_weight_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Compute and time the weight gradients of a split backward pass."""
         with self._timer("backward", f"weights {bwd_chunk_id + 1} in stage {self.stage_index}"):
-            return super().backward_weight_one_chunk(bwd_chunk_id, *args, **named)
+            return super().backward_weight_one_chunk(bwd_chunk_id, *args, **kwargs)
 
 
 class _Loss(torch.autograd.Function):

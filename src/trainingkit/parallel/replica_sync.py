@@ -39,96 +39,96 @@ class ReplicaSync(Sync):
 
     def __init__(self, module: nn.Module, inner: Sync, *, ranks: int) -> None:
         super().__init__(module, ranks=ranks)
-        self._replica_sync = inner
+        self._inner = inner
 
     @property
     def scaler(self) -> Any:
         """The loss scaler that applies to the exchanged gradients."""
-        return self._replica_sync.scaler
+        return self._inner.scaler
 
     @scaler.setter
     def scaler(self, scaler: Any) -> None:
-        self._replica_sync.scaler = scaler
+        self._inner.scaler = scaler
 
     def commit(self) -> SyncStats:
         """Finish a step whose update was applied."""
-        return self._replica_sync.commit()
+        return self._inner.commit()
 
     def abort(self) -> SyncStats:
         """Finish a step whose update was skipped."""
-        return self._replica_sync.abort()
+        return self._inner.abort()
 
     def describe(self) -> dict[str, Any]:
         """Describe the exchange between replicas."""
-        return self._replica_sync.describe()
+        return self._inner.describe()
 
     def stats(self) -> dict[str, Any]:
         """Return the description of the exchange and its running totals."""
-        return self._replica_sync.stats()
+        return self._inner.stats()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exchange state for this rank's shards."""
-        return self._replica_sync.state_dict()
+        return self._inner.state_dict()
 
     def state_views(self) -> dict[str, Any]:
         """Return the exchange state without copying its tensors."""
-        return self._replica_sync.state_views()
+        return self._inner.state_views()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the state that `state_dict` returned."""
-        self._replica_sync.load_state_dict(state_dict)
+        self._inner.load_state_dict(state_dict)
 
     def detach(self) -> None:
         """Switch to uncompressed gradient exchange."""
-        self._replica_sync.detach()
+        self._inner.detach()
 
     def close(self) -> None:
         """Stop the exchange threads."""
-        self._replica_sync.close()
+        self._inner.close()
 
     @property
     def local_steps(self) -> bool:
         """Whether replicas take local steps. The ranks within a replica always step together."""
-        return self._replica_sync.local_steps
+        return self._inner.local_steps
 
     def sync_period(self) -> tuple[int, int]:
         """Return the inner synchronizer's sync period."""
-        return self._replica_sync.sync_period()
+        return self._inner.sync_period()
 
     def rest(self) -> None:
         """Wait for pending exchanges between replicas."""
-        self._replica_sync.rest()
+        self._inner.rest()
 
     def settle(self) -> bool:
         """Give all replicas the same weights, and return whether that changed the model."""
-        return self._replica_sync.settle()
+        return self._inner.settle()
 
     def continues(self, state_dict: Mapping[str, Any]) -> bool:
         """Return whether the inner synchronizer can resume from this state."""
-        return self._replica_sync.continues(state_dict)
+        return self._inner.continues(state_dict)
 
     @property
     def compresses(self) -> bool:
         """Whether matrices are compressed between replicas."""
-        return self._replica_sync.compresses
+        return self._inner.compresses
 
     @property
     def policy(self) -> Policy | None:
         """The policy that chooses the compression level, if any."""
-        return self._replica_sync.policy
+        return self._inner.policy
 
     @property
     def exchanges(self) -> int:
         """The number of exchanges between replicas so far."""
-        return self._replica_sync.exchanges
+        return self._inner.exchanges
 
     def report_loss(self, loss: float) -> None:
         """Pass the step's loss to the compression policy."""
-        self._replica_sync.report_loss(loss)
+        self._inner.report_loss(loss)
 
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
         """Register callbacks for changes of the compression level and format."""
-        self._replica_sync.listen(on_change, on_format)
+        self._inner.listen(on_change, on_format)
 
     @property
     def no_messages(self) -> str:
@@ -140,17 +140,17 @@ class EarlyExchange:
     """Passes gradients to the exchange as they become ready, between `open` and `close`.
 
     Args:
-        parts: This rank's shards of the model.
-        ddp: The DDP wrapper around `parts`.
+        shards: This rank's shards of the model.
+        ddp: The DDP wrapper around `shards`.
         factor: Returns the multiplier for the gradients. It is called once per backward pass.
-        late: Members of `parts` whose gradients are final only when `close` is called.
+        late: Members of `shards` whose gradients are final only when `close` is called.
     """
 
     def __init__(
-        self, parts: LocalShards, ddp: StepDDP, factor: Callable[[], float], *, late: Collection[nn.Parameter] = ()
+        self, shards: LocalShards, ddp: StepDDP, factor: Callable[[], float], *, late: Collection[nn.Parameter] = ()
     ) -> None:
         self._late = set(late)
-        self._parts = parts
+        self._shards = shards
         self._ddp = ddp
         self._get_factor = factor
         self._open = False
@@ -158,9 +158,9 @@ class EarlyExchange:
         self._pending: dict[nn.Parameter, Event] = {}
         self._pending_storage = 0
         self._handles = [
-            parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, part))
-            for part, parameter in parts.pairs()
-            if parameter.requires_grad and part not in self._late
+            parameter.register_post_accumulate_grad_hook(partial(self._on_gradient, shard))
+            for shard, parameter in shards.pairs()
+            if parameter.requires_grad and shard not in self._late
         ]
 
     def open(self) -> None:
@@ -170,9 +170,9 @@ class EarlyExchange:
     def close(self) -> None:
         """Send the remaining buckets, including unused parameters, and wait for all results."""
         factor = self._begin() if self._factor is None else self._factor
-        for part in self._late if factor != 1.0 else ():
-            if part.grad is not None:
-                part.grad.mul_(factor)
+        for shard in self._late if factor != 1.0 else ():
+            if shard.grad is not None:
+                shard.grad.mul_(factor)
         self._open = False
         self._flush_pending()
         with torch.enable_grad():
@@ -189,21 +189,21 @@ class EarlyExchange:
             self._ddp.expect()
         return self._factor
 
-    def _on_gradient(self, part: nn.Parameter, parameter: torch.Tensor) -> None:
+    def _on_gradient(self, shard: nn.Parameter, parameter: torch.Tensor) -> None:
         if not self._open:
             return
         factor = self._begin() if self._factor is None else self._factor
-        self._parts.take_gradient(part)
-        if self._ddp.gradient_as_bucket_view and parameter is not part:
+        self._shards.take_gradient(shard)
+        if self._ddp.gradient_as_bucket_view and parameter is not shard:
             parameter.grad = None  # so that its memory is freed once DDP has copied it into the bucket
-        if part.grad is not None and factor != 1.0:
-            part.grad.mul_(factor)
+        if shard.grad is not None and factor != 1.0:
+            shard.grad.mul_(factor)
         # The gradients of one block are views of the output of its reduce-scatter.
-        storage = part.grad.untyped_storage().data_ptr() if part.grad is not None else self._pending_storage
+        storage = shard.grad.untyped_storage().data_ptr() if shard.grad is not None else self._pending_storage
         if storage != self._pending_storage:
             self._flush_pending()
-        self._pending[part], self._pending_storage = Event(part.device), storage
-        if not is_gpu(part.device):
+        self._pending[shard], self._pending_storage = Event(shard.device), storage
+        if not is_gpu(shard.device):
             self._flush_pending()
 
     def _flush_pending(self) -> None:

@@ -68,22 +68,22 @@ class ParallelSection(Section):
         Raises:
             ConfigError: If the degrees do not fit. The message suggests the nearest valid meshes.
         """
-        model = self.shard * self.tensor * self.pipeline
-        replicate = self.replicate or max(1, ranks // model)
-        wanted = Degrees(replicate, self.shard, self.tensor, self.pipeline, self.expert)
-        if wanted.ranks != ranks:
+        replica_size = self.shard * self.tensor * self.pipeline
+        replicate = self.replicate or max(1, ranks // replica_size)
+        requested = Degrees(replicate, self.shard, self.tensor, self.pipeline, self.expert)
+        if requested.ranks != ranks:
             raise _invalid_mesh_error(
-                f"{wanted}: {wanted.ranks} rank{'s' if wanted.ranks > 1 else ''}",
+                f"{requested}: {requested.ranks} rank{'s' if requested.ranks > 1 else ''}",
                 f"degrees whose product is {ranks}, the number of ranks",
-                wanted,
+                requested,
                 ranks,
                 lambda other: other.expert == 1 or _experts_fit(other),
             )
-        if not _experts_fit(wanted):
+        if not _experts_fit(requested):
             raise _invalid_mesh_error(
                 f"expert = {self.expert} with shard = {self.shard} and tensor = {self.tensor}",
                 "a multiple of tensor that divides shard x tensor",
-                wanted,
+                requested,
                 ranks,
                 _experts_fit,
             )
@@ -96,7 +96,7 @@ class ParallelSection(Section):
                 expected=lacking,
                 next_step=f"Set it, for example, to {2 * self.pipeline}.",
             )
-        return wanted
+        return requested
 
     def check_batch(self, samples: int) -> None:
         """Raise ConfigError if a rank's batch cannot be split into equal micro-batches."""
@@ -111,15 +111,15 @@ class ParallelSection(Section):
 
 
 def _experts_fit(degrees: Degrees) -> bool:
-    over = degrees.shard * degrees.tensor
-    return degrees.expert == 1 or (degrees.expert % degrees.tensor == 0 and over % degrees.expert == 0)
+    available_ranks = degrees.shard * degrees.tensor
+    return degrees.expert == 1 or (degrees.expert % degrees.tensor == 0 and available_ranks % degrees.expert == 0)
 
 
 def _invalid_mesh_error(
-    found: str, expected: str, wanted: Degrees, ranks: int, fits: Callable[[Degrees], bool]
+    found: str, expected: str, requested: Degrees, ranks: int, fits: Callable[[Degrees], bool]
 ) -> ConfigError:
-    meshes = [other for other in possible_meshes(ranks, expert=wanted.expert) if fits(other)]
-    nearest = sorted(meshes, key=lambda other: mesh_distance(wanted, other))[:MAX_SUGGESTIONS]
+    meshes = [other for other in possible_meshes(ranks, expert=requested.expert) if fits(other)]
+    nearest = sorted(meshes, key=lambda other: mesh_distance(requested, other))[:MAX_SUGGESTIONS]
     return ConfigError(
         "The parallel degrees do not form a valid mesh.",
         field="parallel",

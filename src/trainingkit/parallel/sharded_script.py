@@ -58,23 +58,24 @@ def compress_sharded(
     """
     sharded = {name: parameter for parameter, name in parameter_names(model).items() if isinstance(parameter, DTensor)}
     _check_sharding(model, sharded)
-    shards = next(iter(sharded.values())).device_mesh
-    group = _group(replicas) if replicas is not None else _group_by_mesh(shards)
-    parts = LocalShards(sharded, {}, embedding_and_head_names(model))
-    script = ShardedScriptModel(model, optimizer, parts, shards, settings["timeout_s"])
+    mesh = next(iter(sharded.values())).device_mesh
+    group = replicas.get_group() if isinstance(replicas, DeviceMesh) else replicas
+    if group is None:
+        group = _replica_group(mesh)
+    shards = LocalShards(sharded, {}, embedding_and_head_names(model))
+    script_model = ShardedScriptModel(model, optimizer, shards, mesh, settings["timeout_s"])
     status_group = None
     if takes_local_steps(codec):
-        view: Any = ShardOptimizerView(optimizer, parts) if optimizer is not None else None
-        inner = build_local_steps(parts, view, codec, group=group, all_agree=script.all_agree, **settings)
+        view: Any = ShardOptimizerView(optimizer, shards) if optimizer is not None else None
+        inner = build_local_steps(shards, view, codec, group=group, all_agree=script_model.all_agree, **settings)
         if group.size() > 1:
             status_group = new_group(dist.get_process_group_ranks(group), settings["timeout_s"])
     else:
         # The script owns its gradients, and may keep them across exchanges.
-        inner = build_sync(
-            wrap_in_ddp(parts, group, bucket_mb=None, kind=StepDDP, bucket_views=False), codec, **settings
-        )
-    inner.follow_script(status_group, script)
-    return ShardedSync(script, parts, inner)
+        ddp = wrap_in_ddp(shards, group, bucket_mb=None, kind=StepDDP, bucket_views=False)
+        inner = build_sync(ddp, codec, **settings)
+    inner.follow_script(status_group, script_model)
+    return ShardedSync(script_model, shards, inner)
 
 
 class ShardedScriptModel(ScriptModel):
@@ -165,9 +166,8 @@ class ShardedSync(ReplicaSync):
         super().__init__(model.module, inner, ranks=inner.ranks)
         self._model = model
         self._shards = shards
-        self._inner = inner
         self._exchanging = False
-        self._weighed_backward: int | None = None
+        self._cached_backward_id: int | None = None
         self._cached_replica_weight = 1.0
         self._reductions = scale_reductions(model.module, self._gradient_factor) if inner.weighs else []
         self._handles: list[RemovableHandle] = []
@@ -263,8 +263,8 @@ class ShardedSync(ReplicaSync):
 
     def _replica_weight(self) -> float:
         """Return the mean weight of this replica's ranks, using one all-reduce per backward pass."""
-        if self._weighed_backward != current_backward():
-            self._weighed_backward = current_backward()
+        if self._cached_backward_id != current_backward():
+            self._cached_backward_id = current_backward()
             self._cached_replica_weight = self._model.replica_weight(self.weight)
         return self._cached_replica_weight
 
@@ -272,44 +272,40 @@ class ShardedSync(ReplicaSync):
 class ShardOptimizerView:
     """Presents a script's optimizer as if it held this rank's local shards instead of DTensors."""
 
-    def __init__(self, optimizer: Optimizer, parts: LocalShards) -> None:
+    def __init__(self, optimizer: Optimizer, shards: LocalShards) -> None:
         self._optimizer = optimizer
-        self._pairs = dict(parts.pairs())
+        self._pairs = dict(shards.pairs())
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
         """The parameter groups, with each parameter replaced by its local shard."""
-        parts = {parameter: part for part, parameter in self._pairs.items()}
+        shards = {parameter: shard for shard, parameter in self._pairs.items()}
         return [
-            {**group, "params": [parts.get(parameter, parameter) for parameter in group["params"]]}
+            {**group, "params": [shards.get(parameter, parameter) for parameter in group["params"]]}
             for group in self._optimizer.param_groups
         ]
 
     @property
     def state(self) -> Mapping[nn.Parameter, dict[str, Any]]:
         """The local shards of the optimizer state."""
-        known = ((part, self._optimizer.state.get(parameter, {})) for part, parameter in self._pairs.items())
-        return {part: {name: _part(value) for name, value in state.items()} for part, state in known}
+        states = ((shard, self._optimizer.state.get(parameter, {})) for shard, parameter in self._pairs.items())
+        return {shard: {name: _local_value(value) for name, value in state.items()} for shard, state in states}
 
 
-def _part(value: Any) -> Any:
+def _local_value(value: Any) -> Any:
     return local_shard(value) if isinstance(value, torch.Tensor) else value
 
 
-def _group(replicas: Replicas) -> dist.ProcessGroup:
-    return replicas.get_group() if isinstance(replicas, DeviceMesh) else replicas
-
-
-def _group_by_mesh(shards: DeviceMesh) -> dist.ProcessGroup:
+def _replica_group(shard_mesh: DeviceMesh) -> dist.ProcessGroup:
     """Return the process group of the only mesh dimension that the model is not sharded over."""
-    whole, own = root_mesh(shards), shards.mesh_dim_names or ()
-    others = [name for name in whole.mesh_dim_names or () if name not in own and whole[name].size() > 1]
+    root, sharded_axes = root_mesh(shard_mesh), shard_mesh.mesh_dim_names or ()
+    others = [name for name in root.mesh_dim_names or () if name not in sharded_axes and root[name].size() > 1]
     if len(others) == 1:
-        return whole[others[0]].get_group()
+        return root[others[0]].get_group()
     raise ConfigError(
         "The replica ranks cannot be inferred from the model's mesh.",
         field="replicas",
-        found=f"a model on {shards}, and {len(others)} other axes of {whole}",
+        found=f"a model on {shard_mesh}, and {len(others)} other axes of {root}",
         expected="a mesh with exactly one more dimension, for the replicas",
         next_step="Make the mesh with init_device_mesh(device, (replicas, shards), "
         'mesh_dim_names=("replicate", "shard")), and shard with fully_shard(module, mesh=mesh["shard"]); or name the '

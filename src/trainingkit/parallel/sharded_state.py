@@ -50,12 +50,12 @@ class ShardedState:
     """Converts between this rank's shards and the tensors of a snapshot.
 
     Args:
-        parts: The local shards that the optimizer updates.
+        shards: The local shards that the optimizer updates.
     """
 
-    def __init__(self, parts: LocalShards) -> None:
-        self._parts = parts
-        self._dtensors = {name: parameter for name, _, parameter in parts.named_shards() if parameter is not None}
+    def __init__(self, shards: LocalShards) -> None:
+        self._shards = shards
+        self._dtensors = {name: parameter for name, _, parameter in shards.named_shards() if parameter is not None}
 
     def to_snapshot(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Wrap sharded parameters and their optimizer states as DTensors. Every rank must call this."""
@@ -80,12 +80,10 @@ class ShardedState:
         shards = {name: local_shard(tensor) for name, tensor in tensors.items()}
         for name in sorted(tensors):
             parameter = self._dtensors.get(_parameter_of(_without_rank(name)) or "")
-            if (
-                parameter is not None
-                and isinstance(tensors[name], DTensor)
-                and _stored_layout(parameter) is not parameter
-            ):
-                shards[name] = _regroup(materialize(shards[name]), _stored_layout(parameter), parameter)
+            if parameter is None or not isinstance(tensors[name], DTensor):
+                continue
+            if (layout := _stored_layout(parameter)) is not parameter:
+                shards[name] = _regroup(materialize(shards[name]), layout, parameter)
         quantized: dict[str, dict[Region, Tensor]] = {}
         for name, tensor in tensors.items():
             if (region := self._stored_region(name, spec_of(tensor))) is not None:
@@ -100,19 +98,19 @@ class ShardedState:
         Raises:
             CheckpointError: If the snapshot has no settings for a parameter.
         """
-        known = [(group, set(group["params"])) for rest in rank_states for group in rest["optimizer"]["groups"]]
+        saved_groups = [(group, set(group["params"])) for rest in rank_states for group in rest["optimizer"]["groups"]]
         groups = []
-        for own in training_state.parameter_group_names(self._parts, optimizer):
-            saved = next((group for group, members in known if members & set(own) or not own), None)
+        for names in training_state.parameter_group_names(self._shards, optimizer):
+            saved = next((group for group, members in saved_groups if members & set(names) or not names), None)
             if saved is None:
                 raise CheckpointError(
                     "The snapshot has no optimizer settings for some parameters.",
                     field="optimizer",
-                    found=f"no settings for {own[0]}",
+                    found=f"no settings for {names[0]}",
                     expected="settings for every parameter",
                     next_step="Resume with the recipe that made the snapshot.",
                 )
-            groups.append({**saved, "params": own})
+            groups.append({**saved, "params": names})
         members = {name for group in groups for name in group["params"]}
         state = {
             name: entries
@@ -125,7 +123,7 @@ class ShardedState:
     def _parameter(self, name: str) -> Tensor:
         """Return the model parameter that a snapshot key belongs to."""
         owner = _parameter_of(_without_rank(name)) or ""
-        return self._dtensors[owner] if owner in self._dtensors else self._parts.get_parameter(owner)
+        return self._dtensors[owner] if owner in self._dtensors else self._shards.get_parameter(owner)
 
     def _stored_name(self, name: str, tensor: Tensor) -> str:
         """Append the shard's region to the name of a sharded 8-bit state, unless it is stored for this rank alone."""
@@ -145,7 +143,7 @@ class ShardedState:
     def _holds_tensor(self, name: str) -> bool:
         owner, _, leaf = name.rpartition(".")
         try:
-            module = self._parts.get_submodule(owner)
+            module = self._shards.get_submodule(owner)
         except AttributeError:
             return False
         return leaf in parameter_table(module) or leaf in buffer_table(module)
@@ -189,9 +187,8 @@ def _stored_layout(parameter: DTensor) -> DTensor:
 def gather_full(shard: Tensor, parameter: DTensor) -> Tensor:
     """Return the full tensor, given this rank's shard in the layout of `parameter`."""
     dim = _evenly_packed_dim(parameter)
-    full = dtensor_like(
-        shard.to(parameter.device), parameter if dim is None else _stored_layout(parameter)
-    ).full_tensor()
+    layout = parameter if dim is None else _stored_layout(parameter)
+    full = dtensor_like(shard.to(parameter.device), layout).full_tensor()
     return full if dim is None else _swap_slices(full, dim, parameter.device_mesh.shape[-1], _projections(parameter))
 
 

@@ -53,8 +53,8 @@ class SplitModel:
         module: The module to call with a batch.
         experts: Names of the expert-parallel modules.
         names: Maps every parameter name to its canonical name. A tied parameter has several names.
-        ends: Names of the embedding and head parameters.
-        facts: A description of the full model, for the report.
+        embedding_and_head: Names of the embedding and head parameters.
+        summary: A description of the full model, for the report.
         stages: The assignment of blocks to stages, or None without a pipeline.
         drops_side_loss: Whether a stage uses a value that the pipeline does not pass on, so far without effect.
     """
@@ -64,8 +64,8 @@ class SplitModel:
     chunks: list[Chunk]
     experts: list[str]
     names: dict[str, str]
-    ends: set[str]
-    facts: dict[str, Any]
+    embedding_and_head: set[str]
+    summary: dict[str, Any]
     stages: StagePartition | None = None
     drops_side_loss: bool = False
 
@@ -100,14 +100,14 @@ def split_model(
     """
     first_names: dict[nn.Parameter, str] = {}
     names = {name: first_names.setdefault(p, name) for name, p in model.named_parameters(remove_duplicate=False)}
-    ends, summary, outline = embedding_and_head_names(model), describe_model(model), outline_model(model)
+    embedding_and_head, summary, outline = embedding_and_head_names(model), describe_model(model), outline_model(model)
 
     def chunk(root: nn.Module, inner: nn.Module) -> Chunk:
         return Chunk(root, inner, [block for block in model_blocks(inner, outline) if count_parameters(block)])
 
     if mesh.degrees.pipeline == 1:
         experts = apply_parallel_plans(model, mesh)
-        return SplitModel(model, mesh, [chunk(model, model)], experts, names, ends, summary)
+        return SplitModel(model, mesh, [chunk(model, model)], experts, names, embedding_and_head, summary)
 
     assert sample is not None
     stages = plan_stages(
@@ -125,7 +125,7 @@ def split_model(
     # Stages pass router logits on, so the checks leave the load-balancing loss out.
     inputs = {**sample, "output_router_logits": False} if has_router_loss(model, outline) else sample
     check_chain(model, outline, starts, lambda: loss(model(**inputs)))
-    bypassed = check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
+    has_side_paths = check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
     traced = trace_loss(model, outline, lambda: loss(model(**inputs)))
     counts = [weigh(sample), denominator(traced, sample) if denominator else 0.0]
     labels, terms = broadcast_json(counts, torch.distributed.group.WORLD)
@@ -133,20 +133,20 @@ def split_model(
     hidden_names = {name for name, parameter in model.named_parameters() if id(parameter) in hidden}
     hidden_names.update(hidden_linear_layers(model))
 
-    own = stages.by_rank[mesh.place("pipeline")]
-    parts, experts = {}, []
-    for number, each in zip(own, [*(copy.deepcopy(model) for _ in own[1:]), model], strict=True):
+    stage_indices = stages.by_rank[mesh.coordinate("pipeline")]
+    local_stages, experts = {}, []
+    for number, each in zip(stage_indices, [*(copy.deepcopy(model) for _ in stage_indices[1:]), model], strict=True):
         experts = apply_parallel_plans(each, mesh)
-        parts[number] = Stage(each, outline, stages.ranges[number], loss)
+        local_stages[number] = Stage(each, outline, stages.ranges[number], loss)
     pipeline = Pipeline(
-        parts,
+        local_stages,
         len(stages.blocks),
-        kind=SCHEDULES[schedule],
+        spec=SCHEDULES[schedule],
         mesh=mesh,
         micro_batches=micro_batches,
         weighting=Weighting(weigh, denominator, (labels, terms) if labels and terms else (1.0, 1.0)),
         boundary=boundary,
         hidden=hidden_names,
     )
-    chunks = [chunk(part, part.model) for part in parts.values()]
-    return SplitModel(pipeline, mesh, chunks, experts, names, ends, summary, stages, bypassed)
+    chunks = [chunk(part, part.model) for part in local_stages.values()]
+    return SplitModel(pipeline, mesh, chunks, experts, names, embedding_and_head, summary, stages, has_side_paths)

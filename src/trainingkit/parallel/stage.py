@@ -45,7 +45,7 @@ class Stage(nn.Module):
         self.is_last = blocks.stop == len(all_blocks)
         self._loss = loss
         self._received: list[torch.Tensor] = []
-        self._first = blocks.start
+        self._first_block = blocks.start
         self._seed: int | None = None
         self._autocast: tuple[str, torch.dtype] | None = None
         self._sent_dtypes: dict[Any, list[torch.dtype]] = {}
@@ -55,12 +55,10 @@ class Stage(nn.Module):
             end = self._save_output
             model.get_submodule(outline.blocks.rpartition(".")[0]).register_forward_hook(self._carry_router_logits)
         names = list(child_table(model.get_submodule(outline.blocks)))
-        for place, block in enumerate(all_blocks):
-            if place not in blocks:
-                handler = (
-                    self._return_received if place == blocks.start - 1 else end if place == blocks.stop else _identity
-                )
-                _replace(model, f"{outline.blocks}.{names[place]}", RemoteModule(block, handler))
+        handlers = {blocks.start - 1: self._return_received, blocks.stop: end}
+        for index, block in enumerate(all_blocks):
+            if index not in blocks:
+                _replace(model, f"{outline.blocks}.{names[index]}", RemoteModule(block, handlers.get(index, _identity)))
         for name in outline.before if blocks.start else ():
             _replace(model, name, RemoteModule(model.get_submodule(name), self._return_received))
         for name in () if self.is_last else outline.after:
@@ -113,8 +111,8 @@ class Stage(nn.Module):
         self._received = [*received]
         try:
             return self.model(**batch)
-        except _StageFinished as ended:
-            return ended.outputs
+        except _StageFinished as finished:
+            return finished.outputs
         finally:
             self._received = []
 
@@ -130,12 +128,12 @@ class Stage(nn.Module):
 
     def _seed_blocks(self, *_call: Any) -> None:
         if self._seed is not None and self.training:
-            torch.manual_seed(self._seed + (self._first + 1) * SEED_STRIDE)
+            torch.manual_seed(self._seed + (self._first_block + 1) * SEED_STRIDE)
 
-    def _return_received(self, *_args: Any, **_named: Any) -> torch.Tensor:
+    def _return_received(self, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         return self._received[0]
 
-    def _save_output(self, hidden: torch.Tensor, *_args: Any, **_named: Any) -> torch.Tensor:
+    def _save_output(self, hidden: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         """Save the stage's output and let the forward pass continue until the model has collected its router logits."""
         self._hidden = [hidden]
         return hidden
@@ -172,9 +170,9 @@ class RemoteModule(nn.Module):
                     parameter_table(inner)[name] = nn.Parameter(empty, requires_grad=parameter.requires_grad)
         self.__dict__[_ORIGINAL] = module  # not registered, so that its parameters stay hidden
 
-    def forward(self, *args: Any, **named: Any) -> Any:
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Pass the call to the handler."""
-        return self._handler(*args, **named)
+        return self._handler(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -193,11 +191,11 @@ class _StageFinished(Exception):
         self.outputs = outputs
 
 
-def _finish_stage(hidden: torch.Tensor, *_args: Any, **_named: Any) -> None:
+def _finish_stage(hidden: torch.Tensor, *_args: Any, **_kwargs: Any) -> None:
     raise _StageFinished(hidden)
 
 
-def _identity(hidden: Any = None, *_args: Any, **_named: Any) -> Any:
+def _identity(hidden: Any = None, *_args: Any, **_kwargs: Any) -> Any:
     return hidden
 
 

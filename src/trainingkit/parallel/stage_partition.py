@@ -70,30 +70,30 @@ class StagePartition:
         Args:
             max_blocks: The number of blocks that fit in each stage's memory.
         """
-        by_stage = {stage: speed for speed, own in zip(speeds, self.by_rank, strict=True) for stage in own}
+        by_stage = {stage: speed for speed, stages in zip(speeds, self.by_rank, strict=True) for stage in stages}
         ranges = partition_blocks(self.costs, [by_stage[stage] for stage in range(len(self.blocks))], max_blocks)
         return replace(self, blocks=tuple(len(part) for part in ranges))
 
-    def speeds(self, seconds: Sequence[float], places: Sequence[int]) -> list[float]:
+    def speeds(self, seconds: Sequence[float], positions: Sequence[int]) -> list[float]:
         """Return the speed of every rank in all pipelines, in cost units per second.
 
         Args:
             seconds: Each rank's forward and backward time per step.
-            places: Each rank's position in its pipeline.
+            positions: Each rank's position in its pipeline.
         """
         work = self.work
-        return [work[place] / spent for spent, place in zip(seconds, places, strict=True)]
+        return [work[position] / elapsed for elapsed, position in zip(seconds, positions, strict=True)]
 
     def step_s(self, speeds: Sequence[float]) -> float:
         """Simulate the forward and backward time of a step, given speeds in cost units per second."""
         name = next(n for n in SCHEDULES.names() if (t := SCHEDULES.get(n).trained) and t.name == self.schedule)
         thirds = tuple(
-            tuple(self._cost(stage) / speed / self.micro_batches / 3 for stage in own)
-            for speed, own in zip(speeds, self.by_rank, strict=True)
+            tuple(self._cost(stage) / speed / self.micro_batches / 3 for stage in stages)
+            for speed, stages in zip(speeds, self.by_rank, strict=True)
         )
-        twice, none = (tuple(tuple(times * third for third in row) for row in thirds) for times in (2, 0))
+        twice, zeros = (tuple(tuple(times * third for third in row) for row in thirds) for times in (2, 0))
         splits = SCHEDULES.get(name).splits
-        costs = PipeCosts(thirds, thirds if splits else twice, thirds if splits else none)
+        costs = PipeCosts(thirds, thirds if splits else twice, thirds if splits else zeros)
         return makespan(name, costs, self.micro_batches)
 
     def _cost(self, stage: int) -> float:
@@ -101,11 +101,11 @@ class StagePartition:
         return sum(self.costs[part.start : part.stop])
 
 
-def slowest_speed_per_stage(speeds: Sequence[float], places: Sequence[int]) -> list[float]:
+def slowest_speed_per_stage(speeds: Sequence[float], positions: Sequence[int]) -> list[float]:
     """Return the speed of the slowest rank at each pipeline position."""
-    slowest = dict.fromkeys(range(max(places) + 1), float("inf"))
-    for speed, place in zip(speeds, places, strict=True):
-        slowest[place] = min(slowest[place], speed)
+    slowest = dict.fromkeys(range(max(positions) + 1), float("inf"))
+    for speed, position in zip(speeds, positions, strict=True):
+        slowest[position] = min(slowest[position], speed)
     return [*slowest.values()]
 
 

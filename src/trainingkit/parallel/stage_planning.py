@@ -70,8 +70,8 @@ def plan_stages(
     Raises:
         ConfigError: If there are fewer blocks than stages, or the schedule does not support the model.
     """
-    kind = SCHEDULES[schedule]
-    stages, blocks = ranks * kind.chunks, model_blocks(model, outline)
+    spec = SCHEDULES[schedule]
+    stages, blocks = ranks * spec.chunks, model_blocks(model, outline)
     if outline is None or len(blocks) < stages:
         raise ConfigError(
             "The model has fewer blocks than the pipeline has stages.",
@@ -80,16 +80,22 @@ def plan_stages(
             expected=f"at least {stages}, one for each stage",
             next_step="Lower parallel.pipeline, or use parallel.shard instead.",
         )
-    _check_ends(model, outline, kind)
+    if spec.folded and has_tied_ends(model, outline):
+        raise ConfigError(
+            "The first and the last stage would be on one rank, and they share a parameter.",
+            field="parallel.schedule",
+            found="'zbv', with tied embeddings",
+            expected="'1f1b' or 'interleaved'",
+            next_step="Set parallel.schedule = '1f1b'.",
+        )
     costs, known = _planned_costs(model, len(blocks), tokens), True
     if costs is None:
         after = sum(count_parameters(model.get_submodule(name)) for name in outline.after)
         sizes = [float(count_parameters(block)) for block in blocks]
         costs, known = [*sizes[:-1], sizes[-1] + after], len(set(sizes)) == 1
     one_each = StagePartition(tuple(costs), (1,) * stages, schedule, micro_batches, known)
-    return one_each.with_speeds(
-        speeds or [1.0] * ranks, max_blocks if max_blocks and len(max_blocks) == stages else None
-    )
+    limits = max_blocks if max_blocks and len(max_blocks) == stages else None
+    return one_each.with_speeds(speeds or [1.0] * ranks, limits)
 
 
 def _planned_costs(model: nn.Module, blocks: int, tokens: int) -> list[float] | None:
@@ -113,18 +119,6 @@ def _is_dense(shape: Transformer, layer: int) -> bool:
         return layer < shape.dense_layers
     before, after = (shape.dense_layers * end // shape.layers for end in (layer, layer + 1))
     return after > before
-
-
-def _check_ends(model: nn.Module, outline: ModelOutline, kind: ScheduleSpec) -> None:
-    """Raise ConfigError if two stages on the same rank would share a parameter."""
-    if kind.folded and has_tied_ends(model, outline):
-        raise ConfigError(
-            "The first and the last stage would be on one rank, and they share a parameter.",
-            field="parallel.schedule",
-            found="'zbv', with tied embeddings",
-            expected="'1f1b' or 'interleaved'",
-            next_step="Set parallel.schedule = '1f1b'.",
-        )
 
 
 @dataclass(frozen=True)
@@ -166,14 +160,14 @@ def preview_stages(
     assert outline is not None
     blocks = model_blocks(model, outline)
     shares = []
-    for numbers in stages.by_rank:
-        own = [stages.ranges[stage] for stage in numbers]
-        modules = [block for part in own for block in blocks[part.start : part.stop]]
-        if any(part.start == 0 for part in own):
+    for stage_indices in stages.by_rank:
+        ranges = [stages.ranges[stage] for stage in stage_indices]
+        modules = [block for part in ranges for block in blocks[part.start : part.stop]]
+        if any(part.start == 0 for part in ranges):
             modules += map(model.get_submodule, outline.before)
-        if any(part.stop == len(blocks) for part in own):
+        if any(part.stop == len(blocks) for part in ranges):
             modules += map(model.get_submodule, outline.after)
-        holds = " and ".join(f"blocks {part.start + 1} to {part.stop}" for part in own)
+        holds = " and ".join(f"blocks {part.start + 1} to {part.stop}" for part in ranges)
         holds += f", 1/{shard_ranks} of each matrix" if shard_ranks > 1 else ""
         shares.append(StageShare(holds, sum(map(count_parameters, modules)) // shard_ranks))
     return shares

@@ -103,18 +103,18 @@ def sum_gradients(module: nn.Module, group: dist.ProcessGroup) -> None:
     """
     hooked_parameters: dict[str, nn.Parameter] = {}
 
-    def add_up(gradient: torch.Tensor) -> torch.Tensor:
+    def all_reduce(gradient: torch.Tensor) -> torch.Tensor:
         total = gradient.clone()
         dist.all_reduce(total, group=group)
         return total
 
-    def follow(_module: nn.Module, _args: Any) -> None:
+    def hook_new_parameters(_module: nn.Module, _args: Any) -> None:
         for name, parameter in module.named_parameters(recurse=False) if torch.is_grad_enabled() else ():
             if parameter.requires_grad and hooked_parameters.get(name) is not parameter:
-                parameter.register_hook(add_up)
+                parameter.register_hook(all_reduce)
                 hooked_parameters[name] = parameter
 
-    module.register_forward_pre_hook(follow)
+    module.register_forward_pre_hook(hook_new_parameters)
 
 
 def check_heads(config: Any, tensor: int) -> None:

@@ -56,11 +56,11 @@ class SavingPeerLost(CheckpointError, PeerLost):
 
 def peer_lost(doing: str, error: Exception) -> SavingPeerLost:
     """Return the error for a surviving rank whose collective failed."""
-    sentence = str(error).strip().splitlines()[:1]
+    first_line = str(error).strip().splitlines()[:1]
     return SavingPeerLost(
         f"Another rank was lost while {doing}.",
         field="snapshots",
-        found=sentence[0].split(". ")[0] if sentence else type(error).__name__,
+        found=first_line[0].split(". ")[0] if first_line else type(error).__name__,
         expected="every rank to take part",
         next_step="Look at the other rank's message, then resume from the snapshot before this one.",
     )
@@ -145,8 +145,8 @@ def _record_type(name: str) -> type:
     """Look up one of this package's record or error types. A message cannot import a module or name a function."""
     module, _, attribute = name.partition(":")
     kind: Any = getattr(sys.modules.get(module), "__dict__", {}).get(attribute, object)
-    ours = isinstance(kind, type) and kind.__module__.startswith("trainingkit.")
-    if ours and (issubclass(kind, TrainingKitError) or _field_names(kind)):
+    is_ours = isinstance(kind, type) and kind.__module__.startswith("trainingkit.")
+    if is_ours and (issubclass(kind, TrainingKitError) or _field_names(kind)):
         return kind
     raise CheckpointError(
         "Another rank sent a message of an unknown type.",

@@ -47,7 +47,7 @@ def write_error(error: OSError, folder: Path, needed_bytes: int) -> NotWritten:
     )
 
 
-def _out_of_space_error(folder: Path, needed_bytes: int, why: str) -> NotWritten:
+def _out_of_space_error(folder: Path, needed_bytes: int, reason: str) -> NotWritten:
     try:
         available = f"{format_bytes(free_bytes(folder))} free in {folder}"
     except OSError:
@@ -61,7 +61,7 @@ def _out_of_space_error(folder: Path, needed_bytes: int, why: str) -> NotWritten
             next_step=f"Make {IN_MEMORY} larger (mount -o remount,size=...), or set snapshot.memory_every = 0.",
         )
     return NotWritten(
-        f"The snapshot could not be written: {why}.",
+        f"The snapshot could not be written: {reason}.",
         field="snapshots",
         found=available,
         expected=f"at least {format_bytes(needed_bytes)} free for one more snapshot",

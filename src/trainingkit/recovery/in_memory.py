@@ -44,7 +44,6 @@ from trainingkit.recovery.writing import (
     SnapshotContent,
     SnapshotTarget,
     explained_write_errors,
-    publish,
     seal,
     write_files,
 )
@@ -130,8 +129,8 @@ def write_in_memory(target: SnapshotTarget, memory: Path, content: SnapshotConte
         CheckpointError: On every surviving rank if any rank fails or is lost. The previous snapshot is kept.
     """
     doing = f"keeping the snapshot of step {content.step} in memory"
-    own = rank_folder(memory, target.rank)
-    partial, earlier = own / PARTIAL, work.earlier
+    rank_path = rank_folder(memory, target.rank)
+    partial, earlier = rank_path / PARTIAL, work.earlier
 
     def write() -> Files:
         with explained_write_errors(partial, work.needed_bytes):
@@ -142,9 +141,9 @@ def write_in_memory(target: SnapshotTarget, memory: Path, content: SnapshotConte
     wanted = on_all_ranks(target.group, lambda: _link_or_request(target, partial, parts, earlier), doing=doing)
     on_all_ranks(target.group, lambda: _exchange_files(target, partial, wanted, work.needed_bytes), doing=doing)
     files = {name: record for rank in target.disks.local_ranks for name, record in parts[rank].items()}
-    whole = Manifest(content.step, target.world_size, work.time_s, files)
-    on_all_ranks(target.group, lambda: _publish_in_memory(own, whole), doing=doing)
-    for old in own.glob("step-*"):
+    snapshot = Manifest(content.step, target.world_size, work.time_s, files)
+    on_all_ranks(target.group, lambda: _publish_in_memory(rank_path, snapshot), doing=doing)
+    for old in rank_path.glob("step-*"):
         if old.name != f"step-{content.step:08d}":
             shutil.rmtree(old, ignore_errors=True)
 
@@ -164,9 +163,9 @@ def _neighbor(target: SnapshotTarget, shift: int) -> int:
 
 def _link_or_request(target: SnapshotTarget, partial: Path, parts: Sequence[Files], earlier: Sequence[Path]) -> Files:
     """Link the previous rank's frozen files from an earlier snapshot, and return the files that it must send."""
-    before = _neighbor(target, -1)
+    previous_rank = _neighbor(target, -1)
     wanted: Files = {}
-    for name, record in parts[before].items() if before != target.rank else ():
+    for name, record in parts[previous_rank].items() if previous_rank != target.rank else ():
         stored = find_intact(name, earlier) if name.startswith(FROZEN) else None
         if stored is not None and stored[1] == record:
             link_or_copy(stored[0], partial / name)
@@ -200,23 +199,24 @@ def _messages(files: Files) -> Iterator[tuple[str, int, int]]:
 
 
 def _send_and_receive(target: SnapshotTarget, sent: np.ndarray | None, size: int) -> np.ndarray:
-    received, group = np.empty(size, np.uint8), target.group
+    received, group, requests = np.empty(size, np.uint8), target.group, []
     try:
-        waits = [dist.irecv(torch.from_numpy(received), group=group, group_src=_neighbor(target, -1))] if size else []
+        if size:
+            requests.append(dist.irecv(torch.from_numpy(received), group=group, group_src=_neighbor(target, -1)))
         if sent is not None:
-            waits.append(dist.isend(torch.from_numpy(sent), group=group, group_dst=_neighbor(target, 1)))
-        for wait in filter(None, waits):
-            wait.wait()
+            requests.append(dist.isend(torch.from_numpy(sent), group=group, group_dst=_neighbor(target, 1)))
+        for request in filter(None, requests):
+            request.wait()
     except RuntimeError as error:
         raise peer_lost("keeping a snapshot in memory", error) from error
     return received
 
 
-def _publish_in_memory(own: Path, whole: Manifest) -> None:
-    with explained_write_errors(own, whole.total_bytes):
-        partial = own / PARTIAL
-        write_atomic(partial / manifest.MANIFEST, manifest.render(whole))
-        final = layout.published_path(own, whole.step)
+def _publish_in_memory(rank_path: Path, snapshot: Manifest) -> None:
+    with explained_write_errors(rank_path, snapshot.total_bytes):
+        partial = rank_path / PARTIAL
+        write_atomic(partial / manifest.MANIFEST, manifest.render(snapshot))
+        final = layout.published_path(rank_path, snapshot.step)
         if final.exists():
             shutil.rmtree(final)
         partial.rename(final)
@@ -263,7 +263,7 @@ def restore_from_memory(
 
     def finish(snapshot: Manifest) -> None:
         seal(folder, snapshot)
-        publish(folder, snapshot.step)
+        layout.publish(folder, snapshot.step)
 
     def free_memory() -> None:
         for each in (memory, *former) if frees_memory else ():
@@ -292,7 +292,7 @@ def _local_parts(memory: Path) -> list[_HostPart]:
     for path in sorted(memory.glob("rank-*/step-*")):
         with contextlib.suppress(BadManifest):
             snapshot = manifest.read(path)
-            files = {name: path / name for name, sums in snapshot.files.items() if is_intact(path / name, sums)}
+            files = {name: path / name for name, record in snapshot.files.items() if is_intact(path / name, record)}
             parts.append(_HostPart(snapshot.step, manifest.render(snapshot), files))
     return parts
 
@@ -300,7 +300,7 @@ def _local_parts(memory: Path) -> list[_HostPart]:
 def _copy_own_files(target: SnapshotTarget, parts: Sequence[Sequence[_HostPart]], snapshot: Manifest) -> None:
     """Copy the files for which this is the lowest rank that has them."""
     text, folder = manifest.render(snapshot), layout.hidden_path(target.folder, snapshot.step, "partial")
-    copies = [(rank, part.files) for rank, own in enumerate(parts) for part in own if part.text == text]
+    copies = [(rank, part.files) for rank, rank_parts in enumerate(parts) for part in rank_parts if part.text == text]
     for name in snapshot.files:
         rank, source = next((rank, files[name]) for rank, files in copies if name in files)
         if rank == target.rank:
@@ -311,8 +311,8 @@ def _copy_own_files(target: SnapshotTarget, parts: Sequence[Sequence[_HostPart]]
 def _newest_complete(parts: Sequence[Iterable[_HostPart]]) -> Manifest | None:
     """Return the manifest of the newest snapshot whose files are all present on some host."""
     names: dict[tuple[int, str], set[str]] = {}
-    for holdings in parts:
-        for part in holdings:
+    for rank_parts in parts:
+        for part in rank_parts:
             names.setdefault((part.step, part.text), set()).update(part.files)
     for (_, text), present in sorted(names.items(), reverse=True):
         snapshot = manifest.parse(text.encode())

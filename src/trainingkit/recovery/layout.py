@@ -56,28 +56,26 @@ def hidden_path(folder: Path, step: int, kind: str) -> Path:
 
 def list_snapshot_folders(folder: Path) -> list[SnapshotFolder]:
     """List all snapshot folders by name, newest step first, and within a step the published one first."""
-    places: list[SnapshotFolder] = []
+    entries: list[SnapshotFolder] = []
     for path in folder.iterdir() if folder.is_dir() else ():
         match = _NAME.fullmatch(path.name)
         if match and path.is_dir():
-            places.append(SnapshotFolder(int(match[1] or match[2]), match[3] or PUBLISHED, path))
-    return sorted(places, key=lambda place: (-place.step, _KIND_ORDER[place.kind]))
+            entries.append(SnapshotFolder(int(match[1] or match[2]), match[3] or PUBLISHED, path))
+    return sorted(entries, key=lambda entry: (-entry.step, _KIND_ORDER[entry.kind]))
 
 
 def published_paths(folder: Path) -> list[Path]:
     """Return the folders of the published snapshots, newest first. An unreadable `folder` has none."""
     try:
-        return [place.path for place in list_snapshot_folders(folder) if place.kind == PUBLISHED]
+        return [entry.path for entry in list_snapshot_folders(folder) if entry.kind == PUBLISHED]
     except OSError:
         return []
 
 
-def begin(folder: Path, step: int) -> Path:
-    """Create the partial folder for `step`. Raise OSError if it already exists."""
-    partial = hidden_path(folder, step, "partial")
-    partial.mkdir()
+def begin(folder: Path, step: int) -> None:
+    """Create an empty partial folder for `step`. Raise OSError if it already exists."""
+    hidden_path(folder, step, "partial").mkdir()
     fsync_folder(folder)
-    return partial
 
 
 def discard(folder: Path, step: int) -> None:
@@ -87,17 +85,15 @@ def discard(folder: Path, step: int) -> None:
         shutil.rmtree(partial)
 
 
-def publish(folder: Path, step: int, *, old_is_good: bool) -> Path:
-    """Give the finished partial folder its final name. Raises OSError.
+def publish(folder: Path, step: int) -> None:
+    """Give a sealed partial folder its final name. Raise OSError on failure.
 
-    Args:
-        old_is_good: Whether an existing snapshot of the same step is intact. If so, it is moved aside, where it stays
-            usable, before the new one takes its name. A damaged one is deleted.
+    An intact snapshot of the same step is first moved aside, where it stays usable. A damaged one is deleted.
     """
     final = published_path(folder, step)
     if final.exists():
         replaced = hidden_path(folder, step, "replaced")
-        if not old_is_good:
+        if verify_snapshot(SnapshotFolder(step, PUBLISHED, final)).problem is not None:
             remove(folder, step, final)
         else:
             if replaced.exists():
@@ -106,7 +102,6 @@ def publish(folder: Path, step: int, *, old_is_good: bool) -> Path:
             fsync_folder(folder)
     hidden_path(folder, step, "partial").rename(final)
     fsync_folder(folder)
-    return final
 
 
 def remove(folder: Path, step: int, path: Path) -> None:
@@ -156,25 +151,24 @@ def newest_good(folder: Path) -> tuple[SnapshotStatus | None, list[SnapshotStatu
     return None, skipped
 
 
-def verify_snapshot(place: SnapshotFolder, *, contents: bool = True) -> SnapshotStatus:
+def verify_snapshot(entry: SnapshotFolder, *, contents: bool = True) -> SnapshotStatus:
     """Verify one snapshot folder. With `contents=False`, compare only file names and sizes."""
-    if place.kind == "partial":
-        return SnapshotStatus(
-            place.step, place.path, "it is being written, or its writing was cut short", unfinished=True
-        )
+    if entry.kind == "partial":
+        problem = "it is being written, or its writing was cut short"
+        return SnapshotStatus(entry.step, entry.path, problem, unfinished=True)
     try:
-        snapshot = manifest.read(place.path)
+        snapshot = manifest.read(entry.path)
     except BadManifest as error:
-        return SnapshotStatus(place.step, place.path, f"{manifest.MANIFEST}: {error}")
-    invalid = manifest_problem(place.path, snapshot)
+        return SnapshotStatus(entry.step, entry.path, f"{manifest.MANIFEST}: {error}")
+    invalid = manifest_problem(entry.path, snapshot)
     if invalid is not None:
-        return SnapshotStatus(place.step, place.path, invalid)
-    problem = manifest.mismatch(place.path, snapshot, checksums_of=None if contents else set())
-    return SnapshotStatus(place.step, place.path, problem, snapshot.world_size)
+        return SnapshotStatus(entry.step, entry.path, invalid)
+    problem = manifest.mismatch(entry.path, snapshot, checksums_of=None if contents else set())
+    return SnapshotStatus(entry.step, entry.path, problem, snapshot.world_size)
 
 
 def _verify_all(folder: Path) -> Iterator[SnapshotStatus]:
-    return (verify_snapshot(place) for place in list_snapshot_folders(folder) if place.kind != "removed")
+    return (verify_snapshot(entry) for entry in list_snapshot_folders(folder) if entry.kind != "removed")
 
 
 def manifest_problem(path: Path, snapshot: Manifest) -> str | None:
@@ -189,19 +183,10 @@ def manifest_problem(path: Path, snapshot: Manifest) -> str | None:
     return f"{MANIFEST} says {snapshot.world_size} ranks: found the state of ranks {stored_ranks}, expected one of each"
 
 
-@dataclass(frozen=True)
-class RemovedSnapshot:
-    """A folder that was deleted, and why."""
-
-    step: int
-    path: Path
-    reason: str
-
-
 def prune(
     folder: Path, *, keep: int, just_written: int, distrusted: Collection[Path] = (), best: Sequence[int] = ()
-) -> list[RemovedSnapshot]:
-    """Delete the snapshots that are no longer needed.
+) -> dict[Path, str]:
+    """Delete the snapshots that are no longer needed, and return the reason for each deleted folder.
 
     These are intact snapshots beyond the newest `keep`, earlier versions of a step, and damaged or unfinished snapshots
     that are not newer than the newest intact one.
@@ -213,37 +198,38 @@ def prune(
     Raises:
         OSError: If a folder cannot be removed.
     """
-    removed: list[RemovedSnapshot] = []
-    for place, reason in _find_unneeded_folders(list_snapshot_folders(folder), keep, just_written, distrusted, best):
-        remove(folder, place.step, place.path)
-        removed.append(RemovedSnapshot(place.step, place.path, reason))
+    removed: dict[Path, str] = {}
+    for entry, reason in _find_unneeded_folders(list_snapshot_folders(folder), keep, just_written, distrusted, best):
+        remove(folder, entry.step, entry.path)
+        removed[entry.path] = reason
     return removed
 
 
 def _find_unneeded_folders(
-    places: list[SnapshotFolder], keep: int, just_written: int, distrusted: Collection[Path], best: Sequence[int]
+    entries: list[SnapshotFolder], keep: int, just_written: int, distrusted: Collection[Path], best: Sequence[int]
 ) -> Iterator[tuple[SnapshotFolder, str]]:
-    faults = {place: _find_problem(place, just_written, distrusted) for place in places}
-    good = sorted({place.step for place, fault in faults.items() if fault is None}, reverse=True)
-    steps_to_keep = {*good[:keep], just_written, next((step for step in best if step in good), just_written)}
+    faults = {entry: _find_problem(entry, just_written, distrusted) for entry in entries}
+    intact_steps = sorted({entry.step for entry, fault in faults.items() if fault is None}, reverse=True)
+    best_step = next((step for step in best if step in intact_steps), just_written)
+    steps_to_keep = {*intact_steps[:keep], just_written, best_step}
     seen: set[int] = set()
-    for place, fault in faults.items():
+    for entry, fault in faults.items():
         if fault is not None:
-            if place.kind == "removed" or place.step <= good[0]:
-                yield place, f"damaged: {fault}"
-        elif place.step not in steps_to_keep:
-            yield place, f"older than the newest {keep}"
-        elif place.step in seen:
-            yield place, "replaced by a later snapshot of the same step"
+            if entry.kind == "removed" or entry.step <= intact_steps[0]:
+                yield entry, f"damaged: {fault}"
+        elif entry.step not in steps_to_keep:
+            yield entry, f"older than the newest {keep}"
+        elif entry.step in seen:
+            yield entry, "replaced by a later snapshot of the same step"
         else:
-            seen.add(place.step)
+            seen.add(entry.step)
 
 
-def _find_problem(place: SnapshotFolder, just_written: int, distrusted: Collection[Path]) -> str | None:
-    if place.kind == "removed":
+def _find_problem(entry: SnapshotFolder, just_written: int, distrusted: Collection[Path]) -> str | None:
+    if entry.kind == "removed":
         return "its removal was cut short"
-    if place.kind == PUBLISHED and place.step == just_written:
+    if entry.kind == PUBLISHED and entry.step == just_written:
         return None
-    if place.path in distrusted:
+    if entry.path in distrusted:
         return "its contents have changed"
-    return verify_snapshot(place, contents=False).problem
+    return verify_snapshot(entry, contents=False).problem

@@ -30,7 +30,7 @@ from trainingkit.recovery.layout import SnapshotStatus, find, verify_snapshot
 from trainingkit.recovery.manifest import FROZEN, MODEL, PER_RANK, STATE, FileRecord, Index, Manifest, read_index
 from trainingkit.recovery.reading import Placer, open_tensors, unsharded_template
 from trainingkit.recovery.staging import FrozenTensors, find_intact, link_or_copy
-from trainingkit.recovery.writing import SnapshotTarget, begin_partial, explained_write_errors, publish, seal
+from trainingkit.recovery.writing import SnapshotTarget, begin_partial, explained_write_errors, seal
 
 MAX_OPEN_FILES = 512
 """Files per transfer. Each memory map holds a file descriptor."""
@@ -109,10 +109,10 @@ class LocatedSnapshot:
         target, disks = self._target, self._target.disks
         if disks.shared or target.group is None:
             return
-        own = self._copies.get(disks.leader)
-        present = dict(own.manifest.files) if own else {}
-        lacking = sorted((files | (self._available - set(self._index.holders))) - set(present))
-        requests = on_all_ranks(target.group, lambda: lacking, doing=_LOCATING)
+        local_copy = self._copies.get(disks.leader)
+        present = dict(local_copy.manifest.files) if local_copy else {}
+        missing = sorted((files | (self._available - set(self._index.holders))) - set(present))
+        requests = on_all_ranks(target.group, lambda: missing, doing=_LOCATING)
         if not any(requests):
             return
         needed = {name for rank in disks.local_ranks for name in requests[rank]} if disks.is_leader else set()
@@ -145,11 +145,7 @@ class LocatedSnapshot:
             return
         folder = self._target.folder
         partial, earlier = layout.hidden_path(folder, self.step, "partial"), layout.published_paths(folder)
-        stored = {
-            name: source_file
-            for name in needed
-            if name.startswith(FROZEN) and (source_file := find_intact(name, earlier))
-        }
+        stored = {name: copy for name in needed if name.startswith(FROZEN) and (copy := find_intact(name, earlier))}
         size = sum(self._source(name)[1].bytes for name in needed - set(stored))
         with explained_write_errors(folder, size):
             begin_partial(folder, self.step, size)
@@ -181,7 +177,7 @@ def locate(
     Returns:
         The snapshot or None, and the damaged, unfinished or incomplete snapshots that were skipped.
     """
-    listings = on_all_ranks(target.group, lambda: [place.step for place in _local_folders(target)], doing=_LOCATING)
+    listings = on_all_ranks(target.group, lambda: [entry.step for entry in _local_folders(target)], doing=_LOCATING)
     skipped: list[SnapshotStatus] = []
     for candidate in sorted({each for steps in listings for each in steps if step in (None, each)}, reverse=True):
         results = on_all_ranks(target.group, lambda step=candidate: _verify_local_copy(target, step), doing=_LOCATING)
@@ -200,8 +196,8 @@ def locate(
 
 
 def _local_folders(target: SnapshotTarget) -> list[layout.SnapshotFolder]:
-    places = layout.list_snapshot_folders(target.folder) if target.disks.is_leader else []
-    return [place for place in places if place.kind != "removed"]
+    entries = layout.list_snapshot_folders(target.folder) if target.disks.is_leader else []
+    return [entry for entry in entries if entry.kind != "removed"]
 
 
 def _verify_local_copy(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | None, list[SnapshotStatus]]:
@@ -210,9 +206,9 @@ def _verify_local_copy(target: SnapshotTarget, step: int) -> tuple[_DiskCopy | N
     if not target.disks.shared and target.disks.is_leader and sealed.exists():
         # The job was killed just before the rename, and other disks may have published this snapshot already.
         with contextlib.suppress(OSError):
-            publish(target.folder, step)
+            layout.publish(target.folder, step)
     rejected: list[SnapshotStatus] = []
-    for status in (verify_snapshot(place) for place in _local_folders(target) if place.step == step):
+    for status in (verify_snapshot(entry) for entry in _local_folders(target) if entry.step == step):
         if status.problem is None:
             return _DiskCopy(status.path.name, manifest.read(status.path), read_index(status.path)), rejected
         if not status.unfinished:
@@ -229,7 +225,7 @@ def _commit_copied(folder: Path, snapshot: Manifest, copied: set[str]) -> Path:
         raise CheckpointError(f"A snapshot was damaged while being copied: {problem}.", next_step="Try again.")
     with explained_write_errors(folder, snapshot.total_bytes):
         seal(folder, snapshot)
-        publish(folder, snapshot.step)
+        layout.publish(folder, snapshot.step)
         replaced = layout.hidden_path(folder, snapshot.step, "replaced")
         if replaced.exists():
             layout.remove(folder, snapshot.step, replaced)
@@ -256,9 +252,8 @@ def copy_from_peers(
     for (source, receiver), names in batches.items():
         paths = [offered[name] if group.rank() == source else folder / name for name in names]
         for start in range(0, len(paths), MAX_OPEN_FILES):
-            _transfer_files(
-                group, paths[start : start + MAX_OPEN_FILES], source, receiver, f"{label} to rank {receiver}"
-            )
+            batch = paths[start : start + MAX_OPEN_FILES]
+            _transfer_files(group, batch, source, receiver, f"{label} to rank {receiver}")
 
 
 def _transfer_files(group: ProcessGroup, paths: Sequence[Path], source: int, receiver: int, label: str) -> None:

@@ -98,13 +98,12 @@ def parse(raw: bytes) -> Manifest:
             plain_name(name): FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))
             for name, entry in table["files"].items()
         }
-        manifest = Manifest(
-            _parse_count(table["step"]), _parse_count(table["world_size"]), float(table["time_s"]), files
-        )
-        same = render(manifest).encode() == raw
+        step, world_size = _parse_count(table["step"]), _parse_count(table["world_size"])
+        manifest = Manifest(step, world_size, float(table["time_s"]), files)
+        is_canonical = render(manifest).encode() == raw
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError) as error:
         raise BadManifest(f"it cannot be read ({type(error).__name__}: {error})") from error
-    if not same:
+    if not is_canonical:
         raise BadManifest("its content does not match its own checksum")
     return manifest
 

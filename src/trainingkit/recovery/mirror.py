@@ -75,9 +75,9 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
             expected="the same run, or an empty folder, on every host",
             next_step="Rename the folder on the hosts that have the wrong run, then start again.",
         )
-    known = next((state.history.run for state in started if state.history.run), "")
-    name = known or on_all_ranks(group, lambda: uuid.uuid4().hex, doing=_COMPARING)[0]
-    on_all_ranks(group, lambda: _adopt(run, newest, name) if disks.is_leader else None, doing=_COMPARING)
+    known_id = next((state.history.run for state in started if state.history.run), "")
+    run_id = known_id or on_all_ranks(group, lambda: uuid.uuid4().hex, doing=_COMPARING)[0]
+    on_all_ranks(group, lambda: _adopt(run, newest, run_id) if disks.is_leader else None, doing=_COMPARING)
     mirror_records(run, disks, group, training=False)
 
 
@@ -109,8 +109,8 @@ def _precedence(state: _FolderState) -> tuple[int, int, int]:
     return len(rollbacks), -rollbacks[-1].step if rollbacks else 0, state.newest_step
 
 
-def _adopt(run: RunFolder, newest: _FolderState, name: str) -> None:
-    own, agreed = read_history(run), History(name, newest.history.rollbacks)
+def _adopt(run: RunFolder, newest: _FolderState, run_id: str) -> None:
+    local, agreed = read_history(run), History(run_id, newest.history.rollbacks)
     with explained_write_errors(run.root, 0):
         if newest.skips is None:
             run.skips.unlink(missing_ok=True)
@@ -119,9 +119,9 @@ def _adopt(run: RunFolder, newest: _FolderState, name: str) -> None:
         if newest.choices is not None and not run.choices.exists():
             write_atomic(run.choices, newest.choices)
         for count, point in enumerate(agreed.rollbacks, start=1):
-            if own.rollbacks[:count] != agreed.rollbacks[:count]:
+            if local.rollbacks[:count] != agreed.rollbacks[:count]:
                 repeat_rollback(run, point)
-        if own != agreed:
+        if local != agreed:
             write_history(run, agreed)
 
 

@@ -22,7 +22,7 @@ from trainingkit.compat.tensors import NO_TORCH_FUNCTION, tensor_without_storage
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
-from trainingkit.recovery import jsonstate, layout, manifest, store
+from trainingkit.recovery import jsonstate, layout, manifest
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.file_plan import owner_of
 from trainingkit.recovery.layout import SnapshotStatus, manifest_problem, newest_good, verify_snapshot
@@ -71,7 +71,7 @@ def load(
     snapshot = _verify(path, rank, world_size, group)
     on_all_ranks(group, lambda: check_all_shards(path), doing=_READING)
     on_all_ranks(group, lambda: check_fit(tensors, _stored_specs(path, rank, only)), doing=_READING)
-    on_all_ranks(group, lambda: store.read(path, tensors), doing=_READING)
+    on_all_ranks(group, lambda: Reader(path).read(tensors), doing=_READING)
     return {} if only else _own_state(path, snapshot, rank, world_size)
 
 
@@ -102,7 +102,7 @@ def load_new(
     make = place or (lambda _name, spec: torch.zeros(spec.shape, dtype=spec.dtype))
     allocated = {name: make(name, spec) for name, spec in specs.items()}
     tensors = {name: tensor for name, tensor in allocated.items() if tensor is not None}
-    on_all_ranks(group, lambda: store.read(path, tensors), doing=_READING)
+    on_all_ranks(group, lambda: Reader(path).read(tensors), doing=_READING)
     if of is not None:
         return tensors, read_state(path, of)
     return tensors, {} if only else _own_state(path, snapshot, owner, world_size)
@@ -129,8 +129,8 @@ def best_snapshot(folder: Path) -> tuple[SnapshotStatus, float] | None:
     """Return the best intact snapshot in `folder` and its validation loss, or None if the run has kept none."""
     newest, _ = newest_good(folder)
     improvements = read_shared(newest.path, verify=False).get(IMPROVEMENTS, []) if newest else []
-    places = [place for place in layout.list_snapshot_folders(folder) if place.kind != "removed"]
-    ranked = ((verify_snapshot(place), loss) for step, loss in improvements for place in places if place.step == step)
+    entries = [entry for entry in layout.list_snapshot_folders(folder) if entry.kind != "removed"]
+    ranked = ((verify_snapshot(entry), loss) for step, loss in improvements for entry in entries if entry.step == step)
     return next(((status, loss) for status, loss in ranked if status.problem is None), None)
 
 
@@ -263,7 +263,7 @@ class StoredTensor(Tensor):
 
 
 def unsharded_template(_name: str, spec: TensorSpec) -> Tensor:
-    """Place a stored tensor on this rank without sharding it."""
+    """Return a meta tensor that requests the full, unsharded tensor. This is the default `place` of `open_tensors`."""
     return torch.empty(spec.shape, dtype=spec.dtype, device="meta")
 
 

@@ -212,9 +212,8 @@ class Snapshots:
     def _find_unchanged_tensors(self, tensors: Mapping[str, Tensor]) -> FrozenTensors:
         """Return the tensors that have been equal in every save. A loop may update a frozen one, as for an EMA."""
         known = self._frozen_digests
-        current = FrozenTensors.from_tensors(
-            {name: t for name, t in tensors.items() if known.get(name, "") is not None}
-        ).digests
+        candidates = {name: tensor for name, tensor in tensors.items() if known.get(name, "") is not None}
+        current = FrozenTensors.from_tensors(candidates).digests
         known |= {name: digest if known.get(name, digest) == digest else None for name, digest in current.items()}
         digests = {name: digest for name, digest in current.items() if known[name]}
         return FrozenTensors({name: tensors[name] for name in digests}, digests)

@@ -146,11 +146,6 @@ def _dtype_name(dtype: torch.dtype) -> str:
     return entry["dtype"]
 
 
-def read(folder: Path, tensors: Mapping[str, Tensor]) -> None:
-    """Fill `tensors` in place. See `Reader.read`."""
-    Reader(folder).read(tensors)
-
-
 class Reader:
     """Parses the headers of a verified snapshot folder once, for any number of reads.
 

@@ -149,9 +149,9 @@ def _flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[d
                 state.setdefault(name, {})[key] = value
     groups: list[dict[str, Any]] = []
     for index, (group, names) in enumerate(zip(optimizer.param_groups, group_names, strict=True)):
-        hyper = {key: value for key, value in group.items() if key != "params"}
-        tensors |= {f"group/{index}/{key}": value for key, value in hyper.items() if isinstance(value, Tensor)}
-        groups.append({"params": list(names)} | {k: v for k, v in hyper.items() if not isinstance(v, Tensor)})
+        settings = {key: value for key, value in group.items() if key != "params"}
+        tensors |= {f"group/{index}/{key}": value for key, value in settings.items() if isinstance(value, Tensor)}
+        groups.append({"params": list(names)} | {k: v for k, v in settings.items() if not isinstance(v, Tensor)})
     return tensors, {"class": type(optimizer).__qualname__, "groups": groups, "state": state}
 
 
@@ -186,12 +186,12 @@ def _parameters_by_name(optimizer: Optimizer, group_names: GroupNames) -> dict[s
 
 def _check_class(optimizer: Optimizer, saved: str | None) -> None:
     """Raise CheckpointError unless the optimizer's class name is `saved`, which is None in older snapshots."""
-    own = type(optimizer).__qualname__
-    if saved not in (None, own):
+    current = type(optimizer).__qualname__
+    if saved not in (None, current):
         raise CheckpointError(
             "The optimizer class differs from the one in the snapshot.",
             field="optimizer",
-            found=own,
+            found=current,
             expected=saved,
             next_step=f"Build the loop with {saved} again, or begin a new run in another folder.",
         )
@@ -206,14 +206,14 @@ def with_older_settings(optimizer: Optimizer, stored: Sequence[Mapping[str, Any]
     ]
 
 
-def _check_groups(own: GroupNames, saved: Sequence[Mapping[str, Any]]) -> None:
-    check_names(found=[n for group in saved for n in group["params"]], expected=[n for group in own for n in group])
-    if [list(group) for group in own] != [group["params"] for group in saved]:
+def _check_groups(current: GroupNames, saved: Sequence[Mapping[str, Any]]) -> None:
+    check_names(found=[n for group in saved for n in group["params"]], expected=[n for group in current for n in group])
+    if [list(group) for group in current] != [group["params"] for group in saved]:
         raise CheckpointError(
             "The optimizer's parameter groups differ from those in the snapshot.",
             field="optimizer.param_groups",
             found=f"{len(saved)} groups of {[len(group['params']) for group in saved]} parameters",
-            expected=f"{len(own)} groups of {[len(group) for group in own]} parameters, in the same order",
+            expected=f"{len(current)} groups of {[len(group) for group in current]} parameters, in the same order",
             next_step="Resume with the optimizer settings that made the snapshot.",
         )
 
@@ -233,12 +233,12 @@ def _restore_group(index: int, group: dict[str, Any], values: Mapping[str, Any],
     """Restore one group's hyperparameters, and return a notice about those that the snapshot lacks."""
     prefix = f"group/{index}/"
     stored = {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
-    lacking = ", ".join(f"{key} = {group[key]!r}" for key in sorted(set(group) - set(values) - set(stored)))
+    missing = ", ".join(f"{key} = {group[key]!r}" for key in sorted(set(group) - set(values) - set(stored)))
     group.update({key: value for key, value in values.items() if key != "params"})
     for key, tensor in stored.items():
-        own = group.get(key)
-        group[key] = tensor.to(own.device if isinstance(own, Tensor) else tensor.device, copy=True)
-    return f"Optimizer group {index}: the snapshot lacks {lacking}, so the current value is kept." if lacking else ""
+        current = group.get(key)
+        group[key] = tensor.to(current.device if isinstance(current, Tensor) else tensor.device, copy=True)
+    return f"Optimizer group {index}: the snapshot lacks {missing}, so the current value is kept." if missing else ""
 
 
 def _copy_to_device(key: str, value: Any, parameter: Tensor, group: Mapping[str, Any]) -> Any:

@@ -30,7 +30,6 @@ from trainingkit.core.logging import LOG
 from trainingkit.recovery import diskspace, layout, manifest, store
 from trainingkit.recovery.all_ranks import on_all_ranks, try_task
 from trainingkit.recovery.file_plan import PlannedFile, Shard, assign_writers, list_shards, owner_of, plan_files
-from trainingkit.recovery.layout import PUBLISHED, SnapshotFolder, verify_snapshot
 from trainingkit.recovery.manifest import FROZEN, INDEX, MODEL, STATE, FileRecord, Index, Manifest
 from trainingkit.recovery.staging import FrozenTensors, LiveFiles, find_intact, link_or_copy
 from trainingkit.recovery.store import TensorStream
@@ -136,7 +135,7 @@ def write_snapshot(target: SnapshotTarget, content: SnapshotContent, work: Assig
         parts = stages.on_ranks(lambda: write_files(content, work, partial))
         files = {name: record for rank in target.disks.local_ranks for name, record in (parts[rank] or {}).items()}
         stages.on_leaders(lambda: seal(target.folder, Manifest(content.step, target.world_size, work.time_s, files)))
-        stages.on_leaders(lambda: publish(target.folder, content.step))
+        stages.on_leaders(lambda: layout.publish(target.folder, content.step))
     finally:
         if target.disks.is_leader:
             with contextlib.suppress(OSError):
@@ -197,16 +196,16 @@ def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path)
     shards = list_shards({**content.tensors, **content.frozen.streams()}, content.frozen.digests)
     common = [shard for shard in shards if owner_of(shard.name) is None]
     own_files = plan_files({target.rank: [shard for shard in shards if owner_of(shard.name) is not None]})
-    time_s, described_by = _compare_contents(target, content, common, doing)
-    own = _Announcement(
+    time_s, representatives = _compare_contents(target, content, common, doing)
+    announcement = _Announcement(
         socket.gethostname(),
-        common if described_by[target.rank] == target.rank else [],
+        common if representatives[target.rank] == target.rank else [],
         {file.name: file.bytes for file in own_files},
         {} if disks.shared else content.texts,
         sum(map(len, content.texts.values())),
     )
-    ranks = on_all_ranks(target.group, lambda: own, doing=doing)
-    files = plan_files({rank: ranks[source].shards for rank, source in enumerate(described_by)})
+    ranks = on_all_ranks(target.group, lambda: announcement, doing=doing)
+    files = plan_files({rank: ranks[source].shards for rank, source in enumerate(representatives)})
     holders = {file.name: file.holders for file in files}
     holders |= {name: [rank] for rank, each in enumerate(ranks) for name in each.own_files}
     shapes = {shard.name: shard.full_shape for each in ranks for shard in each.shards if shard.full_shape}
@@ -267,9 +266,8 @@ def write_files(content: SnapshotContent, work: Assignment, partial: Path) -> di
     written: dict[str, FileRecord] = {}
     for file in work.files:
         if not file.name.startswith(FROZEN):
-            written[file.name] = store.write(
-                partial / file.name, {name: content.tensors[name] for name in file.tensors}
-            )
+            streams = {name: content.tensors[name] for name in file.tensors}
+            written[file.name] = store.write(partial / file.name, streams)
         elif stored := find_intact(file.name, work.earlier):
             source, written[file.name] = stored
             link_or_copy(source, partial / file.name)
@@ -299,22 +297,17 @@ def seal(folder: Path, snapshot: Manifest) -> None:
     write_atomic(partial / manifest.MANIFEST, manifest.render(snapshot))
 
 
-def publish(folder: Path, step: int) -> None:
-    """Give a sealed partial folder its final name."""
-    old = SnapshotFolder(step, PUBLISHED, layout.published_path(folder, step))
-    layout.publish(folder, step, old_is_good=old.path.exists() and verify_snapshot(old).problem is None)
-
-
 def _prune(target: SnapshotTarget, content: SnapshotContent) -> None:
     target.distrusted.discard(layout.published_path(target.folder, content.step))
     try:
-        for removed in layout.prune(
+        removed = layout.prune(
             target.folder,
             keep=target.keep,
             just_written=content.step,
             distrusted=target.distrusted,
             best=content.best_steps,
-        ):
-            LOG.info("removed %s: %s", removed.path.name, removed.reason)
+        )
+        for path, reason in removed.items():
+            LOG.info("removed %s: %s", path.name, reason)
     except OSError as error:
         LOG.warning("an old snapshot could not be removed: %s", error)

@@ -74,7 +74,7 @@ class ChatEncoder:
         self.template = ChatTemplate(tokenizer)
         self._tokenizer, self._layout, self._seq_len = tokenizer, layout, seq_len
         self._named, self._variables = named, variables
-        self._lost_by_shape: dict[Any, list[str]] = {}
+        self._discarded_by_shape: dict[Any, list[str]] = {}
 
     def __call__(self, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         """Encode a batch of rows."""
@@ -86,12 +86,12 @@ class ChatEncoder:
         for chat, (samples, skipped) in zip(chats, rendered, strict=True):
             tokenized = [(sample, next(encodings)) for sample in samples]
             labeled = [each for sample, tokens in tokenized if (each := self._label(sample, tokens))]
-            cut = skipped or any(len(tokens) > self._seq_len for _, tokens in tokenized)
+            truncated = skipped or any(len(tokens) > self._seq_len for _, tokens in tokenized)
             notes = tuple(dict.fromkeys(chat.notes))
             if labeled:
-                results.append(EncodedRow(labeled[0], cut, more=labeled[1:], notes=notes))
+                results.append(EncodedRow(labeled[0], truncated, more=labeled[1:], notes=notes))
             else:
-                reason = f"no answer within the first {self._seq_len} tokens" if cut else "no answer"
+                reason = f"no answer within the first {self._seq_len} tokens" if truncated else "no answer"
                 results.append(DroppedRow(reason, notes=notes))
         return results
 
@@ -110,7 +110,7 @@ class ChatEncoder:
     def _samples(self, chat: Conversation) -> tuple[list[TextSample], bool]:
         """Return the samples of a conversation in order, and whether answers were skipped for their position."""
         located: list[tuple[Answer, list[Span]]] = []
-        fitting_chars, cut, overflows, last = CHARS_PER_TOKEN * self._seq_len, False, False, 0
+        fitting_chars, truncated, overflows, last_index = CHARS_PER_TOKEN * self._seq_len, False, False, 0
         for index, message in enumerate(chat.messages):
             # Templates remove earlier reasoning after a question, so only there can a prompt become shorter.
             overflows = overflows and message["role"] != "user"
@@ -120,19 +120,19 @@ class ChatEncoder:
             if len(answer.prompt) > fitting_chars:
                 (tokens,) = tokenize_starts(self._tokenizer, [valid_unicode(answer.prompt)], self._seq_len)
                 if len(tokens) >= self._seq_len:
-                    cut = overflows = True
+                    truncated = overflows = True
                     if chat.messages[index - 1]["role"] == "user":
                         break
                     continue
                 fitting_chars = 2 * len(answer.prompt)
-            if spans := self._taught_spans(chat, index, answer):
+            if spans := self._loss_spans(chat, index, answer):
                 located.append((answer, spans))
-                last = index
+                last_index = index
         if located:
-            chat.notes += map(_discards, self._lost_context(chat, last))
-        return _merge(located), cut
+            chat.notes += map(_discards, self._discarded_context(chat, last_index))
+        return _merge(located), truncated
 
-    def _taught_spans(self, chat: Conversation, index: int, answer: Answer) -> list[Span]:
+    def _loss_spans(self, chat: Conversation, index: int, answer: Answer) -> list[Span]:
         """Return the ranges of an answer that are in the loss, and note what the template left out of it."""
         message, completion = chat.messages[index], answer.completion
         content, calls = message["content"].strip(), message.get("tool_calls", ())
@@ -145,13 +145,8 @@ class ChatEncoder:
             if not content and not any(name in completion for name in names):
                 return []
         if text not in completion:  # The template may only have changed it, for example its line breaks.
-            messages = [*chat.messages[:index], {**message, "content": content + MARK}]
-            if (
-                MARK
-                not in locate_answer(
-                    self.template, replace(chat, messages=messages + chat.messages[index + 1 :]), index
-                ).completion
-            ):
+            messages = [*chat.messages[:index], {**message, "content": content + MARK}, *chat.messages[index + 1 :]]
+            if MARK not in locate_answer(self.template, replace(chat, messages=messages), index).completion:
                 chat.notes.append(_discards("the text of an answer"))
         start, end = len(answer.prompt), len(answer.prompt) + len(completion)
         if "untaught" not in message:
@@ -165,26 +160,27 @@ class ChatEncoder:
         edges = [start, *np.maximum.accumulate(edges).tolist(), end]
         return [span for span in zip(edges[::2], edges[1::2], strict=True) if span[0] < span[1]]
 
-    def _lost_context(self, chat: Conversation, index: int) -> list[str]:
-        """Name what the prompt of an answer lacks. That depends only on the shape of the chat, and is remembered."""
+    def _discarded_context(self, chat: Conversation, index: int) -> list[str]:
+        """Name the parts of the chat that the template omits from an answer's prompt, cached by the chat's shape."""
         context = chat.messages[:index]
         roles = tuple((message["role"], bool(message["content"]), "tool_calls" in message) for message in context)
         shape = roles, bool(chat.tools), json.dumps(chat.variables, default=str) if chat.variables else ""
-        if shape not in self._lost_by_shape:
+        if shape not in self._discarded_by_shape:
             marks = {
                 n: f"{MARK}{n}x" for n, each in enumerate(context) if each["role"] != "assistant" and each["content"]
             }
             messages = [{**each, "content": each["content"] + marks.get(n, "")} for n, each in enumerate(chat.messages)]
             marked = replace(chat, messages=messages, notes=[])
             prompt = locate_answer(self.template, marked, index).prompt
-            lost = [_CONTEXT.get(context[n]["role"], "tool results") for n, mark in marks.items() if mark not in prompt]
+            missing_roles = [context[n]["role"] for n, mark in marks.items() if mark not in prompt]
+            discarded = [_CONTEXT.get(role, "tool results") for role in missing_roles]
             with contextlib.suppress(ValueError):
                 if chat.tools and locate_answer(self.template, replace(marked, tools=None), index).prompt == prompt:
-                    lost.append("the definitions of the tools")
-            if len(self._lost_by_shape) >= _SHAPES_KEPT:
-                self._lost_by_shape.clear()
-            self._lost_by_shape[shape] = lost
-        return self._lost_by_shape[shape]
+                    discarded.append("the definitions of the tools")
+            if len(self._discarded_by_shape) >= _SHAPES_KEPT:
+                self._discarded_by_shape.clear()
+            self._discarded_by_shape[shape] = discarded
+        return self._discarded_by_shape[shape]
 
     def _label(self, sample: TextSample, tokens: Any) -> dict[str, np.ndarray] | None:
         """Label the tokens that overlap an answer, or return None if truncation leaves none."""
@@ -213,11 +209,10 @@ def locate_answer(template: ChatTemplate, chat: Conversation, index: int) -> Ans
     if (not agrees or reasoning not in completion) and THINKING in template.source(chat):
         if THINKING not in chat.variables:
             # The template's default mode does not fit this answer, and the user has not chosen one.
-            other = _continue_prompt(
-                template, replace(chat, variables={**chat.variables, THINKING: bool(reasoning)}), index
-            )
-            if other[2] and reasoning in other[1]:
-                prompt, completion, agrees = other
+            switched = replace(chat, variables={**chat.variables, THINKING: bool(reasoning)})
+            other_prompt, other_completion, other_agrees = _continue_prompt(template, switched, index)
+            if other_agrees and reasoning in other_completion:
+                prompt, completion, agrees = other_prompt, other_completion, other_agrees
                 chat.notes.append(
                     f"Answers {'with' if reasoning else 'without'} reasoning are trained with {THINKING} = "
                     f"{str(bool(reasoning)).lower()}, which is not the template's default. Use that value at inference."

@@ -118,18 +118,19 @@ class ChatTemplate:
         self._tokenizer = tokenizer
         self._sources: dict[bool, str] = {}
         added = sorted(filter(str.strip, {*tokenizer.get_added_vocab(), tokenizer.eos_token}), key=len, reverse=True)
-        self._added = set(added)
+        self._added_tokens = set(added)
         printed = {token for token in added if token in str(tokenizer.chat_template)}
         printed |= {token for token in tokenizer.special_tokens_map.values() if isinstance(token, str)}
-        self._tokens = "|".join(re.escape(token) for token in added if token in printed)
+        self._token_pattern = "|".join(re.escape(token) for token in added if token in printed)
         self._wants_parts, self._preamble = False, []
-        single = self._first_probe()
-        double = self._probe(_user(_QUESTION), _assistant(_ANSWER), _user(_NEXT), _assistant("A"))
+        one_turn = self._first_probe()
+        two_turns = self._probe(_user(_QUESTION), _assistant(_ANSWER), _user(_NEXT), _assistant("A"))
         prompt = self._probe(_user(_QUESTION), prompt=True)
-        between = (double or single).partition(_QUESTION)[2].partition(_ANSWER)[0]
+        between = (two_turns or one_turn).partition(_QUESTION)[2].partition(_ANSWER)[0]
         self.header = self.common_start(between, prompt.partition(_QUESTION)[2]) if prompt else between
-        self._last_closing = single.rpartition(_ANSWER)[2]
-        self._closing = double.partition(_ANSWER)[2].partition(_NEXT)[0] if _NEXT in double else self._last_closing
+        self._last_closing = one_turn.rpartition(_ANSWER)[2]
+        after_answer = two_turns.partition(_ANSWER)[2]
+        self._closing = after_answer.partition(_NEXT)[0] if _NEXT in two_turns else self._last_closing
         self._stop = self._find_stop(always_prompts=bool(prompt) and prompt == self._probe(_user(_QUESTION)))
         self.end_of_turn: str = self.pieces(self._stop)[-1]
 
@@ -157,11 +158,11 @@ class ChatTemplate:
         return self._sources[has_tools]
 
     def adapt(self, chat: Conversation) -> Conversation:
-        """Spell a conversation in the way that this template reads. Raises ValueError for a role that it lacks."""
+        """Convert a conversation to the form that this template expects. Raise ValueError for an unknown role."""
         _check_variables(self._tokenizer, chat.variables)
         messages, unanswered = [], []
-        for number, given in enumerate(chat.messages, start=1):
-            message = dict(given)
+        for number, original in enumerate(chat.messages, start=1):
+            message = dict(original)
             role = message["role"]
             if role not in ROLES and not re.search(f"[\"']{re.escape(role)}[\"']", self.source(chat)):
                 raise ValueError(
@@ -186,7 +187,7 @@ class ChatTemplate:
 
     def pieces(self, text: str) -> list[str]:
         """Split text into added tokens, tags such as `</think>`, and single characters."""
-        return re.findall(rf"{self._tokens}|<[^<>\s]{{1,40}}>|.", text, re.DOTALL)
+        return re.findall(rf"{self._token_pattern}|<[^<>\s]{{1,40}}>|.", text, re.DOTALL)
 
     def common_start(self, first: str, second: str) -> str:
         """Return the longest start of `first` that `second` shares, without ending inside a token or a tag."""
@@ -201,12 +202,12 @@ class ChatTemplate:
             end = len(text) - len(self._last_closing) + len(self._stop)
             return text[:end], text[end:]
         answer = text.rstrip()  # Tool calls may end in a token of their own.
-        closed = answer and self.pieces(answer[-100:])[-1] in self._added
+        closed = answer and self.pieces(answer[-100:])[-1] in self._added_tokens
         return (answer, text[len(answer) :]) if closed else (answer + self.end_of_turn, "")
 
     def end_earlier_answer(self, text: str) -> str:
         """Cut text that holds an answer and the start of the next message after the answer's stop token."""
-        for stop in (self.end_of_turn, *(piece for piece in self.pieces(self._closing) if piece in self._added)):
+        for stop in (self.end_of_turn, *(piece for piece in self.pieces(self._closing) if piece in self._added_tokens)):
             if stop in text:
                 return text[: text.rindex(stop) + len(stop)]
         return text.removesuffix(self._closing) + self._stop
@@ -217,7 +218,7 @@ class ChatTemplate:
         shared = self.common_start(self._last_closing, self._closing)
         for closing in (shared, self._last_closing):
             pieces = self.pieces(closing)
-            if tokens := [index for index, piece in enumerate(pieces) if piece in self._added]:
+            if tokens := [index for index, piece in enumerate(pieces) if piece in self._added_tokens]:
                 last = pieces.index(eos) if eos in pieces else tokens[0 if always_prompts else -1]
                 return "".join(pieces[: last + 1])
         # Without a closing token, as in GLM's template, the model stops at the token that opens the next message.
@@ -228,20 +229,20 @@ class ChatTemplate:
     def _opening_token(self, text: str) -> str:
         """Return the start of `text` through an added token, or "" if it starts with anything else."""
         token = "".join(self.pieces(text.lstrip()[:100])[:1])
-        is_stop = token in self._added and token != self._tokenizer.bos_token
+        is_stop = token in self._added_tokens and token != self._tokenizer.bos_token
         return text[: text.index(token) + len(token)] if is_stop else ""
 
     @cached_property
     def _call_stop(self) -> str:
         """The stop after a tool call, for a template without closing tokens."""
-        asked = [_user(_QUESTION), _calling(self._call_style)]
-        called = self._probe(*asked)
-        answered = self._probe(*asked, {"role": "tool", "content": _NEXT, "tool_call_id": _call_id(0, 0)})
-        return (answered.startswith(called) and self._opening_token(answered[len(called) :])) or self._stop
+        messages = [_user(_QUESTION), _calling(self._call_style)]
+        with_call = self._probe(*messages)
+        with_result = self._probe(*messages, {"role": "tool", "content": _NEXT, "tool_call_id": _call_id(0, 0)})
+        return (with_result.startswith(with_call) and self._opening_token(with_result[len(with_call) :])) or self._stop
 
     @cached_property
     def _call_style(self) -> str:
-        """The first spelling of a tool call that the template prints properly."""
+        """The first format of a tool call that the template prints properly."""
         for style in ("object", "string", "flat"):
             text = self._probe(_user(_QUESTION), _calling(style))
             if _ANSWER in text and "{'key'" not in text:
@@ -271,7 +272,7 @@ class ChatTemplate:
             message |= dict.fromkeys(REASONING_KEYS, message["reasoning_content"])
 
     def _adapt_calls(self, chat: Conversation, message: Message, number: int) -> list[tuple[Any, Any, str]]:
-        """Respell a message's tool calls, and return the given id, the id to use and the name of each."""
+        """Reformat a message's tool calls, and return the given id, the id to use and the name of each."""
         links, calls = [], []
         for index, call in enumerate(message.get("tool_calls", ())):
             needs_id = self._limits_call_ids or ("id" not in call and "tool_call_id" in self.source(chat))

@@ -140,7 +140,7 @@ def encode_for_model(data: TaskInput, encode: Encode, *key: Any) -> EncodedSplit
 
 
 def noting_outdated_rows(legacy: Encode, current: Encode | None) -> Encode:
-    """Return an encoder with the results of `legacy`, which notes the rows that `current` encodes otherwise."""
+    """Return an encoder with the results of `legacy`, which flags the rows that `current` encodes differently."""
 
     def differs(row: Row, old: EncodedRow | DroppedRow) -> bool:
         try:
@@ -167,11 +167,11 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
         DataError: If a row is malformed, or too few rows are usable.
     """
 
-    def cached(tables: Sequence[DataFile], field: str, at_least: int) -> SampleCache:
+    def cached(tables: Sequence[DataFile], field: str, min_rows: int) -> SampleCache:
         limit = files.max_rows if field == "data.path" else None
         digest = digest_of([key, files_cache_key(tables), limit])
         cache = cached_samples(digest, lambda: _encode_rows(files, tables, limit, encode, field))
-        if cache.stats.kept < at_least:
+        if cache.stats.kept < min_rows:
             raise DataError(
                 "The dataset has too few usable rows.",
                 field=field,
@@ -236,9 +236,9 @@ def tokenize_truncated(tokenizer: Any, seq_len: int, **texts: list[str]) -> list
 
 
 def tokenize_starts(tokenizer: Any, texts: list[str], seq_len: int) -> list[Any]:
-    """Return a fast tokenizer's encodings without special tokens. Of a long text, only a start is tokenized.
+    """Return a fast tokenizer's encodings without special tokens. Only a prefix of a long text is tokenized.
 
-    That start has at least twice `seq_len` tokens, so that the cut does not affect those that are kept.
+    That prefix has at least twice `seq_len` tokens, so that the cut does not affect those that are kept.
     """
     backend = tokenizer.backend_tokenizer
     backend.no_truncation()  # tokenizer.json may set both.

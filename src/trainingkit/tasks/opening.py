@@ -125,11 +125,10 @@ def _task_input(section: DataSection, model: Pretrained, fixed_length: bool) -> 
     settings = AutoData(**{"path": "stdlib", **values})
     if isinstance(section, (TextData, HfData)):
         files = settings.files()
+    elif isinstance(section, TokensData):
+        files = DatasetFiles(settings.path, "tokens")
     else:
-        layout = (
-            "tokens" if isinstance(section, TokensData) else "images" if isinstance(section, ImagesData) else "text"
-        )
-        files = DatasetFiles(settings.path, layout)
+        files = DatasetFiles(settings.path, "images" if isinstance(section, ImagesData) else "text")
     if settings.text_column and model.family == "encoder" and not (model.architecture or settings.label_column):
         # In these sources, naming only a text column means language modeling, even beside a label column.
         settings = settings.model_copy(update={"task": "masked_lm"})

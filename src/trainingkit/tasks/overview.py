@@ -65,16 +65,14 @@ def _sample_lines(tokenizer: Any, sample: Sample, label_names: Sequence[str], la
         span = list(group)
         decoded = _decode(tokenizer, original[span], after=original[: span[0]][-1:].tolist())
         text += f"[[{decoded}]]" if in_loss else decoded
-    return overview_line("sample", text), overview_line(
-        "loss", f"on the tokens in [[ ]]: {counted.sum()} of {len(ids)} in this sample"
-    )
+    loss = f"on the tokens in [[ ]]: {counted.sum()} of {len(ids)} in this sample"
+    return overview_line("sample", text), overview_line("loss", loss)
 
 
 def class_lines(inputs: str, label: str) -> tuple[str, ...]:
     """Show a classification sample."""
-    return overview_line("sample", f"{inputs} -> [[{label[:SPAN_CHARS]}]]"), overview_line(
-        "loss", "on the class in [[ ]]"
-    )
+    text = f"{inputs} -> [[{label[:SPAN_CHARS]}]]"
+    return overview_line("sample", text), overview_line("loss", "on the class in [[ ]]")
 
 
 def _decode(tokenizer: Any, ids: np.ndarray, after: Sequence[int] = ()) -> str:

@@ -5,7 +5,6 @@ Rows that already hold token ids are validated and truncated, and keep their lab
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -79,16 +78,12 @@ def row_corpus(
     class_ids: Mapping[str, int] | None = None,
 ) -> Corpus:
     """Build a corpus with one sample per row. `layout` and `columns` tell the user how the rows were read."""
-    both = (splits.train, splits.validation)
-    longest = {name: max(int(each.cache.lengths(name).max()) for each in both) for name in splits.stats[0].totals}
+    selections = (splits.train, splits.validation)
+    longest = {name: max(int(each.cache.lengths(name).max()) for each in selections) for name in splits.stats[0].totals}
     padding = Padding(pad_token_id, lengths={**longest, "attention_mask": longest["input_ids"]} if fixed_length else {})
-    train, validation = (RowSamples(selection, padding, class_ids or {}) for selection in both)
-    info = dataclasses.replace(
-        table_info(files, splits, layout, columns, seq_len),
-        seq_len=longest["input_ids"],
-        variable_length=not fixed_length,
-    )
-    return Corpus(train, validation, info)
+    train, validation = (RowSamples(selection, padding, class_ids or {}) for selection in selections)
+    corpus = Corpus(train, validation, table_info(files, splits, layout, columns, seq_len))
+    return corpus.with_info(seq_len=longest["input_ids"], variable_length=not fixed_length)
 
 
 def table_info(

@@ -23,15 +23,7 @@ from trainingkit.data.text.documents import Span, span_bytes, tokenize_spans
 from trainingkit.data.text.streams import TokenStream, Windows
 from trainingkit.data.text.tables import text_columns
 from trainingkit.data.text.tokenizer import load_tokenizer
-from trainingkit.tasks.encoding import (
-    EncodedSplits,
-    Selection,
-    check_vocabulary,
-    encode_for_model,
-    noting_outdated_rows,
-    text_of,
-    with_progress,
-)
+from trainingkit.tasks import encoding
 from trainingkit.tasks.overview import overview_line
 from trainingkit.tasks.pretrained import digest_of
 from trainingkit.tasks.registry import TaskInput
@@ -101,19 +93,19 @@ def _text_row(text: str, ids: list[int]) -> EncodedRow:
     return EncodedRow({"input_ids": ids}, text_bytes=len(text.encode()))
 
 
-def _encode_column(data: TaskInput, outdated: bool) -> tuple[EncodedSplits, DataInfo]:
+def _encode_column(data: TaskInput, outdated: bool) -> tuple[encoding.EncodedSplits, DataInfo]:
     tokenizer, columns = data.model.tokenizer, find_text_columns(data)
     bos, separator = tokenizer.decode(data.model.special_affixes[0]), _separator(tokenizer)
 
     def encode(rows: Sequence[Row], *, keeps_special: bool = False) -> list[EncodedRow | DroppedRow]:
-        texts = [text_of(row, *columns) for row in rows]
+        texts = [encoding.text_of(row, *columns) for row in rows]
         if not keeps_special:  # Windows get their own BOS, and documents their own EOS.
             texts = [text.removeprefix(bos).removesuffix(tokenizer.eos_token or "") for text in texts]
         pairs = zip(texts, _tokenize(tokenizer, texts), strict=True)
         return [_text_row(text, ids + separator) if text else DroppedRow("no text") for text, ids in pairs]
 
-    legacy = noting_outdated_rows(partial(encode, keeps_special=True), None if outdated else encode)
-    splits = encode_for_model(data, legacy if data.is_legacy else encode, "documents", columns, outdated)
+    legacy = encoding.noting_outdated_rows(partial(encode, keeps_special=True), None if outdated else encode)
+    splits = encoding.encode_for_model(data, legacy if data.is_legacy else encode, "documents", columns, outdated)
     return splits, table_info(data.files, splits, "text", columns, data.seq_len)
 
 
@@ -128,7 +120,7 @@ def find_text_columns(data: TaskInput, without: Sequence[str | None] = ()) -> tu
     return text_columns(head, None)
 
 
-def _encode_files(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
+def _encode_files(data: TaskInput) -> tuple[encoding.EncodedSplits, DataInfo]:
     if not isinstance(data.source, (TextData, StdlibData)):
         raise data.unsuitable_error(
             "language modeling", "text files or a text column", "Use an image model for images."
@@ -136,22 +128,22 @@ def _encode_files(data: TaskInput) -> tuple[EncodedSplits, DataInfo]:
     train, validation, info = data.source.documents()
     if not train or not validation:
         raise _too_little_text_error(data)
-    splits = EncodedSplits(_encode_spans(data, train), _encode_spans(data, validation))
+    splits = encoding.EncodedSplits(_encode_spans(data, train), _encode_spans(data, validation))
     files = {span.file.path: span.file.n_bytes for span in (*train, *validation)}
     overview = (overview_line("format", f"plain text; files read: {len(files)} ({format_bytes(sum(files.values()))})"),)
     return splits, dataclasses.replace(info, sha256=splits.sha256, overview=overview)
 
 
-def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> Selection:
+def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> encoding.Selection:
     def encode() -> Iterator[EncodedRow]:
         tokenizer = data.model.tokenizer
         sizes = {"done": 0, "total": span_bytes(spans)}
         batches = tokenize_spans(spans, partial(_tokenize, tokenizer), _separator(tokenizer))
-        for batch in with_progress(batches, lambda _: " of ".join(map(format_bytes, sizes.values()))):
+        for batch in encoding.with_progress(batches, lambda _: " of ".join(map(format_bytes, sizes.values()))):
             sizes["done"] += sum(piece.n_bytes for piece, _ in batch)
             results = [_text_row(piece.text, ids) for piece, ids in batch]
             try:
-                check_vocabulary(results, data.model.vocab_size)
+                encoding.check_vocabulary(results, data.model.vocab_size)
             except ValueError as error:
                 raise DataError(
                     f"The tokenizer does not match the model: {error}.",
@@ -161,18 +153,15 @@ def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> Selection:
                 ) from error
             yield from results
 
-    key = [
-        data.model.cache_key(),
-        files_cache_key(span.file for span in spans),
-        [(span.start, span.stop) for span in spans],
-    ]
-    return Selection.whole(cached_samples(digest_of(key), encode))
+    ranges = [(span.start, span.stop) for span in spans]
+    key = [data.model.cache_key(), files_cache_key(span.file for span in spans), ranges]
+    return encoding.Selection.whole(cached_samples(digest_of(key), encode))
 
 
 def _open_token_folder(data: TaskInput, source: TokensData) -> Corpus:
     corpus = source.model_copy(update={"seq_len": data.seq_len}).open()
-    built_with, own = load_tokenizer(source.tokenizer_folder).get_vocab(), data.model.tokenizer.get_vocab()
-    if differing := sum(own.get(token) != id_ for token, id_ in built_with.items()):
+    built_with, model_vocab = load_tokenizer(source.tokenizer_folder).get_vocab(), data.model.tokenizer.get_vocab()
+    if differing := sum(model_vocab.get(token) != id_ for token, id_ in built_with.items()):
         raise DataError(
             "The token folder was built with a different tokenizer than the model's.",
             field="data.path",

@@ -184,7 +184,7 @@ class Trainer:
         model, parallel, session = prepared.module, prepared.parallel, prepared.session
         optimizer = recipe.optimizer_section().build(model)
         if parallel is not None:
-            parallel.parts.replace_optimizer_params(optimizer)
+            parallel.shards.replace_optimizer_params(optimizer)
         else:  # on a mesh, the allocator retains nothing large
             before_large_gradients(model, return_free_pages)
         assert recipe.run.steps is not None

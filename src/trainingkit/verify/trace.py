@@ -57,7 +57,7 @@ class TraceRecorder(Callback):
         }
         session = cast(Kit, kit).session
         # Tensor-parallel ranks each update their own copy of an unsplit parameter, and GPU kernels may round unequally.
-        if session.device.type != "cpu" and session.mesh is not None and session.mesh.place("tensor"):
+        if session.device.type != "cpu" and session.mesh is not None and session.mesh.coordinate("tensor"):
             checksums = {}
         write_atomic(kit.folder / f"trace-{kit.rank}.json", json.dumps({"steps": self._steps, "checksums": checksums}))
 
@@ -65,7 +65,7 @@ class TraceRecorder(Callback):
         if not self._tensors:
             return
         session = cast(Kit, kit).session
-        writes = session.data_rank == 0 and (session.mesh is None or session.mesh.place("tensor") == 0)
+        writes = session.data_rank == 0 and (session.mesh is None or session.mesh.coordinate("tensor") == 0)
         tensors = {name: tensor for name, tensor in _full_tensors(kit, kind) if writes}
         if tensors:
             save_file(tensors, kit.folder / f"{kind}-{step}-{kit.rank}.safetensors")

@@ -265,8 +265,8 @@ def journalled(context: Context, folder: str, steps: int) -> dict[int, dict[str,
 
 def wait_for_writers(journal: JournalWriter, snapshots: Snapshots) -> None:
     """Until all is on the disk: what comes back is known then, but for the damage."""
-    with journal._change:
-        journal._change.wait_for(lambda: journal._waiting == 0)
+    with journal._changed:
+        journal._changed.wait_for(lambda: journal._queued_records == 0)
     snapshots.wait()
 
 

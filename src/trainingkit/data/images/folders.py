@@ -28,16 +28,7 @@ from trainingkit.data.files import (
     total_bytes,
     without_files,
 )
-from trainingkit.data.images.pixels import (
-    ImageHeader,
-    Normalizer,
-    common_shape,
-    image_module,
-    pixels_of,
-    require_usable,
-    scan_headers,
-    unusable_image_notes,
-)
+from trainingkit.data.images import pixels
 from trainingkit.data.splits import find_splits, split_by_name
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
@@ -64,7 +55,7 @@ class ImageFiles:
     files: Sequence[tuple[DataFile, int]]
     shape: tuple[int, int, int]
     resize: bool
-    normalizer: Normalizer
+    normalizer: pixels.Normalizer
 
     def __len__(self) -> int:
         return len(self.files)
@@ -77,11 +68,11 @@ class ImageFiles:
         """
         file, label = self.files[index]
         channels, height, width = self.shape
-        pixels = _read_pixels(file, channels, (height, width) if self.resize else None)
-        if pixels.shape[:2] != (height, width):
-            size = f"{pixels.shape[0]} x {pixels.shape[1]} pixels"
+        image = _read_pixels(file, channels, (height, width) if self.resize else None)
+        if image.shape[:2] != (height, width):
+            size = f"{image.shape[0]} x {image.shape[1]} pixels"
             raise _bad_image_error(file, size, f"{height} x {width} pixels, as when the data were opened")
-        return self.normalizer.sample(pixels, label)
+        return self.normalizer.sample(image, label)
 
     def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
         """Return the upright uint8 pixels at their original size, and the label."""
@@ -107,30 +98,26 @@ def open_folders(
         DataError: If there are no classes or images, a class occurs only in the validation split, or pillow is not
             installed.
     """
-    image_module()
+    pixels.image_module()
     files, notes = find_files(str(folder))
-    pictures = [file for file in files if _is_in_class_folder(file)]
-    taken = set(pictures)
-    others = _skipped_file_notes([file for file in files if file not in taken])
+    image_files = [file for file in files if _is_in_class_folder(file)]
+    skipped_notes = _skipped_file_notes(files)
     if held_out is None:
-        train, validation, more = _split_images(pictures, share)
+        train, validation, split_notes = _split_images(image_files, share)
     else:
         validation_files, _ = find_files(str(held_out), field="data.validation_path")
-        others += _skipped_file_notes([file for file in validation_files if not _is_in_class_folder(file)])
-        train = _images_of_split(without_files(pictures, validation_files), validation=False)
-        validation, more = _images_of_split(list(filter(_is_in_class_folder, validation_files)), validation=True), ()
+        skipped_notes += _skipped_file_notes(validation_files)
+        train = _images_of_split(without_files(image_files, validation_files), validation=False)
+        validation = _images_of_split(list(filter(_is_in_class_folder, validation_files)), validation=True)
+        split_notes = ()
     train, validation, headers, problems = _drop_unusable(train, validation)
     classes = sorted({image.label for image in train})
     _check_splits(folder, train, validation, classes)
-    common = common_shape(headers, channels=channels, image_size=image_size)
-    normalizer = Normalizer(mean, std, common.shape[0])
-    splits = [
-        ImageFiles(
-            [(image.file, classes.index(image.label)) for image in split], common.shape, common.resize, normalizer
-        )
-        for split in (train, validation)
-    ]
-    warnings = (*others, *more, *problems, *common.notes)
+    common = pixels.common_shape(headers, channels=channels, image_size=image_size)
+    normalizer = pixels.Normalizer(mean, std, common.shape[0])
+    labeled = ([(image.file, classes.index(image.label)) for image in split] for split in (train, validation))
+    splits = [ImageFiles(each, common.shape, common.resize, normalizer) for each in labeled]
+    warnings = (*skipped_notes, *split_notes, *problems, *common.notes)
     used = sorted((image.file for image in train + validation), key=lambda file: file.name)
     info = DataInfo(
         f"images in {folder.name}",
@@ -159,7 +146,7 @@ def _split_images(
     Raises:
         DataError: If it is not clear which level of folders names the classes.
     """
-    images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
+    images = _strip_common_folders([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
     train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
     if train and validation_name:
         return _split_by_folder(images, train, validation_name)
@@ -169,7 +156,7 @@ def _split_images(
 
 def _images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
     """Label the images of one split. If the files have no folders named after splits, all of them belong to it."""
-    images = _without_wrappers([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
+    images = _strip_common_folders([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
     train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
     if train and validation_name:
         training, held_out, _ = _split_by_folder(images, train, validation_name)
@@ -182,25 +169,25 @@ def _split_by_folder(
     images: Sequence[LabeledImage], train: str, validation_name: str
 ) -> tuple[list[LabeledImage], list[LabeledImage], tuple[str, ...]]:
     """Return the images in the folders `train` and `validation_name`, and notes on any others."""
-    below = [
+    by_split = [
         [_strip_outer_folder(each) for each in images if each.label == part and len(each.folders) > 1]
         for part in (train, validation_name)
     ]
-    own = _without_wrappers(below[0])
-    validation = _without_wrappers(below[1], known={image.label for image in own})
+    training = _strip_common_folders(by_split[0])
+    validation = _strip_common_folders(by_split[1], known={image.label for image in training})
     notes = () if validation_name == "validation" else (f"Validation is the folder {validation_name!r}.",)
-    if unread := len(images) - len(own) - len(validation):
+    if unread := len(images) - len(training) - len(validation):
         others = sorted({image.label for image in images} - {train, validation_name})
         where = format_names(others, 4) if others else "they are not in a class folder"
         notes += (f"{unread} images in neither the train nor the validation folder were skipped: {where}.",)
-    return own, validation, notes
+    return training, validation, notes
 
 
 def _strip_outer_folder(image: LabeledImage) -> LabeledImage:
     return replace(image, folders=image.folders[1:])
 
 
-def _without_wrappers(images: list[LabeledImage], known: Collection[str] = ()) -> list[LabeledImage]:
+def _strip_common_folders(images: list[LabeledImage], known: Collection[str] = ()) -> list[LabeledImage]:
     """Strip outer folders that contain all the images, stopping at a `known` class name."""
     while len(outermost := {image.label for image in images}) == 1 and all(len(image.folders) > 1 for image in images):
         if outermost <= set(known):
@@ -210,29 +197,29 @@ def _without_wrappers(images: list[LabeledImage], known: Collection[str] = ()) -
 
 
 def _nested_folder_notes(images: Sequence[LabeledImage]) -> tuple[str, ...]:
-    below = sorted({"/".join(image.folders) for image in images if len(image.folders) > 1})
-    if not below:
+    nested = sorted({"/".join(image.folders) for image in images if len(image.folders) > 1})
+    if not nested:
         return ()
     return (
-        f"The first folder names the class; {len(below)} nested folders belong to the class above them: "
-        f"{format_names(below, 4)}.",
+        f"The first folder names the class; {len(nested)} nested folders belong to the class above them: "
+        f"{format_names(nested, 4)}.",
     )
 
 
 def _refuse_unclear_classes(images: Sequence[LabeledImage]) -> None:
     """Reject layouts such as {part1,part2}/{cat,dog}, in which either level could name the classes."""
-    below: dict[str, set[str]] = {}
+    subfolders: dict[str, set[str]] = {}
     for image in images:
         if len(image.folders) == 1:
             return
-        below.setdefault(image.label, set()).add(image.folders[1])
-    repeated = set.intersection(*below.values()) if len(below) > 1 else set()
+        subfolders.setdefault(image.label, set()).add(image.folders[1])
+    repeated = set.intersection(*subfolders.values()) if len(subfolders) > 1 else set()
     if len(repeated) < 2:
         return
     raise DataError(
         "It is not clear which folders name the classes.",
         field="data.path",
-        found=f"{format_names(sorted(repeated), 4)} in each of {format_names(sorted(below), 4)}",
+        found=f"{format_names(sorted(repeated), 4)} in each of {format_names(sorted(subfolders), 4)}",
         expected="CLASS/*, or train/CLASS/* and validation/CLASS/*",
         next_step="Name the splits train and validation, or put the images of a class into one folder.",
     )
@@ -242,30 +229,31 @@ def _is_in_class_folder(file: DataFile) -> bool:
     return file.path.suffix.lower() in IMAGE_SUFFIXES and "/" in file.name
 
 
-def _skipped_file_notes(others: Sequence[DataFile]) -> tuple[str, ...]:
-    """Return a note that counts the skipped files by extension."""
+def _skipped_file_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
+    """Return a note that counts, by extension, the files that are not images in a class folder."""
+    others = [file for file in files if not _is_in_class_folder(file)]
     if not others:
         return ()
-    endings = Counter(file.path.suffix.lower() or "without an extension" for file in others)
-    kinds = ", ".join(f"{count} {ending}" for ending, count in endings.most_common(5))
-    phone = " Save .heic photos as .jpg to train on them." if endings.keys() & PHONE_SUFFIXES else ""
-    return (f"{len(others)} files were skipped because they are not images in a class folder: {kinds}.{phone}",)
+    extensions = Counter(file.path.suffix.lower() or "without an extension" for file in others)
+    kinds = ", ".join(f"{count} {extension}" for extension, count in extensions.most_common(5))
+    hint = " Save .heic photos as .jpg to train on them." if extensions.keys() & PHONE_SUFFIXES else ""
+    return (f"{len(others)} files were skipped because they are not images in a class folder: {kinds}.{hint}",)
 
 
 def _drop_unusable(
     train: list[LabeledImage], validation: list[LabeledImage]
-) -> tuple[list[LabeledImage], list[LabeledImage], list[ImageHeader], tuple[str, ...]]:
+) -> tuple[list[LabeledImage], list[LabeledImage], list[pixels.ImageHeader], tuple[str, ...]]:
     """Drop unusable images, and return both splits, the remaining images' headers, and notes on those dropped."""
     images = train + validation
     files = [image.file for image in images]
-    headers = scan_headers(
-        [partial(open, file.path, "rb") for file in files], files_cache_key(files), total_bytes(files)
-    )
+    openers = [partial(open, file.path, "rb") for file in files]
+    headers = pixels.scan_headers(openers, files_cache_key(files), total_bytes(files))
     names = [file.name for file in files]
-    require_usable([image.label for image in images], names, headers, "data.path")
+    pixels.require_usable([image.label for image in images], names, headers, "data.path")
     unusable = {image for image, header in zip(images, headers, strict=True) if header.problem}
     train, validation = ([image for image in split if image not in unusable] for split in (train, validation))
-    return train, validation, [header for header in headers if not header.problem], unusable_image_notes(names, headers)
+    usable_headers = [header for header in headers if not header.problem]
+    return train, validation, usable_headers, pixels.unusable_image_notes(names, headers)
 
 
 def _check_splits(folder: Path, train: list[LabeledImage], validation: list[LabeledImage], classes: list[str]) -> None:
@@ -284,8 +272,8 @@ def _check_splits(folder: Path, train: list[LabeledImage], validation: list[Labe
 
 def _read_pixels(file: DataFile, channels: int, size: tuple[int, int] | None) -> np.ndarray:
     try:
-        with image_module().open(file.path) as picture:
-            return pixels_of(picture, channels, size=size)
+        with pixels.image_module().open(file.path) as picture:
+            return pixels.pixels_of(picture, channels, size=size)
     except (OSError, SyntaxError, ValueError) as error:
         raise _bad_image_error(file, f"{type(error).__name__}: {error}", "an image that pillow can read") from error
 

@@ -36,8 +36,8 @@ def read_idx(path: Path, dimensions: int) -> np.ndarray:
     """
     try:
         with open(path, "rb") as handle:
-            is_packed = handle.read(2) == b"\x1f\x8b"  # browsers may decompress a file but keep its .gz name
-        if is_packed:
+            is_gzip = handle.read(2) == b"\x1f\x8b"  # browsers may decompress a file but keep its .gz name
+        if is_gzip:
             with gzip.open(path, "rb") as handle:
                 raw = np.frombuffer(handle.read(), dtype=np.uint8)
         else:
@@ -56,9 +56,9 @@ def read_idx(path: Path, dimensions: int) -> np.ndarray:
 
 def find_idx(folder: Path, stem: str) -> Path | None:
     """Find the file `stem` in `folder`. Also accepts .gz, a dot before `idx`, and prefixes such as EMNIST's."""
-    part, kind = stem.split("-", 1)
-    parts = (part, "test") if part == "t10k" else (part,)
-    names = [f"{each}-{form}" for each in parts for form in (kind, kind.replace("-idx", ".idx"))]
+    prefix, kind = stem.split("-", 1)
+    prefixes = (prefix, "test") if prefix == "t10k" else (prefix,)
+    names = [f"{each}-{form}" for each in prefixes for form in (kind, kind.replace("-idx", ".idx"))]
     for name in names:
         for path in (folder / name, folder / f"{name}.gz"):
             if path.is_file():
@@ -70,18 +70,18 @@ def find_idx(folder: Path, stem: str) -> Path | None:
 def idx_folder(folder: Path) -> Path | None:
     """Return the folder with the training images: `folder`, or a unique one up to two levels below it."""
     for pattern in ("", "*/", "*/*/"):
-        places = [folder] if not pattern else sorted(each for each in folder.glob(pattern) if each.is_dir())
-        matches = [place for place in places if find_idx(place, "train-images-idx3-ubyte")]
+        candidates = [folder] if not pattern else sorted(each for each in folder.glob(pattern) if each.is_dir())
+        matches = [candidate for candidate in candidates if find_idx(candidate, "train-images-idx3-ubyte")]
         if matches:
             return matches[0] if len(matches) == 1 else None
     return None
 
 
-def _invalid_idx_error(path: Path, what: str, dimensions: int) -> DataError:
+def _invalid_idx_error(path: Path, problem: str, dimensions: int) -> DataError:
     return DataError(
         "The IDX file is invalid or truncated.",
         field="data.path",
-        found=f"{path}: {what}",
+        found=f"{path}: {problem}",
         expected=f"an IDX file of unsigned bytes with {dimensions} dimensions, plain or .gz",
         next_step="Fetch the file again.",
     )
@@ -122,12 +122,12 @@ def open_idx(
     train, files = _load_split(folder, "train", normalizer)
     notes: tuple[str, ...] = ()
     if held_out is not None:
-        part = "t10k" if find_idx(held_out, "t10k-images-idx3-ubyte") else "train"
-        validation, more = _load_split(held_out, part, normalizer)
-        files += more
+        prefix = "t10k" if find_idx(held_out, "t10k-images-idx3-ubyte") else "train"
+        validation, validation_files = _load_split(held_out, prefix, normalizer)
+        files += validation_files
     elif find_idx(folder, "t10k-images-idx3-ubyte"):
-        validation, more = _load_split(folder, "t10k", normalizer)
-        files += more
+        validation, validation_files = _load_split(folder, "t10k", normalizer)
+        files += validation_files
     else:
         train_rows, validation_rows = split_rows(len(train), share)
         validation = ImageArray(train.images, train.labels, validation_rows, normalizer)
@@ -136,31 +136,28 @@ def open_idx(
     _check_splits(folder, train, validation)
     classes = int(max(train.labels.max(), validation.labels.max())) + 1
     height, width = train.images.shape[1:]
-    return Corpus(
-        train,
-        validation,
-        DataInfo(
-            f"IDX images in {folder.name}",
-            "images",
-            digest_files(files),
-            "not stated",
-            len(train),
-            len(validation),
-            classes=classes,
-            image_shape=(1, height, width),
-            notes=(*notes, *sampled_digest_notes(files)),
-        ),
+    info = DataInfo(
+        f"IDX images in {folder.name}",
+        "images",
+        digest_files(files),
+        "not stated",
+        len(train),
+        len(validation),
+        classes=classes,
+        image_shape=(1, height, width),
+        notes=(*notes, *sampled_digest_notes(files)),
     )
+    return Corpus(train, validation, info)
 
 
-def _load_split(folder: Path, part: str, normalizer: Normalizer) -> tuple[ImageArray, list[DataFile]]:
-    paths = [_require_idx(folder, f"{part}-images-idx3-ubyte"), _require_idx(folder, f"{part}-labels-idx1-ubyte")]
+def _load_split(folder: Path, prefix: str, normalizer: Normalizer) -> tuple[ImageArray, list[DataFile]]:
+    paths = [_require_idx(folder, f"{prefix}-images-idx3-ubyte"), _require_idx(folder, f"{prefix}-labels-idx1-ubyte")]
     images, labels = read_idx(paths[0], 3), read_idx(paths[1], 1)
     if len(images) != len(labels):
         raise DataError(
             "Images and labels do not match.",
             field="data.path",
-            found=f"{len(images)} images and {len(labels)} labels for {part} in {folder}",
+            found=f"{len(images)} images and {len(labels)} labels for {prefix} in {folder}",
             expected="one label for each image",
             next_step="Download both files again from the same source.",
         )

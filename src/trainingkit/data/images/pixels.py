@@ -146,17 +146,17 @@ def scan_headers(openers: Sequence[Opener], key: str, total_bytes: int) -> list[
         if len(stored) == len(openers):
             return stored
     image_module().init()
-    whole = total_bytes <= FULL_DECODE_MAX_BYTES
+    decode = total_bytes <= FULL_DECODE_MAX_BYTES
     with ThreadPoolExecutor(min(16, 4 * (os.cpu_count() or 1))) as threads:
-        scanned = list(threads.map(lambda opener: read_header(opener, whole=whole), openers))
+        scanned = list(threads.map(lambda opener: read_header(opener, decode=decode), openers))
     with contextlib.suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(path, json.dumps([astuple(entry) for entry in scanned]))
     return scanned
 
 
-def read_header(opener: Opener, *, whole: bool) -> ImageHeader:
-    """Read an image's header. Decode it fully if `whole` is set or the file seems truncated."""
+def read_header(opener: Opener, *, decode: bool) -> ImageHeader:
+    """Read an image's header. Decode it fully if `decode` is set or the file seems truncated."""
     image = image_module()
     try:
         with opener() as handle, image.open(handle) as picture:
@@ -166,7 +166,7 @@ def read_header(opener: Opener, *, whole: bool) -> ImageHeader:
             if _has_more_than_8_bits(picture):
                 return ImageHeader(problem="more than 8 bits per channel; scale it to 8 bits")
             channels = 1 if picture.mode in ("1", "L", "LA") else 3
-            if whole or _lacks_end_marker(handle, picture):
+            if decode or _lacks_end_marker(handle, picture):
                 picture.load()
             return ImageHeader(channels, height, width)
     except image.UnidentifiedImageError:
@@ -177,11 +177,11 @@ def read_header(opener: Opener, *, whole: bool) -> ImageHeader:
 
 def _lacks_end_marker(handle: IO[bytes], picture: Any) -> bool:
     """Return whether the format's end marker is missing. Formats without one always give True."""
-    place = handle.tell()
+    position = handle.tell()
     size = handle.seek(0, os.SEEK_END)
     handle.seek(max(size - TAIL_BYTES, 0))
     tail = handle.read()
-    handle.seek(place)
+    handle.seek(position)
     return picture.format not in END_MARKERS or END_MARKERS[picture.format] not in tail
 
 
@@ -228,9 +228,9 @@ def unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -
 
 def require_usable(classes: Sequence[object], names: Sequence[str], headers: Sequence[ImageHeader], field: str) -> None:
     """Raise a DataError if a class has no usable image."""
-    good = {label for label, header in zip(classes, headers, strict=True) if not header.problem}
+    usable_classes = {label for label, header in zip(classes, headers, strict=True) if not header.problem}
     for label, name, header in zip(classes, names, headers, strict=True):
-        if label not in good:
+        if label not in usable_classes:
             raise DataError(
                 f"No image of the class {label!r} can be used.",
                 field=field,

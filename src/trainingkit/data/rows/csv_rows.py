@@ -82,7 +82,7 @@ class Header:
         return [cell.strip() for cell in self.cells if cell.strip()]
 
     @property
-    def common_names(self) -> int:
+    def common_name_count(self) -> int:
         """The number of cells that are well-known column names."""
         return sum(name.lower() in COMMON_NAMES for name in self.names)
 
@@ -91,12 +91,12 @@ def _find_header(lines: Sequence[str]) -> Header | None:
     """Return the header among the first lines of a file, or None if they are all blank or comments."""
     candidates = list(_header_candidates(lines))
     for position, candidate in enumerate(candidates):
-        if candidate.common_names:
+        if candidate.common_name_count:
             # A data row can hold a word such as "text" too, but then the line above it has the same shape.
             above = candidates[position - 1]
             groups_columns = len(above.names) < len(candidate.names) and _has_only_names(candidate)
             same_shape = len(above.cells) >= len(candidate.cells) and len(above.names) > 1 and not groups_columns
-            all_common = candidate.common_names == len(candidate.names)
+            all_common = candidate.common_name_count == len(candidate.names)
             set_apart = above.index < candidate.index - 1 and _has_only_names(candidate)
             is_word_list = len(candidate.cells) == 1 and candidate.names[0].lower() != "text"
             if position == 0 or (not is_word_list and (not same_shape or all_common or set_apart)):
@@ -121,7 +121,7 @@ def _header_candidates(lines: Sequence[str]) -> Iterator[Header]:
         delimiter = declared or max(_DELIMITERS, key=re.sub(r'"[^"]*"', "", line).count)
         header = Header(index, delimiter, next(csv.reader([line], delimiter=delimiter), []))
         is_comment = line.startswith(("# ", "##", "//", "```")) or (line.startswith("#") and len(header.names) < 2)
-        if header.names and (not is_comment or (header.common_names and ":" not in line)):
+        if header.names and (not is_comment or (header.common_name_count and ":" not in line)):
             yield header
             if line.count('"') % 2:  # the following lines are inside a quoted cell
                 return

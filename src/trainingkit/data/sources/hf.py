@@ -65,21 +65,20 @@ class HfData(HubDatasetSection):
             "input_ids_column": self._open_token_ids,
             "image_column": self._open_images,
         }
-        named = [name for name in readers if getattr(self, name) is not None]
-        if len(named) != 1:
+        columns_set = [name for name in readers if getattr(self, name) is not None]
+        if len(columns_set) != 1:
             raise ConfigError(
                 "Exactly one data column must be set.",
                 field="data",
-                found=" and ".join(named) or "no column",
+                found=" and ".join(columns_set) or "no column",
                 expected="exactly one of " + ", ".join(readers),
                 next_step='Add one, for example text_column = "text".',
             )
         train, validation, notes = open_saved(self.local_path(), self.validation_share, self.local_validation_path())
         files, held_out = self._data_files()
         name = f"data set {Path(self.path).name}"
-        return readers[named[0]](
-            (train, validation), name, self.digest(files, held_out), (*notes, *sampled_digest_notes(files))
-        )
+        read = readers[columns_set[0]]
+        return read((train, validation), name, self.digest(files, held_out), (*notes, *sampled_digest_notes(files)))
 
     def has_loss_masks(self) -> bool:
         """Return whether the token rows have labels or padding, which packing them end to end would lose."""
@@ -108,23 +107,18 @@ class HfData(HubDatasetSection):
     def _open_text(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.text_column is not None
         columns = [typed_column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]
-        streams = _streams(columns, splits, FILE_SEPARATOR)
         info = byte_corpus_info(name, digest, "not stated", (*notes, *_empty_row_notes(columns, splits)))
-        return language_corpus(streams[0], streams[1], self.seq_len, info)
+        return language_corpus(*_streams(columns, splits, FILE_SEPARATOR), self.seq_len, info)
 
     def _open_token_ids(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.input_ids_column is not None
         field = "data.input_ids_column"
         columns = [typed_column(part, self.input_ids_column, field, _is_ids, "lists of integers") for part in splits]
         vocab_size = self.vocab_size or max(_max_value(each) for each in columns) + 1
-        more = (
-            *notes,
-            *_empty_row_notes(columns, splits),
-            "Bits per byte are unknown: the dataset has token ids but no text.",
-        )
-        info = language_info(name, digest, "not stated", vocab_size=vocab_size, notes=more)
-        train, validation = _streams(columns, splits, None)
-        return language_corpus(train, validation, self.seq_len, info)
+        notes += _empty_row_notes(columns, splits)
+        notes += ("Bits per byte are unknown: the dataset has token ids but no text.",)
+        info = language_info(name, digest, "not stated", vocab_size=vocab_size, notes=notes)
+        return language_corpus(*_streams(columns, splits, None), self.seq_len, info)
 
     def _open_images(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.image_column is not None
@@ -146,8 +140,8 @@ class HfData(HubDatasetSection):
         files = [file for group in self._data_files() for file in group]
         size, key = total_bytes(files), files_cache_key(files)  # a large dataset's digest can miss changes
         parts, common, warnings = usable_images(splits, self.image_column, labels, key, size, self.image_size)
-        norm = Normalizer(self.mean, self.std, common.shape[0])
-        images = [HubImages(part, self.image_column, self.label_column, common, norm) for part in parts]
+        normalizer = Normalizer(self.mean, self.std, common.shape[0])
+        images = [HubImages(part, self.image_column, self.label_column, common, normalizer) for part in parts]
         classes = max(_max_value(each) for each in labels) + 1
         names = getattr(splits[0].table.features[self.label_column], "names", ())
         info = DataInfo(

@@ -48,11 +48,11 @@ class PythonData(DataSection):
             _first_sample(result.validation, "validation")
             return result
         if not isinstance(result, (tuple, list)) or len(result) != 2:
+            length = f" of {len(result)} items" if isinstance(result, (tuple, list)) else ""
             raise DataError(
                 f"{self.ref} did not return data.",
                 field="data.ref",
-                found=f"{type(result).__name__}"
-                + (f" of {len(result)} items" if isinstance(result, (tuple, list)) else ""),
+                found=type(result).__name__ + length,
                 expected=EXPECTED,
                 next_step="Return two collections whose items are dicts of arrays or tensors.",
             )
@@ -145,9 +145,8 @@ def _as_source(collection: Any, split: str) -> Source:
     missing = [name for name in ("__len__", "__getitem__") if not hasattr(collection, name)]
     if missing or isinstance(collection, (dict, str, bytes)):
         lacks = f" without {' and '.join(missing)}" if missing else ""
-        raise _invalid_data_error(
-            split, f"{type(collection).__name__}{lacks}", "a collection with a length and access by index"
-        )
+        problem = type(collection).__name__ + lacks
+        raise _invalid_data_error(split, problem, "a collection with a length and access by index")
     return CollectionSource(collection, split)
 
 
@@ -166,18 +165,16 @@ def _first_sample(source: Source, split: str) -> dict[str, np.ndarray]:
     except DataError:
         raise
     except Exception as error:
-        raise _invalid_data_error(
-            split, f"sample 0 raised {type(error).__name__}: {error}", "a dict of arrays"
-        ) from error
+        problem = f"sample 0 raised {type(error).__name__}: {error}"
+        raise _invalid_data_error(split, problem, "a dict of arrays") from error
     return _arrays(sample, f"{split}[0]")
 
 
 def _arrays(item: Any, name: str) -> dict[str, np.ndarray]:
     if not isinstance(item, dict) or not item or not all(isinstance(key, str) for key in item):
-        description = f"{name} is a {type(item).__name__}" + (
-            " that is empty or has other keys" * isinstance(item, dict)
-        )
-        raise _invalid_data_error(name, description, "a dict with names as keys, for example input_ids and labels")
+        detail = " that is empty or has other keys" if isinstance(item, dict) else ""
+        problem = f"{name} is a {type(item).__name__}{detail}"
+        raise _invalid_data_error(name, problem, "a dict with names as keys, for example input_ids and labels")
     return {key: _array(value, f"{name}[{key!r}]") for key, value in item.items()}
 
 
@@ -185,13 +182,11 @@ def _array(value: Any, name: str) -> np.ndarray:
     try:
         array = np.asarray(value)
     except Exception as error:
-        raise _invalid_data_error(
-            name, f"{type(error).__name__}: {error}", "a number, an array or a CPU tensor"
-        ) from error
+        problem = f"{type(error).__name__}: {error}"
+        raise _invalid_data_error(name, problem, "a number, an array or a CPU tensor") from error
     if array.dtype.kind not in "biuf":
-        raise _invalid_data_error(
-            name, f"{type(value).__name__} with dtype {array.dtype}", "integers, floats or booleans"
-        )
+        problem = f"{type(value).__name__} with dtype {array.dtype}"
+        raise _invalid_data_error(name, problem, "integers, floats or booleans")
     return array
 
 

@@ -65,8 +65,8 @@ def stdlib_files(root: Path) -> list[DataFile]:
         DataError: If there are fewer than two such files.
     """
     files: list[DataFile] = []
-    for folder, below, names in os.walk(root):
-        below[:] = [name for name in below if not _is_excluded(name)]
+    for folder, subfolders, names in os.walk(root):
+        subfolders[:] = [name for name in subfolders if not _is_excluded(name)]
         for name in names:
             path = Path(folder) / name
             if name.endswith(".py") and not _is_excluded(name) and (size := path.stat().st_size):

@@ -48,7 +48,7 @@ class TextData(FileSection):
         Raises:
             DataError: If the files are missing or unreadable, or a split is shorter than one sample.
         """
-        files, held_out, info = self._find()
+        files, held_out, info = self._find_files()
         if held_out:
             train, validation = (MappedFiles(each, separator=FILE_SEPARATOR) for each in (files, held_out))
         else:
@@ -57,12 +57,12 @@ class TextData(FileSection):
 
     def documents(self) -> tuple[list[Span], list[Span], DataInfo]:
         """Return the training and validation documents for a tokenizer, and their metadata."""
-        files, held_out, info = self._find()
+        files, held_out, info = self._find_files()
         if held_out:
             return whole_files(files), whole_files(held_out), info
         return *split_documents(files, self.validation_share), info
 
-    def _find(self) -> tuple[list[DataFile], list[DataFile], DataInfo]:
+    def _find_files(self) -> tuple[list[DataFile], list[DataFile], DataInfo]:
         files, notes, warnings = self._read(self.path, "data.path")
         for path in self.extra_paths or ():
             more, more_notes, more_warnings = self._read(path, "data.extra_paths")

@@ -74,8 +74,8 @@ class TokensData(FileSection):
         return manifest, train, validation
 
     def _check_same_tokenizer(self, path: str) -> None:
-        own, other = load_tokenizer(self.tokenizer_folder), load_tokenizer(Path(path).expanduser() / "tokenizer")
-        if own.get_vocab() != other.get_vocab():
+        training_vocab = load_tokenizer(self.tokenizer_folder).get_vocab()
+        if training_vocab != load_tokenizer(Path(path).expanduser() / "tokenizer").get_vocab():
             raise DataError(
                 "The validation tokens were built with a different tokenizer than the training tokens.",
                 field="data.validation_path",

@@ -118,7 +118,7 @@ def _build(
     progress: Progress,
 ) -> TokenManifest:
     train, validation = spans
-    sampled: tuple[str, ...] = ()
+    training_notes: tuple[str, ...] = ()
     origin = None
     if options.tokenizer:
         resolved = hub.resolve(options.tokenizer, field="--tokenizer")
@@ -126,11 +126,11 @@ def _build(
         if resolved.commit:
             notes = (*notes, f"Tokenizer: {options.tokenizer} at revision {resolved.commit}.")
     else:
-        tokenizer, sampled = _train_tokenizer(train, options, progress)
+        tokenizer, training_notes = _train_tokenizer(train, options, progress)
     separator, separator_id = separator_of(tokenizer, origin, options.separator)
     vocab_size = vocabulary_size(tokenizer)
     dtype = "uint16" if vocab_size <= UINT16_IDS else "uint32"
-    saved = save_tokenizer(tokenizer, origin, separator, output / "tokenizer")
+    tokenizer_files = save_tokenizer(tokenizer, origin, separator, output / "tokenizer")
     writer = _SplitWriter(tokenizer, separator_id, progress, span_bytes([*train, *validation]))
     splits = {
         name: writer.write(split, ShardWriter(output, name, DTYPES[dtype], options.shard_bytes))
@@ -142,9 +142,9 @@ def _build(
         vocab_size=vocab_size,
         separator_id=separator_id,
         source_sha256=digest_files(files),
-        notes=(*notes, *sampled_digest_notes(files), *sampled, *writer.notes()),
+        notes=(*notes, *sampled_digest_notes(files), *training_notes, *writer.notes()),
         tokenizer=tuple(
-            FileSum(file=f"tokenizer/{p.name}", n_bytes=p.stat().st_size, crc32=crc32_of(p)) for p in saved
+            FileSum(file=f"tokenizer/{p.name}", n_bytes=p.stat().st_size, crc32=crc32_of(p)) for p in tokenizer_files
         ),
         train=splits["train"],
         validation=splits["validation"],
@@ -189,8 +189,8 @@ class _SplitWriter:
         """Describe any invalid bytes and unknown tokens."""
         notes: list[str] = []
         if self._replaced:
-            much = self._replaced > NOTABLE_SHARE * self._done_bytes
-            cause = f" ({self._replaced / self._done_bytes:.0%} of all: save the files as UTF-8)" if much else ""
+            is_notable = self._replaced > NOTABLE_SHARE * self._done_bytes
+            cause = f" ({self._replaced / self._done_bytes:.0%} of all: save the files as UTF-8)" if is_notable else ""
             notes.append(f"{self._replaced} bytes of invalid UTF-8 became U+FFFD{cause}.")
         if self._unknown > NOTABLE_SHARE * self._tokens:
             share = self._unknown / self._tokens
@@ -217,15 +217,15 @@ def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Pro
     tokenizer = train_bpe(texts(), options.train_bpe)
     if not sampler.skipped_bytes:
         return tokenizer, ()
-    left_out = format_bytes(sampler.skipped_bytes)
-    return tokenizer, (f"To limit memory, tokenizer training skipped {left_out} of text that has no spaces.",)
+    skipped = format_bytes(sampler.skipped_bytes)
+    return tokenizer, (f"To limit memory, tokenizer training skipped {skipped} of text that has no spaces.",)
 
 
 def _create_output_folder(output: Path) -> None:
     """Create `output`, or check that it is an empty folder."""
     try:
         output.mkdir(parents=True, exist_ok=True)
-        taken = next(output.iterdir(), None)
+        existing = next(output.iterdir(), None)
     except OSError as error:
         raise ConfigError(
             f"The output folder cannot be created: {error.strerror}.",
@@ -234,11 +234,11 @@ def _create_output_folder(output: Path) -> None:
             expected="a new or empty folder in a place that can be written",
             next_step="Choose another folder.",
         ) from error
-    if taken is not None:
+    if existing is not None:
         raise ConfigError(
             "The output folder is not empty; nothing is overwritten.",
             field="OUTPUT",
-            found=f"{output} with {taken.name}",
+            found=f"{output} with {existing.name}",
             expected="a new or empty folder",
             next_step="Choose another folder, or remove this one.",
         )

@@ -263,8 +263,8 @@ def _describe_skipped(skipped: Sequence[SkippedFile]) -> list[str]:
     return [f"Skipped {len(names)} file(s) ({reason}): {_first_few(names)}" for reason, names in by_reason.items()]
 
 
-def _first_few(names: Sequence[str], shown: int = 5) -> str:
-    return "; ".join(names[:shown]) + "; ..." * (len(names) > shown)
+def _first_few(names: Sequence[str]) -> str:
+    return "; ".join(names[:5]) + "; ..." * (len(names) > 5)
 
 
 def _no_text_error(path: str, skipped: Sequence[SkippedFile], field: str) -> DataError:

@@ -69,8 +69,8 @@ def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span]
     for file in files:
         cut = min(max(border - begin, 0), file.n_bytes)
         cut = _next_line_start(file, cut) if 0 < cut < file.n_bytes else cut
-        between = file.rows and 0 < cut < file.n_bytes and _ends_row(file, cut)  # this NUL belongs to neither split
-        train += [Span(file, 0, cut - between)] if cut else []
+        at_nul = file.rows and 0 < cut < file.n_bytes and _ends_row(file, cut)  # this NUL belongs to neither split
+        train += [Span(file, 0, cut - at_nul)] if cut else []
         validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
         begin += file.n_bytes
     return train, validation
@@ -113,30 +113,30 @@ def _split_rows(piece: Piece) -> Iterator[Piece]:
 
 
 def _span_pieces(span: Span) -> Iterator[Piece]:
-    carry, read, replaced = "", 0, 0
-    for decoded, n_bytes, strays in _decode_blocks(span):
-        carry, read, replaced = carry + decoded, read + n_bytes, replaced + strays
+    carry, bytes_read, replaced = "", 0, 0
+    for decoded, n_bytes, invalid_bytes in _decode_blocks(span):
+        carry, bytes_read, replaced = carry + decoded, bytes_read + n_bytes, replaced + invalid_bytes
         cut = carry.rfind("\n") + 1 or (len(carry) if len(carry) >= LONGEST_PIECE else 0)
         if cut:
-            yield Piece(carry[:cut], read, replaced, last=False)
-            carry, read, replaced = carry[cut:], 0, 0
-    yield Piece(carry, read, replaced, last=True)
+            yield Piece(carry[:cut], bytes_read, replaced, last=False)
+            carry, bytes_read, replaced = carry[cut:], 0, 0
+    yield Piece(carry, bytes_read, replaced, last=True)
 
 
 def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
     """Yield each block's text, byte count and number of invalid bytes, which become U+FFFD."""
     decoder = codecs.getincrementaldecoder("utf-8")(errors="surrogateescape")
-    left = span.stop - span.start
+    remaining = span.stop - span.start
     try:
         with open(span.file.path, "rb") as handle:
             handle.seek(span.start)
-            while left:
-                block = handle.read(min(BLOCK_BYTES, left))
+            while remaining:
+                block = handle.read(min(BLOCK_BYTES, remaining))
                 if not block:
-                    raise OSError(0, f"it ends {left} bytes early")
-                left -= len(block)
-                text, strays = _STRAY_BYTE.subn("\ufffd", decoder.decode(block, final=not left))
-                yield text, len(block), strays
+                    raise OSError(0, f"it ends {remaining} bytes early")
+                remaining -= len(block)
+                text, invalid_bytes = _STRAY_BYTE.subn("\ufffd", decoder.decode(block, final=not remaining))
+                yield text, len(block), invalid_bytes
     except OSError as error:
         raise DataError(
             f"A text file cannot be read: {error.strerror}.",
@@ -162,4 +162,4 @@ def _next_line_start(file: DataFile, offset: int) -> int:
     if 0 < line_end < file.n_bytes - offset:
         return offset + line_end
     at_end = len(block) if len(block) < 4 else 0
-    return offset + next((place for place, byte in enumerate(block[:4]) if byte & 0xC0 != 0x80), at_end)
+    return offset + next((index for index, byte in enumerate(block[:4]) if byte & 0xC0 != 0x80), at_end)

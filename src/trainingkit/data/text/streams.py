@@ -108,9 +108,8 @@ class MappedFiles:
         self._files = list(files)
         self._dtype = np.dtype(dtype)
         self._separator = separator
-        counts = np.array([file.n_bytes // self._dtype.itemsize for file in files], dtype=np.int64)
-        self._counts = counts
-        self._ends = np.cumsum(counts + (separator is not None))
+        self._counts = np.array([file.n_bytes // self._dtype.itemsize for file in files], dtype=np.int64)
+        self._ends = np.cumsum(self._counts + (separator is not None))
         self._map = lru_cache(maxsize=OPEN_MAPS)(self._open)
 
     def __len__(self) -> int:
@@ -141,13 +140,13 @@ class MappedFiles:
             size = file.path.stat().st_size
             if size == file.n_bytes:
                 return np.memmap(file.path, dtype=self._dtype, mode="r", shape=(int(self._counts[number]),))
-            what = f"{file.path}, {size} bytes"
+            problem = f"{file.path}, {size} bytes"
         except OSError as error:
-            what = f"{file.path}: {error.strerror}"
+            problem = f"{file.path}: {error.strerror}"
         raise DataError(
             "A data file changed while it was in use.",
             field="data.path",
-            found=what,
+            found=problem,
             expected=f"{file.n_bytes} bytes, as when the data was opened",
             next_step="Restore the file, then resume the run.",
         )
@@ -200,10 +199,10 @@ def language_corpus(train: TokenStream, validation: TokenStream, seq_len: int, m
     return Corpus(*splits, info)
 
 
-def language_info(name: str, sha256: str, license_name: str, **more: object) -> DataInfo:
+def language_info(name: str, sha256: str, license_name: str, **fields: object) -> DataInfo:
     """Return the metadata of a text corpus whose sample counts are not known yet."""
     base = DataInfo(name, "language", sha256, license_name, train_samples=0, validation_samples=0)
-    return dataclasses.replace(base, **more)  # pyright: ignore[reportArgumentType]
+    return dataclasses.replace(base, **fields)  # pyright: ignore[reportArgumentType]
 
 
 def byte_corpus_info(name: str, sha256: str, license_name: str, notes: tuple[str, ...]) -> DataInfo:

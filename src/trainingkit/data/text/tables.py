@@ -21,6 +21,7 @@ from trainingkit.data.rows.row import TEXT_NAMES, excerpt
 SAMPLE_ROWS = 100
 """Number of leading rows from which the columns are chosen."""
 _SENTENCE_WORDS = 6
+_MAX_NAMES_SHOWN, _MAX_WARNINGS_SHOWN = 12, 5
 _METADATA_NAME = re.compile(
     r"(.*[ _.-])?(id|idx|uid|uuid|guid|index|key|hash|url|link|path|file|filename|source|dataset|split|label|class"
     r"|category|type|tag|lang|language|licen[cs]e|model|author|role|date|time|timestamp|version)",
@@ -53,11 +54,11 @@ def text_columns(sample: Sequence[Row], column: str | None, *, field: str = "dat
         UnclearColumn: If there is no such column, or several qualify.
     """
     names = list(dict.fromkeys(name for row in sample for name in row.values))
-    wanted = [name for name in names if name.strip().lower() == (column or "text").strip().lower()]
-    if column is not None and wanted:
-        return _with_synonyms(sample, column if column in wanted else wanted[0], wanted)
-    if wanted:
-        return _with_synonyms(sample, wanted[0], [name for name in names if name.lower() in TEXT_NAMES])
+    matches = [name for name in names if name.strip().lower() == (column or "text").strip().lower()]
+    if column is not None and matches:
+        return _with_synonyms(sample, column if column in matches else matches[0], matches)
+    if matches:
+        return _with_synonyms(sample, matches[0], [name for name in names if name.lower() in TEXT_NAMES])
     nested = _nested_text_size(cell for row in sample for cell in row.values.values() if not isinstance(cell, str))
     candidates = [name for name, cells in _text_cells(sample).items() if not _is_metadata(name, cells, nested)]
     next_step = f"Name the column with {field}."
@@ -87,8 +88,8 @@ def text_columns(sample: Sequence[Row], column: str | None, *, field: str = "dat
 
 def _with_synonyms(sample: Sequence[Row], chosen: str, others: Sequence[str]) -> tuple[str, ...]:
     """Append the names that never share a row with `chosen`, as happens when files are concatenated."""
-    taken = {name for row in sample if chosen in row.values for name in row.values}
-    return (chosen, *(name for name in others if name not in taken))
+    in_same_rows = {name for row in sample if chosen in row.values for name in row.values}
+    return (chosen, *(name for name in others if name not in in_same_rows))
 
 
 def _text_cells(sample: Sequence[Row]) -> dict[str, list[str]]:
@@ -139,8 +140,8 @@ def _nested_text_size(values: Iterable[Any]) -> int:
     return size
 
 
-def _quote_names(names: Sequence[str], shown: int = 12) -> str:
-    return ", ".join(excerpt(name, 40) for name in names[:shown]) + ", ..." * (len(names) > shown)
+def _quote_names(names: Sequence[str]) -> str:
+    return ", ".join(excerpt(name, 40) for name in names[:_MAX_NAMES_SHOWN]) + ", ..." * (len(names) > _MAX_NAMES_SHOWN)
 
 
 @dataclass
@@ -209,7 +210,7 @@ def table_texts(path: Path, column: str | None, summary: TableSummary, *, column
     summary.layout = f"{table_format(path)}, {' and '.join(used)}"
 
 
-def describe_tables(summaries: Sequence[TableSummary], shown: int = 5) -> tuple[list[str], list[str]]:
+def describe_tables(summaries: Sequence[TableSummary]) -> tuple[list[str], list[str]]:
     """Return notes that say what was read, one per layout, and warnings about what was not."""
     by_layout: dict[str, list[TableSummary]] = {}
     for summary in summaries:
@@ -220,8 +221,8 @@ def describe_tables(summaries: Sequence[TableSummary], shown: int = 5) -> tuple[
         for layout, group in by_layout.items()
     ]
     warnings = [warning for summary in summaries for warning in summary.warnings]
-    if len(warnings) > shown:
-        warnings[shown:] = [f"There are {len(warnings) - shown} more such warnings."]
+    if len(warnings) > _MAX_WARNINGS_SHOWN:
+        warnings[_MAX_WARNINGS_SHOWN:] = [f"There are {len(warnings) - _MAX_WARNINGS_SHOWN} more such warnings."]
     if dropped := sum(summary.dropped for summary in summaries):
         first = next(summary.first_dropped for summary in summaries if summary.dropped)
         warnings.append(f"Dropped {dropped:,} row(s) without text; the first is {first}.")

@@ -14,7 +14,6 @@ import contextlib
 import os
 import zlib
 from pathlib import Path
-from types import TracebackType
 from typing import IO, Literal
 
 import numpy as np
@@ -119,19 +118,17 @@ class ShardWriter:
         self._folder = folder
         self._split = split
         self._dtype = np.dtype(dtype)
-        self._shard_tokens = max(shard_bytes // self._dtype.itemsize, 1)
-        self._done: list[FileSum] = []
+        self._max_shard_tokens = max(shard_bytes // self._dtype.itemsize, 1)
+        self._finished_shards: list[FileSum] = []
         self._handle: IO[bytes] | None = None
-        self._in_shard = 0
+        self._tokens_in_shard = 0
         self._crc = 0
         self.tokens = 0
 
     def __enter__(self) -> ShardWriter:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_error: object) -> None:
         """Close a shard that a failed write left open."""
         if self._handle is not None:
             with contextlib.suppress(OSError):
@@ -141,18 +138,18 @@ class ShardWriter:
         """Append a 1-D array of ids, which must fit the dtype."""
         assert not ids.size or (ids.min() >= 0 and ids.max() <= np.iinfo(self._dtype).max)
         while len(ids):
-            part, ids = np.split(ids, [self._shard_tokens - self._in_shard])
+            part, ids = np.split(ids, [self._max_shard_tokens - self._tokens_in_shard])
             self._append(part.astype(self._dtype).tobytes(), len(part))
-            if self._in_shard == self._shard_tokens:
+            if self._tokens_in_shard == self._max_shard_tokens:
                 self._finish_shard()
 
     def close(self) -> tuple[FileSum, ...]:
         """Finish the last shard, and return the size and checksum of every shard."""
         self._finish_shard()
-        return tuple(self._done)
+        return tuple(self._finished_shards)
 
     def _name(self) -> str:
-        return f"{self._split}-{len(self._done):05d}.bin"
+        return f"{self._split}-{len(self._finished_shards):05d}.bin"
 
     def _append(self, content: bytes, count: int) -> None:
         if self._handle is None:
@@ -160,7 +157,7 @@ class ShardWriter:
             self._crc = 0
         self._handle.write(content)
         self._crc = zlib.crc32(content, self._crc)
-        self._in_shard += count
+        self._tokens_in_shard += count
         self.tokens += count
 
     def _finish_shard(self) -> None:
@@ -170,5 +167,6 @@ class ShardWriter:
         os.fsync(self._handle.fileno())
         self._handle.close()
         self._handle = None
-        self._done.append(FileSum(file=self._name(), n_bytes=self._in_shard * self._dtype.itemsize, crc32=self._crc))
-        self._in_shard = 0
+        n_bytes = self._tokens_in_shard * self._dtype.itemsize
+        self._finished_shards.append(FileSum(file=self._name(), n_bytes=n_bytes, crc32=self._crc))
+        self._tokens_in_shard = 0

@@ -47,12 +47,11 @@ def load_tokenizer(path: Path) -> Any:
     """
     folder = tokenizer_folder(path)
     try:
-        json_path = (
-            path if path.is_file() and path.suffix == ".json" and path.name != VOCAB else folder / "tokenizer.json"
-        )
+        is_json_file = path.is_file() and path.suffix == ".json" and path.name != VOCAB
+        json_path = path if is_json_file else folder / "tokenizer.json"
         readers = {json_path: _from_json, folder / VOCAB: _from_vocabulary, folder / WORDS: _from_wordpiece_vocab}
         existing = next((file for file in readers if file.is_file()), json_path)
-        if existing == json_path and not json_path.is_file() and (folder / SENTENCEPIECE).is_file():
+        if not existing.is_file() and (folder / SENTENCEPIECE).is_file():
             raise _sentencepiece_error(folder)
         tokenizer = readers[existing](existing)
     except DataError:
@@ -86,8 +85,9 @@ def _from_wordpiece_vocab(path: Path) -> Any:
     from tokenizers.implementations.bert_wordpiece import BertWordPieceTokenizer
 
     words = path.read_text(encoding="utf-8-sig").splitlines()
-    stated = _config_of(path.parent).get("do_lower_case")
-    is_uncased = stated if isinstance(stated, bool) else all(w == w.lower() for w in words if not w.startswith("["))
+    is_uncased = _config_of(path.parent).get("do_lower_case")
+    if not isinstance(is_uncased, bool):
+        is_uncased = all(word == word.lower() for word in words if not word.startswith("["))
     vocabulary = {word: number for number, word in enumerate(words)}
     return plain_tokenizer(BertWordPieceTokenizer(vocab=vocabulary, lowercase=is_uncased))
 
@@ -162,21 +162,21 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> An
     return tokenizer
 
 
-def separator_of(tokenizer: Any, folder: Path | None, wanted: str | None) -> tuple[str, int]:
-    """Return the text and id of the document separator: `wanted`, else the EOS token, else a common one.
+def separator_of(tokenizer: Any, folder: Path | None, requested: str | None) -> tuple[str, int]:
+    """Return the text and id of the document separator: `requested`, else the EOS token, else a common one.
 
     Raises:
-        ConfigError: If `wanted` is not in the vocabulary, or no default separator is found.
+        ConfigError: If `requested` is not in the vocabulary, or no default separator is found.
     """
-    names = [wanted] if wanted is not None else [*_eos_of(folder), *KNOWN_SEPARATORS]
+    names = [requested] if requested is not None else [*_eos_of(folder), *KNOWN_SEPARATORS]
     for name in names:
-        if (number := tokenizer.token_to_id(name)) is not None:
-            return name, number
-    close = nearest(wanted, tokenizer.get_vocab()) if wanted is not None else None
+        if (token_id := tokenizer.token_to_id(name)) is not None:
+            return name, token_id
+    close = nearest(requested, tokenizer.get_vocab()) if requested is not None else None
     raise ConfigError(
         "The tokenizer has no token to put between documents.",
         field="--separator",
-        found=repr(wanted) if wanted is not None else f"none of {', '.join(names)}",
+        found=repr(requested) if requested is not None else f"none of {', '.join(names)}",
         expected="a token of the tokenizer's vocabulary",
         next_step=f"Did you mean {close!r}?" if close else "Name one with --separator.",
     )
@@ -223,11 +223,8 @@ def _tokenizer_json(tokenizer: Any, origin: Path) -> bytes:
 
 def _eos_of(folder: Path | None) -> list[str]:
     """Return a list with the EOS token that a tokenizer folder declares, or an empty list."""
-    folder = tokenizer_folder(folder) if folder else None
-    for name in TOKENIZER_FILES[1:]:
-        path = folder / name if folder else None
-        if path is None or not path.is_file():
-            continue
+    paths = [tokenizer_folder(folder) / name for name in TOKENIZER_FILES[1:]] if folder else []
+    for path in filter(Path.is_file, paths):
         try:
             token = json.loads(path.read_text(encoding="utf-8-sig")).get("eos_token")
         except (ValueError, AttributeError):
@@ -259,10 +256,10 @@ class BpeSampler:
 
     def _words(self, runs: list[str], share: float) -> Iterator[str]:
         for run in runs:
-            room = round(self._budget * share) - self._used
+            available = round(self._budget * share) - self._used
             size = len(run.encode("utf-8", "replace"))
-            taken = run if size <= room else run[: max(room, 0) * len(run) // size]
-            used = len(taken.encode("utf-8", "replace"))
+            sampled = run if size <= available else run[: max(available, 0) * len(run) // size]
+            used = len(sampled.encode("utf-8", "replace"))
             self._used += used
             self.skipped_bytes += size - used
-            yield from (taken[i : i + LONGEST_WORD] for i in range(0, len(taken), LONGEST_WORD))
+            yield from (sampled[i : i + LONGEST_WORD] for i in range(0, len(sampled), LONGEST_WORD))

@@ -95,18 +95,18 @@ class HfSection(ModelSection):
         from trainingkit.models.token_rows import add_token_rows
 
         config = self._config(info)
-        loader = self._class(info, config)
+        loader = self._model_class(info, config)
         loaded, is_bf16 = self._starts_from_weights(), str(config.dtype).endswith("bfloat16")
         with self._build_errors():
             if loaded:
-                model, new = self._load(loader, config, info, deferred=deferred)
+                model, new_tensors = self._load(loader, config, info, deferred=deferred)
             else:
-                model, new = _from_config(loader, config).float(), []
+                model, new_tensors = _from_config(loader, config).float(), []
             add_token_rows(model, info, has_weights=loaded)
         if not self.from_scratch and not loaded:
             LOG.warning("%s", self.notes()[0])
         heads = _head_names(model) if info.classes is not None else []
-        setattr(model, TASK_MODULES, sorted({*heads, *(name.rpartition(".")[0] for name in new)} - {""}))
+        setattr(model, TASK_MODULES, sorted({*heads, *(name.rpartition(".")[0] for name in new_tensors)} - {""}))
         if self.whole_checkpoint and info.task == "language":
             _freeze_other_modalities(model)
         if loaded or self._omits_weights:
@@ -122,7 +122,7 @@ class HfSection(ModelSection):
         import torch
 
         config = self._config(info)
-        loader = self._class(info, config)
+        loader = self._model_class(info, config)
         if not self._on_hub():
             self._starts_from_weights()
         self._check_quantization()
@@ -236,25 +236,25 @@ class HfSection(ModelSection):
 
     def _load(self, loader: Any, config: Any, info: DataInfo, *, deferred: bool) -> tuple[nn.Module, list[str]]:
         """Return the pretrained model and the names of its randomly initialized tensors."""
-        model, loading = _from_pretrained(loader, self.pretrained_folder(), config, deferred=deferred)
-        other_head = self._resized_head_tensors(loading["mismatched_keys"], info)
-        for what, names in (
-            ("are not in the checkpoint and are randomly initialized", sorted(loading["missing_keys"])),
-            (f"do not match the data's {info.classes} classes and are randomly initialized", other_head),
-            ("are not used", sorted(loading["unexpected_keys"])),
+        model, report = _from_pretrained(loader, self.pretrained_folder(), config, deferred=deferred)
+        resized = self._resized_head_tensors(report["mismatched_keys"], info)
+        for problem, names in (
+            ("are not in the checkpoint and are randomly initialized", sorted(report["missing_keys"])),
+            (f"do not match the data's {info.classes} classes and are randomly initialized", resized),
+            ("are not used", sorted(report["unexpected_keys"])),
         ):
             if names:
-                LOG.warning("%s: %d tensors %s: %s", self.path, len(names), what, ", ".join(names[:5]))
-        return model, [*loading["missing_keys"], *other_head]
+                LOG.warning("%s: %d tensors %s: %s", self.path, len(names), problem, ", ".join(names[:5]))
+        return model, [*report["missing_keys"], *resized]
 
     def _resized_head_tensors(self, mismatched: Any, info: DataInfo) -> list[str]:
         """Return the tensors whose shape differs only in the number of classes; refuse any other mismatch."""
-        for name, saved, own in sorted(mismatched):
-            if info.classes is None or tuple(own) != (info.classes, *saved[1:]):
+        for name, saved, expected in sorted(mismatched):
+            if info.classes is None or tuple(expected) != (info.classes, *saved[1:]):
                 raise ModelError(
                     "The weights do not fit config.json.",
                     field="model.path",
-                    found=f"{name} is {list(saved)} in the weights and {list(own)} by {self.path}/config.json",
+                    found=f"{name} is {list(saved)} in the weights and {list(expected)} by {self.path}/config.json",
                     expected="the configuration that these weights were saved with",
                     next_step="Fetch config.json and the weights from one place, or set model.from_scratch = true.",
                 )
@@ -295,7 +295,7 @@ class HfSection(ModelSection):
             )
         return config
 
-    def _class(self, info: DataInfo, config: Any) -> Any:
+    def _model_class(self, info: DataInfo, config: Any) -> Any:
         import transformers
 
         name = self.architecture or info.model_class
@@ -355,10 +355,10 @@ def _multimodal_class(config: Any) -> str | None:
 
     if config.model_type == "llama4":  # The forward pass of its own class fails in transformers 5.24.
         return None
-    own = auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.get(config.model_type)
+    multimodal = auto.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING_NAMES.get(config.model_type)
     text_only = auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.get(config.model_type)
     saved_as_text_only = text_only in (config.architectures or ())
-    return "AutoModelForImageTextToText" if own and not saved_as_text_only else None
+    return "AutoModelForImageTextToText" if multimodal and not saved_as_text_only else None
 
 
 def _freeze_other_modalities(model: Any) -> None:
@@ -396,9 +396,8 @@ def _record_stored_dtypes(model: Any, *, is_bf16: bool, has_weights: bool) -> No
         if isinstance(matrix, DeferredTensor):
             return matrix.stored_dtype or torch.float32
         rows = value_chunks(matrix) if has_weights else ()
-        return (
-            torch.bfloat16 if is_bf16 and all(each.equal(each.bfloat16().float()) for each in rows) else torch.float32
-        )
+        fits_bf16 = is_bf16 and all(each.equal(each.bfloat16().float()) for each in rows)
+        return torch.bfloat16 if fits_bf16 else torch.float32
 
     in_heads = {p for name in getattr(model, TASK_MODULES) for p in model.get_submodule(name).parameters()}
     for module in model.modules():

@@ -72,9 +72,8 @@ def remove_padding(
     model.eval()
     try:
         with torch.no_grad(), torch.random.fork_rng([device] if device.type == "cuda" else []), in_fp32():
-            form, failure = _first_exact_form(
-                model, remover, trial, [f for f in forms if _is_candidate(f, model, trial)]
-            )
+            candidates = [form for form in forms if _is_candidate(form, model, trial)]
+            form, failure = _first_exact_form(model, remover, trial, candidates)
     finally:
         for module in training:
             module.training = True

@@ -70,7 +70,7 @@ class Segments:
 
     def as_mask(self) -> Tensor:
         """Return an `attention_mask` without padding that carries these segments to the model's mask function."""
-        mask = torch.ones((1, len(self.keys.places)), dtype=torch.bool, device=self.keys.device)
+        mask = torch.ones((1, len(self.keys.batch_indices)), dtype=torch.bool, device=self.keys.device)
         setattr(mask, _SEGMENTS, self)
         return mask
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from trainingkit.device import to_device
 
 MAX_CUTS = 64
-"""The most lengths at which `group_by_length` considers a cut, which bounds its quadratic search."""
+"""The maximum number of lengths at which `group_by_length` considers a cut, which bounds its quadratic search."""
 
 
 class Layout:
@@ -26,17 +26,17 @@ class Layout:
         prefix: The number of leading tokens that are equal in all samples, at most the shortest length.
 
     Attributes:
-        places: For each token of the row, its index in the flattened batch.
-        sources: For each place [samples, width], the token of the row that holds its value. Padding maps to token 0.
+        batch_indices: For each token of the row, its index in the flattened batch.
+        sources: For each position [samples, width], the token of the row that holds its value. Padding maps to token 0.
     """
 
     def __init__(self, lengths: np.ndarray, width: int, device: torch.device, prefix: int = 0) -> None:
         self.lengths, self.width, self.device, self.prefix = lengths, width, device, prefix
         self._in_row = np.arange(width) < lengths[:, None]
         self._in_row[1:, :prefix] = False
-        self.places = np.flatnonzero(self._in_row)
+        self.batch_indices = np.flatnonzero(self._in_row)
         self.sources = np.zeros(self._in_row.shape, dtype=np.int64)
-        self.sources[self._in_row] = np.arange(len(self.places))
+        self.sources[self._in_row] = np.arange(len(self.batch_indices))
         self.sources[:, :prefix] = np.arange(prefix)
 
     def index(self, values: np.ndarray) -> Tensor:

@@ -98,13 +98,13 @@ class PaddingRemover:
 
     def _begin(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         """Compute the layouts of a call: `_layouts[False]` of the inputs and, for a decoder, `[True]` of the labels."""
-        given = {name: value for name, value in kwargs.items() if value is not None}
-        if self.form is Form.PADDED or args or not is_token_batch(given):
+        inputs = {name: value for name, value in kwargs.items() if value is not None}
+        if self.form is Form.PADDED or args or not is_token_batch(inputs):
             return
-        if given["input_ids"].shape[1] > self._max_width:
+        if inputs["input_ids"].shape[1] > self._max_width:
             return
-        host = {name: host_values(value).numpy() for name, value in given.items()}
-        device = given["input_ids"].device
+        host = {name: host_values(value).numpy() for name, value in inputs.items()}
+        device = inputs["input_ids"].device
         tokens, labels = host["input_ids"], host["labels"]
         lengths = right_padded_lengths(host.get("attention_mask", np.ones_like(tokens)))
         if lengths is None:
@@ -121,7 +121,7 @@ class PaddingRemover:
         self._layouts = {False: Layout(lengths, tokens.shape[1], device, prefix)}
         if self._has_encoder and labels.ndim == 2:
             self._layouts[True] = Layout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)
-        if all(len(layout.places) == layout.sources.size for layout in self._layouts.values()):
+        if all(len(layout.batch_indices) == layout.sources.size for layout in self._layouts.values()):
             self._layouts = {}
 
     def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
@@ -149,19 +149,19 @@ class PaddingRemover:
     def _run_packed(
         self, stack: Any, forward: Forward, inputs: dict[str, Any], layout: Layout, memory: Layout | None
     ) -> Any:
-        places = layout.index(layout.places)
+        batch_indices = layout.index(layout.batch_indices)
         if inputs.get("position_ids") is None:
             inputs = {**inputs, "position_ids": _default_positions(stack, inputs, layout)}
         packed = {
-            name: _to_row(value, layout, places) if name not in (_MEMORY, _MEMORY_MASK) else value
+            name: _to_row(value, layout, batch_indices) if name not in (_MEMORY, _MEMORY_MASK) else value
             for name, value in inputs.items()
         }
         packed["attention_mask"] = Segments(layout, layout, self.varlen).as_mask()
         if memory is not None:
-            packed[_MEMORY] = _to_row(inputs[_MEMORY], memory, memory.index(memory.places))
+            packed[_MEMORY] = _to_row(inputs[_MEMORY], memory, memory.index(memory.batch_indices))
             packed[_MEMORY_MASK] = Segments(layout, memory, self.varlen).as_mask()
         output = _to_padded([forward(**packed)], layout, layout.sources)
-        self.computed_tokens += len(layout.places)
+        self.computed_tokens += len(layout.batch_indices)
         if getattr(stack, "pooler", None) is not None:
             output["pooler_output"] = stack.pooler(output["last_hidden_state"])
         return output
@@ -172,9 +172,10 @@ class PaddingRemover:
         for samples in groups:
             part, index = dict(inputs), layout.index(samples)
             for name, value in inputs.items():
-                own = memory if memory is not None and name in (_MEMORY, _MEMORY_MASK) else layout
-                if _is_per_token(value, own):
-                    part[name] = value.expand(len(own.lengths), *value.shape[1:])[index, : own.lengths[samples].max()]
+                source = memory if memory is not None and name in (_MEMORY, _MEMORY_MASK) else layout
+                if _is_per_token(value, source):
+                    width = source.lengths[samples].max()
+                    part[name] = value.expand(len(source.lengths), *value.shape[1:])[index, :width]
             outputs.append(forward(**part))
         to_groups, to_row = layout.regroup(groups)
         output = _to_padded(outputs, layout, to_row[layout.sources])
@@ -242,10 +243,10 @@ def _is_per_token(value: Any, layout: Layout) -> bool:
     return isinstance(value, Tensor) and value.shape[:2] in (layout.sources.shape, (1, layout.width))
 
 
-def _to_row(value: Any, layout: Layout, places: Tensor) -> Any:
+def _to_row(value: Any, layout: Layout, batch_indices: Tensor) -> Any:
     if not _is_per_token(value, layout):
         return value
-    return value.expand(len(layout.lengths), *value.shape[1:]).flatten(0, 1).index_select(0, places)[None]
+    return value.expand(len(layout.lengths), *value.shape[1:]).flatten(0, 1).index_select(0, batch_indices)[None]
 
 
 def _to_padded(outputs: list[Any], layout: Layout, sources: np.ndarray) -> Any:

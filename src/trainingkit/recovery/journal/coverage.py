@@ -65,13 +65,16 @@ class Coverage:
         return self.steps[-1].step if self.steps else None
 
 
+NO_COVERAGE = Coverage((), None, None, ())
+
+
 def cover(base: Base, scans: Iterable[Scan]) -> Coverage:
     """Return the replayable steps after `base`, up to the newest attempt that continues it with a complete step."""
     attempts = _by_attempt(base, list(scans))
-    fallback = Coverage((), None, None, ())
+    fallback = NO_COVERAGE
     for attempt in sorted(attempts, reverse=True):
-        route = _route(base, attempt, attempts)
-        coverage = _trim_to_valid_end(_cover_route(base, route, attempts)) if route else fallback
+        spans = _attempt_chain(base, attempt, attempts)
+        coverage = _trim_to_valid_end(_cover_chain(base, spans, attempts)) if spans else fallback
         if coverage.steps:
             return coverage
         fallback = coverage if fallback.why is None else fallback
@@ -91,7 +94,7 @@ def _by_attempt(base: Base, scans: Sequence[Scan]) -> dict[int, list[Scan]]:
 
 
 @dataclass(frozen=True)
-class _Leg:
+class _AttemptSpan:
     """The steps of one attempt after `begin` and up to `end`, or up to its last step if `end` is None."""
 
     attempt: int
@@ -99,9 +102,9 @@ class _Leg:
     end: int | None
 
 
-def _route(base: Base, attempt: int, attempts: Mapping[int, Sequence[Scan]]) -> list[_Leg]:
+def _attempt_chain(base: Base, attempt: int, attempts: Mapping[int, Sequence[Scan]]) -> list[_AttemptSpan]:
     """Return the chain of attempts from `base` to `attempt`, or an empty list if there is none."""
-    legs: list[_Leg] = []
+    spans: list[_AttemptSpan] = []
     end: int | None = None
     while attempt != base.attempt:
         origins = [scan.origin for scan in attempts.get(attempt, ()) if scan.origin is not None]
@@ -109,44 +112,44 @@ def _route(base: Base, attempt: int, attempts: Mapping[int, Sequence[Scan]]) -> 
         first = min(resumes, key=lambda origin: origin.base_step, default=None)
         if first is None or first.base_step < base.step:
             return []
-        legs.insert(0, _Leg(attempt, first.base_step, end))
+        spans.insert(0, _AttemptSpan(attempt, first.base_step, end))
         attempt, end = first.base_attempt, first.base_step
-    return [_Leg(attempt, base.step, end), *legs]
+    return [_AttemptSpan(attempt, base.step, end), *spans]
 
 
-def _cover_route(base: Base, route: Sequence[_Leg], attempts: Mapping[int, Sequence[Scan]]) -> Coverage:
-    """Collect the steps along a route. The result is empty if the route has a gap or its last attempt has no step."""
+def _cover_chain(base: Base, spans: Sequence[_AttemptSpan], attempts: Mapping[int, Sequence[Scan]]) -> Coverage:
+    """Collect the steps of a chain of attempts. The result is empty if it has a gap or its last attempt has no step."""
     steps: list[Step] = []
-    part = Coverage((), None, None, ())
-    for leg in route:
-        part = _cover_leg(base, leg, attempts.get(leg.attempt, ()))
-        if leg.end is not None and leg.begin + len(part.steps) < leg.end:
+    part = NO_COVERAGE
+    for span in spans:
+        part = _cover_span(base, span, attempts.get(span.attempt, ()))
+        if span.end is not None and span.begin + len(part.steps) < span.end:
             return Coverage((), None, part.why, ())
         steps += part.steps
     return replace(part, steps=tuple(steps)) if part.steps else part
 
 
-def _cover_leg(snapshot: Base, leg: _Leg, scans: Sequence[Scan]) -> Coverage:
-    base = replace(snapshot, step=leg.begin)
-    chains = {
+def _cover_span(snapshot: Base, span: _AttemptSpan, scans: Sequence[Scan]) -> Coverage:
+    base = replace(snapshot, step=span.begin)
+    records_by_rank = {
         rank: rank_records(base.step, [s for s in scans if s.slot.rank == rank]) for rank in range(base.world_size)
     }
-    last = _last_common_step(base, scans) if leg.end is None else leg.end
+    last = _last_common_step(base, scans) if span.end is None else span.end
     problems = [f"rank {s.slot.rank}'s {s.slot.path.name} is damaged {s.problem}" for s in scans if s.problem]
     steps: list[Step] = []
     why: str | None = None
     for number in range(base.step + 1, last + 1):
-        step = step_at(number, leg.attempt, chains)
+        step = step_at(number, span.attempt, records_by_rank)
         why = _replay_obstacle(step, snapshot) if step is not None else f"step {number} is in no file"
         if step is None or why is not None:
             break
         steps.append(step)
     if why is not None and problems:
         why = f"{why}; {problems[0]}"
-    if why is None and leg.end is None:
-        why = _describe_partial_steps(last, chains)
-    ranks = tuple(chains)
-    return Coverage(tuple(steps), leg.attempt if steps else None, why, _ranks_without_last_step(steps, ranks), ranks)
+    if why is None and span.end is None:
+        why = _describe_partial_steps(last, records_by_rank)
+    ranks = tuple(records_by_rank)
+    return Coverage(tuple(steps), span.attempt if steps else None, why, _ranks_without_last_step(steps, ranks), ranks)
 
 
 def _replay_obstacle(step: Step, snapshot: Base) -> str | None:
@@ -157,13 +160,13 @@ def _replay_obstacle(step: Step, snapshot: Base) -> str | None:
     return find_replay_obstacle(step, snapshot.world_size)
 
 
-def _describe_partial_steps(last: int, chains: Mapping[int, Mapping[int, RankRecord]]) -> str | None:
+def _describe_partial_steps(last: int, records_by_rank: Mapping[int, Mapping[int, RankRecord]]) -> str | None:
     """Describe the records that only some ranks have after step `last`, or return None."""
-    more = max(max(links, default=last) for links in chains.values()) - last
-    ending = ", ".join(str(rank) for rank, links in chains.items() if last + 1 not in links)
-    if more <= 0:
+    extra = max(max(records, default=last) for records in records_by_rank.values()) - last
+    ranks = ", ".join(str(rank) for rank, records in records_by_rank.items() if last + 1 not in records)
+    if extra <= 0:
         return None
-    return f"rank {ending}'s records end there; other ranks' files hold {more} step{'s' if more > 1 else ''} more"
+    return f"rank {ranks}'s records end there; other ranks' files hold {extra} step{'s' if extra > 1 else ''} more"
 
 
 def _last_common_step(base: Base, scans: Sequence[Scan]) -> int:

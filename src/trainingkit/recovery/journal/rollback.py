@@ -10,14 +10,13 @@ this file when they meet. Without it, a host that missed a rollback would offer 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import itertools
 import json
 import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from trainingkit.core.errors import CheckpointError
@@ -34,7 +33,7 @@ ASIDE = "aside"
 MEMORY = "memory"
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class RollbackPoint:
     """The target of a rollback: `step`, as `attempt` reached it from the snapshot of `snapshot_step`."""
 
@@ -43,7 +42,7 @@ class RollbackPoint:
     attempt: int
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class History:
     """A run's random ID and its rollbacks, oldest first. Runs from earlier releases have an empty ID."""
 
@@ -68,7 +67,7 @@ def read_history(run: RunFolder) -> History:
 
 def write_history(run: RunFolder, history: History) -> None:
     """Replace the run's history atomically."""
-    write_atomic(run.history, json.dumps(dataclasses.asdict(history)) + "\n")
+    write_atomic(run.history, json.dumps(asdict(history)) + "\n")
 
 
 @dataclass(frozen=True)
@@ -128,9 +127,9 @@ def _discard_after(
     ready()
     with _as_checkpoint_error(aside, "The rollback is incomplete, but no file is lost. Repair the disk"):
         moved = [_discard_segment(scan, end, aside) for scan, end in segments]
-        for place in layout.list_snapshot_folders(run.snapshots):
-            if place.step > point.snapshot_step:
-                moved.append(_move(place.path, aside / "snapshots"))
+        for entry in layout.list_snapshot_folders(run.snapshots):
+            if entry.step > point.snapshot_step:
+                moved.append(_move(entry.path, aside / "snapshots"))
         memory = folder_of_run(run.snapshots) if contents.in_memory else None
         retire_memory_id(run.snapshots)
         if memory is not None:
@@ -163,12 +162,12 @@ def _unused_path(folder: Path, name: str) -> Path:
 
 def _snapshot_reaching(contents: Survey, step: int) -> RecoveryPoint:
     """Return the newest intact snapshot from which `step` can be recovered."""
-    good = [start for start in contents.leads if start.found.problem is None and start.found.step <= step]
-    for start in good:
-        if start.reaches(step):
-            return start
-    if good:
-        newest = good[0]
+    intact = [point for point in contents.leads if point.found.problem is None and point.found.step <= step]
+    for point in intact:
+        if point.reaches(step):
+            return point
+    if intact:
+        newest = intact[0]
         base = newest.base or Base("", 0, newest.found.step, newest.found.world_size or 1)
         check_reaches(newest.covered, base, step)
     ranges = ", ".join(f"{first} to {last}" if first < last else str(first) for first, last in contents.reach())
@@ -188,7 +187,7 @@ def _segments_to_discard(contents: Survey, target_step: Step | None, step: int, 
     killed earlier, and the replay would end there. Other ranks' segments hold its messages.
     """
     target_segments = {entry.path.name for entry in target_step.entries.values()} if target_step else set()
-    chosen: list[tuple[Scan, int]] = []
+    to_discard: list[tuple[Scan, int]] = []
     for scan in contents.scans:
         remaining = [entry for entry in scan.entries if entry.step <= step and scan.slot.attempt <= attempt]
         lost = (
@@ -199,8 +198,8 @@ def _segments_to_discard(contents: Survey, target_step: Step | None, step: int, 
         last = scan.entries[-1].step if scan.entries else scan.slot.first_step
         is_newer = scan.slot.attempt > attempt or last > step
         if lost or is_newer or scan.problem is not None:
-            chosen.append((scan, remaining[-1].end if remaining and not lost else 0))
-    return chosen
+            to_discard.append((scan, remaining[-1].end if remaining and not lost else 0))
+    return to_discard
 
 
 def _aside_folder(scan: Scan, aside: Path) -> Path:

@@ -86,11 +86,11 @@ def pack_record(step: int, head: Mapping[str, Any], blobs: Mapping[str, Bytes]) 
     return [_FRONT.pack(RECORD_MAGIC, crc) + rest + text, *blobs.values()]
 
 
-def read_record(handle: BinaryIO, left: int) -> Record:
+def read_record(handle: BinaryIO, remaining: int) -> Record:
     """Read and verify the record at the file's current position.
 
     Args:
-        left: The number of bytes from that position to the end of the file.
+        remaining: The number of bytes from that position to the end of the file.
 
     Raises:
         BadFrame: If no intact record starts there.
@@ -103,8 +103,8 @@ def read_record(handle: BinaryIO, left: int) -> Record:
     if magic != RECORD_MAGIC:
         raise BadFrame(f"found {magic!r}, expected {RECORD_MAGIC!r}", cut=False)
     length = FRAME_BYTES + head_bytes + blob_bytes
-    if length > left:
-        raise BadFrame(f"it ends after {left} of {length} bytes of a record", cut=True)
+    if length > remaining:
+        raise BadFrame(f"it ends after {remaining} of {length} bytes of a record", cut=True)
     body = handle.read(length - FRAME_BYTES)
     actual_crc = zlib.crc32(body, zlib.crc32(front[_FRONT.size :]))
     if actual_crc != crc:
@@ -282,8 +282,8 @@ def _read_header(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
         raise BadFrame("its header is invalid", cut=False) from error
     if origin.version != VERSION:
         raise BadFrame(f"found format {origin.version}, expected {VERSION}", cut=False)
-    named = (slot.rank, slot.first_step - 1, slot.attempt)
-    if (origin.rank, origin.base_step, origin.attempt) != named:
+    from_file_name = (slot.rank, slot.first_step - 1, slot.attempt)
+    if (origin.rank, origin.base_step, origin.attempt) != from_file_name:
         text = f"it is rank {origin.rank}'s from step {origin.base_step + 1} on, attempt {origin.attempt}"
         raise BadFrame(f"{text}, which does not match its file name", cut=False)
     return origin, len(SEGMENT_MAGIC) + record.length

@@ -98,7 +98,7 @@ class RankRecord:
 
 def rank_records(base_step: int, scans: Sequence[Scan]) -> dict[int, RankRecord]:
     """Return one rank's records after `base_step`, each with the state accumulated from the deltas."""
-    links: dict[int, RankRecord] = {}
+    records: dict[int, RankRecord] = {}
     for scan in sorted(scans, key=lambda scan: scan.slot.first_step):
         shared: dict[str, Any] = {}
         own: dict[str, Any] = {}
@@ -106,27 +106,27 @@ def rank_records(base_step: int, scans: Sequence[Scan]) -> dict[int, RankRecord]
             shared = patched(shared, entry.head["shared"])
             own = patched(own, entry.head["own"])
             if entry.step > base_step:
-                links[entry.step] = RankRecord(entry, shared, own)
-    return links
+                records[entry.step] = RankRecord(entry, shared, own)
+    return records
 
 
-def step_at(number: int, attempt: int, chains: Mapping[int, Mapping[int, RankRecord]]) -> Step | None:
+def step_at(number: int, attempt: int, records_by_rank: Mapping[int, Mapping[int, RankRecord]]) -> Step | None:
     """Combine all ranks' records of one step, or return None if there are none.
 
     Args:
-        chains: The records, indexed by rank and then by step.
+        records_by_rank: The records, indexed by rank and then by step.
     """
-    links = {rank: chain[number] for rank, chain in chains.items() if number in chain}
-    if not links:
+    records = {rank: by_step[number] for rank, by_step in records_by_rank.items() if number in by_step}
+    if not records:
         return None
-    first = next(iter(links.values()))
+    first = next(iter(records.values()))
     return Step(
         number,
         attempt,
         first.entry.head["numbers"],
         first.shared,
-        {rank: link.own for rank, link in links.items()},
-        {rank: link.entry for rank, link in links.items()},
+        {rank: record.own for rank, record in records.items()},
+        {rank: record.entry for rank, record in records.items()},
     )
 
 
@@ -142,9 +142,9 @@ def find_replay_obstacle(step: Step, world_size: int) -> str | None:
             return f"rank {rank}'s record of step {step.step} differs from that of rank {next(iter(step.entries))}"
     if not step.numbers["committed"]:
         return None
-    have = {name for entry in step.entries.values() for name in entry.blobs}
+    blob_names = {name for entry in step.entries.values() for name in entry.blobs}
     for bucket in range(len(step.shared["buckets"])):
         for row in range(world_size):
-            if row_name(bucket, row) not in have:
+            if row_name(bucket, row) not in blob_names:
                 return f"the message of rank {row} for step {step.step} is in no file"
     return None

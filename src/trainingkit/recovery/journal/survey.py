@@ -19,7 +19,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import jsonstate
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.in_memory import steps_in_memory
-from trainingkit.recovery.journal.coverage import Base, Coverage, cover, until
+from trainingkit.recovery.journal.coverage import NO_COVERAGE, Base, Coverage, cover, until
 from trainingkit.recovery.journal.segments import Entry, Scan, rank_folder, scan, slots
 from trainingkit.recovery.layout import SnapshotStatus, find
 from trainingkit.recovery.locate import copy_from_peers
@@ -74,10 +74,10 @@ class Survey:
 
     def reach(self) -> list[tuple[int, int]]:
         """Return the recoverable steps as ascending (first, last) ranges."""
-        leads = [point for point in self.leads if point.found.problem is None]
-        replayed = {each.step for point in leads for each in point.covered.steps if each.ends}
+        points = [point for point in self.leads if point.found.problem is None]
+        replayed = {each.step for point in points for each in point.covered.steps if each.ends}
         ranges: list[tuple[int, int]] = []
-        for step in sorted(replayed | {point.found.step for point in leads}):
+        for step in sorted(replayed | {point.found.step for point in points}):
             if ranges and step == ranges[-1][1] + 1:
                 ranges[-1] = (ranges[-1][0], step)
             else:
@@ -88,14 +88,14 @@ class Survey:
 def survey(run: RunFolder) -> Survey:
     """Verify every snapshot and journal segment of a run, without modifying anything."""
     scans = tuple(scan(slot) for slot in slots(run.journal))
-    leads = tuple(_find_replay(status, scans) for status in find(run.snapshots))
-    return Survey(leads, scans, tuple(steps_in_memory(run.snapshots)))
+    points = tuple(_find_replay(status, scans) for status in find(run.snapshots))
+    return Survey(points, scans, tuple(steps_in_memory(run.snapshots)))
 
 
 def _find_replay(status: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint:
     base = _replay_base(status.path, status.step, status.world_size) if status.problem is None else None
     if base is None:
-        return RecoveryPoint(status, None, Coverage((), None, None, ()))
+        return RecoveryPoint(status, None, NO_COVERAGE)
     # The run may have resumed from this snapshot with other world sizes. Its own comes first, and wins a tie.
     sizes = {scan.origin.world_size for scan in scans if scan.origin is not None and scan.origin.run == base.run}
     bases = [base, *(replace(base, world_size=size) for size in sorted(sizes - {base.world_size}))]

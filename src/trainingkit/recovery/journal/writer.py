@@ -50,7 +50,6 @@ class _Record:
 class _SegmentRequest:
     origin: Origin
     oldest_step: int
-    size: int = 0
 
 
 class JournalWriter:
@@ -74,13 +73,13 @@ class JournalWriter:
         self.waited_s = 0.0
         self._journal = journal
         self._fsync_s = fsync_s
-        self._queue_bytes = queue_bytes
+        self._max_queue_bytes = queue_bytes
         self._queue: collections.deque[_Record | _SegmentRequest | None] = collections.deque()
-        self._waiting_bytes = 0
-        self._waiting = 0
+        self._queued_bytes = 0
+        self._queued_records = 0
         self._segments_requested = 0
         self._segments_started = 0
-        self._change = threading.Condition()
+        self._changed = threading.Condition()
         self._problems: list[str] = []
         self._handle: FileIO | None = None
         self._synced_at = 0.0
@@ -101,9 +100,9 @@ class JournalWriter:
         self._segments_requested += 1
         self._put(_SegmentRequest(origin, oldest_step))
         began = time.perf_counter()
-        with self._change:
+        with self._changed:
             while self._segments_started < self._segments_requested and self._thread.is_alive():
-                self._change.wait()
+                self._changed.wait()
         self.waited_s += time.perf_counter() - began
 
     def append(self, step: int, head: Mapping[str, Any], blobs: Mapping[str, Bytes]) -> int:
@@ -119,7 +118,7 @@ class JournalWriter:
 
     def problems(self) -> list[str]:
         """Return the warnings since the previous call."""
-        with self._change:
+        with self._changed:
             problems, self._problems = self._problems, []
         return problems
 
@@ -132,24 +131,24 @@ class JournalWriter:
     def _put(self, item: _Record | _SegmentRequest | None) -> None:
         size = item.size if isinstance(item, _Record) else 0
         began = time.perf_counter()
-        with self._change:
+        with self._changed:
             while size and self._is_full(size):
-                self._change.wait()
+                self._changed.wait()
             self._queue.append(item)
-            self._waiting_bytes += size
-            self._waiting += 1 if size else 0
-            self._change.notify_all()
+            self._queued_bytes += size
+            self._queued_records += 1 if size else 0
+            self._changed.notify_all()
         if size:
             self.waited_s += time.perf_counter() - began
 
     def _is_full(self, size: int) -> bool:
-        too_large = self._waiting > 0 and self._waiting_bytes + size > self._queue_bytes
-        return too_large or self._waiting >= QUEUE_STEPS
+        too_large = self._queued_records > 0 and self._queued_bytes + size > self._max_queue_bytes
+        return too_large or self._queued_records >= QUEUE_STEPS
 
     def _work(self) -> None:
         while True:
-            with self._change:
-                while not self._queue and self._change.wait(self._seconds_until_sync()):
+            with self._changed:
+                while not self._queue and self._changed.wait(self._seconds_until_sync()):
                     pass
                 item = self._queue.popleft() if self._queue else _TIMED_OUT
             if item is None:
@@ -157,10 +156,10 @@ class JournalWriter:
                 return
             if isinstance(item, _Record):
                 self._run_or_warn(lambda record=item: self._write(record), f"written at step {item.step}")
-                with self._change:
-                    self._waiting_bytes -= item.size
-                    self._waiting -= 1
-                    self._change.notify_all()
+                with self._changed:
+                    self._queued_bytes -= item.size
+                    self._queued_records -= 1
+                    self._changed.notify_all()
             elif isinstance(item, _SegmentRequest):
                 self._rotate(item)
             del item  # otherwise a written record stays in memory until the next one arrives
@@ -184,19 +183,19 @@ class JournalWriter:
                 "next snapshot; a crash before then loses the steps in between."
             )
             LOG.warning("%s", text)
-            with self._change:
+            with self._changed:
                 self._problems.append(text)
 
-    def _rotate(self, begin: _SegmentRequest) -> None:
-        doing = f"begun after step {begin.origin.base_step}"
-        self._handle, ended = None, self._handle
-        self._run_or_warn(lambda: self._open_segment(begin.origin), doing)
-        with self._change:
+    def _rotate(self, request: _SegmentRequest) -> None:
+        doing = f"begun after step {request.origin.base_step}"
+        self._handle, previous = None, self._handle
+        self._run_or_warn(lambda: self._open_segment(request.origin), doing)
+        with self._changed:
             self._segments_started += 1
-            self._change.notify_all()
-        if ended is not None:
-            _close_quietly(ended)
-        self._run_or_warn(lambda: self._sync_and_prune(begin), doing)
+            self._changed.notify_all()
+        if previous is not None:
+            _close_quietly(previous)
+        self._run_or_warn(lambda: self._sync_and_prune(request), doing)
 
     def _open_segment(self, origin: Origin) -> None:
         path = segments.segment_path(self._journal, origin)
@@ -204,14 +203,14 @@ class JournalWriter:
         self._handle = FileIO(path, "xb")
         self.written_bytes += segments.write_record(self._handle, segments.encode_segment_start(origin))
 
-    def _sync_and_prune(self, begin: _SegmentRequest) -> None:
+    def _sync_and_prune(self, request: _SegmentRequest) -> None:
         """Make the new segment durable, and remove those that no snapshot needs any more."""
         if self._handle is None:
             return
         self._sync()
-        fsync_folder(segments.segment_path(self._journal, begin.origin).parent)
-        origin = begin.origin
-        for slot in find_unneeded_segments(self._journal, origin, oldest_step=begin.oldest_step, leader=self._leader):
+        fsync_folder(segments.segment_path(self._journal, request.origin).parent)
+        origin = request.origin
+        for slot in find_unneeded_segments(self._journal, origin, oldest_step=request.oldest_step, leader=self._leader):
             try:
                 slot.path.unlink(missing_ok=True)
             except OSError as error:

@@ -93,13 +93,10 @@ def _row_corpus(data: TaskInput) -> Corpus:
         ids = ids if ids[: len(prefix)] == prefix else prefix + ids
         if tokenizer.eos_token and not text.rstrip().endswith(tuple(stops)):
             ids = [*ids, tokenizer.eos_token_id]
+        if not text or len(ids) < 2:
+            return DroppedRow("no text")
         truncated = ids[: data.seq_len]
-        is_empty = not text or len(ids) < 2
-        return (
-            DroppedRow("no text")
-            if is_empty
-            else EncodedRow({"input_ids": truncated, "labels": truncated}, ids != truncated)
-        )
+        return EncodedRow({"input_ids": truncated, "labels": truncated}, ids != truncated)
 
     def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         texts = [valid_unicode(text_of(row, *columns)) for row in rows]

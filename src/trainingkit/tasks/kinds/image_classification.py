@@ -100,8 +100,8 @@ def _image_processor(data: TaskInput, channels: int) -> Any:
         if key in changed
     }
     if size := changed.get("image_size"):
-        own = data.model.image_processor().to_dict()
-        sizes = {key: dict(own[key]) for key in ("size", "crop_size") if own.get(key)}
+        defaults = data.model.image_processor().to_dict()
+        sizes = {key: dict(defaults[key]) for key in ("size", "crop_size") if defaults.get(key)}
         overrides |= {key: {side: size for side, value in sides.items() if value} for key, sides in sizes.items()}
     return data.model.image_processor(**overrides)
 

@@ -53,17 +53,16 @@ class SupervisedFineTuning(Task):
                 "Name the prompt and the answer with data.text_column and data.target_column.",
             )
         if not data.is_legacy:
-            _refuse_other_training(data)
+            _refuse_preferences_and_media(data)
         origin = install_template(data.model, data.settings)
         variables = data.settings.chat_template_kwargs or {}
         unread = [name for name in variables if name not in str(tokenizer.chat_template)]
         set_template_defaults(tokenizer, variables)
         encode, end_of_turn = _encoder(data, formats[0])
         columns = list(dict.fromkeys(column for each in formats for column in each.columns))
-        columns += filter(
-            None, map(data.files.find_column, ["tools"] if data.is_legacy else conversations.EXTRA_COLUMNS)
-        )
-        splits = encode_for_model(data, encode, "chats", columns, _is_named(data), tokenizer.chat_template)
+        extra_columns = ["tools"] if data.is_legacy else conversations.EXTRA_COLUMNS
+        columns += filter(None, map(data.files.find_column, extra_columns))
+        splits = encode_for_model(data, encode, "chats", columns, _has_named_columns(data), tokenizer.chat_template)
         corpus = task_corpus(data, splits, " and ".join(dict.fromkeys(each.name for each in formats)), columns)
         corpus = corpus.with_info(end_of_turn_id=tokenizer.convert_tokens_to_ids(end_of_turn))
         corpus = corpus.with_warnings(
@@ -80,7 +79,7 @@ class SupervisedFineTuning(Task):
 
 def _encoder(data: TaskInput, layout: chats.ChatFormat) -> tuple[Encode, str]:
     """Return the encoder of the rows, and the token that ends an answer."""
-    tokenizer, named = data.model.tokenizer, _is_named(data)
+    tokenizer, named = data.model.tokenizer, _has_named_columns(data)
 
     def current(layout: chats.ChatFormat) -> ChatEncoder:
         variables = data.settings.chat_template_kwargs or {}
@@ -98,7 +97,7 @@ def _encoder(data: TaskInput, layout: chats.ChatFormat) -> tuple[Encode, str]:
     return noting_outdated_rows(legacy, modern), renderer.end_of_turn
 
 
-def _is_named(data: TaskInput) -> bool:
+def _has_named_columns(data: TaskInput) -> bool:
     return bool(data.settings.text_column or data.settings.target_column)
 
 
@@ -129,9 +128,9 @@ def _layouts(data: TaskInput) -> list[chats.ChatFormat]:
     return list(dict.fromkeys(filter(None, map(conversations.detect_layout, head))))
 
 
-def _refuse_other_training(data: TaskInput) -> None:
+def _refuse_preferences_and_media(data: TaskInput) -> None:
     """Refuse preference pairs, and the binary media columns that the table reader skips."""
-    if not _is_named(data):
+    if not _has_named_columns(data):
         data.refuse_preference_pairs("supervised fine-tuning")
     for name, feature in data.files.features.items():
         if re.search(r'"_type": "(Image|Audio|Video)"', json.dumps(feature)):

@@ -119,26 +119,26 @@ def _class_name(row: Row, column: str, declared: Sequence[str]) -> str:
 
 def _classes(data: TaskInput, splits: EncodedSplits, declared: list[str]) -> tuple[dict[str, int], list[str]]:
     """Return the label of each class in the data, and the name of each label. A trained head keeps its order."""
-    seen, head = declared or splits.train.cache.stats.labels, data.model.label_names
-    if unknown := sorted(set(splits.validation.cache.stats.labels) - set(seen)):
+    classes, head_names = declared or splits.train.cache.stats.labels, data.model.label_names
+    if unknown := sorted(set(splits.validation.cache.stats.labels) - set(classes)):
         raise DataError(
             "The validation data have classes that the training data lack.",
             field="data.validation_path",
             found=name_list(unknown),
-            expected=name_list(sorted(seen)),
+            expected=name_list(sorted(classes)),
             next_step="Spell the labels the same way in both files.",
         )
-    if len(seen) < 2:
+    if len(classes) < 2:
         raise data.unsuitable_error(
-            "text classification", f"at least two classes, not only {name_list(seen)}", "Check data.label_column."
+            "text classification", f"at least two classes, not only {name_list(classes)}", "Check data.label_column."
         )
-    if all(name.removeprefix("-").isdecimal() for name in seen):
-        order = declared or sorted(seen, key=int)
-        names = head if order == [str(label) for label in range(len(head))] else order
+    if all(name.removeprefix("-").isdecimal() for name in classes):
+        order = declared or sorted(classes, key=int)
+        names = head_names if order == [str(label) for label in range(len(head_names))] else order
     else:
-        positions = {name.lower(): label for label, name in enumerate(head)}
-        same_classes = {name.lower() for name in seen} == positions.keys()
+        positions = {name.lower(): label for label, name in enumerate(head_names)}
+        same_classes = {name.lower() for name in classes} == positions.keys()
         names = order = (
-            sorted(seen, key=lambda name: positions[name.lower()]) if same_classes else declared or sorted(seen)
+            sorted(classes, key=lambda name: positions[name.lower()]) if same_classes else declared or sorted(classes)
         )
     return {name: label for label, name in enumerate(order)}, names

@@ -144,7 +144,7 @@ def start_record(state: TrainState, session: Session, sync: Sync) -> StartRecord
         machine |= {"gpu": gpu_name(session.device), "gpu_bytes": total_bytes(session.device)}
     stages = {}
     if parallel is not None and parallel.stages:
-        stages = {**parallel.stages.to_table(), "place": parallel.mesh.place("pipeline")}
+        stages = {**parallel.stages.to_table(), "place": parallel.mesh.coordinate("pipeline")}
     return StartRecord(
         attempt=session.attempt,
         time_s=time.time(),
@@ -155,7 +155,7 @@ def start_record(state: TrainState, session: Session, sync: Sync) -> StartRecord
         threads=session.threads,
         start_step=state.step,
         total_steps=state.config.run.steps,
-        model=parallel.facts if parallel else describe_model(state.model),
+        model=parallel.summary if parallel else describe_model(state.model),
         data=state.data.summary() if state.data else {},
         machine={**machine, "device": str(session.device), "compute": session.compute},
         versions=describe_versions(),
@@ -207,7 +207,7 @@ class Timelines(Callback):
             socket.gethostname(),
             step,
             tuple(sorted(spans, key=lambda span: span.begin_s)),
-            place=parallel.mesh.places() if parallel else {},
+            place=parallel.mesh.coordinates() if parallel else {},
             memory=self._memory(),
         )
         try:

@@ -439,7 +439,7 @@ class ReplicaCheck:
             return
         group = session.snapshot_group
         sample = {name: values.to(self._initial.get(name, values)) for name, values in _sample(weights).items()}
-        places = session.mesh.places() if session.mesh else {}
+        places = session.mesh.coordinates() if session.mesh else {}
         shard = [place for axis, place in places.items() if axis != "replicate"]
         summary = shard, combined_digest(map(tensor_digest, sample.values())), socket.gethostname()
         shards, digests, hosts = zip(*on_all_ranks(group, lambda: summary, doing=_COMPARING), strict=True)

@@ -240,10 +240,10 @@ def collect_mesh_state(
         tensors = with_global_model(tensors, sync_state)
         if not session.disks.shared:
             tensors |= prefix_optimizer_state(tensors, rank)
-        elif parallel.mesh.place("replicate"):
+        elif parallel.mesh.coordinate("replicate"):
             tensors = prefix_optimizer_state(tensors, rank)
     own, plain = detach_tensors(sync_state, f"rank-{rank}/sync")
-    return ShardedState(parallel.parts).to_snapshot(tensors) | own, plain
+    return ShardedState(parallel.shards).to_snapshot(tensors) | own, plain
 
 
 def read_mesh_state(
@@ -264,7 +264,7 @@ def read_mesh_state(
     old = snapshot.world_size
     old_rank = session.rank % old
     if parallel:
-        parts = parallel.parts
+        parts = parallel.shards
     else:  # an unsharded model, in the interface of a sharded one
         stored = model.state_dict()
         parts = LocalShards(dict(model.named_parameters()), {n: b for n, b in model.named_buffers() if n in stored})

@@ -59,7 +59,7 @@ def build_state(
     parallel: ParallelModel | None,
 ) -> TrainState:
     """Build the state of a run before its first step. All ranks call it."""
-    local_model, stages = (parallel.parts, parallel.stages) if parallel else (model, None)
+    local_model, stages = (parallel.shards, parallel.stages) if parallel else (model, None)
     clock = PhaseClock(device_clock(session.device))
     compute = build_compute(
         config.precision,

@@ -307,17 +307,17 @@ def _error_on_mesh(info: DataInfo, degrees: Degrees, micro_batches: int, expecte
         sample=own,
         micro_batches=micro_batches,
     )
-    optimizer = torch.optim.SGD(placed.parts.parameters(), lr=PARITY_LR)
+    optimizer = torch.optim.SGD(placed.shards.parameters(), lr=PARITY_LR)
     for _ in range(PARITY_STEPS):
         optimizer.zero_grad()
-        placed.parts.clear_model_gradients()
+        placed.shards.clear_model_gradients()
         output = placed.module(**own)
         (output if isinstance(output, torch.Tensor) else output.loss).backward()
-        placed.parts.take_gradients()
+        placed.shards.take_gradients()
         placed.all_reduce_tied_gradients()
         optimizer.step()
     worst = 0.0
-    for name, part, dtensor in placed.parts.named_shards():
+    for name, part, dtensor in placed.shards.named_shards():
         full = (dtensor.full_tensor() if dtensor is not None else part).detach()
         worst = max(worst, float((full - expected[name]).abs().max() / expected[name].abs().max()))
     return worst
