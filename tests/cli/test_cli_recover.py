@@ -12,7 +12,7 @@ from trainingkit.cli.recover import format_step_ranges, recover
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots
-from trainingkit.recovery.in_memory import folder_of_run
+from trainingkit.recovery.in_memory import memory_folder
 from trainingkit.recovery.journal import MARK, JournalWriter, Origin, row_name
 from trainingkit.trainer.state.skipped_batches import read_skips, write_skips
 
@@ -84,7 +84,7 @@ def test_a_kill_while_it_is_set_back_loses_no_list(
 
 def test_a_snapshot_in_memory_is_shown_and_put_aside(command: Command, run: RunFolder) -> None:
     with Snapshots(run.snapshots, keep=9) as snapshots:
-        snapshots.save(26, {"model/a": torch.zeros(2)}, {}, memory=folder_of_run(run.snapshots), wait=True)
+        snapshots.save(26, {"model/a": torch.zeros(2)}, {}, memory=memory_folder(run.snapshots), wait=True)
     shown = command("recover", run.root, "--inspect").stdout
     assert "Memory of this host\n  step 26\n" in shown
     assert shown.endswith("If the in-memory snapshot of step 26 is complete, the run resumes from it.\n")

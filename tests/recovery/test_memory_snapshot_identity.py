@@ -9,11 +9,11 @@ import pytest
 
 from trainingkit.recovery.in_memory import (
     ID_FILE,
-    folder_of_run,
-    former_folders,
-    has_memory,
+    has_memory_id,
     has_snapshot_in_memory,
+    memory_folder,
     retire_memory_id,
+    retired_memory_folders,
     steps_in_memory,
 )
 
@@ -25,9 +25,9 @@ def run(tmp_path: Path) -> Path:
     """A run's folder of snapshots, rolled back once, with a snapshot of step 12 in memory."""
     snapshots = tmp_path / "run" / "snapshots"
     snapshots.mkdir(parents=True)
-    folder_of_run(snapshots, base=tmp_path)
+    memory_folder(snapshots, base=tmp_path)
     retire_memory_id(snapshots)
-    (folder_of_run(snapshots, base=tmp_path) / STEP).mkdir(parents=True)
+    (memory_folder(snapshots, base=tmp_path) / STEP).mkdir(parents=True)
     assert steps_in_memory(snapshots, base=tmp_path) == [12]
     return snapshots
 
@@ -36,24 +36,24 @@ def test_a_copy_has_no_memory_and_leaves_that_of_the_original(tmp_path: Path, ru
     shutil.copytree(run.parent, tmp_path / "copy")
     copy = tmp_path / "copy" / "snapshots"
     assert (copy / ID_FILE).read_text() == (run / ID_FILE).read_text(), "the name came along"
-    assert not has_memory(copy) and not has_snapshot_in_memory(copy, base=tmp_path)
+    assert not has_memory_id(copy) and not has_snapshot_in_memory(copy, base=tmp_path)
     retire_memory_id(copy)
-    assert former_folders(copy, base=tmp_path) == [], "a set-back of the copy frees nothing of the original"
-    own = folder_of_run(copy, base=tmp_path)
-    assert own != folder_of_run(run, base=tmp_path) and own == folder_of_run(copy, base=tmp_path)
-    assert former_folders(copy, base=tmp_path) == [], "they would be emptied when the copy is resumed"
-    assert steps_in_memory(run, base=tmp_path) == [12] and len(former_folders(run, base=tmp_path)) == 1
+    assert retired_memory_folders(copy, base=tmp_path) == [], "a set-back of the copy frees nothing of the original"
+    own = memory_folder(copy, base=tmp_path)
+    assert own != memory_folder(run, base=tmp_path) and own == memory_folder(copy, base=tmp_path)
+    assert retired_memory_folders(copy, base=tmp_path) == [], "they would be emptied when the copy is resumed"
+    assert steps_in_memory(run, base=tmp_path) == [12] and len(retired_memory_folders(run, base=tmp_path)) == 1
 
 
 def test_a_renamed_run_keeps_its_memory(tmp_path: Path, run: Path) -> None:
-    before = folder_of_run(run, base=tmp_path)
+    before = memory_folder(run, base=tmp_path)
     moved = run.parent.rename(tmp_path / "other") / "snapshots"
-    assert folder_of_run(moved, base=tmp_path) == before and steps_in_memory(moved, base=tmp_path) == [12]
+    assert memory_folder(moved, base=tmp_path) == before and steps_in_memory(moved, base=tmp_path) == [12]
 
 
 @pytest.mark.parametrize("content", ["", "a5e6\n", "one:2\na5e6"])
 def test_a_name_that_is_tied_to_no_folder_does_not_count(tmp_path: Path, run: Path, content: str) -> None:
     (run / ID_FILE).write_text(content)
-    assert not has_memory(run)
+    assert not has_memory_id(run)
     assert not has_snapshot_in_memory(run, base=tmp_path)
-    assert folder_of_run(run, base=tmp_path).name != "trainingkit-a5e6"
+    assert memory_folder(run, base=tmp_path).name != "trainingkit-a5e6"

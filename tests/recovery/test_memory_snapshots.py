@@ -13,7 +13,7 @@ import torch
 from ranks import Context, Pool
 from trainingkit.recovery import Snapshots, find, load_new
 from trainingkit.recovery.diskspace import NotWritten, write_error
-from trainingkit.recovery.in_memory import folder_of_run, has_snapshot_in_memory, restore_from_memory
+from trainingkit.recovery.in_memory import has_snapshot_in_memory, memory_folder, restore_from_memory
 
 
 def opened(context: Context, folder: str) -> tuple[Snapshots, Path]:
@@ -124,11 +124,11 @@ def test_a_run_folder_that_is_made_anew_has_another_memory(tmp_path: Path) -> No
     folder = tmp_path / "snapshots"
     folder.mkdir()
     assert not has_snapshot_in_memory(folder, base=tmp_path)
-    first = folder_of_run(folder, base=tmp_path)
+    first = memory_folder(folder, base=tmp_path)
     assert not has_snapshot_in_memory(folder, base=tmp_path)
     (first / "rank-0" / "step-00000001").mkdir(parents=True)
     assert has_snapshot_in_memory(folder, base=tmp_path)
-    assert folder_of_run(folder, base=tmp_path) == first
+    assert memory_folder(folder, base=tmp_path) == first
     shutil.rmtree(folder)
     folder.mkdir()
-    assert folder_of_run(folder, base=tmp_path) != first
+    assert memory_folder(folder, base=tmp_path) != first

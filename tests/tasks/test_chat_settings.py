@@ -141,10 +141,10 @@ def test_only_the_start_of_a_very_long_chat_is_rendered(prepare, tmp_path, monke
 
 def test_worker_processes_give_the_same_samples_and_errors(prepare, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(encoding, "usable_cores", lambda: 2)
-    monkeypatch.setattr(encoding, "SERIAL_S", 1e9)
+    monkeypatch.setattr(encoding, "MAX_SERIAL_S", 1e9)
     expected = prepare(write_chats(tmp_path / "a.jsonl", 600)).info.sha256
     assert set(encoding.map_in_order(lambda _: os.getpid(), range(3))) == {os.getpid()}
-    monkeypatch.setattr(encoding, "SERIAL_S", 0.0)
+    monkeypatch.setattr(encoding, "MAX_SERIAL_S", 0.0)
     assert os.getpid() not in encoding.map_in_order(lambda _: os.getpid(), range(3))
     assert prepare(write_chats(tmp_path / "b.jsonl", 600)).info.sha256 == expected
     with pytest.raises(DataError, match="no role") as caught:

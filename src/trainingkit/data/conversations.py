@@ -108,7 +108,7 @@ def as_turns(value: Any) -> list[Any] | None:
     if not isinstance(first, dict) or not {"role", "from"} & first.keys():
         return None
     # An answer that is written in JSON may have a key called "role" too.
-    is_message = _speaker(first) in ROLES and {*_CONTENT_KEYS, "tool_calls", "function_call"} & first.keys()
+    is_message = _role_of(first) in ROLES and {*_CONTENT_KEYS, "tool_calls", "function_call"} & first.keys()
     return turns if not isinstance(value, str) or is_message else None
 
 
@@ -128,10 +128,12 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     columns = {name: value for name, value in columns.items() if name not in prose_columns}
     notes = [f"The column {name!r} holds plain text, and is not shown to the model." for name in prose_columns]
     notes += _check_columns(columns, named=named)
-    turns = [_decode_cell(turn) for turn in _turns(row, layout, _decode_cell(columns.get("history")))]
+    turns = [_decode_cell(turn) for turn in _raw_messages(row, layout, _decode_cell(columns.get("history")))]
     # Only a writer that fills in missing keys gives a question `"tool_calls": null`. Other nulls are real values.
-    null_filled = any(isinstance(t, dict) and _speaker(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
-    messages = [each for number, turn in enumerate(turns, 1) for each in _messages(turn, number, null_filled, notes)]
+    null_filled = any(isinstance(t, dict) and _role_of(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
+    messages = [
+        each for number, turn in enumerate(turns, 1) for each in _normalize_message(turn, number, null_filled, notes)
+    ]
     system = _text(cell(row, layout.system)) if layout.system else ""
     if system and messages and messages[0]["role"] not in ("system", "developer"):
         messages.insert(0, {"role": "system", "content": system})
@@ -174,7 +176,7 @@ def _check_columns(columns: Mapping[str, Any], *, named: bool) -> list[str]:
     return notes
 
 
-def _turns(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
+def _raw_messages(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
     """Return the raw messages of a row in order."""
     *prompts, last = (cell(row, column) for column in layout.body)
     if not prompts:
@@ -194,7 +196,7 @@ def _turns(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
     else:
         parts = [text for text in map(_text, prompts) if text.strip() or len(prompts) == 1]
         context = [{"role": "user", "content": "\n\n".join(parts)}]
-    if _speaker(_decode_cell(answer[0])) in ("system", "user"):  # It repeats the prompt, as `chosen` often does.
+    if _role_of(_decode_cell(answer[0])) in ("system", "user"):  # It repeats the prompt, as `chosen` often does.
         return answer if len(context) == 1 else [*context, *answer[len(context) :]]
     return [*_history(history or []), *context, *answer]
 
@@ -224,16 +226,16 @@ def _transposed(value: Any) -> Any:
     return value
 
 
-def _speaker(turn: Mapping[str, Any]) -> str:
+def _role_of(turn: Mapping[str, Any]) -> str:
     name = str(turn.get("role") or turn.get("from") or "").strip().lower()
     return "assistant" if name in _CALL_ROLES else ROLES.get(name, name)
 
 
-def _messages(turn: Any, number: int, null_filled: bool, notes: list[str]) -> list[Message]:
+def _normalize_message(turn: Any, number: int, null_filled: bool, notes: list[str]) -> list[Message]:
     """Normalize one message. Tool results that it embeds, as in Gemma's format, become messages of their own."""
     if not isinstance(turn, dict):
         raise ValueError(f"message {number} is of type {type(turn).__name__}, not an object with a role and content")
-    if not (role := _speaker(turn)):
+    if not (role := _role_of(turn)):
         raise ValueError(f"message {number} has no role; use system, user, assistant or tool")
     if not {*_CONTENT_KEYS, "tool_calls", "function_call", "tool_responses"} & turn.keys():
         raise ValueError(f"message {number} has no content")
@@ -255,7 +257,7 @@ def _messages(turn: Any, number: int, null_filled: bool, notes: list[str]) -> li
     for detail in _as_list(fields.get("train_detail") or fields.get("training_detail")):  # axolotl's end is inclusive
         if not isinstance(detail, dict) or not all(type(detail.get(k)) is int for k in ("begin_offset", "end_offset")):
             raise ValueError(f"the train_detail of message {number} has no begin_offset and end_offset")
-        untaught += [] if _is_taught(detail, notes) else [(detail["begin_offset"], detail["end_offset"] + 1)]
+        untaught += [] if _is_in_loss(detail, notes) else [(detail["begin_offset"], detail["end_offset"] + 1)]
     consumed = {"role", "from", "masked", "untaught", "tool_calls", "function_call", "tool_responses"}
     consumed |= {*_CONTENT_KEYS, *REASONING_KEYS, *_WEIGHT_KEYS}
     message = {"role": role, "content": text} | {key: value for key, value in fields.items() if key not in consumed}
@@ -263,7 +265,7 @@ def _messages(turn: Any, number: int, null_filled: bool, notes: list[str]) -> li
     optional["tool_calls"] = [_tool_call(call, number, null_filled) for call in calls]
     message |= {key: value for key, value in optional.items() if value}
     all_untaught = untaught and not calls and sum(end - start for start, end in untaught) >= len(text)
-    if role == "assistant" and (all_untaught or not _is_taught(fields, notes)):
+    if role == "assistant" and (all_untaught or not _is_in_loss(fields, notes)):
         message["weight"] = 0
     elif role != "assistant" and (fields.get("train") is True or fields.get("training") is True):
         notes.append("A message that is marked for training is not taught, because it is not the assistant's.")
@@ -272,7 +274,7 @@ def _messages(turn: Any, number: int, null_filled: bool, notes: list[str]) -> li
         for result in _as_list(fields.get("tool_responses"))
         if isinstance(result, dict)
     ]
-    return [message, *(each for result in results for each in _messages(result, number, null_filled, notes))]
+    return [message, *(each for result in results for each in _normalize_message(result, number, null_filled, notes))]
 
 
 def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], list[tuple[int, int]]]:
@@ -290,11 +292,11 @@ def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], li
         else:
             start = len(text)
             text += _part_text(part)
-            untaught += [] if _is_taught(part, notes) else [(start, len(text))]
+            untaught += [] if _is_in_loss(part, notes) else [(start, len(text))]
     return text, reasoning, calls, untaught
 
 
-def _is_taught(marked: Mapping[str, Any], notes: list[str]) -> bool:
+def _is_in_loss(marked: Mapping[str, Any], notes: list[str]) -> bool:
     """Return False if a key such as `weight` or `masked` excludes a message, or a part of one, from the loss."""
     marks = {key: str(marked[key]).strip().lower() for key in _WEIGHT_KEYS if marked.get(key) is not None}
     if any(key != "label" and mark not in (*_OFF, *_ON) for key, mark in marks.items()):

@@ -16,9 +16,9 @@ from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.images.folders import IMAGE_SUFFIXES
-from trainingkit.data.images.idx import idx_folder
+from trainingkit.data.images.idx import find_idx_folder
 from trainingkit.data.rows import Row, is_table, read_rows
-from trainingkit.data.splits import TRAIN, find_splits
+from trainingkit.data.splits import TRAIN_NAMES, find_splits
 from trainingkit.data.text.token_folder import MANIFEST_NAME
 
 HEAD_ROWS = 200
@@ -144,7 +144,7 @@ def find_dataset_files(path: str, validation_path: str | None = None) -> Dataset
     root = Path(path).expanduser()
     if (root / MANIFEST_NAME).is_file() and (root / "tokenizer").is_dir():
         return DatasetFiles(path, "tokens")
-    if root.is_dir() and idx_folder(root) is not None:
+    if root.is_dir() and find_idx_folder(root) is not None:
         return DatasetFiles(path, "images")
     files = _data_files(path, "data.path")
     if 2 * sum(file.path.suffix.lower() in IMAGE_SUFFIXES for file in files) > len(files):
@@ -193,7 +193,7 @@ def _by_split(tables: list[DataFile]) -> tuple[list[DataFile], list[DataFile]]:
         splits.setdefault(parts[depth], []).append(file)
         subsets.setdefault(parts[depth], set()).add("/".join(parts[:depth]) or ".")
     train, validation = find_splits(splits)
-    if train is None or (validation is None and train.lower() not in TRAIN):
+    if train is None or (validation is None and train.lower() not in TRAIN_NAMES):
         return tables, []
     if len(subsets[train]) > 1:
         raise DataError(

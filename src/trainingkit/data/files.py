@@ -19,7 +19,7 @@ from typing import IO, Any
 
 from trainingkit.core.errors import DataError
 
-FULL_UP_TO_BYTES = 256 * 10**6
+MAX_FULL_DIGEST_BYTES = 256 * 10**6
 BLOCK_BYTES = 1 << 16
 SAMPLED_BLOCKS = 4096
 
@@ -55,7 +55,7 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
     Raises:
         DataError: If there are no non-empty regular files, or a file is unreadable.
     """
-    root, candidates, hidden = _candidates(path, field)
+    root, candidates, hidden = _list_candidates(path, field)
     readable = [each for each in candidates if each.is_file()]  # not a pipe, a device or a broken link
     if len(candidates) == 1 and not readable:
         reason = "not a regular file" if candidates[0].exists() else "a broken symbolic link"
@@ -104,7 +104,7 @@ def files_cache_key(files: Iterable[DataFile]) -> str:
     return "\n".join(f"{file.path.absolute()}\0{file.n_bytes}\0{file.path.stat().st_mtime_ns}" for file in files)
 
 
-def _candidates(path: str, field: str) -> tuple[Path, list[Path], int]:
+def _list_candidates(path: str, field: str) -> tuple[Path, list[Path], int]:
     """Return the root folder, the matching files and the number of hidden files skipped."""
     root = Path(path).expanduser()
     if root.is_dir():
@@ -171,7 +171,7 @@ def digest_files(files: Sequence[DataFile]) -> str:
         DataError: If a file cannot be read.
     """
     digest = hashlib.sha256()
-    hash_all = total_bytes(files) <= FULL_UP_TO_BYTES
+    hash_all = total_bytes(files) <= MAX_FULL_DIGEST_BYTES
     for file in files:
         digest.update(f"{file.name}\0{file.n_bytes}\0".encode("utf-8", "surrogateescape"))
         if hash_all:
@@ -184,7 +184,7 @@ def digest_files(files: Sequence[DataFile]) -> str:
 
 def sampled_digest_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
     """Return a note for `DataInfo.notes` if the digest covers only sampled blocks."""
-    if total_bytes(files) <= FULL_UP_TO_BYTES:
+    if total_bytes(files) <= MAX_FULL_DIGEST_BYTES:
         return ()
     return (f"sha256 covers names, sizes and {SAMPLED_BLOCKS} evenly spread blocks of {BLOCK_BYTES} bytes.",)
 

@@ -27,7 +27,7 @@ from trainingkit.data.text.streams import JoinedRows, TokenStream
 
 BUILDERS = {".parquet": "parquet", ".jsonl": "json", ".json": "json", ".csv": "csv", ".arrow": "arrow"}
 """The `datasets` builder for each file extension."""
-SAVED = "a folder that datasets' save_to_disk wrote"
+EXPECTED_FOLDER = "a folder that datasets' save_to_disk wrote"
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,7 +38,7 @@ class DatasetSplit:
     rows: np.ndarray
 
 
-def open_saved(
+def open_splits(
     path: str, share: float, validation_path: str | None = None
 ) -> tuple[DatasetSplit, DatasetSplit, tuple[str, ...]]:
     """Return (train, validation, notes). Without validation data, a fixed random fraction is held out.
@@ -48,8 +48,8 @@ def open_saved(
     """
     if validation_path is not None:
         if not Path(validation_path).expanduser().exists():
-            raise missing_path_error(validation_path, "data.validation_path", SAVED)
-        train, validation = open_saved(path, share)[0].table, open_saved(validation_path, share)[1].table
+            raise missing_path_error(validation_path, "data.validation_path", EXPECTED_FOLDER)
+        train, validation = open_splits(path, share)[0].table, open_splits(validation_path, share)[1].table
         return _all_rows(train), _all_rows(validation), ()
     loaded = _load_dataset(path)
     if not isinstance(loaded, dict):
@@ -118,7 +118,7 @@ def require_column(split: DatasetSplit, name: str, field: str) -> None:
 def _load_dataset(path: str) -> Any:
     folder = Path(path).expanduser()
     if not folder.exists():
-        raise missing_path_error(path, "data.path", SAVED)
+        raise missing_path_error(path, "data.path", EXPECTED_FOLDER)
     try:
         from datasets import load_dataset, load_from_disk
     except ImportError as error:
@@ -140,7 +140,7 @@ def _load_dataset(path: str) -> Any:
         loaded = load_dataset(BUILDERS[shards[0].suffix], data_files=splits, cache_dir=str(cache_folder("datasets")))
         return loaded if len(splits) > 1 else next(iter(loaded.values()))  # pyright: ignore
     except Exception as error:
-        raise _open_error(f"{path}: {type(error).__name__}: {error}", SAVED) from error
+        raise _open_error(f"{path}: {type(error).__name__}: {error}", EXPECTED_FOLDER) from error
 
 
 def _table_files(root: Path) -> list[Path]:
@@ -202,7 +202,7 @@ def _row_tokens(scalar: Any) -> np.ndarray:
 
 
 @dataclass(frozen=True, eq=False)
-class HubImages:
+class TableImages:
     """Labeled images from selected rows, converted to a common `shape`."""
 
     split: DatasetSplit
@@ -218,13 +218,13 @@ class HubImages:
         """Return a normalized image and its label."""
         row = self.split.table[int(self.split.rows[index])]
         channels, height, width = self.shape.shape
-        image = pixels.pixels_of(row[self.image_column], channels, size=(height, width) if self.shape.resize else None)
+        image = pixels.to_array(row[self.image_column], channels, size=(height, width) if self.shape.resize else None)
         return self.normalizer.sample(image, row[self.label_column])
 
     def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
         """Return the upright uint8 pixels at their original size, and the label."""
         row = self.split.table[int(self.split.rows[index])]
-        return pixels.pixels_of(row[self.image_column], channels), row[self.label_column]
+        return pixels.to_array(row[self.image_column], channels), row[self.label_column]
 
 
 def usable_images(

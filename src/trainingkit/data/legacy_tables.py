@@ -21,7 +21,7 @@ from trainingkit.data.files import open_decompressed
 Row = dict[str, Any]
 SAMPLE_ROWS = 100
 """The number of rows from which the text column is detected."""
-LONGEST_CELL = 1 << 30
+MAX_CELL_CHARS = 1 << 30
 
 
 class UnclearColumn(ValueError):
@@ -121,7 +121,7 @@ def _as_row(value: Any) -> Row:
 
 
 def _csv_rows(path: Path) -> Iterator[Row]:
-    csv.field_size_limit(LONGEST_CELL)
+    csv.field_size_limit(MAX_CELL_CHARS)
     with _lines(path) as lines:
         head = next(lines, "")
         separator = max("\t;,|", key=head.count)

@@ -17,18 +17,18 @@ from trainingkit.data.order import SampleOrder
 
 T = TypeVar("T")
 
-FILES_FOR_SPLIT = 20
+MIN_FILES_TO_SPLIT = 20
 """A corpus with at least this many files is split by file. Otherwise, the end of its text is held out."""
 
-TRAIN = ("train", "training")
-HELD_OUT = (
+TRAIN_NAMES = ("train", "training")
+VALIDATION_NAMES = (
     ("validation", "valid", "val"),
     ("dev", "devel", "development"),
     ("eval", "evaluation"),
     ("test", "testing"),
 )
 """Names of validation splits in order of preference. `test` is the last resort."""
-_ENDINGS = re.compile(r"(sets?|data|images?|imgs?|splits?)$")
+_NAME_SUFFIXES = re.compile(r"(sets?|data|images?|imgs?|splits?)$")
 
 
 def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
@@ -75,13 +75,15 @@ def find_splits(names: Iterable[str]) -> tuple[str | None, str | None]:
     """
     ordered = list(names)
     train_candidates = [
-        (name.lower() not in TRAIN, index) for index, name in enumerate(ordered) if _group_index(name, (TRAIN,)) == 0
+        (name.lower() not in TRAIN_NAMES, index)
+        for index, name in enumerate(ordered)
+        if _group_index(name, (TRAIN_NAMES,)) == 0
     ]
     train = ordered[min(train_candidates)[1]] if train_candidates else None
     validation_candidates = [
-        (rank, _words(name)[1:] != _words(train or "")[1:], name.lower() not in HELD_OUT[rank], index)
+        (rank, _words(name)[1:] != _words(train or "")[1:], name.lower() not in VALIDATION_NAMES[rank], index)
         for index, name in enumerate(ordered)
-        if name != train and (rank := _group_index(name, HELD_OUT)) is not None
+        if name != train and (rank := _group_index(name, VALIDATION_NAMES)) is not None
     ]
     return train, ordered[min(validation_candidates)[-1]] if validation_candidates else None
 
@@ -95,6 +97,6 @@ def _group_index(name: str, groups: tuple[tuple[str, ...], ...]) -> int | None:
     words = _words(name)
     for word in (*words[:1], *words[-1:]):
         for number, group in enumerate(groups):
-            if word in group or _ENDINGS.sub("", word) in group:
+            if word in group or _NAME_SUFFIXES.sub("", word) in group:
                 return number
     return None

@@ -34,7 +34,7 @@ __all__ = ["LazyLogits", "chunk_loss", "chunked_heads"]
 CPU_CHUNK, GPU_CHUNK = 1 << 20, 1 << 25
 """Elements in a slice of the logits or of the weight. A GPU needs larger slices to hide its launch overhead."""
 MIN_COLUMNS = 256
-CPU_ROWS, GPU_ROWS = 256, 1024
+MAX_CPU_ROWS, MAX_GPU_ROWS = 256, 1024
 """The maximum number of tokens whose logits exist at once. Matmuls with fewer rows are memory-bound."""
 
 LARGE_VOCABULARY, LARGE_LOGITS = 1 << 14, 1 << 24
@@ -337,7 +337,7 @@ class _OnePassLogProbabilities(torch.autograd.Function):
         ]
         values, correct = hidden.new_empty(len(hidden), dtype=torch.float32), target.new_zeros(())
         weight, bias = weight.to(project.dtype), None if bias is None else bias.to(project.dtype)
-        chunks = max(1, -(-len(hidden) // (CPU_ROWS if hidden.is_cpu else GPU_ROWS)))
+        chunks = max(1, -(-len(hidden) // (MAX_CPU_ROWS if hidden.is_cpu else MAX_GPU_ROWS)))
         buffer = hidden.new_empty((-(-len(hidden) // chunks), len(weight)))  # Reusing it saves page faults.
         with torch.autocast(hidden.device.type, enabled=False):
             for chunk in range(chunks):

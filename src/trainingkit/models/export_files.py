@@ -16,7 +16,7 @@ from typing import Any
 
 from trainingkit.core import hub
 from trainingkit.core.logging import LOG
-from trainingkit.models.model_folder import OTHER_SUFFIXES, PARTIAL_DOWNLOAD_SUFFIXES, read_config
+from trainingkit.models.model_folder import PARTIAL_DOWNLOAD_SUFFIXES, WEIGHT_SUFFIXES, read_config
 
 CONFIG = "config.json"
 GENERATION_CONFIG = "generation_config.json"
@@ -28,9 +28,16 @@ TEMPLATE_FILE = "chat_template.jinja"
 TOKENIZER_FILES = (*(pattern for pattern in hub.PREPROCESSING_FILES if "processor" not in pattern), "tekken.json")
 """Patterns for the tokenizer and its chat templates."""
 
-_WEIGHT_SUFFIXES = OTHER_SUFFIXES | PARTIAL_DOWNLOAD_SUFFIXES | {".onnx", ".onnx_data", ".tflite", ".npz", ".pkl"}
+_SKIPPED_SUFFIXES = WEIGHT_SUFFIXES | PARTIAL_DOWNLOAD_SUFFIXES | {".onnx", ".onnx_data", ".tflite", ".npz", ".pkl"}
 _DATA_SUFFIXES = {".jsonl", ".csv", ".tsv", ".parquet", ".arrow", ".zip", ".tar", ".gz", ".zst", ".log"}
-_STALE = ("adapter_config.json", "model_config.json", "Modelfile", "trainer_state.json", "*_results.json", "*tfevents*")
+_STALE_FILES = (
+    "adapter_config.json",
+    "model_config.json",
+    "Modelfile",
+    "trainer_state.json",
+    "*_results.json",
+    "*tfevents*",
+)
 """Files that describe how the base was trained or converted, and would be wrong for the export."""
 _TRAINED_KEYS = ("id2label", "label2id", "problem_type", "pad_token_id", "vocab_size", "tie_word_embeddings")
 """The settings in config.json that training can change."""
@@ -82,7 +89,7 @@ def download_other_files(name: str, commit: str, base: Path, notify: Callable[[s
 def _select_other_files(names: Iterable[str]) -> list[str]:
     """Select by relative path. A subfolder with weights or a recipe is another model or a run, and is skipped."""
     paths = [path for path in map(PurePosixPath, names) if not any(part.startswith(".") for part in path.parts)]
-    weights = {path for path in paths if _WEIGHT_SUFFIXES & {suffix.lower() for suffix in path.suffixes}}
+    weights = {path for path in paths if _SKIPPED_SUFFIXES & {suffix.lower() for suffix in path.suffixes}}
     skipped = {path.parts[0] for path in paths if path in weights or path.name in ("recipe.toml", "pyvenv.cfg")}
     return sorted(
         str(path)
@@ -90,7 +97,7 @@ def _select_other_files(names: Iterable[str]) -> list[str]:
         if path.parts[0] not in (*skipped, "__pycache__")
         and len(path.parts) <= 2
         and path.suffix.lower() not in _DATA_SUFFIXES
-        and not _matches(path.name, _STALE)
+        and not _matches(path.name, _STALE_FILES)
         and not _matches(str(path), (CONFIG, GENERATION_CONFIG, *TOKENIZER_FILES))
     )
 
@@ -228,7 +235,7 @@ def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path, *, has_con
         try:
             config = read_config(source) if (source / CONFIG).is_file() else None
             original = load_tokenizer(source, config)
-            if has_config and _behavior(original) == _behavior(tokenizer):
+            if has_config and _tokenizer_fingerprint(original) == _tokenizer_fingerprint(tokenizer):
                 return {}
             _patch_added_tokens(folder, original, tokenizer)
             token_ids = _patch_special_tokens(folder, original, tokenizer)
@@ -237,7 +244,9 @@ def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path, *, has_con
             settings = read_json(folder / TOKENIZER_CONFIG)
             if not has_config and "tokenizer_class" not in settings:
                 update_json(folder / TOKENIZER_CONFIG, settings | {"tokenizer_class": _tokenizer_class(original)})
-            if _behavior(load_tokenizer(folder, config if has_config else None)) == _behavior(tokenizer):
+            if _tokenizer_fingerprint(load_tokenizer(folder, config if has_config else None)) == _tokenizer_fingerprint(
+                tokenizer
+            ):
                 return token_ids
         except Exception as error:  # The tokenizers library raises plain Exception.
             LOG.debug("The tokenizer in %s cannot be copied: %s", source, error)
@@ -258,7 +267,7 @@ def _tokenizer_class(tokenizer: Any) -> str:
     return type(tokenizer).__name__.replace("TokenizersBackend", "PreTrainedTokenizerFast")
 
 
-def _behavior(tokenizer: Any) -> tuple[Any, ...]:
+def _tokenizer_fingerprint(tokenizer: Any) -> tuple[Any, ...]:
     added = {id_: (token.content, token.special) for id_, token in tokenizer.added_tokens_decoder.items()}
     probe = tokenizer(" A  probe,\n42 né. " + " ".join(content for content, _ in added.values()), verbose=False)
     return tokenizer.get_vocab(), added, _special_tokens(tokenizer), tokenizer.chat_template, probe["input_ids"]

@@ -13,9 +13,9 @@ from trainingkit.core.units import format_names
 
 WEIGHTS_FILE = "model.safetensors"
 WEIGHTS_INDEX = "model.safetensors.index.json"
-PICKLED = ("pytorch_model.bin", "pytorch_model.bin.index.json")
+PICKLE_FILES = ("pytorch_model.bin", "pytorch_model.bin.index.json")
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
-OTHER_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".gguf", ".ot"}
+WEIGHT_SUFFIXES = {".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".msgpack", ".gguf", ".ot"}
 PARTIAL_DOWNLOAD_SUFFIXES = {".incomplete", ".part", ".partial", ".crdownload", ".download", ".aria2", ".tmp"}
 MAX_HEADER_BYTES = 100 * 10**6
 """The largest header, in bytes, that the safetensors format allows."""
@@ -176,7 +176,7 @@ def check_weight_file(path: Path) -> None:
 def _check_no_unsupported_weights(folder: Path) -> None:
     """Raise ModelError if the folder has weights only in a form that cannot be loaded."""
     names = sorted(path.name for path in folder.iterdir() if path.is_file())
-    pickled = next((name for name in PICKLED if name in names), None)
+    pickled = next((name for name in PICKLE_FILES if name in names), None)
     if pickled is not None:
         raise ModelError(
             "The model's weights are pickled, and pickle files are not loaded.",
@@ -193,7 +193,7 @@ def _check_no_unsupported_weights(folder: Path) -> None:
             expected=WEIGHTS_FILE,
             next_step=f"Merge it with peft (merge_and_unload, then save_pretrained), {FROM_SCRATCH_HINT}.",
         )
-    others = [name for name in names if {suffix.lower() for suffix in Path(name).suffixes} & OTHER_SUFFIXES]
+    others = [name for name in names if {suffix.lower() for suffix in Path(name).suffixes} & WEIGHT_SUFFIXES]
     others += [name for name in names if Path(name).suffix.lower() in PARTIAL_DOWNLOAD_SUFFIXES and name not in others]
     if others:
         raise _incomplete_error(folder, f"{format_names(others, 3)}, without {WEIGHTS_FILE} or {WEIGHTS_INDEX}")

@@ -14,7 +14,7 @@ from trainingkit.models.model_folder import ADAPTER_WEIGHTS, check_weight_file
 if TYPE_CHECKING:
     from torch import Tensor
 
-CONFIG = "adapter_config.json"
+ADAPTER_CONFIG = "adapter_config.json"
 PLAIN_INITIALIZATIONS = (True, False, "gaussian", "eva", "orthogonal")
 """Values of `init_lora_weights` that leave the base model unchanged, unlike PiSSA, OLoRA and LoftQ."""
 UNSUPPORTED_OPTIONS = ("lora_bias", "target_parameters", "layer_replication", "alora_invocation_tokens")
@@ -42,16 +42,16 @@ class SavedAdapter:
         Raises:
             ModelError: If the files are missing or damaged, or are not those of a supported LoRA adapter.
         """
-        source = hub.resolve(name, field="lora.adapter", revision=revision, files=(CONFIG, ADAPTER_WEIGHTS))
+        source = hub.resolve(name, field="lora.adapter", revision=revision, files=(ADAPTER_CONFIG, ADAPTER_WEIGHTS))
         try:
-            settings = dict(json.loads((source.path / CONFIG).read_bytes()))
+            settings = dict(json.loads((source.path / ADAPTER_CONFIG).read_bytes()))
             check_weight_file(source.path / ADAPTER_WEIGHTS)
         except (OSError, ValueError, TypeError, RecursionError, ModelError) as error:
             raise ModelError(
                 "This is not a complete peft adapter.",
                 field="lora.adapter",
                 found=f"{name}: {error.found if isinstance(error, ModelError) else error}",
-                expected=f"a folder or Hub repository with {CONFIG} and {ADAPTER_WEIGHTS}",
+                expected=f"a folder or Hub repository with {ADAPTER_CONFIG} and {ADAPTER_WEIGHTS}",
                 next_step="Check the path. To get a run's adapter, use `trainingkit export RUN FOLDER`.",
             ) from error
         adapter = cls(name, source.path, source.commit, settings)

@@ -27,7 +27,7 @@ from trainingkit.models.deferred import materialize_parameter
 from trainingkit.parallel.activation_checkpointing import ModuleState
 from trainingkit.precision.override import weights_in_fp32
 
-LISTS = (nn.ModuleList, nn.Sequential)
+BLOCK_CONTAINERS = (nn.ModuleList, nn.Sequential)
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,11 @@ class ModelOutline:
 
 def outline_model(model: nn.Module) -> ModelOutline | None:
     """Locate the model's blocks, or return None if it has no list of modules."""
-    lists = [(name, module) for name, module in model.named_modules() if isinstance(module, LISTS) and len(module) > 1]
+    lists = [
+        (name, module)
+        for name, module in model.named_modules()
+        if isinstance(module, BLOCK_CONTAINERS) and len(module) > 1
+    ]
     if not lists:
         return None
     path = max(lists, key=lambda item: (count_parameters(item[1]), -item[0].count(".")))[0]
@@ -72,7 +76,7 @@ def count_parameters(module: nn.Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters())
 
 
-def has_tied_ends(model: nn.Module, outline: ModelOutline) -> bool:
+def has_tied_embedding(model: nn.Module, outline: ModelOutline) -> bool:
     """Return whether a parameter is used both before and after the blocks, as a tied embedding is."""
     first = {id(p) for name in outline.before for p in model.get_submodule(name).parameters()}
     return any(id(p) in first for name in outline.after for p in model.get_submodule(name).parameters())

@@ -18,12 +18,12 @@ from trainingkit.compat.parallel import WithoutWarmUpToSelf
 from trainingkit.kernels import new_flag
 from trainingkit.sync.transport import compile_on_one_rank
 
-PLAIN = "none"
+UNCOMPRESSED = "none"
 
 
 def boundary_codec(kind: str, group: dist.ProcessGroup) -> Codec | None:
     """Build and compile the codec for a `parallel.boundary` value. All ranks of the pipeline must call this."""
-    if kind == PLAIN:
+    if kind == UNCOMPRESSED:
         return None
     codec = Codec(f"all|{kind}")
     compile_on_one_rank([codec], group)

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.cluster.messages import broadcast_json
-from trainingkit.parallel.boundary import PLAIN, CompressedStage, boundary_codec
+from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, boundary_codec
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.stage import Stage
 from trainingkit.parallel.stage_planning import ScheduleSpec
@@ -123,7 +123,7 @@ class Pipeline(nn.Module):
         mesh: Mesh,
         micro_batches: int,
         weighting: Weighting,
-        boundary: str = PLAIN,
+        boundary: str = UNCOMPRESSED,
         hidden: Collection[str] = (),
     ) -> None:
         super().__init__()

@@ -15,7 +15,7 @@ from torch import nn
 from torch.distributed.pipelining import schedules as pytorch
 
 from trainingkit.core.errors import ConfigError, TrainingKitError
-from trainingkit.parallel.blocks import ModelOutline, count_parameters, has_tied_ends, model_blocks, outline_model
+from trainingkit.parallel.blocks import ModelOutline, count_parameters, has_tied_embedding, model_blocks, outline_model
 from trainingkit.parallel.degrees import Degrees
 from trainingkit.parallel.stage_partition import StagePartition, stages_of
 from trainingkit.planner.models import Transformer, find_model
@@ -80,7 +80,7 @@ def plan_stages(
             expected=f"at least {stages}, one for each stage",
             next_step="Lower parallel.pipeline, or use parallel.shard instead.",
         )
-    if spec.folded and has_tied_ends(model, outline):
+    if spec.folded and has_tied_embedding(model, outline):
         raise ConfigError(
             "The first and the last stage would be on one rank, and they share a parameter.",
             field="parallel.schedule",

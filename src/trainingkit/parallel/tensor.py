@@ -20,7 +20,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.mesh import Mesh
 
-SHARED_NORM = "replicated_with_grad_allreduce"
+SHARED_NORM_STYLE = "replicated_with_grad_allreduce"
 """The plan style of per-head norms, which are replicated although each rank sees only its own heads."""
 
 
@@ -55,7 +55,7 @@ def apply_parallel_plans(model: nn.Module, mesh: Mesh) -> list[str]:
             plan = {name: style for name, style in tensor_plan.items() if name in known}  # tied weights appear once
             modules = dict(model.named_modules())
             plan = _with_adapters(plan, modules)
-            shared = {name for name, style in plan.items() if style == SHARED_NORM and name in modules}
+            shared = {name for name, style in plan.items() if style == SHARED_NORM_STYLE and name in modules}
             rest = {name: style for name, style in plan.items() if name not in shared}
             apply_tensor_parallelism(model, mesh.axis("tensor"), rest)
             for name in shared:

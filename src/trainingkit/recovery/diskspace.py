@@ -11,11 +11,11 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.units import format_bytes
 
 OUT_OF_SPACE_REASONS = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is used up"}
-IN_MEMORY = Path("/dev/shm")
+RAM_DISK = Path("/dev/shm")
 """The RAM-backed file system that Linux provides."""
 MEMORY_PREFIX = "trainingkit-"
 """Name prefix of the folders with in-memory snapshots. It is followed by 32 hex digits."""
-_MEMORY = re.compile(rf"{IN_MEMORY}/{MEMORY_PREFIX}[0-9a-f]{{32}}(/|$)")
+_MEMORY_FOLDER = re.compile(rf"{RAM_DISK}/{MEMORY_PREFIX}[0-9a-f]{{32}}(/|$)")
 
 
 class NotWritten(CheckpointError):
@@ -52,13 +52,13 @@ def _out_of_space_error(folder: Path, needed_bytes: int, reason: str) -> NotWrit
         available = f"{format_bytes(free_bytes(folder))} free in {folder}"
     except OSError:
         available = str(folder)
-    if _MEMORY.match(str(folder)):
+    if _MEMORY_FOLDER.match(str(folder)):
         return NotWritten(
-            f"The snapshot could not be kept in memory: {IN_MEMORY} of this host is full.",
+            f"The snapshot could not be kept in memory: {RAM_DISK} of this host is full.",
             field="snapshot.memory_every",
             found=available,
             expected=f"at least {format_bytes(needed_bytes)} free for one more snapshot",
-            next_step=f"Make {IN_MEMORY} larger (mount -o remount,size=...), or set snapshot.memory_every = 0.",
+            next_step=f"Make {RAM_DISK} larger (mount -o remount,size=...), or set snapshot.memory_every = 0.",
         )
     return NotWritten(
         f"The snapshot could not be written: {reason}.",

@@ -19,7 +19,7 @@ from trainingkit.recovery.store import TensorStream
 
 HEADER_BYTES = 256
 """A generous estimate of one tensor's entry in a safetensors header."""
-_OWNED = re.compile(r"rank-(\d+)/")
+_RANK_PREFIX = re.compile(r"rank-(\d+)/")
 
 
 class Shard(NamedTuple):
@@ -49,7 +49,7 @@ class PlannedFile:
 
 def owner_of(name: str) -> int | None:
     """Return the rank that a tensor name belongs to (3 for `rank-3/...`), or None if ranks share the tensor."""
-    match = _OWNED.match(name)
+    match = _RANK_PREFIX.match(name)
     return int(match[1]) if match else None
 
 

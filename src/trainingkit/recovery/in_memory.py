@@ -48,7 +48,7 @@ from trainingkit.recovery.writing import (
     write_files,
 )
 
-BASE = diskspace.IN_MEMORY
+BASE = diskspace.RAM_DISK
 ID_FILE = ".memory-id"
 PARTIAL = ".partial"
 MESSAGE_BYTES = 4 << 20
@@ -58,7 +58,7 @@ Files = dict[str, FileRecord]
 _RESTORING = "looking for a snapshot in memory"
 
 
-def folder_of_run(snapshots: Path, *, base: Path = BASE) -> Path:
+def memory_folder(snapshots: Path, *, base: Path = BASE) -> Path:
     """Return the folder of the run's in-memory snapshots. A recreated or copied run folder gets a new one.
 
     Raises:
@@ -69,12 +69,12 @@ def folder_of_run(snapshots: Path, *, base: Path = BASE) -> Path:
     return _folders(snapshots, base)[0]
 
 
-def has_memory(snapshots: Path) -> bool:
+def has_memory_id(snapshots: Path) -> bool:
     """Return whether this run folder has ever used in-memory snapshots."""
     return bool(_read_ids(snapshots))
 
 
-def former_folders(snapshots: Path, *, base: Path = BASE) -> list[Path]:
+def retired_memory_folders(snapshots: Path, *, base: Path = BASE) -> list[Path]:
     """Return the obsolete in-memory folders from before the run's rollbacks."""
     return _folders(snapshots, base)[1:]
 
@@ -170,7 +170,7 @@ def _link_or_request(target: SnapshotTarget, partial: Path, parts: Sequence[File
         if stored is not None and stored[1] == record:
             link_or_copy(stored[0], partial / name)
         else:
-            wanted[manifest.plain_name(name)] = record
+            wanted[manifest.checked_file_name(name)] = record
     return wanted
 
 
@@ -195,7 +195,7 @@ def _messages(files: Files) -> Iterator[tuple[str, int, int]]:
     """Yield the file name, offset and size of each message."""
     for name, record in files.items():
         for offset in range(0, record.bytes, MESSAGE_BYTES):
-            yield manifest.plain_name(name), offset, min(MESSAGE_BYTES, record.bytes - offset)
+            yield manifest.checked_file_name(name), offset, min(MESSAGE_BYTES, record.bytes - offset)
 
 
 def _send_and_receive(target: SnapshotTarget, sent: np.ndarray | None, size: int) -> np.ndarray:
@@ -237,7 +237,7 @@ def restore_from_memory(
     """Write the newest complete in-memory snapshot to disk if it is newer, then free the memory.
 
     Args:
-        memory: The result of `folder_of_run`.
+        memory: The result of `memory_folder`.
         frees_memory: Whether this rank frees its host's memory.
         former: In-memory folders from before rollbacks, which are only deleted.
 

@@ -65,7 +65,7 @@ class LocatedSnapshot:
         first = next(iter(copies.values()))
         self._manifest = first.manifest
         self._index = first.index or Index([], {}, {})
-        self._available = {manifest.plain_name(name) for copy in copies.values() for name in copy.manifest.files}
+        self._available = {manifest.checked_file_name(name) for copy in copies.values() for name in copy.manifest.files}
         self.step, self.world_size = first.manifest.step, first.manifest.world_size
         self.lost_ranks = sorted({self._index.holders[n][0] for n in self._index.files(PER_RANK) - self._available})
 

@@ -95,7 +95,7 @@ def parse(raw: bytes) -> Manifest:
         if table["format"] != FORMAT:
             raise BadManifest(f"found format {table['format']!r}, expected {FORMAT}")
         files = {
-            plain_name(name): FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))
+            checked_file_name(name): FileRecord(_parse_count(entry["bytes"]), _parse_count(entry["crc32"]))
             for name, entry in table["files"].items()
         }
         step, world_size = _parse_count(table["step"]), _parse_count(table["world_size"])
@@ -171,7 +171,7 @@ def _parse_count(value: Any) -> int:
     return value
 
 
-def plain_name(name: str) -> str:
+def checked_file_name(name: str) -> str:
     """Return `name`, or raise ValueError unless it names a file directly inside a snapshot folder."""
     if name in ("", ".", "..", MANIFEST) or "/" in name or "\0" in name:
         raise ValueError(f"{name!r} is not the name of a file in the folder")

@@ -24,7 +24,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import layout, manifest
 from trainingkit.recovery.all_ranks import on_all_ranks, peer_lost
-from trainingkit.recovery.in_memory import has_memory
+from trainingkit.recovery.in_memory import has_memory_id
 from trainingkit.recovery.journal.rollback import History, read_history, repeat_rollback, write_history
 from trainingkit.recovery.writing import explained_write_errors
 
@@ -59,7 +59,7 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
     """
     if disks.shared:
         with contextlib.suppress(OSError):  # a folder without an ID is identified by its snapshots
-            if disks.is_leader and not layout.list_snapshot_folders(run.snapshots) and not has_memory(run.snapshots):
+            if disks.is_leader and not layout.list_snapshot_folders(run.snapshots) and not has_memory_id(run.snapshots):
                 write_history(run, History(uuid.uuid4().hex))
         return
     gathered = on_all_ranks(group, lambda: _folder_state(run) if disks.is_leader else None, doing=_COMPARING)

@@ -19,7 +19,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.models.deferred import DeferredTensor, value_chunks
 from trainingkit.recovery import store
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.reading import check_all_shards, check_fit, read_shared
+from trainingkit.recovery.reading import check_all_shards, check_specs, read_shared
 from trainingkit.recovery.training_state import model_tensors, unwrap_model
 
 PRETRAINED = "pretrained"
@@ -95,7 +95,7 @@ def load_weights(snapshot: Path, model: nn.Module) -> None:
     tensors = {f"model/{name}": tensor for name, tensor in model_tensors(model).items() if name not in omitted}
     check_all_shards(snapshot)
     reader = store.Reader(snapshot)
-    check_fit(tensors, {name: spec for name, spec in reader.specs.items() if name.startswith("model/")})
+    check_specs(tensors, {name: spec for name, spec in reader.specs.items() if name.startswith("model/")})
     reader.read({name: tensor for name, tensor in tensors.items() if not isinstance(tensor, DeferredTensor)})
     for name, tensor in tensors.items():
         if isinstance(tensor, DeferredTensor):

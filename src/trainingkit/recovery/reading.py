@@ -70,7 +70,7 @@ def load(
     """
     snapshot = _verify(path, rank, world_size, group)
     on_all_ranks(group, lambda: check_all_shards(path), doing=_READING)
-    on_all_ranks(group, lambda: check_fit(tensors, _stored_specs(path, rank, only)), doing=_READING)
+    on_all_ranks(group, lambda: check_specs(tensors, _stored_specs(path, rank, only)), doing=_READING)
     on_all_ranks(group, lambda: Reader(path).read(tensors), doing=_READING)
     return {} if only else _own_state(path, snapshot, rank, world_size)
 
@@ -155,7 +155,7 @@ def check_all_shards(path: Path) -> None:
         )
 
 
-def check_fit(tensors: Mapping[str, Tensor], specs: Mapping[str, TensorSpec]) -> None:
+def check_specs(tensors: Mapping[str, Tensor], specs: Mapping[str, TensorSpec]) -> None:
     """Raise CheckpointError unless `tensors` has exactly the names, shapes and dtypes of `specs`."""
     check_names(found=specs, expected=tensors)
     for name, tensor in tensors.items():

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
-from trainingkit.recovery.reading import check_fit, check_names, materialize
+from trainingkit.recovery.reading import check_names, check_specs, materialize
 from trainingkit.recovery.store import spec_of
 
 EXTRA_KEY = "_extra_state"
@@ -75,7 +75,7 @@ def restore_training(
     module = unwrap_model(model)
     targets = {f"model/{name}": tensor for name, tensor in model_tensors(module).items() if name not in omitted}
     sources = {name: tensor for name, tensor in tensors.items() if name.startswith("model/")}
-    check_fit(targets, {name: spec_of(tensor) for name, tensor in sources.items()})
+    check_specs(targets, {name: spec_of(tensor) for name, tensor in sources.items()})
     extra = {n: value for n, value in {**tensors, **rest["extra_state"]}.items() if n.startswith("extra/")}
     check_names(found=extra, expected={f"extra/{name}" for name in extra_state(module)})
     notes = _restore_optimizer(optimizer, parameter_group_names(module, optimizer), tensors, rest["optimizer"])

@@ -276,7 +276,7 @@ def write_files(content: SnapshotContent, work: Assignment, partial: Path) -> di
         content.live.written(file.name)
     for name, text in work.texts.items():
         raw = text.encode()
-        write_atomic(partial / manifest.plain_name(name), raw)
+        write_atomic(partial / manifest.checked_file_name(name), raw)
         written[name] = FileRecord(len(raw), zlib.crc32(raw))
     fsync_folder(partial)
     return written

@@ -33,13 +33,13 @@ from trainingkit.data.conversations import (
     split_reasoning,
 )
 from trainingkit.data.rows import Row
-from trainingkit.tasks.chat_template import MARK, OTHER_TEMPLATE, ChatTemplate, Span
-from trainingkit.tasks.encoding import CHARS_PER_TOKEN, tokenize_starts, valid_unicode
+from trainingkit.tasks.chat_template import MARK, TEMPLATE_ADVICE, ChatTemplate, Span
+from trainingkit.tasks.encoding import CHARS_PER_TOKEN, tokenize_prefixes, valid_unicode
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow
 
 THINKING = "enable_thinking"
-_CONTEXT = {"system": "the system prompt", "developer": "the system prompt", "user": "a user message"}
-_SHAPES_KEPT = 1024
+_ROLE_NAMES = {"system": "the system prompt", "developer": "the system prompt", "user": "a user message"}
+_MAX_CACHED_SHAPES = 1024
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class ChatEncoder:
         chats = [self._read(row) for row in rows]
         rendered = [self._samples(chat) for chat in chats]
         texts = [valid_unicode(sample.text) for samples, _ in rendered for sample in samples]
-        encodings = iter(tokenize_starts(self._tokenizer, texts, self._seq_len))
+        encodings = iter(tokenize_prefixes(self._tokenizer, texts, self._seq_len))
         results: list[EncodedRow | DroppedRow] = []
         for chat, (samples, skipped) in zip(chats, rendered, strict=True):
             tokenized = [(sample, next(encodings)) for sample in samples]
@@ -118,7 +118,7 @@ class ChatEncoder:
                 continue
             answer = locate_answer(self.template, chat, index)
             if len(answer.prompt) > fitting_chars:
-                (tokens,) = tokenize_starts(self._tokenizer, [valid_unicode(answer.prompt)], self._seq_len)
+                (tokens,) = tokenize_prefixes(self._tokenizer, [valid_unicode(answer.prompt)], self._seq_len)
                 if len(tokens) >= self._seq_len:
                     truncated = overflows = True
                     if chat.messages[index - 1]["role"] == "user":
@@ -129,7 +129,7 @@ class ChatEncoder:
                 located.append((answer, spans))
                 last_index = index
         if located:
-            chat.notes += map(_discards, self._discarded_context(chat, last_index))
+            chat.notes += map(_discard_warning, self._discarded_context(chat, last_index))
         return _merge(located), truncated
 
     def _loss_spans(self, chat: Conversation, index: int, answer: Answer) -> list[Span]:
@@ -138,16 +138,16 @@ class ChatEncoder:
         content, calls = message["content"].strip(), message.get("tool_calls", ())
         inline, text = split_reasoning(content, opened=True)
         if (message.get("reasoning_content") or inline or "").strip() not in completion:
-            chat.notes.append(_discards("the reasoning of an answer"))
+            chat.notes.append(_discard_warning("the reasoning of an answer"))
         names = Counter(call.get("function", call)["name"] for call in calls)
         if any(completion.count(name) < count for name, count in names.items()):
-            chat.notes.append(_discards("tool calls"))
+            chat.notes.append(_discard_warning("tool calls"))
             if not content and not any(name in completion for name in names):
                 return []
         if text not in completion:  # The template may only have changed it, for example its line breaks.
             messages = [*chat.messages[:index], {**message, "content": content + MARK}, *chat.messages[index + 1 :]]
             if MARK not in locate_answer(self.template, replace(chat, messages=messages), index).completion:
-                chat.notes.append(_discards("the text of an answer"))
+                chat.notes.append(_discard_warning("the text of an answer"))
         start, end = len(answer.prompt), len(answer.prompt) + len(completion)
         if "untaught" not in message:
             return [(start, end)]
@@ -173,11 +173,11 @@ class ChatEncoder:
             marked = replace(chat, messages=messages, notes=[])
             prompt = locate_answer(self.template, marked, index).prompt
             missing_roles = [context[n]["role"] for n, mark in marks.items() if mark not in prompt]
-            discarded = [_CONTEXT.get(role, "tool results") for role in missing_roles]
+            discarded = [_ROLE_NAMES.get(role, "tool results") for role in missing_roles]
             with contextlib.suppress(ValueError):
                 if chat.tools and locate_answer(self.template, replace(marked, tools=None), index).prompt == prompt:
                     discarded.append("the definitions of the tools")
-            if len(self._discarded_by_shape) >= _SHAPES_KEPT:
+            if len(self._discarded_by_shape) >= _MAX_CACHED_SHAPES:
                 self._discarded_by_shape.clear()
             self._discarded_by_shape[shape] = discarded
         return self._discarded_by_shape[shape]
@@ -258,7 +258,7 @@ def _find_in_whole(template: ChatTemplate, chat: Conversation, index: int) -> An
     before, _, region = text.rpartition(f"{MARK}E")
     content = message["content"].strip()
     limit = region.rfind(content) if content and content in region else len(region)
-    starts = (region.index(each) + len(each) for each in _endings(template) if each in region[:limit])
+    starts = (region.index(each) + len(each) for each in _header_suffixes(template) if each in region[:limit])
     start = next(starts, limit if limit < len(region) else 0)
     prompt = before.replace(f"{MARK}E", "") + region[:start]
     if is_earlier:
@@ -266,7 +266,7 @@ def _find_in_whole(template: ChatTemplate, chat: Conversation, index: int) -> An
     return Answer(prompt, *template.end_last_answer(region[start:], calls="tool_calls" in message))
 
 
-def _endings(template: ChatTemplate) -> Iterator[str]:
+def _header_suffixes(template: ChatTemplate) -> Iterator[str]:
     """Yield ever shorter endings of the text that precedes an answer."""
     pieces = template.pieces(template.header)
     return ("".join(pieces[start:]) for start in range(len(pieces)))
@@ -293,5 +293,5 @@ def _merge(answers: list[tuple[Answer, list[Span]]]) -> list[TextSample]:
     return samples[::-1]
 
 
-def _discards(part: str) -> str:
-    return f"The chat template discards {part}; to train on that, {OTHER_TEMPLATE}."
+def _discard_warning(part: str) -> str:
+    return f"The chat template discards {part}; to train on that, {TEMPLATE_ADVICE}."

@@ -39,10 +39,10 @@ CONCATENATE = (
 TEMPLATE_DATE = datetime.datetime(2025, 1, 1)
 """Some templates print today's date. A fixed one keeps the samples equal across hosts and after a resume."""
 _DATE_CALL = re.compile(r"""strftime_now\(\s*(["'])(.{0,80}?)\1\s*\)""")
-TEMPLATE_BYTES = 10**6
+MAX_TEMPLATE_BYTES = 10**6
 MARK = "Zq7mark"
 """Text that no template escapes or trims, by which a message is found in the rendered conversation."""
-OTHER_TEMPLATE = "name another template with data.chat_template"
+TEMPLATE_ADVICE = "name another template with data.chat_template"
 _QUESTION, _ANSWER, _NEXT = (f"{MARK}{letter}" for letter in "QAN")
 
 
@@ -148,7 +148,7 @@ class ChatTemplate:
                 **chat.variables,
             )
         except (jinja2.TemplateError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError) as error:
-            raise RowError(f"the chat template failed: {error}", f"Correct this row, or {OTHER_TEMPLATE}.") from error
+            raise RowError(f"the chat template failed: {error}", f"Correct this row, or {TEMPLATE_ADVICE}.") from error
 
     def source(self, chat: Conversation) -> str:
         """Return the Jinja source. A tokenizer may have a separate one for chats with tools."""
@@ -235,7 +235,7 @@ class ChatTemplate:
     @cached_property
     def _call_stop(self) -> str:
         """The stop after a tool call, for a template without closing tokens."""
-        messages = [_user(_QUESTION), _calling(self._call_style)]
+        messages = [_user(_QUESTION), _tool_call_probe(self._call_style)]
         with_call = self._probe(*messages)
         with_result = self._probe(*messages, {"role": "tool", "content": _NEXT, "tool_call_id": _call_id(0, 0)})
         return (with_result.startswith(with_call) and self._opening_token(with_result[len(with_call) :])) or self._stop
@@ -244,7 +244,7 @@ class ChatTemplate:
     def _call_style(self) -> str:
         """The first format of a tool call that the template prints properly."""
         for style in ("object", "string", "flat"):
-            text = self._probe(_user(_QUESTION), _calling(style))
+            text = self._probe(_user(_QUESTION), _tool_call_probe(style))
             if _ANSWER in text and "{'key'" not in text:
                 return style
         return "object"
@@ -252,7 +252,7 @@ class ChatTemplate:
     @cached_property
     def _limits_call_ids(self) -> bool:
         """Whether the template rejects OpenAI's long call ids, as Mistral's do."""
-        calls = (_calling(self._call_style, each) for each in (_call_id(0, 0), "call_" + "x" * 24))
+        calls = (_tool_call_probe(self._call_style, each) for each in (_call_id(0, 0), "call_" + "x" * 24))
         short, long = (self._probe(_user(_QUESTION), call) for call in calls)
         return bool(short and not long)
 
@@ -278,7 +278,7 @@ class ChatTemplate:
             needs_id = self._limits_call_ids or ("id" not in call and "tool_call_id" in self.source(chat))
             identifier = _call_id(number, index) if needs_id and len(str(call.get("id"))) != 9 else call.get("id")
             links.append((call.get("id"), identifier, call["function"]["name"]))
-            calls.append(_spell_call(call["function"], identifier, self._call_style))
+            calls.append(_format_call(call["function"], identifier, self._call_style))
         if calls:
             message["tool_calls"] = calls
         return links
@@ -327,7 +327,7 @@ def template_error(cause: str) -> ConfigError:
         field="data.chat_template",
         found=cause,
         expected="'chatml', 'none', a Jinja file, or the folder or Hub name of a model with a chat template",
-        next_step=f"Correct the template, or {OTHER_TEMPLATE}.",
+        next_step=f"Correct the template, or {TEMPLATE_ADVICE}.",
     )
 
 
@@ -335,7 +335,7 @@ def _read_template(path: Path) -> str:
     try:
         if not path.is_file():
             raise template_error(f"{str(path)[:200]} is neither a known name nor a file")
-        if path.stat().st_size > TEMPLATE_BYTES:
+        if path.stat().st_size > MAX_TEMPLATE_BYTES:
             raise template_error(f"{str(path)[:200]} is larger than 1 MB")
         return path.read_text(encoding="utf-8-sig")
     except (OSError, ValueError) as error:
@@ -370,12 +370,12 @@ def _call_id(message: int, index: int) -> str:
     return f"c{message % 10**5:05}{index % 1000:03}"
 
 
-def _calling(style: str, identifier: str = _call_id(0, 0)) -> Message:
+def _tool_call_probe(style: str, identifier: str = _call_id(0, 0)) -> Message:
     function = {"name": _ANSWER, "arguments": {"key": "value"}}
-    return _assistant("") | {"tool_calls": [_spell_call(function, identifier, style)]}
+    return _assistant("") | {"tool_calls": [_format_call(function, identifier, style)]}
 
 
-def _spell_call(function: dict[str, Any], identifier: Any, style: str) -> dict[str, Any]:
+def _format_call(function: dict[str, Any], identifier: Any, style: str) -> dict[str, Any]:
     if style == "string" and not isinstance(function["arguments"], str):
         function = {**function, "arguments": json.dumps(function["arguments"], ensure_ascii=False)}
     call = function if style == "flat" else {"type": "function", "function": function}

@@ -33,18 +33,18 @@ from trainingkit.data.rows import Row
 from trainingkit.data.rows.row import RowError, text_size
 from trainingkit.data.splits import split_rows
 from trainingkit.data.text.streams import JoinedRows, TokenStream
-from trainingkit.tasks.pretrained import digest_of
+from trainingkit.tasks.pretrained import json_digest
 from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.sample_cache import CacheStats, DroppedRow, EncodedRow, SampleCache, cached_samples
 
 T = TypeVar("T")
 R = TypeVar("R")
 
-SERIAL_S = 1.0
+MAX_SERIAL_S = 1.0
 """Work that ends within this time never starts a worker."""
 MAX_WORKERS = 16
 """One process reads the rows and writes the results, and cannot keep more workers busy."""
-_inherited: list[Callable[[Any], Any]] = []
+_worker_function: list[Callable[[Any], Any]] = []
 """In a worker, the function that it applies."""
 
 Encode = Callable[[Sequence[Row]], Sequence[EncodedRow | DroppedRow]]
@@ -58,19 +58,19 @@ PROGRESS_EVERY_S = 3.0
 
 
 @dataclass(frozen=True, eq=False)
-class Selection:
+class CachedSplit:
     """The samples of a cache entry that belong to one split. `rows` holds their indices."""
 
     cache: SampleCache
     rows: np.ndarray
 
     @classmethod
-    def whole(cls, cache: SampleCache) -> Selection:
+    def whole(cls, cache: SampleCache) -> CachedSplit:
         """Select every sample."""
         return cls(cache, np.arange(cache.stats.samples))
 
     @classmethod
-    def of_rows(cls, cache: SampleCache, rows: np.ndarray) -> Selection:
+    def of_rows(cls, cache: SampleCache, rows: np.ndarray) -> CachedSplit:
         """Select all samples of these table rows, so that no conversation is in both splits."""
         return cls(cache, np.flatnonzero(np.isin(cache.rows_of(np.arange(cache.stats.samples)), rows)))
 
@@ -89,8 +89,8 @@ class Selection:
 class EncodedSplits:
     """The tokenized training and validation rows."""
 
-    train: Selection
-    validation: Selection
+    train: CachedSplit
+    validation: CachedSplit
 
     @property
     def stats(self) -> list[CacheStats]:
@@ -100,7 +100,7 @@ class EncodedSplits:
     @property
     def sha256(self) -> str:
         """A digest of the samples and of how they are split."""
-        return digest_of([[stats.sha256 for stats in self.stats], len(self.validation.rows)])
+        return json_digest([[stats.sha256 for stats in self.stats], len(self.validation.rows)])
 
     def counts(self) -> str:
         """Summarize how many rows were read, dropped and truncated."""
@@ -139,7 +139,7 @@ def encode_for_model(data: TaskInput, encode: Encode, *key: Any) -> EncodedSplit
     return encode_tables(data.files, share, checked, [data.model.cache_key(), data.seq_len, data.is_legacy, *key])
 
 
-def noting_outdated_rows(legacy: Encode, current: Encode | None) -> Encode:
+def flag_outdated_rows(legacy: Encode, current: Encode | None) -> Encode:
     """Return an encoder with the results of `legacy`, which flags the rows that `current` encodes differently."""
 
     def differs(row: Row, old: EncodedRow | DroppedRow) -> bool:
@@ -169,7 +169,7 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
 
     def cached(tables: Sequence[DataFile], field: str, min_rows: int) -> SampleCache:
         limit = files.max_rows if field == "data.path" else None
-        digest = digest_of([key, files_cache_key(tables), limit])
+        digest = json_digest([key, files_cache_key(tables), limit])
         cache = cached_samples(digest, lambda: _encode_rows(files, tables, limit, encode, field))
         if cache.stats.kept < min_rows:
             raise DataError(
@@ -185,9 +185,9 @@ def encode_tables(files: DatasetFiles, validation_share: float, encode: Encode, 
 
     if files.validation:
         caches = cached(files.train, "data.path", 1), cached(files.validation, "data.validation_path", 1)
-        return EncodedSplits(*map(Selection.whole, caches))
+        return EncodedSplits(*map(CachedSplit.whole, caches))
     cache = cached(files.train, "data.path", 2)
-    return EncodedSplits(*(Selection.of_rows(cache, rows) for rows in split_rows(cache.stats.kept, validation_share)))
+    return EncodedSplits(*(CachedSplit.of_rows(cache, rows) for rows in split_rows(cache.stats.kept, validation_share)))
 
 
 def check_vocabulary(results: Sequence[EncodedRow | DroppedRow], vocab_size: int) -> None:
@@ -235,7 +235,7 @@ def tokenize_truncated(tokenizer: Any, seq_len: int, **texts: list[str]) -> list
     return [EncodedRow({key: values[row] for key, values in encoded.items()}, cut) for row, cut in enumerate(too_long)]
 
 
-def tokenize_starts(tokenizer: Any, texts: list[str], seq_len: int) -> list[Any]:
+def tokenize_prefixes(tokenizer: Any, texts: list[str], seq_len: int) -> list[Any]:
     """Return a fast tokenizer's encodings without special tokens. Only a prefix of a long text is tokenized.
 
     That prefix has at least twice `seq_len` tokens, so that the cut does not affect those that are kept.
@@ -333,7 +333,7 @@ def _format_row_count(count: int) -> str:
 
 def map_in_order(function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
     """Yield `function(item)` for each item. Items and results must be picklable; the function need not be."""
-    remaining, due_s = iter(items), time.monotonic() + SERIAL_S
+    remaining, due_s = iter(items), time.monotonic() + MAX_SERIAL_S
     workers = 1 if multiprocessing.current_process().daemon else min(usable_cores(), MAX_WORKERS)
     for item in remaining:
         if workers > 1 and time.monotonic() >= due_s:
@@ -350,7 +350,7 @@ def _map_in_workers(function: Callable[[T], R], items: Iterable[T], workers: int
             warnings.filterwarnings("ignore", ".*multi-threaded.*fork", DeprecationWarning)
             pool.submit(int).result()
         for item in items:
-            pending.append(pool.submit(_apply_inherited, item))
+            pending.append(pool.submit(_call_in_worker, item))
             if len(pending) > 3 * workers:
                 yield pending.popleft().result()
         yield from (future.result() for future in pending)
@@ -366,7 +366,7 @@ def _map_in_workers(function: Callable[[T], R], items: Iterable[T], workers: int
 
 
 def _start_worker(function: Callable[[Any], Any]) -> None:
-    _inherited.append(function)
+    _worker_function.append(function)
     os.environ["TOKENIZERS_PARALLELISM"] = "false"
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -381,5 +381,5 @@ def _exit_with_parent() -> None:
     os._exit(1)
 
 
-def _apply_inherited(item: Any) -> Any:
-    return _inherited[-1](item)
+def _call_in_worker(item: Any) -> Any:
+    return _worker_function[-1](item)

@@ -16,8 +16,8 @@ from trainingkit.data.rows import table_format
 Labels = Literal["next", "same", "separate", "class"]
 """What the labels are: targets for the preceding position or the same one, a separate sequence, or one class."""
 
-SPAN_CHARS = 240
-SAMPLE_CHARS = 700
+MAX_SPAN_CHARS = 240
+MAX_SAMPLE_CHARS = 700
 NAMES_SHOWN = 10
 
 
@@ -59,7 +59,7 @@ def _sample_lines(tokenizer: Any, sample: Sample, label_names: Sequence[str], la
     counted[0] &= labels != "next"
     text, original = "", np.where(counted, targets, ids)
     for in_loss, group in groupby(range(len(ids)), key=lambda position: bool(counted[position])):
-        if len(text) > SAMPLE_CHARS:
+        if len(text) > MAX_SAMPLE_CHARS:
             text += " ..."
             break
         span = list(group)
@@ -71,7 +71,7 @@ def _sample_lines(tokenizer: Any, sample: Sample, label_names: Sequence[str], la
 
 def class_lines(inputs: str, label: str) -> tuple[str, ...]:
     """Show a classification sample."""
-    text = f"{inputs} -> [[{label[:SPAN_CHARS]}]]"
+    text = f"{inputs} -> [[{label[:MAX_SPAN_CHARS]}]]"
     return overview_line("sample", text), overview_line("loss", "on the class in [[ ]]")
 
 
@@ -79,4 +79,4 @@ def _decode(tokenizer: Any, ids: np.ndarray, after: Sequence[int] = ()) -> str:
     """Decode and shorten `ids`. Many tokenizers restore a leading space only if they see the preceding token."""
     before = tokenizer.decode(list(after), clean_up_tokenization_spaces=False) if after else ""
     text = tokenizer.decode([*after, *ids.tolist()], clean_up_tokenization_spaces=False).removeprefix(before)
-    return text if len(text) <= SPAN_CHARS else f"{text[: SPAN_CHARS // 2]} ... {text[-SPAN_CHARS // 2 :]}"
+    return text if len(text) <= MAX_SPAN_CHARS else f"{text[: MAX_SPAN_CHARS // 2]} ... {text[-MAX_SPAN_CHARS // 2 :]}"

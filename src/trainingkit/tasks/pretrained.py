@@ -139,7 +139,9 @@ class Pretrained:
     def tokenizer_sha256(self) -> str:
         """Return a digest of the vocabulary, special tokens and chat template that does not depend on file layout."""
         tokenizer = self.tokenizer
-        return digest_of([tokenizer.get_vocab(), self.special_affixes, tokenizer.eos_token_id, tokenizer.chat_template])
+        return json_digest(
+            [tokenizer.get_vocab(), self.special_affixes, tokenizer.eos_token_id, tokenizer.chat_template]
+        )
 
     def cache_key(self) -> str:
         """Return a key that changes whenever the same text might be tokenized differently."""
@@ -148,10 +150,10 @@ class Pretrained:
         files = hub.matching_files(self.tokenizer_folder, hub.PREPROCESSING_FILES)
         contents = [hashlib.sha256(path.read_bytes()).hexdigest() for path in files]
         tokens = [self.tokenizer.get_added_vocab(), self.tokenizer.special_tokens_map]
-        return digest_of([transformers.__version__, self.config.model_type, self.vocab_size, contents, tokens])
+        return json_digest([transformers.__version__, self.config.model_type, self.vocab_size, contents, tokens])
 
 
-def digest_of(value: Any) -> str:
+def json_digest(value: Any) -> str:
     """Return the SHA-256 of a value's JSON form."""
     return hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()
 

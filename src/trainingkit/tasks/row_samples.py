@@ -16,7 +16,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.data.contract import IGNORED, LOSS_MASKS, Corpus, Padding, Sample
 from trainingkit.data.dataset_files import DatasetFiles
 from trainingkit.data.rows import Row
-from trainingkit.tasks.encoding import EncodedSplits, Selection, encode_for_model
+from trainingkit.tasks.encoding import CachedSplit, EncodedSplits, encode_for_model
 from trainingkit.tasks.overview import Labels, format_line, overview_line
 from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.sample_cache import CLASS_KEY, DroppedRow, EncodedRow
@@ -29,7 +29,7 @@ MODEL_INPUTS = ("attention_mask", "token_type_ids", "position_ids")
 class RowSamples:
     """A source over cached rows. `class_ids` maps class names to labels, for classification."""
 
-    selection: Selection
+    selection: CachedSplit
     padding: Padding
     class_ids: Mapping[str, int]
 

@@ -25,7 +25,7 @@ from trainingkit.data.text.tables import text_columns
 from trainingkit.data.text.tokenizer import load_tokenizer
 from trainingkit.tasks import encoding
 from trainingkit.tasks.overview import overview_line
-from trainingkit.tasks.pretrained import digest_of
+from trainingkit.tasks.pretrained import json_digest
 from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.row_samples import table_info
 from trainingkit.tasks.sample_cache import DroppedRow, EncodedRow, cached_samples
@@ -104,7 +104,7 @@ def _encode_column(data: TaskInput, outdated: bool) -> tuple[encoding.EncodedSpl
         pairs = zip(texts, _tokenize(tokenizer, texts), strict=True)
         return [_text_row(text, ids + separator) if text else DroppedRow("no text") for text, ids in pairs]
 
-    legacy = encoding.noting_outdated_rows(partial(encode, keeps_special=True), None if outdated else encode)
+    legacy = encoding.flag_outdated_rows(partial(encode, keeps_special=True), None if outdated else encode)
     splits = encoding.encode_for_model(data, legacy if data.is_legacy else encode, "documents", columns, outdated)
     return splits, table_info(data.files, splits, "text", columns, data.seq_len)
 
@@ -134,7 +134,7 @@ def _encode_files(data: TaskInput) -> tuple[encoding.EncodedSplits, DataInfo]:
     return splits, dataclasses.replace(info, sha256=splits.sha256, overview=overview)
 
 
-def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> encoding.Selection:
+def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> encoding.CachedSplit:
     def encode() -> Iterator[EncodedRow]:
         tokenizer = data.model.tokenizer
         sizes = {"done": 0, "total": span_bytes(spans)}
@@ -155,7 +155,7 @@ def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> encoding.Selection:
 
     ranges = [(span.start, span.stop) for span in spans]
     key = [data.model.cache_key(), files_cache_key(span.file for span in spans), ranges]
-    return encoding.Selection.whole(cached_samples(digest_of(key), encode))
+    return encoding.CachedSplit.whole(cached_samples(json_digest(key), encode))
 
 
 def _open_token_folder(data: TaskInput, source: TokensData) -> Corpus:

@@ -143,7 +143,7 @@ def test_the_digest_sees_every_byte_of_small_data_and_names_and_sizes_of_large(m
     changed[41_234] ^= 1
     make({"b.txt": bytes(changed)})
     assert digest_files(find_files(str(folder))[0]) != plain
-    monkeypatch.setattr(digest, "FULL_UP_TO_BYTES", 1000)
+    monkeypatch.setattr(digest, "MAX_FULL_DIGEST_BYTES", 1000)
     monkeypatch.setattr(digest, "BLOCK_BYTES", 16)
     monkeypatch.setattr(digest, "SAMPLED_BLOCKS", 100)
     files = find_files(str(folder))[0]

@@ -152,5 +152,5 @@ def test_text_without_spaces_is_sampled_within_the_budget() -> None:
     assert sampler("plain words pass as they are", 0.1) == ["plain words pass as they are"]
     parts = [sampler("熊" * 200 + " end", step / 10) for step in range(1, 11)]
     words = [word for part in parts for word in part[1:]]
-    assert sum(len(word.encode()) for word in words) <= 1000 and max(map(len, words)) <= bpesample.LONGEST_WORD
+    assert sum(len(word.encode()) for word in words) <= 1000 and max(map(len, words)) <= bpesample.MAX_WORD_CHARS
     assert parts[-1][1:] and sampler.skipped_bytes >= 5000

@@ -112,11 +112,11 @@ def test_pieces_are_the_document_whatever_the_blocks(tmp_path_factory, content: 
     files, _ = find_files(str(path))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(documents, "BLOCK_BYTES", block)
-        patch.setattr(documents, "LONGEST_PIECE", cut)
+        patch.setattr(documents, "MAX_PIECE_CHARS", cut)
         got = list(read_pieces([documents.Span(files[0], 0, files[0].n_bytes)]))
     whole = (b"x" + content).decode(errors="surrogateescape")
     strays = sum("\udc80" <= char <= "\udcff" for char in whole)
-    assert "".join(piece.text for piece in got) == documents._STRAY_BYTE.sub("\ufffd", whole)
+    assert "".join(piece.text for piece in got) == documents._INVALID_BYTE.sub("\ufffd", whole)
     assert sum(piece.n_bytes for piece in got) == len(content) + 1
     assert sum(piece.replaced for piece in got) == strays
     assert [piece.last for piece in got] == [False] * (len(got) - 1) + [True]

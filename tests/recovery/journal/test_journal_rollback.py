@@ -13,7 +13,7 @@ from journal_files import RANKS, write
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import Snapshots, find
-from trainingkit.recovery.in_memory import folder_of_run, former_folders, restore_from_memory
+from trainingkit.recovery.in_memory import memory_folder, restore_from_memory, retired_memory_folders
 from trainingkit.recovery.journal import MARK, roll_back, slots, survey
 
 
@@ -85,16 +85,16 @@ def test_a_run_is_set_back_to_a_step_of_an_attempt_in_between(run: RunFolder, st
 def test_the_hosts_memory_does_not_bring_back_what_was_left(run: RunFolder) -> None:
     alone(run)
     with Snapshots(run.snapshots, keep=9) as snapshots:
-        memory = folder_of_run(run.snapshots)
+        memory = memory_folder(run.snapshots)
         state = {MARK: {"run": "r", "attempt": 2}}
         snapshots.save(40, {"model/a": torch.zeros(2)}, state, memory=memory, wait=True)
         assert survey(run).in_memory == (40,)
         done = roll_back(run, 33)
         assert "memory/step-00000040" in done.moved and done.aside is not None
         assert (done.aside / "memory" / "rank-0" / "step-00000040" / "manifest.json").is_file()
-        assert not memory.exists() and former_folders(run.snapshots) == [memory]
+        assert not memory.exists() and retired_memory_folders(run.snapshots) == [memory]
         memory.mkdir()  # what another host still has
-        now = folder_of_run(run.snapshots)
+        now = memory_folder(run.snapshots)
         assert now != memory and restore_from_memory(snapshots.target, now, frees_memory=True, former=[memory]) is None
         assert not memory.exists()
     newest = survey(run).newest
@@ -106,7 +106,7 @@ def test_a_full_disk_leaves_everything_as_it_was(run: RunFolder, monkeypatch: py
     """It has room for so many files: not for the segment, or for that and not for the snapshot in memory."""
     alone(run)
     with Snapshots(run.snapshots, keep=9) as snapshots:
-        memory = folder_of_run(run.snapshots)
+        memory = memory_folder(run.snapshots)
         snapshots.save(40, {"model/a": torch.zeros(2)}, {}, memory=memory, wait=True)
         before = {path: path.read_bytes() if path.is_file() else b"" for path in run.root.rglob("*")}
         copied: list[Path] = []

@@ -13,7 +13,7 @@ from ranks import Context, Fault, Pool, RankFailed
 from support.small_runs import config, digest, events, loss_fn, losses, open_rank, samples
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
-from trainingkit.recovery.in_memory import folder_of_run
+from trainingkit.recovery.in_memory import memory_folder
 from trainingkit.trainer.kit import Kit
 
 TOTAL = 9
@@ -48,7 +48,7 @@ def test_killed_and_resumed_from_memory(pool: Pool, tmp_path: Path, later: int) 
         pool.run(train, 2, str(tmp_path / "killed"), 2, faults=faults)
     run = RunFolder(tmp_path / "killed")
     assert newest_good(run.snapshots) == (None, [])
-    memory = folder_of_run(run.snapshots)
+    memory = memory_folder(run.snapshots)
     assert memory.is_dir()
     assert pool.run(train, 2, str(run.root), later) == straight
     told = [(step, text) for step, event, text in events(run.root) if event == "snapshot" and "memory" in text]

@@ -32,7 +32,7 @@ from trainingkit.data.images import pixels
 from trainingkit.data.splits import find_splits, split_by_name
 
 IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
-PHONE_SUFFIXES = {".heic", ".heif"}
+HEIF_SUFFIXES = {".heic", ".heif"}
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,7 @@ def open_folders(
         DataError: If there are no classes or images, a class occurs only in the validation split, or pillow is not
             installed.
     """
-    pixels.image_module()
+    pixels.import_pillow()
     files, notes = find_files(str(folder))
     image_files = [file for file in files if _is_in_class_folder(file)]
     skipped_notes = _skipped_file_notes(files)
@@ -236,7 +236,7 @@ def _skipped_file_notes(files: Sequence[DataFile]) -> tuple[str, ...]:
         return ()
     extensions = Counter(file.path.suffix.lower() or "without an extension" for file in others)
     kinds = ", ".join(f"{count} {extension}" for extension, count in extensions.most_common(5))
-    hint = " Save .heic photos as .jpg to train on them." if extensions.keys() & PHONE_SUFFIXES else ""
+    hint = " Save .heic photos as .jpg to train on them." if extensions.keys() & HEIF_SUFFIXES else ""
     return (f"{len(others)} files were skipped because they are not images in a class folder: {kinds}.{hint}",)
 
 
@@ -272,8 +272,8 @@ def _check_splits(folder: Path, train: list[LabeledImage], validation: list[Labe
 
 def _read_pixels(file: DataFile, channels: int, size: tuple[int, int] | None) -> np.ndarray:
     try:
-        with pixels.image_module().open(file.path) as picture:
-            return pixels.pixels_of(picture, channels, size=size)
+        with pixels.import_pillow().open(file.path) as picture:
+            return pixels.to_array(picture, channels, size=size)
     except (OSError, SyntaxError, ValueError) as error:
         raise _bad_image_error(file, f"{type(error).__name__}: {error}", "an image that pillow can read") from error
 

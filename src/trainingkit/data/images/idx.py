@@ -67,7 +67,7 @@ def find_idx(folder: Path, stem: str) -> Path | None:
     return matches[0] if len({path.name.removesuffix(".gz") for path in matches}) == 1 else None
 
 
-def idx_folder(folder: Path) -> Path | None:
+def find_idx_folder(folder: Path) -> Path | None:
     """Return the folder with the training images: `folder`, or a unique one up to two levels below it."""
     for pattern in ("", "*/", "*/*/"):
         candidates = [folder] if not pattern else sorted(each for each in folder.glob(pattern) if each.is_dir())

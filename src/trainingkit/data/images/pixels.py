@@ -23,7 +23,7 @@ from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import cache_folder, write_atomic
 
 ORIENTATION_TAG = 0x0112
-SIDEWAYS = (5, 6, 7, 8)
+TRANSPOSED_ORIENTATIONS = (5, 6, 7, 8)
 """EXIF orientations that exchange height and width."""
 
 Opener = Callable[[], IO[bytes]]
@@ -84,7 +84,7 @@ def _has_more_than_8_bits(picture: Any) -> bool:
     return picture.mode[0] in "IF"
 
 
-def pixels_of(picture: Any, channels: int, *, size: tuple[int, int] | None = None) -> np.ndarray:
+def to_array(picture: Any, channels: int, *, size: tuple[int, int] | None = None) -> np.ndarray:
     """Apply the EXIF orientation and return uint8 pixels: [H, W] for one channel, [H, W, 3] for three.
 
     Args:
@@ -103,7 +103,7 @@ def pixels_of(picture: Any, channels: int, *, size: tuple[int, int] | None = Non
     return np.asarray(converted if size is None else converted.resize((size[1], size[0])))
 
 
-def image_module() -> Any:
+def import_pillow() -> Any:
     """Import and return `PIL.Image`.
 
     Raises:
@@ -145,7 +145,7 @@ def scan_headers(openers: Sequence[Opener], key: str, total_bytes: int) -> list[
         stored = [ImageHeader(*row) for row in json.loads(path.read_text(encoding="utf-8"))]
         if len(stored) == len(openers):
             return stored
-    image_module().init()
+    import_pillow().init()
     decode = total_bytes <= FULL_DECODE_MAX_BYTES
     with ThreadPoolExecutor(min(16, 4 * (os.cpu_count() or 1))) as threads:
         scanned = list(threads.map(lambda opener: read_header(opener, decode=decode), openers))
@@ -157,11 +157,11 @@ def scan_headers(openers: Sequence[Opener], key: str, total_bytes: int) -> list[
 
 def read_header(opener: Opener, *, decode: bool) -> ImageHeader:
     """Read an image's header. Decode it fully if `decode` is set or the file seems truncated."""
-    image = image_module()
+    image = import_pillow()
     try:
         with opener() as handle, image.open(handle) as picture:
             width, height = picture.size
-            if "exif" in picture.info and picture.getexif().get(ORIENTATION_TAG, 1) in SIDEWAYS:
+            if "exif" in picture.info and picture.getexif().get(ORIENTATION_TAG, 1) in TRANSPOSED_ORIENTATIONS:
                 width, height = height, width
             if _has_more_than_8_bits(picture):
                 return ImageHeader(problem="more than 8 bits per channel; scale it to 8 bits")

@@ -14,16 +14,16 @@ from trainingkit.data.contract import LOSS_MASKS, Corpus
 from trainingkit.data.files import DataFile, files_cache_key, sampled_digest_notes, total_bytes
 from trainingkit.data.hf_dataset import (
     DatasetSplit,
-    HubImages,
+    TableImages,
     arrow_files,
     column_stream,
-    open_saved,
+    open_splits,
     require_column,
     row_lengths,
     typed_column,
     usable_images,
 )
-from trainingkit.data.images.pixels import Normalizer, image_module
+from trainingkit.data.images.pixels import Normalizer, import_pillow
 from trainingkit.data.registry import SOURCES, HubDatasetSection
 from trainingkit.data.text.streams import FILE_SEPARATOR, TokenStream, byte_corpus_info, language_corpus, language_info
 
@@ -74,7 +74,7 @@ class HfData(HubDatasetSection):
                 expected="exactly one of " + ", ".join(readers),
                 next_step='Add one, for example text_column = "text".',
             )
-        train, validation, notes = open_saved(self.local_path(), self.validation_share, self.local_validation_path())
+        train, validation, notes = open_splits(self.local_path(), self.validation_share, self.local_validation_path())
         files, held_out = self._data_files()
         name = f"data set {Path(self.path).name}"
         read = readers[columns_set[0]]
@@ -83,7 +83,7 @@ class HfData(HubDatasetSection):
     def has_loss_masks(self) -> bool:
         """Return whether the token rows have labels or padding, which packing them end to end would lose."""
         assert self.input_ids_column is not None
-        train, _, _ = open_saved(self.local_path(), self.validation_share)
+        train, _, _ = open_splits(self.local_path(), self.validation_share)
         typed_column(train, self.input_ids_column, "data.input_ids_column", _is_ids, "lists of integers")
         table = train.table.data
         lists = {name: table.column(name) for name in table.column_names if _is_ids(table.column(name).type)}
@@ -122,7 +122,7 @@ class HfData(HubDatasetSection):
 
     def _open_images(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.image_column is not None
-        image_module()
+        import_pillow()
         for part in splits:
             require_column(part, self.image_column, "data.image_column")
         labels = [
@@ -141,7 +141,7 @@ class HfData(HubDatasetSection):
         size, key = total_bytes(files), files_cache_key(files)  # a large dataset's digest can miss changes
         parts, common, warnings = usable_images(splits, self.image_column, labels, key, size, self.image_size)
         normalizer = Normalizer(self.mean, self.std, common.shape[0])
-        images = [HubImages(part, self.image_column, self.label_column, common, normalizer) for part in parts]
+        images = [TableImages(part, self.image_column, self.label_column, common, normalizer) for part in parts]
         classes = max(_max_value(each) for each in labels) + 1
         names = getattr(splits[0].table.features[self.label_column], "names", ())
         info = DataInfo(

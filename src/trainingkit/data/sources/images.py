@@ -12,10 +12,10 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import missing_path_error
 from trainingkit.data.images.folders import open_folders
-from trainingkit.data.images.idx import idx_folder, open_idx
+from trainingkit.data.images.idx import find_idx_folder, open_idx
 from trainingkit.data.registry import SOURCES, FileSection
 
-EXPECTED = "train-images-idx3-ubyte[.gz] and its labels, or one folder of images per class"
+EXPECTED_LAYOUT = "train-images-idx3-ubyte[.gz] and its labels, or one folder of images per class"
 
 
 @SOURCES.register("images")
@@ -43,15 +43,15 @@ class ImagesData(FileSection):
         """
         folder = Path(self.path).expanduser()
         if not folder.is_dir():
-            raise missing_path_error(self.path, "data.path", EXPECTED)
+            raise missing_path_error(self.path, "data.path", EXPECTED_LAYOUT)
         held_out = Path(self.validation_path).expanduser() if self.validation_path else None
         if held_out is not None and not held_out.is_dir():
-            raise missing_path_error(str(held_out), "data.validation_path", EXPECTED)
-        idx = idx_folder(folder)
+            raise missing_path_error(str(held_out), "data.validation_path", EXPECTED_LAYOUT)
+        idx = find_idx_folder(folder)
         if idx is not None:
             self._refuse_for_idx()
             return open_idx(
-                idx, self.mean, self.std, self.validation_share, held_out and (idx_folder(held_out) or held_out)
+                idx, self.mean, self.std, self.validation_share, held_out and (find_idx_folder(held_out) or held_out)
             )
         size, share = self.image_size, self.validation_share
         return open_folders(

@@ -20,7 +20,7 @@ from trainingkit.core.pyref import load_ref
 from trainingkit.data.contract import Corpus, Source
 from trainingkit.data.registry import SOURCES, DataSection
 
-EXPECTED = "a Corpus, or a pair (train, validation) of Sources, lists of dicts or map-style Datasets of dicts"
+EXPECTED_RESULT = "a Corpus, or a pair (train, validation) of Sources, lists of dicts or map-style Datasets of dicts"
 DIGEST_NOTE = (
     "sha256 covers the reference, its arguments, the lengths and the samples' names and dtypes, not the content."
 )
@@ -53,7 +53,7 @@ class PythonData(DataSection):
                 f"{self.ref} did not return data.",
                 field="data.ref",
                 found=type(result).__name__ + length,
-                expected=EXPECTED,
+                expected=EXPECTED_RESULT,
                 next_step="Return two collections whose items are dicts of arrays or tensors.",
             )
         train, validation = _as_source(result[0], "train"), _as_source(result[1], "validation")
@@ -90,7 +90,7 @@ class PythonData(DataSection):
                 f"The data function raised {type(error).__name__}: {error}",
                 field="data.ref",
                 found=f"{self.ref} called with {self.args}",
-                expected=EXPECTED,
+                expected=EXPECTED_RESULT,
                 next_step="Call it directly to see the full traceback.",
             ) from error
 

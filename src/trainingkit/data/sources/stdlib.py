@@ -21,7 +21,7 @@ from trainingkit.data.text.streams import FILE_SEPARATOR, ArrayStream, byte_corp
 
 EXCLUDED_FOLDERS = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
 EXCLUDED_PREFIXES = ("_sysconfigdata", "config-")
-NOTE = (
+EXCLUSION_NOTE = (
     "Tests, installed packages and files made for one machine (_sysconfigdata*, config-*) are left out, "
     "so that installs of one version agree."
 )
@@ -55,7 +55,7 @@ class StdlibData(DataSection):
         files = stdlib_files(Path(sysconfig.get_path("stdlib")))
         train, validation = split_by_name(whole_files(files), [file.name for file in files], self.validation_share)
         name = f"Python {platform.python_version()} standard library source"
-        return train, validation, byte_corpus_info(name, digest_files(files), "PSF-2.0", (NOTE,))
+        return train, validation, byte_corpus_info(name, digest_files(files), "PSF-2.0", (EXCLUSION_NOTE,))
 
 
 def stdlib_files(root: Path) -> list[DataFile]:

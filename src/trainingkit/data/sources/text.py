@@ -12,7 +12,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, find_files, sampled_digest_notes, without_files
 from trainingkit.data.registry import SOURCES, FileSection
-from trainingkit.data.splits import FILES_FOR_SPLIT, split_by_name
+from trainingkit.data.splits import MIN_FILES_TO_SPLIT, split_by_name
 from trainingkit.data.text.conversion import text_files
 from trainingkit.data.text.documents import Span, split_documents, whole_files
 from trainingkit.data.text.streams import (
@@ -94,7 +94,7 @@ class TextData(FileSection):
 
 
 def _splits(files: list[DataFile], share: float) -> tuple[TokenStream, TokenStream]:
-    if len(files) >= FILES_FOR_SPLIT:
+    if len(files) >= MIN_FILES_TO_SPLIT:
         train, validation = split_by_name(files, [file.name for file in files], share)
         return MappedFiles(train, separator=FILE_SEPARATOR), MappedFiles(validation, separator=FILE_SEPARATOR)
     stream = MappedFiles(files, separator=FILE_SEPARATOR)

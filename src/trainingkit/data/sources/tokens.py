@@ -15,10 +15,10 @@ from trainingkit.data.files import DataFile
 from trainingkit.data.registry import SOURCES, FileSection
 from trainingkit.data.text.streams import MappedFiles, language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
-from trainingkit.data.text.token_folder import MANIFEST_NAME, FileSum, TokenManifest, read_manifest
+from trainingkit.data.text.token_folder import MANIFEST_NAME, FileChecksum, TokenManifest, read_manifest
 from trainingkit.data.text.tokenizer import load_tokenizer
 
-CRC_UP_TO_BYTES = 256 * 10**6
+MAX_AUTO_CRC_BYTES = 256 * 10**6
 
 
 @SOURCES.register("tokens")
@@ -64,7 +64,7 @@ class TokensData(FileSection):
     def _read(self, path: str) -> tuple[TokenManifest, list[DataFile], list[DataFile]]:
         folder = Path(path).expanduser()
         manifest = read_manifest(folder)
-        is_small = sum(each.n_bytes for each in manifest.all_files()) <= CRC_UP_TO_BYTES
+        is_small = sum(each.n_bytes for each in manifest.all_files()) <= MAX_AUTO_CRC_BYTES
         for each in manifest.all_files():
             _check_file(folder / each.file, each, self.verify == "full" or (self.verify == "auto" and is_small))
         train, validation = (
@@ -94,7 +94,7 @@ class TokensData(FileSection):
         return {"path": str(folder / "tokens"), "seq_len": 16}
 
 
-def _check_file(path: Path, expected: FileSum, with_crc: bool) -> None:
+def _check_file(path: Path, expected: FileChecksum, with_crc: bool) -> None:
     size = path.stat().st_size if path.is_file() else None
     if size is None:
         raise _damaged_error(f"{path} is missing", expected)
@@ -104,7 +104,7 @@ def _check_file(path: Path, expected: FileSum, with_crc: bool) -> None:
         raise _damaged_error(f"{path} has CRC-32 {crc:08x}", expected)
 
 
-def _damaged_error(found: str, expected: FileSum) -> DataError:
+def _damaged_error(found: str, expected: FileChecksum) -> DataError:
     return DataError(
         "The token folder is damaged.",
         field="data.path",

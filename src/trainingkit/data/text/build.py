@@ -16,19 +16,19 @@ from trainingkit.core.units import format_bytes
 from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
 from trainingkit.data.text.conversion import text_files
 from trainingkit.data.text.documents import Span, read_pieces, span_bytes, split_documents, tokenize_spans
-from trainingkit.data.text.token_folder import DTYPES, MANIFEST_NAME, FileSum, ShardWriter, Split, TokenManifest
+from trainingkit.data.text.token_folder import DTYPES, MANIFEST_NAME, FileChecksum, ShardWriter, Split, TokenManifest
 from trainingkit.data.text.tokenizer import (
     BpeSampler,
+    find_separator,
     load_tokenizer,
     save_tokenizer,
-    separator_of,
     train_bpe,
     unknown_token_id,
     vocabulary_size,
 )
 
 UINT16_IDS = 1 << 16
-NOTABLE_SHARE = 0.01
+WARNING_FRACTION = 0.01
 """Fraction of invalid bytes or unknown tokens above which the likely cause is reported."""
 
 Progress = Callable[[str, int, int], None]
@@ -127,7 +127,7 @@ def _build(
             notes = (*notes, f"Tokenizer: {options.tokenizer} at revision {resolved.commit}.")
     else:
         tokenizer, training_notes = _train_tokenizer(train, options, progress)
-    separator, separator_id = separator_of(tokenizer, origin, options.separator)
+    separator, separator_id = find_separator(tokenizer, origin, options.separator)
     vocab_size = vocabulary_size(tokenizer)
     dtype = "uint16" if vocab_size <= UINT16_IDS else "uint32"
     tokenizer_files = save_tokenizer(tokenizer, origin, separator, output / "tokenizer")
@@ -144,7 +144,8 @@ def _build(
         source_sha256=digest_files(files),
         notes=(*notes, *sampled_digest_notes(files), *training_notes, *writer.notes()),
         tokenizer=tuple(
-            FileSum(file=f"tokenizer/{p.name}", n_bytes=p.stat().st_size, crc32=crc32_of(p)) for p in tokenizer_files
+            FileChecksum(file=f"tokenizer/{p.name}", n_bytes=p.stat().st_size, crc32=crc32_of(p))
+            for p in tokenizer_files
         ),
         train=splits["train"],
         validation=splits["validation"],
@@ -189,10 +190,10 @@ class _SplitWriter:
         """Describe any invalid bytes and unknown tokens."""
         notes: list[str] = []
         if self._replaced:
-            is_notable = self._replaced > NOTABLE_SHARE * self._done_bytes
+            is_notable = self._replaced > WARNING_FRACTION * self._done_bytes
             cause = f" ({self._replaced / self._done_bytes:.0%} of all: save the files as UTF-8)" if is_notable else ""
             notes.append(f"{self._replaced} bytes of invalid UTF-8 became U+FFFD{cause}.")
-        if self._unknown > NOTABLE_SHARE * self._tokens:
+        if self._unknown > WARNING_FRACTION * self._tokens:
             share = self._unknown / self._tokens
             notes.append(
                 f"{share:.0%} of the tokens are unknown to this tokenizer: it was made for other text. "

@@ -15,16 +15,16 @@ from itertools import islice
 
 from trainingkit.core.errors import DataError
 from trainingkit.data.files import DataFile, total_bytes
-from trainingkit.data.splits import FILES_FOR_SPLIT, split_by_name
+from trainingkit.data.splits import MIN_FILES_TO_SPLIT, split_by_name
 
 BLOCK_BYTES = 1 << 18
-LONGEST_PIECE = 1 << 18
+MAX_PIECE_CHARS = 1 << 18
 PIECES_PER_BATCH = 8
 """The tokenizer works on the pieces of a batch in parallel."""
 
 Tokenize = Callable[[list[str]], Iterable[list[int]]]
 """Returns the token ids of each text, without special tokens."""
-_STRAY_BYTE = re.compile("[\udc80-\udcff]")
+_INVALID_BYTE = re.compile("[\udc80-\udcff]")
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ def whole_files(files: Sequence[DataFile]) -> list[Span]:
 
 def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span], list[Span]]:
     """Split into training and validation spans: by file with 20 or more files, else at a line near the end."""
-    if len(files) >= FILES_FOR_SPLIT:
+    if len(files) >= MIN_FILES_TO_SPLIT:
         return split_by_name(whole_files(files), [file.name for file in files], share)
     border = total_bytes(files) - round(total_bytes(files) * share)
     train: list[Span] = []
@@ -116,7 +116,7 @@ def _span_pieces(span: Span) -> Iterator[Piece]:
     carry, bytes_read, replaced = "", 0, 0
     for decoded, n_bytes, invalid_bytes in _decode_blocks(span):
         carry, bytes_read, replaced = carry + decoded, bytes_read + n_bytes, replaced + invalid_bytes
-        cut = carry.rfind("\n") + 1 or (len(carry) if len(carry) >= LONGEST_PIECE else 0)
+        cut = carry.rfind("\n") + 1 or (len(carry) if len(carry) >= MAX_PIECE_CHARS else 0)
         if cut:
             yield Piece(carry[:cut], bytes_read, replaced, last=False)
             carry, bytes_read, replaced = carry[cut:], 0, 0
@@ -135,7 +135,7 @@ def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
                 if not block:
                     raise OSError(0, f"it ends {remaining} bytes early")
                 remaining -= len(block)
-                text, invalid_bytes = _STRAY_BYTE.subn("\ufffd", decoder.decode(block, final=not remaining))
+                text, invalid_bytes = _INVALID_BYTE.subn("\ufffd", decoder.decode(block, final=not remaining))
                 yield text, len(block), invalid_bytes
     except OSError as error:
         raise DataError(

@@ -18,7 +18,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile
 
-OPEN_MAPS = 64
+MAX_OPEN_MAPS = 64
 
 BYTE_VOCAB = 256
 FILE_SEPARATOR = 0
@@ -110,7 +110,7 @@ class MappedFiles:
         self._separator = separator
         self._counts = np.array([file.n_bytes // self._dtype.itemsize for file in files], dtype=np.int64)
         self._ends = np.cumsum(self._counts + (separator is not None))
-        self._map = lru_cache(maxsize=OPEN_MAPS)(self._open)
+        self._map = lru_cache(maxsize=MAX_OPEN_MAPS)(self._open)
 
     def __len__(self) -> int:
         return int(self._ends[-1]) if len(self._ends) else 0

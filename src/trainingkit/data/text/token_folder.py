@@ -28,7 +28,7 @@ DTYPES = {"uint16": "<u2", "uint32": "<u4"}
 """The shards' dtypes with their byte order."""
 
 
-class FileSum(Section):
+class FileChecksum(Section):
     """One file: its name in the folder, size and CRC-32."""
 
     file: str = Field(pattern=r"^(tokenizer/)?[A-Za-z0-9_][A-Za-z0-9_.-]*$")
@@ -42,7 +42,7 @@ class Split(Section):
     tokens: int = Field(ge=0)
     text_bytes: int = Field(ge=0, description="bytes of text behind the tokens")
     documents: int = Field(ge=0)
-    shards: tuple[FileSum, ...]
+    shards: tuple[FileChecksum, ...]
 
 
 class TokenManifest(Section):
@@ -56,7 +56,7 @@ class TokenManifest(Section):
     separator_id: int = Field(ge=0, description="the token after each document")
     source_sha256: str
     notes: tuple[str, ...] = ()
-    tokenizer: tuple[FileSum, ...]
+    tokenizer: tuple[FileChecksum, ...]
     train: Split
     validation: Split
 
@@ -65,7 +65,7 @@ class TokenManifest(Section):
         """The dtype with its byte order."""
         return DTYPES[self.dtype]
 
-    def all_files(self) -> tuple[FileSum, ...]:
+    def all_files(self) -> tuple[FileChecksum, ...]:
         """Return every file of the folder except the manifest."""
         return (*self.tokenizer, *self.train.shards, *self.validation.shards)
 
@@ -119,7 +119,7 @@ class ShardWriter:
         self._split = split
         self._dtype = np.dtype(dtype)
         self._max_shard_tokens = max(shard_bytes // self._dtype.itemsize, 1)
-        self._finished_shards: list[FileSum] = []
+        self._finished_shards: list[FileChecksum] = []
         self._handle: IO[bytes] | None = None
         self._tokens_in_shard = 0
         self._crc = 0
@@ -143,7 +143,7 @@ class ShardWriter:
             if self._tokens_in_shard == self._max_shard_tokens:
                 self._finish_shard()
 
-    def close(self) -> tuple[FileSum, ...]:
+    def close(self) -> tuple[FileChecksum, ...]:
         """Finish the last shard, and return the size and checksum of every shard."""
         self._finish_shard()
         return tuple(self._finished_shards)
@@ -168,5 +168,5 @@ class ShardWriter:
         self._handle.close()
         self._handle = None
         n_bytes = self._tokens_in_shard * self._dtype.itemsize
-        self._finished_shards.append(FileSum(file=self._name(), n_bytes=n_bytes, crc32=self._crc))
+        self._finished_shards.append(FileChecksum(file=self._name(), n_bytes=n_bytes, crc32=self._crc))
         self._tokens_in_shard = 0

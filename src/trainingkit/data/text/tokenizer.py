@@ -23,17 +23,17 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.textfile import LFS_REMEDY, is_lfs_pointer_file
 
 SEPARATOR = "<|endoftext|>"
-SMALLEST_BPE = 257
-VOCAB = "vocab.json"
-WORDS = "vocab.txt"
-SENTENCEPIECE = "tokenizer.model"
+MIN_BPE_VOCAB = 257
+VOCAB_FILE = "vocab.json"
+WORDPIECE_FILE = "vocab.txt"
+SENTENCEPIECE_FILE = "tokenizer.model"
 KNOWN_SEPARATORS = (SEPARATOR, "</s>", "<|end_of_text|>", "<eos>", "[SEP]")
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
 
-SPACELESS_BYTES = 2 * 10**6
+MAX_SPACELESS_BYTES = 2 * 10**6
 """The maximum number of bytes without spaces that the tokenizer is trained on."""
-LONGEST_WORD = 32
-_SPACELESS = re.compile(rf"\S{{{LONGEST_WORD + 1},}}")
+MAX_WORD_CHARS = 32
+_SPACELESS = re.compile(rf"\S{{{MAX_WORD_CHARS + 1},}}")
 
 
 def load_tokenizer(path: Path) -> Any:
@@ -47,11 +47,15 @@ def load_tokenizer(path: Path) -> Any:
     """
     folder = tokenizer_folder(path)
     try:
-        is_json_file = path.is_file() and path.suffix == ".json" and path.name != VOCAB
+        is_json_file = path.is_file() and path.suffix == ".json" and path.name != VOCAB_FILE
         json_path = path if is_json_file else folder / "tokenizer.json"
-        readers = {json_path: _from_json, folder / VOCAB: _from_vocabulary, folder / WORDS: _from_wordpiece_vocab}
+        readers = {
+            json_path: _from_json,
+            folder / VOCAB_FILE: _from_vocabulary,
+            folder / WORDPIECE_FILE: _from_wordpiece_vocab,
+        }
         existing = next((file for file in readers if file.is_file()), json_path)
-        if not existing.is_file() and (folder / SENTENCEPIECE).is_file():
+        if not existing.is_file() and (folder / SENTENCEPIECE_FILE).is_file():
             raise _sentencepiece_error(folder)
         tokenizer = readers[existing](existing)
     except DataError:
@@ -85,14 +89,14 @@ def _from_wordpiece_vocab(path: Path) -> Any:
     from tokenizers.implementations.bert_wordpiece import BertWordPieceTokenizer
 
     words = path.read_text(encoding="utf-8-sig").splitlines()
-    is_uncased = _config_of(path.parent).get("do_lower_case")
+    is_uncased = _read_config(path.parent).get("do_lower_case")
     if not isinstance(is_uncased, bool):
         is_uncased = all(word == word.lower() for word in words if not word.startswith("["))
     vocabulary = {word: number for number, word in enumerate(words)}
     return plain_tokenizer(BertWordPieceTokenizer(vocab=vocabulary, lowercase=is_uncased))
 
 
-def _config_of(folder: Path) -> dict[str, Any]:
+def _read_config(folder: Path) -> dict[str, Any]:
     path = folder / TOKENIZER_FILES[1]
     try:
         config = json.loads(path.read_text(encoding="utf-8-sig"))
@@ -107,7 +111,7 @@ def _sentencepiece_error(folder: Path) -> DataError:
     return DataError(
         "This tokenizer is a SentencePiece model, which has to be converted first.",
         field="--tokenizer",
-        found=str(folder / SENTENCEPIECE),
+        found=str(folder / SENTENCEPIECE_FILE),
         expected="a tokenizer.json beside it",
         next_step=f'Run: pip install sentencepiece protobuf; python -c "{code}"; then use --tokenizer tokenizer.',
     )
@@ -118,13 +122,13 @@ def _from_vocabulary(path: Path) -> Any:
     from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
     folder = path.parent
-    vocabulary = json.loads((folder / VOCAB).read_text(encoding="utf-8-sig"))
+    vocabulary = json.loads((folder / VOCAB_FILE).read_text(encoding="utf-8-sig"))
     lines = (folder / "merges.txt").read_text(encoding="utf-8-sig").splitlines()
     pairs = [tuple(line.split(" ")) for line in lines if line.strip() and not line.startswith("#version")]
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=pairs))  # pyright: ignore
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)  # pyright: ignore
     tokenizer.decoder = decoders.ByteLevel()  # pyright: ignore
-    special = [name for name in vocabulary if name in KNOWN_SEPARATORS or name in _eos_of(folder)]
+    special = [name for name in vocabulary if name in KNOWN_SEPARATORS or name in _declared_eos(folder)]
     tokenizer.add_special_tokens([AddedToken(name, special=True) for name in special])
     return tokenizer
 
@@ -141,12 +145,12 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> An
     """
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
-    if vocab_size < SMALLEST_BPE:
+    if vocab_size < MIN_BPE_VOCAB:
         raise ConfigError(
             "The vocabulary is too small.",
             field="--train-bpe",
             found=vocab_size,
-            expected=f"at least {SMALLEST_BPE}: 256 bytes and the separator",
+            expected=f"at least {MIN_BPE_VOCAB}: 256 bytes and the separator",
             next_step="Try --train-bpe 8192.",
         )
     tokenizer = Tokenizer(models.BPE())
@@ -162,13 +166,13 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> An
     return tokenizer
 
 
-def separator_of(tokenizer: Any, folder: Path | None, requested: str | None) -> tuple[str, int]:
+def find_separator(tokenizer: Any, folder: Path | None, requested: str | None) -> tuple[str, int]:
     """Return the text and id of the document separator: `requested`, else the EOS token, else a common one.
 
     Raises:
         ConfigError: If `requested` is not in the vocabulary, or no default separator is found.
     """
-    names = [requested] if requested is not None else [*_eos_of(folder), *KNOWN_SEPARATORS]
+    names = [requested] if requested is not None else [*_declared_eos(folder), *KNOWN_SEPARATORS]
     for name in names:
         if (token_id := tokenizer.token_to_id(name)) is not None:
             return name, token_id
@@ -216,12 +220,12 @@ def save_tokenizer(tokenizer: Any, origin: Path | None, separator: str, folder: 
 def _tokenizer_json(tokenizer: Any, origin: Path) -> bytes:
     """Return the original tokenizer.json without a BOM, or serialize the tokenizer if there is no such file."""
     json_path = origin if origin.is_file() else origin / "tokenizer.json"
-    if json_path.is_file() and json_path.suffix == ".json" and json_path.name != VOCAB:
+    if json_path.is_file() and json_path.suffix == ".json" and json_path.name != VOCAB_FILE:
         return json_path.read_bytes().removeprefix(codecs.BOM_UTF8)
     return tokenizer.to_str(pretty=True).encode()
 
 
-def _eos_of(folder: Path | None) -> list[str]:
+def _declared_eos(folder: Path | None) -> list[str]:
     """Return a list with the EOS token that a tokenizer folder declares, or an empty list."""
     paths = [tokenizer_folder(folder) / name for name in TOKENIZER_FILES[1:]] if folder else []
     for path in filter(Path.is_file, paths):
@@ -242,7 +246,7 @@ class BpeSampler:
         skipped_bytes: The number of bytes skipped so far.
     """
 
-    def __init__(self, budget: int = SPACELESS_BYTES) -> None:
+    def __init__(self, budget: int = MAX_SPACELESS_BYTES) -> None:
         self._budget = budget
         self._used = 0
         self.skipped_bytes = 0
@@ -262,4 +266,4 @@ class BpeSampler:
             used = len(sampled.encode("utf-8", "replace"))
             self._used += used
             self.skipped_bytes += size - used
-            yield from (sampled[i : i + LONGEST_WORD] for i in range(0, len(sampled), LONGEST_WORD))
+            yield from (sampled[i : i + MAX_WORD_CHARS] for i in range(0, len(sampled), MAX_WORD_CHARS))

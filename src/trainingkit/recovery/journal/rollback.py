@@ -23,7 +23,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.files import fsync_folder, write_atomic
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import layout
-from trainingkit.recovery.in_memory import folder_of_run, retire_memory_id
+from trainingkit.recovery.in_memory import memory_folder, retire_memory_id
 from trainingkit.recovery.journal.coverage import Base, check_reaches
 from trainingkit.recovery.journal.segments import Scan
 from trainingkit.recovery.journal.steps import Step
@@ -123,14 +123,14 @@ def _discard_after(
             if end:
                 _copy(scan.slot.path, _aside_folder(scan, aside) / scan.slot.path.name)
         if contents.in_memory:
-            _copy(folder_of_run(run.snapshots), aside / MEMORY)
+            _copy(memory_folder(run.snapshots), aside / MEMORY)
     ready()
     with _as_checkpoint_error(aside, "The rollback is incomplete, but no file is lost. Repair the disk"):
         moved = [_discard_segment(scan, end, aside) for scan, end in segments]
         for entry in layout.list_snapshot_folders(run.snapshots):
             if entry.step > point.snapshot_step:
                 moved.append(_move(entry.path, aside / "snapshots"))
-        memory = folder_of_run(run.snapshots) if contents.in_memory else None
+        memory = memory_folder(run.snapshots) if contents.in_memory else None
         retire_memory_id(run.snapshots)
         if memory is not None:
             shutil.rmtree(memory)  # this host's part was copied above

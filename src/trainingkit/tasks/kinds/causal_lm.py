@@ -12,7 +12,7 @@ from trainingkit.data.dataset_files import cell
 from trainingkit.data.rows import Row
 from trainingkit.data.text.tables import UnclearColumn
 from trainingkit.tasks.chat_template import ChatTemplate
-from trainingkit.tasks.encoding import CHARS_PER_TOKEN, encode_for_model, text_of, tokenize_starts, valid_unicode
+from trainingkit.tasks.encoding import CHARS_PER_TOKEN, encode_for_model, text_of, tokenize_prefixes, valid_unicode
 from trainingkit.tasks.overview import with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, choose_task, write_example
 from trainingkit.tasks.row_samples import pretokenized_corpus, task_corpus
@@ -100,7 +100,7 @@ def _row_corpus(data: TaskInput) -> Corpus:
 
     def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         texts = [valid_unicode(text_of(row, *columns)) for row in rows]
-        return list(map(encode_text, texts, (each.ids for each in tokenize_starts(tokenizer, texts, data.seq_len))))
+        return list(map(encode_text, texts, (each.ids for each in tokenize_prefixes(tokenizer, texts, data.seq_len))))
 
     corpus = task_corpus(data, encode_for_model(data, encode, "formatted", columns), "preformatted text", columns)
     return corpus.with_warnings(

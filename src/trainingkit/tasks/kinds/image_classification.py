@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from trainingkit.data.contract import Corpus, Sample
-from trainingkit.data.images.pixels import image_module
+from trainingkit.data.images.pixels import import_pillow
 from trainingkit.tasks.overview import class_lines, name_list, overview_line
-from trainingkit.tasks.pretrained import digest_of
+from trainingkit.tasks.pretrained import json_digest
 from trainingkit.tasks.registry import EXAMPLE_ROWS, TASKS, Task, TaskInput
 
 
@@ -34,7 +34,7 @@ class ImageClassification(Task):
                 "one folder of images per class, or a dataset with an image column",
                 "Point data.path at images, or choose a language model.",
             )
-        image_module()
+        import_pillow()
         plain = data.source.open()
         channels = getattr(data.model.config, "num_channels", 3)
         processor = _image_processor(data, channels)
@@ -51,7 +51,9 @@ class ImageClassification(Task):
             label_names=tuple(names),
             classes=len(names),
             image_shape=shape,
-            tokenizer_sha256=digest_of([shape, *(getattr(processor, f"image_{key}", None) for key in ("mean", "std"))]),
+            tokenizer_sha256=json_digest(
+                [shape, *(getattr(processor, f"image_{key}", None) for key in ("mean", "std"))]
+            ),
             notes=_without_resizing(plain.info.notes),
             warnings=_without_resizing(plain.info.warnings),
         )
@@ -69,7 +71,7 @@ class ImageClassification(Task):
         for number in range(EXAMPLE_ROWS):
             path = folder / "pets" / ("cat", "dog")[number % 2] / f"{number}.png"
             path.parent.mkdir(parents=True, exist_ok=True)
-            image_module().fromarray(generator.integers(0, 256, (20, 20 + number, 3), dtype=np.uint8)).save(path)
+            import_pillow().fromarray(generator.integers(0, 256, (20, 20 + number, 3), dtype=np.uint8)).save(path)
         return folder / "pets"
 
 

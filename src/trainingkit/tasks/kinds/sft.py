@@ -15,7 +15,7 @@ from trainingkit.data.dataset_files import cell
 from trainingkit.data.rows import Row
 from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.chat_template import install_template, set_template_defaults
-from trainingkit.tasks.encoding import Encode, encode_for_model, noting_outdated_rows
+from trainingkit.tasks.encoding import Encode, encode_for_model, flag_outdated_rows
 from trainingkit.tasks.legacy_chats import LegacyEncoder, LegacyRenderer, legacy_formats
 from trainingkit.tasks.overview import overview_line, with_sample_preview
 from trainingkit.tasks.registry import TASKS, Task, TaskInput, write_example
@@ -94,7 +94,7 @@ def _encoder(data: TaskInput, layout: chats.ChatFormat) -> tuple[Encode, str]:
         modern = current([*_layouts(data.as_current()), layout][0])
     except ConfigError:  # A stored run resumes even if a new one would refuse its template.
         modern = None
-    return noting_outdated_rows(legacy, modern), renderer.end_of_turn
+    return flag_outdated_rows(legacy, modern), renderer.end_of_turn
 
 
 def _has_named_columns(data: TaskInput) -> bool:

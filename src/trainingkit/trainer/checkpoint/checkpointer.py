@@ -41,7 +41,7 @@ from trainingkit.recovery import (
 )
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.recovery.in_memory import folder_of_run, former_folders, has_memory, restore_from_memory
+from trainingkit.recovery.in_memory import has_memory_id, memory_folder, restore_from_memory, retired_memory_folders
 from trainingkit.recovery.locate import LocatedSnapshot, locate
 from trainingkit.recovery.mirror import mirror_records, reconcile_folders
 from trainingkit.recovery.pretrained import PRETRAINED, agreed_digests, check_pretrained, pretrained_digests
@@ -377,7 +377,7 @@ class Checkpointer:
     def _recover_from_memory(self) -> None:
         """Move a newer in-memory snapshot to disk, even if `snapshot.memory_every` has been turned off since."""
         target = self._snapshots.target
-        wanted = on_all_ranks(target.group, lambda: has_memory(target.folder), doing="opening the memory")
+        wanted = on_all_ranks(target.group, lambda: has_memory_id(target.folder), doing="opening the memory")
         if not (self._memory_every or any(wanted)):
             return
         memory, former = self._open_memory()
@@ -404,7 +404,7 @@ class Checkpointer:
             return None, []
         with explained_write_errors(target.folder, 0):
             target.folder.mkdir(parents=True, exist_ok=True)
-            return folder_of_run(target.folder), former_folders(target.folder)
+            return memory_folder(target.folder), retired_memory_folders(target.folder)
 
     def _between_failures_s(self) -> float:
         """Estimate the mean time between failures from `snapshot.mtbf` and the run's records."""

@@ -45,7 +45,7 @@ from trainingkit.models.model_folder import read_config
 from trainingkit.models.quantization import quantizable_layers, quantize_layers
 from trainingkit.models.token_rows import added_tokens
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
-from trainingkit.parallel.blocks import count_parameters, has_tied_ends, model_blocks, outline_model
+from trainingkit.parallel.blocks import count_parameters, has_tied_embedding, model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.parallel.parallel_model import ParallelModel, shard_model
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
@@ -203,7 +203,7 @@ def model_features(model: nn.Module) -> set[Feature]:
     outline = outline_model(model)
     observed = {
         Feature.NO_BLOCKS: outline is None,
-        Feature.TIED: outline is not None and has_tied_ends(model, outline),
+        Feature.TIED: outline is not None and has_tied_embedding(model, outline),
         Feature.NO_TENSOR_PLAN: not has_parallel_plan(model),
     }
     return {feature for feature, present in observed.items() if present}
