@@ -205,9 +205,8 @@ def _read_chunk(name: str, value: Any, count: int, start: int, stop: int) -> Any
     if not isinstance(value, Tensor):
         return value
     if value.dtype == torch.uint8:
-        return decode_state(
-            value[encoded_bytes(start) : encoded_bytes(stop)], stop - start, square=name in SECOND_MOMENTS
-        )
+        code = value[encoded_bytes(start) : encoded_bytes(stop)]
+        return decode_state(code, stop - start, square=name in SECOND_MOMENTS)
     return (value.reshape(-1)[start:stop].float() if value.numel() == count else value).clone()
 
 

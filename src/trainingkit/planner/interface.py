@@ -172,13 +172,11 @@ def find_cluster(source: str | Path | Mapping[str, Any] | Cluster) -> Cluster:
 
 def default_batch(model: Model, seq: int, devices: int) -> int:
     """Return a typical global batch size: a power of two times the odd factor of the device count."""
-    large = model.params() > LARGE_PARAMS
-    wanted = (
-        (LARGE_BATCH_TOKENS if large else SMALL_BATCH_TOKENS) // seq if isinstance(model, Transformer) else IMAGE_BATCH
-    )
-    odd = devices // (devices & -devices)
-    batch = odd
-    while batch * 2 <= max(wanted, devices) or batch % (devices & -devices):
+    tokens = LARGE_BATCH_TOKENS if model.params() > LARGE_PARAMS else SMALL_BATCH_TOKENS
+    wanted = tokens // seq if isinstance(model, Transformer) else IMAGE_BATCH
+    power_of_two = devices & -devices  # the largest that divides the device count
+    batch = devices // power_of_two
+    while batch * 2 <= max(wanted, devices) or batch % power_of_two:
         batch *= 2
     return batch
 

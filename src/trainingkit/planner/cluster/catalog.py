@@ -22,21 +22,9 @@ from trainingkit.core.units import report_reading
 from trainingkit.planner.cluster.spec import Gpu
 from trainingkit.planner.spelling import correct_spelling
 
-IGNORED_WORDS = {
-    "nvidia",
-    "corporation",
-    "amd",
-    "instinct",
-    "radeon",
-    "tesla",
-    "geforce",
-    "gpu",
-    "gpus",
-    "tensor",
-    "core",
-}
-IGNORED_WORDS |= {"card", "cards", "graphics", "accelerator", "accelerators", "generation", "edition", "founders"}
-IGNORED_WORDS |= {"workstation", "server", "memory", "vram", "ram", "oam", "vf", "with", "of", "and"}
+IGNORED_WORDS = {"nvidia", "corporation", "amd", "instinct", "radeon", "tesla", "geforce", "tensor", "core"}
+IGNORED_WORDS |= {"gpu", "gpus", "card", "cards", "graphics", "accelerator", "accelerators", "generation", "edition"}
+IGNORED_WORDS |= {"founders", "workstation", "server", "memory", "vram", "ram", "oam", "vf", "with", "of", "and"}
 ARCHITECTURES = {"pascal", "volta", "turing", "ampere", "ada", "lovelace", "hopper", "blackwell"}
 FORM_FACTORS = {"sxm": "sxm", "hgx": "sxm", "dgx": "sxm", "pcie": "pcie", "nvl": "nvl"}
 UNITS_PER_GB = {"g": 1.0, "gb": 1.0, "gib": 1.0, "mb": 1024.0, "mib": 1024.0}

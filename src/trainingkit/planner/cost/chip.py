@@ -104,9 +104,8 @@ def aligned_rate(chip: Chip, n: int, k: int) -> float:
     """Return the matmul throughput that the alignment of `n` and `k` allows."""
     if k % 8:
         return min(chip.scalar, chip.rate)
-    return chip.rate * next(
-        (share for step, share in ALIGNED_SHARES.items() if n % step == 0 and k % step == 0), UNALIGNED_SHARE
-    )
+    shares = (share for step, share in ALIGNED_SHARES.items() if n % step == 0 and k % step == 0)
+    return chip.rate * next(shares, UNALIGNED_SHARE)
 
 
 def stream_seconds(chip: Chip, n_bytes: float, kernels: float = 1.0) -> float:

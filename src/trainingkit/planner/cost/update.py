@@ -144,9 +144,8 @@ def _collective_seconds(
         group = axis_group(cluster, layout.replicas, layout.tp * shards * (layout.pp if job.trainer else 1))
         if job.trainer and group.islands > 1 and (layout.codec != "none" or layout.every > 1):
             # Compressed messages do not use a ring. Each island sends one, or each rank if islands are disabled.
-            return reduce_seconds(
-                cluster, Group(group.islands, 1), sent / shards / (group.near if job.trainer.islands else 1)
-            )
+            sharing = group.near if job.trainer.islands else 1
+            return reduce_seconds(cluster, Group(group.islands, 1), sent / shards / sharing)
         return reduce_seconds(cluster, group, sent / shards)
     group = replica_group(cluster, layout)
     if layout.shard_over >= group.size:
@@ -168,10 +167,8 @@ def sharded_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple
     parts = [(group, params)]
     if layout.ep > 1 and isinstance(job.model, Transformer):
         experts = (layers - job.model.dense_layers / layout.pp) * expert_params_per_rank(job.model, layout)
-        parts = [
-            (group, params - experts),
-            (axis_group(cluster, expert_shards(layout), layout.tp * layout.ep), experts),
-        ]
+        expert_group = axis_group(cluster, expert_shards(layout), layout.tp * layout.ep)
+        parts = [(group, params - experts), (expert_group, experts)]
     gather = sum(gather_seconds(cluster, ranks, count * width, layers) for ranks, count in parts)
     scatter = sum(
         gather_seconds(cluster, ranks, count * job.trained_share * job.grad_bytes, layers) for ranks, count in parts

@@ -148,9 +148,8 @@ def shared_makespan(schedule: str, costs: PipeCosts, micros: int, alone: float) 
 
 def _simulate_shared(schedule: str, costs: PipeCosts, micros: int, alone: float) -> float:
     seconds = (costs.forward_s, costs.backward_s, costs.weight_s)
-    waiting = [
-        list(reversed(order)) for order in encoded_orders(schedule, PipeShape(costs.stages, micros, costs.chunks))
-    ]
+    orders = encoded_orders(schedule, PipeShape(costs.stages, micros, costs.chunks))
+    waiting = [list(reversed(order)) for order in orders]
     ended: dict[tuple[int, int, int], float] = {}
     remaining: dict[int, float] = {}
     clock = 0.0

@@ -83,11 +83,10 @@ def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[WeightedConfig
         _micro_batch_sizes(row),
         _virtual_stage_counts(row),
     )
+    batch, precision = row.whole("global_batch") or 1, software.row_precision(row)
     for (profile, w1), (gbit, w2), (recompute, w3), (micro, w4), (virtual, w5) in choices:
         layout = _layout(row, profile, recompute, micro, virtual)
-        job = TrainingJob(
-            model, _length(row, model), row.whole("global_batch") or 1, software.row_precision(row), profile
-        )
+        job = TrainingJob(model, _length(row, model), batch, precision, profile)
         yield WeightedConfiguration(w1 * w2 * w3 * w4 * w5, job, _cluster(row, gpu, gbit), layout)
 
 

@@ -31,10 +31,8 @@ def main() -> None:
     parser.add_argument("tuned", type=Path, help="the runs on which the constants were set")
     parser.add_argument("unseen", type=Path, help="runs from other sources")
     files = parser.parse_args()
-    residuals = group_residuals(score_file(files.tuned), tuned=True) + group_residuals(
-        score_file(files.unseen), tuned=False
-    )
-    write_residuals(residuals, RESIDUALS_FILE)
+    tuned, unseen = score_file(files.tuned), score_file(files.unseen)
+    write_residuals(group_residuals(tuned, tuned=True) + group_residuals(unseen, tuned=False), RESIDUALS_FILE)
 
 
 if __name__ == "__main__":

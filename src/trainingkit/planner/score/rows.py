@@ -11,7 +11,7 @@ import csv
 import io
 import math
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -163,9 +163,7 @@ def read_rows(path: Path) -> list[Row]:
         DataError: If the file is unreadable, has no rows or lacks required columns.
     """
     try:
-        columns, lines, decimal = read_sheet(
-            read_text(user_path(path), field="FILE"), (*REQUIRED_COLUMNS, *LAYOUT_COLUMNS)
-        )
+        columns, lines, decimal = read_sheet(read_text(user_path(path), field="FILE"))
         rows = [Row(normalize_cells(line, decimal)) for line in lines]
     except (OSError, csv.Error) as error:
         raise DataError(
@@ -187,18 +185,14 @@ def read_rows(path: Path) -> list[Row]:
     return rows
 
 
-def read_sheet(text: str, known: Collection[str]) -> tuple[list[str], list[dict[str, str]], str]:
-    """Return the columns, the rows and the decimal separator.
-
-    Args:
-        known: The column names that identify the header line.
-    """
+def read_sheet(text: str) -> tuple[list[str], list[dict[str, str]], str]:
+    """Return the columns, the rows and the decimal separator. The header is the line with the most known columns."""
     lines = text.lstrip("\ufeff").splitlines(keepends=True)
     best: tuple[int, int, str] = (-1, 0, ",")
     for place, line in enumerate(lines[:MAX_TITLE_LINES]):
         for separator in SEPARATORS:
             cells = next(csv.reader([line], delimiter=separator), [])
-            recognized = len({column for column, _ in read_headers(cells)} & set(known))
+            recognized = len({column for column, _ in read_headers(cells)} & {*REQUIRED_COLUMNS, *LAYOUT_COLUMNS})
             best = max(best, (recognized, -place, separator), key=lambda x: x[:2])
     _, start, separator = best
     table = list(csv.reader(io.StringIO("".join(lines[-start:]), newline=""), delimiter=separator))

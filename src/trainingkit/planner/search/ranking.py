@@ -100,9 +100,8 @@ def search(
     cut: Counter[str] = Counter()
     bounds = _bounds(job, cluster, space, cut, fixed, show)
     if not bounds:
-        raise (fixed_setting_error(job, cluster, space, fixed) if fixed else None) or _no_layout_error(
-            job, cluster, cut, fixed
-        )
+        error = fixed_setting_error(job, cluster, space, fixed) if fixed else None
+        raise error or _no_layout_error(job, cluster, cut, fixed)
     best: list[Plan] = []
     tight: list[tuple[float, Layout]] = []
     too_big = timed = 0

@@ -188,7 +188,7 @@ def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, cut: Counte
             yield from (("interleaved", virtual) for virtual in range(2, max_chunks + 1))
 
 
-def parse_fixed(text: str, *, field: str = "--fix") -> FixedChoices:
+def parse_fixed(text: str) -> FixedChoices:
     """Parse text such as 'tp=8, recompute=full' into (name, value) pairs.
 
     Raises:
@@ -202,7 +202,7 @@ def parse_fixed(text: str, *, field: str = "--fix") -> FixedChoices:
             close = nearest(name, FIXABLE_SETTINGS)
             raise ConfigError(
                 "`--fix` does not name a layout setting.",
-                field=field,
+                field="--fix",
                 found=repr(part.strip()),
                 expected="name=value with one of " + ", ".join(FIXABLE_SETTINGS),
                 next_step=f"Did you mean {close}=...?" if close else "Write for example tp=8,pp=4.",
