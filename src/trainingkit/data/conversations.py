@@ -131,9 +131,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     turns = [_decode_cell(turn) for turn in _raw_messages(row, layout, _decode_cell(columns.get("history")))]
     # Only a writer that fills in missing keys gives a question `"tool_calls": null`. Other nulls are real values.
     null_filled = any(isinstance(t, dict) and _role_of(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
-    messages = [
-        each for number, turn in enumerate(turns, 1) for each in _normalize_message(turn, number, null_filled, notes)
-    ]
+    messages = [each for n, turn in enumerate(turns, 1) for each in _parse_message(turn, n, null_filled, notes)]
     system = _text(cell(row, layout.system)) if layout.system else ""
     if system and messages and messages[0]["role"] not in ("system", "developer"):
         messages.insert(0, {"role": "system", "content": system})
@@ -231,7 +229,7 @@ def _role_of(turn: Mapping[str, Any]) -> str:
     return "assistant" if name in _CALL_ROLES else ROLES.get(name, name)
 
 
-def _normalize_message(turn: Any, number: int, null_filled: bool, notes: list[str]) -> list[Message]:
+def _parse_message(turn: Any, number: int, null_filled: bool, notes: list[str]) -> list[Message]:
     """Normalize one message. Tool results that it embeds, as in Gemma's format, become messages of their own."""
     if not isinstance(turn, dict):
         raise ValueError(f"message {number} is of type {type(turn).__name__}, not an object with a role and content")
@@ -274,7 +272,7 @@ def _normalize_message(turn: Any, number: int, null_filled: bool, notes: list[st
         for result in _as_list(fields.get("tool_responses"))
         if isinstance(result, dict)
     ]
-    return [message, *(each for result in results for each in _normalize_message(result, number, null_filled, notes))]
+    return [message, *(each for result in results for each in _parse_message(result, number, null_filled, notes))]
 
 
 def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], list[tuple[int, int]]]:

@@ -30,14 +30,7 @@ TOKENIZER_FILES = (*(pattern for pattern in hub.PREPROCESSING_FILES if "processo
 
 _SKIPPED_SUFFIXES = WEIGHT_SUFFIXES | PARTIAL_DOWNLOAD_SUFFIXES | {".onnx", ".onnx_data", ".tflite", ".npz", ".pkl"}
 _DATA_SUFFIXES = {".jsonl", ".csv", ".tsv", ".parquet", ".arrow", ".zip", ".tar", ".gz", ".zst", ".log"}
-_STALE_FILES = (
-    "adapter_config.json",
-    "model_config.json",
-    "Modelfile",
-    "trainer_state.json",
-    "*_results.json",
-    "*tfevents*",
-)
+_STALE = ("adapter_config.json", "model_config.json", "Modelfile", "trainer_state.json", "*_results.json", "*tfevents*")
 """Files that describe how the base was trained or converted, and would be wrong for the export."""
 _TRAINED_KEYS = ("id2label", "label2id", "problem_type", "pad_token_id", "vocab_size", "tie_word_embeddings")
 """The settings in config.json that training can change."""
@@ -97,7 +90,7 @@ def _select_other_files(names: Iterable[str]) -> list[str]:
         if path.parts[0] not in (*skipped, "__pycache__")
         and len(path.parts) <= 2
         and path.suffix.lower() not in _DATA_SUFFIXES
-        and not _matches(path.name, _STALE_FILES)
+        and not _matches(path.name, _STALE)
         and not _matches(str(path), (CONFIG, GENERATION_CONFIG, *TOKENIZER_FILES))
     )
 
@@ -235,7 +228,7 @@ def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path, *, has_con
         try:
             config = read_config(source) if (source / CONFIG).is_file() else None
             original = load_tokenizer(source, config)
-            if has_config and _tokenizer_fingerprint(original) == _tokenizer_fingerprint(tokenizer):
+            if has_config and _fingerprint(original) == _fingerprint(tokenizer):
                 return {}
             _patch_added_tokens(folder, original, tokenizer)
             token_ids = _patch_special_tokens(folder, original, tokenizer)
@@ -244,9 +237,7 @@ def save_tokenizer(tokenizer: Any, source: Path | None, folder: Path, *, has_con
             settings = read_json(folder / TOKENIZER_CONFIG)
             if not has_config and "tokenizer_class" not in settings:
                 update_json(folder / TOKENIZER_CONFIG, settings | {"tokenizer_class": _tokenizer_class(original)})
-            if _tokenizer_fingerprint(load_tokenizer(folder, config if has_config else None)) == _tokenizer_fingerprint(
-                tokenizer
-            ):
+            if _fingerprint(load_tokenizer(folder, config if has_config else None)) == _fingerprint(tokenizer):
                 return token_ids
         except Exception as error:  # The tokenizers library raises plain Exception.
             LOG.debug("The tokenizer in %s cannot be copied: %s", source, error)
@@ -267,7 +258,7 @@ def _tokenizer_class(tokenizer: Any) -> str:
     return type(tokenizer).__name__.replace("TokenizersBackend", "PreTrainedTokenizerFast")
 
 
-def _tokenizer_fingerprint(tokenizer: Any) -> tuple[Any, ...]:
+def _fingerprint(tokenizer: Any) -> tuple[Any, ...]:
     added = {id_: (token.content, token.special) for id_, token in tokenizer.added_tokens_decoder.items()}
     probe = tokenizer(" A  probe,\n42 né. " + " ".join(content for content, _ in added.values()), verbose=False)
     return tokenizer.get_vocab(), added, _special_tokens(tokenizer), tokenizer.chat_template, probe["input_ids"]

@@ -47,11 +47,8 @@ class ModelOutline:
 
 def outline_model(model: nn.Module) -> ModelOutline | None:
     """Locate the model's blocks, or return None if it has no list of modules."""
-    lists = [
-        (name, module)
-        for name, module in model.named_modules()
-        if isinstance(module, BLOCK_CONTAINERS) and len(module) > 1
-    ]
+    containers = [(name, module) for name, module in model.named_modules() if isinstance(module, BLOCK_CONTAINERS)]
+    lists = [(name, module) for name, module in containers if len(module) > 1]
     if not lists:
         return None
     path = max(lists, key=lambda item: (count_parameters(item[1]), -item[0].count(".")))[0]

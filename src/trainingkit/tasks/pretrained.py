@@ -139,9 +139,8 @@ class Pretrained:
     def tokenizer_sha256(self) -> str:
         """Return a digest of the vocabulary, special tokens and chat template that does not depend on file layout."""
         tokenizer = self.tokenizer
-        return json_digest(
-            [tokenizer.get_vocab(), self.special_affixes, tokenizer.eos_token_id, tokenizer.chat_template]
-        )
+        parts = [tokenizer.get_vocab(), self.special_affixes, tokenizer.eos_token_id, tokenizer.chat_template]
+        return json_digest(parts)
 
     def cache_key(self) -> str:
         """Return a key that changes whenever the same text might be tokenized differently."""

@@ -39,17 +39,8 @@ from trainingkit.data.rows import TableError, is_table, table_format
 from trainingkit.data.text.tables import NoTextColumn, TableSummary, describe_tables, table_texts
 
 SYSTEM_FILES = {"thumbs.db", "ehthumbs.db", "desktop.ini", "icon\r"}
-BINARY_MAGIC = (
-    b"%PDF",
-    b"PK\x03\x04",
-    b"\x89PNG",
-    b"\xff\xd8\xff",
-    b"GIF8",
-    b"SQLite",
-    b"7z\xbc\xaf",
-    b"Rar!",
-    b"{\\rtf",
-)
+MAGIC = (b"%PDF", b"PK\x03\x04", b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"SQLite", b"7z\xbc\xaf", b"Rar!", b"{\\rtf")
+"""The first bytes of common file formats that are not plain text."""
 BLOCK_CHARS = 1 << 20
 CACHE_VERSION = 3
 """Part of every cache key. Increase it whenever a file would be converted differently."""
@@ -198,9 +189,9 @@ def _is_json_source(path: Path, head: bytes) -> bool:
 
 
 def _convert_text(file: DataFile, head: bytes) -> DataFile | SkippedFile:
-    encoding = None if head.startswith(BINARY_MAGIC) else _text_encoding(head)
+    encoding = None if head.startswith(MAGIC) else _text_encoding(head)
     if encoding is None:
-        likely = None if b"\0" in head or head.startswith(BINARY_MAGIC) else likely_encoding(head)
+        likely = None if b"\0" in head or head.startswith(MAGIC) else likely_encoding(head)
         reason = f"probably text in {likely}; save it as UTF-8" if likely else "no text"
         return SkippedFile(file, reason, may_hold_text=likely is not None)
     with open(file.path, "rb") as handle:

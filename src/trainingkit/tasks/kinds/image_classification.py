@@ -47,13 +47,12 @@ class ImageClassification(Task):
         train, validation = (ProcessedImages(s, processor, channels, labels) for s in (plain.train, plain.validation))
         first = train.sample(0)
         shape = first["pixel_values"].shape
+        normalization = [getattr(processor, f"image_{key}", None) for key in ("mean", "std")]
         corpus = Corpus(train, validation, plain.info, processor).with_info(
             label_names=tuple(names),
             classes=len(names),
             image_shape=shape,
-            tokenizer_sha256=json_digest(
-                [shape, *(getattr(processor, f"image_{key}", None) for key in ("mean", "std"))]
-            ),
+            tokenizer_sha256=json_digest([shape, *normalization]),
             notes=_without_resizing(plain.info.notes),
             warnings=_without_resizing(plain.info.warnings),
         )
