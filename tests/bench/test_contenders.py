@@ -31,10 +31,10 @@ def train_all(context, names):
     rank = make_rank(context)
     found = {}
     for name in names:
-        entrant = rank.enter(name)
+        entrant = rank.build_replica(name)
         turns = []
         for _ in range(STEPS // 2):
-            turns.append(rank.turn(entrant, 2))
+            turns.append(rank.time_trial(entrant, 2))
             rank.evaluate_if_due(entrant)
         entrant.contender.close()
         last = turns[-1]
@@ -43,7 +43,7 @@ def train_all(context, names):
             last.reported_bytes,
             fingerprint(entrant),
             entrant.losses,
-            entrant.contender.agrees,
+            entrant.contender.communicates,
         )
     return found
 
@@ -84,8 +84,8 @@ def test_buffer_broadcasts_are_turned_off_with_the_option_that_torch_has(monkeyp
 
 def fail_on_one_rank(context):
     rank = make_rank(context)
-    entrant = rank.enter("plain")
-    sound = rank.enter("bf16")
+    entrant = rank.build_replica("plain")
+    sound = rank.build_replica("bf16")
     if context.rank == 1:
 
         def breaks():
@@ -93,8 +93,8 @@ def fail_on_one_rank(context):
 
         object.__setattr__(entrant.contender, "finish", breaks)
     with pytest.raises(ContenderFailed) as caught:
-        rank.turn(entrant, 1)
-    rank.turn(sound, 1)
+        rank.time_trial(entrant, 1)
+    rank.time_trial(sound, 1)
     dist.barrier()
     return str(caught.value)
 

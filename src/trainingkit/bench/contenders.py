@@ -87,15 +87,15 @@ class Contender:
         backward: Returns the context for forward and backward.
         finish: Ends the step after the optimizer update, and returns the bytes that this rank reports sending.
         close: Stops the contender's threads.
-        agrees: False if ranks do not communicate, in which case its loss is not comparable.
+        communicates: False if ranks do not communicate, in which case its loss is not comparable.
         settled: Returns whether it has reached its steady state. Earlier trials are not measured.
-        searches: Whether it adapts to the link, and must therefore warm up on the throttled one.
+        adapts_to_link: Whether it chooses its compression by link speed, and must warm up on the shaped link.
         final_label: Returns a more specific label at the end.
         sync: The TrainingKit synchronizer, if it uses one.
         period: The number of steps between exchanges. A trial covers whole periods.
-        lead: Returns the offset into a period at which no message is in flight, where trials start.
+        quiet_offset: Returns the offset into a period at which no message is in flight, where trials start.
         sync_period: Returns the period and the steps until a trial may start, if these vary.
-        rest: Waits for messages in flight at the end of a trial.
+        drain: Waits for messages in flight at the end of a trial.
         global_weights: Returns a context that swaps in the global model, for evaluation.
     """
 
@@ -104,15 +104,15 @@ class Contender:
     backward: Callable[[], AbstractContextManager[object]] = nullcontext
     finish: Callable[[], int] = lambda: 0
     close: Callable[[], None] = lambda: None
-    agrees: bool = True
+    communicates: bool = True
     settled: Callable[[], bool] = lambda: True
-    searches: bool = False
+    adapts_to_link: bool = False
     final_label: Callable[[], str] | None = None
     sync: Sync | None = None
     period: int = 1
-    lead: Callable[[], int] = lambda: 0
+    quiet_offset: Callable[[], int] = lambda: 0
     sync_period: Callable[[], tuple[int, int]] | None = None
-    rest: Callable[[], None] = lambda: None
+    drain: Callable[[], None] = lambda: None
     global_weights: Callable[[], AbstractContextManager[object]] = nullcontext
 
 
@@ -212,7 +212,7 @@ def dense_ring_bytes(model: nn.Module, ranks: int, *, element_bytes: int = 4) ->
 def no_communication(model: nn.Module, setting: Setting) -> Contender:
     """Wrap the model in DDP with gradient synchronization turned off, which is an upper bound on speed."""
     ddp = data_parallel(model, setting.group)
-    return Contender("no communication", ddp, backward=ddp.no_sync, agrees=False)
+    return Contender("no communication", ddp, backward=ddp.no_sync, communicates=False)
 
 
 @CONTENDERS.register(PLAIN)
@@ -324,11 +324,11 @@ def compressed(
         finish=lambda: sync.commit().wire_bytes,
         close=sync.close,
         settled=lambda: bool(sync.describe().get("settled", True)),
-        searches=codec == AUTO_CODEC,
+        adapts_to_link=codec == AUTO_CODEC,
         final_label=(lambda: f"TrainingKit {sync.describe()['name']}") if codec == AUTO_CODEC else None,
         sync=sync,
         sync_period=sync.sync_period,
-        rest=sync.rest,
+        drain=sync.rest,
         global_weights=sync.global_weights,
     )
 
@@ -344,7 +344,7 @@ def local_steps(model: nn.Module, setting: Setting, *, codec: str) -> Contender:
         close=sync.close,
         sync=sync,
         period=spec.every.steps,
-        lead=lambda: quiet_step(spec.every),
+        quiet_offset=lambda: quiet_step(spec.every),
         global_weights=sync.global_weights,
     )
 

@@ -133,7 +133,7 @@ class Rank:
         self._order = SampleOrder(len(self.corpus.train), settings.seed)
         self._lead_s = LEAST_LEAD_S
 
-    def enter(
+    def build_replica(
         self,
         name: str,
         build: Builder | None = None,
@@ -167,11 +167,11 @@ class Rank:
         number = step if replica.is_alone else step * self.world_size + self.joined.rank
         return gather(self.corpus.train, self._order.indices(number * replica.batch_size, replica.batch_size))
 
-    def turn(self, replica: Replica, steps: int, *, rests: bool = False) -> Turn:
+    def time_trial(self, replica: Replica, steps: int, *, drain: bool = False) -> Turn:
         """Time `steps` steps, starting simultaneously on all ranks.
 
         Args:
-            rests: Also wait for pending communication.
+            drain: Also wait for pending communication.
 
         Raises:
             ContenderFailed: On all ranks, if the contender fails on any.
@@ -184,8 +184,8 @@ class Rank:
             for batch in batches:
                 replica.step(batch)
                 reported += replica.contender.finish()
-            if rests:
-                replica.contender.rest()
+            if drain:
+                replica.contender.drain()
         except RuntimeError as error:
             problem = str(error).splitlines()[0][:300]
             self.joined.store.set(f"failed/{replica.name}", f"rank {self.joined.rank}: {problem}")
@@ -201,7 +201,7 @@ class Rank:
 
     def evaluate_if_due(self, replica: Replica, *, even_if_not_due: bool = False) -> bool:
         """Record the validation loss of the global model if an evaluation is due, and return whether it was."""
-        if not replica.contender.agrees or not (even_if_not_due or replica.steps % self.settings.eval_every == 0):
+        if not replica.contender.communicates or not (even_if_not_due or replica.steps % self.settings.eval_every == 0):
             return False
         share = eval_batches(
             self.corpus.validation, self.scale.batch_size, self.joined.rank, self.world_size, self.scale.eval_samples
@@ -239,10 +239,10 @@ class Rank:
 
     def _common_start(self) -> float:
         """Agree on a start time in the near future, and wait for it."""
-        asked_s = time.monotonic()
-        start_s = max_over_ranks(self.joined.group, asked_s + self._lead_s)[0]
+        called_s = time.monotonic()
+        start_s = max_over_ranks(self.joined.group, called_s + self._lead_s)[0]
         now_s = time.monotonic()
-        self._lead_s = min(1.0, max(LEAST_LEAD_S, 2 * (now_s - asked_s), self._lead_s / 2))
+        self._lead_s = min(1.0, max(LEAST_LEAD_S, 2 * (now_s - called_s), self._lead_s / 2))
         time.sleep(max(0.0, start_s - now_s))
         return start_s
 

@@ -6,7 +6,7 @@ plots, through its own `render` module (see `benchmark.find_renderer`).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,30 @@ from trainingkit.report.tables import Table, facts
 
 DISPLAY_NAMES = {"rung": "compression level", "steps_to_rung": "steps_to_level", "said_mb": "reported_mb"}
 """Display names for columns and checks whose stored keys use older terms."""
+
+Row = Mapping[str, Any]
+Cell = Callable[[Row], str]
+"""Formats one column of a result's row."""
+
+
+def cell(key: str, show: Callable[[Any], str] = str) -> Cell:
+    """Return a function that formats one value of a row, or a dash if it was not measured."""
+    return lambda row: "-" if row.get(key) is None else show(row[key])
+
+
+def bounds_cell(key: str, digits: int) -> Cell:
+    """Return a function that formats the bounds of one value of a row, or a dash if it has none."""
+
+    def show(row: Row) -> str:
+        low, high = row.get(f"{key}_low"), row.get(f"{key}_high")
+        return "-" if low is None or high is None else f"{low:.{digits}f} to {high:.{digits}f}"
+
+    return show
+
+
+def make_table(title: str, columns: Mapping[str, Cell], rows: Sequence[Row], note: str) -> Table:
+    """Build a table from the functions that format each column."""
+    return Table(title, tuple(columns), tuple(tuple(show(row) for show in columns.values()) for row in rows), note)
 
 
 def row_tables(result: Result) -> list[Table]:
@@ -139,16 +163,14 @@ def _summary_cards(result: Result) -> list[Card]:
         unit = "" if check.unit == "ratio" else check.unit
         cards.append(Card(check.name.replace("_", " "), f"{check.value:.3f}", lines, unit=unit))
     cards.append(Card("Is the timing reliable?", "yes" if result.quiet else "no", (aa_sentence(result),)))
-    if (more_cards := find_renderer(result, "cards")) is not None:
-        return cards + more_cards(result)
-    return cards
+    more_cards = find_renderer(result, "cards")
+    return cards + more_cards(result) if more_cards else cards
 
 
 def result_plots(result: Result) -> list[Figure]:
     """Build the plots for this kind of result. Some benchmarks have none."""
-    if (plots := find_renderer(result, "plots")) is not None:
-        return plots(result)
-    return []
+    plots = find_renderer(result, "plots")
+    return plots(result) if plots else []
 
 
 def render_markdown(title: str, results: Sequence[Result]) -> str:
@@ -161,7 +183,7 @@ def render_markdown(title: str, results: Sequence[Result]) -> str:
 def markdown_table(table: Table) -> str:
     """Render a table as Markdown, escaping `|` in cells."""
     lines = [table.columns, tuple("---" for _ in table.columns), *table.rows]
-    rows = "\n".join("| " + " | ".join(_escape_cell(cell) for cell in line) + " |" for line in lines)
+    rows = "\n".join("| " + " | ".join(_escape_cell(text) for text in line) + " |" for line in lines)
     return f"{rows}\n\n{table.note}" if table.note else rows
 
 

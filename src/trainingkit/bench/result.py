@@ -93,16 +93,16 @@ def judge(goal: str, low: float | None, high: float | None) -> bool:
     return bound >= float(match[2]) if match[1] == ">=" else bound <= float(match[2])
 
 
-def make_check(name: str, interval: Interval, goal: str, *, unit: str = "ratio", bounds: str = INTERVAL) -> Check:
-    """Build a check from an interval. `bounds` describes how the interval was computed.
+def make_check(name: str, value: Interval | float, goal: str, *, unit: str = "ratio", bounds: str = INTERVAL) -> Check:
+    """Build a check from an interval, or from a number without sampling error. `bounds` describes the interval.
 
     Raises:
         ConfigError: If the value is not finite or the goal is malformed.
     """
+    interval = value if isinstance(value, Interval) else Interval.exact(float(value))
     low, high = known(interval.low), known(interval.high)
     values = {"name": name, "value": interval.value, "low": low, "high": high, "unit": unit, "goal": goal}
-    values["bounds"] = bounds
-    return check(Check, {**values, "holds": judge(goal, low, high)}, field=f"checks.{name}")
+    return check(Check, {**values, "bounds": bounds, "holds": judge(goal, low, high)}, field=f"checks.{name}")
 
 
 def make_result(
@@ -113,16 +113,25 @@ def make_result(
     Raises:
         ConfigError: If a field is invalid.
     """
-    now = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC")
-    values: dict[str, Any] = {"bench": bench, "date": now, "command": command, "checks": checks, "rows": rows}
+    values: dict[str, Any] = {"bench": bench, "date": utc_now(), "command": command, "checks": checks, "rows": rows}
     values |= {"aa": {}, "machine": describe_machine(), "versions": describe_versions(), **more}
     return check(Result, values, field="result")
 
 
+def utc_now() -> str:
+    """Return the current time as a result records it."""
+    return datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
 def describe_aa(interval: Interval, rounds: int, of: str) -> dict[str, Any]:
     """Build the `aa` field of a result."""
-    bounds = {"value": known(interval.value), "low": known(interval.low), "high": known(interval.high)}
+    bounds = interval_columns(interval, "value", "low", "high")
     return {"of": of, **bounds, "rounds": rounds, "goal": "0.98 to 1.02", "holds": is_quiet(interval)}
+
+
+def interval_columns(interval: Interval, value: str, low: str, high: str) -> dict[str, float | None]:
+    """Return an interval's value and bounds under these keys, with None for those that are unknown."""
+    return {value: known(interval.value), low: known(interval.low), high: known(interval.high)}
 
 
 def known(value: float) -> float | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any
 
 CONFIDENCE = 0.90
@@ -35,6 +35,11 @@ class Interval:
     def exact(cls, value: float) -> Interval:
         """Return the interval of a value that has no sampling error."""
         return cls(value, value, value)
+
+    @classmethod
+    def spanning(cls, values: Sequence[float], center: Callable[[Sequence[float]], float]) -> Interval:
+        """Return the `center` of values that are too few for a confidence interval, with their extremes as bounds."""
+        return cls(center(values), min(values), max(values))
 
     def within(self, low: float, high: float) -> bool:
         """Return whether both bounds are known and lie in [low, high]."""
@@ -94,6 +99,11 @@ def mean_interval(samples: Sequence[float]) -> Interval:
     return Interval(value, value - half, value + half)
 
 
+def median_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> Interval:
+    """Return the median ratio of paired samples with its bootstrap interval."""
+    return median_interval([one / other for one, other in zip(numerators, denominators, strict=True)])
+
+
 def prediction_error(predicted_s: float, measured_s: list[float]) -> Interval:
     """Return a prediction's relative error against the median of repeated measurements, with bounds."""
     median = median_interval(measured_s)
@@ -102,6 +112,10 @@ def prediction_error(predicted_s: float, measured_s: list[float]) -> Interval:
 
 
 def worst_prediction_error(pairs: Iterable[tuple[float, list[float]]]) -> Interval:
-    """Return the largest error and the largest bounds over pairs of a prediction and its measurements."""
-    every = [prediction_error(*pair) for pair in pairs]
-    return Interval(*(max(getattr(each, end) for each in every) for end in ("value", "low", "high")))
+    """Return the worst error over pairs of a prediction and its measurements."""
+    return largest_of([prediction_error(*pair) for pair in pairs])
+
+
+def largest_of(intervals: Sequence[Interval]) -> Interval:
+    """Return the largest value and the largest bounds of several intervals."""
+    return Interval(*map(max, zip(*map(astuple, intervals), strict=True)))

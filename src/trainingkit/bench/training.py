@@ -9,19 +9,19 @@ import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from trainingkit.bench.workers import RecordT, run_records
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
 from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.exitcodes import INTERRUPTED
 from trainingkit.core.files import write_atomic
-from trainingkit.core.records import Record, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
@@ -35,7 +35,6 @@ from trainingkit.trainer.trainer import Trainer
 
 STEPS = 1_000_000
 """A value for `run.steps` that no benchmark reaches."""
-RecordT = TypeVar("RecordT", bound=Record)
 
 
 def build_model(recipe: Recipe, corpus: Corpus, session: Session) -> tuple[nn.Module, Optimizer]:
@@ -67,7 +66,7 @@ class Training:
         """The run folder."""
         return self.kit.session.run
 
-    def take(self, steps: int) -> None:
+    def train_steps(self, steps: int) -> None:
         """Train for `steps` steps. Exit silently if the worker was asked to stop."""
         for _ in range(steps):
             batch = next(self._batches, None)
@@ -86,9 +85,9 @@ class FixedBatchTraining:
         self.kit.model.train()
         self._batch = next(eval_batches(corpus.train, recipe.batch.size))
 
-    def step(self) -> None:
-        """Run one optimizer step."""
-        for _ in range(self.recipe.step.accumulate):
+    def train_steps(self, steps: int = 1) -> None:
+        """Take `steps` optimizer steps."""
+        for _ in range(steps * self.recipe.step.accumulate):
             self.kit.step(call_model, self._batch)
 
     def time_steps(self, group: dist.ProcessGroup, steps: int = 1) -> float:
@@ -101,8 +100,7 @@ class FixedBatchTraining:
         _, loop = self.kit.parts()
         loop.state.clock.restart()  # The recorded step must not include other runs' trials.
         begun_s = time.perf_counter()
-        for _ in range(steps):
-            self.step()
+        self.train_steps(steps)
         return max_over_ranks(group, time.perf_counter() - begun_s)[0] / steps
 
 
@@ -137,8 +135,7 @@ def decoder_recipe(folder: Path, name: str, overrides: dict[str, Any], *, model:
 
 def own_records(kit: Kit, kind: type[RecordT]) -> list[RecordT]:
     """Return the records of one kind that this rank has written."""
-    records, _ = read_records(kit.session.run.metrics(kit.session.rank))
-    return [record for record in records if isinstance(record, kind)]
+    return run_records(kit.session.run, kind, kit.session.rank)
 
 
 @contextlib.contextmanager

@@ -22,7 +22,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +37,8 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.files import write_atomic
+from trainingkit.core.records import Record, read_records
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.jobfolder import REQUEST, JobFolder, OnReport, job_folder
 
 if TYPE_CHECKING:
@@ -48,6 +50,7 @@ STOPPED = "stopped"
 """The key in `Result.facts` that marks a benchmark interrupted by Ctrl-C."""
 JobT = TypeVar("JobT")
 ValueT = TypeVar("ValueT")
+RecordT = TypeVar("RecordT", bound=Record)
 
 
 class Worker:
@@ -73,16 +76,12 @@ class Worker:
         if self.rank == 0:
             self.files.save_measurements(_to_json(value))
 
-    def request_rate(self, rate: str, *, timeout_s: float = 60.0) -> None:
-        """Have the lab change the rate of all links, and wait for that. Call this on one rank only."""
-        self.files.request_rate(rate, timeout_s=timeout_s)
-
     @contextlib.contextmanager
-    def joined(self, *, join_s: float, timeout_s: float) -> Iterator[JoinedRanks]:
-        """Create the process group of all ranks, and leave it afterwards. `timeout_s` applies to one collective."""
+    def joined(self, timeout_s: float = 120.0) -> Iterator[JoinedRanks]:
+        """Create the process group of all ranks, and leave it afterwards. `timeout_s` limits each wait."""
         from trainingkit.cluster.rendezvous import join, leave
 
-        joined = join(self._place, join_s=join_s, timeout_s=timeout_s)
+        joined = join(self._place, join_s=timeout_s, timeout_s=timeout_s)
         if joined is None:
             raise ClusterError(
                 "The benchmark worker needs a launcher.", field="RANK", next_step="Start it with `trainingkit bench`."
@@ -111,7 +110,7 @@ class TimeLimit:
     Example:
         with TimeLimit(2.0) as limit:
             measure_and_save()
-        return limit.noted(build_result(), "later trials")
+        return limit.annotate(build_result(), "later trials")
     """
 
     def __init__(self, minutes: float | None) -> None:
@@ -119,8 +118,7 @@ class TimeLimit:
         self._end_s = math.inf if minutes is None else time.monotonic() + 60 * minutes
         self._timer: threading.Timer | None = None
         self._previous_handler: object = None
-        self._expired = False
-        self.left_out = False
+        self._expired = self._incomplete = False
         self.stopped = False
         self.partial: Any = None
 
@@ -133,15 +131,15 @@ class TimeLimit:
         """Return the seconds until only the fraction `share` of the limit remains."""
         return self.left_s - share * 60 * (self._minutes or 0.0)
 
-    def has(self, share: float) -> bool:
+    def has_left(self, share: float) -> bool:
         """Return whether the fraction `share` of the limit remains. If not, mark the result as incomplete."""
         enough = self.seconds_until(share) > 0
-        self.left_out |= not enough
+        self._incomplete |= not enough
         return enough
 
-    def noted(self, result: Result, what: str) -> Result:
+    def annotate(self, result: Result, what: str) -> Result:
         """Return the result, adding a note that `what` may be missing if the benchmark ended early."""
-        if not (self.left_out or self.stopped):
+        if not (self._incomplete or self.stopped):
             return result
         why = "The benchmark was stopped" if self.stopped else f"The limit of {self._minutes:g} minutes was reached"
         facts = result.facts | ({STOPPED: True} if self.stopped else {})
@@ -162,7 +160,7 @@ class TimeLimit:
             self._timer.cancel()
             self._timer.join()
             signal.signal(signal.SIGUSR2, self._previous_handler or signal.SIG_DFL)  # pyright: ignore[reportArgumentType]
-        self.left_out |= self._expired
+        self._incomplete |= self._expired
         if not isinstance(error, KeyboardInterrupt):
             return False
         self.stopped = not self._expired
@@ -176,6 +174,16 @@ class TimeLimit:
 
 def _ignore(**_: object) -> None:
     """Discard a progress report."""
+
+
+def train_arguments(recipe: str, overrides: Iterable[str]) -> list[str]:
+    """Return the interpreter's arguments that run `trainingkit train`."""
+    return ["-m", "trainingkit", "train", recipe, *(f"--set={override}" for override in overrides)]
+
+
+def run_records(run: RunFolder, kind: type[RecordT], rank: int = 0) -> list[RecordT]:
+    """Return the records of one kind that a rank of a training run has written so far."""
+    return [record for record in read_records(run.metrics(rank))[0] if isinstance(record, kind)]
 
 
 def run_here(

@@ -99,9 +99,9 @@ def _make_option(settings: type[Settings], name: str) -> inspect.Parameter:
 
 def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
     """Run a benchmark, write the requested files, print the tables and return the exit code."""
-    typed = without_options(sys.argv[1:], [option_name(name) for name in settings.UNRECORDED])
+    words = without_options(sys.argv[1:], [option_name(name) for name in settings.UNRECORDED])
     with progress() as show:
-        result = benchmark.run(settings, Context(show, shlex.join(["trainingkit", *typed])))
+        result = benchmark.run(settings, Context(show, shlex.join(["trainingkit", *words])))
     if settings.json_ is not None and not benchmark.writes_report:
         write(result, settings.json_)
     from trainingkit.bench import render  # It loads the report's libraries, which --help must not wait for.

@@ -23,7 +23,7 @@ from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.paired import ContenderFailed, Turns, order
 from trainingkit.bench.result import Check, Result, known, make_check, make_result
 from trainingkit.bench.scales import SCALES
-from trainingkit.bench.stats import Interval, median_interval
+from trainingkit.bench.stats import Interval, largest_of, median_interval
 from trainingkit.bench.workers import Worker, run_in_lab
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import choose
@@ -113,9 +113,8 @@ def measure(settings: AdviseSettings, context: Context) -> list[Comparison]:
     for link in settings.links:
         parse_rate(link, field="--link")
     with Lab(LabSpec(hosts=settings.hosts, link=UNSHAPED)) as lab:
-        return run_in_lab(
-            lab, compare_links, settings, deadline_s=DEADLINE_S, on_report=ProgressEstimator(context.show)
-        )
+        pace = ProgressEstimator(context.show)
+        return run_in_lab(lab, compare_links, settings, deadline_s=DEADLINE_S, on_report=pace)
 
 
 def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
@@ -146,7 +145,7 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
                     report("timing", trials / total_trials, name)
                     trials += 1
                     try:
-                        turns.add(name, number, rank.turn(replicas[name], 1).seconds)
+                        turns.add(name, number, rank.time_trial(replicas[name], 1).seconds)
                     except ContenderFailed as error:
                         turns.failed[name] = str(error)
             facts = combine_measurements(timer, steps, costs, TIMED_LEVELS, ranks=rank.world_size)
@@ -162,9 +161,9 @@ def _warm_up(rank: Rank, worker: Worker) -> dict[str, Replica]:
     replicas: dict[str, Replica] = {}
     for name, build in builders.items():
         worker.report("warm-up", len(replicas) / len(builders), contender=name)
-        replicas[name] = rank.enter(name, build)
+        replicas[name] = rank.build_replica(name, build)
         for _ in range(WARM_STEPS):
-            rank.turn(replicas[name], 1)
+            rank.time_trial(replicas[name], 1)
     worker.report("warm-up", 1.0)
     return replicas
 
@@ -229,12 +228,11 @@ def summarize(settings: AdviseSettings, comparisons: list[Comparison]) -> Result
 def link_check(comparison: Comparison) -> Check:
     """Build the check for a link's largest prediction error."""
     errors = [prediction_error(row.step_s, comparison.seconds(name_of(row.level))) for row in comparison.advice.rows]
-    worst = Interval(*(max(getattr(error, name) for error in errors) for name in ("value", "low", "high")))
-    return make_check(f"advise_error@{comparison.link}", worst, GOAL)
+    return make_check(f"advise_error@{comparison.link}", largest_of(errors), GOAL)
 
 
 def prediction_error(predicted_s: float, turns: list[float]) -> Interval:
-    """Return |predicted / measured - 1|, with bounds from the median's confidence interval."""
+    """Return |predicted / measured - 1|, with a lower bound of 0 if the prediction is in the median's interval."""
     median = median_interval(turns)
     ends = [abs(predicted_s / bound - 1.0) for bound in (median.low, median.high)]
     inside = median.low <= predicted_s <= median.high

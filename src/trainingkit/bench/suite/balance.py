@@ -26,7 +26,7 @@ from pydantic import Field, field_validator
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.scales import BALANCE_SCALES
-from trainingkit.bench.stats import Interval, median_interval
+from trainingkit.bench.stats import Interval, median_interval, median_ratio
 from trainingkit.bench.workers import TimeLimit, Worker, run_here
 from trainingkit.cluster.cpucap import CpuCap, capped
 from trainingkit.cluster.rank import ALONE
@@ -194,8 +194,7 @@ class Scenario:
 
     def speedup(self, contender: str, rival: str) -> Interval:
         """Return the median over rounds of a contender's throughput divided by its rival's."""
-        pairs = zip(self.rates[contender], self.rates[rival], strict=True)
-        return median_interval([own / other for own, other in pairs])
+        return median_ratio(self.rates[contender], self.rates[rival])
 
     def steps_to_balance(self) -> int:
         """Count the steps from the speed change until the split reaches 90 % of its final throughput."""
@@ -236,16 +235,14 @@ class Measurements:
 
 def measure(settings: BalanceSettings, context: Context) -> Measurements:
     """Time the scenarios until the time limit, and then the pipeline partitions."""
-    scenarios = None
+    scenarios, pace = None, ProgressEstimator(context.show)
     with TimeLimit(settings.scenario_minutes) as limit:
-        scenarios = run_here(
-            time_scenarios, settings, workers=settings.ranks, on_report=ProgressEstimator(context.show)
-        )
+        scenarios = run_here(time_scenarios, settings, workers=settings.ranks, on_report=pace)
     if not (scenarios := scenarios or limit.partial):
         raise KeyboardInterrupt
     if not settings.stages or limit.stopped:
         return Measurements(limit, scenarios)
-    stages = run_here(time_stages, settings, workers=len(STAGE_SPEEDS), on_report=ProgressEstimator(context.show))
+    stages = run_here(time_stages, settings, workers=len(STAGE_SPEEDS), on_report=pace)
     return Measurements(limit, scenarios, stages)
 
 
@@ -275,7 +272,7 @@ class _BalancedRank:
             others = self._session_of(settings.ranks - 1)
             self._trainings |= {name: self._training(name, name, session=others) for name in DROPPED.values()}
         for training in self._trainings.values():
-            training.take(LOCAL_STEPS)
+            training.train_steps(LOCAL_STEPS)
 
     def measure(self, speeds: list[float], cap: CpuCap, *, end_s: float) -> None:
         """Measure the workers' individual speeds, let the balancer adapt, then run trials until `end_s`."""
@@ -286,7 +283,7 @@ class _BalancedRank:
             folder, batch = f"short-{len(self.scenarios)}", f"batch.size={EVEN_BATCH}"
             short = {name: self._training(name, f"{folder}/{name}", batch) for name in EVEN_TRIAL_STEPS}
             for training in short.values():
-                training.take(ADAPTING_STEPS)
+                training.train_steps(ADAPTING_STEPS)
             self._run_rounds(scenario, short, EVEN_TRIAL_STEPS, cap, end_s, max_rounds=None)
             return
         self._worker.report(f"each worker alone at {scenario.name}", 0.0)
@@ -331,14 +328,14 @@ class _BalancedRank:
         folder, overrides = f"alone-{len(self.scenarios)}-{rank}", (f"batch.size={samples}", "workers=1")
         training = self._training(EQUAL, folder, *overrides, session=self._session_of(1))
         # The last of these collects garbage, which takes a throttled worker seconds.
-        training.take(STEPS_BEFORE_GC_FREEZE)
+        training.train_steps(STEPS_BEFORE_GC_FREEZE)
         cap.change(self._settings.caps(speeds, EQUAL)[rank])
 
         def samples_per_s() -> float:
-            training.take(1)
+            training.train_steps(1)
             steps, began_s = 0, time.perf_counter()
             while steps < 3 or time.perf_counter() - began_s < ALONE_S:
-                training.take(1)
+                training.train_steps(1)
                 steps += 1
             return samples * steps / (time.perf_counter() - began_s)
 
@@ -384,7 +381,7 @@ class _BalancedRank:
         dist.barrier(group=self._session.group)
         began_s = time.perf_counter()
         if training is not None:
-            training.take(steps)
+            training.train_steps(steps)
         seconds = max(self._gather(0.0 if training is None else time.perf_counter() - began_s))
         own = None
         if training is not None:
@@ -436,14 +433,13 @@ def time_stages(settings: BalanceSettings, worker: Worker) -> StageTimes:
     with capped(os.getpid(), cores_per_speed * STAGE_SPEEDS[worker.rank]):
         for step in range(MAX_MEASURING_STEPS):
             worker.report("measuring stage speeds", step / MAX_MEASURING_STEPS)
-            equal.step()
+            equal.train_steps()
             rows = decisions.read(equal.kit.session.run.decisions)
-            if speeds := broadcast_json(
-                next((row["value"] for row in rows if row.get("choice") == SPEEDS_CHOICE), []), group
-            ):
+            decided = next((row["value"] for row in rows if row.get("choice") == SPEEDS_CHOICE), [])
+            if speeds := broadcast_json(decided, group):
                 break
         balanced = start("balanced", json.dumps(speeds or [1.0] * len(STAGE_SPEEDS)))
-        balanced.step()
+        balanced.train_steps()
         seconds: dict[FixedBatchTraining, list[float]] = {equal: [], balanced: []}
         for number in range(STAGE_ROUNDS):
             worker.report("timing pipeline stages", number / STAGE_ROUNDS)
@@ -465,12 +461,12 @@ def summarize(settings: BalanceSettings, measured: Measurements) -> Result:
     notes = [*(label.format(scenario) for scenario in scenarios if scenario.alone), *NOTES]
     if (stages := measured.stages) is not None:
         rows.append(_stages_row(stages))
-        ratios = [equal / balanced for equal, balanced in zip(stages.equal_s, stages.balanced_s, strict=True)]
-        checks.append(make_check(f"vs_equal_cut@{rows[-1]['speeds']}", median_interval(ratios), ">= 1.2"))
+        speedup = median_ratio(stages.equal_s, stages.balanced_s)
+        checks.append(make_check(f"vs_equal_cut@{rows[-1]['speeds']}", speedup, ">= 1.2"))
         notes.append(STAGES_NOTE)
     facts = {"cores": settings.cores, "scale": settings.scale, "codec": settings.codec}
     result = make_result("balance", checks=checks, rows=rows, facts=facts, notes=notes)
-    return measured.limit.noted(result, "trials and scenarios")
+    return measured.limit.annotate(result, "trials and scenarios")
 
 
 def _scenario_checks(scenario: Scenario) -> list[Check]:
@@ -478,11 +474,10 @@ def _scenario_checks(scenario: Scenario) -> list[Check]:
     if len(set(scenario.speeds)) == 1:
         return [make_check(f"vs_plain@{name}", speedup, ">= 0.99")]
     can_gain = scenario.ideal > MIN_IDEAL_GAIN * len(scenario.alone) * min(scenario.alone)
-    steps = Interval.exact(float(scenario.steps_to_balance()))
     return [
         *([make_check(f"vs_equal_split@{name}", speedup, ">= 2.3")] if can_gain else []),
         *_throughput_checks(scenario, AUTO, name),
-        make_check(f"steps_to_balance@{name}", steps, "<= 10", unit="steps"),
+        make_check(f"steps_to_balance@{name}", scenario.steps_to_balance(), "<= 10", unit="steps"),
         *_throughput_checks(scenario, LOCAL, f"{name}, every({LOCAL_STEPS})"),
     ]
 

@@ -22,7 +22,6 @@ from pydantic import Field
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.scales import SCALES
-from trainingkit.bench.stats import Interval
 from trainingkit.bench.workers import Worker, run_in_lab
 from trainingkit.core.status import ProgressEstimator
 from trainingkit.netlab import Lab, LabSpec
@@ -108,7 +107,7 @@ def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> 
     from trainingkit.sync.auto.levels import write_change
     from trainingkit.sync.auto.policy import AutoPolicy, AutoSettings
 
-    replica, phases = rank.enter(JUDGED), list[Phase]()
+    replica, phases = rank.build_replica(JUDGED), list[Phase]()
     policy = replica.contender.sync.policy if replica.contender.sync is not None else None
     assert isinstance(policy, AutoPolicy)
     for rate in settings.rates:
@@ -116,7 +115,7 @@ def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> 
         first_step, earlier_changes = replica.steps, len(policy.changes)
         for taken in range(settings.steps):
             worker.report(f"at {rate}", taken / settings.steps, rung=str(policy.changes[-1].level))
-            rank.turn(replica, 1)
+            rank.time_trial(replica, 1)
         moves = [(move.step, move.reason) for move in policy.changes[earlier_changes:]]
         level = str(policy.changes[-1].level)
         phases.append(Phase(rate, first_step, replica.steps, level, *_best_level(policy, rate, level), moves))
@@ -126,10 +125,10 @@ def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> 
     for move in policy.changes if worker.rank == 0 else ():
         write_change(decisions_file, move)
     rank.set_links(worker.files, UNSHAPED)
-    replay = rank.enter("replay", partial(compressed, codec="auto", auto=AutoSettings(replay=decisions_file)))
+    replay = rank.build_replica("replay", partial(compressed, codec="auto", auto=AutoSettings(replay=decisions_file)))
     while replay.steps < replica.steps:
         worker.report("replay", replay.steps / replica.steps)
-        rank.turn(replay, 1)
+        rank.time_trial(replay, 1)
     is_same = replay.digest() == replica.digest()
     with replay.contender.global_weights():
         ends = all_gather_json(f"{is_same} {replay.digest()}", rank.joined.group)
@@ -159,8 +158,8 @@ def measure(settings: ChangesSettings, context: Context) -> ChangesMeasurements:
 def summarize(settings: ChangesSettings, measured: ChangesMeasurements) -> Result:
     """Build the checks and one row for each phase."""
     checks = [check for phase in measured.phases for check in _checks(phase)]
-    checks.append(make_check("same_decisions", Interval.exact(float(measured.same_decisions)), ">= 1"))
-    checks.append(make_check("replay_same_bits", Interval.exact(float(measured.same_bits)), ">= 1"))
+    checks.append(make_check("same_decisions", measured.same_decisions, ">= 1"))
+    checks.append(make_check("replay_same_bits", measured.same_bits, ">= 1"))
     facts = {"hosts": settings.hosts, "steps_per_rate": settings.steps, **measured.facts}
     rows = [_row(phase) for phase in measured.phases]
     return make_result("changes", checks=checks, rows=rows, facts=facts, notes=[NOTE])
@@ -170,9 +169,9 @@ def _checks(phase: Phase) -> list[Check]:
     adapted = phase.first_step + ADAPTING_STEPS
     late_moves = sum(step > adapted for step, _ in phase.moves) / max(1.0, (phase.last_step - adapted) / STABLE_STEPS)
     return [
-        make_check(f"steps_to_rung@{phase.rate}", Interval.exact(float(phase.steps_to_level)), f"<= {ADAPTING_STEPS}"),
-        make_check(f"behind_right@{phase.rate}", Interval.exact(phase.behind), "<= 1.05"),
-        make_check(f"moves_per_50_after@{phase.rate}", Interval.exact(late_moves), "<= 1"),
+        make_check(f"steps_to_rung@{phase.rate}", phase.steps_to_level, f"<= {ADAPTING_STEPS}"),
+        make_check(f"behind_right@{phase.rate}", phase.behind, "<= 1.05"),
+        make_check(f"moves_per_50_after@{phase.rate}", late_moves, "<= 1"),
     ]
 
 

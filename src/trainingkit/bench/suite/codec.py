@@ -24,7 +24,7 @@ from typing import Any, Literal
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Check, Result, make_check, make_result
-from trainingkit.bench.stats import CONFIDENCE, RESAMPLES, Interval, median_interval
+from trainingkit.bench.stats import CONFIDENCE, RESAMPLES, Interval, median_ratio
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.codec import Codec, message_bytes, parse
 from trainingkit.codec.packings import PACKINGS
@@ -145,9 +145,8 @@ def time_on_gpu(settings: CodecSettings, specs: Sequence[str] = GPU_CODECS) -> T
 def _interleave(
     operations: Mapping[Key, Operation], seconds_of: Callable[[Operation], float], warm_rounds: int, rounds: int
 ) -> dict[Key, list[float]]:
-    trials = [
-        {key: seconds_of(operation) for key, operation in operations.items()} for _ in range(warm_rounds + rounds)
-    ]
+    """Time all operations once per round, and return the times after the warm-up rounds."""
+    trials = [{key: seconds_of(run) for key, run in operations.items()} for _ in range(warm_rounds + rounds)]
     return {key: [trial[key] for trial in trials[warm_rounds:]] for key in operations}
 
 
@@ -193,8 +192,8 @@ def summarize(settings: CodecSettings, timings: Timings) -> Result:
 
 
 def _summarize_cpu(timings: Timings, size_bytes: int) -> tuple[list[Check], list[dict[str, Any]]]:
-    def check(name: str, spec: str, interval: Interval, unit: str = "ratio") -> Check:
-        return make_check(f"{name} {spec}", interval, GOALS[name], unit=unit)
+    def check(name: str, spec: str, value: Interval | float, unit: str = "ratio") -> Check:
+        return make_check(f"{name} {spec}", value, GOALS[name], unit=unit)
 
     def bits_per_value(spec: str) -> float:
         return 8 * message_bytes(spec, size_bytes // 4) / (size_bytes // 4) if spec else 32.0
@@ -202,12 +201,13 @@ def _summarize_cpu(timings: Timings, size_bytes: int) -> tuple[list[Check], list
     checks, rows = [], []
     for (verb, spec), seconds in timings.seconds.items():
         if spec:
-            checks.append(check(f"{verb}_vs_copy", spec, bootstrap_median(_ratios(timings.seconds[COPY], seconds))))
+            ratios = [copy_s / own_s for copy_s, own_s in zip(timings.seconds[COPY], seconds, strict=True)]
+            checks.append(check(f"{verb}_vs_copy", spec, bootstrap_median(ratios)))
         median_s = statistics.median(seconds)
         row = {"verb": verb, "codec": spec, "median_s": median_s, "fp32_gb_per_s": size_bytes / median_s / 1e9}
         rows.append(row | {"bits_per_value": bits_per_value(spec)})
-    checks += [check("bytes_written", spec, Interval.exact(fraction)) for spec, fraction in timings.written.items()]
-    return [*checks, check("bits_per_value", SPARSEST, Interval.exact(bits_per_value(SPARSEST)), "bits")], rows
+    checks += [check("bytes_written", spec, fraction) for spec, fraction in timings.written.items()]
+    return [*checks, check("bits_per_value", SPARSEST, bits_per_value(SPARSEST), "bits")], rows
 
 
 def _summarize_gpu(seconds: Mapping[Key, list[float]], n: int) -> tuple[list[Check], list[dict[str, Any]]]:
@@ -216,15 +216,11 @@ def _summarize_gpu(seconds: Mapping[Key, list[float]], n: int) -> tuple[list[Che
         moved_bytes = {"copy": 8, "encode": 12, "decode": 4}[verb] * n + (message_bytes(spec, n) if spec else 0)
         rates[f"{verb} {spec}".strip()] = [moved_bytes / trial for trial in trials]
     checks = [
-        make_check(f"{name}_of_copy", median_interval(_ratios(rate, rates["copy"])), f">= {GPU_GOAL}")
+        make_check(f"{name}_of_copy", median_ratio(rate, rates["copy"]), f">= {GPU_GOAL}")
         for name, rate in rates.items()
         if name != "copy"
     ]
     return checks, [{"turn": name, "gb_per_s": statistics.median(rate) / 1e9} for name, rate in rates.items()]
-
-
-def _ratios(numerators: list[float], denominators: list[float]) -> list[float]:
-    return [one / other for one, other in zip(numerators, denominators, strict=True)]
 
 
 def bootstrap_median(samples: list[float]) -> Interval:

@@ -24,7 +24,7 @@ from pydantic import Field
 from trainingkit.bench import paired
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.paired import Plan, Turns
-from trainingkit.bench.result import Result, known, make_check, make_result
+from trainingkit.bench.result import Result, interval_columns, known, make_check, make_result
 from trainingkit.bench.stats import median_interval
 from trainingkit.bench.workers import TimeLimit, Worker, run_here, run_in_lab
 from trainingkit.cluster.islands import Islands
@@ -60,7 +60,7 @@ START_S = 15.0
 """Time reserved for starting and stopping the workers."""
 LEAD_S = 0.05
 """How far ahead the ranks schedule the start of a trial."""
-TIMEOUT_S, DEADLINE_S = 120.0, 600.0
+DEADLINE_S = 600.0
 NOTES = [
     "Simulated ranks run in one process. They send the same bytes and allocate the same buffers as real ranks, "
     "except for the process group's own buffers. They are not timed.",
@@ -185,7 +185,7 @@ def measure(settings: ExchangeSettings, context: Context) -> Measurements:
     measured = Measurements(TimeLimit(settings.minutes))
     with measured.limit as limit:
         for how, ranks, repeat in _footprint_jobs(settings.repeats) if settings.footprints else ():
-            if limit.has(LAB_SHARE if sizes else 0.0):
+            if limit.has_left(LAB_SHARE if sizes else 0.0):
                 context.show(Status(f"{ranks} {how} ranks{repeat}"))
                 if how == REAL:
                     footprint = run_here(real_footprint, workload, workers=ranks)
@@ -282,7 +282,7 @@ def real_footprint(workload: Workload, worker: Worker) -> Footprint:
     from trainingkit.exchange import pick_exchange
 
     ranks = worker.world_size
-    with worker.joined(join_s=TIMEOUT_S, timeout_s=TIMEOUT_S) as joined:
+    with worker.joined() as joined:
         own = _mean_footprint([RankExchange.connect(pick_exchange(ranks), Islands.flat(ranks), workload, worker.rank)])
         return Footprint(*map(round, max_over_ranks(joined.group, own.sent_bytes, own.ram_bytes)))
 
@@ -325,7 +325,7 @@ def time_islands(job: IslandJob, worker: Worker) -> IslandTrials:
 
     flat, islands = Islands.flat(worker.world_size), Islands.from_groups(job.islands)
     kinds = {FLAT: (FLAT, flat), TWIN: (FLAT, flat), HIERARCHICAL: (HIERARCHICAL, islands)}
-    with worker.joined(join_s=TIMEOUT_S, timeout_s=TIMEOUT_S) as joined:
+    with worker.joined() as joined:
         began_s = time.monotonic()
 
         def elapsed_s() -> float:
@@ -396,7 +396,7 @@ def summarize(settings: ExchangeSettings, measured: Measurements) -> Result:
         rows += [_trial_row(name, trials) for name in (FLAT, TWIN, HIERARCHICAL)]
         notes += _trial_notes(trials)
     result = make_result("exchange", checks=checks, rows=rows, facts=facts, notes=notes)
-    return measured.limit.noted(result, "memory measurements and trials")
+    return measured.limit.annotate(result, "memory measurements and trials")
 
 
 def flatness_of(workload: Workload, few: Footprint, many: Footprint) -> float:
@@ -436,13 +436,10 @@ def _footprint_row(workload: Workload, how: str, ranks: int, repeats: Sequence[F
 
 
 def _trial_row(name: str, trials: IslandTrials) -> dict[str, Any]:
-    speedup = trials.turns.kept_share(name, FLAT)
     return {
         "exchange": name,
         "exchange_s": known(trials.turns.median_s(name)),
-        "speed_up": known(speedup.value),
-        "low": known(speedup.low),
-        "high": known(speedup.high),
+        **interval_columns(trials.turns.kept_share(name, FLAT), "speed_up", "low", "high"),
         "sent_mb": trials.sent_bytes[name] / 1e6,
         "times": len(trials.turns.seconds.get(name, {})),
     }

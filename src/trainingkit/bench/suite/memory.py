@@ -274,7 +274,7 @@ def _train(job: TrainingJob, folder: Path) -> Peak:
         training = Training(open_session(recipe, run=run), recipe)
         budget = training.kit.parts()[1].budget
         for _ in range(STEPS if budget is None else BUDGET_STEPS):
-            training.take(0 if training.kit.stopped else 1)
+            training.train_steps(0 if training.kit.stopped else 1)
     except StepError as error:
         return Peak(lifetime_peak_bytes() - after_imports, refusal=f"refused: {error.found}")
     peak = lifetime_peak_bytes() - after_imports
@@ -302,7 +302,7 @@ def _time_round(training: Training, budget: MemoryBudget, number: int) -> float:
     for keep_all in (False, True) if number % 2 else (True, False):
         with budget.without_checkpointing(keep_all):
             began_s = time.perf_counter()
-            training.take(1)
+            training.train_steps(1)
             seconds[keep_all] = time.perf_counter() - began_s
     return seconds[False] / seconds[True]
 
@@ -340,13 +340,12 @@ def images() -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
 def summarize(settings: MemorySettings, measured: MemoryMeasurements) -> Result:
     """Build the checks and one row per recipe. A budget that was not measured does not count as met."""
     rows = [_row(name, measured) for name in settings.recipes if name in measured.unconstrained]
-    errors = [abs(row["error"]) for row in rows]
-    worst_error = Interval(max(errors), min(errors), max(errors))
-    share_met = Interval.exact(sum(row.get("kept", 0) for row in rows) / len(settings.recipes))
+    worst_error = Interval.spanning([abs(row["error"]) for row in rows], max)
+    share_met = sum(row.get("kept", 0) for row in rows) / len(settings.recipes)
     checks = []
     for name, peak in measured.unconstrained.items():
         if (run := WHOLE_RUNS.get(name)) is not None:
-            size = Interval.exact(peak.bytes / peak.parameters)
+            size = peak.bytes / peak.parameters
             checks.append(make_check(run.check, size, f"<= {run.goal}", unit="bytes per parameter", bounds="one run"))
     checks += [
         make_check("peak_error", worst_error, "<= 0.1", bounds="smallest and largest over the recipes"),
@@ -356,7 +355,7 @@ def summarize(settings: MemorySettings, measured: MemoryMeasurements) -> Result:
         checks.append(make_check("budget_cost", median_interval(slowdowns), "<= 1.34"))
     facts = {"budget": {name: BUDGETS.get(name, BUDGET) for name in settings.recipes}}
     result = make_result("memory", checks=checks, rows=rows, facts=facts, notes=NOTES)
-    return measured.limit.noted(result, "recipes and budgets")
+    return measured.limit.annotate(result, "recipes and budgets")
 
 
 def _row(name: str, measured: MemoryMeasurements) -> dict[str, Any]:

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Check, Result, make_check, make_result
-from trainingkit.bench.stats import Interval
 from trainingkit.core.status import Status
 
 if TYPE_CHECKING:
@@ -91,10 +90,8 @@ def measure(settings: PlannerSettings, context: Context) -> Scores:
         return score_file(file, show=lambda done: context.show(Status(part, done)))
 
     main = score(settings.file or measured_runs(), "scoring")
-    job, cluster = (
-        TrainingJob(find_model("gpt3-175b"), 2048, 1536),
-        cluster_of({"gpu": "a100-80g", "nodes": 128, "per_node": 8}),
-    )
+    job = TrainingJob(find_model("gpt3-175b"), 2048, 1536)
+    cluster = cluster_of({"gpu": "a100-80g", "nodes": 128, "per_node": 8})
     began_s = time.process_time()
     layouts = search(job, cluster, Space(), top=10).considered
     search_s = time.process_time() - began_s
@@ -125,7 +122,7 @@ def summarize(settings: PlannerSettings, scores: Scores) -> Result:
 def _check(name: str, value: float, score: Score) -> Check:
     goal = FACTOR_GOAL + score.facts["floor"] if name == "mape_factor" else GOALS[name]
     unit = {"search_s": "s", "oom_called_fit": "rows"}.get(name, "ratio")
-    return make_check(name, Interval.exact(value), f"<= {goal:.4f}", unit=unit)
+    return make_check(name, value, f"<= {goal:.4f}", unit=unit)
 
 
 def _coverage_checks(scores: list[Score]) -> list[Check]:
@@ -137,7 +134,7 @@ def _coverage_checks(scores: list[Score]) -> list[Check]:
         "mem_coverage": coverage([peak for score in scores for peak in score.memory]),
     }
     return [
-        make_check(name + suffix, Interval.exact(value), goal)
+        make_check(name + suffix, value, goal)
         for name, value in values.items()
         if not math.isnan(value)
         for suffix, goal in COVERAGE_GOALS.items()

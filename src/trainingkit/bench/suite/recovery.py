@@ -20,7 +20,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import psutil
 from pydantic import Field, field_validator
@@ -29,9 +29,9 @@ from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.scales import RECOVERY_SCALES
 from trainingkit.bench.stats import FEWEST, Interval, figure_interval
-from trainingkit.bench.workers import Worker, run_here
+from trainingkit.bench.workers import Worker, run_here, run_records, train_arguments
 from trainingkit.core.errors import StepError
-from trainingkit.core.records import EvalRecord, EventRecord, StepRecord, read_records
+from trainingkit.core.records import EvalRecord, EventRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ProgressEstimator, ShowStatus, Status
 
@@ -61,7 +61,6 @@ NOTES = [
     "loss_sigmas is the distance between the loss of a killed and resumed run and the mean loss of uninterrupted "
     "runs, in standard deviations. The worst seed is shown.",
 ]
-RecordT = TypeVar("RecordT")
 
 
 class RecoverySettings(Settings):
@@ -205,8 +204,8 @@ class _RankTimer:
     def run(self) -> RecoveryMeasurements:
         cycle = 1 + TRIALS_PER_ROUND * TRIAL_STEPS
         instances = [self._create_instance(f"copy-{number}", every=cycle) for number in range(INSTANCES)]
-        for each in instances:
-            each.take(2 * cycle - (TRIALS_PER_ROUND - 1) * TRIAL_STEPS - 2)  # Aligns snapshots with the third trial.
+        for each in instances:  # This aligns the snapshots with the third trial of a round.
+            each.train_steps(2 * cycle - (TRIALS_PER_ROUND - 1) * TRIAL_STEPS - 2)
         rounds = []
         for number in range(self._settings.rounds):
             self._worker.report("rounds", number / self._settings.rounds)
@@ -243,7 +242,7 @@ class _RankTimer:
     def _time_trials(self, instance: Training) -> list[tuple[float, float]]:
         """After a warm-up step, time one trial without the journal, one with it, and one with a snapshot too."""
         _journal(instance).write(False)
-        instance.take(1)
+        instance.train_steps(1)
         plain = self._time_trial(instance)
         _journal(instance).write(True)
         return [plain, self._time_trial(instance), self._time_trial(instance)]
@@ -252,7 +251,7 @@ class _RankTimer:
         """Run a trial, and return the CPU time of all ranks and this rank's wall-clock time."""
         self._barrier()
         cpu_began_s, began_s = time.process_time(), time.perf_counter()
-        instance.take(TRIAL_STEPS)
+        instance.train_steps(TRIAL_STEPS)
         self._barrier()
         return self._mean(time.process_time() - cpu_began_s) * self._settings.ranks, time.perf_counter() - began_s
 
@@ -260,11 +259,11 @@ class _RankTimer:
         """Train past the initial snapshot, then time a second instance that replays those steps."""
         original = self._create_instance("replayed", every=0)
         began_s = time.perf_counter()
-        original.take(REPLAY_STEPS)
+        original.train_steps(REPLAY_STEPS)
         trained_per_s = REPLAY_STEPS / self._mean(time.perf_counter() - began_s)
         _journal(original).close()
         journal_bytes = self._mean(_journal(original).written_bytes / REPLAY_STEPS)
-        steps = _records(original.run, StepRecord, self._worker.rank)
+        steps = run_records(original.run, StepRecord, self._worker.rank)
         wire_bytes = self._mean(sum(step.wire_bytes for step in steps) / REPLAY_STEPS)
         self._barrier()
         resumed = self._create_instance("replayed", every=0)
@@ -293,10 +292,6 @@ def _journal(instance: Training) -> JournalRecorder:
     return instance.kit.journal
 
 
-def _records(run: RunFolder, kind: type[RecordT], rank: int = 0) -> list[RecordT]:
-    return [record for record in read_records(run.metrics(rank))[0] if isinstance(record, kind)]
-
-
 def _compare_losses(settings: RecoverySettings, folder: Path, show: ShowStatus) -> list[SeedLosses]:
     """Run `trainingkit train` twice per seed: uninterrupted, and killed once and resumed."""
     rng, losses = random.Random(0), []
@@ -305,9 +300,9 @@ def _compare_losses(settings: RecoverySettings, folder: Path, show: ShowStatus) 
         baseline, killed = RunFolder(folder / f"baseline-{seed}"), RunFolder(folder / f"killed-{seed}")
         _wait(_start_training(settings, baseline, seed))
         last_step = _kill_at_random(_start_training(settings, killed, seed), killed, rng)
-        _wait(_start("resume", str(killed.root)))
-        plain, recovered = (_records(run, EvalRecord)[-1].metrics["loss"] for run in (baseline, killed))
-        replays = [record.text for record in _records(killed, EventRecord) if record.event == "replay"]
+        _wait(_start(["-m", "trainingkit", "resume", str(killed.root)]))
+        plain, recovered = (run_records(run, EvalRecord)[-1].metrics["loss"] for run in (baseline, killed))
+        replays = [record.text for record in run_records(killed, EventRecord) if record.event == "replay"]
         replayed = replays[-1].split(" in ")[0] if replays else "nothing"
         losses.append(SeedLosses(seed, plain, recovered, last_step, replayed))
     return losses
@@ -317,22 +312,19 @@ def _start_training(settings: RecoverySettings, run: RunFolder, seed: int) -> su
     overrides = [*settings.overrides(LOSS_SCALE.get(settings.scale)), f"run.folder={str(run.root)!r}"]
     overrides += [f"run.seed={seed}", f"run.steps={LOSS_STEPS}"]
     overrides += [f"snapshot.every={SNAPSHOT_EVERY}", "journal.steps=squeezed"]
-    return _start("train", "default", *(f"--set={override}" for override in overrides))
+    return _start(train_arguments("default", overrides))
 
 
-def _start(*arguments: str) -> subprocess.Popen[str]:
-    argv = [sys.executable, "-m", "trainingkit", *arguments]
+def _start(arguments: Sequence[str]) -> subprocess.Popen[str]:
+    argv = [sys.executable, *arguments]
     return subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True)
 
 
 def _wait(process: subprocess.Popen[str]) -> None:
     _, stderr = process.communicate(timeout=DEADLINE_S)
     if process.returncode != 0:
-        raise StepError(
-            f"A benchmark run exited with code {process.returncode}.",
-            field="bench recovery",
-            next_step=stderr.strip(),
-        )
+        problem = f"A benchmark run exited with code {process.returncode}."
+        raise StepError(problem, field="bench recovery", next_step=stderr.strip())
 
 
 def _kill_at_random(process: subprocess.Popen[str], run: RunFolder, rng: random.Random) -> int:
@@ -357,20 +349,20 @@ def _kill_at_random(process: subprocess.Popen[str], run: RunFolder, rng: random.
 
 
 def _last_step(run: RunFolder) -> int:
-    return max((record.step for record in _records(run, StepRecord)), default=0)
+    return max((record.step for record in run_records(run, StepRecord)), default=0)
 
 
 def summarize(settings: RecoverySettings, measured: RecoveryMeasurements) -> Result:
     """Build the checks and one row per snapshot interval and seed."""
     checks = [
         make_check("cpu_overhead", cpu_overhead(measured.rounds, settings.intervals[0]), OVERHEAD_GOAL),
-        make_check("replay_rate", Interval.exact(measured.replayed_per_s / measured.trained_per_s), RATE_GOAL),
-        make_check("journal_vs_wire", Interval.exact(measured.journal_bytes / measured.wire_bytes), BYTES_GOAL),
+        make_check("replay_rate", measured.replayed_per_s / measured.trained_per_s, RATE_GOAL),
+        make_check("journal_vs_wire", measured.journal_bytes / measured.wire_bytes, BYTES_GOAL),
     ]
     if measured.losses:
         plain = [each.loss for each in measured.losses]
         distance = max(abs(each.loss_after_recovery - statistics.mean(plain)) for each in measured.losses)
-        sigmas = Interval.exact(distance / statistics.stdev(plain))
+        sigmas = distance / statistics.stdev(plain)
         checks.append(make_check("loss_sigmas", sigmas, SIGMA_GOAL, unit="standard deviations"))
     rows = [_row(measured.rounds, interval_s) for interval_s in settings.intervals]
     rows += map(dataclasses.asdict, measured.losses)

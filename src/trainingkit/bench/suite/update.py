@@ -22,7 +22,7 @@ from trainingkit.bench import paired
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.paired import Plan, Turns
 from trainingkit.bench.result import Result, describe_aa, make_check, make_result
-from trainingkit.bench.stats import Interval, mean_interval
+from trainingkit.bench.stats import mean_interval
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import choose
 from trainingkit.core.status import ProgressEstimator
@@ -291,7 +291,7 @@ def _final_loss(folder: Path, states: str, seed: int) -> float:
             for parameter in kit.model.parameters():
                 noise = torch.randn(parameter.shape, generator=generator).to(parameter.device)
                 parameter.detach().mul_(1 + PERTURBATION * noise)
-        training.take(TRAINING_STEPS)
+        training.train_steps(TRAINING_STEPS)
         return kit.evaluate(eval_batches(training.corpus.validation, recipe.batch.size, limit=EVAL_SAMPLES))["loss"]
 
 
@@ -299,11 +299,12 @@ def summarize(settings: UpdateSettings, measured: UpdateMeasurements) -> Result:
     """Build the checks and rows of all parts."""
     checks, rows, notes, steps = [], [], list(NOTES), measured.steps
     for name, updates in measured.updates.items():
-        size = Interval.exact(updates.bytes_per_parameter)
         checks += [
             make_check(f"vs_torch_fused[{name}]", updates.turns.ratio(FUSED, RECIPE), ">= 1.0"),
             make_check(f"vs_loop[{name}]", updates.turns.ratio(LOOP, RECIPE), ">= 1.0"),
-            make_check(f"bytes_per_parameter[{name}]", size, "<= 7", unit="bytes", bounds="exact"),
+            make_check(
+                f"bytes_per_parameter[{name}]", updates.bytes_per_parameter, "<= 7", unit="bytes", bounds="exact"
+            ),
         ]
         for contender, seconds in updates.turns.seconds.items():
             median_s = updates.turns.median_s(contender)

@@ -7,12 +7,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.bench.suite.frontier.coders import (
+from trainingkit.bench.suite.frontier.coders import AcpSGD, Normalised, Outer, PowerSGD, TwoSided
+from trainingkit.bench.suite.frontier.forms import (
     FOUR,
     SIGN,
     TERNARY,
     TERNARY_MAX,
-    AcpSGD,
     Bf16,
     Centroids,
     FewLevels,
@@ -20,14 +20,10 @@ from trainingkit.bench.suite.frontier.coders import (
     Fp32,
     Integers,
     Key,
-    Normalised,
-    Outer,
     PackageForm,
-    PowerSGD,
     RandomK,
     Rotated,
     TopK,
-    TwoSided,
 )
 
 FORMS = {

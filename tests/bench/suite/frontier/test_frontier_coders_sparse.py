@@ -9,11 +9,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.bench.suite.frontier.coders import (
+from trainingkit.bench.suite.frontier.coders import AcpSGD, PowerSGD, TwoSided
+from trainingkit.bench.suite.frontier.forms import (
     FOUR,
     SIGN,
     TERNARY,
-    AcpSGD,
     Bf16,
     Centroids,
     FewLevels,
@@ -21,13 +21,14 @@ from trainingkit.bench.suite.frontier.coders import (
     Integers,
     Key,
     PackageForm,
-    PowerSGD,
     RandomK,
     TopK,
-    TwoSided,
+    elias_fano_bits,
     index_bits,
+    plain_bits,
+    selected_count,
+    top_k_mask,
 )
-from trainingkit.bench.suite.frontier.forms import elias_fano_bits, plain_bits, selected_count, top_k_mask
 from trainingkit.codec import message_bytes
 
 KEY = Key("weight", 0, "workers")

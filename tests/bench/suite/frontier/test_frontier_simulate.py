@@ -9,17 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from trainingkit.bench.suite.frontier.coders import (
-    SIGN,
-    Exact,
-    Exchanged,
-    FewLevels,
-    Integers,
-    Normalised,
-    TwoSided,
-    mean_of,
-)
-from trainingkit.bench.suite.frontier.forms import as_bf16
+from trainingkit.bench.suite.frontier.coders import Exact, Exchanged, Normalised, TwoSided, mean_of
+from trainingkit.bench.suite.frontier.forms import SIGN, FewLevels, Integers, as_bf16
 from trainingkit.bench.suite.frontier.schemes import Scheme
 from trainingkit.bench.suite.frontier.simulate import (
     Outcome,

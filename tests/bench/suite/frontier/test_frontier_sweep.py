@@ -16,8 +16,8 @@ from trainingkit.bench.benchmark import Context
 from trainingkit.bench.result import read_cached, write_cached
 from trainingkit.bench.stats import mean_interval
 from trainingkit.bench.suite.frontier import BENCHMARK, FrontierSettings
-from trainingkit.bench.suite.frontier.coders import SIGN, Exact, FewLevels
-from trainingkit.bench.suite.frontier.forms import largest
+from trainingkit.bench.suite.frontier.coders import Exact
+from trainingkit.bench.suite.frontier.forms import SIGN, FewLevels, largest
 from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, scheme_of
 from trainingkit.bench.suite.frontier.sweep import (
     NOT_SETTINGS,

@@ -76,7 +76,7 @@ def batches_on_a_rank(context):
     rank = rank_of(context)
     found = {}
     for name in ("plain", "plain+batch(1)", "plain+batch(3)"):
-        entrant = rank.enter(name)
+        entrant = rank.build_replica(name)
         found[name] = [rank.batch(entrant, ahead)["input_ids"].tolist() for ahead in range(6)]
         entrant.contender.close()
     return found
@@ -106,7 +106,7 @@ def turns_on_a_rank(context, folder):
         sync = entrant.contender.sync
         assert isinstance(sync, LocalStepsSync)
         begun = (entrant.steps, sync.stats()["rounds"])
-        phases.timed_turn(name)
+        phases.time_trial(name)
         with entrant.contender.global_weights():
             agreed = entrant.digest()
         flying = any(fragment.in_flight for fragment in sync.fragments)

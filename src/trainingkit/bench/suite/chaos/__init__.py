@@ -19,18 +19,8 @@ from typing import Any
 
 from trainingkit.bench.benchmark import Benchmark, Context
 from trainingkit.bench.result import Check, Result, make_check, make_result
-from trainingkit.bench.scales import SCALES
 from trainingkit.bench.stats import Interval, median_interval
-from trainingkit.bench.suite.chaos.settings import (
-    BATCH_SIZE,
-    CODEC,
-    GRACE_S,
-    LOCAL_CODEC,
-    PARTS,
-    ChaosSettings,
-    Findings,
-    Outcome,
-)
+from trainingkit.bench.suite.chaos.settings import PARTS, ChaosSettings, Findings, Outcome
 from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.errors import ConfigError
 
@@ -80,15 +70,7 @@ def _create_folder(folder: Path) -> Path:
 
 def summarize(settings: ChaosSettings, measured: tuple[Findings, TimeLimit]) -> Result:
     """Build the checks, and one row per fault."""
-    (findings, limit), scale = measured, SCALES[settings.scale]
-    facts = {"link": settings.link, "scale": settings.scale, "batch": f"{BATCH_SIZE} x {scale.seq_len} per host"}
-    facts |= {
-        "codec": CODEC,
-        "local_codec": LOCAL_CODEC,
-        "grace_s": GRACE_S,
-        "seed": settings.seed,
-        "steps": settings.steps,
-    }
+    findings, limit = measured
     optional = {
         "replica_comparisons": len(findings.comparisons),
         "goodput_of_all_hosts": findings.of_all_hosts,
@@ -97,9 +79,10 @@ def summarize(settings: ChaosSettings, measured: tuple[Findings, TimeLimit]) -> 
     }
     notes = [*(f"A run hung. {hang}" for hang in findings.hangs), *findings.notes, *NOTES]
     rows = [_row(outcome) for outcome in findings.outcomes]
-    facts |= {name: value for name, value in optional.items() if value} | {"part_seconds": findings.part_seconds}
+    facts = settings.facts() | {name: value for name, value in optional.items() if value}
+    facts["part_seconds"] = findings.part_seconds
     result = make_result("chaos", checks=_checks(findings), rows=rows, facts=facts, notes=notes)
-    return limit.noted(result, "later parts")
+    return limit.annotate(result, "later parts")
 
 
 def _checks(findings: Findings) -> list[Check]:
@@ -131,8 +114,7 @@ def _checks(findings: Findings) -> list[Check]:
 
 def _spread(name: str, values: Sequence[float], goal: str, unit: str) -> Check:
     """Judge a few values by their worst, since they are too few for a confidence interval."""
-    spread = Interval(statistics.median(values), min(values), max(values))
-    return make_check(name, spread, goal, unit=unit, bounds="range")
+    return make_check(name, Interval.spanning(values, statistics.median), goal, unit=unit, bounds="range")
 
 
 def _count(name: str, count: int) -> Check:

@@ -24,16 +24,8 @@ from pydantic import Field
 
 from trainingkit.bench.result import read_cached, write_cached
 from trainingkit.bench.scales import SCALES
-from trainingkit.bench.suite.chaos.lab_run import (
-    HANG_S,
-    RECIPE,
-    TRAININGKIT,
-    Experiment,
-    LabRun,
-    Wrap,
-    goodput,
-    usual_step_s,
-)
+from trainingkit.bench.suite.chaos import lab_run
+from trainingkit.bench.suite.chaos.lab_run import RECIPE, Experiment, LabRun, Wrap
 from trainingkit.bench.suite.chaos.settings import (
     BATCH_SIZE,
     CODEC,
@@ -83,12 +75,12 @@ RENDEZVOUS = "keep_alive_interval=1,last_call_timeout=3"
 """Shorter than torchrun's defaults of 5 s and 30 s."""
 
 
-def plan_kills(count: int, draw: random.Random) -> list[list[str]]:
+def plan_kills(count: int, rng: random.Random) -> list[list[str]]:
     """Divide the kills into runs. A full run has each kind once, and no run starts with a kill during a recovery."""
     runs = []
     for done in range(0, count, KILLS_PER_RUN):
         kinds = [FIRST, RECOVERY, EXCHANGE, ANY][: count - done]
-        draw.shuffle(kinds)
+        rng.shuffle(kinds)
         runs.append(kinds[1:] + kinds[:1] if kinds[0] == RECOVERY else kinds)
     return runs
 
@@ -97,38 +89,38 @@ def measure_kills(experiment: Experiment, *, local: bool) -> None:
     """Kill hosts one after another at seeded random moments, under a gradient exchange in every step or local steps."""
     settings = experiment.settings
     series, codec = ("local-kills", LOCAL_CODEC) if local else ("kills", CODEC)
-    draw, recipe = random.Random(f"{settings.seed}/{series}"), settings.recipe(sync={"codec": codec})
-    runs = plan_kills(settings.local_kills if local else settings.kills, draw)
+    rng, recipe = random.Random(f"{settings.seed}/{series}"), settings.recipe(sync={"codec": codec})
+    runs = plan_kills(settings.local_kills if local else settings.kills, rng)
     for number, kinds in enumerate(runs):
         experiment.show(Status(series, number / len(runs), text=f"run {number + 1} of {len(runs)}"))
         with experiment.open_run(series, recipe, hosts=KILLS_PER_RUN + 1, name=f"{series}-{number}") as run:
             run.train(fewest=1)
             for kind, following in zip(kinds, [*kinds[1:], None], strict=True):
                 if kind != RECOVERY:
-                    _kill(run, draw, kind, twice=following == RECOVERY)
+                    _kill(run, rng, kind, twice=following == RECOVERY)
             if len(run.alive) > 1:
                 run.stop()
             run.compare_replicas(run.alive)
 
 
-def _sleep_part_of_a_step(run: LabRun, draw: random.Random) -> None:
+def _sleep_part_of_a_step(run: LabRun, rng: random.Random) -> None:
     """Sleep for a random fraction of a step."""
     before, last = run.history.steps()[-2:]
-    time.sleep(draw.random() * (last.time_s - before.time_s))
+    time.sleep(rng.random() * (last.time_s - before.time_s))
 
 
-def _kill(run: LabRun, draw: random.Random, kind: str, *, twice: bool) -> None:
+def _kill(run: LabRun, rng: random.Random, kind: str, *, twice: bool) -> None:
     """Kill a host, and with `twice` another one while the run recovers. Both then count the whole pause."""
     first = run.first_host()
-    victim = first if kind == FIRST else draw.choice(sorted(run.alive - {first}))
-    _sleep_part_of_a_step(run, draw)
+    victim = first if kind == FIRST else rng.choice(sorted(run.alive - {first}))
+    _sleep_part_of_a_step(run, rng)
     if kind == EXCHANGE:
         run.until(lambda: _is_sending(run, victim), "exchange")
     faults, killed_s = [kind], run.kill(victim)
     last_s = killed_s
     if twice:
-        time.sleep(draw.uniform(*SECOND_KILL_S))
-        last_s = run.kill(draw.choice(sorted(run.alive)))
+        time.sleep(rng.uniform(*SECOND_KILL_S))
+        last_s = run.kill(rng.choice(sorted(run.alive)))
     resumed = run.wait_for_steps(last_s)
     if twice:
         faults.append("kill just after a recovery" if run.history.changed_between(killed_s, last_s) else RECOVERY)
@@ -245,9 +237,9 @@ def measure_goodput(experiment: Experiment) -> None:
         run.wait_for_steps(0.0, CALM_STEPS)
         kills_s, joins = _kill_every_minute(experiment, run, wraps)
         steps = run.history.steps()
-        usual_s = usual_step_s(steps, joins)
+        usual_s = lab_run.usual_step_s(steps, joins)
         for begin_s, end_s in find_periods(kills_s, [end_s for _, end_s in joins], steps[-1].time_s):
-            of_alive, of_all = goodput(steps, usual_s, begin_s, end_s)
+            of_alive, of_all = lab_run.goodput(steps, usual_s, begin_s, end_s)
             findings.goodput.append(of_alive)
             findings.of_all_hosts.append(of_all)
         run.compare_replicas(run.alive)
@@ -272,7 +264,7 @@ def _kill_every_minute(
     Such a period includes the step in which the hosts wait for the snapshot that follows the join.
     """
     settings = experiment.settings
-    draw = random.Random(f"{settings.seed}/goodput")
+    rng = random.Random(f"{settings.seed}/goodput")
     kills_s: list[float] = []
     joins: list[tuple[float, float]] = []
 
@@ -282,9 +274,9 @@ def _kill_every_minute(
         experiment.show(Status("goodput", done / settings.steps, text=text))
         return settings.steps - done
 
-    _sleep_part_of_a_step(run, draw)
+    _sleep_part_of_a_step(run, rng)
     while steps_left() > 2 * CALM_STEPS:
-        victim = draw.choice(sorted(run.alive))
+        victim = rng.choice(sorted(run.alive))
         kills_s.append(killed_s := run.kill(victim))
         others = set(run.alive)
         run.record("kill", killed_s, run.wait_for_steps(killed_s, CALM_STEPS), others)
@@ -300,7 +292,7 @@ def _kill_every_minute(
         elif not together:
             run.kill(victim)
         run.until(lambda due_s=killed_s + PERIOD_S: time.time() >= due_s or not steps_left(), "further steps")
-    run.until(lambda: not run.running, "end of the run", deadline_s=2 * HANG_S)
+    run.until(lambda: not run.running, "end of the run", deadline_s=2 * lab_run.HANG_S)
     return kills_s, joins
 
 
@@ -358,7 +350,7 @@ def _train_seeds(experiment: Experiment, recipes: list[str]) -> list[float]:
             (work := experiment.folder / f"seed-{seed}").mkdir()
             (work / RECIPE).write_text(recipe, encoding="utf-8")
             with (work / "output.log").open("w") as log:
-                process = subprocess.Popen([*TRAININGKIT, "train", RECIPE], cwd=work, stdout=log, stderr=log)
+                process = subprocess.Popen([*lab_run.TRAININGKIT, "train", RECIPE], cwd=work, stdout=log, stderr=log)
             stack.callback(process.wait)
             stack.callback(process.terminate)
             runs.append((process, work))

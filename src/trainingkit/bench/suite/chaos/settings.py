@@ -57,6 +57,12 @@ class ChaosSettings(Settings):
         parse_rate(link, field="--link")
         return link
 
+    def facts(self) -> dict[str, Any]:
+        """Describe the workload for the result."""
+        batch = f"{BATCH_SIZE} x {SCALES[self.scale].seq_len} per host"
+        workload = {"link": self.link, "scale": self.scale, "batch": batch, "codec": CODEC, "local_codec": LOCAL_CODEC}
+        return workload | {"grace_s": GRACE_S, "seed": self.seed, "steps": self.steps}
+
     def recipe(self, **sections: Any) -> dict[str, Any]:
         """Return the recipe of all runs as a table, with `sections` merged into it."""
         scale = SCALES[self.scale]

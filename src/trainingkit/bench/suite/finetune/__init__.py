@@ -372,7 +372,7 @@ def _compare(case: str, by_contender: dict[str, list[Launch]], best: str) -> lis
         *([speedup("vs_trl_default", DEFAULT)] if DEFAULT in by_contender else []),
         at_most("startup_vs_trl", [each.startup_s for each in ours], [each.startup_s for each in rivals]),
         at_most("memory_vs_trl_best", memory(ours), memory(by_contender[best])),
-        make_check(f"loss_gap[{case}]", Interval(max(gaps), min(gaps), max(gaps)), LOSS_GOAL, bounds=RANGE),
+        make_check(f"loss_gap[{case}]", Interval.spanning(gaps, max), LOSS_GOAL, bounds=RANGE),
     ]
 
 

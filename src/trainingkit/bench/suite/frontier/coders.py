@@ -13,55 +13,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from trainingkit.bench.suite.frontier.forms import (
-    FOUR,
-    FP32_BITS,
-    SIGN,
-    TERNARY,
-    TERNARY_MAX,
-    AdaptiveForm,
-    Bf16,
-    Centroids,
-    FewLevels,
-    Form,
-    Fp8,
-    Fp32,
-    Integers,
-    Key,
-    Levels,
-    PackageForm,
-    RandomK,
-    Rotated,
-    TopK,
-    index_bits,
-)
-
-__all__ = [
-    "AcpSGD",
-    "AdaptiveForm",
-    "Bf16",
-    "Centroids",
-    "FOUR",
-    "FewLevels",
-    "Form",
-    "Fp32",
-    "Fp8",
-    "Integers",
-    "Key",
-    "Levels",
-    "Normalised",
-    "Outer",
-    "PackageForm",
-    "PowerSGD",
-    "RandomK",
-    "Rotated",
-    "SIGN",
-    "TERNARY",
-    "TERNARY_MAX",
-    "TopK",
-    "TwoSided",
-    "index_bits",
-]
+from trainingkit.bench.suite.frontier.forms import FP32_BITS, Bf16, Form, Fp32, Key
 
 DIVISOR_FLOOR = 0.05
 """The smallest divisor of `Normalised`, as a fraction of the tensor's mean divisor."""

@@ -159,7 +159,7 @@ class Fp8:
 
     def _round(self, rows: Tensor) -> Tensor:
         top = torch.finfo(self.kind).max
-        scale = as_bf16(rows.abs().amax(-1, keepdim=True) / top)
+        scale = as_bf16(largest(rows) / top)
         return (rows * inverse(scale)).clamp(-top, top).to(self.kind).float() * scale
 
 
@@ -191,7 +191,7 @@ class Integers:
 
     def _round(self, rows: Tensor, generator: torch.Generator | None) -> Tensor:
         levels = 2 ** (self.width - 1) - 1
-        scale = as_bf16(rows.abs().amax(-1, keepdim=True) / levels * SCALE_UP)
+        scale = as_bf16(largest(rows) / levels * SCALE_UP)
         level = rows * inverse(scale)
         if generator is None:
             level = level.round_()
@@ -328,14 +328,12 @@ class Rotated:
 
     def decoded(self, y: Tensor, key: Key) -> Tensor:
         """Rotate, quantize and rotate back."""
-        messages, n = y.shape
-        whole = n - n % self.block
+        whole = y.shape[1] - y.shape[1] % self.block
         signs = torch.randint(0, 2, (whole,), generator=key.shared("signs")).float().mul_(2).sub_(1)
         rotated = y.clone()
         rotated[:, :whole] = _hadamard(y[:, :whole] * signs, self.block)
         rounded = self.form.decoded(rotated, key).clone()
         rounded[:, :whole] = _hadamard(rounded[:, :whole], self.block) * signs
-        assert rounded.shape == (messages, n)
         return rounded
 
 

@@ -7,21 +7,19 @@ from __future__ import annotations
 
 import html
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
-from trainingkit.bench.render import markdown_table
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table
 from trainingkit.bench.result import Result
 from trainingkit.report.figures.style import TEXT_COLOR, Figure, axes, capped_range, label, numbers
 from trainingkit.report.tables import Table
 
-Row = Mapping[str, Any]
 Place = Callable[[float, float], tuple[float, float]]
 
-MEASURED = ("bits", "carried bits", "fp32 / bits", "by seed", "gap", "90 % interval")
-COLUMNS = ("scheme", "side", *MEASURED, "frontier", "codec")
 SIDES = {"gradient": ("#0072b2", "circle"), "update": ("#d55e00", "diamond")}
 PRESET_COLOR = "#009e73"
 """Marker outline of published presets."""
@@ -42,6 +40,18 @@ LABEL_FLIP = 0.8
 
 def tables(result: Result) -> list[Table]:
     """Build one table per task."""
+    columns: dict[str, Cell] = {
+        "scheme": lambda row: row["label"] + (" (preset)" if row["preset"] else ""),
+        "side": cell("side"),
+        "bits": cell("bits", "{:.3g}".format),
+        "carried bits": cell("carried_bits", "{:.3g}".format),
+        "fp32 / bits": cell("ratio", "{:.3g}".format),
+        "by seed": _values_by_seed,
+        "gap": cell("gap", "{:.2f}".format),
+        "90 % interval": bounds_cell("gap", 2),
+        "frontier": lambda row: "yes" if row["on_frontier"] else "",
+        "codec": lambda row: row["spec"] or "-",
+    }
     by_task = []
     for task, rows in _rows_by_task(result).items():
         metric = "validation loss, nats" if rows[0]["metric"] == "loss" else "accuracy, points"
@@ -50,7 +60,7 @@ def tables(result: Result) -> list[Table]:
             "TrainingKit's own implementation; normalised rows add `sync.normalise`. Presets follow published "
             "settings, with the differences listed in the notes."
         )
-        by_task.append(Table(_task_title(result, task), COLUMNS, tuple(_cells(row) for row in rows), note))
+        by_task.append(make_table(_task_title(result, task), columns, rows, note))
     return by_task
 
 
@@ -98,20 +108,9 @@ def _task_title(result: Result, task: str) -> str:
     return f"{task}: {title}" if title else task
 
 
-def _cells(row: Row) -> tuple[str, ...]:
+def _values_by_seed(row: Row) -> str:
     digits = 4 if row["metric"] == "loss" else 2
-    return (
-        row["label"] + (" (preset)" if row["preset"] else ""),
-        row["side"],
-        f"{row['bits']:.3g}",
-        f"{row['carried_bits']:.3g}",
-        f"{row['ratio']:.3g}",
-        ", ".join("diverged" if value is None else f"{value:.{digits}f}" for value in row["values"]),
-        "-" if row["gap"] is None else f"{row['gap']:.2f}",
-        "-" if row["gap_low"] is None else f"{row['gap_low']:.2f} to {row['gap_high']:.2f}",
-        "yes" if row["on_frontier"] else "",
-        row["spec"] or "-",
-    )
+    return ", ".join("diverged" if value is None else f"{value:.{digits}f}" for value in row["values"])
 
 
 def _gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
@@ -142,8 +141,7 @@ def on_frontier(rows: Sequence[Row]) -> list[Row]:
 
 def _marker_trace(side: str, rows: Sequence[Row]) -> dict[str, Any]:
     color, symbol = SIDES[side]
-    has_bounds = [row["gap_low"] is not None for row in rows]
-    above = [row["gap_high"] - row["gap"] if known else 0.0 for row, known in zip(rows, has_bounds, strict=True)]
+    above = [0.0 if row["gap_low"] is None else row["gap_high"] - row["gap"] for row in rows]
     tooltip = "{name}<br>{bits:.3g} bits, 1/{ratio:.3g} of fp32<br>gap {gap:.2f} {unit} over {seeds} seed(s)"
     rims = [PRESET_COLOR if row["preset"] else color for row in rows]
     return {
@@ -227,13 +225,9 @@ def _round_step(step: float) -> float:
 
 
 def _staircase(place: Place, rows: Sequence[Row]) -> str:
-    corners: list[str] = []
-    height: float | None = None
-    for row in rows:
-        across, up = place(row["bits"], row["gap"])
-        corners += [] if height is None else [f"{across:.1f},{height:.1f}"]
-        corners.append(f"{across:.1f},{up:.1f}")
-        height = up
+    points = [place(row["bits"], row["gap"]) for row in rows]
+    steps = [corner for (_, height), (x, y) in pairwise(points) for corner in ((x, height), (x, y))]
+    corners = [f"{x:.1f},{y:.1f}" for x, y in (*points[:1], *steps)]
     path = f'points="{" ".join(corners)}" fill="none" stroke="#333333" stroke-width="1.5"'
     return f"<polyline {path}/>" if corners else ""
 

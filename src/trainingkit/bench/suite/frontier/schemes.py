@@ -19,30 +19,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
 
-from trainingkit.bench.suite.frontier.coders import (
-    FOUR,
-    SIGN,
-    TERNARY,
-    TERNARY_MAX,
-    AcpSGD,
-    AdaptiveForm,
-    Bf16,
-    Centroids,
-    Coder,
-    Exact,
-    FewLevels,
-    Form,
-    Fp8,
-    Integers,
-    Normalised,
-    Outer,
-    PackageForm,
-    PowerSGD,
-    RandomK,
-    Rotated,
-    TopK,
-    TwoSided,
-)
+from trainingkit.bench.suite.frontier import forms
+from trainingkit.bench.suite.frontier.coders import AcpSGD, Coder, Exact, Normalised, Outer, PowerSGD, TwoSided
+from trainingkit.bench.suite.frontier.forms import Bf16, Centroids, FewLevels, Form, Integers, TopK
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError
 
@@ -52,7 +31,7 @@ ResidualName = Literal["fp32", "bf16", "int8"]
 
 DECODER = ("decoder",)
 DECODER_RESNET = ("decoder", "resnet")
-TERNARY_256, FOUR_256, SIGN_256 = (FewLevels(levels, 256) for levels in (TERNARY, FOUR, SIGN))
+TERNARY_256, FOUR_256, SIGN_256 = (FewLevels(levels, 256) for levels in (forms.TERNARY, forms.FOUR, forms.SIGN))
 INT4 = Integers(4)
 INT2 = "all|int2(block=256)"
 DGC_DENSITIES = ((0.05, 0.25), (0.1, 0.0625))
@@ -110,7 +89,7 @@ def normalized(name: str, label: str, form: Form, **more: Any) -> Scheme:
 
 def adaptive(name: str, label: str, coder: type[TwoSided], spec: str) -> Scheme:
     """Return a scheme that chooses a codec per tensor, within the total bytes of `spec`."""
-    return Scheme(name, label, "gradient", lambda: coder(AdaptiveForm(spec)), tasks=DECODER_RESNET)
+    return Scheme(name, label, "gradient", lambda: coder(forms.AdaptiveForm(spec)), tasks=DECODER_RESNET)
 
 
 def update(name: str, label: str, form: Form, every: int, *, decay: float = 1.0, **more: Any) -> Scheme:
@@ -121,7 +100,7 @@ def update(name: str, label: str, form: Form, every: int, *, decay: float = 1.0,
 
 def package(name: str, label: str, spec: str, **more: Any) -> Scheme:
     """Return a scheme that compresses gradients with a real TrainingKit codec."""
-    return gradient(name, label, PackageForm(spec), in_package=True, spec=spec, **more)
+    return gradient(name, label, forms.PackageForm(spec), in_package=True, spec=spec, **more)
 
 
 REFERENCES: dict[OptimizerName, Scheme] = {
@@ -138,16 +117,16 @@ SCHEMES: tuple[Scheme, ...] = (
     package("int4", "int4", "all|int4(block=64)"),
     package("int2", "int2", INT2, tasks=DECODER_RESNET, revision=1),
     package("topk5-int4", "top 5 % int4", "topk(density=0.05, chunk=4096)|int4(block=64)", tasks=DECODER_RESNET),
-    gradient("fp8", "fp8 e4m3", Fp8(), tasks=DECODER),
+    gradient("fp8", "fp8 e4m3", forms.Fp8(), tasks=DECODER),
     gradient("int4-chance", "int4, stochastic", Integers(4, 64, stochastic=True), tasks=DECODER),
     gradient("int4-bf16res", "int4, residual in bf16", INT4, residual="bf16", tasks=DECODER, revision=1),
     gradient("int3", "int3", Integers(3), tasks=DECODER),
-    gradient("ternary-max", "ternary of the maximum", FewLevels(TERNARY_MAX), tasks=DECODER_RESNET),
+    gradient("ternary-max", "ternary of the maximum", FewLevels(forms.TERNARY_MAX), tasks=DECODER_RESNET),
     gradient("ternary", "ternary", TERNARY_256, tasks=DECODER),
-    gradient("hadamard-four", "four levels, rotated", Rotated(FOUR_256), tasks=DECODER),
+    gradient("hadamard-four", "four levels, rotated", forms.Rotated(FOUR_256), tasks=DECODER),
     gradient("sign", "sign", SIGN_256, tasks=DECODER),
     gradient("blocks10-int4", "top 10 % of groups of 16, int4", TopK(0.1, INT4, 4096, 16), tasks=DECODER),
-    gradient("random10-int8", "random 10 % int8", RandomK(0.1, Integers(8)), tasks=DECODER),
+    gradient("random10-int8", "random 10 % int8", forms.RandomK(0.1, Integers(8)), tasks=DECODER),
     Scheme("powersgd-1", "PowerSGD rank 1", "gradient", partial(PowerSGD, 1), preset=True, tasks=DECODER),
     Scheme("powersgd-4", "PowerSGD rank 4", "gradient", partial(PowerSGD, 4), preset=True),
     Scheme(
@@ -157,11 +136,11 @@ SCHEMES: tuple[Scheme, ...] = (
     # Normalized gradients.
     normalized("level-int4", "int4", INT4, tasks=DECODER),
     normalized("level-int3", "int3", Integers(3), tasks=DECODER),
-    normalized("level-int2", "int2", PackageForm(INT2), in_package=True, spec=INT2, revision=1),
+    normalized("level-int2", "int2", forms.PackageForm(INT2), in_package=True, spec=INT2, revision=1),
     normalized("level-four", "four levels", FOUR_256),
-    normalized("level-four-64", "four levels in 64", FewLevels(FOUR, 64), tasks=DECODER),
+    normalized("level-four-64", "four levels in 64", FewLevels(forms.FOUR, 64), tasks=DECODER),
     normalized("level-ternary", "ternary", TERNARY_256),
-    normalized("level-ternary-64", "ternary in 64", FewLevels(TERNARY, 64), tasks=DECODER),
+    normalized("level-ternary-64", "ternary in 64", FewLevels(forms.TERNARY, 64), tasks=DECODER),
     normalized("level-sign", "sign", SIGN_256, tasks=DECODER),
     normalized("level-topk23-sign", "15 of 64, signs", TopK(15 / 64, SIGN_256, 64), tasks=DECODER),
     # Whether per-tensor bit allocation beats uniform int4 and int3.

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from trainingkit.bench.result import Result, known, make_check, make_result
+from trainingkit.bench.result import Result, interval_columns, make_check, make_result
 from trainingkit.bench.stats import mean_interval
 from trainingkit.bench.suite.frontier.forms import FP32_BITS
 from trainingkit.bench.suite.frontier.schemes import Scheme, reference_of
@@ -131,9 +131,7 @@ def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None
         "metric": metric,
         "values": [run.value for run in group],
         "gaps": gaps,
-        "gap": known(interval.value),
-        "gap_low": known(interval.low),
-        "gap_high": known(interval.high),
+        **interval_columns(interval, "gap", "gap_low", "gap_high"),
         "unit": UNITS[metric],
         "diverged": len(gaps) - len(finite),
         "on_frontier": False,

@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import hashlib
-import json
 import multiprocessing
 import os
 import time
@@ -26,7 +24,7 @@ from typing import Any
 import torch
 from pydantic import Field
 
-from trainingkit.bench.result import read_cached, require_writable, write_cached
+from trainingkit.bench.result import hash_settings, read_cached, require_writable, write_cached
 from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
 from trainingkit.bench.suite.frontier.simulate import WORKERS, Outcome, simulate
 from trainingkit.bench.suite.frontier.tasks import Job, Metric, Task, task_of
@@ -75,8 +73,7 @@ def cache_path(cache: Path, task_name: str, task: Task, scheme: Scheme, seed: in
         "seed": seed,
         "workers": workers,
     }
-    digest = hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
-    return cache / "runs" / f"{task_name}-{scheme.name}-{seed}-{digest[:16]}.json"
+    return cache / "runs" / f"{task_name}-{scheme.name}-{seed}-{hash_settings(settings)[:16]}.json"
 
 
 def settings_to_json(setting: Any) -> Any:

@@ -26,7 +26,6 @@ from trainingkit.bench.benchmark import Context
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.result import describe_aa
 from trainingkit.bench.suite import codec, finetune
-from trainingkit.bench.suite.finetune import INSTALL, require_trl
 from trainingkit.bench.suite.gpu.report import FULL, INT4, QUICK, CheckResult, Workload, make_check_result
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place
@@ -238,10 +237,10 @@ def compare_with_trl(*, quick: bool) -> CheckResult:
         cases=("lora",), contenders=("trainingkit", "trl-padding-free", "trl-padded"), steps=12
     )
     try:
-        require_trl()
+        finetune.require_trl()
         hub.resolve(spec.model, field="model", files=(*hub.METADATA_FILES, *hub.WEIGHT_FILES))
     except ConfigError as error:
-        advice = "" if error.field == "model" else f" Run: {INSTALL}"
+        advice = "" if error.field == "model" else f" Run: {finetune.INSTALL}"
         return CheckResult(status="skipped", summary=f"{error.problem}{advice}")
     result = finetune.BENCHMARK.run(spec, Context(command="trainingkit bench gpu"))
     checks = {check.name.partition("[")[0]: check for check in result.checks}

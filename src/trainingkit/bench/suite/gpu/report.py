@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel
 
-from trainingkit.bench.result import write_output
+from trainingkit.bench.result import utc_now, write_output
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_machine, describe_versions
 
 INT4 = "all|int4(block=64)"
@@ -109,7 +108,7 @@ class Report(BaseModel):
         """Describe this machine, with no check run yet."""
         return cls(
             command=command,
-            date=datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC"),
+            date=utc_now(),
             machine=describe_machine(),
             versions=describe_versions((*NUMERIC_PACKAGES, "triton")),
             environment={name: os.environ[name] for name in VARIABLES if name in os.environ},

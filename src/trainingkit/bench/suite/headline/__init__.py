@@ -99,7 +99,7 @@ def summarize(settings: HeadlineSettings, measured: tuple[Cache, TimeLimit]) -> 
             rows += [_ratio_row(link, name, *ratio) for name, ratio in ratios.items()]
         rows += [*_time_rows(cache, plan), *_trial_rows(cache, plan)]
     facts = {"delay_s": DELAY_S, "cases": cases}
-    return limit.noted(make_result("headline", checks=checks, rows=rows, facts=facts, notes=notes), "runs")
+    return limit.annotate(make_result("headline", checks=checks, rows=rows, facts=facts, notes=notes), "runs")
 
 
 def _ratios(cache: Cache, plan: Plan, link: str) -> dict[str, tuple[Interval, Timing, Timing]]:

@@ -26,35 +26,16 @@ from pydantic import Field
 from torch import nn
 from torch.distributed.rendezvous import rendezvous
 
-from trainingkit.bench import contenders
+from trainingkit.bench import contenders, curves
 from trainingkit.bench.contenders import Builder, Contender, Setting
-from trainingkit.bench.curves import (
-    RUN_FOLDER,
-    TIMEOUT_S,
-    Run,
-    record_curve,
-    show_progress,
-    train_in_lab,
-    train_on_loopback,
-)
+from trainingkit.bench.curves import Run
 from trainingkit.bench.rank import Rank, RankSettings, Replica
 from trainingkit.bench.result import hash_settings, read_cached, write_cached
 from trainingkit.bench.scales import Scale
 from trainingkit.bench.stats import Interval
-from trainingkit.bench.suite.headline.cases import (
-    DELAY_S,
-    FAST,
-    FREE,
-    LABELS,
-    LINKS,
-    SLOW,
-    STOCK,
-    Case,
-    Job,
-    Method,
-    Plan,
-)
-from trainingkit.bench.workers import Interrupted, Worker, run_in_lab
+from trainingkit.bench.suite.headline import cases
+from trainingkit.bench.suite.headline.cases import FAST, FREE, LINKS, SLOW, Case, Job, Method, Plan
+from trainingkit.bench.workers import Interrupted, Worker, run_in_lab, train_arguments
 from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.cluster.machine import cpu_name, has_fast_bf16
 from trainingkit.cluster.rendezvous import JoinedRanks
@@ -105,10 +86,10 @@ def train(job: Job, worker: Worker) -> Run | None:
     if job.trial.method == "ours":
         from trainingkit.trainer.trainer import Trainer
 
-        Trainer(job.recipe(), run=RunFolder(worker.folder / RUN_FOLDER)).fit(capture=True)
+        Trainer(job.recipe(), run=RunFolder(worker.folder / curves.RUN_FOLDER)).fit(capture=True)
         return None
     rank = _join(job)
-    run = record_curve(rank, _build(rank, job), worker, job.trial.steps)
+    run = curves.record_curve(rank, _build(rank, job), worker, job.trial.steps)
     dist.barrier()
     return run
 
@@ -141,7 +122,7 @@ def _join(job: Job) -> Rank:
     assert dist.group.WORLD is not None
     recipe = job.recipe()
     workload = Scale(recipe.model, EVAL_BATCH, recipe.data["seq_len"], job.case.eval_samples), open_data(recipe)
-    settings = RankSettings(ranks, eval_every=job.eval_every, timeout_s=TIMEOUT_S)
+    settings = RankSettings(ranks, eval_every=job.eval_every, timeout_s=curves.TIMEOUT_S)
     return Rank(settings, JoinedRanks(dist.group.WORLD, store, rank), recipe.precision.compute, workload)
 
 
@@ -159,7 +140,7 @@ def _build(rank: Rank, job: Job) -> Replica:
         "local-sgd": partial(contenders.local_sgd, period=trial.every, outer_momentum=trial.outer_momentum),
         "compressed": _with_compress,
     }
-    contender = builders[trial.method](model, Setting(rank.joined.group, trial.codec, TIMEOUT_S, optimizer))
+    contender = builders[trial.method](model, Setting(rank.joined.group, trial.codec, curves.TIMEOUT_S, optimizer))
     lr_factor = partial(recipe.schedule_section().factor, total=trial.steps)
     return Replica(trial.method, contender, model, optimizer, rank.compute, trial.batch, lr_factor, is_alone)
 
@@ -204,18 +185,18 @@ def _time_job(rank: Rank, job: Job, ring_elements: int, worker: Worker) -> dict[
 def _build_and_warm_up(rank: Rank, job: Job) -> Replica:
     replica = _build(rank, job)
     if replica.contender.period == 1:
-        rank.turn(replica, WARM_STEPS)
+        rank.time_trial(replica, WARM_STEPS)
     return replica
 
 
 def _step_s(rank: Rank, replica: Replica) -> float:
     """Return the step time of the fastest turn, which favors the rival."""
     period = replica.contender.period
-    turns = [rank.turn(replica, period).seconds]
+    turns = [rank.time_trial(replica, period).seconds]
     steps = period * math.ceil(SHORTEST_TURN_S / (period * turns[0]))
     if steps > period:
         turns.clear()
-    turns += [rank.turn(replica, steps).seconds for _ in range(TURNS - len(turns))]
+    turns += [rank.time_trial(replica, steps).seconds for _ in range(TURNS - len(turns))]
     return min(turns)
 
 
@@ -260,7 +241,7 @@ class Timing:
         return Interval(value, low if other.reached else math.nan, high if self.reached else math.nan)
 
 
-def fastest(timings: Sequence[Timing], methods: Sequence[Method] = STOCK) -> Timing | None:
+def fastest(timings: Sequence[Timing], methods: Sequence[Method] = cases.STOCK) -> Timing | None:
     """Return the fastest trial of these methods that reached the target, or None."""
     reaching = [timing for timing in timings if timing.reached and timing.job.trial.method in methods]
     return min(reaching, key=lambda timing: timing.seconds, default=None)
@@ -381,7 +362,8 @@ def _train_curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: ShowStatu
         if cache.curve(job) is None:
             trained = job.for_curve().with_local_model()
             ranks = 1 if trained.trial.method == ALONE else job.case.hosts
-            write_cached(cache.curve_path(job), train_on_loopback(train, trained, ranks, _watch(job, "curve", show)))
+            run = curves.train_on_loopback(train, trained, ranks, _watch(job, "curve", show))
+            write_cached(cache.curve_path(job), run)
 
 
 def _time_rivals(plan: Plan, cache: Cache, show: ShowStatus) -> None:
@@ -428,20 +410,21 @@ def _run_whole(job: Job, link: str, limit_s: float, show: ShowStatus) -> Run:
     job = job.with_local_model()
 
     def command(run_folder: Path) -> list[str]:
-        settings = [*job.overrides(), *as_overrides({"run.folder": str(run_folder)})]
-        return ["-m", "trainingkit", "train", job.case.recipe, *(f"--set={each}" for each in settings)]
+        return train_arguments(job.case.recipe, [*job.overrides(), *as_overrides({"run.folder": str(run_folder)})])
 
     lab, watch = _lab_spec(job.case, link), _watch(job, link, show)
     ours = command if job.trial.method == "ours" else None
-    return train_in_lab(train, job, lab, watch, target=job.case.target, limit_s=limit_s, env=ONE_THREAD, arguments=ours)
+    return curves.train_in_lab(
+        train, job, lab, watch, target=job.case.target, limit_s=limit_s, env=ONE_THREAD, arguments=ours
+    )
 
 
 def _lab_spec(case: Case, link: str) -> LabSpec:
-    return LabSpec(hosts=case.hosts, link=link, delay_s=0.0 if link == FREE else DELAY_S)
+    return LabSpec(hosts=case.hosts, link=link, delay_s=0.0 if link == FREE else cases.DELAY_S)
 
 
 def _watch(job: Job, what: str, show: ShowStatus) -> Callable[[Run], None]:
-    return show_progress(show, f"{job.case.name}: {LABELS[job.trial.method]}, {what}", job.trial.steps)
+    return curves.show_progress(show, f"{job.case.name}: {cases.LABELS[job.trial.method]}, {what}", job.trial.steps)
 
 
 def _count_ngrams(job: Job) -> NgramBaseline:

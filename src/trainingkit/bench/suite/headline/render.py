@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import html
-from collections.abc import Mapping
-from typing import Any
 
+from trainingkit.bench.render import Cell, Row, cell, make_table
 from trainingkit.bench.result import Result
 from trainingkit.core.units import format_bytes
 from trainingkit.report.tables import Table
 
-Row = Mapping[str, Any]
 LINKS = {"10mbit": "10 Mbit/s", "100mbit": "100 Mbit/s", "unshaped": "unshaped"}
 RATIOS = {
     "vs_best_stock": "Speedup over the best stock PyTorch",
@@ -76,25 +74,18 @@ def time_table(result: Result, case: str) -> Table:
 
 def trial_table(result: Result, case: str) -> Table:
     """Build the table of a case's tuning trials."""
-    rows = tuple(
-        (
-            row["label"] + (" (timed)" if row["chosen"] else ""),
-            row["settings"],
-            str(row["batch"]),
-            str(row["steps"]),
-            "diverged" if row["final_loss"] is None else f"{row['final_loss']:.3f}",
-            str(row["steps_to_target"] or "-"),
-        )
-        for row in sorted(rows_of(result, "trial", case=case), key=lambda row: row["label"])
-    )
-    columns = ("contender", "settings", "batch", "steps", "final loss", "steps to target")
-    ngram = result.facts["cases"][case]["ngram"]
+    columns: dict[str, Cell] = {
+        "contender": lambda row: row["label"] + (" (timed)" if row["chosen"] else ""),
+        **{key: cell(key) for key in ("settings", "batch", "steps")},
+        "final loss": lambda row: "diverged" if row["final_loss"] is None else f"{row['final_loss']:.3f}",
+        "steps to target": lambda row: str(row["steps_to_target"] or "-"),
+    }
+    rows = sorted(rows_of(result, "trial", case=case), key=lambda row: row["label"])
     note = "" if rows else "No trial was run."
-    if rows and ngram:
-        note = (
-            f"Counting n-grams in {ngram['tokens']:,} bytes gives at best {min(ngram['loss_by_order'].values()):.3f}."
-        )
-    return Table(f"Trials of {case}", columns, rows, note)
+    if rows and (ngram := result.facts["cases"][case]["ngram"]):
+        best = min(ngram["loss_by_order"].values())
+        note = f"Counting n-grams in {ngram['tokens']:,} bytes gives at best {best:.3f}."
+    return make_table(f"Trials of {case}", columns, rows, note)
 
 
 def seconds_text(row: Row) -> str:

@@ -3,31 +3,20 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
+from trainingkit.bench.render import Row, cell, make_table
 from trainingkit.bench.result import Result
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.report.cards import Card
 from trainingkit.report.figures.style import BYTES_COLOR, PHASE_COLORS, THROUGHPUT_COLOR, Figure, axes, label, numbers
 from trainingkit.report.tables import Table
 
-Row = Mapping[str, Any]
-Cell = Callable[[Row], str]
 ROW_PX, FRAME_PX = 44, 110
 LABEL_COLUMNS = 22
 LINE_COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#8c5a2b", "#999999")
 GOAL_SHARE = 0.95
-
-
-def cell(key: str, show: Callable[[Any], str] = str) -> Cell:
-    """Return a function that formats one value of a row, or a dash if it was not measured."""
-    return lambda row: "-" if row.get(key) is None else show(row[key])
-
-
-def table_of(title: str, columns: Mapping[str, Cell], rows: Sequence[Row], note: str) -> Table:
-    """Build a table from the functions that format each column."""
-    return Table(title, tuple(columns), tuple(tuple(show(row) for show in columns.values()) for row in rows), note)
 
 
 def tables(result: Result) -> list[Table]:
@@ -49,7 +38,7 @@ def tables(result: Result) -> list[Table]:
         note += f" Equal steps: {steps}."
     if (time_s := result.facts.get("equal_time_s")) is not None:
         note += f" Equal time: {format_seconds(time_s)}."
-    return [table_of("Contenders", columns, result.rows, note)]
+    return [make_table("Contenders", columns, result.rows, note)]
 
 
 def cards(result: Result) -> list[Card]:

@@ -18,7 +18,7 @@ from pydantic import ConfigDict, Field
 from trainingkit.bench import paired
 from trainingkit.bench.contenders import BF16, JUDGED, PLAIN, REFERENCE, TWIN, builder_of, read_name
 from trainingkit.bench.rank import Rank, RankSettings, Replica, open_rank
-from trainingkit.bench.result import known
+from trainingkit.bench.result import interval_columns, known
 from trainingkit.bench.stats import FEWEST
 from trainingkit.bench.workers import STOPPED, Interrupted, Worker, run_in_lab
 from trainingkit.codec import parse
@@ -114,18 +114,13 @@ class NetworkMeasurements(Section):
     def row(self, name: str) -> dict[str, Any]:
         """Return a contender's row of the result, with None for values that were not measured."""
         turns, curve, steps, time_s = self.turns, self.losses.get(name, []), self.equal_steps, self.equal_time_s
-        ratio, kept_share = turns.ratio(name, REFERENCE), turns.kept_share(name, REFERENCE)
         return {
             "contender": name,
             "label": self.labels[name] + (" (again)" if name == TWIN else ""),
             "turns": len(turns.seconds.get(name, {})),
             "step_s": known(turns.median_s(name)),
-            "ratio": known(ratio.value),
-            "ratio_low": known(ratio.low),
-            "ratio_high": known(ratio.high),
-            "kept_share": known(kept_share.value),
-            "kept_low": known(kept_share.low),
-            "kept_high": known(kept_share.high),
+            **interval_columns(turns.ratio(name, REFERENCE), "ratio", "ratio_low", "ratio_high"),
+            **interval_columns(turns.kept_share(name, REFERENCE), "kept_share", "kept_low", "kept_high"),
             "wire_bytes": statistics.median(self.wire_bytes[name]) if self.wire_bytes.get(name) else None,
             "said_bytes": statistics.median(self.said_bytes[name]) if self.said_bytes.get(name) else None,
             "loss_equal_steps": loss_at(curve, steps) if steps is not None else None,
@@ -206,9 +201,9 @@ class Phases:
     def run(self) -> NetworkMeasurements:
         """Run all phases and return the measurements on every rank."""
         self.warm_up()
-        self._settle(searching=False)
+        self._settle(adaptive=False)
         self.rank.set_links(self.worker.files, self.job.link)
-        self._settle(searching=True)
+        self._settle(adaptive=True)
         self._time()
         for name, replica in self.replicas.items():
             if replica.contender.final_label is not None:
@@ -228,17 +223,18 @@ class Phases:
                 self.measured.labels[name], self.measured.failed[name] = name, NO_TIME
                 continue
             self.worker.report("warm-up", len(self.replicas) / len(names), contender=name)
-            replica = self.replicas[name] = self.rank.enter(name)
+            replica = self.replicas[name] = self.rank.build_replica(name)
             contender = replica.contender
             self.measured.labels[name], self.measured.losses[name] = contender.label, replica.losses
             if in_time:
                 self.rank.evaluate_if_due(replica)
-            for _ in range(_round_up(self.job.warm_steps if in_time else 1, contender.period) + contender.lead()):
+            warm_steps = _round_up(self.job.warm_steps if in_time else 1, contender.period)
+            for _ in range(warm_steps + contender.quiet_offset()):
                 if name not in self.measured.failed:
                     self._try_steps(replica)
         self.measured.facts = self.rank.facts(self.replicas[REFERENCE])
 
-    def timed_turn(self, name: str) -> float:
+    def time_trial(self, name: str) -> float:
         """Time whole sync periods. If the period has changed, first take untimed steps until a trial can start."""
         replica = self.replicas[name]
         self.worker.report("timing", contender=name)
@@ -247,18 +243,18 @@ class Phases:
             for _ in range(sync_period()[1]):
                 self._try_steps(replica)
             period = sync_period()[0]
-        turn = self.rank.turn(replica, _round_up(self.job.steps_per_turn, period), rests=True)
+        turn = self.rank.time_trial(replica, _round_up(self.job.steps_per_turn, period), drain=True)
         if turn.wire_bytes is not None:
             self.measured.wire_bytes.setdefault(name, []).append(turn.wire_bytes)
         self.measured.said_bytes.setdefault(name, []).append(turn.reported_bytes)
         self.rank.evaluate_if_due(replica)
         return turn.seconds
 
-    def _settle(self, *, searching: bool) -> None:
+    def _settle(self, *, adaptive: bool) -> None:
         """Train the contenders that adapt to the link, or else the others, until their compression is stable."""
         for name, replica in self.replicas.items():
             contender, taken = replica.contender, 0
-            if contender.searches != searching:
+            if contender.adapts_to_link != adaptive:
                 continue
             while name not in self.measured.failed and not contender.settled() and taken < SETTLE_STEPS:
                 if not self._is_before(self._settle_end_s):
@@ -267,7 +263,7 @@ class Phases:
                 steps = contender.sync_period()[0] if contender.sync_period is not None else 1
                 self._try_steps(replica, steps)
                 taken += steps
-            if taken and searching:
+            if taken and adaptive:
                 self.measured.facts["settled_after"] = ("" if contender.settled() else "not within ") + f"{taken} steps"
 
     def _time(self) -> None:
@@ -303,13 +299,13 @@ class Phases:
             kept_share = f"{turns.kept_share(JUDGED, REFERENCE).value:.3f}"
             self.worker.report("timing", done, contender="", rounds=turns.rounds, kept_share=kept_share)
 
-        measured.failed |= paired.measure(plan, self.timed_turn, after_round=after_round, has_time=has_time).failed
+        measured.failed |= paired.measure(plan, self.time_trial, after_round=after_round, has_time=has_time).failed
 
     def _catch_up(self) -> None:
         """Train the contender with the fewest steps, on unshaped links, until all have enough or time runs out."""
         began_s = time.monotonic()
         allowed_s = max(1e-9, min(60 * self.job.minutes * (1 - self._trials_share), self._end_s - began_s))
-        comparable = [replica for replica in self.replicas.values() if replica.contender.agrees]
+        comparable = [replica for replica in self.replicas.values() if replica.contender.communicates]
         while running := [replica for replica in comparable if replica.name not in self.measured.failed]:
             behind = min(running, key=lambda replica: replica.steps)
             spent = self.rank.broadcast((time.monotonic() - began_s) / allowed_s)
@@ -320,7 +316,7 @@ class Phases:
 
     def _try_steps(self, replica: Replica, steps: int = 1) -> None:
         try:
-            self.rank.turn(replica, steps)
+            self.rank.time_trial(replica, steps)
         except paired.ContenderFailed as error:
             self.measured.failed[replica.name] = str(error)
         else:

@@ -49,10 +49,10 @@ def summarize(settings: ParallelSettings, outcome: tuple[Any, TimeLimit]) -> Res
     if settings.rescore is not None:
         return rescore(settings.rescore)
     if settings.links:
-        return limit.noted(score_links(measured), "link rates")
+        return limit.annotate(score_links(measured), "link rates")
     from trainingkit.bench.suite.parallel.meshes import summarize_meshes
 
-    return limit.noted(summarize_meshes(measured), "jobs and trials")
+    return limit.annotate(summarize_meshes(measured), "jobs and trials")
 
 
 BENCHMARK = Benchmark(ParallelSettings, measure, summarize, smallest="--minutes 1.5")

@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from trainingkit.bench.result import Check, Result, make_check, make_result, read
-from trainingkit.bench.stats import Interval, worst_prediction_error
+from trainingkit.bench.stats import worst_prediction_error
 from trainingkit.core.errors import ConfigError
 from trainingkit.planner.calibration import ObservedRun, calibrate
 from trainingkit.planner.cluster import Cluster, probed_cluster
@@ -68,7 +68,7 @@ def score_links(raw: Mapping[str, Any]) -> Result:
         regret = max(_regrets(list(cases.values()), calibrated))
         checks += [
             make_check(f"plan_error@{rate}", error, ERROR_GOAL, bounds=WORST_LAYOUT),
-            make_check(f"plan_regret@{rate}", Interval.exact(regret), REGRET_GOAL, bounds="the value itself"),
+            make_check(f"plan_regret@{rate}", regret, REGRET_GOAL, bounds="the value itself"),
         ]
         on_both = [case for case in cases.values() if case.layout.devices > 1]
         both = worst_prediction_error((case.plan(calibrated).step_s, case.measured_s) for case in on_both)

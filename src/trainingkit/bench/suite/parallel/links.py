@@ -46,7 +46,6 @@ ALONE = Layout(micro_batch=SAMPLES)
 CALIBRATION = Layout(dp=HOSTS, micro_batch=12, codec="all|int8(block=64)")
 """Differs from every scored layout in its codec and batch size."""
 MAX_ROUNDS, ALONE_STEPS = 15, 25
-JOIN_S = 120.0
 START_S = 25.0
 """Time reserved for starting and stopping the workers."""
 
@@ -73,14 +72,14 @@ def time_alone(steps: int, worker: Worker) -> dict[str, Any]:
         training, measured_s = _start(worker.folder, FASTEST_ALONE, ALONE, SAMPLES), []
         for _ in range(steps):
             begun_s = time.perf_counter()
-            training.step()
+            training.train_steps()
             measured_s.append(time.perf_counter() - begun_s)
         return {**_case(training, ALONE), "measured_s": measured_s}
 
 
 def time_rates(budget_s: float, worker: Worker) -> dict[str, Any]:
     """Time all layouts at each link rate, and save the measurements after each rate."""
-    with quiet_worker(), worker.joined(join_s=JOIN_S, timeout_s=JOIN_S) as joined:
+    with quiet_worker(), worker.joined() as joined:
         group, folder, end_s = joined.group, worker.folder, time.monotonic() + budget_s
         trainings = {name: _start(folder, name, layout, SAMPLES) for name, layout in LAYOUTS.items()}
         calibration = {rate: _start(folder, rate, CALIBRATION, HOSTS * CALIBRATION.micro_batch) for rate in RATES}
@@ -88,7 +87,7 @@ def time_rates(budget_s: float, worker: Worker) -> dict[str, Any]:
         ready_s = time.monotonic()
         for rate, share in RATES.items():
             if worker.rank == 0:
-                worker.request_rate(rate)
+                worker.files.request_rate(rate, timeout_s=60.0)
             worker.report(f"{len(trainings)} layouts at {rate}")
             dist.barrier(group=group)
             probe = probe_cluster(worker.rank, group, budget_s=10.0, try_s=0.2).table()
@@ -121,11 +120,9 @@ def _start(folder: Path, name: str, layout: Layout, samples: int) -> FixedBatchT
     plan = {"layout": asdict(layout), "job": {"global_batch": samples}, "sync": sync}
     overrides: dict[str, Any] = dict(text.split("=", 1) for text in as_overrides(recipe_settings(plan)))
     overrides |= {"lora.rank": LORA_RANK if name == LORA else 0, "balance": "off", "run.tune": "false"}
-    training = FixedBatchTraining(
-        decoder_recipe(folder, name.replace(" ", "").replace(",", "-"), overrides, model=MODEL, seq=SEQ)
-    )
-    for _ in range(max(WARMUP_STEPS, layout.every + layout.tau)):
-        training.step()
+    run_name = name.replace(" ", "").replace(",", "-")
+    training = FixedBatchTraining(decoder_recipe(folder, run_name, overrides, model=MODEL, seq=SEQ))
+    training.train_steps(max(WARMUP_STEPS, layout.every + layout.tau))
     return training
 
 

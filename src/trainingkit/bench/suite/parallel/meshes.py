@@ -41,7 +41,6 @@ from trainingkit.planner.output import plan_table
 from trainingkit.trainer.setup.planning import plan_recipe
 
 RANKS = 4
-JOIN_S = 120.0
 MAX_TRIALS_S = 120.0
 START_S = 25.0
 """Time reserved for starting and stopping the workers."""
@@ -146,16 +145,16 @@ def measure_meshes(limit: TimeLimit, show: ShowStatus) -> MeshMeasurements:
 
     measured = MeshMeasurements()
     with limit:
-        if limit.has(0.85):
+        if limit.has_left(0.85):
             show(Status("memory, sharded"))
             measured.peak_bytes[SHARDED] = run_here(measure_memory, {"parallel.shard": RANKS}, workers=RANKS)
-        if limit.has(0.7):
+        if limit.has_left(0.7):
             show(Status("memory, replicated"))
             measured.peak_bytes[REPLICATED] = run_here(measure_memory, {}, workers=RANKS)
-        if limit.has(0.5):
+        if limit.has_left(0.5):
             show(Status("pipeline bubble"))
             measured.bubble = run_here(measure_bubble, budget_s(0.5), workers=STAGES)
-        if limit.has(0.0):
+        if limit.has_left(0.0):
             show(Status("parity, bytes and six layouts on 4 ranks"))
             measured.layouts = run_here(measure_layouts, budget_s(0.0), workers=RANKS)
     if isinstance(limit.partial, Layouts):
@@ -167,19 +166,17 @@ def measure_meshes(limit: TimeLimit, show: ShowStatus) -> MeshMeasurements:
 
 def measure_memory(mesh: dict[str, int], worker: Worker) -> list[int]:
     """Return each rank's peak memory, excluding imports, while it trains with AdamW under the overrides `mesh`."""
-    with quiet_worker(), worker.joined(join_s=JOIN_S, timeout_s=JOIN_S) as joined:
+    with quiet_worker(), worker.joined() as joined:
         peak = PeakRam()
-        training = FixedBatchTraining(
-            decoder_recipe(worker.folder, "memory", {"batch.size": 1, **mesh}, model=LARGE, seq=32)
-        )
-        for _ in range(MEMORY_STEPS):
-            training.step()
+        recipe = decoder_recipe(worker.folder, "memory", {"batch.size": 1, **mesh}, model=LARGE, seq=32)
+        training = FixedBatchTraining(recipe)
+        training.train_steps(MEMORY_STEPS)
         return all_gather_json(peak.grown, joined.group)
 
 
 def measure_bubble(budget_s: float, worker: Worker) -> Bubble:
     """Measure the idle time between the first forward and the last backward pass, with each stage on its own core."""
-    with quiet_worker(), worker.joined(join_s=JOIN_S, timeout_s=JOIN_S) as joined:
+    with quiet_worker(), worker.joined() as joined:
         cores = sorted(os.sched_getaffinity(0))
         bubble, trainings = Bubble(own_core=len(cores) >= STAGES), {}
         if bubble.own_core:
@@ -188,7 +185,7 @@ def measure_bubble(budget_s: float, worker: Worker) -> Bubble:
             overrides = {"parallel.pipeline": STAGES, "parallel.micro_batches": count, "batch.size": count}
             recipe = decoder_recipe(worker.folder, f"bubble-{count}", overrides, model=BUBBLE_MODEL, seq=BUBBLE_SEQ)
             trainings[count] = FixedBatchTraining(recipe)
-            trainings[count].step()
+            trainings[count].train_steps()
         begun_s = time.monotonic()
         for _ in range(ROUNDS):
             for count, training in trainings.items():
@@ -213,7 +210,7 @@ def _time_passes(training: FixedBatchTraining, group: dist.ProcessGroup) -> tupl
     pipeline = training.kit.model
     assert isinstance(pipeline, Pipeline)
     pipeline.timer = timer
-    training.step()
+    training.train_steps()
     stages = all_gather_json(passes, group)
     work_s = [float(sum(end - begin for begin, end in stage)) for stage in stages]
     span_s = max(end for stage in stages for _, end in stage) - min(begin for stage in stages for begin, _ in stage)
@@ -223,7 +220,7 @@ def _time_passes(training: FixedBatchTraining, group: dist.ProcessGroup) -> tupl
 def measure_layouts(budget_s: float, worker: Worker) -> Layouts:
     """Measure parity, the traffic between replicas, and the predicted and actual step time of six layouts."""
     recipe_of = partial(decoder_recipe, worker.folder, model=DECODER, seq=SEQ)
-    with quiet_worker(), worker.joined(join_s=JOIN_S, timeout_s=JOIN_S) as joined:
+    with quiet_worker(), worker.joined() as joined:
         group, begun_s = joined.group, time.monotonic()
         basis = recipe_of("basis", {"batch.size": SAMPLES // worker.world_size})
         measured = Layouts(parity=_parity_errors(basis.data_section().open().info))
@@ -237,7 +234,7 @@ def measure_layouts(budget_s: float, worker: Worker) -> Layouts:
             overrides = dict(text.split("=", 1) for text in as_overrides(recipe_settings(plan)))
             measured.predicted_s[name], measured.measured_s[name] = plan["predicted"]["step_s"], []
             trainings[name] = FixedBatchTraining(recipe_of(name.replace(" ", ""), overrides))
-            trainings[name].step()
+            trainings[name].train_steps()
         for number in range(ROUNDS):
             for name in order(list(trainings), number, 0):
                 measured.measured_s[name].append(trainings[name].time_steps(group))
@@ -253,8 +250,7 @@ def _plan_layout(basis: Recipe, cluster: Cluster, fixed: str) -> dict[str, Any]:
 
 
 def _replica_share(training: FixedBatchTraining) -> float:
-    for _ in range(REPLICA_STEPS):
-        training.step()
+    training.train_steps(REPLICA_STEPS)
     sent_bytes = max(record.wire_bytes for record in own_records(training.kit, StepRecord))
     return sent_bytes / own_records(training.kit, StartRecord)[-1].sync["fp32_bytes"]
 
@@ -278,9 +274,8 @@ def _parity_model(info: DataInfo) -> nn.Module:
 
 
 def _parity_batch(info: DataInfo) -> dict[str, torch.Tensor]:
-    tokens = torch.randint(
-        0, info.vocab_size or 2, (PARITY_ROWS, PARITY_SEQ), generator=torch.Generator().manual_seed(1)
-    )
+    generator = torch.Generator().manual_seed(1)
+    tokens = torch.randint(0, info.vocab_size or 2, (PARITY_ROWS, PARITY_SEQ), generator=generator)
     return {"input_ids": tokens, "labels": tokens.clone()}
 
 
@@ -299,7 +294,7 @@ def _train_reference(info: DataInfo, micro_batches: int) -> dict[str, torch.Tens
 def _error_on_mesh(info: DataInfo, degrees: Degrees, micro_batches: int, expected: dict[str, torch.Tensor]) -> float:
     mesh = Mesh(degrees, "cpu")
     own = {name: value.tensor_split(degrees.data_ranks)[mesh.data_rank] for name, value in _parity_batch(info).items()}
-    placed = parallelize(
+    model = parallelize(
         _parity_model(info),
         mesh,
         loss=lambda output: output.loss,
@@ -307,17 +302,17 @@ def _error_on_mesh(info: DataInfo, degrees: Degrees, micro_batches: int, expecte
         sample=own,
         micro_batches=micro_batches,
     )
-    optimizer = torch.optim.SGD(placed.shards.parameters(), lr=PARITY_LR)
+    optimizer = torch.optim.SGD(model.shards.parameters(), lr=PARITY_LR)
     for _ in range(PARITY_STEPS):
         optimizer.zero_grad()
-        placed.shards.clear_model_gradients()
-        output = placed.module(**own)
+        model.shards.clear_model_gradients()
+        output = model.module(**own)
         (output if isinstance(output, torch.Tensor) else output.loss).backward()
-        placed.shards.take_gradients()
-        placed.all_reduce_tied_gradients()
+        model.shards.take_gradients()
+        model.all_reduce_tied_gradients()
         optimizer.step()
     worst = 0.0
-    for name, part, dtensor in placed.shards.named_shards():
+    for name, part, dtensor in model.shards.named_shards():
         full = (dtensor.full_tensor() if dtensor is not None else part).detach()
         worst = max(worst, float((full - expected[name]).abs().max() / expected[name].abs().max()))
     return worst
@@ -341,7 +336,7 @@ def expected_bubble(micro_batches: int, stages: int = STAGES) -> float:
 def _checks(measured: MeshMeasurements) -> Iterator[Check]:
     layouts, exact = measured.layouts, "the value itself"
     if layouts.parity:
-        yield make_check("parity", Interval.exact(max(layouts.parity.values())), "<= 1e-5", bounds=exact)
+        yield make_check("parity", max(layouts.parity.values()), "<= 1e-5", bounds=exact)
     if (sharded := measured.peak_bytes.get(SHARDED)) and (replicated := measured.peak_bytes.get(REPLICATED)):
         share = Interval(max(sharded) / max(replicated), min(sharded) / max(replicated), max(sharded) / min(replicated))
         yield make_check("peak_share", share, "<= 0.4", bounds="minimum and maximum over ranks")
@@ -351,7 +346,7 @@ def _checks(measured: MeshMeasurements) -> Iterator[Check]:
         worst = worst_prediction_error((layouts.predicted_s[name], each) for name, each in layouts.measured_s.items())
         yield make_check("plan_error", worst, "<= 0.25", bounds=WORST_LAYOUT)
     if layouts.replica_share is not None:
-        yield make_check("replica_bytes", Interval.exact(layouts.replica_share), "<= 0.15", bounds=exact)
+        yield make_check("replica_bytes", layouts.replica_share, "<= 0.15", bounds=exact)
 
 
 def _rows(measured: MeshMeasurements) -> list[dict[str, Any]]:

@@ -17,7 +17,7 @@ from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Result, make_check, make_result
-from trainingkit.bench.stats import Interval, median_interval
+from trainingkit.bench.stats import median_interval
 from trainingkit.bench.workers import gather_here, run_here
 from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.status import ProgressEstimator, Status
@@ -94,10 +94,10 @@ def summarize(settings: PrecisionSettings, measured: PrecisionMeasurements) -> R
     checks = [
         make_check("quality_gap", median_interval([pair.gap for pair in pairs]), "<= 0.003"),
         make_check("low_share", median_interval([pair.low for pair in pairs]), ">= 0.8"),
-        make_check("ram_saving", Interval.exact(1.0 - low_bytes / fp32_bytes), ">= 0.4", bounds=EXACT),
+        make_check("ram_saving", 1.0 - low_bytes / fp32_bytes, ">= 0.4", bounds=EXACT),
         make_check("choosing_cost", costs.selection.step_cost(), "<= 0.01"),
         make_check("choosing_cost_inside", costs.selection.inside_cost(), "<= 0.01"),
-        make_check("useful_steps", Interval.exact(useful.gain), ">= 1.28", bounds=EXACT),
+        make_check("useful_steps", useful.gain, ">= 1.28", bounds=EXACT),
     ]
     faults = asdict(useful) | {name: getattr(useful, name) for name in ("ours", "plain", "steadier")}
     facts = {"steps": settings.steps, "seeds": settings.seeds, "scale": settings.scale, **costs.facts}

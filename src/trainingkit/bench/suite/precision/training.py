@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -157,7 +157,7 @@ def measure_costs(scale: str, worker: Worker) -> Costs:
     selection = time_selection(job, ROUNDS)
     if has_fast_bf16():
         worker.report("bf16 against fp32", 0.0)
-        steps = {name: Training(job, 0, PrecisionSection(compute=name), ROUNDS).take for name in ("fp32", "bf16")}
+        steps = {name: Training(job, 0, PrecisionSection(compute=name), ROUNDS).train_step for name in ("fp32", "bf16")}
         seconds = _alternate(steps, ROUNDS, time.perf_counter)
         speedups = np.divide(seconds["fp32"], seconds["bf16"]).tolist()
     return Costs(memory, selection, speedups, {name: model.facts for name, model in models.items()})
@@ -218,8 +218,7 @@ class Training:
     """One model, its optimizer and its precision."""
 
     def __init__(self, job: Job, seed: int, section: PrecisionSection, steps: int) -> None:
-        self.model = job.build(seed)
-        self.model.train()
+        self.model = job.build(seed).train()
         self.compute = build_cpu_compute(section, self.model)
         self._job, self._seed = job, seed
         self._loop = StockLoop(
@@ -231,7 +230,7 @@ class Training:
             lr_factor=lambda step: min((step + 1) / WARMUP, 0.5 + 0.5 * math.cos(math.pi * min(1.0, step / steps))),
         )
 
-    def take(self, number: int) -> int:
+    def train_step(self, number: int) -> int:
         """Run one step and return the number of layers that changed format."""
         loss = self._loop.step(self._job.batch(number, self._seed))
         return len(self.compute.after_step(loss.item(), committed=True))
@@ -251,8 +250,8 @@ def train_pair(name: str, job: Job, seed: int, steps: int, report: Callable[[int
     for step in range(steps):
         formats = auto.compute.formats()
         low += sum(shares[layer] for layer, chosen in formats.items() if chosen == "fp8") / steps
-        plain.take(step)
-        moves += auto.take(step)
+        plain.train_step(step)
+        moves += auto.train_step(step)
         report(step)
     losses = {"fp32": job.evaluate(plain.model.eval()), "auto": job.evaluate(auto.model.eval())}
     return Pair(name, seed, **losses, low=low, formats=dict(Counter(auto.compute.formats().values())), moves=moves)
@@ -277,8 +276,7 @@ def flop_shares(job: Job, model: nn.Module) -> dict[str, float]:
 
 def measure_memory(job: Job, section: PrecisionSection, *, small: bool) -> dict[str, int]:
     """Return the bytes used by each category in the second step. `small` selects 8-bit optimizer states."""
-    model = job.build(0)
-    model.train()
+    model = job.build(0).train()
     cast_weights(model, section.weights)
     optimizer: torch.optim.Optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
     optimizer = SmallStates(optimizer) if small else optimizer
@@ -301,14 +299,10 @@ def measure_memory(job: Job, section: PrecisionSection, *, small: bool) -> dict[
     state = (value for each in optimizer.state.values() for value in each.values() if isinstance(value, torch.Tensor))
     return {
         "activations": sum(size for address, size in saved_bytes.items() if address not in weights),
-        "weights": _bytes(model.parameters()),
-        "gradients": _bytes(each.grad for each in model.parameters() if each.grad is not None),
-        "optimizer": _bytes(state),
+        "weights": sum(each.nbytes for each in model.parameters()),
+        "gradients": sum(each.grad.nbytes for each in model.parameters() if each.grad is not None),
+        "optimizer": sum(tensor.nbytes for tensor in state),
     }
-
-
-def _bytes(tensors: Iterable[torch.Tensor]) -> int:
-    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
 
 
 class _Stopwatch:
@@ -373,12 +367,12 @@ def time_selection(job: Job, rounds: int) -> SelectionTimes:
     trainings = {name: Training(job, 0, FP32, rounds) for name in ("plain", "watched", "sampled")}
     watches = {name: _enable_selection(trainings[name], always=name == "sampled") for name in ("watched", "sampled")}
 
-    def take(name: str, number: int) -> None:
-        trainings[name].take(number)
+    def timed_step(name: str, number: int) -> None:
+        trainings[name].train_step(number)
         if name in watches:
             watches[name].lap()
 
-    seconds = _alternate({name: partial(take, name) for name in trainings}, rounds, time.process_time)
+    seconds = _alternate({name: partial(timed_step, name) for name in trainings}, rounds, time.process_time)
     inside = [watch.laps[1:] for watch in watches.values()]
     return SelectionTimes(seconds["plain"], seconds["watched"], seconds["sampled"], inside[0], inside[1])
 

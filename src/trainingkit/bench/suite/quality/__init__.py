@@ -27,9 +27,10 @@ from pydantic import Field, model_validator
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, option_name
 from trainingkit.bench.result import INTERVAL, Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval
+from trainingkit.bench.workers import run_records, train_arguments
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.files import cache_folder
-from trainingkit.core.records import EvalRecord, StepRecord, read_records
+from trainingkit.core.records import EvalRecord, StepRecord
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
 from trainingkit.core.status import ShowStatus, Status
@@ -109,9 +110,8 @@ def measure(settings: QualitySettings, context: Context) -> Rows:
     runs = settings.trials()
     for trial in (trial for trial in runs if trial.powersgd_rank is None):
         check(SyncSection, {"codec": trial.contender})
-    outcomes = dict(
-        zip(runs, trials.measure(runs, settings.cache or cache_folder("quality"), context.show), strict=True)
-    )
+    cache = settings.cache or cache_folder("quality")
+    outcomes = dict(zip(runs, trials.measure(runs, cache, context.show), strict=True))
     plain = {trial.seed: outcome for trial, outcome in outcomes.items() if trial.contender == NO_CODEC}
     return [trials.compare(trial, outcome, plain[trial.seed]) for trial, outcome in outcomes.items()]
 
@@ -131,7 +131,7 @@ def _train_recipe(settings: QualitySettings, folder: Path, codec: str, seed: int
     """Run `trainingkit train`, and return the final metrics, the step count and the bytes sent per step."""
     place = folder / f"seed-{seed}-{''.join(c if c.isalnum() else '-' for c in codec)}"
     overrides = [f"sync.codec={codec!r}", f"run.seed={seed}", f"run.folder={str(place)!r}", *(settings.set_ or ())]
-    command = [sys.executable, "-m", "trainingkit", "train", settings.recipe, *(f"--set={each}" for each in overrides)]
+    command = [sys.executable, *train_arguments(settings.recipe, overrides)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise StepError(
@@ -140,9 +140,8 @@ def _train_recipe(settings: QualitySettings, folder: Path, codec: str, seed: int
             found=codec,
             next_step=done.stderr.strip() or done.stdout.strip()[-500:],
         )
-    records, _ = read_records(RunFolder(place).metrics(0))
-    last = [record for record in records if isinstance(record, EvalRecord)][-1]
-    sent = [record.wire_bytes for record in records if isinstance(record, StepRecord)]
+    last = run_records(RunFolder(place), EvalRecord)[-1]
+    sent = [record.wire_bytes for record in run_records(RunFolder(place), StepRecord)]
     return {"steps": last.step, **last.metrics, "sent_bytes": round(sum(sent) / len(sent))}
 
 
@@ -157,9 +156,8 @@ def summarize(settings: QualitySettings, rows: Rows) -> Result:
     from trainingkit.bench.suite.quality.trials import NOTES
 
     runs = settings.trials()
-    checks = (
-        list(_task_checks(rows, [trial for trial in runs[1:] if trial.seed == 0])) if settings.task == "full" else []
-    )
+    first_seed = [trial for trial in runs[1:] if trial.seed == 0]
+    checks = list(_task_checks(rows, first_seed)) if settings.task == "full" else []
     return make_result("quality", checks=checks, rows=rows, facts=runs[0].facts(settings.seeds), notes=NOTES)
 
 
@@ -183,7 +181,7 @@ def _column(rows: Rows, codec: str, key: str) -> list[float]:
 
 
 def _check(name: str, values: Sequence[float], goal: str, *, bounds: str = "range over seeds") -> Check:
-    return make_check(name, Interval(statistics.fmean(values), min(values), max(values)), goal, bounds=bounds)
+    return make_check(name, Interval.spanning(values, statistics.fmean), goal, bounds=bounds)
 
 
 BENCHMARK = Benchmark(

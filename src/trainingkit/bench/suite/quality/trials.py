@@ -126,11 +126,8 @@ def measure(trials: Sequence[Trial], cache: Path, show: ShowStatus) -> list[Outc
         _token_rows(trials[0])  # refuses a wrong model or a short text before any worker starts
 
     def report(number: int, part: str, done: float) -> None:
-        show(
-            Status(
-                part, (number + done) / len(missing), text=f"seed {missing[number].seed}, {missing[number].contender}"
-            )
-        )
+        trial = missing[number]
+        show(Status(part, (number + done) / len(missing), text=f"seed {trial.seed}, {trial.contender}"))
 
     for number, trial in enumerate(missing):
         report(number, "training", 0.0)
@@ -175,7 +172,7 @@ def train(trial: Trial, worker: Worker) -> Outcome:
     logging.disable_progress_bar()
     keep_all_freed_memory()
     torch.set_float32_matmul_precision("medium")  # selects oneDNN, which is twice as fast as MKL on AMD CPUs
-    with worker.joined(join_s=TIMEOUT_S, timeout_s=TIMEOUT_S) as joined:
+    with worker.joined(TIMEOUT_S) as joined:
         # DDP must be freed before the group is left. As the group's last owner, it can deadlock on the GIL.
         return _train_in_group(trial, joined.group, worker)
 

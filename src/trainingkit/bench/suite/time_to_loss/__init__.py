@@ -147,7 +147,7 @@ def summarize(settings: TimeToLossSettings, measured: tuple[Cache, TimeLimit]) -
     search, times = cache.search(), {link: cache.times(link) for link in settings.links}
     result = Summary(cache, search, times, settings.names, settings.groups or tuple(GROUPS)).result()
     if result.rows or any(search.curves.values()) or settings.no_run or limit.stopped:
-        return limit.noted(result, "curves and times")
+        return limit.annotate(result, "curves and times")
     limits = {"--minutes": settings.minutes, "--budget": settings.budget}
     if parts := ", ".join(part for part in settings.part or PARTS if part != "compose"):
         why = f"the parts {parts} ended before completing any curve or timing"

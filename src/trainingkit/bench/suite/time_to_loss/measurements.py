@@ -31,7 +31,7 @@ from trainingkit.bench.result import (
     Check,
     Result,
     describe_aa,
-    known,
+    interval_columns,
     make_check,
     make_result,
     read_cached,
@@ -39,19 +39,8 @@ from trainingkit.bench.result import (
 )
 from trainingkit.bench.stats import FEWEST, Interval, median_interval
 from trainingkit.bench.suite.network.trials import NO_TIME, NetworkJob, NetworkMeasurements, time_contenders
-from trainingkit.bench.suite.time_to_loss.catalog import (
-    BASELINE,
-    BF16,
-    COMPRESSION_ALONE,
-    EVERY30,
-    GROUPS,
-    ONLY_ON,
-    TIMED_AS,
-    groups_on,
-    kinds_of,
-    label_of,
-    members_of,
-)
+from trainingkit.bench.suite.time_to_loss import catalog
+from trainingkit.bench.suite.time_to_loss.catalog import BASELINE, BF16, EVERY30, label_of
 from trainingkit.bench.suite.time_to_loss.search import (
     RATE_SETTING,
     RATES,
@@ -91,12 +80,12 @@ class Times:
 
     def step_s(self, name: str) -> float | None:
         """Return a contender's median step time in the first group that has it, or None if it was not timed."""
-        name = TIMED_AS.get(name, name)
+        name = catalog.TIMED_AS.get(name, name)
         return next((group.turns.median_s(name) for group in self.groups.values() if group.seconds.get(name)), None)
 
     def speed_ratios(self, name: str, reference: str) -> list[float]:
         """Return the reference's time divided by the contender's, for every round that includes both."""
-        pair = TIMED_AS.get(reference, reference), TIMED_AS.get(name, name)
+        pair = catalog.TIMED_AS.get(reference, reference), catalog.TIMED_AS.get(name, name)
         return [ratio for group in self.groups.values() for ratio in group.turns.ratios(*pair)]
 
     def bytes_ratio(self, *pair: str) -> float | None:
@@ -128,9 +117,8 @@ class Cache:
     def shaped_path(self, spec: CurveSpec, *, whole: bool) -> Path:
         """Return the path of a whole run, or of its first steps, on a shaped link. Its time depends on the CPU."""
         digest = hashlib.sha256(f"{spec.digest()} {self.workload.processor}".encode()).hexdigest()
-        return (
-            self.folder / "shaped" / f"{CONFIRMED_LINK}-{spec.steps if whole else spec.proof_steps}-{digest[:20]}.json"
-        )
+        steps = spec.steps if whole else spec.proof_steps
+        return self.folder / "shaped" / f"{CONFIRMED_LINK}-{steps}-{digest[:20]}.json"
 
     def times_path(self, link: str, group: str) -> Path:
         """Return the path of a group's trials, which depends neither on time limits nor on default settings."""
@@ -148,7 +136,7 @@ class Cache:
 
     def times(self, link: str) -> Times:
         """Read the trials of a link."""
-        groups = {group: read_cached(self.times_path(link, group), NetworkMeasurements) for group in GROUPS}
+        groups = {group: read_cached(self.times_path(link, group), NetworkMeasurements) for group in catalog.GROUPS}
         return Times({group: trials for group, trials in groups.items() if trials and trials.seconds.get(REFERENCE)})
 
     def train_missing(
@@ -159,9 +147,8 @@ class Cache:
         while (runs := missing(self.search())) and time.monotonic() < end_s:
             spec = runs[0]
             about = f"at least {len(runs)} to run; {spec.name}, rate {spec.rate:g}, seed {spec.seed}, "
-            run = train_on_loopback(
-                train, (spec, spec.steps), spec.hosts, show_progress(show, "curves", spec.steps, about)
-            )
+            watch = show_progress(show, "curves", spec.steps, about)
+            run = train_on_loopback(train, (spec, spec.steps), spec.hosts, watch)
             write_cached(self.curve_path(spec), _as_curve(run, spec))
 
     def run_shaped(self, names: Sequence[str], show: ShowStatus, *, whole: bool) -> None:
@@ -177,7 +164,7 @@ class Cache:
     def time_group(self, link: str, group: str, limit: TimeLimit, show: ShowStatus, *, again: bool) -> None:
         """Time a group on a link, if its cached trials are incomplete or `again` is set, and if there is time."""
         was_complete = _is_complete(self.times(link).groups.get(group))
-        if (was_complete and not again) or not limit.has(CURVES_SHARE):
+        if (was_complete and not again) or not limit.has_left(CURVES_SHARE):
             return
         until_s = time.monotonic() + limit.seconds_until(CURVES_SHARE)
         job = replace(self._job(link, group), until_s=until_s if math.isfinite(until_s) else None)
@@ -188,8 +175,8 @@ class Cache:
             raise KeyboardInterrupt
 
     def _job(self, link: str, group: str) -> NetworkJob:
-        workload, members = self.workload, members_of(group, self.workload.winner)
-        job = NetworkJob(workload.hosts, workload.scale, codec=COMPRESSION_ALONE, link=link, contenders=members)
+        workload, members = self.workload, catalog.members_of(group, self.workload.winner)
+        job = NetworkJob(workload.hosts, workload.scale, codec=catalog.COMPRESSION_ALONE, link=link, contenders=members)
         return replace(job, minutes=GROUP_MINUTES, loss_steps=0, rounds=FEWEST, guest_turns=FEWEST)
 
 
@@ -218,7 +205,7 @@ def train_on_rank(rank: Rank, spec: CurveSpec, steps: int, worker: Worker) -> Ru
     """Build the contender and record the first `steps` steps of its curve."""
     schedule = choose(SCHEDULES, {"kind": spec.schedule, "warmup_steps": round(0.1 * spec.steps)}, field="schedule")
     rates, lr_factor = {RATE_SETTING[optimizer_of(spec.name)]: spec.rate}, partial(schedule.factor, total=spec.steps)
-    replica = rank.enter(spec.name, rates=rates, lr_factor=lr_factor, compute=spec.compute)
+    replica = rank.build_replica(spec.name, rates=rates, lr_factor=lr_factor, compute=spec.compute)
     return record_curve(rank, replica, worker, steps, spec.proof_steps)
 
 
@@ -248,7 +235,7 @@ class Summary:
         """Return the speedup, which has no bounds while a curve is missing, or None without a usable seed or round."""
         steps = self.search.step_ratios(name, reference)
         seconds = median_interval(self.times[link].speed_ratios(name, reference))
-        if not steps or known(seconds.value) is None:
+        if not steps or not math.isfinite(seconds.value):
             return None
         if 0.0 in steps:
             return MISSED
@@ -277,8 +264,8 @@ class Summary:
     def rows(self) -> Iterator[dict[str, Any]]:
         """Yield one row per link, kind and contender that has a curve or a step time."""
         for link, times in self.times.items():
-            for kind, labels in kinds_of(self.search.workload.winner, self.names).items():
-                for name, label in labels.items() if ONLY_ON.get(kind, link) == link else ():
+            for kind, labels in catalog.kinds_of(self.search.workload.winner, self.names).items():
+                for name, label in labels.items() if catalog.ONLY_ON.get(kind, link) == link else ():
                     if self.search.reaches(name) or times.step_s(name) is not None:
                         yield {"link": link, "kind": kind, "name": name, "label": label, **self._row(link, kind, name)}
 
@@ -295,10 +282,10 @@ class Summary:
 
     def every30_checks(self) -> Iterator[Check]:
         """Check the bytes of `EVERY30` relative to plain DDP, and its exchange's share of the step, with encoding."""
-        link = ONLY_ON["every30"]
+        link = catalog.ONLY_ON["every30"]
         times = self.times.get(link, Times({}))
         if (share := times.bytes_ratio(EVERY30, BASELINE)) is not None:
-            yield make_check("every30_bytes_share", Interval.exact(share), "<= 2.5e-4", bounds="no bounds: counted")
+            yield make_check("every30_bytes_share", share, "<= 2.5e-4", bounds="no bounds: counted")
         if stalls := [1 - speed for speed in times.speed_ratios(EVERY30, REFERENCE)]:
             yield make_check(f"stall_share@{link}", median_interval(stalls), "<= 0.05")
 
@@ -320,7 +307,7 @@ class Summary:
         for key, pair in (pairs | ({"times_judged": (winner, name)} if kind == "ablation" else {})).items():
             ratio = self.speedup(link, *pair)
             ratio = Interval.exact(math.nan) if ratio is None or ratio == MISSED else ratio
-            row |= {key: known(ratio.value), f"{key}_low": known(ratio.low), f"{key}_high": known(ratio.high)}
+            row |= interval_columns(ratio, key, f"{key}_low", f"{key}_high")
         return row | {"curve": seeds[0].curve.losses if seeds else []}
 
     def _steps_by_seed(self, name: str) -> list[float | None]:
@@ -389,7 +376,7 @@ class Summary:
             scale = "" if run.scale == "full" else f", {run.scale}"
             yield f"Missing curve: {run.name}, rate {run.rate:g}, {run.steps} steps, seed {run.seed}{scale}."
         for link, times in self.times.items():
-            if missing := [group for group in groups_on(link, self.groups) if group not in times.groups]:
+            if missing := [group for group in catalog.groups_on(link, self.groups) if group not in times.groups]:
                 yield f"Missing times at {link}: {', '.join(missing)}."
             for group in times.groups.values():
                 yield from (f"At {link} {label_of(name)} stopped: {why}" for name, why in group.failed.items())
@@ -399,4 +386,4 @@ def bits_checks(bits: Mapping[str, bool | None], *, claims: bool) -> list[Check]
     """Check that all these contenders are bitwise reproducible. There is no check if none was tested or claimed."""
     if not claims and all(same is None for same in bits.values()):
         return []
-    return [make_check("same_bits", Interval.exact(float(all(bits.values()))), ">= 1", bounds="no bounds: all or not")]
+    return [make_check("same_bits", all(bits.values()), ">= 1", bounds="no bounds: all or not")]

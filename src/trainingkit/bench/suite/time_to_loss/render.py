@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table
 from trainingkit.bench.result import Result
-from trainingkit.bench.suite.network.render import LINE_COLORS, Cell, Row, cell, loss_trace, table_of
+from trainingkit.bench.suite.network.render import LINE_COLORS, loss_trace
 from trainingkit.core.units import format_seconds
 from trainingkit.report.figures.style import Figure, axes, label
 from trainingkit.report.tables import Table
@@ -36,26 +37,28 @@ def tables(result: Result) -> list[Table]:
         "step": cell("step_s", format_seconds),
         "minutes": _at_least("minutes", "{:.1f}".format),
         "speedup": cell("speedup", "{:.1f}".format),
-        "bounds": _bounds("speedup", 1),
+        "bounds": bounds_cell("speedup", 1),
         "over bf16 wire": cell("speedup_vs_bf16", "{:.1f}".format),
     }
     compared = {"what": columns["contender"], **{key: columns[key] for key in ("steps to target", "step", "minutes")}}
-    compared |= {"time vs. winner": _at_least("times_judged", "{:.2f}".format), "bounds": _bounds("times_judged", 2)}
+    compared |= {
+        "time vs. winner": _at_least("times_judged", "{:.2f}".format),
+        "bounds": bounds_cell("times_judged", 2),
+    }
     built = []
     for link, rows in _rows_by_link(result).items():
         rho = (result.facts.get("rho_by_link") or {}).get(link)
         title = f"Minutes to the target loss at {link}" + (f", rho {rho:.1f}" if rho is not None else "")
-        built.append(table_of(title, columns, rows, NOTE))
+        built.append(make_table(title, columns, rows, NOTE))
         winner = [{**row, "times_judged": 1.0} for row in rows if row["judged"]][:1]
         variants = [row for row in result.rows if row.get("link") == link and row["kind"] == "ablation"]
         if winner and variants:
-            built.append(table_of(f"Ablation of the winner, at {link}", compared, winner + variants, ABLATION_NOTE))
+            built.append(make_table(f"Ablation of the winner, at {link}", compared, winner + variants, ABLATION_NOTE))
     if gaps := [row for row in result.rows if row["kind"] == "every30"]:
         losses = {"dense every step": "dense", "every 30, top 1.56 % in 2 bits": "every30", "gap": "gap"}
         columns = {"rounds": cell("rounds"), **{title: cell(key, "{:.4f}".format) for title, key in losses.items()}}
-        built.append(
-            table_of("Loss by rounds, small scale, AdamW", columns, gaps, "Validation loss of the global model.")
-        )
+        note = "Validation loss of the global model."
+        built.append(make_table("Loss by rounds, small scale, AdamW", columns, gaps, note))
     return built
 
 
@@ -72,14 +75,6 @@ def _rows_by_link(result: Result) -> dict[str, list[Row]]:
 def _at_least(key: str, show: Callable[[Any], str]) -> Cell:
     """Format a value, prefixed with '>' if the target was not reached."""
     return lambda row: cell(key, show if row.get("reached") else lambda value: f"> {show(value)}")(row)
-
-
-def _bounds(key: str, digits: int) -> Cell:
-    def show(row: Row) -> str:
-        low, high = row.get(f"{key}_low"), row.get(f"{key}_high")
-        return "-" if low is None or high is None else f"{low:.{digits}f} to {high:.{digits}f}"
-
-    return show
 
 
 def _loss_by_minutes(link: str, rows: Sequence[Row], target: float | None) -> Figure:

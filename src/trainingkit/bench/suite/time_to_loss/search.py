@@ -25,15 +25,8 @@ from trainingkit.bench.contenders import Compute, read_name, sync_period
 from trainingkit.bench.curves import Run
 from trainingkit.bench.result import hash_settings
 from trainingkit.bench.scales import SCALES
-from trainingkit.bench.suite.time_to_loss.catalog import (
-    BASELINE,
-    BF16,
-    COMPRESSION_ALONE,
-    EVERY30,
-    IN_FP32,
-    MUON,
-    TRAINED_AS,
-)
+from trainingkit.bench.suite.time_to_loss import catalog
+from trainingkit.bench.suite.time_to_loss.catalog import BASELINE, BF16, COMPRESSION_ALONE, EVERY30
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section, check
 
@@ -113,7 +106,7 @@ class Workload:
 
     def seeds_of(self, name: str) -> range:
         """Return the seeds with which a contender is trained."""
-        return range(self.seeds if TRAINED_AS.get(name, name) in (BASELINE, self.winner) else 1)
+        return range(self.seeds if catalog.TRAINED_AS.get(name, name) in (BASELINE, self.winner) else 1)
 
     def lengths(self, name: str) -> list[int]:
         """Return a contender's candidate run lengths in ascending order, rounded to whole sync rounds.
@@ -124,7 +117,7 @@ class Workload:
         named, usual_batch = read_name(name), SCALES[self.scale].batch_size
         grain, batch = math.lcm(GRAIN, sync_period(named.method)), named.batch or usual_batch
         steps = self.steps * usual_batch / batch
-        if name.removesuffix(IN_FP32) == COMPRESSION_ALONE:
+        if name.removesuffix(catalog.IN_FP32) == COMPRESSION_ALONE:
             return [self.steps, self.steps + GRAIN * max(1, round(LONGER * self.steps / GRAIN))]
         if optimizer_of(name) == "adamw":
             return [self.steps if batch == usual_batch else grain * math.ceil(steps / grain)]
@@ -226,7 +219,7 @@ class Search:
 
     def is_settled(self, name: str) -> bool:
         """Return whether a contender needs no further runs."""
-        return self.target is not None and not self.missing_runs([TRAINED_AS.get(name, name)])
+        return self.target is not None and not self.missing_runs([catalog.TRAINED_AS.get(name, name)])
 
     def reach(self, name: str, seed: int) -> StepsToTarget | None:
         """Return the steps to the target at the shortest length that reaches it, or else at the longest one tried.
@@ -234,7 +227,7 @@ class Search:
         A baseline seed that ends above the target counts as reaching it at its last step, which favors the baseline.
         The result is None if a curve is missing.
         """
-        name = TRAINED_AS.get(name, name)
+        name = catalog.TRAINED_AS.get(name, name)
         tried = self._tried_lengths(name)
         length = min((steps for steps, reaches in tried.items() if reaches), default=max(tried, default=None))
         if length is None or (curve := self.curve_at(name, length, seed)) is None:
@@ -284,9 +277,15 @@ class Search:
 
     def _widen_sweep(self, optimizer: str, rates: Sequence[float], steps: int) -> list[CurveSpec]:
         """Return the runs for these rates, extended by half and double the best one."""
-        runs = [self.workload.curve_spec(BASELINE + (MUON if optimizer == "muon" else ""), r, steps) for r in rates]
-        beside = [rate for best in self._rank_rates(runs)[:1] for rate in (best / 2, 2 * best) if rate not in rates]
-        return self._widen_sweep(optimizer, [*rates, beside[0]], steps) if beside and len(rates) < MOST_RATES else runs
+        runs = [
+            self.workload.curve_spec(BASELINE + (catalog.MUON if optimizer == "muon" else ""), r, steps) for r in rates
+        ]
+        neighbors = [rate for best in self._rank_rates(runs)[:1] for rate in (best / 2, 2 * best) if rate not in rates]
+        return (
+            self._widen_sweep(optimizer, [*rates, neighbors[0]], steps)
+            if neighbors and len(rates) < MOST_RATES
+            else runs
+        )
 
     def _rank_rates(self, runs: Sequence[CurveSpec]) -> list[float]:
         """Sort the runs' rates by final loss, or return none if a run is missing."""

@@ -65,9 +65,8 @@ class DecoderJob:
         torch.manual_seed(seed)
         task = self._task
         shape = {"layers": task.layers, "hidden": task.hidden, "feed_forward": task.feed_forward}
-        return choose(MODELS, {"kind": "llama", "tie_embeddings": True, **shape}, field="model").build(
-            self._corpus.info
-        )
+        section = choose(MODELS, {"kind": "llama", "tie_embeddings": True, **shape}, field="model")
+        return section.build(self._corpus.info)
 
     def batch(self, number: int, seed: int) -> Batch:
         """Return int64 `input_ids` and `labels` of shape [batch_size, seq_len]."""
