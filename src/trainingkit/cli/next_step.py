@@ -7,11 +7,12 @@ import shlex
 from trainingkit.core import toml
 from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.host_record import HostRecord
 
 
 def resume_command(run: RunFolder) -> str:
     """Return the shell command that resumes the run on as many hosts as before, listening on the same address."""
+    from trainingkit.launch.host_record import HostRecord  # It loads pydantic, which --help must not wait for.
+
     record, words = HostRecord.read(run), ["trainingkit", "resume", short_path(run.root)]
     if record.hosts > 1:
         words += ["--hosts", record.option, *(["--listen", record.listen] if record.listen else [])]
