@@ -12,12 +12,12 @@ from trainingkit.bench.paired import (
     ContenderFailed,
     Plan,
     Turns,
-    aa,
+    aa_ratio,
     is_quiet,
     measure,
     needs_another_round,
     next_contenders,
-    order,
+    shuffle_round,
 )
 
 NAMES = ["none", "none again", "ours", "plain"]
@@ -36,8 +36,8 @@ COSTS = {"none": 1.0, "none again": 1.0, "ours": 1.1, "plain": 10.0}
 
 
 def test_the_order_is_the_same_on_all_ranks_and_changes_from_round_to_round():
-    orders = [tuple(order(NAMES, number, seed=3)) for number in range(50)]
-    assert orders == [tuple(order(NAMES[::-1], number, seed=3)) for number in range(50)]
+    orders = [tuple(shuffle_round(NAMES, number, seed=3)) for number in range(50)]
+    assert orders == [tuple(shuffle_round(NAMES[::-1], number, seed=3)) for number in range(50)]
     assert all(sorted(found) == sorted(NAMES) for found in orders)
     assert len(set(orders)) > 10
     firsts = [found[0] for found in orders]
@@ -62,16 +62,16 @@ def test_a_very_slow_guest_still_gets_its_least_turns():
 def test_a_quiet_machine_ends_after_the_rounds_and_a_noisy_one_goes_on_to_the_limit():
     quiet = measure(plan(rounds=12, most_rounds=90), steady(COSTS, noise=0.001))
     assert quiet.rounds == 12
-    assert is_quiet(aa(plan(), quiet))
+    assert is_quiet(aa_ratio(plan(), quiet))
     noisy = measure(plan(rounds=12, most_rounds=40), steady(COSTS, noise=0.5))
     assert noisy.rounds == 40
-    assert not is_quiet(aa(plan(), noisy))
+    assert not is_quiet(aa_ratio(plan(), noisy))
 
 
 def test_rounds_are_added_until_the_machine_looks_quiet():
     turns = measure(plan(rounds=12, most_rounds=500), steady(COSTS, noise=0.03))
     assert 12 < turns.rounds < 500
-    assert is_quiet(aa(plan(), turns))
+    assert is_quiet(aa_ratio(plan(), turns))
 
 
 def test_the_budget_ends_it_but_not_before_the_least_turns():
@@ -152,7 +152,7 @@ def test_a_planted_slow_down_of_five_per_cent_is_found_with_its_sign_twenty_time
     for seed in range(20):
         turns = measure(plan(rounds=25, most_rounds=60, seed=seed), noisy_turn(seed))
         found.append(turns.ratio("ours", "none"))
-        assert aa(plan(), turns).value == pytest.approx(1.0, abs=0.03)
+        assert aa_ratio(plan(), turns).value == pytest.approx(1.0, abs=0.03)
     assert all(interval.low > 1.0 for interval in found), found
     assert sum(interval.value for interval in found) / len(found) == pytest.approx(PLANTED, abs=0.02)
 

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.bench.stats import FEWEST, median_interval
+from trainingkit.bench.stats import MIN_SAMPLES, median_interval
 
 FINITE = st.floats(0.01, 100, allow_nan=False)
 
 
-@given(st.lists(FINITE, min_size=FEWEST, max_size=40))
+@given(st.lists(FINITE, min_size=MIN_SAMPLES, max_size=40))
 @settings(deadline=None, max_examples=50)
 def test_the_bounds_enclose_the_median_and_stay_within_the_samples(samples):
     found = median_interval(samples)
@@ -22,7 +22,7 @@ def test_the_bounds_enclose_the_median_and_stay_within_the_samples(samples):
     assert min(samples) <= found.low <= found.value <= found.high <= max(samples)
 
 
-@given(st.lists(FINITE, max_size=FEWEST - 1))
+@given(st.lists(FINITE, max_size=MIN_SAMPLES - 1))
 def test_too_few_samples_give_no_bounds(samples):
     found = median_interval(samples)
     assert math.isnan(found.low)

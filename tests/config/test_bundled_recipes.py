@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from trainingkit.bench.contenders import read_name
+from trainingkit.bench.contenders import parse_name
 from trainingkit.bench.suite.time_to_loss.catalog import WINNER
 from trainingkit.cli.train import train
 from trainingkit.config.recipe import bundled_recipes, load_kit_config, load_recipe
@@ -17,7 +17,7 @@ def test_the_help_names_every_bundled_recipe():
 
 
 def test_the_recipe_for_the_slowest_links_is_what_the_bench_judges():
-    recipe, judged = load_recipe("wan-10mbit"), read_name(WINNER)
+    recipe, judged = load_recipe("wan-10mbit"), parse_name(WINNER)
     assert parse_every(recipe.sync.codec) == parse_every(judged.method)
     assert recipe.batch.size == judged.batch
     assert judged.optimizer.items() <= recipe.optimizer.items()

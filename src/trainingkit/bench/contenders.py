@@ -43,10 +43,10 @@ from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.parameters import trainable_elements
 from trainingkit.sync.section import AUTO_CODEC
 
-REFERENCE, PLAIN, BF16, JUDGED = "none", "plain", "bf16", "squeezed"
+REFERENCE, PLAIN, BF16, UNDER_TEST = "none", "plain", "bf16", "squeezed"
 """The names of DDP without communication, with fp32 gradients, with bf16 gradients, and with the codec under test."""
-AGAIN = " again"
-TWIN = REFERENCE + AGAIN
+TWIN_SUFFIX = " again"
+TWIN = REFERENCE + TWIN_SUFFIX
 """A second copy of the reference, for the A/A test."""
 ONE_BUCKET_MB = 1000
 POWERSGD_DENSE_STEPS = 2
@@ -55,12 +55,12 @@ Compute = Literal["bf16", "fp32"]
 
 
 @dataclass(frozen=True)
-class Setting:
+class BuildContext:
     """The inputs to a contender's builder.
 
     Attributes:
         group: A Gloo group of all ranks for this contender alone, so that its failure does not affect the others.
-        codec: The codec of the contender `JUDGED`.
+        codec: The codec of the contender `UNDER_TEST`.
         timeout_s: The timeout of one collective.
         max_every: The most local steps that codec "auto" may take between syncs, or None to let it decide.
     """
@@ -116,7 +116,7 @@ class Contender:
     global_weights: Callable[[], AbstractContextManager[object]] = nullcontext
 
 
-Builder = Callable[[nn.Module, Setting], Contender]
+Builder = Callable[[nn.Module, BuildContext], Contender]
 CONTENDERS: Registry[Builder] = Registry("contender", __name__)
 """The registry of builders. All ranks must build the same contenders in the same order."""
 
@@ -142,7 +142,7 @@ class _BatchPart(Section):
     samples: int = Field(ge=1, description="samples per step and host")
 
 
-def read_name(name: str, *, field: str = "--contenders") -> ContenderName:
+def parse_name(name: str, *, field: str = "--contenders") -> ContenderName:
     """Parse a name. Raise ConfigError for an invalid optimizer or batch size, or for several optimizers."""
     method, *others = (part.strip() for part in name.split("+"))
     optimizers, compute, batch = [], None, None
@@ -171,7 +171,7 @@ def read_name(name: str, *, field: str = "--contenders") -> ContenderName:
     return ContenderName(method, optimizers[0] if optimizers else {"kind": "adamw"}, compute, batch)
 
 
-def builder_of(method: str) -> Builder:
+def find_builder(method: str) -> Builder:
     """Return the builder of a method such as "plain", "all|int3+normalised", "every(4)|all|int4" or "sparseloco".
 
     Raises:
@@ -209,21 +209,21 @@ def dense_ring_bytes(model: nn.Module, ranks: int, *, element_bytes: int = 4) ->
 
 
 @CONTENDERS.register(REFERENCE)
-def no_communication(model: nn.Module, setting: Setting) -> Contender:
+def no_communication(model: nn.Module, setting: BuildContext) -> Contender:
     """Wrap the model in DDP with gradient synchronization turned off, which is an upper bound on speed."""
     ddp = data_parallel(model, setting.group)
     return Contender("no communication", ddp, backward=ddp.no_sync, communicates=False)
 
 
 @CONTENDERS.register(PLAIN)
-def plain_ddp(model: nn.Module, setting: Setting) -> Contender:
+def plain_ddp(model: nn.Module, setting: BuildContext) -> Contender:
     """Wrap the model in DDP with its defaults: fp32 gradients in 25 MB buckets."""
     sent_bytes = dense_ring_bytes(model, setting.ranks)
     return Contender("plain DDP, fp32 wire", data_parallel(model, setting.group), finish=lambda: sent_bytes)
 
 
 @CONTENDERS.register(BF16)
-def bf16_ddp(model: nn.Module, setting: Setting) -> Contender:
+def bf16_ddp(model: nn.Module, setting: BuildContext) -> Contender:
     """Wrap the model in DDP that all-reduces in bf16. PyTorch's `bf16_compress_hook` rejects Gloo, which can do it."""
     ddp = data_parallel(model, setting.group)
     ddp.register_comm_hook(setting.group, _bf16_hook)
@@ -239,7 +239,7 @@ def _bf16_hook(group, bucket):  # not annotated, because DDP rejects string anno
     return work.get_future().then(lambda done: buffer.copy_(done.value()[0]))
 
 
-def powersgd(model: nn.Module, setting: Setting, *, rank: int, from_first_step: bool = False) -> Contender:
+def powersgd(model: nn.Module, setting: BuildContext, *, rank: int, from_first_step: bool = False) -> Contender:
     """Wrap the model in DDP with PyTorch's PowerSGD hook (Vogels et al., 2019), with error feedback and warm start.
 
     With several buckets the hook aborts on Gloo: each chains three collectives in future callbacks, and their order may
@@ -274,7 +274,7 @@ CONTENDERS.register("powersgd-2")(partial(powersgd, rank=2))
 CONTENDERS.register("powersgd-4")(partial(powersgd, rank=4))
 
 
-def local_sgd(model: nn.Module, setting: Setting, *, period: int, outer_momentum: float = 0.0) -> Contender:
+def local_sgd(model: nn.Module, setting: BuildContext, *, period: int, outer_momentum: float = 0.0) -> Contender:
     """Average the ranks' weight changes every `period` steps, with PyTorch alone. Only then are the models equal.
 
     PyTorch's `PeriodicModelAverager` sends the weights in fp32. This sends their changes in bf16, which halves the
@@ -303,15 +303,15 @@ def local_sgd(model: nn.Module, setting: Setting, *, period: int, outer_momentum
     return Contender(f"local SGD every {period}", model, finish=finish, period=period)
 
 
-@CONTENDERS.register(JUDGED)
-def codec_under_test(model: nn.Module, setting: Setting) -> Contender:
+@CONTENDERS.register(UNDER_TEST)
+def codec_under_test(model: nn.Module, setting: BuildContext) -> Contender:
     """Compress the gradients with `setting.codec`."""
     auto = AutoSettings(max_every=setting.max_every) if setting.codec == AUTO_CODEC else None
     return compressed(model, setting, codec=setting.codec, auto=auto)
 
 
 def compressed(
-    model: nn.Module, setting: Setting, *, codec: str, normalize: bool = False, auto: AutoSettings | None = None
+    model: nn.Module, setting: BuildContext, *, codec: str, normalize: bool = False, auto: AutoSettings | None = None
 ) -> Contender:
     """Wrap the model in DDP and compress each step's gradients, as `trainingkit.compress` does."""
     ddp = bucketed_data_parallel(model, setting.group)
@@ -333,7 +333,7 @@ def compressed(
     )
 
 
-def local_steps(model: nn.Module, setting: Setting, *, codec: str) -> Contender:
+def local_steps(model: nn.Module, setting: BuildContext, *, codec: str) -> Contender:
     """Synchronize every H steps, as `trainingkit.compress` does with a codec that starts with `every(H)`."""
     spec = parse_every(codec)
     sync = build_local_steps(model, setting.optimizer, spec, group=setting.group, timeout_s=setting.timeout_s)

@@ -109,7 +109,7 @@ def measure(
     turns = Turns()
     while needs_another_round(plan, turns):
         out_of_time: set[str] = set()
-        for name in order(next_contenders(plan, turns), turns.rounds, plan.seed):
+        for name in shuffle_round(next_contenders(plan, turns), turns.rounds, plan.seed):
             if not has_time(name) and (turns.rounds or name not in plan.core):
                 out_of_time.add(name)
                 continue
@@ -138,7 +138,7 @@ def next_contenders(plan: Plan, turns: Turns) -> list[str]:
     return [name for name in (*plan.core, *guests) if name not in turns.failed]
 
 
-def order(names: list[str], round_number: int, seed: int) -> list[str]:
+def shuffle_round(names: list[str], round_number: int, seed: int) -> list[str]:
     """Shuffle the names, identically on all ranks and differently in each round."""
     shuffled = sorted(names)
     random.Random(f"{seed}/{round_number}").shuffle(shuffled)
@@ -153,10 +153,10 @@ def needs_another_round(plan: Plan, turns: Turns) -> bool:
         return True
     if turns.total_s() >= plan.budget_s:
         return False
-    return turns.rounds < plan.rounds or not is_quiet(aa(plan, turns))
+    return turns.rounds < plan.rounds or not is_quiet(aa_ratio(plan, turns))
 
 
-def aa(plan: Plan, turns: Turns) -> Interval:
+def aa_ratio(plan: Plan, turns: Turns) -> Interval:
     """Return the ratio between the reference and its identical twin, which measures the timing noise."""
     return turns.ratio(plan.twin, plan.reference)
 

@@ -20,7 +20,15 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.bench.contenders import AGAIN, Builder, Compute, Contender, Setting, builder_of, read_name
+from trainingkit.bench.contenders import (
+    TWIN_SUFFIX,
+    BuildContext,
+    Builder,
+    Compute,
+    Contender,
+    find_builder,
+    parse_name,
+)
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.paired import ContenderFailed
 from trainingkit.bench.scales import SCALES, Scale
@@ -48,7 +56,7 @@ from trainingkit.trainer.state.rng import seed_all
 PEAK_LR = 1e-3
 WARMUP_STEPS = 10
 CLIP_NORM = 1.0
-LEAST_LEAD_S = 0.02
+MIN_LEAD_S = 0.02
 CPU = torch.device("cpu")
 
 
@@ -103,7 +111,7 @@ class Replica(StockLoop):
 
 
 @dataclass(frozen=True)
-class Turn:
+class TrialTiming:
     """One trial's step time on the slowest rank, and this rank's counted and reported bytes per step."""
 
     seconds: float
@@ -131,7 +139,7 @@ class Rank:
         self.world_size = dist.get_world_size(joined.group)
         self.scale, self.corpus = workload
         self._order = SampleOrder(len(self.corpus.train), settings.seed)
-        self._lead_s = LEAST_LEAD_S
+        self._lead_s = MIN_LEAD_S
 
     def build_replica(
         self,
@@ -150,14 +158,14 @@ class Rank:
             compute: The precision that applies unless the name sets one. Defaults to the rank's.
             lr_factor: Maps a 0-based step to its learning-rate multiplier.
         """
-        settings, named = self.settings, read_name(name.removesuffix(AGAIN))
+        settings, named = self.settings, parse_name(name.removesuffix(TWIN_SUFFIX))
         seed_all(settings.seed)
         model = choose(MODELS, self.scale.model, field="model").build(self.corpus.info)
         table = {**({"lr": PEAK_LR} if rates is None else rates), **named.optimizer}
         optimizer = choose(OPTIMIZERS, table, field="optimizer").build(model)
         group = connect_group(range(dist.get_world_size()), backend="gloo", timeout_s=settings.timeout_s)
-        setting = Setting(group, settings.codec, settings.timeout_s, optimizer, settings.max_every)
-        contender = (build or builder_of(named.method))(model, setting)
+        setting = BuildContext(group, settings.codec, settings.timeout_s, optimizer, settings.max_every)
+        contender = (build or find_builder(named.method))(model, setting)
         compute, batch_size = named.compute or compute or self.compute, named.batch or self.scale.batch_size
         return Replica(name, contender, model, optimizer, compute, batch_size, lr_factor)
 
@@ -167,7 +175,7 @@ class Rank:
         number = step if replica.is_alone else step * self.world_size + self.joined.rank
         return gather(self.corpus.train, self._order.indices(number * replica.batch_size, replica.batch_size))
 
-    def time_trial(self, replica: Replica, steps: int, *, drain: bool = False) -> Turn:
+    def time_trial(self, replica: Replica, steps: int, *, drain: bool = False) -> TrialTiming:
         """Time `steps` steps, starting simultaneously on all ranks.
 
         Args:
@@ -197,7 +205,7 @@ class Rank:
         replica.reported_bytes = reported / steps
         after = interface_bytes()
         counted = None if before is None or after is None else (after - before) / steps
-        return Turn(seconds / steps, counted, reported / steps)
+        return TrialTiming(seconds / steps, counted, reported / steps)
 
     def evaluate_if_due(self, replica: Replica, *, even_if_not_due: bool = False) -> bool:
         """Record the validation loss of the global model if an evaluation is due, and return whether it was."""
@@ -242,7 +250,7 @@ class Rank:
         called_s = time.monotonic()
         start_s = max_over_ranks(self.joined.group, called_s + self._lead_s)[0]
         now_s = time.monotonic()
-        self._lead_s = min(1.0, max(LEAST_LEAD_S, 2 * (now_s - called_s), self._lead_s / 2))
+        self._lead_s = min(1.0, max(MIN_LEAD_S, 2 * (now_s - called_s), self._lead_s / 2))
         time.sleep(max(0.0, start_s - now_s))
         return start_s
 

@@ -100,7 +100,7 @@ def make_check(name: str, value: Interval | float, goal: str, *, unit: str = "ra
         ConfigError: If the value is not finite or the goal is malformed.
     """
     interval = value if isinstance(value, Interval) else Interval.exact(float(value))
-    low, high = known(interval.low), known(interval.high)
+    low, high = finite_or_none(interval.low), finite_or_none(interval.high)
     values = {"name": name, "value": interval.value, "low": low, "high": high, "unit": unit, "goal": goal}
     return check(Check, {**values, "bounds": bounds, "holds": judge(goal, low, high)}, field=f"checks.{name}")
 
@@ -131,10 +131,14 @@ def describe_aa(interval: Interval, rounds: int, of: str) -> dict[str, Any]:
 
 def interval_columns(interval: Interval, value: str, low: str, high: str) -> dict[str, float | None]:
     """Return an interval's value and bounds under these keys, with None for those that are unknown."""
-    return {value: known(interval.value), low: known(interval.low), high: known(interval.high)}
+    return {
+        value: finite_or_none(interval.value),
+        low: finite_or_none(interval.low),
+        high: finite_or_none(interval.high),
+    }
 
 
-def known(value: float) -> float | None:
+def finite_or_none(value: float) -> float | None:
     """Return the value, or None for NaN and Inf, which JSON cannot represent."""
     return value if math.isfinite(value) else None
 

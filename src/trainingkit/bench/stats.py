@@ -15,7 +15,7 @@ from typing import Any
 CONFIDENCE = 0.90
 """The confidence level of the intervals."""
 RESAMPLES = 2000
-FEWEST = 5
+MIN_SAMPLES = 5
 """The minimum sample size. With fewer values, even their full range covers the true median less than 90 % of the
 time.
 """
@@ -49,7 +49,7 @@ class Interval:
 def median_interval(samples: Sequence[float], *, seed: int = 0) -> Interval:
     """Return the median of independent, finite samples with its bootstrap interval.
 
-    The bounds are NaN with fewer than `FEWEST` samples, and the median is NaN with none.
+    The bounds are NaN with fewer than `MIN_SAMPLES` samples, and the median is NaN with none.
     """
     return figure_interval([samples], lambda median: median, seed=seed)
 
@@ -76,7 +76,7 @@ def figure_interval(
     if count == 0:
         return Interval(math.nan, math.nan, math.nan)
     value = float(figure(*statistic(values, axis=1)))
-    if count < FEWEST:
+    if count < MIN_SAMPLES:
         return Interval(value, math.nan, math.nan)
     picks = np.random.default_rng(seed).integers(0, count, size=(RESAMPLES, count))
     estimates = figure(*statistic(values[:, picks], axis=2))

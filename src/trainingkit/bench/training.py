@@ -33,7 +33,7 @@ from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.trainer import Trainer
 
-STEPS = 1_000_000
+ENDLESS_STEPS = 1_000_000
 """A value for `run.steps` that no benchmark reaches."""
 
 
@@ -55,7 +55,7 @@ class Training:
         self.recipe = recipe
         self.corpus = corpus = recipe.data_section().open()
         model, optimizer = build_model(recipe, corpus, session)
-        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps or STEPS)
+        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps or ENDLESS_STEPS)
         self.kit = Kit(session, model, optimizer, recipe, rate=rate, data=corpus.info)
         self.kit.model.train()
         loader = Loader(corpus.train, recipe.batch.size, recipe.run.seed, session.rank, session.world_size)
@@ -122,7 +122,7 @@ def decoder_recipe(folder: Path, name: str, overrides: dict[str, Any], *, model:
         "data.path": str(text),
         "data.seq_len": seq,
         "run.folder": str(folder / name),
-        "run.steps": STEPS,
+        "run.steps": ENDLESS_STEPS,
         "run.log_every": 0,
         "run.threads": 1,
         "run.device": "cpu",

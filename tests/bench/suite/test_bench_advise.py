@@ -15,9 +15,9 @@ from trainingkit.bench.suite.advise import (
     TIMED_LEVELS,
     AdviseSettings,
     Comparison,
+    level_name,
     link_check,
     link_rows,
-    name_of,
     prediction_error,
     summarize,
 )
@@ -41,8 +41,8 @@ def comparison(factor: float = 1.0, turns: int = 5) -> Comparison:
     for number in range(turns):
         made.add("none", number, 0.5)
         for row in advise(facts.situation).rows:
-            made.add(name_of(row.level), number, factor * row.step_s)
-    said = {name_of(row.level): row.sent_bytes for row in advise(facts.situation).rows}
+            made.add(level_name(row.level), number, factor * row.step_s)
+    said = {level_name(row.level): row.sent_bytes for row in advise(facts.situation).rows}
     return Comparison("8mbit", facts.to_json(), made, said)
 
 
@@ -52,7 +52,7 @@ def test_a_proof_holds_when_every_level_is_near_and_not_when_turns_are_few():
     assert far.name == "advise_error@8mbit" and far.value == pytest.approx(0.2) and not far.holds
     assert not link_check(comparison(turns=4)).holds
     rows = link_rows(comparison(1.25))
-    assert [row["rung"] for row in rows] == ["no exchange", *map(name_of, TIMED_LEVELS)]
+    assert [row["rung"] for row in rows] == ["no exchange", *map(level_name, TIMED_LEVELS)]
     assert rows[1]["error"] == pytest.approx(-0.2) and rows[1]["sent_mb"] == rows[1]["said_mb"]
 
 
@@ -73,9 +73,9 @@ def test_the_bench_predicts_and_measures_in_a_lab(tmp_path):
     assert done.code == 1, done.stderr  # two rounds give no bounds
     result = read(tmp_path / "advise.json")
     rows = {row["rung"]: row for row in result.rows}
-    assert set(rows) == {"no exchange", *map(name_of, TIMED_LEVELS)}
+    assert set(rows) == {"no exchange", *map(level_name, TIMED_LEVELS)}
     for level in TIMED_LEVELS:
-        row = rows[name_of(level)]
+        row = rows[level_name(level)]
         assert row["said_mb"] == pytest.approx(row["sent_mb"], rel=0.05), level
         assert row["measured_s"] > 0 and row["turns"] == 2
     assert 10 < result.facts["20mbit"]["link_mbit_s"] < 20.5

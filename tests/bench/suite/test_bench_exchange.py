@@ -22,8 +22,8 @@ from trainingkit.bench.suite.exchange import (
     Footprint,
     IslandTrials,
     Measurements,
-    flatness_of,
-    of_ring,
+    footprint_growth,
+    ratio_to_ring,
     simulated_footprint,
     speedups,
     summarize,
@@ -81,10 +81,12 @@ def test_a_round_that_the_time_limit_cut_short_does_not_count() -> None:
 def test_flatness_is_the_worse_of_ram_and_bytes_over_a_ring() -> None:
     few = Footprint(round(1.5 * 4 * WORKLOAD.elements), 1000)
     ring = Footprint(round(2 * 63 / 64 * 4 * WORKLOAD.elements), 1000)
-    assert of_ring(WORKLOAD, 4, few.sent_bytes) == pytest.approx(1.0) == of_ring(WORKLOAD, 64, ring.sent_bytes)
-    assert flatness_of(WORKLOAD, few, ring) == pytest.approx(1.0)
-    assert flatness_of(WORKLOAD, few, Footprint(ring.sent_bytes, 1300)) == pytest.approx(1.3)
-    assert flatness_of(WORKLOAD, few, Footprint(2 * ring.sent_bytes, 500)) == pytest.approx(2.0)
+    assert (
+        ratio_to_ring(WORKLOAD, 4, few.sent_bytes) == pytest.approx(1.0) == ratio_to_ring(WORKLOAD, 64, ring.sent_bytes)
+    )
+    assert footprint_growth(WORKLOAD, few, ring) == pytest.approx(1.0)
+    assert footprint_growth(WORKLOAD, few, Footprint(ring.sent_bytes, 1300)) == pytest.approx(1.3)
+    assert footprint_growth(WORKLOAD, few, Footprint(2 * ring.sent_bytes, 500)) == pytest.approx(2.0)
 
 
 @pytest.mark.parametrize("ranks", [2, 4, 9])

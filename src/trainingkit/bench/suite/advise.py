@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
-from trainingkit.bench.paired import ContenderFailed, Turns, order
-from trainingkit.bench.result import Check, Result, known, make_check, make_result
+from trainingkit.bench.paired import ContenderFailed, Turns, shuffle_round
+from trainingkit.bench.result import Check, Result, finite_or_none, make_check, make_result
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.stats import Interval, largest_of, median_interval
 from trainingkit.bench.workers import Worker, run_in_lab
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from trainingkit.advise.facts import ForecastInputs
     from trainingkit.advise.step_time import Workload
-    from trainingkit.bench.contenders import Contender, Setting
+    from trainingkit.bench.contenders import BuildContext, Contender
     from trainingkit.bench.rank import Rank, Replica
 
 GOAL = "<= 0.15"
@@ -77,7 +77,7 @@ class Comparison:
 
     Attributes:
         facts_json: The inputs of the prediction, from `ForecastInputs.to_json`.
-        turns: The trials of `NO_EXCHANGE` and of each level; see `name_of`.
+        turns: The trials of `NO_EXCHANGE` and of each level; see `level_name`.
         reported_bytes: For each contender, the bytes that rank 0 reported sending in its last trial.
     """
 
@@ -103,7 +103,7 @@ class Comparison:
         return list(self.turns.seconds[name].values())
 
 
-def name_of(level: Level) -> str:
+def level_name(level: Level) -> str:
     """Return a level's contender name. The name "none" is reserved for the step without communication."""
     return "plain DDP" if level.codec == PLAIN else str(level)
 
@@ -141,7 +141,9 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
             turns, steps = Turns(), []
             for number in range(settings.rounds):
                 steps.append(timer.step())
-                for name in order([name for name in replicas if name not in turns.failed], number, settings.seed):
+                for name in shuffle_round(
+                    [name for name in replicas if name not in turns.failed], number, settings.seed
+                ):
                     report("timing", trials / total_trials, name)
                     trials += 1
                     try:
@@ -157,7 +159,7 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
 
 
 def _warm_up(rank: Rank, worker: Worker) -> dict[str, Replica]:
-    builders = {NO_EXCHANGE: None} | {name_of(level): partial(_build_contender, level) for level in TIMED_LEVELS}
+    builders = {NO_EXCHANGE: None} | {level_name(level): partial(_build_contender, level) for level in TIMED_LEVELS}
     replicas: dict[str, Replica] = {}
     for name, build in builders.items():
         worker.report("warm-up", len(replicas) / len(builders), contender=name)
@@ -168,7 +170,7 @@ def _warm_up(rank: Rank, worker: Worker) -> dict[str, Replica]:
     return replicas
 
 
-def _build_contender(level: Level, model: nn.Module, setting: Setting) -> Contender:
+def _build_contender(level: Level, model: nn.Module, setting: BuildContext) -> Contender:
     """Build a level's contender without a warm-up codec. Plain DDP gets the same buckets as the compressed levels."""
     from trainingkit.bench.contenders import Contender, bucketed_data_parallel, dense_ring_bytes, local_steps
     from trainingkit.sync.build import build_sync
@@ -227,7 +229,7 @@ def summarize(settings: AdviseSettings, comparisons: list[Comparison]) -> Result
 
 def link_check(comparison: Comparison) -> Check:
     """Build the check for a link's largest prediction error."""
-    errors = [prediction_error(row.step_s, comparison.seconds(name_of(row.level))) for row in comparison.advice.rows]
+    errors = [prediction_error(row.step_s, comparison.seconds(level_name(row.level))) for row in comparison.advice.rows]
     return make_check(f"advise_error@{comparison.link}", largest_of(errors), GOAL)
 
 
@@ -251,7 +253,7 @@ def _link_facts(comparison: Comparison) -> dict[str, Any]:
     """Return the link's measurements, the recommended level and the level that was fastest."""
     advice = comparison.advice
     situation = advice.situation
-    medians = {name_of(row.level): comparison.turns.median_s(name_of(row.level)) for row in advice.rows}
+    medians = {level_name(row.level): comparison.turns.median_s(level_name(row.level)) for row in advice.rows}
     return {
         "link_mbit_s": 8e-6 * situation.link.bytes_per_s,
         "latency_s": situation.link.latency_s,
@@ -260,13 +262,13 @@ def _link_facts(comparison: Comparison) -> dict[str, Any]:
         "stretch": situation.loads[-1].stretch,
         "stretch of plain": situation.loads[0].stretch,
         "rho": advice.rho,
-        "advised": name_of(advice.chosen.level),
+        "advised": level_name(advice.chosen.level),
         "quickest": min(medians, key=lambda name: medians[name]),
     }
 
 
 def _row(comparison: Comparison, row: LevelForecast) -> dict[str, Any]:
-    name = name_of(row.level)
+    name = level_name(row.level)
     return {
         "link": comparison.link,
         "rung": name,
@@ -283,8 +285,8 @@ def _timing_columns(predicted_s: float, measured: Interval) -> dict[str, Any]:
     return {
         "predicted_s": predicted_s,
         "measured_s": measured.value,
-        "low_s": known(measured.low),
-        "high_s": known(measured.high),
+        "low_s": finite_or_none(measured.low),
+        "high_s": finite_or_none(measured.high),
         "error": predicted_s / measured.value - 1.0,
     }
 

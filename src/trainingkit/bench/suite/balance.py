@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 
 EQUAL, AUTO, LOCAL = "off", "auto", "every"
 """The contenders: equal batches, automatic balancing, and automatic balancing with local steps."""
-DROPPED = {AUTO: "auto without slowest", LOCAL: "every without slowest"}
+WITHOUT_SLOWEST = {AUTO: "auto without slowest", LOCAL: "every without slowest"}
 """The rival of each balanced contender: the same settings and global batch, on all workers but the slowest."""
 LOCAL_STEPS = 4
-TRIAL_STEPS = {EQUAL: 1, AUTO: 4, DROPPED[AUTO]: 4, LOCAL: LOCAL_STEPS, DROPPED[LOCAL]: LOCAL_STEPS}
+TRIAL_STEPS = {EQUAL: 1, AUTO: 4, WITHOUT_SLOWEST[AUTO]: 4, LOCAL: LOCAL_STEPS, WITHOUT_SLOWEST[LOCAL]: LOCAL_STEPS}
 ADAPTING_STEPS = 12
 MAX_ROUNDS = 8
 ALONE_S = 4.0
@@ -126,17 +126,17 @@ class BalanceSettings(Settings):
     def caps(self, speeds: Sequence[float], contender: str) -> list[float]:
         """Return each worker's CPU limit in cores. For a rival, the last worker gets the lowest and is left out."""
         caps = [self.cores * speed / sum(speeds) for speed in speeds]
-        if contender in DROPPED.values():
+        if contender in WITHOUT_SLOWEST.values():
             caps.append(caps.pop(caps.index(min(caps))))
         return caps
 
     def overrides(self, contender: str) -> list[str]:
         """Return a contender's overrides of the default recipe."""
         scale = BALANCE_SCALES[self.scale]
-        workers = self.ranks - 1 if contender in DROPPED.values() else self.ranks
+        workers = self.ranks - 1 if contender in WITHOUT_SLOWEST.values() else self.ranks
         values = scale.recipe_settings()
         values |= {"batch.size": round(scale.batch_size * self.ranks / workers), "workers": workers}
-        codec = f"every({LOCAL_STEPS})|{self.codec}" if contender in (LOCAL, DROPPED[LOCAL]) else self.codec
+        codec = f"every({LOCAL_STEPS})|{self.codec}" if contender in (LOCAL, WITHOUT_SLOWEST[LOCAL]) else self.codec
         values |= {"balance": repr("off" if contender == EQUAL else "auto"), "sync.codec": repr(codec)}
         values |= {"eval.every": 0, "snapshot.every": 0, "run.log_every": 0}
         return [f"{name}={value}" for name, value in values.items()]
@@ -270,7 +270,7 @@ class _BalancedRank:
         self._trainings = {name: self._training(name, name) for name in (EQUAL, AUTO, LOCAL)}
         if worker.rank < settings.ranks - 1:
             others = self._session_of(settings.ranks - 1)
-            self._trainings |= {name: self._training(name, name, session=others) for name in DROPPED.values()}
+            self._trainings |= {name: self._training(name, name, session=others) for name in WITHOUT_SLOWEST.values()}
         for training in self._trainings.values():
             training.train_steps(LOCAL_STEPS)
 
@@ -289,16 +289,16 @@ class _BalancedRank:
         self._worker.report(f"each worker alone at {scenario.name}", 0.0)
         self._measure_alone(scenario, cap)
         self._worker.report(f"balancing at {scenario.name}", 0.0)
-        for contender in (AUTO, LOCAL, *DROPPED.values()):
+        for contender in (AUTO, LOCAL, *WITHOUT_SLOWEST.values()):
             cap.change(self._settings.caps(speeds, contender)[self._worker.rank])
             self._time_trial(self._trainings.get(contender), ADAPTING_STEPS)
         self._run_rounds(scenario, self._trainings, TRIAL_STEPS, cap, end_s, max_rounds=MAX_ROUNDS)
 
     def _recipe(self, contender: str, *overrides: str) -> Recipe:
-        from trainingkit.bench.training import STEPS
+        from trainingkit.bench.training import ENDLESS_STEPS
         from trainingkit.config.recipe import load_recipe
 
-        return load_recipe("default", [*self._settings.overrides(contender), f"run.steps={STEPS}", *overrides])
+        return load_recipe("default", [*self._settings.overrides(contender), f"run.steps={ENDLESS_STEPS}", *overrides])
 
     def _training(self, contender: str, folder: str, *overrides: str, session: Session | None = None) -> Training:
         from trainingkit.bench.training import Training
@@ -485,7 +485,7 @@ def _scenario_checks(scenario: Scenario) -> list[Check]:
 def _throughput_checks(scenario: Scenario, contender: str, name: str) -> list[Check]:
     rates = scenario.rates[contender]
     return [
-        make_check(f"vs_dropping_slowest@{name}", scenario.speedup(contender, DROPPED[contender]), ">= 1.0"),
+        make_check(f"vs_dropping_slowest@{name}", scenario.speedup(contender, WITHOUT_SLOWEST[contender]), ">= 1.0"),
         make_check(f"of_ideal@{name}", median_interval([rate / scenario.ideal for rate in rates]), ">= 0.95"),
         make_check(f"of_apart@{name}", median_interval([rate / sum(scenario.apart) for rate in rates]), ">= 0.95"),
         make_check(f"mean_idle@{name}", median_interval(scenario.idle[contender]), "<= 0.07"),
@@ -503,9 +503,9 @@ def _scenario_row(scenario: Scenario) -> dict[str, Any]:
         "apart_per_s": round(sum(scenario.apart), 3) if scenario.apart else "",
         "equal_per_s": rates[EQUAL],
         "balanced_per_s": rates[AUTO],
-        "without_slowest_per_s": rates.get(DROPPED[AUTO], ""),
+        "without_slowest_per_s": rates.get(WITHOUT_SLOWEST[AUTO], ""),
         f"every({LOCAL_STEPS})_per_s": rates.get(LOCAL, ""),
-        f"every({LOCAL_STEPS})_without_slowest_per_s": rates.get(DROPPED[LOCAL], ""),
+        f"every({LOCAL_STEPS})_without_slowest_per_s": rates.get(WITHOUT_SLOWEST[LOCAL], ""),
         "idle_equal": idle[EQUAL],
         "idle_balanced": idle[AUTO],
         f"idle_every({LOCAL_STEPS})": idle.get(LOCAL, ""),

@@ -102,12 +102,12 @@ def run_rank(settings: ChangesSettings, worker: Worker) -> ChangesMeasurements:
 
 def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> ChangesMeasurements:
     """Train at each rate, then replay the recorded decisions from the same seed."""
-    from trainingkit.bench.contenders import JUDGED, compressed
+    from trainingkit.bench.contenders import UNDER_TEST, compressed
     from trainingkit.cluster.messages import all_gather_json
     from trainingkit.sync.auto.levels import write_change
     from trainingkit.sync.auto.policy import AutoPolicy, AutoSettings
 
-    replica, phases = rank.build_replica(JUDGED), list[Phase]()
+    replica, phases = rank.build_replica(UNDER_TEST), list[Phase]()
     policy = replica.contender.sync.policy if replica.contender.sync is not None else None
     assert isinstance(policy, AutoPolicy)
     for rate in settings.rates:

@@ -24,7 +24,7 @@ from pydantic import Field
 from trainingkit.bench import paired
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.paired import Plan, Turns
-from trainingkit.bench.result import Result, interval_columns, known, make_check, make_result
+from trainingkit.bench.result import Result, finite_or_none, interval_columns, make_check, make_result
 from trainingkit.bench.stats import median_interval
 from trainingkit.bench.workers import TimeLimit, Worker, run_here, run_in_lab
 from trainingkit.cluster.islands import Islands
@@ -387,7 +387,7 @@ def summarize(settings: ExchangeSettings, measured: Measurements) -> Result:
     )
     notes = [*NOTES, padding]
     few, many = (footprints.get((SIMULATED, ranks), []) for ranks in (FEW_RANKS, MANY_RANKS))
-    if growth := [flatness_of(workload, *pair) for pair in zip(few, many, strict=False)]:
+    if growth := [footprint_growth(workload, *pair) for pair in zip(few, many, strict=False)]:
         checks.append(make_check("flatness", median_interval(growth), "<= 1.1"))
     if sizes := settings.island_sizes():
         facts |= {"islands": "+".join(map(str, sizes)), "link": settings.link, "between": settings.between}
@@ -399,17 +399,17 @@ def summarize(settings: ExchangeSettings, measured: Measurements) -> Result:
     return measured.limit.annotate(result, "memory measurements and trials")
 
 
-def flatness_of(workload: Workload, few: Footprint, many: Footprint) -> float:
+def footprint_growth(workload: Workload, few: Footprint, many: Footprint) -> float:
     """Return the growth from `FEW_RANKS` to `MANY_RANKS` of memory or of traffic, whichever is larger.
 
     Traffic is relative to a ring all-reduce, because even a ring sends 2 (N-1)/N of the values per rank, which grows
     from 1.5 to 1.97.
     """
-    traffic = of_ring(workload, MANY_RANKS, many.sent_bytes) / of_ring(workload, FEW_RANKS, few.sent_bytes)
+    traffic = ratio_to_ring(workload, MANY_RANKS, many.sent_bytes) / ratio_to_ring(workload, FEW_RANKS, few.sent_bytes)
     return max(many.ram_bytes / few.ram_bytes, traffic)
 
 
-def of_ring(workload: Workload, ranks: int, sent_bytes: int) -> float:
+def ratio_to_ring(workload: Workload, ranks: int, sent_bytes: int) -> float:
     """Return a rank's traffic relative to an fp32 ring all-reduce."""
     return sent_bytes / ring_bytes(BYTES_PER_VALUE * workload.elements, ranks)
 
@@ -428,7 +428,7 @@ def _footprint_row(workload: Workload, how: str, ranks: int, repeats: Sequence[F
         "ranks": ranks,
         "how": how,
         "sent_mb": sent / 1e6,
-        "of_ring": of_ring(workload, ranks, round(sent)),
+        "of_ring": ratio_to_ring(workload, ranks, round(sent)),
         "ram_mb": ram / 1e6,
         "ram_bytes_per_value": ram / workload.elements,
         "times": len(repeats),
@@ -438,7 +438,7 @@ def _footprint_row(workload: Workload, how: str, ranks: int, repeats: Sequence[F
 def _trial_row(name: str, trials: IslandTrials) -> dict[str, Any]:
     return {
         "exchange": name,
-        "exchange_s": known(trials.turns.median_s(name)),
+        "exchange_s": finite_or_none(trials.turns.median_s(name)),
         **interval_columns(trials.turns.kept_share(name, FLAT), "speed_up", "low", "high"),
         "sent_mb": trials.sent_bytes[name] / 1e6,
         "times": len(trials.turns.seconds.get(name, {})),

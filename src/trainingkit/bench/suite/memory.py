@@ -109,7 +109,7 @@ BUDGET, STAGES_BUDGET, WHOLE_RUN_BUDGET = 0.85, 0.92, 0.98
 BUDGETS = {"ResNet, SGD": STAGES_BUDGET} | dict.fromkeys(WHOLE_RUNS, WHOLE_RUN_BUDGET)
 """Looser budgets for models whose largest block holds most of the activations, or that have few activations."""
 STEPS, BUDGET_STEPS = 5, 6
-PREDICTIONS, PEAKS = 0.15, 0.35
+PREDICTIONS_DONE, PEAKS_DONE = 0.15, 0.35
 """The fractions of the benchmark's time by which these phases are complete."""
 NOTES = [
     "Peak memory is measured per process and excludes the memory used after imports.",
@@ -198,14 +198,17 @@ def measure(settings: MemorySettings, context: Context) -> MemoryMeasurements:
     with measured.limit:
         pace("predictions", 0.0)
         measured.predicted = dict(zip(recipes, gather_here(predict_each, recipes, workers=len(recipes)), strict=True))
-        pace("steps without a budget", PREDICTIONS)
+        pace("steps without a budget", PREDICTIONS_DONE)
         if alone := [name for name in recipes if _worker_count(name) == 1]:
             peaks |= zip(alone, gather_here(train_each, alone, workers=len(alone)), strict=True)
         for name in (name for name in recipes if name not in alone):
-            pace(f"without a budget: {name}", PREDICTIONS + (PEAKS - PREDICTIONS) * len(peaks) / len(recipes))
+            pace(
+                f"without a budget: {name}",
+                PREDICTIONS_DONE + (PEAKS_DONE - PREDICTIONS_DONE) * len(peaks) / len(recipes),
+            )
             peaks[name] = _highest_peak(TrainingJob(name))
         for number, name in enumerate(recipes):
-            pace(f"within a budget: {name}", PEAKS + (1 - PEAKS) * number / len(recipes))
+            pace(f"within a budget: {name}", PEAKS_DONE + (1 - PEAKS_DONE) * number / len(recipes))
             measured.constrained[name] = _highest_peak(TrainingJob(name, measured.budget(name), settings.rounds))
     if not peaks:
         raise KeyboardInterrupt

@@ -28,7 +28,7 @@ from pydantic import Field, field_validator
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.result import Result, make_check, make_result
 from trainingkit.bench.scales import RECOVERY_SCALES
-from trainingkit.bench.stats import FEWEST, Interval, figure_interval
+from trainingkit.bench.stats import MIN_SAMPLES, Interval, figure_interval
 from trainingkit.bench.workers import Worker, run_here, run_records, train_arguments
 from trainingkit.core.errors import StepError
 from trainingkit.core.records import EvalRecord, EventRecord, StepRecord
@@ -215,10 +215,10 @@ class _RankTimer:
         return self._time_replay(rounds)
 
     def _recipe(self, name: str, *more: str) -> Recipe:
-        from trainingkit.bench.training import STEPS
+        from trainingkit.bench.training import ENDLESS_STEPS
         from trainingkit.config.recipe import load_recipe
 
-        run = [f"run.steps={STEPS}", f"run.folder={str(self._worker.folder / name)!r}", "run.log_every=0"]
+        run = [f"run.steps={ENDLESS_STEPS}", f"run.folder={str(self._worker.folder / name)!r}", "run.log_every=0"]
         return load_recipe("default", [*self._settings.overrides(), *run, "snapshot.every=0", *more])
 
     def _create_instance(self, name: str, *, every: int) -> Training:
@@ -396,7 +396,7 @@ def _row(rounds: Sequence[Round], interval_s: float) -> dict[str, Any]:
         "snapshot_every_s": interval_s,
         "rounds": len(rounds),
         "cpu_overhead": round(overhead.value, 4),
-        **({"low": round(overhead.low, 4), "high": round(overhead.high, 4)} if len(rounds) >= FEWEST else {}),
+        **({"low": round(overhead.low, 4), "high": round(overhead.high, 4)} if len(rounds) >= MIN_SAMPLES else {}),
         "wall_overhead": round(wall_overhead.value, 4),
         "journal_share": round(statistics.median(each.cpu.journal_share for each in rounds), 4),
         "snapshot_cpu_s": round(statistics.median(each.cpu.one_snapshot for each in rounds), 4),

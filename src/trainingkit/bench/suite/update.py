@@ -202,14 +202,14 @@ def build_update_functions(model: nn.ParameterList) -> tuple[dict[str, Callable[
 
 def _time_steps(folder: Path, *, budget_s: float) -> tuple[Turns, int]:
     """Time `kit.step` and an equivalent plain loop on one thread, and return the trials and their batch size."""
-    from trainingkit.bench.training import STEPS, build_model
+    from trainingkit.bench.training import ENDLESS_STEPS, build_model
     from trainingkit.config.recipe import load_recipe
     from trainingkit.data.batch import eval_batches
     from trainingkit.trainer.kit import Kit
     from trainingkit.trainer.loss import call_model
     from trainingkit.trainer.session.session import open_session
 
-    recipe = load_recipe("default", [*SMALL_DECODER, "run.threads=1", f"run.steps={STEPS}", "step.clip_norm=0"])
+    recipe = load_recipe("default", [*SMALL_DECODER, "run.threads=1", f"run.steps={ENDLESS_STEPS}", "step.clip_norm=0"])
     session, corpus = open_session(recipe, run=RunFolder(folder / "step")), recipe.data_section().open()
     samples = next(eval_batches(corpus.train, MAX_SAMPLES, limit=MAX_SAMPLES))
     with Kit(session, *build_model(recipe, corpus, session), recipe, data=corpus.info) as kit:

@@ -18,7 +18,7 @@ from trainingkit.bench.stats import mean_interval
 from trainingkit.bench.suite.frontier import BENCHMARK, FrontierSettings
 from trainingkit.bench.suite.frontier.coders import Exact
 from trainingkit.bench.suite.frontier.forms import SIGN, FewLevels, largest
-from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, scheme_of
+from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, find_scheme
 from trainingkit.bench.suite.frontier.sweep import (
     NOT_SETTINGS,
     VERSION,
@@ -31,11 +31,11 @@ from trainingkit.bench.suite.frontier.sweep import (
     default_cache,
     frontier,
     gap,
-    near,
+    near_frontier,
     settings_to_json,
     sweep,
 )
-from trainingkit.bench.suite.frontier.tasks import task_of
+from trainingkit.bench.suite.frontier.tasks import find_task
 from trainingkit.core.errors import ConfigError
 
 PLAIN = Scheme("s", "s", "gradient", Exact)
@@ -63,7 +63,7 @@ def kept(task: str, scheme: str, seed: int, value: float | None, bits: float) ->
         diverged_at=None if value is not None else 7,
         losses=[2.0, 1.0],
         seconds=1.5,
-        settings=task_of(task).model_dump(),
+        settings=find_task(task).model_dump(),
         facts={"name": "some data"},
     )
 
@@ -75,7 +75,7 @@ def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bi
 def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
     def path(scheme: Scheme = PLAIN, **task) -> Path:
         steps = task.get("steps")
-        return cache_path(tmp_path, "decoder", task_of("decoder", steps), scheme, task.get("seed", 0), 4)
+        return cache_path(tmp_path, "decoder", find_task("decoder", steps), scheme, task.get("seed", 0), 4)
 
     changed = {
         "side": "update",
@@ -100,11 +100,11 @@ def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
 def test_keys_of_real_schemes_are_the_same_each_time_and_differ_from_each_other(tmp_path):
     schemes = list(CATALOG.values())
     paths = [
-        [cache_path(tmp_path, "decoder", task_of("decoder"), scheme, 0, 4) for scheme in schemes] for _ in range(2)
+        [cache_path(tmp_path, "decoder", find_task("decoder"), scheme, 0, 4) for scheme in schemes] for _ in range(2)
     ]
     assert paths[0] == paths[1]
     unnamed = [dataclasses.replace(scheme, name="s") for scheme in schemes]
-    digests = {cache_path(tmp_path, "decoder", task_of("decoder"), scheme, 0, 4).stem for scheme in unnamed}
+    digests = {cache_path(tmp_path, "decoder", find_task("decoder"), scheme, 0, 4).stem for scheme in unnamed}
     assert len(digests) == len(schemes)
 
 
@@ -112,7 +112,7 @@ def test_a_scheme_without_a_revision_keeps_its_key_and_functions_are_told_by_nam
     assert settings_to_json(FewLevels(SIGN))["levels"]["statistic"] == {"type": "function", "name": "mean_magnitude"}
     other = dataclasses.replace(SIGN, statistic=largest)
     assert settings_to_json(FewLevels(other)) != settings_to_json(FewLevels(SIGN))
-    task = task_of("decoder", 7)
+    task = find_task("decoder", 7)
     counted = {
         name: value for name, value in settings_to_json(PLAIN).items() if name not in {*NOT_SETTINGS, "revision"}
     }
@@ -155,8 +155,8 @@ def test_the_cache_is_the_users(monkeypatch, tmp_path):
 def test_the_frontier_is_whom_no_other_beats():
     points = [Point("a", 1, 9.0), Point("b", 2, 3.0), Point("c", 2, 4.0), Point("d", 3, 3.0), Point("e", 32, 0.0)]
     assert [point.scheme for point in frontier(points)] == ["a", "b", "e"]
-    assert near(points, 0.0) == {"a", "b", "d", "e"}
-    assert near(points, 0.5) == {"a", "b", "c", "d", "e"}
+    assert near_frontier(points, 0.0) == {"a", "b", "d", "e"}
+    assert near_frontier(points, 0.5) == {"a", "b", "c", "d", "e"}
     assert frontier([]) == []
 
 
@@ -229,7 +229,7 @@ def test_each_optimizer_is_compared_with_its_own_dense_runs(tmp_path):
     keep(tmp_path, "decoder", muon[0], 0, 1.8, 2.0)
     found = sweep([("decoder", muon[0])], seeds=1, jobs=1, cache=tmp_path)
     assert [k.scheme for k in found] == ["dense-muon", muon[0]]
-    assert scheme_of(muon[0]).optimizer == "muon"
+    assert find_scheme(muon[0]).optimizer == "muon"
 
 
 @pytest.mark.long

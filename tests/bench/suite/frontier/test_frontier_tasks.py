@@ -17,10 +17,10 @@ from support.system import require_program
 from trainingkit.bench.suite.frontier.coders import Exact
 from trainingkit.bench.suite.frontier.schemes import Scheme
 from trainingkit.bench.suite.frontier.simulate import simulate
-from trainingkit.bench.suite.frontier.tasks import TASKS, Job, Task, debian_folder, pypi_folder
-from trainingkit.bench.suite.frontier.tasks.bert import PARTS, BertJob, BertTask, Gloss, read_glosses
+from trainingkit.bench.suite.frontier.tasks import TASKS, LoadedTask, Task, debian_folder, pypi_folder
+from trainingkit.bench.suite.frontier.tasks.bert import PARTS, BertTask, Gloss, LoadedBert, read_glosses
 from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
-from trainingkit.bench.suite.frontier.tasks.resnet import ResnetJob, ResnetTask
+from trainingkit.bench.suite.frontier.tasks.resnet import LoadedResnet, ResnetTask
 from trainingkit.core.errors import DataError
 from trainingkit.sync.parameters import compressed_names
 
@@ -70,7 +70,7 @@ def model_folder(folder: Path) -> Path:
     return folder
 
 
-def check_job(task: Task, job: Job) -> None:
+def check_job(task: Task, job: LoadedTask) -> None:
     """What every task promises."""
     assert all(torch.equal(a, b) for a, b in zip(job.batch(3, 1).values(), job.batch(3, 1).values(), strict=True))
     assert len(job.batch(0, 0)["labels"]) == task.batch_size
@@ -101,7 +101,7 @@ def test_decoder():
 
 def test_resnet(tmp_path):
     task = ResnetTask(steps=2, batch_size=4, width=8)
-    job = ResnetJob(task, idx_folder(tmp_path / "images"))
+    job = LoadedResnet(task, idx_folder(tmp_path / "images"))
     check_job(task, job)
     assert job.build(0).train()(torch.zeros(3, 1, 28, 28)).shape == (3, 10)
     pixels = job.batch(0, 0)["pixels"]
@@ -111,13 +111,13 @@ def test_resnet(tmp_path):
 
 def test_resnet_learns_what_can_be_learned(tmp_path):
     task = ResnetTask(steps=40, batch_size=20, width=8, lr=1e-2)
-    job = ResnetJob(task, idx_folder(tmp_path / "images"))
+    job = LoadedResnet(task, idx_folder(tmp_path / "images"))
     assert simulate(task, job, DENSE, seed=0, workers=2).value > 60
 
 
 def test_bert(tmp_path):
     task = BertTask(steps=2, batch_size=3, layers=1, held_out=10)
-    job = BertJob(task, model_folder(tmp_path / "model"), gloss_folder(tmp_path / "glosses"))
+    job = LoadedBert(task, model_folder(tmp_path / "model"), gloss_folder(tmp_path / "glosses"))
     check_job(task, job)
     model = job.build(0)
     assert len(model.encoder.encoder.layer) == 1

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from trainingkit.bench.contenders import Setting, local_sgd, powersgd
+from trainingkit.bench.contenders import BuildContext, local_sgd, powersgd
 from trainingkit.bench.suite.headline import BENCHMARK, HeadlineSettings
 from trainingkit.bench.suite.headline.cases import PLANS, SLOW, Case, Plan, Trial
 from trainingkit.bench.suite.headline.render import rows_of
@@ -32,7 +32,7 @@ def trained(context, build, settings, steps, zero_output=False):
     if zero_output:
         nn.init.zeros_(model[2].weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
-    contender, sent = build(model, Setting(context.group, "none", 60.0, optimizer), **settings), []
+    contender, sent = build(model, BuildContext(context.group, "none", 60.0, optimizer), **settings), []
     for step in range(steps):
         optimizer.zero_grad()
         loss_of(contender.module, context.rank, step).backward()

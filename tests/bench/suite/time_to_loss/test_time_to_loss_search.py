@@ -21,7 +21,7 @@ from formula_curves import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.bench.contenders import builder_of, quiet_step, read_name, sync_period
+from trainingkit.bench.contenders import find_builder, parse_name, quiet_step, sync_period
 from trainingkit.bench.curves import first_crossing
 from trainingkit.bench.render import render_bench, render_markdown, row_tables
 from trainingkit.bench.result import read, write
@@ -57,9 +57,9 @@ SPEC = workload(winner=WINNER, steps=160)
     ],
 )
 def test_a_name_says_way_optimizer_precision_and_batch(name, way, optimizer, compute, batch):
-    named = read_name(name)
+    named = parse_name(name)
     assert (named.method, named.optimizer, named.compute, named.batch) == (way, optimizer, compute, batch)
-    builder_of(named.method)
+    find_builder(named.method)
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_a_name_says_way_optimizer_precision_and_batch(name, way, optimizer, com
 )
 def test_a_name_that_cannot_be_read_is_refused(name, text):
     with pytest.raises(ConfigError, match=text.replace("(", r"\(")):
-        builder_of(read_name(name).method)
+        find_builder(parse_name(name).method)
 
 
 @settings(deadline=None, max_examples=60)
@@ -193,7 +193,7 @@ def test_a_rate_at_the_end_of_what_is_tried_is_said_to_be_one():
 
 def test_lengths_are_whole_rounds():
     for name in (catalog.WINNER, WINNER, "plain+muon", "every(6)|all|int4+muon"):
-        assert all(steps % sync_period(read_name(name).method) == 0 == steps % 4 for steps in SPEC.lengths(name))
+        assert all(steps % sync_period(parse_name(name).method) == 0 == steps % 4 for steps in SPEC.lengths(name))
     assert SPEC.lengths("bf16") == [160]
 
 
@@ -259,7 +259,7 @@ def test_every_contender_of_the_catalog_can_be_built_and_is_timed_by_a_group():
     for winner in (catalog.WINNER, WINNER, "every(2)|all|int8+muon(ns_steps=4)"):
         timed = {name for group in GROUPS for name in members_of(group, winner)} | {"squeezed", "none"}
         for name in list_contenders(winner):
-            builder_of(read_name(name).method)
+            find_builder(parse_name(name).method)
         wanted = {TIMED_AS.get(name, name) for names in kinds_of(winner).values() for name in names}
         assert wanted <= timed
         for group in ("judged", "ablation"):

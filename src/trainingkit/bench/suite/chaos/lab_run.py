@@ -32,7 +32,7 @@ from trainingkit.netlab import HostProcess, Lab, LabSpec
 from trainingkit.recovery import load_new, newest_good
 
 T = TypeVar("T")
-Wrap = Callable[[Sequence[str]], Sequence[str]]
+CommandWrapper = Callable[[Sequence[str]], Sequence[str]]
 
 TRAININGKIT = (sys.executable, "-m", "trainingkit")
 RECIPE = "recipe.toml"
@@ -212,7 +212,7 @@ class LabRun:
         with (self._folder / f"host-{host}.log").open("a") as log:
             self._processes[host] = self.lab.run(host, argv, stdout=log, stderr=log)
 
-    def train(self, *, fewest: int, wraps: Sequence[Wrap] | None = None) -> None:
+    def train(self, *, fewest: int, wraps: Sequence[CommandWrapper] | None = None) -> None:
         """Start `train` on the first host and `join` on the others, each inside its entry of `wraps`.
 
         Raises:
@@ -233,7 +233,7 @@ class LabRun:
                 next_step="Run it again with --folder, and read the hosts' logs there.",
             ) from error
 
-    def join(self, host: int, *, through: int, wrap: Wrap = list) -> None:
+    def join(self, host: int, *, through: int, wrap: CommandWrapper = list) -> None:
         """Start `join` on a host, with the address of the host `through`."""
         self.start(host, wrap([*TRAININGKIT, "join", self.lab.address(through), "--folder", RUN_FOLDER]))
 

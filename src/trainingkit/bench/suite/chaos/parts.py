@@ -25,7 +25,7 @@ from pydantic import Field
 from trainingkit.bench.result import read_cached, write_cached
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.suite.chaos import lab_run
-from trainingkit.bench.suite.chaos.lab_run import RECIPE, Experiment, LabRun, Wrap
+from trainingkit.bench.suite.chaos.lab_run import RECIPE, CommandWrapper, Experiment, LabRun
 from trainingkit.bench.suite.chaos.settings import (
     BATCH_SIZE,
     CODEC,
@@ -64,11 +64,13 @@ exec "$@"
 """Runs a command with its run folder on a small file system, which files in the working folder fill and free."""
 
 PERIOD_S = 60.0
-CALM_STEPS = 6
+UNDISTURBED_STEPS = 6
 """Steps before the first kill, and before a killed host is restarted. They give the undisturbed step times."""
 CPU_SHARE = 0.95
 """The fraction of the machine that the hosts' CPU limits add up to."""
-UNLIMITED = "CPU limits are unavailable, so a starting host takes CPU time from the others and lowers the goodput."
+NO_CPU_LIMITS_NOTE = (
+    "CPU limits are unavailable, so a starting host takes CPU time from the others and lowers the goodput."
+)
 
 RIVALS_SNAPSHOT_EVERY = 5
 RENDEZVOUS = "keep_alive_interval=1,last_call_timeout=3"
@@ -234,7 +236,7 @@ def measure_goodput(experiment: Experiment) -> None:
     experiment.show(Status("goodput", 0.0, text="starting"))
     with _cpu_limits(findings) as wraps, experiment.open_run("goodput", _finite_recipe(settings)) as run:
         run.train(fewest=HOSTS - 1, wraps=wraps)
-        run.wait_for_steps(0.0, CALM_STEPS)
+        run.wait_for_steps(0.0, UNDISTURBED_STEPS)
         kills_s, joins = _kill_every_minute(experiment, run, wraps)
         steps = run.history.steps()
         usual_s = lab_run.usual_step_s(steps, joins)
@@ -257,7 +259,7 @@ def find_periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: 
 
 
 def _kill_every_minute(
-    experiment: Experiment, run: LabRun, wraps: Sequence[Wrap]
+    experiment: Experiment, run: LabRun, wraps: Sequence[CommandWrapper]
 ) -> tuple[list[float], list[tuple[float, float]]]:
     """Disturb the run until it ends. Return the times of the kills, and the periods in which a host was joining.
 
@@ -275,11 +277,11 @@ def _kill_every_minute(
         return settings.steps - done
 
     _sleep_part_of_a_step(run, rng)
-    while steps_left() > 2 * CALM_STEPS:
+    while steps_left() > 2 * UNDISTURBED_STEPS:
         victim = rng.choice(sorted(run.alive))
         kills_s.append(killed_s := run.kill(victim))
         others = set(run.alive)
-        run.record("kill", killed_s, run.wait_for_steps(killed_s, CALM_STEPS), others)
+        run.record("kill", killed_s, run.wait_for_steps(killed_s, UNDISTURBED_STEPS), others)
         began_s = time.time()
         run.join(victim, through=min(others), wrap=wraps[victim])
         run.alive.add(victim)
@@ -303,17 +305,17 @@ def _finite_recipe(settings: ChaosSettings, seed: int = 0) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def _cpu_limits(findings: Findings) -> Iterator[list[Wrap]]:
+def _cpu_limits(findings: Findings) -> Iterator[list[CommandWrapper]]:
     """Give each host an equal part of the CPU, so that hosts neither slow each other down nor gain from a kill."""
     share = min(1.0, CPU_SHARE * len(os.sched_getaffinity(0)) / HOSTS)
     with contextlib.ExitStack() as stack:
-        wraps: list[Wrap] = []
+        wraps: list[CommandWrapper] = []
         try:
             for _ in range(HOSTS):
                 holder = stack.enter_context(subprocess.Popen(["cat"], stdin=subprocess.PIPE))  # waits for its input
                 wraps.append(stack.enter_context(capped(holder.pid, share)).command)
         except ClusterError:
-            findings.notes.append(UNLIMITED)
+            findings.notes.append(NO_CPU_LIMITS_NOTE)
             wraps = [list] * HOSTS
         yield wraps
 

@@ -32,9 +32,9 @@ import psutil
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
-from trainingkit.bench.paired import order
+from trainingkit.bench.paired import shuffle_round
 from trainingkit.bench.result import Check, Result, make_check, make_result, read, write
-from trainingkit.bench.stats import FEWEST, Interval, figure_interval
+from trainingkit.bench.stats import MIN_SAMPLES, Interval, figure_interval
 from trainingkit.bench.workers import STOPPED
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.config.local_settings import as_overrides
@@ -135,7 +135,7 @@ def measure(settings: FinetuneSettings, context: Context) -> Measurements:
     from trainingkit.device import find_cuda
 
     on_gpu = find_cuda().count > 0
-    steps = settings.steps or (30 if on_gpu else FEWEST + 1)
+    steps = settings.steps or (30 if on_gpu else MIN_SAMPLES + 1)
     names = list(dict.fromkeys(settings.contenders or (CONTENDERS if on_gpu else CONTENDERS[:-1])))
     with tempfile.TemporaryDirectory() as temporary:
         default_chats = Path(temporary, "chats.jsonl")
@@ -147,7 +147,12 @@ def measure(settings: FinetuneSettings, context: Context) -> Measurements:
         facts = workload.describe_work(settings.model, settings.data, cases[0], machine)
         earlier, notes = _earlier_launches(settings.json_, facts)
         launches = [each for each in earlier if each.case not in settings.cases or each.contender not in names]
-        plan = [(case, name) for case in cases for number in range(settings.rounds) for name in order(names, number, 0)]
+        plan = [
+            (case, name)
+            for case in cases
+            for number in range(settings.rounds)
+            for name in shuffle_round(names, number, 0)
+        ]
         try:
             for index, (case, name) in enumerate(plan, start=1):
                 launches.append(_launch(case, name, machine, context, f"{index} of {len(plan)}"))

@@ -18,7 +18,7 @@ from trainingkit.bench.result import Result
 from trainingkit.report.figures.style import TEXT_COLOR, Figure, axes, capped_range, label, numbers
 from trainingkit.report.tables import Table
 
-Place = Callable[[float, float], tuple[float, float]]
+ToPixels = Callable[[float, float], tuple[float, float]]
 
 SIDES = {"gradient": ("#0072b2", "circle"), "update": ("#d55e00", "diamond")}
 PRESET_COLOR = "#009e73"
@@ -206,7 +206,7 @@ def _gap_range(gaps: Sequence[float]) -> tuple[float, float]:
     return low - 0.05 * (high - low), high + 0.05 * (high - low)
 
 
-def _grid(place: Place, xs: Sequence[float], low: float, high: float, left: float) -> list[str]:
+def _grid(place: ToPixels, xs: Sequence[float], low: float, high: float, left: float) -> list[str]:
     parts = []
     for x in xs:
         across, bottom = place(x, low)
@@ -224,7 +224,7 @@ def _round_step(step: float) -> float:
     return next(power * factor for factor in (1, 2, 5, 10) if power * factor >= step * (1 - 1e-9))
 
 
-def _staircase(place: Place, rows: Sequence[Row]) -> str:
+def _staircase(place: ToPixels, rows: Sequence[Row]) -> str:
     points = [place(row["bits"], row["gap"]) for row in rows]
     steps = [corner for (_, height), (x, y) in pairwise(points) for corner in ((x, height), (x, y))]
     corners = [f"{x:.1f},{y:.1f}" for x, y in (*points[:1], *steps)]
@@ -232,7 +232,7 @@ def _staircase(place: Place, rows: Sequence[Row]) -> str:
     return f"<polyline {path}/>" if corners else ""
 
 
-def _mark(place: Place, row: Row) -> str:
+def _mark(place: ToPixels, row: Row) -> str:
     across, up = place(row["bits"], row["gap"])
     text = f"{row['label']}: {row['bits']:.3g} bits, gap {row['gap']:.2f} {row['unit']}"
     dot = _dot(across, up, SIDES[row["side"]][0], text)

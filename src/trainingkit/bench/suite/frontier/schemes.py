@@ -236,7 +236,7 @@ CATALOG = {scheme.name: scheme for scheme in (*REFERENCES.values(), *SCHEMES)}
 """All schemes by name, baselines first."""
 
 
-def scheme_of(name: str) -> Scheme:
+def find_scheme(name: str) -> Scheme:
     """Return the named scheme, or raise a ConfigError that suggests the closest name."""
     if name not in CATALOG:
         close = nearest(name, CATALOG)

@@ -20,7 +20,7 @@ from torch.optim import AdamW, Muon, Optimizer
 from trainingkit.bench.suite.frontier.coders import Coder, Exact, TwoSided
 from trainingkit.bench.suite.frontier.forms import Bf16, as_bf16
 from trainingkit.bench.suite.frontier.schemes import ResidualName, Scheme
-from trainingkit.bench.suite.frontier.tasks import Job, Task
+from trainingkit.bench.suite.frontier.tasks import LoadedTask, Task
 from trainingkit.core.section import Section
 from trainingkit.optim import OPTIMIZERS, SCHEDULES
 from trainingkit.sync.parameters import compressed_names
@@ -31,7 +31,7 @@ INT8_MAX = 127
 BETA1 = 0.9
 MUON_MOMENTUM = 0.95
 
-Named = dict[str, Tensor]
+NamedTensors = dict[str, Tensor]
 
 
 class Outcome(Section):
@@ -55,7 +55,7 @@ class Outcome(Section):
     losses: list[float]
 
 
-def simulate(task: Task, job: Job, scheme: Scheme, *, seed: int, workers: int = WORKERS) -> Outcome:
+def simulate(task: Task, job: LoadedTask, scheme: Scheme, *, seed: int, workers: int = WORKERS) -> Outcome:
     """Train and evaluate deterministically. `job` is the result of `task.open`."""
     run = _Run(task, job, scheme, seed, workers)
     losses: list[float] = []
@@ -80,7 +80,7 @@ def simulate(task: Task, job: Job, scheme: Scheme, *, seed: int, workers: int = 
 class _Run:
     """The global model of a simulated run, and the two ways to train it. Both yield each step's loss."""
 
-    def __init__(self, task: Task, job: Job, scheme: Scheme, seed: int, workers: int) -> None:
+    def __init__(self, task: Task, job: LoadedTask, scheme: Scheme, seed: int, workers: int) -> None:
         self._task, self._job, self._scheme, self._seed, self._workers = task, job, scheme, seed, workers
         torch.manual_seed(seed)
         self.model = job.build(seed).train()
@@ -170,7 +170,7 @@ class SimulatedExchange:
         self._rounds = 0
         self.bits = self.carried_bits = 0.0
 
-    def exchange(self, step: int, own: Sequence[Named]) -> Named:
+    def exchange(self, step: int, own: Sequence[NamedTensors]) -> NamedTensors:
         """Exchange all tensors, and return their means by name.
 
         Args:

@@ -13,7 +13,7 @@ from trainingkit.bench.stats import mean_interval
 from trainingkit.bench.suite.frontier.forms import FP32_BITS
 from trainingkit.bench.suite.frontier.schemes import Scheme, reference_of
 from trainingkit.bench.suite.frontier.sweep import UNITS, CachedRun, Point, frontier, gap
-from trainingkit.bench.suite.frontier.tasks import task_of
+from trainingkit.bench.suite.frontier.tasks import find_task
 from trainingkit.core.errors import ConfigError
 
 NOTES = [
@@ -113,7 +113,7 @@ def _rows(task: str, runs: Sequence[CachedRun], schemes: Mapping[str, Scheme]) -
 
 
 def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None], scheme: Scheme) -> dict[str, Any]:
-    metric = task_of(task).metric
+    metric = find_task(task).metric
     gaps = [gap(metric, run.value, dense[run.seed]) for run in group]
     finite = [seed_gap for seed_gap in gaps if seed_gap is not None]
     interval = mean_interval(finite if len(finite) == len(gaps) else [])  # One diverged seed leaves no gap.
@@ -146,7 +146,7 @@ def _facts(runs: Sequence[CachedRun]) -> dict[str, Any]:
     first = {run.task: run for run in reversed(runs)}
     return {
         name: {
-            "title": task_of(name).title,
+            "title": find_task(name).title,
             **run.settings,
             "parameters": run.parameters,
             "carried_parameters": run.carried_parameters,

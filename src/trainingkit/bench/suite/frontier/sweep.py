@@ -25,9 +25,9 @@ import torch
 from pydantic import Field
 
 from trainingkit.bench.result import hash_settings, read_cached, require_writable, write_cached
-from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, reference_of, scheme_of
+from trainingkit.bench.suite.frontier.schemes import CATALOG, Scheme, find_scheme, reference_of
 from trainingkit.bench.suite.frontier.simulate import WORKERS, Outcome, simulate
-from trainingkit.bench.suite.frontier.tasks import Job, Metric, Task, task_of
+from trainingkit.bench.suite.frontier.tasks import LoadedTask, Metric, Task, find_task
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import cache_folder
@@ -41,7 +41,7 @@ UNITS: dict[Metric, str] = {"loss": "%", "accuracy": "points"}
 NEAR_MARGIN = 0.5
 """The largest distance from the frontier that counts as near, in percent of loss or points of accuracy."""
 RELATIVE_MARGIN = 0.2
-"""The margin of `near` grows by this fraction of the frontier's own gap."""
+"""The margin of `near_frontier` grows by this fraction of the frontier's own gap."""
 
 
 class CachedRun(Outcome):
@@ -134,7 +134,7 @@ def frontier(points: Sequence[Point]) -> list[Point]:
     return optimal
 
 
-def near(points: Sequence[Point], margin: float) -> set[str]:
+def near_frontier(points: Sequence[Point], margin: float) -> set[str]:
     """Return the names of the schemes within `margin` of the frontier."""
     line = frontier(points)
     best = {point: min(other.gap for other in line if other.bits <= point.bits) for point in points}
@@ -159,8 +159,8 @@ class RunSpec:
     @property
     def path(self) -> Path:
         """The run's cache file."""
-        task = task_of(self.task, self.steps)
-        return cache_path(self.cache, self.task, task, scheme_of(self.scheme), self.seed, WORKERS)
+        task = find_task(self.task, self.steps)
+        return cache_path(self.cache, self.task, task, find_scheme(self.scheme), self.seed, WORKERS)
 
 
 def sweep(
@@ -189,7 +189,7 @@ def sweep(
         StepError: If a worker process was killed.
     """
     require_writable(cache)
-    all_pairs = list(dict.fromkeys([*((task, reference_of(scheme_of(name)).name) for task, name in pairs), *pairs]))
+    all_pairs = list(dict.fromkeys([*((task, reference_of(find_scheme(name)).name) for task, name in pairs), *pairs]))
     first = _load_or_run([RunSpec(*pair, 0, cache, steps) for pair in all_pairs], jobs, "first seed", show)
     chosen = _select_near_frontier(first) if only_near else set(all_pairs)
     remaining = [pair for pair in all_pairs if pair in chosen]
@@ -204,18 +204,18 @@ def chosen_pairs(tasks: Sequence[str], schemes: Sequence[str] | None) -> list[tu
         ConfigError: If a name is unknown.
     """
     for task in tasks:
-        task_of(task)
+        find_task(task)
     if schemes is None:
         return [(task, name) for task in tasks for name, scheme in CATALOG.items() if task in scheme.tasks]
-    return [(task, scheme_of(name).name) for task in tasks for name in schemes]
+    return [(task, find_scheme(name).name) for task in tasks for name in schemes]
 
 
 def run_one(spec: RunSpec) -> CachedRun:
     """Execute one run in this process and cache it."""
-    task = task_of(spec.task, spec.steps)
+    task = find_task(spec.task, spec.steps)
     job = _open_task(spec.task, spec.cache, spec.steps)
     begin_s = time.process_time()
-    outcome = simulate(task, job, scheme_of(spec.scheme), seed=spec.seed)
+    outcome = simulate(task, job, find_scheme(spec.scheme), seed=spec.seed)
     about = {"task": spec.task, "scheme": spec.scheme, "seed": spec.seed}
     data = {"settings": task.model_dump(), "facts": job.facts, "torch": version("torch")}
     result = CachedRun(**about, **data, seconds=time.process_time() - begin_s, **vars(outcome))
@@ -228,7 +228,7 @@ def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: ShowStatus
     results = {run: cached for run in runs if (cached := read_cached(run.path, CachedRun)) is not None}
     remaining = [run for run in runs if run not in results]
     for task in dict.fromkeys(run.task for run in remaining):
-        task_of(task).open(runs[0].cache)
+        find_task(task).open(runs[0].cache)
     if remaining:
         show(Status(part, 0.0, text=f"{len(remaining)} runs"))
         began_s = time.monotonic()
@@ -268,20 +268,20 @@ def _run_in_pool(runs: Sequence[RunSpec], jobs: int) -> Generator[tuple[RunSpec,
 
 def _select_near_frontier(first: Sequence[CachedRun]) -> set[tuple[str, str]]:
     """Return the pairs whose scheme is a baseline or is near the frontier of any task."""
-    names = {reference_of(scheme_of(run.scheme)).name for run in first}
+    names = {reference_of(find_scheme(run.scheme)).name for run in first}
     for task in {run.task for run in first}:
-        metric, runs = task_of(task).metric, {run.scheme: run for run in first if run.task == task}
+        metric, runs = find_task(task).metric, {run.scheme: run for run in first if run.task == task}
         points = []
         for name, run in runs.items():
-            if (run_gap := gap(metric, run.value, runs[reference_of(scheme_of(name)).name].value)) is not None:
+            if (run_gap := gap(metric, run.value, runs[reference_of(find_scheme(name)).name].value)) is not None:
                 points.append(Point(name, run.bits, run_gap))
-        names |= near(points, NEAR_MARGIN)
+        names |= near_frontier(points, NEAR_MARGIN)
     return {(run.task, run.scheme) for run in first if run.scheme in names}
 
 
 @functools.cache
-def _open_task(task: str, cache: Path, steps: int | None) -> Job:
-    return task_of(task, steps).open(cache)
+def _open_task(task: str, cache: Path, steps: int | None) -> LoadedTask:
+    return find_task(task, steps).open(cache)
 
 
 def _init_worker(parent: int) -> None:

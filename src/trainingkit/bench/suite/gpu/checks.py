@@ -190,7 +190,7 @@ def compare_steps(workload: Workload) -> CheckResult:
     problems = find_problems(rows)
     times = [f"{name} {1000 * row['step_s']:.1f} ms" for name, row in rows.items()]
     summary = ", ".join(problems or times) + ("" if gpus > 1 else " (two ranks share one GPU)")
-    noise = describe_aa(paired.aa(plan, trials), trials.rounds, plan.reference)
+    noise = describe_aa(paired.aa_ratio(plan, trials), trials.rounds, plan.reference)
     dist.all_reduce(torch.zeros(1))  # Neither rank may exit while the other still receives the weights.
     return make_check_result(not problems, summary, backend=backend, contenders=rows, aa=noise)
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
-from trainingkit.bench.result import Result, known, make_check, make_result, require_writable
+from trainingkit.bench.result import Result, finite_or_none, make_check, make_result, require_writable
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE, LABELS, LINKS, PLANS, SLOW, STOCK, Job, Plan
 from trainingkit.bench.workers import TimeLimit
@@ -133,8 +133,8 @@ def _ratio_row(link: str, name: str, ratio: Interval, top: Timing, bottom: Timin
         "link": link,
         "name": name,
         "value": ratio.value,
-        "low": known(ratio.low),
-        "high": known(ratio.high),
+        "low": finite_or_none(ratio.low),
+        "high": finite_or_none(ratio.high),
         "against": LABELS[top.job.trial.method],
         "composed": {top.source, bottom.source} != {"clock"},
         "at_least": not top.reached or top.source == "bound",
@@ -157,7 +157,7 @@ def _time_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
                 "start_s": timing.start_s,
                 "reached": timing.reached,
                 "steps_taken": timing.steps,
-                "loss": known(timing.loss),
+                "loss": finite_or_none(timing.loss),
                 "sent_bytes": timing.sent_bytes,
             }
 

@@ -27,7 +27,7 @@ from torch import nn
 from torch.distributed.rendezvous import rendezvous
 
 from trainingkit.bench import contenders, curves
-from trainingkit.bench.contenders import Builder, Contender, Setting
+from trainingkit.bench.contenders import BuildContext, Builder, Contender
 from trainingkit.bench.curves import Run
 from trainingkit.bench.rank import Rank, RankSettings, Replica
 from trainingkit.bench.result import hash_settings, read_cached, write_cached
@@ -140,12 +140,12 @@ def _build(rank: Rank, job: Job) -> Replica:
         "local-sgd": partial(contenders.local_sgd, period=trial.every, outer_momentum=trial.outer_momentum),
         "compressed": _with_compress,
     }
-    contender = builders[trial.method](model, Setting(rank.joined.group, trial.codec, curves.TIMEOUT_S, optimizer))
+    contender = builders[trial.method](model, BuildContext(rank.joined.group, trial.codec, curves.TIMEOUT_S, optimizer))
     lr_factor = partial(recipe.schedule_section().factor, total=trial.steps)
     return Replica(trial.method, contender, model, optimizer, rank.compute, trial.batch, lr_factor, is_alone)
 
 
-def _with_compress(model: nn.Module, setting: Setting) -> Contender:
+def _with_compress(model: nn.Module, setting: BuildContext) -> Contender:
     from trainingkit.api import compress
 
     ddp = contenders.data_parallel(model, setting.group)

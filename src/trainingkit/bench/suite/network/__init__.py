@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
-from trainingkit.bench.result import Result, describe_aa, known, make_check, make_result
+from trainingkit.bench.result import Result, describe_aa, finite_or_none, make_check, make_result
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.workers import STOPPED
 from trainingkit.core.errors import ClusterError
@@ -95,28 +95,28 @@ def summarize(settings: NetworkSettings, measured: NetworkMeasurements) -> Resul
     Raises:
         ClusterError: If the contender under test failed.
     """
-    from trainingkit.bench.contenders import JUDGED, PLAIN, REFERENCE, TWIN
+    from trainingkit.bench.contenders import PLAIN, REFERENCE, TWIN, UNDER_TEST
 
     job, turns = settings.job(), measured.turns
-    if not turns.ratios(JUDGED, REFERENCE):
+    if not turns.ratios(UNDER_TEST, REFERENCE):
         raise ClusterError(
             "The contender under test completed no trial.",
             field="--codec",
-            found=measured.failed.get(JUDGED, "no reason"),
+            found=measured.failed.get(UNDER_TEST, "no reason"),
             expected="at least one trial paired with the reference",
             next_step="Fix that, choose another --codec, or give it more --minutes.",
         )
-    kept_share = turns.kept_share(JUDGED, REFERENCE)
+    kept_share = turns.kept_share(UNDER_TEST, REFERENCE)
     if job.is_auto:
         checks = [make_check(f"kept_share@{job.link}", kept_share, AUTO_GOALS.get(job.link, AUTO_GOAL))]
-        if turns.ratios(PLAIN, JUDGED):
-            checks.append(make_check("vs_plain", turns.ratio(PLAIN, JUDGED), VS_PLAIN_GOAL))
+        if turns.ratios(PLAIN, UNDER_TEST):
+            checks.append(make_check("vs_plain", turns.ratio(PLAIN, UNDER_TEST), VS_PLAIN_GOAL))
     else:
         checks = [make_check("kept_share", kept_share, FIXED_CODEC_GOAL)]
     compute_s = turns.median_s(REFERENCE)
     facts = {"hosts": job.hosts, "link": job.link, "delay_s": job.delay_s, "codec": job.codec, **measured.facts}
     facts |= {
-        "rho": known((turns.median_s(PLAIN) - compute_s) / compute_s),
+        "rho": finite_or_none((turns.median_s(PLAIN) - compute_s) / compute_s),
         "rounds": measured.rounds,
         "steps_per_turn": job.steps_per_turn,
         "equal_steps": measured.equal_steps,

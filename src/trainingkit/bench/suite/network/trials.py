@@ -16,10 +16,10 @@ import numpy as np
 from pydantic import ConfigDict, Field
 
 from trainingkit.bench import paired
-from trainingkit.bench.contenders import BF16, JUDGED, PLAIN, REFERENCE, TWIN, builder_of, read_name
+from trainingkit.bench.contenders import BF16, PLAIN, REFERENCE, TWIN, UNDER_TEST, find_builder, parse_name
 from trainingkit.bench.rank import Rank, RankSettings, Replica, open_rank
-from trainingkit.bench.result import interval_columns, known
-from trainingkit.bench.stats import FEWEST
+from trainingkit.bench.result import finite_or_none, interval_columns
+from trainingkit.bench.stats import MIN_SAMPLES
 from trainingkit.bench.workers import STOPPED, Interrupted, Worker, run_in_lab
 from trainingkit.codec import parse
 from trainingkit.core.errors import ClusterError
@@ -109,7 +109,7 @@ class NetworkMeasurements(Section):
         """The earliest time at which a contender reaches its last evaluation, given its median step time."""
         curves = self._curves().items()
         ends = [curve[-1][0] * self.turns.median_s(name) for name, curve in curves if self.seconds.get(name)]
-        return known(min(ends)) if ends else None
+        return finite_or_none(min(ends)) if ends else None
 
     def row(self, name: str) -> dict[str, Any]:
         """Return a contender's row of the result, with None for values that were not measured."""
@@ -118,7 +118,7 @@ class NetworkMeasurements(Section):
             "contender": name,
             "label": self.labels[name] + (" (again)" if name == TWIN else ""),
             "turns": len(turns.seconds.get(name, {})),
-            "step_s": known(turns.median_s(name)),
+            "step_s": finite_or_none(turns.median_s(name)),
             **interval_columns(turns.ratio(name, REFERENCE), "ratio", "ratio_low", "ratio_high"),
             **interval_columns(turns.kept_share(name, REFERENCE), "kept_share", "kept_low", "kept_high"),
             "wire_bytes": statistics.median(self.wire_bytes[name]) if self.wire_bytes.get(name) else None,
@@ -155,7 +155,7 @@ def time_contenders(job: NetworkJob, show: ShowStatus) -> NetworkMeasurements:
     if job.codec not in (NO_CODEC, AUTO_CODEC):
         parse(job.codec, field="--codec")
     for name in job.contenders:
-        builder_of(read_name(name).method)
+        find_builder(parse_name(name).method)
     pace, running, measured, crashed = ProgressEstimator(show), "", None, dict[str, str]()
 
     def on_report(part: str, contender: str, **figures: Any) -> None:
@@ -216,7 +216,7 @@ class Phases:
 
     def warm_up(self) -> None:
         """Build each contender, and train it for whole sync periods and then until no communication is pending."""
-        names = (REFERENCE, TWIN, JUDGED, *self.job.contenders)
+        names = (REFERENCE, TWIN, UNDER_TEST, *self.job.contenders)
         for name in names:
             in_time = self._is_before(self._warm_end_s)
             if name in self.job.contenders and not in_time:
@@ -278,11 +278,11 @@ class Phases:
         plan = paired.Plan(
             reference=REFERENCE,
             twin=TWIN,
-            judged=() if JUDGED in measured.failed else (JUDGED,),
+            judged=() if UNDER_TEST in measured.failed else (UNDER_TEST,),
             guests=tuple(name for name in job.contenders if name not in measured.failed),
             rounds=job.rounds,
             budget_s=60 * job.minutes * self._trials_share / job.steps_per_turn,
-            guest_turns=job.guest_turns or (FEWEST if job.is_auto else paired.Plan.guest_turns),
+            guest_turns=job.guest_turns or (MIN_SAMPLES if job.is_auto else paired.Plan.guest_turns),
             seed=job.seed,
         )
         end_s, rate_bps = self._after_share(self._trials_share), parse_rate(job.link, field="--link")
@@ -296,7 +296,7 @@ class Phases:
             measured.seconds, measured.rounds = turns.seconds, turns.rounds
             self.worker.save(measured)
             done = max(turns.total_s() / plan.budget_s, turns.rounds / plan.most_rounds)
-            kept_share = f"{turns.kept_share(JUDGED, REFERENCE).value:.3f}"
+            kept_share = f"{turns.kept_share(UNDER_TEST, REFERENCE).value:.3f}"
             self.worker.report("timing", done, contender="", rounds=turns.rounds, kept_share=kept_share)
 
         measured.failed |= paired.measure(plan, self.time_trial, after_round=after_round, has_time=has_time).failed

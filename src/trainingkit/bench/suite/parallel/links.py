@@ -12,7 +12,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from trainingkit.bench.paired import order
+from trainingkit.bench.paired import shuffle_round
 from trainingkit.bench.training import FixedBatchTraining, decoder_recipe, quiet_worker
 from trainingkit.bench.workers import TimeLimit, Worker, run_here, run_in_lab
 from trainingkit.cluster.messages import max_over_ranks
@@ -107,7 +107,7 @@ def _time_rounds(
         began_s = time.monotonic()
         trainings[LORA].time_steps(group)  # regrows the heap, which the meshes of the previous round have trimmed
         calibration.time_steps(group, steps=2 if number else MIN_STEPS)
-        for name in sorted(order(list(trainings), number, 0), key=lambda name: not LAYOUTS[name].is_plain):
+        for name in sorted(shuffle_round(list(trainings), number, 0), key=lambda name: not LAYOUTS[name].is_plain):
             measured[name].append(trainings[name].time_steps(group, steps=LAYOUTS[name].every))
         if max_over_ranks(group, 2 * time.monotonic() - began_s - end_s)[0] > 0:
             break

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.bench.paired import order
+from trainingkit.bench.paired import shuffle_round
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval, prediction_error, worst_prediction_error
 from trainingkit.bench.suite.parallel.link_scores import WORST_LAYOUT
@@ -236,7 +236,7 @@ def measure_layouts(budget_s: float, worker: Worker) -> Layouts:
             trainings[name] = FixedBatchTraining(recipe_of(name.replace(" ", ""), overrides))
             trainings[name].train_steps()
         for number in range(ROUNDS):
-            for name in order(list(trainings), number, 0):
+            for name in shuffle_round(list(trainings), number, 0):
                 measured.measured_s[name].append(trainings[name].time_steps(group))
             worker.save(measured)
             if max_over_ranks(group, time.monotonic() - begun_s)[0] > budget_s:

@@ -22,11 +22,11 @@ from torch.nn.functional import cross_entropy
 from torch.utils.flop_counter import FlopCounterMode
 
 from trainingkit.bench.loop import StockLoop
-from trainingkit.bench.paired import order
+from trainingkit.bench.paired import shuffle_round
 from trainingkit.bench.stats import Interval, figure_interval
-from trainingkit.bench.suite.frontier.tasks import Job, debian_folder
+from trainingkit.bench.suite.frontier.tasks import LoadedTask, debian_folder
 from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
-from trainingkit.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, ResnetJob, ResnetTask
+from trainingkit.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, LoadedResnet, ResnetTask
 from trainingkit.bench.workers import Worker
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.core.files import cache_folder
@@ -163,18 +163,18 @@ def measure_costs(scale: str, worker: Worker) -> Costs:
     return Costs(memory, selection, speedups, {name: model.facts for name, model in models.items()})
 
 
-def _open_models(scale: str) -> dict[str, Job]:
+def _open_models(scale: str) -> dict[str, LoadedTask]:
     cache = cache_folder("frontier")
-    return {"decoder": decoder(scale, cache), "vit": VitJob(scale, debian_folder(PACKAGE, FOLDER, cache))}
+    return {"decoder": decoder(scale, cache), "vit": LoadedVit(scale, debian_folder(PACKAGE, FOLDER, cache))}
 
 
-def decoder(scale: str, cache: Path) -> Job:
+def decoder(scale: str, cache: Path) -> LoadedTask:
     """Create the job that trains a 0.84M-parameter byte decoder on Python's standard library."""
     small = {"layers": 1, "hidden": 32, "feed_forward": 64, "seq_len": 16, "eval_windows": 8}
     return DecoderTask(**(small if scale == "tiny" else {})).open(cache)
 
 
-class VitJob(ResnetJob):
+class LoadedVit(LoadedResnet):
     """Trains a transformers ViT with 0.2M parameters and 17 positions instead of the ResNet.
 
     Weight initialization is scaled to the model's width. The default of 0.02 suits a width of 2500. With it, a 240-step
@@ -217,7 +217,7 @@ class VitJob(ResnetJob):
 class Training:
     """One model, its optimizer and its precision."""
 
-    def __init__(self, job: Job, seed: int, section: PrecisionSection, steps: int) -> None:
+    def __init__(self, job: LoadedTask, seed: int, section: PrecisionSection, steps: int) -> None:
         self.model = job.build(seed).train()
         self.compute = build_cpu_compute(section, self.model)
         self._job, self._seed = job, seed
@@ -242,7 +242,7 @@ def build_cpu_compute(section: PrecisionSection, model: nn.Module) -> ComputePre
     return build_compute(section, usual, CPU, model, max_reduce=list, gather=lambda offer: [offer])
 
 
-def train_pair(name: str, job: Job, seed: int, steps: int, report: Callable[[int], None]) -> Pair:
+def train_pair(name: str, job: LoadedTask, seed: int, steps: int, report: Callable[[int], None]) -> Pair:
     """Train in fp32 and with `precision.compute = "auto"`, alternating between them at each step."""
     plain, auto = (Training(job, seed, section, steps) for section in (FP32, AUTO))
     shares = flop_shares(job, job.build(seed))
@@ -257,7 +257,7 @@ def train_pair(name: str, job: Job, seed: int, steps: int, report: Callable[[int
     return Pair(name, seed, **losses, low=low, formats=dict(Counter(auto.compute.formats().values())), moves=moves)
 
 
-def flop_shares(job: Job, model: nn.Module) -> dict[str, float]:
+def flop_shares(job: LoadedTask, model: nn.Module) -> dict[str, float]:
     """Return each inner layer's fraction of a step's total matmul FLOPs, including attention."""
     work: dict[str, float] = {}
 
@@ -274,7 +274,7 @@ def flop_shares(job: Job, model: nn.Module) -> dict[str, float]:
     return {name: flops / counter.get_total_flops() for name, flops in work.items()}
 
 
-def measure_memory(job: Job, section: PrecisionSection, *, small: bool) -> dict[str, int]:
+def measure_memory(job: LoadedTask, section: PrecisionSection, *, small: bool) -> dict[str, int]:
     """Return the bytes used by each category in the second step. `small` selects 8-bit optimizer states."""
     model = job.build(0).train()
     cast_weights(model, section.weights)
@@ -354,7 +354,7 @@ def _alternate(
     """Return each contender's trial times, after one warm-up trial."""
     seconds: dict[str, list[float]] = {name: [] for name in contenders}
     for number in range(rounds + 1):
-        for name in order(list(contenders), number, seed=0):
+        for name in shuffle_round(list(contenders), number, seed=0):
             began = clock()
             contenders[name](number)
             if number:
@@ -362,7 +362,7 @@ def _alternate(
     return seconds
 
 
-def time_selection(job: Job, rounds: int) -> SelectionTimes:
+def time_selection(job: LoadedTask, rounds: int) -> SelectionTimes:
     """Time steps with and without format selection. All compute in fp32 to isolate its overhead."""
     trainings = {name: Training(job, 0, FP32, rounds) for name in ("plain", "watched", "sampled")}
     watches = {name: _enable_selection(trainings[name], always=name == "sampled") for name in ("watched", "sampled")}

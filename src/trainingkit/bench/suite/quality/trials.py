@@ -26,7 +26,7 @@ from torch.optim import Optimizer
 from trainingkit.api import compress
 from trainingkit.bench.contenders import POWERSGD_DENSE_STEPS, data_parallel
 from trainingkit.bench.loop import StockLoop
-from trainingkit.bench.result import hash_settings, known, read_cached, require_writable, write_cached
+from trainingkit.bench.result import finite_or_none, hash_settings, read_cached, require_writable, write_cached
 from trainingkit.bench.workers import Worker, run_here
 from trainingkit.cluster.allocator import keep_all_freed_memory
 from trainingkit.cluster.machine import describe_versions
@@ -228,7 +228,7 @@ def _validation_loss(model: nn.Module, validation: torch.Tensor, group: dist.Pro
     for start in range(0, len(validation), 4 * BATCH_ROWS):
         totals[0] += _summed_loss(model, validation[start : start + 4 * BATCH_ROWS])
     dist.all_reduce(totals, group=group)
-    return known(float(totals[0] / totals[1]))
+    return finite_or_none(float(totals[0] / totals[1]))
 
 
 def _written_bytes(group: dist.ProcessGroup) -> float:

@@ -86,7 +86,7 @@ class TimeToLossSettings(Settings):
 
     def open_cache(self) -> Cache:
         """Return the cached measurements of these settings. Raise `ConfigError` for an invalid link or contender."""
-        from trainingkit.bench.contenders import builder_of, read_name
+        from trainingkit.bench.contenders import find_builder, parse_name
         from trainingkit.bench.rank import default_compute
         from trainingkit.bench.suite.time_to_loss.measurements import Cache
         from trainingkit.bench.suite.time_to_loss.search import Workload, optimizer_of
@@ -96,7 +96,7 @@ class TimeToLossSettings(Settings):
             parse_rate(link, field="--links")
         for option, name in (*(("--only", name) for name in self.only or ()), ("--winner", winner)):
             optimizer_of(name, field=option)
-            builder_of(read_name(name).method)
+            find_builder(parse_name(name).method)
         workload = Workload(
             self.hosts, self.scale, self.steps, self.sweep_steps, self.seeds, winner, compute, cpu_name()
         )

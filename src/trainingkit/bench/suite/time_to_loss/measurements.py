@@ -37,7 +37,7 @@ from trainingkit.bench.result import (
     read_cached,
     write_cached,
 )
-from trainingkit.bench.stats import FEWEST, Interval, median_interval
+from trainingkit.bench.stats import MIN_SAMPLES, Interval, median_interval
 from trainingkit.bench.suite.network.trials import NO_TIME, NetworkJob, NetworkMeasurements, time_contenders
 from trainingkit.bench.suite.time_to_loss import catalog
 from trainingkit.bench.suite.time_to_loss.catalog import BASELINE, BF16, EVERY30, label_of
@@ -177,14 +177,14 @@ class Cache:
     def _job(self, link: str, group: str) -> NetworkJob:
         workload, members = self.workload, catalog.members_of(group, self.workload.winner)
         job = NetworkJob(workload.hosts, workload.scale, codec=catalog.COMPRESSION_ALONE, link=link, contenders=members)
-        return replace(job, minutes=GROUP_MINUTES, loss_steps=0, rounds=FEWEST, guest_turns=FEWEST)
+        return replace(job, minutes=GROUP_MINUTES, loss_steps=0, rounds=MIN_SAMPLES, guest_turns=MIN_SAMPLES)
 
 
 def _is_complete(trials: NetworkMeasurements | None) -> bool:
     """Return whether every contender has enough trials for confidence bounds, unless it failed."""
     if trials is None or NO_TIME in trials.failed.values():
         return False
-    return all(len(trials.seconds.get(name, {})) >= FEWEST for name in trials.labels if name not in trials.failed)
+    return all(len(trials.seconds.get(name, {})) >= MIN_SAMPLES for name in trials.labels if name not in trials.failed)
 
 
 def _as_curve(run: Run, spec: CurveSpec) -> Curve:

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from pydantic import Field
 
-from trainingkit.bench.contenders import Compute, read_name, sync_period
+from trainingkit.bench.contenders import Compute, parse_name, sync_period
 from trainingkit.bench.curves import Run
 from trainingkit.bench.result import hash_settings
 from trainingkit.bench.scales import SCALES
@@ -34,13 +34,13 @@ VERSION = 1
 """Increment this after any change that affects the curves or step times, to invalidate the cache."""
 RATES = {"adamw": (1.5e-3, 3e-3, 7.5e-4), "muon": (8e-2, 1.6e-1, 4e-2)}
 """The sweep's initial rates: the best at full scale, its double and its half. The range grows as needed."""
-MOST_RATES = 6
+MAX_RATES = 6
 RATE_SETTING = {"adamw": "lr", "muon": "muon_lr"}
-SHORTER = (0.2, 0.25, 0.3, 0.35, 0.4, 0.5, 0.6, 0.8)
+LENGTH_FRACTIONS = (0.2, 0.25, 0.3, 0.35, 0.4, 0.5, 0.6, 0.8)
 """Candidate run lengths for other optimizers than AdamW, as fractions of the baseline's samples."""
-LONGER = 0.1
+EXTRA_STEPS_FRACTION = 0.1
 """The fraction of extra steps that `COMPRESSION_ALONE` may use to reach the target."""
-GRAIN = 4
+LENGTH_MULTIPLE = 4
 """Run lengths are multiples of this."""
 EVERY30_STEPS = 3000
 
@@ -114,14 +114,17 @@ class Workload:
         AdamW contenders use the baseline's length, except that `COMPRESSION_ALONE` may run longer. Smaller batches get
         proportionally more steps.
         """
-        named, usual_batch = read_name(name), SCALES[self.scale].batch_size
-        grain, batch = math.lcm(GRAIN, sync_period(named.method)), named.batch or usual_batch
+        named, usual_batch = parse_name(name), SCALES[self.scale].batch_size
+        grain, batch = math.lcm(LENGTH_MULTIPLE, sync_period(named.method)), named.batch or usual_batch
         steps = self.steps * usual_batch / batch
         if name.removesuffix(catalog.IN_FP32) == COMPRESSION_ALONE:
-            return [self.steps, self.steps + GRAIN * max(1, round(LONGER * self.steps / GRAIN))]
+            return [
+                self.steps,
+                self.steps + LENGTH_MULTIPLE * max(1, round(EXTRA_STEPS_FRACTION * self.steps / LENGTH_MULTIPLE)),
+            ]
         if optimizer_of(name) == "adamw":
             return [self.steps if batch == usual_batch else grain * math.ceil(steps / grain)]
-        return sorted({grain * max(1, round(share * steps / grain)) for share in SHORTER})
+        return sorted({grain * max(1, round(share * steps / grain)) for share in LENGTH_FRACTIONS})
 
 
 @dataclass(frozen=True)
@@ -179,7 +182,7 @@ class Search:
     def rate_for(self, name: str) -> float | None:
         """Return the rate in a contender's name, or else its optimizer's swept rate."""
         optimizer = optimizer_of(name)
-        given = read_name(name).optimizer.get(RATE_SETTING[optimizer])
+        given = parse_name(name).optimizer.get(RATE_SETTING[optimizer])
         return self.swept_rate(optimizer) if given is None else float(given)
 
     def curve_at(self, name: str, steps: int, seed: int) -> Curve | None:
@@ -232,7 +235,7 @@ class Search:
         length = min((steps for steps, reaches in tried.items() if reaches), default=max(tried, default=None))
         if length is None or (curve := self.curve_at(name, length, seed)) is None:
             return None
-        steps = curve.steps_to(self.target, sync_period(read_name(name).method))
+        steps = curve.steps_to(self.target, sync_period(parse_name(name).method))
         return StepsToTarget(float(steps or length), steps is not None or name == BASELINE, curve)
 
     def reaches(self, name: str) -> list[StepsToTarget]:
@@ -283,7 +286,7 @@ class Search:
         neighbors = [rate for best in self._rank_rates(runs)[:1] for rate in (best / 2, 2 * best) if rate not in rates]
         return (
             self._widen_sweep(optimizer, [*rates, neighbors[0]], steps)
-            if neighbors and len(rates) < MOST_RATES
+            if neighbors and len(rates) < MAX_RATES
             else runs
         )
 
@@ -306,7 +309,7 @@ def next_length(lengths: Sequence[int], tried: Mapping[int, bool]) -> int | None
 
 def optimizer_of(name: str, *, field: str = "--only") -> str:
     """Return the kind of a contender's optimizer, or raise `ConfigError` if the sweep does not support it."""
-    kind = str(read_name(name, field=field).optimizer["kind"])
+    kind = str(parse_name(name, field=field).optimizer["kind"])
     if kind not in RATES:
         raise ConfigError(
             "The sweep has no learning rates for this optimizer.",

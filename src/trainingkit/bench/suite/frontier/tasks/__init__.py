@@ -29,7 +29,7 @@ TASKS: Registry[Any] = Registry("frontier task", "trainingkit.bench.suite.fronti
 _run = partial(subprocess.run, check=True, capture_output=True, text=True)
 
 
-class Job(Protocol):
+class LoadedTask(Protocol):
     """A task with its data loaded. All methods are deterministic functions of their arguments."""
 
     facts: dict[str, Any]
@@ -67,11 +67,11 @@ class Task(Section):
     clip_norm: float = Field(default=1.0, gt=0, description="gradient clipping norm")
 
     @abstractmethod
-    def open(self, cache: Path) -> Job:
+    def open(self, cache: Path) -> LoadedTask:
         """Load the data, downloading it into `cache` if needed. Raise DataError if that fails."""
 
 
-def task_of(name: str, steps: int | None = None) -> Task:
+def find_task(name: str, steps: int | None = None) -> Task:
     """Return the named task with its defaults, optionally overriding `steps`. Raise ConfigError for invalid input."""
     return check(TASKS.get(name, field="--tasks"), {} if steps is None else {"steps": steps})
 

@@ -44,13 +44,13 @@ class DecoderTask(Task):
     feed_forward: int = Field(default=352, ge=8, description="width of the feed-forward part")
     eval_windows: int = Field(default=640, ge=1, description="held-out windows")
 
-    def open(self, cache: Path) -> DecoderJob:
+    def open(self, cache: Path) -> LoadedDecoder:
         """Open the standard library's source, which needs no download."""
         corpus: Corpus = choose(SOURCES, {"kind": "stdlib", "seq_len": self.seq_len}, field="data").open()
-        return DecoderJob(self, corpus)
+        return LoadedDecoder(self, corpus)
 
 
-class DecoderJob:
+class LoadedDecoder:
     """Provides the model, batches and evaluation of the language modeling task."""
 
     def __init__(self, task: DecoderTask, corpus: Corpus) -> None:

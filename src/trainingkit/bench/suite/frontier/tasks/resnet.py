@@ -46,12 +46,12 @@ class ResnetTask(Task):
     weight_decay: float = Field(default=0.05, ge=0, description="weight decay of matrices")
     width: int = Field(default=24, ge=GROUPS, multiple_of=GROUPS, description="channels of the first block")
 
-    def open(self, cache: Path) -> ResnetJob:
+    def open(self, cache: Path) -> LoadedResnet:
         """Load the images, downloading them if needed. Raise DataError if they are unavailable or corrupt."""
-        return ResnetJob(self, debian_folder(PACKAGE, FOLDER, cache))
+        return LoadedResnet(self, debian_folder(PACKAGE, FOLDER, cache))
 
 
-class ResnetJob:
+class LoadedResnet:
     """Provides the model, batches and evaluation of the image classification task."""
 
     def __init__(self, task: ResnetTask, folder: Path) -> None:
