@@ -209,25 +209,25 @@ def dense_ring_bytes(model: nn.Module, ranks: int, *, element_bytes: int = 4) ->
 
 
 @CONTENDERS.register(REFERENCE)
-def no_communication(model: nn.Module, setting: BuildContext) -> Contender:
+def no_communication(model: nn.Module, context: BuildContext) -> Contender:
     """Wrap the model in DDP with gradient synchronization turned off, which is an upper bound on speed."""
-    ddp = data_parallel(model, setting.group)
+    ddp = data_parallel(model, context.group)
     return Contender("no communication", ddp, backward=ddp.no_sync, communicates=False)
 
 
 @CONTENDERS.register(PLAIN)
-def plain_ddp(model: nn.Module, setting: BuildContext) -> Contender:
+def plain_ddp(model: nn.Module, context: BuildContext) -> Contender:
     """Wrap the model in DDP with its defaults: fp32 gradients in 25 MB buckets."""
-    sent_bytes = dense_ring_bytes(model, setting.ranks)
-    return Contender("plain DDP, fp32 wire", data_parallel(model, setting.group), finish=lambda: sent_bytes)
+    sent_bytes = dense_ring_bytes(model, context.ranks)
+    return Contender("plain DDP, fp32 wire", data_parallel(model, context.group), finish=lambda: sent_bytes)
 
 
 @CONTENDERS.register(BF16)
-def bf16_ddp(model: nn.Module, setting: BuildContext) -> Contender:
+def bf16_ddp(model: nn.Module, context: BuildContext) -> Contender:
     """Wrap the model in DDP that all-reduces in bf16. PyTorch's `bf16_compress_hook` rejects Gloo, which can do it."""
-    ddp = data_parallel(model, setting.group)
-    ddp.register_comm_hook(setting.group, _bf16_hook)
-    sent_bytes = dense_ring_bytes(model, setting.ranks, element_bytes=2)
+    ddp = data_parallel(model, context.group)
+    ddp.register_comm_hook(context.group, _bf16_hook)
+    sent_bytes = dense_ring_bytes(model, context.ranks, element_bytes=2)
     return Contender("DDP, bf16 wire", ddp, finish=lambda: sent_bytes)
 
 
@@ -239,7 +239,7 @@ def _bf16_hook(group, bucket):  # not annotated, because DDP rejects string anno
     return work.get_future().then(lambda done: buffer.copy_(done.value()[0]))
 
 
-def powersgd(model: nn.Module, setting: BuildContext, *, rank: int, from_first_step: bool = False) -> Contender:
+def powersgd(model: nn.Module, context: BuildContext, *, rank: int, from_first_step: bool = False) -> Contender:
     """Wrap the model in DDP with PyTorch's PowerSGD hook (Vogels et al., 2019), with error feedback and warm start.
 
     With several buckets the hook aborts on Gloo: each chains three collectives in future callbacks, and their order may
@@ -249,15 +249,15 @@ def powersgd(model: nn.Module, setting: BuildContext, *, rank: int, from_first_s
         from_first_step: Skip the two uncompressed steps, which take minutes for a large model on a slow link. The hook
             asks for them because DDP reorders its bucket after the first step. Its state is cleared there instead.
     """
-    ddp = data_parallel(model, setting.group, bucket_cap_mb=ONE_BUCKET_MB, gradient_as_bucket_view=False)
+    ddp = data_parallel(model, context.group, bucket_cap_mb=ONE_BUCKET_MB, gradient_as_bucket_view=False)
     state: Any = PowerSGDState(
-        setting.group, rank, start_powerSGD_iter=POWERSGD_DENSE_STEPS, batch_tensors_with_same_shape=from_first_step
+        context.group, rank, start_powerSGD_iter=POWERSGD_DENSE_STEPS, batch_tensors_with_same_shape=from_first_step
     )
     if from_first_step:
         state.start_powerSGD_iter = 0
         state.orthogonalization_epsilon = 1e-8  # Half of LoRA's first gradients are zero, which would give NaN.
     ddp.register_comm_hook(state, powerSGD_hook)
-    dense_bytes, counted = dense_ring_bytes(model, setting.ranks), 0
+    dense_bytes, counted = dense_ring_bytes(model, context.ranks), 0
 
     def finish() -> int:
         nonlocal counted
@@ -265,7 +265,7 @@ def powersgd(model: nn.Module, setting: BuildContext, *, rank: int, from_first_s
             for tensors in (state.error_dict, state.p_memory_dict, state.q_memory_dict):
                 tensors.clear()
         before, counted = counted, state.total_numel_after_compression
-        return round(ring_bytes(4 * (counted - before), setting.ranks)) if counted > before else dense_bytes
+        return round(ring_bytes(4 * (counted - before), context.ranks)) if counted > before else dense_bytes
 
     return Contender(f"PowerSGD rank {rank}", ddp, finish=finish)
 
@@ -274,7 +274,7 @@ CONTENDERS.register("powersgd-2")(partial(powersgd, rank=2))
 CONTENDERS.register("powersgd-4")(partial(powersgd, rank=4))
 
 
-def local_sgd(model: nn.Module, setting: BuildContext, *, period: int, outer_momentum: float = 0.0) -> Contender:
+def local_sgd(model: nn.Module, context: BuildContext, *, period: int, outer_momentum: float = 0.0) -> Contender:
     """Average the ranks' weight changes every `period` steps, with PyTorch alone. Only then are the models equal.
 
     PyTorch's `PeriodicModelAverager` sends the weights in fp32. This sends their changes in bf16, which halves the
@@ -291,32 +291,32 @@ def local_sgd(model: nn.Module, setting: BuildContext, *, period: int, outer_mom
         steps += 1
         if steps % period:
             return 0
-        change = (shared - parameters_to_vector(parameters)).div_(setting.ranks).bfloat16()
-        dist.all_reduce(change, group=setting.group)
+        change = (shared - parameters_to_vector(parameters)).div_(context.ranks).bfloat16()
+        dist.all_reduce(change, group=context.group)
         shared.grad = change.float()
         outer.step()
         outer.zero_grad()
         for parameter, values in zip(parameters, shared.split([each.numel() for each in parameters]), strict=True):
             parameter.copy_(values.view_as(parameter))
-        return dense_ring_bytes(model, setting.ranks, element_bytes=2)
+        return dense_ring_bytes(model, context.ranks, element_bytes=2)
 
     return Contender(f"local SGD every {period}", model, finish=finish, period=period)
 
 
 @CONTENDERS.register(UNDER_TEST)
-def codec_under_test(model: nn.Module, setting: BuildContext) -> Contender:
-    """Compress the gradients with `setting.codec`."""
-    auto = AutoSettings(max_every=setting.max_every) if setting.codec == AUTO_CODEC else None
-    return compressed(model, setting, codec=setting.codec, auto=auto)
+def codec_under_test(model: nn.Module, context: BuildContext) -> Contender:
+    """Compress the gradients with `context.codec`."""
+    auto = AutoSettings(max_every=context.max_every) if context.codec == AUTO_CODEC else None
+    return compressed(model, context, codec=context.codec, auto=auto)
 
 
 def compressed(
-    model: nn.Module, setting: BuildContext, *, codec: str, normalize: bool = False, auto: AutoSettings | None = None
+    model: nn.Module, context: BuildContext, *, codec: str, normalize: bool = False, auto: AutoSettings | None = None
 ) -> Contender:
     """Wrap the model in DDP and compress each step's gradients, as `trainingkit.compress` does."""
-    ddp = bucketed_data_parallel(model, setting.group)
+    ddp = bucketed_data_parallel(model, context.group)
     sync = build_sync(
-        ddp, codec, timeout_s=setting.timeout_s, normalise=normalize, auto=auto, optimizer=setting.optimizer
+        ddp, codec, timeout_s=context.timeout_s, normalise=normalize, auto=auto, optimizer=context.optimizer
     )
     return Contender(
         f"TrainingKit {codec}" + (", normalised" if normalize else ""),
@@ -333,10 +333,10 @@ def compressed(
     )
 
 
-def local_steps(model: nn.Module, setting: BuildContext, *, codec: str) -> Contender:
+def local_steps(model: nn.Module, context: BuildContext, *, codec: str) -> Contender:
     """Synchronize every H steps, as `trainingkit.compress` does with a codec that starts with `every(H)`."""
     spec = parse_every(codec)
-    sync = build_local_steps(model, setting.optimizer, spec, group=setting.group, timeout_s=setting.timeout_s)
+    sync = build_local_steps(model, context.optimizer, spec, group=context.group, timeout_s=context.timeout_s)
     return Contender(
         f"TrainingKit {codec}",
         model,

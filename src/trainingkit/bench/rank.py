@@ -20,15 +20,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.bench.contenders import (
-    TWIN_SUFFIX,
-    BuildContext,
-    Builder,
-    Compute,
-    Contender,
-    find_builder,
-    parse_name,
-)
+from trainingkit.bench import contenders
+from trainingkit.bench.contenders import BuildContext, Builder, Compute, Contender
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.paired import ContenderFailed
 from trainingkit.bench.scales import SCALES, Scale
@@ -62,7 +55,7 @@ CPU = torch.device("cpu")
 
 @dataclass(frozen=True)
 class RankSettings:
-    """What all contenders of a rank share. `codec`, `timeout_s` and `max_every` are those of `contenders.Setting`."""
+    """What all contenders of a rank share. `codec`, `timeout_s` and `max_every` are those of `BuildContext`."""
 
     hosts: int = 4
     scale: str = "full"
@@ -158,14 +151,14 @@ class Rank:
             compute: The precision that applies unless the name sets one. Defaults to the rank's.
             lr_factor: Maps a 0-based step to its learning-rate multiplier.
         """
-        settings, named = self.settings, parse_name(name.removesuffix(TWIN_SUFFIX))
+        settings, named = self.settings, contenders.parse_name(name.removesuffix(contenders.TWIN_SUFFIX))
         seed_all(settings.seed)
         model = choose(MODELS, self.scale.model, field="model").build(self.corpus.info)
         table = {**({"lr": PEAK_LR} if rates is None else rates), **named.optimizer}
         optimizer = choose(OPTIMIZERS, table, field="optimizer").build(model)
         group = connect_group(range(dist.get_world_size()), backend="gloo", timeout_s=settings.timeout_s)
-        setting = BuildContext(group, settings.codec, settings.timeout_s, optimizer, settings.max_every)
-        contender = (build or find_builder(named.method))(model, setting)
+        context = BuildContext(group, settings.codec, settings.timeout_s, optimizer, settings.max_every)
+        contender = (build or contenders.find_builder(named.method))(model, context)
         compute, batch_size = named.compute or compute or self.compute, named.batch or self.scale.batch_size
         return Replica(name, contender, model, optimizer, compute, batch_size, lr_factor)
 

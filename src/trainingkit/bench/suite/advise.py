@@ -141,9 +141,8 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
             turns, steps = Turns(), []
             for number in range(settings.rounds):
                 steps.append(timer.step())
-                for name in shuffle_round(
-                    [name for name in replicas if name not in turns.failed], number, settings.seed
-                ):
+                working = [name for name in replicas if name not in turns.failed]
+                for name in shuffle_round(working, number, settings.seed):
                     report("timing", trials / total_trials, name)
                     trials += 1
                     try:
@@ -170,18 +169,18 @@ def _warm_up(rank: Rank, worker: Worker) -> dict[str, Replica]:
     return replicas
 
 
-def _build_contender(level: Level, model: nn.Module, setting: BuildContext) -> Contender:
+def _build_contender(level: Level, model: nn.Module, context: BuildContext) -> Contender:
     """Build a level's contender without a warm-up codec. Plain DDP gets the same buckets as the compressed levels."""
     from trainingkit.bench.contenders import Contender, bucketed_data_parallel, dense_ring_bytes, local_steps
     from trainingkit.sync.build import build_sync
 
     if level.local_steps:
-        return local_steps(model, setting, codec=str(level))
-    ddp = bucketed_data_parallel(model, setting.group)
+        return local_steps(model, context, codec=str(level))
+    ddp = bucketed_data_parallel(model, context.group)
     if level.codec == PLAIN:
-        sent_bytes = dense_ring_bytes(model, setting.ranks)
+        sent_bytes = dense_ring_bytes(model, context.ranks)
         return Contender("plain DDP", ddp, finish=lambda: sent_bytes)
-    sync = build_sync(ddp, level.codec, timeout_s=setting.timeout_s, warmup_steps=0, normalise=level.normalise)
+    sync = build_sync(ddp, level.codec, timeout_s=context.timeout_s, warmup_steps=0, normalise=level.normalise)
     return Contender(str(level), ddp, finish=lambda: sync.commit().wire_bytes, close=sync.close, sync=sync)
 
 

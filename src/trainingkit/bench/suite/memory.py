@@ -202,10 +202,8 @@ def measure(settings: MemorySettings, context: Context) -> MemoryMeasurements:
         if alone := [name for name in recipes if _worker_count(name) == 1]:
             peaks |= zip(alone, gather_here(train_each, alone, workers=len(alone)), strict=True)
         for name in (name for name in recipes if name not in alone):
-            pace(
-                f"without a budget: {name}",
-                PREDICTIONS_DONE + (PEAKS_DONE - PREDICTIONS_DONE) * len(peaks) / len(recipes),
-            )
+            done = PREDICTIONS_DONE + (PEAKS_DONE - PREDICTIONS_DONE) * len(peaks) / len(recipes)
+            pace(f"without a budget: {name}", done)
             peaks[name] = _highest_peak(TrainingJob(name))
         for number, name in enumerate(recipes):
             pace(f"within a budget: {name}", PEAKS_DONE + (1 - PEAKS_DONE) * number / len(recipes))

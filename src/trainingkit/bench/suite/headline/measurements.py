@@ -133,7 +133,7 @@ def _build(rank: Rank, job: Job) -> Replica:
     optimizer = recipe.optimizer_section().build(model)
     seed_all(rank.settings.seed + 1 + (0 if is_alone else rank.joined.rank))
     builders: dict[Method, Builder] = {
-        ALONE: lambda model, _setting: Contender("one host", model),
+        ALONE: lambda model, _context: Contender("one host", model),
         "plain": contenders.plain_ddp,
         "ddp": contenders.bf16_ddp,
         "powersgd": partial(contenders.powersgd, rank=trial.rank, from_first_step=True),
@@ -145,11 +145,11 @@ def _build(rank: Rank, job: Job) -> Replica:
     return Replica(trial.method, contender, model, optimizer, rank.compute, trial.batch, lr_factor, is_alone)
 
 
-def _with_compress(model: nn.Module, setting: BuildContext) -> Contender:
+def _with_compress(model: nn.Module, context: BuildContext) -> Contender:
     from trainingkit.api import compress
 
-    ddp = contenders.data_parallel(model, setting.group)
-    sync, counted = compress(ddp, setting.codec), 0
+    ddp = contenders.data_parallel(model, context.group)
+    sync, counted = compress(ddp, context.codec), 0
 
     def finish() -> int:
         nonlocal counted
