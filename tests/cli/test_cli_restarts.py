@@ -15,7 +15,7 @@ from trainingkit.core import decisions
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data import SampleOrder
-from trainingkit.launch.verdicts import judge_launch
+from trainingkit.launch.supervisor import judge_launch
 
 BATCH = 2
 

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.kernels.moments import MOMENT_KERNELS, fastest
-from trainingkit.kernels.reference.moment import exact_sqrt
+from trainingkit.kernels.reference.bits import exact_sqrt
 
 ABLE = [name for name in MOMENT_KERNELS.names() if name != "triton" and MOMENT_KERNELS.get(name).missing() is None]
 SHARE = 0.05

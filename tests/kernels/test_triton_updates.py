@@ -79,7 +79,7 @@ def fold(values):
 
 @pytest.mark.long
 def test_more_sums_than_fit_in_a_tile_are_added_in_the_reference_order(triton):
-    from trainingkit.kernels.reference.moment import _sum_by_halving
+    from trainingkit.kernels.reference.bits import _sum_by_halving
 
     values = torch.randn(4999, generator=torch.Generator().manual_seed(0))
     assert triton.submit(fold, values.tolist()).result() == _sum_by_halving(values).item()

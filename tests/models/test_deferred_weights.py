@@ -15,9 +15,9 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.models import export_shards
 from trainingkit.models.deferred import DeferredTensor, materialize
-from trainingkit.parallel.degrees import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.parallel_model import parallelize
+from trainingkit.parallel.section import Degrees
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.loss import find_loss

@@ -26,7 +26,7 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.parallel.blocks import outline_model
-from trainingkit.parallel.degrees import Degrees
+from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.stage_partition import StagePartition, partition_blocks
 from trainingkit.parallel.stage_planning import plan_stages
 from trainingkit.trainer.balance.build import explain_partition

@@ -1,7 +1,8 @@
-"""The private state of `nn.Module` and of learning-rate schedulers.
+"""The private state of `nn.Module`, optimizers and learning-rate schedulers.
 
 The public iterators of a module return copies of its tables, skip entries that are None or repeated, and are slow in a
-training step. Assigning an attribute checks its type and runs registration hooks. Hooks cannot be listed at all.
+training step. Assigning an attribute checks its type and runs registration hooks. The hooks of modules and optimizers
+can be registered, but not listed.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 BatchNorm = _BatchNorm
@@ -89,3 +91,14 @@ def is_compiled_in_place(module: nn.Module) -> bool:
 def nested_schedulers(scheduler: object) -> Sequence[LRScheduler]:
     """Return the schedulers inside a `SequentialLR` or `ChainedScheduler`, and none for any other scheduler."""
     return getattr(scheduler, "_schedulers", ())
+
+
+def has_step_hooks(optimizer: object) -> bool:
+    """Return whether step hooks can be registered. A wrapper that skips `Optimizer.__init__` has no table for them."""
+    return "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})
+
+
+def step_without_hooks(optimizer: Optimizer) -> Callable[[], Any]:
+    """Return the optimizer's `step` without the wrapper that calls its hooks."""
+    step: Any = type(optimizer).step
+    return (step.__wrapped__ if getattr(step, "hooked", False) else step).__get__(optimizer)

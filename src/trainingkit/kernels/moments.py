@@ -122,7 +122,7 @@ class TorchMoments:
     @staticmethod
     def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
         """See `MomentKernel.follow_async`."""
-        from trainingkit.kernels.reference.moment import sum_of_roots_async
+        from trainingkit.kernels.reference.bits import sum_of_roots_async
 
         mean.mul_(mean).sub_(square).mul_(share).add_(square)
         return sum_of_roots_async(mean)
@@ -130,7 +130,7 @@ class TorchMoments:
     @staticmethod
     def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
         """See `MomentKernel.settle`."""
-        from trainingkit.kernels.reference.moment import exact_sqrt
+        from trainingkit.kernels.reference.bits import exact_sqrt
 
         following = exact_sqrt(square).clamp_min_(floor)
         unit.div_(following)

@@ -1,4 +1,4 @@
-"""Find a model's parameters and their roles.
+"""Find a model's parameters and their roles, and summarize them for the run's records and HTML report.
 
 - Fast traversal for use in every step. `nn.Module`'s iterators are slower, because they build names.
 - The embeddings and the output head, which codecs and optimizers treat differently from hidden layers.
@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from torch import Tensor, nn
 
 from trainingkit.compat.modules import buffer_table, child_table, parameter_table
+from trainingkit.models.quantization import QuantizedLinear
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 
@@ -119,3 +120,14 @@ def mark_tied(tensor: Tensor) -> None:
 def is_tied(tensor: Tensor) -> bool:
     """Return whether `mark_tied` was called on the tensor."""
     return TIED in tensor.__dict__
+
+
+def describe_model(model: nn.Module) -> dict[str, Any]:
+    """Return the model's class name and its total and trainable parameter counts."""
+    parameters = list(model.parameters())
+    packed = [module.weight for module in model.modules() if isinstance(module, QuantizedLinear)]
+    return {
+        "name": type(model).__name__,
+        "parameters": sum(p.numel() for p in (*parameters, *packed)),  # a packed byte holds two
+        "trainable": sum(p.numel() for p in parameters if p.requires_grad),
+    }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.compat.optimizers import has_step_hooks
+from trainingkit.compat.modules import has_step_hooks
 from trainingkit.core.errors import ConfigError
 
 MAX_NAMED = 3

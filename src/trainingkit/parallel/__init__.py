@@ -5,6 +5,6 @@ PyTorch and transformers, and `mesh_sync.MeshSync` synchronizes its replicas as 
 package does not import torch, so recipes can be validated quickly.
 """
 
-from trainingkit.parallel.degrees import AXES, Degrees
+from trainingkit.parallel.section import AXES, Degrees
 
 __all__ = ["AXES", "Degrees"]

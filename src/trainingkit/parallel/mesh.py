@@ -11,7 +11,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.network import connect_mesh
 from trainingkit.compat.distributed import forget_meshes
-from trainingkit.parallel.degrees import AXES, Degrees
+from trainingkit.parallel.section import AXES, Degrees
 
 EXPERT_AXES = ("replicate", "pipeline", "expert_shard", "expert")
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.messages import broadcast_json
-from trainingkit.models.summary import describe_model
+from trainingkit.models.parameters import describe_model
 from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.parallel.blocks import (
     check_chain,

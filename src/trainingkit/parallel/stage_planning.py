@@ -16,7 +16,7 @@ from torch.distributed.pipelining import schedules as pytorch
 
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.parallel.blocks import ModelOutline, count_parameters, has_tied_embedding, model_blocks, outline_model
-from trainingkit.parallel.degrees import Degrees
+from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.stage_partition import StagePartition, stages_of
 from trainingkit.planner.models import Transformer, find_model
 from trainingkit.planner.schedule import trained_schedules

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.compat.optimizers import step_without_hooks
+from trainingkit.compat.modules import step_without_hooks
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.kernels.reference.bits import random_bits
 from trainingkit.models.parameters import mark_proxy, parameter_of

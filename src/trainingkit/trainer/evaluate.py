@@ -22,7 +22,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.chunked_loss import LazyLogits
 from trainingkit.models.masking import mask_padded_batch, masks_inputs
-from trainingkit.models.summary import describe_model
+from trainingkit.models.parameters import describe_model
 from trainingkit.parallel.fsdp import repeat_last_batch
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.precision.compute import ComputePrecision

@@ -24,7 +24,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
-from trainingkit.models.summary import describe_model
+from trainingkit.models.parameters import describe_model
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks

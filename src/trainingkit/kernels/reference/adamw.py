@@ -11,9 +11,8 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from trainingkit.kernels.reference.bits import random_bits
+from trainingkit.kernels.reference.bits import exact_sqrt, random_bits
 from trainingkit.kernels.reference.formats import bf16_from_bytes, bf16_scale, inverse_of
-from trainingkit.kernels.reference.moment import exact_sqrt
 
 BLOCK = 64
 SCALE_BYTES = 2

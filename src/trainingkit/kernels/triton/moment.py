@@ -6,7 +6,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from trainingkit.kernels.reference.moment import TILE
+from trainingkit.kernels.reference.bits import TILE
 from trainingkit.kernels.triton.options import jit, launch
 
 LANES = tl.constexpr(TILE)

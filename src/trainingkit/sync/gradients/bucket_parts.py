@@ -34,7 +34,7 @@ from trainingkit.codec import Codec
 from trainingkit.codec.low_rank import matrix_codec
 from trainingkit.exchange.parts import HOST, Layout, Part, Piece, Residuals, Values
 from trainingkit.kernels.moments import fastest
-from trainingkit.kernels.reference.moment import exact_sqrt, sum_of_roots
+from trainingkit.kernels.reference.bits import exact_sqrt, sum_of_roots
 
 MOMENT_DECAY = 0.95
 UNIT_FLOOR = 0.05

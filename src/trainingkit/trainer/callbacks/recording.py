@@ -40,7 +40,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import choose
 from trainingkit.core.timeline import Span, Timeline
 from trainingkit.device import gpu_name, peak_allocated_bytes, total_bytes
-from trainingkit.models.summary import describe_model
+from trainingkit.models.parameters import describe_model
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.sync.contract import Sync
 from trainingkit.trackers import TRACKERS, BackgroundTracker, Point, TrackedRun
