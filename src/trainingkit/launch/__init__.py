@@ -3,7 +3,7 @@
     start, hosts               prepare a run on one host, or agree on it with other hosts
     checks, worker_count       refuse bad input before any worker starts, and fit the workers to the GPUs
     lobby, offer, host_group   the connections between launchers, and the recipe that they share
-    supervisor, verdicts       launch the workers, judge how they ended, and restart them
+    supervisor                 launch the workers, judge how they ended, and restart them
     pool, fork_server          start the worker processes, and forward signals to them
     elastic                    replace single workers of a run that continues without them
     host_record, jobfolder     files that describe a launch to the next one, and a job to its workers
