@@ -52,7 +52,7 @@ def compiled() -> nn.Module:
 def tuned() -> nn.Module:
     """Return `compiled`, and make this worker's tuner select compiled blocks. Only calls in training are logged."""
     choose.MIN_MICRO_BATCHES, compiled_blocks.MIN_TRIAL_RUN_S = 0, 0.0
-    tuning.quickest = lambda seconds, usual: compiled_blocks.COMPILED
+    tuning.select_fastest = lambda *_: compiled_blocks.COMPILED
     model = compiled()
 
     def clear_log(module: nn.Module, _args: Any) -> None:
