@@ -1,6 +1,7 @@
 """Packed and sorted batches, fused layers and the fused loss give the results of padded transformers."""
 
 import copy
+import sys
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from support.families import FAMILIES, VOCAB_SIZE, tiny_config, tiny_model
+from trainingkit.compat.transformers import undecorated_function
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.fused import FUSED, find_fusions
 from trainingkit.models.packing import Form, remove_padding
@@ -98,6 +100,24 @@ def test_adapters_get_the_gradients_of_peft(family):
     model = copy.deepcopy(reference)
     speed_up(model, batch)
     assert "LoRA" in [fusion.name for fusion in find_fusions(model)]
+    assert_same_step(model, reference, batch)
+
+
+@pytest.mark.parametrize("family", ["llama", "phi3"])
+def test_rotary_embeddings_are_fused_when_their_function_has_become_a_module(family, monkeypatch):
+    """That is what the package `kernels` does to it, which newer releases of transformers depend on."""
+    reference, batch = tiny_model(family), chat_batch()
+    modeling = sys.modules[type(reference).__module__]
+    func = undecorated_function(modeling.apply_rotary_pos_emb)
+
+    class Func(nn.Module):
+        def forward(self, *args, **kwargs):
+            return func(*args, **kwargs)
+
+    monkeypatch.setattr(modeling, "apply_rotary_pos_emb", Func())
+    model = copy.deepcopy(reference)
+    speed_up(model, batch)
+    assert "rotary embeddings" in [fusion.name for fusion in find_fusions(model)]
     assert_same_step(model, reference, batch)
 
 

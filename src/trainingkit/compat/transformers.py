@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import sys
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -11,6 +12,12 @@ from typing import Any
 def attention_implementation(config: Any) -> str:
     """Return the attention kernel that a configuration selects, or "" if it has none. There is no public getter."""
     return getattr(config, "_attn_implementation", "")
+
+
+def undecorated_function(function: Any) -> Any:
+    """Return a function of a modeling file. The package `kernels` turns some into modules, which hide the original."""
+    forward = getattr(type(function), "forward", None)
+    return inspect.getclosurevars(forward).nonlocals.get("func") if inspect.isfunction(forward) else function
 
 
 def set_attention_implementation(config: Any, name: str, *, nested: bool = True) -> None:

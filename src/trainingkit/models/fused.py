@@ -23,6 +23,7 @@ from torch.autograd.function import once_differentiable
 from torch.nn.functional import gelu, linear, silu
 
 from trainingkit.compat.modules import forward_pre_hooks, has_output_hooks
+from trainingkit.compat.transformers import undecorated_function
 from trainingkit.models.forward_wrappers import Forward, Slot, Wrapper, unwrap_forward, wrap_forward, wrapped_slots
 
 __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
@@ -392,7 +393,7 @@ def _original_rotary_function(module: nn.Module) -> Any:
 def _rotates_halves(module: nn.Module) -> bool:
     if ROTARY_FUNCTION not in _forward_code(module).co_names or not hasattr(module, "head_dim"):
         return False
-    function = _original_rotary_function(module)
+    function = undecorated_function(_original_rotary_function(module))
     if not inspect.isfunction(function) or list(inspect.signature(function).parameters)[:4] != ["q", "k", "cos", "sin"]:
         return False
     rotate_half = getattr(sys.modules[type(module).__module__], "rotate_half", None)
@@ -424,7 +425,7 @@ def _apply_rotary(original: Forward, compiled: bool, /, *args: Any, **kwargs: An
 
 def _is_partial_rotary(function: Any) -> bool:
     """Return whether the function rotates as many features as there are angles, and appends the others."""
-    return "cat" in inspect.unwrap(function).__code__.co_names
+    return "cat" in inspect.unwrap(undecorated_function(function)).__code__.co_names
 
 
 def _rotate(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor, sign: int) -> Tensor:

@@ -414,6 +414,8 @@ def _from_pretrained(loader: Any, folder: Path, config: Any, *, deferred: bool) 
     from trainingkit.models.deferred_loading import can_defer, from_pretrained_deferred
 
     options = {"local_files_only": True, "dtype": torch.float32, "ignore_mismatched_sizes": True}
+    # Newer transformers would download kernels, and replace our forward wrappers at each `train()` and `eval()`.
+    options["use_kernels"] = False
     prequantized = bitsandbytes_format(folder) is not None
     if prequantized or (deferred and can_defer(folder, config)):
         random_state = torch.get_rng_state()

@@ -284,7 +284,7 @@ def _load(folder: Path, config: Any, adapter: Path | None, device: torch.device)
     loader = named[0] if named and named[0] is not None else transformers.AutoModelForCausalLM
     options = {"dtype": torch.float32 if device.type == "cpu" else "auto", "use_safetensors": True}
     try:
-        model = loader.from_pretrained(folder, config=config, local_files_only=True, **options)
+        model = loader.from_pretrained(folder, config=config, local_files_only=True, use_kernels=False, **options)
         _check_generates(model)
         if adapter is not None:
             model = _add_adapter(model, adapter, trained_on.get("text_config", trained_on).get("vocab_size"))
