@@ -24,6 +24,7 @@ TOY = {
     "toy.folder.area": "toy.other",
 }
 SHAPES = """
+__all__ = ["Color"]
 class Color: pass
 def area(): return 4
 if __name__ == "__main__": print("ran")
@@ -79,7 +80,7 @@ def test_each_form_of_import_gives_the_moved_object(toy, statement):
 
 
 def test_a_module_that_stayed_has_the_names_that_it_lost(toy):
-    assert toy.Gone is importlib.import_module("toy.other").Kept
+    assert toy.Gone is imported("from toy.shapes import *")["Gone"] is importlib.import_module("toy.other").Kept
 
 
 @pytest.mark.parametrize("parent", ["toy.shapes", "toy.folder"])

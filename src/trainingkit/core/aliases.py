@@ -29,7 +29,9 @@ class AliasFinder:
 
     def __init__(self, table: dict[str, str]) -> None:
         self._table = table
-        self._with_moved_names = {old.partition(":")[0] for old in table if ":" in old}
+        self._moved_names: dict[str, list[str]] = {}
+        for module, _, name in (old.partition(":") for old in table if ":" in old):
+            self._moved_names.setdefault(module, []).append(name)
         self._moved_children: dict[str, list[str]] = {}
         for parent, _, child in (old.rpartition(".") for old in table if ":" not in old):
             self._moved_children.setdefault(parent, []).append(child)
@@ -40,7 +42,7 @@ class AliasFinder:
             new = importlib.util.find_spec(self._table[name])
             assert new is not None and new.origin is not None, f"the alias {name} leads nowhere"
             return ModuleSpec(name, _StandInLoader(new.name, new.origin, self), origin=new.origin)
-        if name not in self._with_moved_names and name not in self._moved_children:
+        if name not in self._moved_names and name not in self._moved_children:
             return None
         spec = PathFinder.find_spec(name, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
@@ -50,6 +52,8 @@ class AliasFinder:
     def add_old_names(self, module: ModuleType, home: ModuleType) -> None:
         """Make the old names and submodules of `module` available. Its other names are those of `home`."""
         self._add_getattr(module)
+        if "__all__" in vars(module):
+            vars(module)["__all__"] = [*module.__all__, *self._moved_names.get(module.__name__, ())]
         # Importing a submodule assigns it to its parent, which would replace a function of the same name. Python skips
         # that step for a submodule that is already in `sys.modules`.
         for child in self._moved_children.get(module.__name__, ()):
@@ -68,7 +72,8 @@ class AliasFinder:
             if name == "__path__" and old in self._moved_children:
                 return []  # Python looks for submodules only in a module that has this attribute.
             if old in self._table and name == "__all__":
-                return self._exported_names(old)
+                names = [*vars(importlib.import_module(self._table[old])), *self._moved_names.get(old, ())]
+                return [each for each in names if not each.startswith("_")]
             if old in self._table and not name.startswith("__"):
                 return getattr(importlib.import_module(self._table[old]), name)
             if own_getattr is not None:
@@ -76,11 +81,6 @@ class AliasFinder:
             raise AttributeError(f"module {old!r} has no attribute {name!r}")
 
         vars(module)["__getattr__"] = find_attribute
-
-    def _exported_names(self, old: str) -> list[str]:
-        """Return the names that `from old import *` binds."""
-        moved = [path.partition(":")[2] for path in self._table if path.startswith(f"{old}:")]
-        return [name for name in [*vars(importlib.import_module(self._table[old])), *moved] if name[0] != "_"]
 
 
 class _ExtendingLoader(SourceFileLoader):

@@ -73,6 +73,8 @@ def chunked_heads(model: nn.Module) -> list[ChunkedHead]:
 class ChunkedHead:
     """Wraps a linear head. It has an effect only while the model runs with `labels`, so generation is unchanged."""
 
+    _fused = False  # for a model that an earlier release pickled
+
     def __init__(self, model: nn.Module, head: nn.Linear, min_logits: int, *, fused: bool = False) -> None:
         self._head = head
         self._fused = fused

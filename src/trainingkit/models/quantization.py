@@ -34,6 +34,8 @@ class QuantizedLinear(nn.Module):
         kind: "nf4" or "fp4".
     """
 
+    _transposed = False  # for a model that an earlier release pickled
+
     def __init__(self, layer: Any, kind: str, device: torch.device) -> None:
         super().__init__()
         weight = values_of(layer.weight).to(device)

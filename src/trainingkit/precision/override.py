@@ -38,6 +38,8 @@ class FormatOverride:
         watcher: Observes calls made with gradients enabled.
     """
 
+    always_fp16 = False  # for a model that an earlier release pickled
+
     def __init__(self, module: nn.Module, device: torch.device) -> None:
         self._attached = False
         self.module: Any = module

@@ -1,0 +1,52 @@
+"""Models that a script saved whole, with a release's hooks and wrappers inside, load and compute as they did."""
+
+import pickle
+import pkgutil
+from pathlib import Path
+
+import pytest
+import torch
+from pickled_models import CODECS, example
+
+from trainingkit.precision.override import FormatOverride
+
+PICKLED = Path(__file__).with_name("pickled-2ec2c02")
+PICKLED_BY_PATH = [
+    "models.chunked_loss.head:ChunkedHead._begin",
+    "models.chunked_loss.head:ChunkedHead._end",
+    "models.forward_wrappers:Slot",
+    "models.forward_wrappers:_WrapperChain",
+    "models.masking:MaskInputs",
+    "models.quantization:QuantizedLinear",
+    "parallel.recompute:CheckpointedBlock",
+    "precision.matmuls:Autocast",
+    "precision.matmuls:FakeQuantized",
+    "precision.override:FormatOverride",
+    "precision.override:_with_own_weights_in_fp32",
+]
+"""What the trainer leaves in a model, under the paths of 2ec2c02."""
+
+
+def load_and_compare(context, name):
+    saved = torch.load(PICKLED / f"{name}.pt", weights_only=False)
+    torch.testing.assert_close(saved["model"](example()), saved["output"])
+    return type(saved["model"]).__name__
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_a_compressed_ddp_model_loads_and_gives_its_output(pool, name):
+    assert pool.run(load_and_compare, 2, name) == ["DistributedDataParallel"] * 2
+
+
+@pytest.mark.parametrize("path", PICKLED_BY_PATH)
+def test_the_trainers_wrappers_are_found_under_their_released_paths(path):
+    assert callable(pkgutil.resolve_name(f"trainingkit.{path}"))
+
+
+def test_a_precision_wrapper_without_newer_attributes_still_runs():
+    layer = torch.nn.Linear(8, 8)
+    expected = layer(example())
+    override = FormatOverride(layer, torch.device("cpu"))
+    override.high = True
+    del vars(override)["always_fp16"]
+    torch.testing.assert_close(pickle.loads(pickle.dumps(layer))(example()), expected)
