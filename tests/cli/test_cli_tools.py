@@ -13,6 +13,7 @@ from cli_runs import TINY, losses
 from trainingkit.core.outcome import read as read_outcomes
 from trainingkit.core.records import EvalRecord, read_records
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.trainer.trained.load import evaluate_run
 
 ALONE = ("--workers", "1", "--set", "run.threads=1", "--set", "precision.compute=fp32", "--set", "eval.samples=0")
 
@@ -33,6 +34,14 @@ SMALL = ("--set", "data.kind=text", "--set", "data.path=words.txt", "--set", "da
 @pytest.fixture(autouse=True)
 def words(tmp_path: Path) -> None:
     (tmp_path / "words.txt").write_text("".join(f"the number {n} and its square {n * n}\n" for n in range(300)))
+
+
+def test_an_evaluation_reports_its_progress(run: RunFolder) -> None:
+    updates = []
+    count = evaluate_run(run.root, samples=9, show=updates.append)["samples"]
+    assert {update.part for update in updates} == {f"Evaluating {count} samples (--samples N takes fewer)"}
+    fractions = [update.done for update in updates]
+    assert fractions == sorted(set(fractions)) and fractions[0] == 0 < fractions[-1] < 1
 
 
 def test_the_tools_agree_on_one_run(command: Command, run: RunFolder, tmp_path: Path) -> None:

@@ -71,7 +71,7 @@ def _format_value(name: str, value: Any) -> str:
 def checks_table(result: Result) -> Table:
     """Build the table of checks with their bounds, goals and outcomes."""
     rows = tuple(
-        (_display_name(each.name), f"{each.value:.3f}", _bounds(each), each.unit, each.goal, _verdict(each, result))
+        (_display_name(each.name), _figure(each.value), _bounds(each), each.unit, each.goal, _verdict(each, result))
         for each in result.checks
     )
     kinds = list(dict.fromkeys(check.bounds for check in result.checks)) or [INTERVAL]
@@ -93,7 +93,12 @@ def _bounds(check: Check) -> str:
 
 def _interval(low: float | None, high: float | None) -> str:
     """Format an interval, or say that there were too few trials for one."""
-    return "too few trials" if low is None or high is None else f"{low:.3f} to {high:.3f}"
+    return "too few trials" if low is None or high is None else f"{_figure(low)} to {_figure(high)}"
+
+
+def _figure(value: float) -> str:
+    """Format a value with three decimals, or with two significant digits if that would print only zeros."""
+    return f"{value:.2g}" if 0 < abs(value) < 0.0005 else f"{value:.3f}"
 
 
 def _verdict(check: Check, result: Result) -> str:
@@ -161,7 +166,7 @@ def _summary_cards(result: Result) -> list[Card]:
         bounds = f"{INTERVAL} {bounds}" if check.bounds == INTERVAL else f"Bounds {bounds} ({check.bounds})"
         lines = (f"{bounds}; goal {check.goal}.", f"Holds: {_verdict(check, result)}.")
         unit = "" if check.unit == "ratio" else check.unit
-        cards.append(Card(check.name.replace("_", " "), f"{check.value:.3f}", lines, unit=unit))
+        cards.append(Card(check.name.replace("_", " "), _figure(check.value), lines, unit=unit))
     cards.append(Card("Is the timing reliable?", "yes" if result.quiet else "no", (aa_sentence(result),)))
     more_cards = find_renderer(result, "cards")
     return cards + more_cards(result) if more_cards else cards

@@ -10,6 +10,7 @@ from typing import Annotated, Literal
 from cyclopts import Parameter
 
 from trainingkit.cli.options import Flag, run_folder
+from trainingkit.cli.progress import display_progress
 from trainingkit.core.errors import ConfigError
 
 
@@ -54,7 +55,8 @@ def evaluate(
             next_step="Omit it to use all validation samples.",
         )
 
-    result = evaluate_run(run_folder(run).root, step=step, best=best, samples=samples, device=device)
+    with display_progress() as show:
+        result = evaluate_run(run_folder(run).root, step=step, best=best, samples=samples, device=device, show=show)
     if json_:
         sys.stdout.write(json.dumps(result) + "\n")
     else:

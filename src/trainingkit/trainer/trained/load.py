@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError, TrainingKitError
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import ProgressEstimator, ShowStatus, ignore_status
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models.quantization import round_to_4bit
 from trainingkit.precision.compute import ComputePrecision
@@ -87,7 +89,13 @@ def load_trained(
 
 
 def evaluate_run(
-    path: Path, *, step: int | None = None, best: bool = False, samples: int | None = None, device: str = "auto"
+    path: Path,
+    *,
+    step: int | None = None,
+    best: bool = False,
+    samples: int | None = None,
+    device: str = "auto",
+    show: ShowStatus = ignore_status,
 ) -> dict[str, Any]:
     """Evaluate a run's model on its validation data in this process, and return `step`, `metrics` and `samples`.
 
@@ -102,18 +110,25 @@ def evaluate_run(
     if device == "cuda" and chosen == CPU:
         raise ConfigError("There is no usable GPU.", field="--device", found="'cuda'", next_step="Use --device cpu.")
     try:
-        return _evaluate_trained(load_trained(path, step=step, best=best, device=chosen), samples)
+        return _evaluate_trained(load_trained(path, step=step, best=best, device=chosen), samples, show)
     except torch.OutOfMemoryError:
         if device == "cuda" or chosen == CPU:
             raise
     LOG.warning("The GPU ran out of memory, so the model is evaluated on the CPU.")
-    return _evaluate_trained(load_trained(path, step=step, best=best), samples)
+    return _evaluate_trained(load_trained(path, step=step, best=best), samples, show)
 
 
-def _evaluate_trained(trained: TrainedModel, samples: int | None) -> dict[str, Any]:
-    corpus = open_data(trained.recipe)
+def _evaluate_trained(trained: TrainedModel, samples: int | None, show: ShowStatus) -> dict[str, Any]:
+    corpus, batch_size = open_data(trained.recipe), trained.recipe.batch.size
     apply_packing(trained.model, trained.recipe, corpus, trained.device)
-    metrics, count = trained.evaluate(eval_batches(corpus.validation, trained.recipe.batch.size, limit=samples))
+    total, report = min(samples or math.inf, len(corpus.validation)), ProgressEstimator(show)
+
+    def batches() -> Iterator[Batch]:
+        for index, batch in enumerate(eval_batches(corpus.validation, batch_size, limit=samples)):
+            report(f"Evaluating {total:,} samples (--samples N takes fewer)", index * batch_size / total)
+            yield batch
+
+    metrics, count = trained.evaluate(batches())
     return {"step": trained.step, "metrics": metrics, "samples": count}
 
 
