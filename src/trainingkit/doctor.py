@@ -85,15 +85,15 @@ def inspect_host(folder: Path) -> HostFacts:
         gpus=gpus,
         gpu_error=gpu_error,
         interface=interface_in_use(next(iter(host_addresses()), LOOPBACK)),
-        name_resolves_to=_resolve(socket.gethostname()),
+        name_resolves_to=_resolve_host_name(socket.gethostname()),
         folder=str(existing),
-        folder_error=_write_error(existing),
+        folder_error=_why_not_writable(existing),
         free_disk_bytes=shutil.disk_usage(existing).free,
     )
 
 
 def interface_in_use(local_ip: str) -> str:
-    """Return the interface that workers use if their host joins from `local_ip`."""
+    """Return the network interface that workers use when their host connects from `local_ip`."""
     return os.environ.get(GLOO_VARIABLE) or interface_variables(local_ip).get(GLOO_VARIABLE, "")
 
 
@@ -157,14 +157,14 @@ def _find_gpus() -> tuple[list[str], str]:
         return [], str(error).partition("\n")[0]
 
 
-def _resolve(name: str) -> str:
+def _resolve_host_name(name: str) -> str:
     try:
         return socket.gethostbyname(name)
     except (OSError, UnicodeError):
         return ""
 
 
-def _write_error(folder: Path) -> str:
+def _why_not_writable(folder: Path) -> str:
     try:
         with tempfile.TemporaryFile(dir=folder):
             return ""
@@ -283,7 +283,7 @@ def diagnose_group(group: HostGroup, host: HostFacts, *, quick: bool, notify: Ca
 
 
 def _find_shared_disks(group: HostGroup, folder: Path) -> list[int]:
-    """Create a probe file on each host, and return for each host the first one whose file it sees."""
+    """Create a probe file on each host. For each host, return the lowest index of a host whose file it can see."""
     with contextlib.ExitStack() as stack:
         probe_name = ""
         with contextlib.suppress(OSError):  # an unwritable folder is reported separately

@@ -9,7 +9,7 @@ import transformers
 
 from support.exports import finetune
 from support.pretrained import tiny_chat_model, tiny_encoder, tiny_tokenizer
-from trainingkit.cli.chat import _escape
+from trainingkit.cli.chat import _escape_text
 from trainingkit.cli.export import export
 from trainingkit.cli.next_step import command_after_training
 from trainingkit.core.runfolder import RunFolder
@@ -38,7 +38,7 @@ def reference(folder, questions, system=None):
         inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt")
         ids = model.generate(**inputs, do_sample=False, max_new_tokens=6)[0, inputs["input_ids"].shape[1] :]
         messages.append({"role": "assistant", "content": tokenizer.decode(ids, skip_special_tokens=True)})
-        answers.append(_escape(messages[-1]["content"]) + "\n")
+        answers.append(_escape_text(messages[-1]["content"]) + "\n")
     return answers
 
 
@@ -91,7 +91,7 @@ def test_the_stream_shows_whole_characters_and_no_stop_token():
 
 
 def test_terminal_controls_are_shown_as_text():
-    assert _escape("\x1b[2J\r\x9b\u202e[bold]\tمی\u200cشود\n") == "\\x1b[2J\\r\\x9b\\u202e[bold]\tمی\u200cشود\n"
+    assert _escape_text("\x1b[2J\r\x9b\u202e[bold]\tمی\u200cشود\n") == "\\x1b[2J\\r\\x9b\\u202e[bold]\tمی\u200cشود\n"
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from trainingkit.cluster.machine import OomKills, _own_cores, available_memory, cpu_quota, memory_kills, physical_cores
+from trainingkit.cluster.machine import OomKills, _srun_cores, available_memory, cpu_quota, memory_kills, physical_cores
 
 MIB = 1 << 20
 V2 = {"job/cpu.max": "250000 100000", "job/task/cpu.max": "max 100000", "job/memory.max": str(3 * MIB)}
@@ -43,7 +43,7 @@ def test_processes_killed_for_memory_are_those_of_the_own_group(tmp_path: Path, 
 
 def test_a_tasks_own_cores_are_not_shared_again() -> None:
     task = {"SLURM_PROCID": "0", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "8", "SLURM_JOB_NODELIST": "a"}
-    assert _own_cores(task) is None
-    assert _own_cores({**task, "SLURM_CPUS_PER_TASK": "1"}) == 1
-    assert _own_cores({**task, "SLURM_CPU_BIND": "quiet,mask_cpu:0x1,0x2"}) == physical_cores()
-    assert _own_cores({"SLURM_CPUS_PER_TASK": "1"}) is None
+    assert _srun_cores(task) is None
+    assert _srun_cores({**task, "SLURM_CPUS_PER_TASK": "1"}) == 1
+    assert _srun_cores({**task, "SLURM_CPU_BIND": "quiet,mask_cpu:0x1,0x2"}) == physical_cores()
+    assert _srun_cores({"SLURM_CPUS_PER_TASK": "1"}) is None

@@ -216,7 +216,7 @@ class AdviseOptions:
         )
 
     def stated_link(self) -> Link | None:
-        """Parse the given link, or return None if it must be measured. Raise `ConfigError` without a valid rate."""
+        """Parse `--link`, or return None if the link must be measured. Raise `ConfigError` for an invalid rate."""
         if self.link is None:
             return None
         from trainingkit.advise.link_rate import stated_link
@@ -283,12 +283,12 @@ def _option_error(option: str, found: object, expected: str, next_step: str) -> 
 
 
 def level_overrides(level: Level, sync: SyncSection) -> list[str]:
-    """Return the `--set` overrides that change the recipe's `sync` section to this level."""
+    """Return the `--set` overrides that select a compression level in the recipe's `sync` section."""
     changes: dict[str, object] = {"codec": level.setting}
     # Settings that are already on are repeated, because they may come from flags of the codec that is replaced.
     if level.normalise or sync.normalise:
         changes["normalise"] = level.normalise
-    if _adds_embeddings(level, sync):
+    if _compresses_embeddings(level, sync):
         changes["embeddings"] = True
     if sync.adaptive and not level.normalise:
         changes["adaptive"] = False
@@ -298,28 +298,28 @@ def level_overrides(level: Level, sync: SyncSection) -> list[str]:
 
 
 def list_settings_to_delete(level: Level, sync: SyncSection) -> list[str]:
-    """Return the settings that must be deleted from the recipe, which `--set` cannot do."""
+    """Return the settings that the user must delete from the recipe by hand, because `--set` cannot unset them."""
     return ["sync.warmup_steps"] if level.local_steps and sync.warmup_steps is not None else []
 
 
 def script_line(level: Level, sync: SyncSection) -> str:
-    """Format the `compress` call that selects this level in a script."""
+    """Format the `compress` call that selects a compression level in a training script."""
     normalise = ", normalise=True" if level.normalise and not level.local_steps else ""
     optimizer = ", optimizer=optimizer" if level.local_steps else ""
-    embeddings = ", embeddings=True" if _adds_embeddings(level, sync) else ""
+    embeddings = ", embeddings=True" if _compresses_embeddings(level, sync) else ""
     return f'In a script: trainingkit.compress(model, "{level.setting}"{normalise}{embeddings}{optimizer})'
 
 
 def train_options_line(level: Level, sync: SyncSection) -> str:
-    """Format the shell options for this level, and any recipe edits that are also needed."""
+    """Format the `train` options that select a compression level, and any recipe edits that are also needed."""
     options = " ".join(f"--set {shlex.quote(text)}" for text in level_overrides(level, sync))
     if obsolete := list_settings_to_delete(level, sync):
         return f"Take {' and '.join(obsolete)} out of the recipe; then, for trainingkit train: {options}"
     return f"For trainingkit train: {options}"
 
 
-def _adds_embeddings(level: Level, sync: SyncSection) -> bool:
-    """Return whether the forecast assumed compressed embeddings, which it does unless the recipe forbids them."""
+def _compresses_embeddings(level: Level, sync: SyncSection) -> bool:
+    """Return whether `level` also compresses embeddings. Any codec does, unless `sync.embeddings` is false."""
     from trainingkit.sync.auto.levels import PLAIN
 
     return level.codec != PLAIN and sync.embeddings is not False
@@ -329,7 +329,7 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     """Print the measurements, a table of compression levels, and the recommended changes to the recipe's `sync`."""
     from trainingkit.report.tables import Table
 
-    sys.stdout.write("\n".join(_situation_lines(advice, notes)) + "\n\n")
+    sys.stdout.write("\n".join(_measurement_lines(advice, notes)) + "\n\n")
     own = advice.situation.own
     unrated = own.index if own is not None and own.added else None
     rows = tuple(_row_cells(row, best=at == advice.best, unrated=at == unrated) for at, row in enumerate(advice.rows))
@@ -365,12 +365,12 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
 
 
 def _level_json(level: Level) -> dict[str, Any]:
-    """Describe a compression level with the JSON file's released key names."""
+    """Convert a compression level to a dict for `--json`. Key names are kept for backward compatibility."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
     return {"rung": level.codec, "normalise": level.normalise, **rounds, "extra_steps": level.extra_steps}
 
 
-def _situation_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
+def _measurement_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
     situation, window, link = advice.situation, advice.situation.window, advice.situation.link
     parameters = format_count(notes["parameters"])
     return [
@@ -383,7 +383,7 @@ def _situation_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
 
 
 def _format_link_rate(link: Link, notes: Mapping[str, Any]) -> str:
-    """Format the link rate. A rate given by the user is shown with its payload rate after headers."""
+    """Format the link rate. If the user gave the rate, also show how much is left after packet headers."""
     from trainingkit.advise.link_rate import STATED, wire_bps
     from trainingkit.netlab.spec import format_rate
 

@@ -60,7 +60,7 @@ def chat(
     compare
         Also show the base model's answers. Each model sees only its own earlier answers.
     base
-        The folder or Hub name of the model to compare with. For an adapter, it also replaces the base that it names.
+        The folder or Hub name of the model to compare with. An adapter is also loaded on top of this model.
     temperature
         The sampling temperature; 0 always takes the most likely token. Default: the model's generation config.
     max_new_tokens
@@ -116,19 +116,19 @@ def chat(
         try:
             answered = {}
             for label, each in models.items():
-                _write(f"[{label}]\n" if label else "")
-                answered[label] = _answer(each, histories[label], line, max_new_tokens, temperature)
+                _write_stdout(f"[{label}]\n" if label else "")
+                answered[label] = _stream_answer(each, histories[label], line, max_new_tokens, temperature)
             histories = answered
         except (KeyboardInterrupt, ModelError) as error:
             if not interactive:
                 raise
-            _write("\n")
+            _write_stdout("\n")
             _note(error.problem if isinstance(error, ModelError) else "The answer was interrupted, and is forgotten.")
     return 0
 
 
 def _is_run(path: Path, *, selects_snapshot: bool) -> bool:
-    """Tell a run from a model before anything slow is imported, and refuse a path that is neither."""
+    """Return True if `path` is a run folder and False if it is a model. Raise an error if it is neither."""
     from trainingkit.core import hub
 
     is_model = any((path / name).is_file() for name in ("config.json", "adapter_config.json"))
@@ -153,7 +153,7 @@ def _choose_device(device: str) -> torch.device:
 
 
 def _read_messages(interactive: bool) -> Iterator[str]:
-    """Yield the lines of standard input that are not empty, until it ends or one is /exit."""
+    """Yield the non-empty lines of standard input, until end of file or the line /exit."""
     if interactive:
         with contextlib.suppress(ImportError):
             __import__("readline")  # Gives `input` line editing and a history.
@@ -165,7 +165,7 @@ def _read_messages(interactive: bool) -> Iterator[str]:
         try:
             line = input(">>> " if interactive else "")
         except EOFError:
-            _write("\n" if interactive else "")
+            _write_stdout("\n" if interactive else "")
             return
         if line.strip() == "/exit":
             return
@@ -173,7 +173,7 @@ def _read_messages(interactive: bool) -> Iterator[str]:
             yield line
 
 
-def _answer(
+def _stream_answer(
     model: TextModel, history: list[Message], line: str, max_new_tokens: int, temperature: float | None
 ) -> list[Message]:
     """Stream the answer to `line`, and return the new history. Its oldest turns are dropped if the context is full."""
@@ -186,23 +186,23 @@ def _answer(
     while len(ids) > limit and len(messages) > first + 1:
         del messages[first : first + 2]
         ids = model.encode(messages)
-    _write("" if model.is_chat else messages[-1]["content"])
-    text, stopped = model.generate(ids, max_new_tokens=max_new_tokens, temperature=temperature, on_text=_write)
-    _write("\n")
+    _write_stdout("" if model.is_chat else messages[-1]["content"])
+    text, stopped = model.generate(ids, max_new_tokens=max_new_tokens, temperature=temperature, on_text=_write_stdout)
+    _write_stdout("\n")
     if model.is_chat and not stopped:
         is_full = model.context and len(ids) + max_new_tokens > model.context
         _note(f"The answer was cut off by {'the end of the context' if is_full else '--max-new-tokens'}.")
     return [*messages, {"role": "assistant", "content": text}]
 
 
-def _write(text: str) -> None:
-    sys.stdout.write(_escape(text))
+def _write_stdout(text: str) -> None:
+    sys.stdout.write(_escape_text(text))
     sys.stdout.flush()
 
 
 def _note(text: str) -> None:
-    sys.stderr.write(f"Note: {_escape(text)}\n")
+    sys.stderr.write(f"Note: {_escape_text(text)}\n")
 
 
-def _escape(text: str) -> str:
+def _escape_text(text: str) -> str:
     return _UNSAFE.sub(lambda match: ascii(match[0])[1:-1], text)

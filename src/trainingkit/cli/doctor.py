@@ -74,7 +74,7 @@ def doctor(
     if address is None and hosts == 1:
         diagnosis = diagnose_alone(host)
     else:
-        with _coordinate(hosts, listen or "", wait_s) if address is None else _join(address, wait_s) as group:
+        with _await_hosts(hosts, listen or "", wait_s) if address is None else _join_hosts(address, wait_s) as group:
             diagnosis = diagnose_group(group, host, quick=quick, notify=print_text)
     print_diagnosis(diagnosis)
     if json is not None:
@@ -96,7 +96,7 @@ def _check_options(address: str | None, hosts: int, listen: str | None) -> None:
 
 
 @contextlib.contextmanager
-def _coordinate(hosts: int, listen: str, wait_s: float) -> Iterator[HostGroup]:
+def _await_hosts(hosts: int, listen: str, wait_s: float) -> Iterator[HostGroup]:
     from trainingkit.cluster.network import parse_address
     from trainingkit.launch.lobby import DOCTOR, Lobby
 
@@ -106,7 +106,7 @@ def _coordinate(hosts: int, listen: str, wait_s: float) -> Iterator[HostGroup]:
 
 
 @contextlib.contextmanager
-def _join(address: str, wait_s: float) -> Iterator[HostGroup]:
+def _join_hosts(address: str, wait_s: float) -> Iterator[HostGroup]:
     from trainingkit.cluster.network import parse_address
     from trainingkit.launch.lobby import DOCTOR, LobbyClient
 

@@ -75,28 +75,28 @@ def memory(
         )
     if json_ is not None:
         _write_json(fit, json_)
-    _print_fit(fit)
+    _print_prediction(fit)
     return 0 if fit.fits and fit.host_fits else 1
 
 
-def _print_phases(title: str, phases: Phases, process: int = 0) -> None:
+def _print_phases(title: str, phases: Phases, overhead_bytes: int = 0) -> None:
     from trainingkit.report.tables import Table
 
     sizes = {name: [each[name] for each in phases.values()] for parts in phases.values() for name in parts}
     rows = sorted(sizes.items(), key=lambda row: -max(row[1]))
-    if process:
-        rows.append(("process overhead", [process] * len(phases)))
-    rows.append(("total", [process + parts.total() for parts in phases.values()]))
+    if overhead_bytes:
+        rows.append(("process overhead", [overhead_bytes] * len(phases)))
+    rows.append(("total", [overhead_bytes + parts.total() for parts in phases.values()]))
     cells = tuple((name, *(format_bytes(size) if size else "" for size in row)) for name, row in rows)
     print_table(Table(title, ("", *phases), cells, ""))
 
 
-def _print_fit(fit: MemoryFit) -> None:
+def _print_prediction(fit: MemoryFit) -> None:
     prediction = fit.prediction
     _print_phases(f"Peak {'GPU ' if prediction.host else ''}memory per worker", prediction.phases, prediction.process)
     if prediction.host:
         _print_phases("Peak host memory per worker", prediction.host_phases)
-    lines = [f"Method: {prediction.how}.", _verdict(fit)]
+    lines = [f"Method: {prediction.how}.", _describe_fit(fit)]
     if prediction.host:
         free = f"{'' if fit.host_fits else 'but only '}{format_bytes(fit.host_limit)} is free"
         lines.append(f"Each worker also needs {format_bytes(prediction.host)} of host memory; {free}.")
@@ -105,7 +105,7 @@ def _print_fit(fit: MemoryFit) -> None:
     sys.stdout.write("\n".join(lines) + "\n")
 
 
-def _verdict(fit: MemoryFit) -> str:
+def _describe_fit(fit: MemoryFit) -> str:
     limit = f"{format_bytes(fit.limit)} ({fit.limited_by})"
     if fit.prediction.total <= fit.limit:
         return f"It fits into {limit}."

@@ -88,11 +88,11 @@ def netlab(
         for note in lab.notes:
             sys.stderr.write(f"Note: {note}\n")
         if command:
-            return _run(lab, command)
-        return _measure(lab)
+            return _run_on_all_hosts(lab, command)
+        return _measure_network(lab)
 
 
-def _run(lab: Lab, command: tuple[str, ...]) -> int:
+def _run_on_all_hosts(lab: Lab, command: tuple[str, ...]) -> int:
     def show(rank: int, stream: str, line: str) -> None:
         target = sys.stderr if stream == "stderr" else sys.stdout
         target.write(f"{lab.name(rank)} | {line}\n")
@@ -106,20 +106,20 @@ def _run(lab: Lab, command: tuple[str, ...]) -> int:
     return failed.code if failed.code > 0 else SIGNAL_BASE - failed.code
 
 
-def _measure(lab: Lab) -> int:
+def _measure_network(lab: Lab) -> int:
     from rich.console import Console
 
     from trainingkit.netlab import measure_rates
 
     matrix = measure_rates(lab)
     console = Console(highlight=False)
-    console.print(_table(lab, matrix, "Mbit/s of TCP payload", lambda pair: f"{pair.payload_bps / 1e6:.1f}"))
-    console.print(_table(lab, matrix, "Round trip, ms", lambda pair: f"{pair.round_trip_s * 1e3:.2f}"))
+    console.print(_pair_table(lab, matrix, "Mbit/s of TCP payload", lambda pair: f"{pair.payload_bps / 1e6:.1f}"))
+    console.print(_pair_table(lab, matrix, "Round trip, ms", lambda pair: f"{pair.round_trip_s * 1e3:.2f}"))
     console.print("One stream at a time. Headers use 4.4 % of a shaped link's rate.", markup=False)
     return DONE
 
 
-def _table(lab: Lab, matrix: RateMatrix, title: str, text: Callable[[PairRate], str]) -> Table:
+def _pair_table(lab: Lab, matrix: RateMatrix, title: str, format_cell: Callable[[PairRate], str]) -> Table:
     from rich.table import Table
 
     table = Table(title=title, title_justify="left")
@@ -127,5 +127,5 @@ def _table(lab: Lab, matrix: RateMatrix, title: str, text: Callable[[PairRate], 
     for host in lab.hosts:
         table.add_column(lab.name(host), justify="right")
     for host, row in zip(lab.hosts, matrix.pairs, strict=True):
-        table.add_row(lab.name(host), *("-" if pair is None else text(pair) for pair in row))
+        table.add_row(lab.name(host), *("-" if pair is None else format_cell(pair) for pair in row))
     return table

@@ -20,7 +20,7 @@ def resume_command(run: RunFolder) -> str:
 
 
 def command_after_training(run: RunFolder) -> str:
-    """Return the command that exports a finished run, or that evaluates it if its model is custom Python code.
+    """Return the command to suggest for a finished run: `export`, or `eval` if the model is custom Python code.
 
     For a model that generates text, a second line names the command that chats with it.
     """
@@ -41,7 +41,7 @@ def next_step(run: RunFolder, otherwise: str) -> str:
 
 
 def newest_step(run: RunFolder) -> int | None:
-    """Return the step of the latest snapshot whose file names and sizes are complete. Contents are not verified."""
+    """Return the step of the latest snapshot whose files all exist with the right sizes. Contents are not verified."""
     from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 
     folders = list_snapshot_folders(run.snapshots)

@@ -25,14 +25,14 @@ Flag = Annotated[bool, cyclopts.Parameter(negative="")]
 def convert_option(kind: Any, tokens: Sequence[cyclopts.Token]) -> Any:
     """Convert an option to `kind` with the recipe's rules, falling back to those of cyclopts. Raises ValueError."""
     if get_origin(kind) is Literal and len(tokens) == 1:
-        tokens = [tokens[0].evolve(value=str(_convert(kind, tokens[0].value)))]
+        tokens = [tokens[0].evolve(value=str(_convert_text(kind, tokens[0].value)))]
         return cyclopts.convert(kind, tokens)
     if kind is int and len(tokens) == 1:
-        return _convert(kind, tokens[0].value)  # cyclopts would replace the error message
-    return cyclopts.convert(kind, tokens, converter=_convert)
+        return _convert_text(kind, tokens[0].value)  # cyclopts would replace the error message
+    return cyclopts.convert(kind, tokens, converter=_convert_text)
 
 
-def _convert(kind: Any, text: str) -> Any:
+def _convert_text(kind: Any, text: str) -> Any:
     if kind in (int, float, Path) or get_origin(kind) is Literal:
         value = coerce(text, kind, name="")
         if value is not text or get_origin(kind) is Literal:

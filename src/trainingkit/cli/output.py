@@ -1,4 +1,4 @@
-"""Write what commands output: tables, `--json` files and error messages.
+"""Write the output of commands: tables, `--json` files and error messages.
 
 A command exits quietly when the reader of its output goes away, as in `trainingkit plan ... | head`. Under torchrun or
 srun, one rank per host prints the full message of an error, and the others one line.
@@ -93,12 +93,12 @@ def exit_on_closed_pipe() -> Iterator[None]:
 
 
 def prints_full_message(error: BaseException) -> bool:
-    """Return whether this rank prints the full message, which the first rank to fail on each host does.
+    """Return whether this rank should print `error` in full. Only the first rank to fail on each host does so.
 
     A rank that lost its peer can be the first, because the peer may have died silently. If the store is unreachable,
     every error is printed in full, except that `PeerLost` is printed only once per host of a multi-host job.
     """
-    place = _place()
+    place = _find_place_or_alone()
     if place.world_size == 1:
         return True
     from trainingkit.cluster.rendezvous import is_first_on_host
@@ -110,8 +110,8 @@ def prints_full_message(error: BaseException) -> bool:
 
 
 def full_message(error: TrainingKitError) -> str:
-    """Format an error. In a multi-host job, name this host, and after a lost peer also the other hosts."""
-    place, lines = _place(), [f"error: {error}"]
+    """Format an error. In a multi-host job, name this host. If a peer was lost, also name the other hosts."""
+    place, lines = _find_place_or_alone(), [f"error: {error}"]
     if place.world_size > 1 and _spans_hosts(place):
         from trainingkit.cluster.rendezvous import host_names
 
@@ -133,12 +133,12 @@ def one_line(error: BaseException) -> str:
         where = f" in {frames[-1].filename}, line {frames[-1].lineno}" if frames else ""
         parts = [f"{type(error).__name__}: {error}{where}"]
     text = " ".join("; ".join(parts).split())
-    return f"rank {_place().rank} failed after another rank (see its message): {text}\n"
+    return f"rank {_find_place_or_alone().rank} failed after another rank (see its message): {text}\n"
 
 
 def show_reading(line: str) -> None:
-    """Print, on rank 0, how an inexact value was interpreted."""
-    if _place().rank == 0:
+    """Print a "Read as" notice on rank 0, which tells the user how a loosely written value was parsed."""
+    if _find_place_or_alone().rank == 0:
         sys.stderr.write(f"Read as: {line}\n")
 
 
@@ -148,7 +148,7 @@ def _spans_hosts(place: Place) -> bool:
     return place.master_addr not in LOCAL_ADDRESSES
 
 
-def _place() -> Place:
+def _find_place_or_alone() -> Place:
     try:
         return find_place()
     except ClusterError:

@@ -256,8 +256,8 @@ def plan_score(
     The file has the columns of benchmarks/data/published_runs.csv. For an empty cell, all plausible values are tried.
     The software options apply to rows that leave the column of the same name empty.
 
-    `coverage` is the fraction of runs whose step time lies within the error bar. A run's own source is never used for
-    its bar.
+    `coverage` is the fraction of runs whose step time lies within the error bar. Each error bar is computed only from
+    runs of other sources.
 
     Examples:
       trainingkit plan score published_runs.csv

@@ -131,7 +131,7 @@ def print_answer(answer: Answer, target_tokens: float | None, *, explain: bool, 
 
 
 def _print_fewer_hosts(answer: Answer) -> None:
-    """Point out an alternative that is faster because it uses fewer hosts."""
+    """Print a note if an alternative plan with fewer hosts would be faster."""
     speedups = {
         each.name: each.plan.tokens_per_s / answer.best.tokens_per_s
         for each in answer.alternatives()
@@ -143,7 +143,7 @@ def _print_fewer_hosts(answer: Answer) -> None:
 
 
 def _print_train_options(answer: Answer) -> None:
-    """Print the options of the plans that were predicted for `trainingkit train`."""
+    """Print the command-line options for each plan whose prediction assumes `trainingkit train`."""
     named = [("plan 1", answer.best), *((each.name, each.plan) for each in answer.alternatives())]
     lines = [f"  {name}: {train_options(plan)}\n" for name, plan in named if plan and plan.job.trainer]
     if lines:

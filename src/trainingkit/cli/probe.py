@@ -46,14 +46,14 @@ def probe(
     """
     place = find_place()
     if workers is not None and place.alone:
-        return _print_and_save(_launch(workers, seconds), output, json)
+        return _report_inventory(_run_probe_workers(workers, seconds), output, json)
     from trainingkit.cluster.probe.inventory import probe as measure
 
     table = measure(place, budget_s=seconds).table()
-    return _print_and_save(table, output, json) if place.rank == 0 else 0
+    return _report_inventory(table, output, json) if place.rank == 0 else 0
 
 
-def _launch(workers: int, seconds: float) -> dict[str, Any]:
+def _run_probe_workers(workers: int, seconds: float) -> dict[str, Any]:
     import tempfile
 
     from trainingkit.cluster.machine import threads_per_worker
@@ -75,7 +75,7 @@ def _launch(workers: int, seconds: float) -> dict[str, Any]:
         return json_module.loads(file.read_text(encoding="utf-8"))
 
 
-def _print_and_save(table: dict[str, Any], output: Path, json: Path | None) -> int:
+def _report_inventory(table: dict[str, Any], output: Path, json: Path | None) -> int:
     print_inventory(table)
     try:
         write_atomic(output, toml.dump(table))

@@ -43,7 +43,7 @@ def recipe_overrides(
     tune: bool = True,
     settings: Sequence[str] | None = None,
 ) -> list[str]:
-    """Translate the options into overrides of the named recipe. Later ones take precedence, so `settings` always do."""
+    """Translate command-line options into recipe overrides. `settings` come last, so they take precedence."""
     from trainingkit.config.recipe import source_overrides
     from trainingkit.core.units import parse_seconds
 
@@ -60,7 +60,7 @@ def recipe_overrides(
 
 
 def path_overrides(paths: Mapping[str, str | Sequence[str] | None]) -> list[str]:
-    """Return overrides for the paths that are not None. `./name` becomes absolute, so that it is not a Hub name."""
+    """Return overrides for the paths that are not None. `./name` is made absolute, unlike a Hub name."""
     from trainingkit.config.local_settings import as_overrides
 
     settings = {}

@@ -70,16 +70,16 @@ def recover(
     folder = run_folder(run)
     spans = [parse_skip_span(text, to_step) for text in skip_batches or ()]
     if collect:
-        _collect(folder, collect, alone=to_step is None and not inspect)
+        _collect_shards(folder, collect, alone=to_step is None and not inspect)
     elif to_step is None or inspect:
-        _inspect(folder, to_step, spans)
+        _inspect_run(folder, to_step, spans)
     else:
         with folder.locked():
             _roll_back_and_skip(folder, to_step, spans)
     return 0
 
 
-def _collect(folder: RunFolder, copies: list[Path], *, alone: bool) -> None:
+def _collect_shards(folder: RunFolder, copies: list[Path], *, alone: bool) -> None:
     from trainingkit.recovery.locate import collect_shards
 
     if not alone:
@@ -94,7 +94,7 @@ def _collect(folder: RunFolder, copies: list[Path], *, alone: bool) -> None:
             sys.stdout.write(f"Snapshot of step {result.step}: added {format_bytes(result.added_bytes)}, {status}.\n")
 
 
-def _inspect(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
+def _inspect_run(folder: RunFolder, step: int | None, spans: list[Span]) -> None:
     from trainingkit.recovery.journal import survey
     from trainingkit.trainer.state.skipped_batches import read_skips
 
@@ -244,7 +244,7 @@ def total_steps(run: RunFolder) -> int | None:
 
 
 def past_end_notice(requested: Span, stored: Span, length: int | None) -> str | None:
-    """Return a notice if a skipped range extends past the end of the run. `Skips` explains its two numberings."""
+    """Return a notice if skipped batches lie past the end of the run. See `Skips` for `requested` and `stored`."""
     if length is None or stored[1] <= length:
         return None
     first, last = requested
@@ -344,16 +344,16 @@ def print_rollback(rollback: Rollback, run: RunFolder, skips: Skips) -> None:
     sys.stdout.write("\n".join(lines) + "\n")
 
 
-def _describe_resume(step: int, snapshot: int, replayed: int, resumes: str) -> str:
+def _describe_resume(step: int, snapshot: int, replayed: int, verb_phrase: str) -> str:
     journal = f" and {replayed} step{'s' if replayed > 1 else ''} of the journal" if replayed else ""
-    return f"The run {resumes} from step {step}: the snapshot of step {snapshot}{journal}."
+    return f"The run {verb_phrase} from step {step}: the snapshot of step {snapshot}{journal}."
 
 
-def _describe_skips(skips: Skips, length: int | None, verb: str, tense: str) -> list[str]:
+def _describe_skips(skips: Skips, run_steps: int | None, verb: str, tense: str) -> list[str]:
     lines: list[str] = []
     for requested, stored in zip(skips.requested, skips.stored, strict=True):
         lines.append(f"It {verb} the batches of steps {requested[0]} to {requested[1]}.")
-        if notice := past_end_notice(requested, stored, length):
+        if notice := past_end_notice(requested, stored, run_steps):
             lines.append(notice)
     if skips.dropped:
         lines.append(

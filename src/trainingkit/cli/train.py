@@ -99,7 +99,7 @@ def train(
         Choose kernels, thread counts and torch.compile by timing them once per machine (see `trainingkit tune`).
         --no-tune uses fixed defaults.
     """
-    multi_host = _host_options(hosts, listen)
+    multi_host = _parse_host_options(hosts, listen)
     count = multi_host.count if multi_host else 1
     from trainingkit.launch.start import load_for_host, start_or_resume, start_run
 
@@ -117,13 +117,13 @@ def train(
         settings=set_,
     )
     if resume and not dry_run:
-        return _run(partial(start_or_resume, recipe, overrides, multi_host))
+        return _run_launcher(partial(start_or_resume, recipe, overrides, multi_host))
     loaded = load_for_host(recipe, overrides, multi_host)
     if dry_run:
         from trainingkit.cli.train_output import print_dry_run
 
         return print_dry_run(loaded, hosts=count, resuming=resume)
-    return _run(partial(start_run, loaded, multi_host))
+    return _run_launcher(partial(start_run, loaded, multi_host))
 
 
 def join(
@@ -177,7 +177,7 @@ def join(
 
     paths = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
     overrides = [*paths, *workers_overrides(workers), *(set_ or [])]
-    return _run(partial(join_run, parsed, overrides, folder=folder, allow_code=allow_code))
+    return _run_launcher(partial(join_run, parsed, overrides, folder=folder, allow_code=allow_code))
 
 
 def resume(
@@ -215,13 +215,13 @@ def resume(
         Change a setting, as section.key=value; the report lists the change. May be repeated. Settings that the snapshot
         or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
     """
-    folder, multi_host = run_folder(run), _host_options(hosts, listen)
+    folder, multi_host = run_folder(run), _parse_host_options(hosts, listen)
     from trainingkit.launch.start import resume_run
 
-    return _run(partial(resume_run, folder, [*workers_overrides(workers), *(set_ or [])], multi_host))
+    return _run_launcher(partial(resume_run, folder, [*workers_overrides(workers), *(set_ or [])], multi_host))
 
 
-def _run(launcher: Callable[[Conclude], int]) -> int:
+def _run_launcher(launcher: Callable[[Conclude], int]) -> int:
     """Call `launcher` with the callback that prints how the run has ended, and return the exit code."""
     from trainingkit.cli.train_output import conclude, conclude_interrupted
     from trainingkit.launch.supervisor import RunInterrupted
@@ -232,7 +232,7 @@ def _run(launcher: Callable[[Conclude], int]) -> int:
         return conclude_interrupted(interrupt)
 
 
-def _host_options(given: int | str, listen: str | None) -> HostOptions | None:
+def _parse_host_options(given: int | str, listen: str | None) -> HostOptions | None:
     """Validate `--hosts N` or `--hosts MIN:MAX`, and `--listen`. Return None for a run on one host."""
     from trainingkit.cluster.network import parse_address
     from trainingkit.launch.host_record import HostOptions
@@ -264,7 +264,7 @@ def _host_options(given: int | str, listen: str | None) -> HostOptions | None:
 
 
 def _prepare_multi_host(option: str) -> None:
-    """Refuse to launch from inside another launcher's job, and quiet PyTorch. Call this before importing it."""
+    """Raise an error inside another launcher's job, and silence PyTorch's warnings. Call before importing torch."""
     place = find_place()
     if place.world_size > 1:
         raise ConfigError(
@@ -277,5 +277,5 @@ def _prepare_multi_host(option: str) -> None:
 
 
 def _quiet_native_warnings() -> None:
-    """Hide the store's warnings: one per connection without reverse DNS, and a C++ stack trace if its host dies."""
+    """Hide TCPStore's warnings about failed reverse DNS lookups, and its C++ stack trace when the server dies."""
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")

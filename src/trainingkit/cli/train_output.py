@@ -63,7 +63,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
 
 
 def conclude_interrupted(interrupt: RunInterrupted) -> int:
-    """Print how to continue a run that Ctrl-C has ended without saving, and return the exit code."""
+    """Print how to continue after Ctrl-C has aborted a run without a final snapshot, and return the exit code."""
     step = newest_step(interrupt.run)
     newest = "" if step is None else f"    (the newest snapshot is of step {step})"
     advice = next_step(interrupt.run, interrupt.advice)
@@ -91,7 +91,7 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
 
 
 def traffic_lines(run: RunFolder) -> Iterator[str]:
-    """Yield the bytes that this disk's first rank saved against fp32 gradients, if it saved any."""
+    """Yield a line on how much traffic compression saved compared with fp32, for the run folder's lowest rank."""
     from trainingkit.report.rundata import read_run
 
     data = read_run(run)
@@ -164,20 +164,20 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
 
 
 def _check_sample_fits(run: RunFolder) -> None:
-    """Refuse a model that would get this process killed, which no exception handler could prevent."""
+    """Raise `ModelError` if generating a text sample would run out of memory. An OOM kill cannot be caught."""
     from trainingkit.report.rundata import read_run
 
     parameters = max((start.model.get("parameters", 0) for start in read_run(run).starts), default=0)
     needed, available = SAMPLE_BYTES_PER_PARAMETER * parameters, available_memory()
     if needed > available:
         raise ModelError(
-            f"It needs {format_bytes(needed)} of memory, and {format_bytes(available)} is free.",
+            f"Generating text needs {format_bytes(needed)} of memory, and {format_bytes(available)} is free.",
             next_step="Export the model, and generate with transformers.",
         )
 
 
 def _disk_full_hint(run: RunFolder) -> list[str]:
-    """Report a full disk, which explains why a rank could not write its outcome."""
+    """Return a hint if the disk is full, which explains why a rank could not write its outcome file."""
     from trainingkit.recovery.diskspace import free_bytes
 
     try:

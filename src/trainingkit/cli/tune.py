@@ -1,4 +1,4 @@
-"""`trainingkit tune`: autotune a recipe ahead of training, and print the winners."""
+"""`trainingkit tune`: autotune a recipe ahead of training, and print the fastest settings."""
 
 from __future__ import annotations
 
@@ -62,14 +62,14 @@ def tune(
     from trainingkit.report.tables import tuning_table
 
     loaded = load_for_devices(recipe, recipe_overrides(recipe, model=model, data=data, workers=workers, settings=set_))
-    _check(loaded)
+    _check_tunable(loaded)
     with tempfile.TemporaryDirectory(prefix="trainingkit-tune-") as folder:
         run = RunFolder(Path(folder) / "run")
-        _measure(loaded, run, again=again)
+        _run_tuning_workers(loaded, run, again=again)
         rows = decisions.read(run.decisions)
         if any(isinstance(row["value"], dict) and row["value"]["first_s"] > SLOW_COMPILE_S for row in rows):
             sys.stdout.write("Running again to measure the compile time with a warm cache ...\n")
-            _measure(loaded, RunFolder(Path(folder) / "second"), again=False)
+            _run_tuning_workers(loaded, RunFolder(Path(folder) / "second"), again=False)
     table = tuning_table(rows)
     if table is None:
         sys.stdout.write("There is nothing to tune for this recipe on this machine.\n")
@@ -85,7 +85,7 @@ def tune(
     return 0
 
 
-def _check(recipe: Recipe) -> None:
+def _check_tunable(recipe: Recipe) -> None:
     """Raise ConfigError if this recipe or launcher does not support tuning in advance."""
     if not find_place().alone:
         raise ConfigError(
@@ -105,7 +105,7 @@ def _check(recipe: Recipe) -> None:
         )
 
 
-def _measure(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
+def _run_tuning_workers(recipe: Recipe, run: RunFolder, *, again: bool) -> None:
     """Run the tuning workers. Raises ClusterError if one fails."""
     from trainingkit.advise.run import failure_line
     from trainingkit.cluster.machine import threads_per_worker

@@ -96,7 +96,7 @@ def verify(
             notify=print_text,
             progress=progress,
         ).run()
-    print_text("\n".join(["", *_table(result), *_verdict(result)]))
+    print_text("\n".join(["", *_step_table_lines(result), *_verdict_lines(result)]))
     if json is not None:
         write_json_file(json, TypeAdapter(Result).dump_json(result, indent=1) + b"\n")  # NaN and Inf become null
     return EXIT_CODES[result.status]
@@ -121,7 +121,7 @@ def _check_options(steps: int, json: Path | None) -> None:
         )
 
 
-def _table(result: Result) -> Iterator[str]:
+def _step_table_lines(result: Result) -> Iterator[str]:
     if not result.steps:
         return
     configured = result.configured_losses
@@ -134,9 +134,9 @@ def _table(result: Result) -> Iterator[str]:
     yield ""
 
 
-def _verdict(result: Result) -> Iterator[str]:
+def _verdict_lines(result: Result) -> Iterator[str]:
     if result.status == "differs":
-        yield from _differences(result)
+        yield from _difference_lines(result)
     elif result.status == "match":
         count, total = len(result.compared), len(result.compared) + len(result.not_compared)
         yield f"MATCH: The exact run agrees with one plain process in {count} of {total} trainable parameters."
@@ -148,7 +148,7 @@ def _verdict(result: Result) -> Iterator[str]:
         yield f"{result.status.upper()}: {result.message}"
 
 
-def _differences(result: Result) -> Iterator[str]:
+def _difference_lines(result: Result) -> Iterator[str]:
     first, *rest = result.differences
     if first.quantity == "replicas":
         yield f"DIFFERS: After step {first.step}, the ranks hold different values of {first.parameter}."

@@ -22,7 +22,7 @@ NEVER_TRIM = -1
 
 
 def keep_freed_memory() -> bool:
-    """Allocate blocks of up to 32 MB from the heap, and never trim the heap; see mallopt(3).
+    """Make glibc allocate blocks of up to 32 MB from the heap and never shrink the heap; see mallopt(3).
 
     Resident memory then stays at its peak. This affects the whole process, including a script that calls `attach`.
 

@@ -42,7 +42,7 @@ class Channel:
         for option, value in _KEEPALIVE.items():
             if hasattr(socket, option):
                 connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
-        self._reader = threading.Thread(target=self._read, args=(inbox,), name="trainingkit-channel", daemon=True)
+        self._reader = threading.Thread(target=self._read_loop, args=(inbox,), name="trainingkit-channel", daemon=True)
         self._reader.start()
 
     def send(self, kind: str, body: Any = None) -> None:
@@ -57,7 +57,7 @@ class Channel:
         self._reader.join()
         self._connection.close()
 
-    def _read(self, inbox: queue.Queue[Message]) -> None:
+    def _read_loop(self, inbox: queue.Queue[Message]) -> None:
         with (
             contextlib.suppress(OSError, ValueError, TypeError, RecursionError),
             self._connection.makefile("rb") as file,
@@ -69,7 +69,7 @@ class Channel:
 
 
 def encode(kind: str, body: Any) -> bytes:
-    """Return a message as it is sent."""
+    """Serialize a message to one line of JSON."""
     return json.dumps([kind, body]).encode() + b"\n"
 
 

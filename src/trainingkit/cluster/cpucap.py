@@ -37,7 +37,7 @@ class CpuCap:
         self._original = original
 
     def command(self, argv: Sequence[str]) -> list[str]:
-        """Return a command that runs `argv` under this limit, which it shares with the other processes."""
+        """Return a command that runs `argv` in this cgroup, sharing its CPU limit with the other processes."""
         return ["sh", "-c", 'echo 0 > "$0" && exec "$@"', str(self._folder / "cgroup.procs"), *argv]
 
     def change(self, share: float) -> None:

@@ -55,5 +55,5 @@ class cpu_default_device:
 
 
 def script_default_device() -> contextlib.AbstractContextManager[object]:
-    """Restore the script's default device while its code is called from inside `cpu_default_device`."""
+    """Return a context that restores the user's default device, to call user code inside `cpu_default_device`."""
     return getattr(_SCRIPT, "device", None) or _UNCHANGED

@@ -32,7 +32,7 @@ class Disks:
 
     @property
     def leader(self) -> int:
-        """The leader of this rank's disk."""
+        """The lowest rank that shares this rank's disk."""
         return self.leader_of[self.rank]
 
     @property
@@ -42,7 +42,7 @@ class Disks:
 
     @property
     def leaders(self) -> tuple[int, ...]:
-        """The leaders of all disks, in ascending order."""
+        """The lowest rank on each disk, in ascending order."""
         return tuple(sorted(set(self.leader_of)))
 
     @property

@@ -17,16 +17,16 @@ IMPORT_THRESHOLD = 2_000_000
 
 
 def defer_full_collections() -> None:
-    """Skip full collections during start-up, and all collections until `freeze_imports`.
+    """Disable full garbage collections during start-up, and all others until `freeze_imports` is called.
 
-    They take a quarter of the time to import torch and transformers.
+    Garbage collection accounts for a quarter of the import time of torch and transformers.
     """
     if _replace_threshold(2, DEFAULT_THRESHOLD, DEFERRED_THRESHOLD):
         _replace_threshold(0, DEFAULT_YOUNG_THRESHOLD, IMPORT_THRESHOLD)
 
 
 def freeze_imports() -> None:
-    """After `defer_full_collections`, exclude the imported objects from collections, and collect new ones again."""
+    """Exclude imported objects from garbage collection, and re-enable it. Call after `defer_full_collections`."""
     if _replace_threshold(0, IMPORT_THRESHOLD, DEFAULT_YOUNG_THRESHOLD):
         gc.freeze()
 

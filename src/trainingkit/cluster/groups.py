@@ -53,23 +53,23 @@ class GroupSockets:
         if not self.enabled:
             yield
             return
-        self._before = _open_sockets()
+        self._before = _list_open_sockets()
         try:
             yield
         finally:
             with self._lock:
-                self._recorded |= _open_sockets() - self._before
+                self._recorded |= _list_open_sockets() - self._before
                 self._before = None
             if self._is_cut:
                 self.cut()
 
     def cut(self) -> None:
-        """Shut down all recorded connections, and those recorded until `reset`. Safe on any thread."""
+        """Shut down all recorded connections, and any new ones until `reset` is called. This is thread-safe."""
         with self._lock:
             self._is_cut = True
-            opening = _open_sockets() - self._before if self._before is not None else set[_Socket]()
+            opening = _list_open_sockets() - self._before if self._before is not None else set[_Socket]()
             for descriptor, inode in self._recorded | opening:
-                _shut_down(descriptor, inode)
+                _shut_down_socket(descriptor, inode)
             self._recorded.clear()
 
     def reset(self, *, enabled: bool = True) -> None:
@@ -85,17 +85,17 @@ GROUP_SOCKETS = GroupSockets()
 
 def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backend: str) -> dist.ProcessGroup:
     """Initialize the default process group, for scripts that have not done so."""
-    return _create(partial(connect_default_group, store, rank, ranks, backend=backend), timeout_s)
+    return _create_tracked_group(partial(connect_default_group, store, rank, ranks, backend=backend), timeout_s)
 
 
 def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
     """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this."""
-    return _create(partial(connect_group, ranks, backend=backend), timeout_s)
+    return _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s)
 
 
 @contextlib.contextmanager
 def connecting_within(seconds: float) -> Iterator[None]:
-    """Limit how long groups take to connect. Nothing else ends Gloo's wait for a peer that died before connecting."""
+    """Set a connection timeout for new process groups. Otherwise Gloo keeps waiting for a peer that has died."""
     _CONNECT_S.append(seconds)
     try:
         yield
@@ -138,7 +138,7 @@ def close_groups() -> None:
             dist.destroy_process_group(_TRACKED.pop())
 
 
-def _create(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist.ProcessGroup:
+def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist.ProcessGroup:
     with GROUP_SOCKETS.recording():
         group = connect(timeout_s=min([timeout_s, *_CONNECT_S]))
     _TRACKED.append(group)
@@ -147,7 +147,7 @@ def _create(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist
     return group
 
 
-def _open_sockets() -> set[_Socket]:
+def _list_open_sockets() -> set[_Socket]:
     sockets = set()
     for path in Path("/dev/fd").iterdir():
         with contextlib.suppress(OSError):
@@ -157,7 +157,7 @@ def _open_sockets() -> set[_Socket]:
     return sockets
 
 
-def _shut_down(descriptor: int, inode: int) -> None:
+def _shut_down_socket(descriptor: int, inode: int) -> None:
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         copy = os.dup(descriptor)
         stack.callback(os.close, copy)

@@ -46,7 +46,7 @@ class Islands:
 
     @staticmethod
     def flat(ranks: int) -> Islands:
-        """Return a single island that contains all ranks."""
+        """Return the partition that puts all ranks into one island."""
         return Islands((tuple(range(ranks)),))
 
     @property
@@ -77,7 +77,7 @@ class Islands:
 
 @dataclass(frozen=True)
 class DetectedIslands:
-    """Detected islands and the evidence for them.
+    """The detected groups of ranks with fast links between them (islands), and the evidence for them.
 
     Args:
         reason: One sentence that explains the result to the user.

@@ -96,7 +96,7 @@ def threads_per_worker(local_world_size: int, *, wanted: int | None = None) -> i
     """Return `wanted` if it is positive, otherwise one worker's share of this host's cores."""
     if wanted:
         return wanted
-    return _own_cores(os.environ) or max(1, physical_cores() // max(1, local_world_size))
+    return _srun_cores(os.environ) or max(1, physical_cores() // max(1, local_world_size))
 
 
 def available_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
@@ -170,7 +170,7 @@ def _cpuinfo(*keys: str) -> str | None:
     return next((line.partition(":")[2].strip() for line in lines if line.startswith(keys)), None)
 
 
-def _own_cores(env: Mapping[str, str]) -> int | None:
+def _srun_cores(env: Mapping[str, str]) -> int | None:
     """Count the cores that srun reserved for this task. Return None if they are shared or srun is not used."""
     if find_place(env).launcher != "srun":
         return None
@@ -190,9 +190,9 @@ def _oom_kill_count(counters: Path) -> int | None:
     return next((int(row.split()[1]) for row in _read_text(counters).splitlines() if row.startswith("oom_kill ")), None)
 
 
-def _cgroup_folders(controller: str, root: Path, own: Path) -> Iterator[Path]:
-    """List this process's cgroup folders, from its own up to the root. In a container the two may coincide."""
-    for line in _read_text(own).splitlines():
+def _cgroup_folders(controller: str, root: Path, membership_file: Path) -> Iterator[Path]:
+    """Yield the folder of this process's cgroup and of each ancestor. In a container there may be only one."""
+    for line in _read_text(membership_file).splitlines():
         _, names, path = line.split(":", 2)
         if names and controller not in names.split(","):
             continue

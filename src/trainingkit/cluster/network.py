@@ -137,7 +137,7 @@ async def connect_stream(address: Address, *, max_line_bytes: int) -> tuple[asyn
 
 
 def serve_store(ip: str, port: int = 0) -> TCPStore:
-    """Start a store that listens on `ip` only, for as long as the returned object lives. It fails like `listen`.
+    """Start a store that listens on `ip` only, for as long as the returned object lives. Raises like `listen`.
 
     The store is multi-tenant: if PyTorch starts a store on the same port in this process, it reuses this server.
     """

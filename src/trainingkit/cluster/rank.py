@@ -44,7 +44,7 @@ class Place:
     Args:
         launcher: "none", "trainingkit", "torchrun", "srun", "mpirun", or "script" if the script created the group.
         attempt: How often the launcher has restarted this host's workers. Hosts may disagree on this, so
-            `cluster.rendezvous` identifies rounds instead.
+            `cluster.rendezvous` tells restarts apart by a unique name for each rendezvous.
         max_restarts: The launcher's limit on restarts.
         agent_store: Whether the launcher serves the store, which then outlives the workers.
         hosts_known: Whether the launcher set the local rank and size. Otherwise the rendezvous determines them.
@@ -75,7 +75,7 @@ ALONE = Place(0, 1, 0, 1, "none")
 
 @dataclass(frozen=True)
 class HostSlot:
-    """One host's part in a run started with `--hosts`.
+    """One host's ranks and address in a run started with `--hosts`.
 
     Args:
         first_rank: The global rank of the host's first worker.
@@ -90,7 +90,7 @@ class HostSlot:
 
 
 def apply_host_slot() -> None:
-    """Replace the host-local rank variables that the elastic agent set with those of the multi-host run, if any."""
+    """In a multi-host run, replace the elastic agent's per-host rank variables with the global values."""
     if HOST_SLOT in os.environ:
         slot = HostSlot(**json.loads(os.environ.pop(HOST_SLOT)))
         os.environ.update(
@@ -176,7 +176,7 @@ def _int_variable(env: Mapping[str, str], name: str, default: int | None = None)
 
 
 def _mpi_variables(env: Mapping[str, str]) -> dict[str, str] | None:
-    """Return torchrun's variables, or None unless an MPI launcher has started several ranks.
+    """Translate MPI's environment variables into torchrun's. Return None unless MPI has started several ranks.
 
     Raises:
         ClusterError: If MASTER_ADDR is needed but unset, or the world size is unknown.
@@ -232,7 +232,7 @@ def _require_world_size(env: Mapping[str, str]) -> None:
 
 
 def _slurm_variables(env: Mapping[str, str]) -> dict[str, str] | None:
-    """Return torchrun's variables, or None for a single task, a batch script or an salloc shell.
+    """Translate SLURM's variables into torchrun's. Return None for a single task, batch script or salloc shell.
 
     Each SLURM step is a separate job. SLURM_STEP_NUM_TASKS is preferred, because SLURM_NTASKS describes the whole
     allocation in an salloc shell.

@@ -74,7 +74,7 @@ class JoinedRanks:
         return self.store.get(key).decode()
 
     def share_across_restarts(self, key: str, value: str) -> str:
-        """Share rank 0's `value`, unless an earlier round of this job has stored one under `key`."""
+        """Share rank 0's `value`, or the value stored under `key` before the job restarted."""
         if self.rank == 0 and self.job_store is not None:
             if not self.job_store.check([key]):
                 self.job_store.set(key, value)
@@ -82,7 +82,7 @@ class JoinedRanks:
         return self.share(key, value)
 
     def leave(self) -> None:
-        """Leave the job, and close the groups if it was the last one in this process. Safe to call twice."""
+        """Leave the job. If this process is in no other job, close its process groups. Safe to call twice."""
         if self in _JOINED_JOBS:
             _JOINED_JOBS.remove(self)
             if not _JOINED_JOBS:
@@ -139,8 +139,8 @@ def join(place: Place, *, join_s: float, timeout_s: float) -> JoinedRanks | None
 
 
 def find_ranks(place: Place, *, join_s: float) -> Rendezvous | None:
-    """Wait for all ranks, or return None without a launcher. It fails like `join`."""
-    place = _as_initialized(place)
+    """Wait for all ranks, or return None if there is no launcher. Raises the same errors as `join`."""
+    place = _match_default_group(place)
     if place.alone:
         return None
     uses_script_store = dist.is_initialized() and not place.agent_store
@@ -182,7 +182,7 @@ def has_joined() -> bool:
 
 
 def is_first_on_host(place: Place, what: str) -> bool | None:
-    """Return whether this rank is its host's first to claim `what` in this attempt, or None without a store.
+    """Return whether this rank is the first on its host to claim the key `what`, or None if there is no store.
 
     This elects one rank per host to print an error that several have raised. Under torchrun the agent serves the store,
     so it outlives the ranks. Otherwise it is available from the rendezvous until rank 0 exits.
@@ -206,7 +206,7 @@ def leave() -> None:
         joined.leave()
 
 
-def _as_initialized(place: Place) -> Place:
+def _match_default_group(place: Place) -> Place:
     """Take rank and world size from the script's process group if they differ from the environment's."""
     if not dist.is_initialized():
         return place
@@ -304,7 +304,7 @@ def _missing_ranks_error(ranks: list[int], place: Place, join_s: float) -> Clust
 def join_round(
     store: Store, rank: int, world_size: int, *, deadline_s: float, missing: Callable[[list[int]], Exception]
 ) -> str:
-    """Wait for all ranks, and return a name that is unique to this round.
+    """Wait for all ranks, and return a name that is unique to this rendezvous round.
 
     Args:
         deadline_s: How long to wait.

@@ -136,7 +136,7 @@ class _Transfer:
 
     def announce(self, n_bytes: int) -> int:
         """Return the source's byte count on every rank."""
-        with self._explaining_failure():
+        with self._raising_peer_lost():
             message = torch.tensor([n_bytes], device=self._device)
             dist.broadcast(message, group=self._group, group_src=self._source)
             return int(message)
@@ -146,18 +146,18 @@ class _Transfer:
         assert not self.receives or sum(map(len, parts)) == n_bytes, "the tensors differ in size between ranks"
         remaining = parts[::-1]
         done, chunk_bytes = 0, MIN_CHUNK_BYTES
-        with self._explaining_failure(), transfer_progress(self._label, n_bytes) as show:
+        with self._raising_peer_lost(), transfer_progress(self._label, n_bytes) as show:
             while self._receivers and done < n_bytes:
                 started_s = time.monotonic()
                 size = min(chunk_bytes, n_bytes - done)
                 if self.sends or self.receives:
-                    self._move_chunk(_pop_bytes(remaining, size))
+                    self._transfer_chunk(_pop_bytes(remaining, size))
                 chunk_bytes = self._acknowledge(size, time.monotonic() - started_s)
                 done += size
                 after_chunk()
                 show(done)
 
-    def _move_chunk(self, pieces: list[torch.Tensor]) -> None:
+    def _transfer_chunk(self, pieces: list[torch.Tensor]) -> None:
         sizes = [len(piece) for piece in pieces]
         if self.sends:
             chunk = torch.cat([piece.to(self._device) for piece in pieces])
@@ -184,7 +184,7 @@ class _Transfer:
         return min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(proposal)))
 
     @contextlib.contextmanager
-    def _explaining_failure(self) -> Iterator[None]:
+    def _raising_peer_lost(self) -> Iterator[None]:
         try:
             yield
         except torch.OutOfMemoryError:

@@ -2,7 +2,7 @@
 
 `aliases.txt` is the one table of old and new paths. `AliasFinder` serves it to `import`, to `python -m`, and to
 `pickle`, which finds classes by path. A module that has moved is replaced by a stand-in that forwards attribute
-lookups. A module that still exists gets a `__getattr__` for the names that it lost.
+lookups. A module that still exists gets a `__getattr__` for the names that have moved out of it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class AliasFinder:
             self._moved_children.setdefault(parent, []).append(child)
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        """Return the spec of a module that has moved, or that has lost names or submodules."""
+        """Return the spec of a module that has moved, or from which names or submodules have moved."""
         if name in self._table:
             new = importlib.util.find_spec(self._table[name])
             assert new is not None and new.origin is not None, f"the alias {name} leads nowhere"
@@ -50,7 +50,7 @@ class AliasFinder:
         return spec
 
     def add_old_names(self, module: ModuleType, home: ModuleType) -> None:
-        """Make the old names and submodules of `module` available. Its other names are those of `home`."""
+        """Make the former attributes and submodules of `module` importable. `home` holds its current attributes."""
         self._add_getattr(module)
         if "__all__" in vars(module):
             vars(module)["__all__"] = [*module.__all__, *self._moved_names.get(module.__name__, ())]
@@ -96,7 +96,7 @@ class _ExtendingLoader(SourceFileLoader):
 
 
 class _StandInLoader(_ExtendingLoader):
-    """Fills the stand-in of a module that has moved. `name` and `path` are those of the new module."""
+    """Loads the proxy for a module that has moved. `name` and `path` are those of the new module."""
 
     def exec_module(self, module: ModuleType) -> None:
         self._finder.add_old_names(module, importlib.import_module(self.name))

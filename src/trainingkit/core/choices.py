@@ -1,4 +1,4 @@
-"""Parse choices and booleans leniently, in any case and common spelling, and suggest corrections for typos."""
+"""Parse choices and booleans case-insensitively and in common spellings, and suggest corrections for typos."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Paths as users type and read them, the cache folder, and atomic and durable file writes."""
+"""File utilities: expand and shorten paths, locate the cache folder, and write files atomically and durably."""
 
 from __future__ import annotations
 

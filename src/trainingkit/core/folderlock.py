@@ -27,8 +27,8 @@ def hold(path: Path, *, wait_s: float = 0.0, shared: bool = False, joins: bool =
 
     Args:
         wait_s: How long to wait for another job to exit.
-        shared: Allow this job's workers to join the lock.
-        joins: Join the lock that this job's launcher holds.
+        shared: Allow this job's workers to share the lock.
+        joins: Share the lock that this job's launcher holds.
 
     Raises:
         RunFolderError: If another job holds the lock, or the file cannot be opened.

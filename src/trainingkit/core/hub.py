@@ -149,7 +149,7 @@ class _Request:
         return folder if files and not lacks_weights and not self.missing_shards(folder) else None
 
     def is_complete(self, folder: Path) -> bool:
-        """Return whether a `cached` folder is known to have all files. Other programs cache single files."""
+        """Return whether a `cached` folder is known to be complete. Other programs may cache only some files."""
         from huggingface_hub import errors, get_cached_repo_tree
 
         try:
@@ -182,7 +182,7 @@ class _Request:
         return Path(folder)
 
     def remote_commit(self, timeout_s: float) -> str | None:
-        """Ask the Hub once, without retries. A thread enforces the deadline because DNS lookups ignore timeouts."""
+        """Fetch the commit hash from the Hub, without retries. A thread enforces the timeout, which DNS ignores."""
         from huggingface_hub import HfApi
 
         answer: Future[str | None] = Future()

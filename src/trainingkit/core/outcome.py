@@ -93,7 +93,7 @@ def write_failure(run: RunFolder, rank: int, step: int, error: BaseException) ->
 
 
 def write_provisional_failure(run: RunFolder, rank: int, error: BaseException) -> None:
-    """Write a failure from a background thread. The training thread's outcome prevails, whenever it is written."""
+    """Record a failure from a background thread. An outcome that the training thread writes takes precedence."""
     with contextlib.suppress(OSError), open(run.outcome(rank), "x", encoding="utf-8") as file:
         json.dump(dataclasses.asdict(failed(rank, 0, error)), file)
 

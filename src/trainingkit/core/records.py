@@ -29,7 +29,7 @@ class StartRecord:
     """The configuration and hardware of one rank, written at the start of each attempt.
 
     Args:
-        stages: For a pipeline, its partition and this rank's `place` in it.
+        stages: With pipeline parallelism, the split into stages and this rank's position (`place`).
     """
 
     attempt: int

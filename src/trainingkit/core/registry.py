@@ -44,7 +44,7 @@ class Registry(Generic[T]):
 
     def names(self) -> list[str]:
         """Return all registered names, sorted."""
-        self._scan()
+        self._import_entries()
         return sorted(self._entries)
 
     def get(self, name: str, *, field: str | None = None) -> T:
@@ -60,10 +60,10 @@ class Registry(Generic[T]):
 
     def find(self, name: str) -> str | None:
         """Return the registered spelling of `name`, or None if no entry matches."""
-        self._scan()
+        self._import_entries()
         return name if name in self._entries else match_choice(name, self._entries)
 
-    def _scan(self) -> None:
+    def _import_entries(self) -> None:
         if self._scanned:
             return
         folders = getattr(importlib.import_module(self.package), "__path__", [])  # a plain module has none

@@ -53,7 +53,7 @@ class RunFolder:
 
     @property
     def decisions(self) -> Path:
-        """Automatic choices with their reasons."""
+        """The log of settings that were chosen automatically, with the reasons."""
         return self.root / "decisions.jsonl"
 
     @property
@@ -63,7 +63,7 @@ class RunFolder:
 
     @property
     def choices(self) -> Path:
-        """The tuning results that affect rounding, which a resumed run reuses."""
+        """The file of autotuning results that affect numerics. A resumed run reuses them."""
         return self.root / "choices.json"
 
     @property
@@ -73,7 +73,7 @@ class RunFolder:
 
     @property
     def journal(self) -> Path:
-        """Folder of the journal."""
+        """The folder of the journal, which records the steps since the last snapshot."""
         return self.root / "journal"
 
     @property
@@ -88,12 +88,12 @@ class RunFolder:
 
     @property
     def hosts(self) -> Path:
-        """The record of this host's part in a run started with `--hosts`."""
+        """The file that records this host's position in a run started with `--hosts`."""
         return self.root / "hosts.json"
 
     @property
     def stop(self) -> Path:
-        """The file that asks for a stop."""
+        """The file that a user creates to make the run save and stop."""
         return self.root / "stop"
 
     @property
@@ -103,12 +103,12 @@ class RunFolder:
 
     @property
     def metrics_folder(self) -> Path:
-        """Folder of the records."""
+        """The folder of each rank's metrics file."""
         return self.root / "metrics"
 
     @property
     def outcomes_folder(self) -> Path:
-        """Folder of the outcomes."""
+        """The folder of the files that record how each rank ended."""
         return self.root / "outcomes"
 
     @property

@@ -55,7 +55,7 @@ def check(section: type[S], values: Mapping[str, Any], *, field: str = "", optio
     try:
         return section.model_validate(dict(values))
     except ValidationError as error:
-        raise _explain(section, error, field, options=options) from None
+        raise _to_config_error(section, error, field, options=options) from None
 
 
 def choose(registry: Registry[Any], values: Mapping[str, Any], *, field: str) -> Any:
@@ -73,7 +73,7 @@ def choose(registry: Registry[Any], values: Mapping[str, Any], *, field: str) ->
     return check(registry.get(kind, field=f"{field}.kind"), rest, field=field, options=True)
 
 
-def _explain(section: type[BaseModel], error: ValidationError, field: str, *, options: bool) -> ConfigError:
+def _to_config_error(section: type[BaseModel], error: ValidationError, field: str, *, options: bool) -> ConfigError:
     # A misspelled key also causes a "missing" error. Report the misspelling first.
     first = min(error.errors(), key=lambda details: details["type"] != "extra_forbidden")
     path = [str(part) for part in first["loc"]]
@@ -105,7 +105,7 @@ def _explain(section: type[BaseModel], error: ValidationError, field: str, *, op
             f"A setting is missing.{also}",
             field=dotted,
             found="nothing",
-            expected=_expectation(section, path),
+            expected=_describe_expected_value(section, path),
             next_step=f"Add it, for example with --set {dotted}=..." if options else f"Give it a value; {_DOCS_HINT}",
         )
     return ConfigError(
@@ -134,7 +134,7 @@ def _model_at(section: type[BaseModel], path: list[str]) -> type[BaseModel] | No
     return model
 
 
-def _expectation(section: type[BaseModel], path: list[str]) -> str:
+def _describe_expected_value(section: type[BaseModel], path: list[str]) -> str:
     owner = _model_at(section, path[:-1])
     info = owner.model_fields.get(path[-1]) if owner else None
     return info.description if info is not None and info.description else "a value"

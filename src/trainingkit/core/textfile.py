@@ -1,4 +1,4 @@
-"""Decode text files as people save them: UTF-8 with or without a BOM, UTF-16, UTF-32 and Windows-1252.
+"""Decode text files in common encodings: UTF-8 with or without a BOM, UTF-16, UTF-32 and Windows-1252.
 
 This module also detects git-lfs pointers, the placeholders that a clone without git-lfs has instead of large files.
 """
@@ -48,7 +48,7 @@ def detect_encoding(head: bytes) -> str | None:
             return name
     if b"\0" in head:
         return _utf16_without_bom(head)
-    if _decodes(head, "utf-8"):
+    if _is_decodable(head, "utf-8"):
         return "utf-8"
     return "cp1252" if _is_western(head) else None
 
@@ -104,7 +104,7 @@ def read_text(path: Path, *, field: str, max_bytes: int = 256 * 10**6) -> str:
     )
 
 
-def _decodes(head: bytes, encoding: str) -> bool:
+def _is_decodable(head: bytes, encoding: str) -> bool:
     try:
         codecs.getincrementaldecoder(encoding)().decode(head, final=False)
     except UnicodeDecodeError:
@@ -117,7 +117,7 @@ def _utf16_without_bom(head: bytes) -> str | None:
     even, odd = head[::2].count(0), head[1::2].count(0)
     half = len(head) // 2
     name = "utf-16-le" if odd > 0.7 * half and not even else "utf-16-be" if even > 0.7 * half and not odd else None
-    return name if name and _decodes(head, name) else None
+    return name if name and _is_decodable(head, name) else None
 
 
 def _is_western(head: bytes) -> bool:

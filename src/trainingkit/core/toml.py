@@ -197,7 +197,7 @@ def overlay(below: Mapping[str, Any], above: Mapping[str, Any]) -> Table:
 
 
 def _same_kind(old: Table, new: Table) -> bool:
-    """Return whether `new` keeps the `kind` of `old`, in any spelling."""
+    """Return whether the table `new` leaves the `kind` of `old` unchanged, ignoring differences in spelling."""
     before, after = old.get("kind"), new.get("kind", old.get("kind"))
     return before == after or match_choice(str(after), [str(before)]) is not None
 

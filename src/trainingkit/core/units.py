@@ -28,7 +28,7 @@ def report_reading(typed: str, meaning: object) -> None:
 
 @contextlib.contextmanager
 def listen_for_readings(listener: Callable[[str], None]) -> Iterator[None]:
-    """Send each distinct notice in this context to `listener`."""
+    """Within this context, send each distinct notice from `report_reading` to `listener`."""
     known: set[str] = set()
 
     def once(line: str) -> None:
@@ -75,7 +75,7 @@ def parse_number(text: str, *, decimal: str = ".") -> Decimal | None:
     if match is None:
         return None
     sign, mantissa, exponent = match.groups(default="")
-    whole, fraction = _split(mantissa, decimal)
+    whole, fraction = _split_at_decimal(mantissa, decimal)
     if whole and not whole.isdecimal():
         if _GROUPED.fullmatch(whole) is None:
             return None
@@ -93,7 +93,7 @@ def split_quantity(text: str) -> tuple[Decimal, str] | None:
     return None if match is None or number is None else (number, match[2].strip())
 
 
-def _split(mantissa: str, decimal: str) -> tuple[str, str]:
+def _split_at_decimal(mantissa: str, decimal: str) -> tuple[str, str]:
     """Split a number at its decimal separator."""
     last = max(mantissa.rfind(","), mantissa.rfind("."))
     if last < 0:
@@ -142,7 +142,7 @@ def format_bytes(n_bytes: float) -> str:
 
 def format_seconds(seconds: float) -> str:
     """Format a duration, such as '350 us', '7.5 s' or '2 h 05 min'."""
-    if _three_digits(seconds) < 60:
+    if _round_3_digits(seconds) < 60:
         return _format_scaled(seconds, (("s", 1.0), ("ms", 1e-3))) or f"{seconds * 1e6:.0f} us"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:
@@ -164,27 +164,27 @@ def format_count(count: float) -> str:
 def _format_scaled(value: float, units: tuple[tuple[str, float], ...]) -> str | None:
     """Format `value` in the largest unit in which it rounds to at least 1, so that 999_999 becomes '1 M'."""
     for unit, size in units:
-        shown = _three_digits(value / size)
+        shown = _round_3_digits(value / size)
         if abs(shown) >= 1:
             return f"{shown:.15g} {unit}"
     return None
 
 
-def _three_digits(value: float) -> float:
+def _round_3_digits(value: float) -> float:
     return float(f"{value:.3g}")
 
 
 def parse_count(text: str, *, field: str) -> float:
     """Parse a count such as '7B', '1.5 billion', '7,000,000,000' or '1e9 tokens'."""
     expected = "a number, for example '350M', '7B' or '7,000,000,000'"
-    value = _parse(_COUNTED.sub("", plain_text(text)), _count_unit, field, expected, "k, M, B (billion), T")
+    value = _parse_quantity(_COUNTED.sub("", plain_text(text)), _count_unit, field, expected, "k, M, B (billion), T")
     return _report_if_unusual(text, field, value, format_count)
 
 
 def parse_bytes(text: str, *, field: str) -> int:
     """Parse a size such as '2 MB', '512KiB', '64M' or '100' into bytes."""
     units = "B, kB, MB, GB, TB, KiB, MiB, GiB, TiB"
-    n_bytes = _parse(text, _byte_unit, field, "bytes, for example '2 MB'", units)
+    n_bytes = _parse_quantity(text, _byte_unit, field, "bytes, for example '2 MB'", units)
     return round(_report_if_unusual(text, field, n_bytes, format_bytes))
 
 
@@ -198,14 +198,14 @@ def parse_seconds(text: str, *, field: str) -> float:
     duration_s = _parse_compound_duration(plain_text(text).lower())
     if duration_s is None:
         duration_s = float(
-            _parse(text, _time_unit, field, "a time, for example '20ms' or '5min'", "us, ms, s, min, h, d")
+            _parse_quantity(text, _time_unit, field, "a time, for example '20ms' or '5min'", "us, ms, s, min, h, d")
         )
     return _report_if_unusual(text, field, duration_s, format_seconds)
 
 
 def parse_rate(text: str, *, field: str) -> float:
     """Parse a link rate such as '100mbit', '10Gbps', '25GbE' or '1.25 GB/s' into bits per second."""
-    rate_bps = _parse(
+    rate_bps = _parse_quantity(
         text,
         _rate_unit,
         field,
@@ -233,7 +233,7 @@ def parse_share(text: str, *, field: str) -> float:
     return float(quantity[0] / (denominator or 1) / (100 if quantity[1] else 1))
 
 
-def _parse(
+def _parse_quantity(
     text: str,
     unit_of: Callable[[str], Fraction | int | None],
     field: str,
@@ -253,10 +253,10 @@ def _parse(
     return int(value) if value.denominator == 1 else float(value)
 
 
-def _report_if_unusual(text: str, field: str, value: float, show: Callable[[float], str]) -> float:
+def _report_if_unusual(text: str, field: str, value: float, format_value: Callable[[float], str]) -> float:
     """Return the value, with a "Read as" notice if the option used an undocumented spelling."""
     if field.startswith("--") and not _DOCUMENTED.fullmatch(text.strip()):
-        report_reading(f"{field} {text!r}", show(value))
+        report_reading(f"{field} {text!r}", format_value(value))
     return value
 
 

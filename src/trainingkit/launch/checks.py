@@ -75,7 +75,7 @@ def has_snapshots(run: RunFolder) -> bool:
 
 
 def announce_checks() -> None:
-    """Print a notice once per host, because checking the data and downloading the model can be slow."""
+    """Print once per host that checks are starting, because checking data and downloading a model can be slow."""
     if find_place().local_rank == 0:
         print_line("Checking the data and the model, and downloading what is missing.")
 

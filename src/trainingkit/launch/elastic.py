@@ -1,4 +1,4 @@
-"""One launcher's part in a run whose workers continue without each other (`MIN:MAX`).
+"""The launcher's side of an elastic run (`MIN:MAX`), in which training continues when some workers die.
 
 The workers agree on the members themselves. The launcher only starts them, replaces dead ones within `run.restarts`,
 and tells joining hosts where they are.
@@ -33,7 +33,7 @@ POLL_S = 0.1
 
 @dataclass
 class WorkerResults:
-    """The outcomes and crashes of some workers, by the ranks with which they started."""
+    """The outcomes and crashes of a set of workers, keyed by each worker's initial rank."""
 
     outcomes: dict[int, Outcome] = field(default_factory=dict)
     crashed: dict[int, str] = field(default_factory=dict)
@@ -65,7 +65,7 @@ class ElasticJob:
     def run(self, pool: WorkerPool, should_kill: Callable[[], bool], on_change: Callable[[], None]) -> WorkerResults:
         """Start the workers, wait for them, and return how they ended.
 
-        Workers without which the run has continued are omitted.
+        The result omits workers that dropped out while the run continued.
 
         Args:
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.
@@ -108,7 +108,7 @@ class ElasticJob:
         return WorkerResults(crashed={rank: describe_exit(worker.process.poll())})
 
     def _continues_without(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> bool:
-        """Handle a worker's end, and return False if this host's other workers must stop too."""
+        """Handle a worker's exit, and return False if this host's other workers must stop too."""
         failure = next((each for each in result.outcomes.values() if each.status == "failed"), None)
         if pool.signal is not None or not (failure or result.crashed):
             return True
@@ -135,7 +135,7 @@ class ElasticJob:
 def accepting_joins(
     job: ElasticJob, address: Address, offer: Offer, owned_folder: RunFolder | None
 ) -> Iterator[Callable[[], None]]:
-    """Answer `trainingkit join` with the offer and the job's members. Yield the `on_change` of `ElasticJob.run`.
+    """Send the recipe and the members to hosts that run `join`. Yield the `on_change` callback for `job.run`.
 
     Args:
         owned_folder: Where to record this host's position, unless another host maintains the run folder.

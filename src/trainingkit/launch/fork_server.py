@@ -111,9 +111,9 @@ _servers: list[_Server] = []
 
 
 def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -> None:
-    """Import the large libraries once for this process and its workers, and start the fork server if it may need any.
+    """Import the large libraries once for this process and its workers, and start the fork server if it may be needed.
 
-    Call this before anything starts a thread or CUDA, which resolving a Hub name and counting GPUs do. A program that
+    Call this before any thread or CUDA starts, so before resolving a Hub name or counting GPUs. A program that
     calls the commands as functions is never forked, because its state is unknown.
 
     Args:
@@ -133,7 +133,7 @@ def preload_workers(recipe: Recipe | None = None, *, multi_host: bool = False) -
 def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
     """Prepare to fork the workers that later launches start as `python -m MODULE ARGUMENTS`.
 
-    Import what this process needs too beforehand, with `import_without_cuda`.
+    Modules that this process also needs should be imported first, with `import_without_cuda`.
 
     Args:
         module: The worker's module. A forked worker calls its `main(*ARGUMENTS)`.
@@ -151,7 +151,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
         return
     if pid == 0:
         ours.close()
-        _exit_after(lambda: contextvars.Context().run(_serve, theirs, module, preload))
+        _exit_after(lambda: contextvars.Context().run(_serve_fork_requests, theirs, module, preload))
     theirs.close()
     _servers.append(_Server(ForkedWorker(pid), ours, module))
     atexit.register(stop_fork_server)
@@ -161,7 +161,7 @@ def start_fork_server(module: str, *, preload: Sequence[str] = ()) -> None:
 
 
 def stop_fork_server() -> None:
-    """End the server, if there is one. Its workers continue."""
+    """Stop the fork server if it is running. The workers that it has forked keep running."""
     while _servers:
         server = _servers.pop()
         server.connection.close()
@@ -171,7 +171,7 @@ def stop_fork_server() -> None:
 
 @contextlib.contextmanager
 def forked_workers() -> Iterator[None]:
-    """Make torchrun's subprocess handler get its processes from the server, where the server runs that command."""
+    """Make torchrun's subprocess handler start workers through the fork server, if that serves their command."""
 
     def popen(fallback: Callable[..., Any], args: Sequence[str], **options: Any) -> Any:
         words = (args[0], "-u", *args[2 if args[1] == "-u" else 1 :])
@@ -189,7 +189,7 @@ def forked_workers() -> Iterator[None]:
         yield
 
 
-def _serve(connection: Connection, module: str, preload: Sequence[str]) -> None:
+def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[str]) -> None:
     """Fork a worker for each request, until the launcher closes the connection or dies."""
     os.setsid()  # Ctrl-C is for the launcher
     _prctl(PR_SET_NAME, b"tk-fork-server")
@@ -212,7 +212,7 @@ def _serve(connection: Connection, module: str, preload: Sequence[str]) -> None:
 
 
 def _fork_orphan() -> int:
-    """Fork twice, so that the launcher adopts the new process. Return its ID once it has, and 0 in that process."""
+    """Fork twice, so that the launcher adopts the grandchild. Return its PID after adoption, or 0 in the grandchild."""
     reader, writer = os.pipe()
     if middle := os.fork():
         os.close(writer)
@@ -232,7 +232,7 @@ def _fork_orphan() -> int:
 
 
 def _become_worker(environment: Mapping[str, str]) -> None:
-    """Apply what `python -u -m` would have taken from its environment at start-up."""
+    """Set up a forked worker as if it had been started by `python -u -m` with this `environment`."""
     os.environ.clear()
     os.environ.update(environment)
     _prctl(PR_SET_NAME, f"tk-worker-{environment.get('LOCAL_RANK', 0)}".encode())

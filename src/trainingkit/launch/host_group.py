@@ -63,24 +63,24 @@ class HostGroup:
 
     @staticmethod
     def alone(ip: str = LOOPBACK) -> HostGroup:
-        """Return the group of a launcher that has no others. Messages do not name its host."""
+        """Return a group that contains only this host. Its host name is left out of messages."""
         return HostGroup(0, [""], [], queue.Queue(), ip)
 
     def all_gather(self, value: Any, *, timeout_s: float) -> list[Any]:
         """Return every host's value, with None for hosts that disconnected or did not answer in time."""
         if self.index == 0:
-            values = [value, *self._collect(timeout_s)]
+            values = [value, *self._collect_values(timeout_s)]
             self._send("gather", values)
         else:
             self._send("gather", value)
-            (answer,) = self._collect(2 * timeout_s)  # the coordinator may itself be waiting for a lost host
+            (answer,) = self._collect_values(2 * timeout_s)  # the coordinator may itself be waiting for a lost host
             only_own = [value if index == self.index else None for index in range(len(self.names))]
             values = parse_body(list[Any], answer or only_own)
         self._aborted_at = math.inf
         return values
 
     def gather_from_all(self, value: Any, *, among: Sequence[int] | None = None) -> list[Any]:
-        """Return every host's value. Raise `ClusterError` if any host, or one `among` those given, does not answer."""
+        """Return every host's value. Raise `ClusterError` if a host in `among` (default: all) does not answer."""
         values = self.all_gather(value, timeout_s=GATHER_S)
         if among is not None and self.index == 0:  # hosts that a restart leaves out no longer count as disconnected
             for host in set(range(1, len(values))) - set(among):
@@ -99,7 +99,7 @@ class HostGroup:
             self._send("abort", None)
 
     def should_kill_workers(self, grace_s: float) -> bool:
-        """Return whether this host's workers have outlived a failure on another host.
+        """Return whether this host's workers should be killed because another host has failed.
 
         Args:
             grace_s: Time to wait after a launcher disconnects. Its workers may still be saving a snapshot.
@@ -113,7 +113,7 @@ class HostGroup:
         for channel in self._channels:
             channel.send(kind, body)
 
-    def _collect(self, timeout_s: float) -> list[Any]:
+    def _collect_values(self, timeout_s: float) -> list[Any]:
         deadline = time.monotonic() + timeout_s
         while set(self._channels) - self._values.keys() - self._disconnected_at.keys():
             if not self._receive(max(0.0, deadline - time.monotonic())):
@@ -156,7 +156,7 @@ class Finding:
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Where a host answers link tests.
+    """The address at which a host accepts network tests from other hosts.
 
     Args:
         address: None if the host cannot listen on `forced_interface`.
@@ -174,7 +174,7 @@ class Connection:
 
     Args:
         error: Empty if the connection succeeded.
-        translated: The address to which NAT translated the source's, if any.
+        translated: The source's address after NAT, if there is NAT.
     """
 
     source: int
@@ -197,7 +197,7 @@ def require_reachable(group: HostGroup) -> None:
 
 @contextlib.contextmanager
 def open_endpoints(group: HostGroup) -> Iterator[list[Endpoint]]:
-    """Answer link tests on this host, and yield the endpoints of all hosts."""
+    """Start a server for network tests on this host, and yield the endpoints of all hosts."""
     forced = os.environ.get(GLOO_VARIABLE, "").partition(",")[0]
     ip = interface_address(forced) if forced else group.local_ip
     with contextlib.ExitStack() as stack:
@@ -239,7 +239,7 @@ def diagnose_connections(
         sources = ", ".join(names[each.source] for each in failed)
         translated = next((each.translated for each in connections if each.source == host and each.translated), "")
         failure = f"{sources} cannot connect to {name} at {endpoint.address} ({failed[0].error})."
-        findings.append(_explain(name, endpoint, failure, translated))
+        findings.append(_diagnose_failure(name, endpoint, failure, translated))
     return findings
 
 
@@ -252,7 +252,7 @@ def unusable_interface(host: str, interface: str) -> Finding:
     )
 
 
-def _explain(host: str, endpoint: Endpoint, failure: str, translated: str) -> Finding:
+def _diagnose_failure(host: str, endpoint: Endpoint, failure: str, translated: str) -> Finding:
     if endpoint.address is None:
         return unusable_interface(host, endpoint.forced_interface)
     if endpoint.forced_interface:

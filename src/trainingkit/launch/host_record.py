@@ -1,4 +1,4 @@
-"""The hosts that a command asks for, and what a run folder remembers about its latest launch (`hosts.json`)."""
+"""The `--hosts` and `--listen` options, and the record of a run's latest launch in `hosts.json`."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ class HostOptions:
 
 @dataclass(frozen=True)
 class HostRecord:
-    """This host's part in the latest launch.
+    """The number of hosts in a run's latest launch, and this host's position among them.
 
     Args:
         hosts: The number of hosts, or MAX of a range.
         min_hosts: MIN of a range, or 0.
         position: This host's place in rank order. It is kept on resume, because per-rank state is on this disk.
-        launch_id: Identifies the launch. A joining host that finds the current one shares the folder with another host.
+        launch_id: Identifies the launch. If a joining host finds the current ID here, the folder is shared.
         listen: The address that `--listen` chose on this host, or "" for the default.
     """
 

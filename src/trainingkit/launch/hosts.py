@@ -44,7 +44,7 @@ LOOKUP_TIMEOUT_S = 3.0
 
 @dataclass(frozen=True)
 class _HostInfo:
-    """What a host announces before the first launch."""
+    """The information that a host sends to the other hosts before workers are first launched."""
 
     workers: int
     restarts: int
@@ -198,7 +198,7 @@ def _format_recipe(recipe: Recipe) -> str:
 def _join_late(
     address: Address, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool
 ) -> Verdict:
-    """Join a run that is training. Its members are looked up again, since loading the model may have taken long."""
+    """Join a run that is already training. Its members are fetched again, as loading the model may have taken long."""
     with (
         contextlib.suppress(ClusterError),
         contextlib.closing(LobbyClient(address, print_line, timeout_s=LOOKUP_TIMEOUT_S)) as again,

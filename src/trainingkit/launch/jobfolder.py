@@ -3,7 +3,7 @@
 spec.json        The job description, written by the command.
 progress.jsonl   Progress reports and requests to change the link rate, appended by rank 0.
 done-*           Created by the command when it has carried out a request.
-measured.json    The measurements so far, written by rank 0 after each round or at the end.
+measured.json    The measurements so far, written by rank 0 after each benchmark round or at the end.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OnReport = Callable[..., None]
 
 @dataclass(frozen=True)
 class JobFolder:
-    """One job's folder."""
+    """The folder through which a command exchanges files with its workers."""
 
     path: Path
 

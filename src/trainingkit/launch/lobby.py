@@ -10,7 +10,7 @@ The coordinator is the host that was started with `--hosts`. Every other launche
 By default there is no deadline: a host may need an hour to download the model. Both sides print whom they are waiting
 for. `trainingkit doctor` uses the same protocol, with the offer "doctor" in place of a recipe.
 
-While an elastic run is training, every host sends the offer through a `JoinServer`, so any living one will do.
+While an elastic run is training, every host sends the offer through a `JoinServer`, so any host can be joined.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ Notify = Callable[[str], None]
 
 
 class Lobby:
-    """The coordinator's side: listens on one address until enough hosts are ready.
+    """The server on a run's first host, which accepts other hosts until enough of them are ready.
 
     Args:
         address: An empty host selects the address of the default route.
@@ -89,7 +89,7 @@ class Lobby:
                     f"Only {len(self._ready) + 1} of {hosts} hosts connected to {self.address} in time.",
                     next_step=f"Start the command on the other hosts, and allow TCP port {self.address.port} here.",
                 )
-            status = self._status(hosts, "answer" if offer == DOCTOR else "load the model and data")
+            status = self._waiting_message(hosts, "answer" if offer == DOCTOR else "load the model and data")
             if is_enough:
                 status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
             if status != shown or time.monotonic() - shown_at > REMINDER_S:
@@ -101,7 +101,7 @@ class Lobby:
                 self._channels.add(channel)
                 channel.send("offer", [socket.gethostname(), __version__, offer])
             with contextlib.suppress(queue.Empty):
-                self._handle(self._inbox.get(timeout=POLL_S))
+                self._handle_message(self._inbox.get(timeout=POLL_S))
         self._listener.close()
         for channel in self._channels - set(self._ready):
             channel.send("refused", f"The run has started with {hosts} other hosts.")
@@ -116,7 +116,7 @@ class Lobby:
         for channel in self._channels:
             channel.close()
 
-    def _handle(self, message: Message) -> None:
+    def _handle_message(self, message: Message) -> None:
         match message:
             case (sender, "hello", [str(name), str(version)]):
                 self._names[sender] = printable(f"{name} ({sender.peer_ip})")
@@ -129,11 +129,11 @@ class Lobby:
                 self._ready.append(sender)
                 self._notify(f"{self._names[sender]} is ready.")
             case (sender, "failed", str(reason)):
-                self._drop(sender, f"could not join: {printable(reason)}")
+                self._drop_host(sender, f"could not join: {printable(reason)}")
             case (sender, _, _):
-                self._drop(sender, "disconnected.")
+                self._drop_host(sender, "disconnected.")
 
-    def _drop(self, channel: Channel, reason: str) -> None:
+    def _drop_host(self, channel: Channel, reason: str) -> None:
         channel.close()
         self._channels.discard(channel)
         if channel in self._ready:
@@ -141,7 +141,7 @@ class Lobby:
         if channel in self._names:
             self._notify(f"{self._names.pop(channel)} {reason}")
 
-    def _status(self, hosts: int, task: str) -> str:
+    def _waiting_message(self, hosts: int, task: str) -> str:
         awaited = [f"{name} to {task}" for each, name in self._names.items() if each not in self._ready]
         missing = hosts - 1 - len(self._names)
         if missing > 0:
@@ -150,7 +150,7 @@ class Lobby:
 
 
 class LobbyClient:
-    """A joining host's side. The constructor retries until the coordinator accepts the connection.
+    """A joining host's connection to the first host (the coordinator). The constructor retries until it connects.
 
     Args:
         command: The command that the coordinator should be running.
@@ -175,8 +175,8 @@ class LobbyClient:
         return self._channel.local_ip
 
     def receive_offer(self) -> Any:
-        """Wait for the coordinator's offer. Raise `ConfigError` if it runs another version or command."""
-        body = self._expect("offer", f"Waiting for {self._address} to answer.")
+        """Wait for the first host's offer. Raise `ConfigError` if that host runs another version or command."""
+        body = self._wait_for("offer", f"Waiting for {self._address} to answer.")
         name, version, offer = parse_body(tuple[str, str, Any], body)
         if version != __version__:
             raise _version_mismatch(f"{name} ({self._channel.peer_ip})", version)
@@ -195,14 +195,14 @@ class LobbyClient:
     def wait_for_start(self) -> HostGroup:
         """Report that this host is ready, and wait until all others are."""
         self._channel.send("ready")
-        index, names = parse_body(tuple[int, list[str]], self._expect("start", "Waiting for the other hosts."))
+        index, names = parse_body(tuple[int, list[str]], self._wait_for("start", "Waiting for the other hosts."))
         return HostGroup(index, [printable(name) for name in names], [self._channel], self._inbox)
 
     def close(self) -> None:
         """Close the connection, which the `HostGroup` also uses."""
         self._channel.close()
 
-    def _expect(self, kind: str, status: str) -> Any:
+    def _wait_for(self, kind: str, waiting_message: str) -> Any:
         message, wait_s = None, RETRY_S
         while message is None:
             try:
@@ -214,7 +214,7 @@ class LobbyClient:
                         f"The hosts at {self._address} were not ready in time.",
                         next_step="Check the address and the first host's output, or raise --wait.",
                     ) from None
-                self._notify(status)
+                self._notify(waiting_message)
         if message.kind == kind:
             return message.body
         next_step = "Check the address and the first host's output, then join again."
@@ -230,7 +230,7 @@ class LobbyClient:
 
 
 class JoinServer:
-    """Sends the current offer to each host that connects, from a background thread.
+    """Sends the run's current `Offer` to each host that connects during training, from a background thread.
 
     Args:
         address: Where to listen. If the port is in use, a free one is taken.

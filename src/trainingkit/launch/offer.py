@@ -71,12 +71,12 @@ class Offer:
 
 
 def shared_table(recipe: Recipe) -> dict[str, Any]:
-    """Return the resolved recipe without the settings that stay on this host. Tracker URIs may contain passwords."""
+    """Return the recipe to send to other hosts. Local settings are omitted, as tracker URIs may contain passwords."""
     return {key: value for key, value in tomllib.loads(resolved_text(recipe)).items() if key not in _NEVER_SHARED}
 
 
 def local_run_folder(offer: Offer, folder: Path | None) -> RunFolder:
-    """Return `folder`, or runs/NAME with the offered name. Refuse it if a new run would overwrite snapshots."""
+    """Return `folder`, or by default runs/NAME. Raise an error if a new run would overwrite snapshots there."""
     name = offer.run_name
     if folder is None and (not name or name.startswith(".") or "/" in name or not name.isprintable()):
         raise ConfigError(
@@ -112,7 +112,7 @@ def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allo
     per_host = bool(flatten(table).get("data.per_host"))
     inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in explicit}
     located = {
-        key: _locate(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()
+        key: _locate_input(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()
     }
     local |= with_inputs_at(table, located)
     for section in ("model", "data"):
@@ -141,8 +141,8 @@ def _refuse_code(table: Mapping[str, Any]) -> None:
         )
 
 
-def _locate(key: str, path: Path, previous: Path | None, *, per_host: bool) -> Path:
-    """Find an input: where this host had it before, below the current folder, or at the first host's path."""
+def _locate_input(key: str, path: Path, previous: Path | None, *, per_host: bool) -> Path:
+    """Look for an input file at its previous path on this host, in the current folder, or at the first host's path."""
     if previous is not None and input_exists(previous):
         return previous
     # Per-host data is not compared with the first host's, so the first host must not choose it from the whole disk.

@@ -1,4 +1,4 @@
-"""Start this host's worker processes, forward signals to them, and leave none of them behind.
+"""Start this host's worker processes, forward signals to them, and make sure that all of them exit.
 
 A `WorkerPool` runs its workers in one of two ways. `run_together` hands them to torchrun's elastic agent, which sets
 them up as ranks and ends all of them when one dies. In a multi-host run, each host has an independent agent
@@ -108,7 +108,7 @@ class WorkerPool:
                 stack.enter_context(context)
             if threading.current_thread() is threading.main_thread():
                 for number in (signal.SIGINT, *AGENT_SIGNALS):  # this also removes the handlers that the agent leaves
-                    stack.callback(signal.signal, number, signal.signal(number, self._forward))
+                    stack.callback(signal.signal, number, signal.signal(number, self._forward_signal))
             self._cleanup = stack.pop_all()
         return self
 
@@ -183,7 +183,7 @@ class WorkerPool:
         self.running.append(Worker(local_rank, handler.proc))
 
     def poll(self) -> list[Worker]:
-        """Return the workers that have ended since the last call, and kill those that outlast a stop request."""
+        """Return the workers that have exited since the last call. Kill any whose grace period has expired."""
         if time.monotonic() > self._kill_at:
             self.stop(signal.SIGKILL)
         ended = [worker for worker in self.running if worker.process.poll() is not None]
@@ -201,10 +201,10 @@ class WorkerPool:
             with contextlib.suppress(ProcessLookupError):
                 worker.process.send_signal(number)
 
-    def _forward(self, number: int, _frame: FrameType | None) -> None:
+    def _forward_signal(self, number: int, _frame: FrameType | None) -> None:
         received = signal.Signals(number)
         if received == signal.SIGINT:
-            signal.signal(signal.SIGINT, _second_interrupt)
+            signal.signal(signal.SIGINT, _on_second_interrupt)
             self._on_interrupt()
         if self._agent_is_running:
             from torch.distributed.elastic.multiprocessing import SignalException
@@ -240,7 +240,7 @@ def reap_children() -> Iterator[None]:
     try:
         yield
     finally:
-        psutil.wait_procs(_kill_children(spare=before), timeout=REAP_S)
+        psutil.wait_procs(_kill_children(except_pids=before), timeout=REAP_S)
 
 
 @contextlib.contextmanager
@@ -271,7 +271,7 @@ def _kill_when(condition: Callable[[], bool]) -> Iterator[threading.Event]:
         while not finished.wait(POLL_S):
             if condition():
                 killed.set()
-                _kill_children(spare=before)
+                _kill_children(except_pids=before)
 
     thread = threading.Thread(target=poll, name="trainingkit-launch", daemon=True)
     thread.start()
@@ -282,14 +282,14 @@ def _kill_when(condition: Callable[[], bool]) -> Iterator[threading.Event]:
         thread.join()
 
 
-def _kill_children(*, spare: Container[int] = ()) -> list[psutil.Process]:
-    killed = [child for child in psutil.Process().children(recursive=True) if child.pid not in spare]
+def _kill_children(*, except_pids: Container[int] = ()) -> list[psutil.Process]:
+    killed = [child for child in psutil.Process().children(recursive=True) if child.pid not in except_pids]
     for child in killed:
         with contextlib.suppress(psutil.NoSuchProcess):
             child.kill()
     return killed
 
 
-def _second_interrupt(_number: int, _frame: FrameType | None) -> None:
+def _on_second_interrupt(_number: int, _frame: FrameType | None) -> None:
     _kill_children()
     raise KeyboardInterrupt

@@ -103,11 +103,11 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
         check_resume(recipe)
     else:
         recipe = with_host_workers(recipe, overrides, keep=HostRecord.read(run).hosts > 1)
-    return _run(recipe, run, hosts, conclude, resuming=True, changes=changes)
+    return _start_training(recipe, run, hosts, conclude, resuming=True, changes=changes)
 
 
 def _note_kept_settings(given: Recipe, run: RunFolder, *, ignore: Sequence[str]) -> None:
-    """Name the stored settings that `train --resume` keeps although the recipe now omits or changes them."""
+    """Print the saved settings that `train --resume` keeps, although the given recipe omits or changes them."""
     place, stored = find_place(), flatten(toml.load(run.recipe))
     for key, value in flatten(given.model_dump(mode="json")).items():
         is_kept = value is None or key.endswith("revision") or (key == "workers" and place.alone)
@@ -125,10 +125,10 @@ def _check_and_run(
             announce_checks()
             show_warnings(check_start(recipe, run, resuming=resuming))
             recipe.model_section().download()
-        return _run(recipe, run, hosts, conclude, resuming=resuming)
+        return _start_training(recipe, run, hosts, conclude, resuming=resuming)
 
 
-def _run(
+def _start_training(
     recipe: Recipe,
     run: RunFolder,
     hosts: HostOptions | None,
@@ -172,7 +172,7 @@ def run_recipe(
 
 
 def _record_start(recipe: Recipe, run: RunFolder, *, resuming: bool, changes: Sequence[SettingChange]) -> None:
-    """Store the recipe and its changes, and that the run is no longer on several hosts. Call this once per job."""
+    """Save the recipe and log its changes. Update hosts.json if the run now has one host. Call once per job."""
     save_recipe(run, recipe)
     report_changes(run, changes)
     record = HostRecord.read(run)
@@ -196,7 +196,7 @@ def _train_in_process(recipe: Recipe, run: RunFolder) -> Verdict:
 def _train_as_rank(recipe: Recipe, run: RunFolder | None, place: Place, conclude: Conclude) -> int:
     """Train as one rank of an external launcher's job. Errors propagate, so that the launcher sees them.
 
-    Each disk's leader also reports the outcomes that it can see. A missing outcome is not a failure here, because a
+    The lowest rank on each disk reports the outcomes found there. A missing outcome is not a failure here, because a
     shared file system may show the file late.
     """
     from trainingkit.trainer.trainer import Trainer

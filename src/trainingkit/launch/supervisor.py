@@ -234,7 +234,7 @@ class Supervisor:
         return replace(attempt, verdict=verdict)
 
     def _elastic_limits(self, workers: int) -> Elastic | None:
-        """Return the limits within which the workers continue without a restart, or None if they cannot."""
+        """Return the size limits of an elastic run, or None if losing a worker requires a restart."""
         recipe, offer = self._recipe, self._offer
         if offer is None:
             min_workers = recipe.run.min_workers or workers
@@ -244,7 +244,7 @@ class Supervisor:
         return Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None
 
     def _run_together(self, host_of_rank: list[int]) -> tuple[Attempt, dict[int, str]]:
-        """Run workers that all end when one dies. Return the result of all hosts, and this host's crashes."""
+        """Run non-elastic workers, which all stop if one dies. Return the overall result and this host's crashes."""
         with self._open_pool(host_of_rank, needs_store=self._offer is not None) as pool:
             result = pool.run_together(self._should_kill)
         ranks = range(pool.first_rank, pool.first_rank + pool.size)
@@ -254,10 +254,10 @@ class Supervisor:
         own = _HostResult(outcomes, result.crashed, result.signal.name if result.signal else None)
         with ignore_stop_signals():
             results = parse_body(list[_HostResult | None], self._group.all_gather(asdict(own), timeout_s=GATHER_S))
-        return self._judge(results, host_of_rank), result.crashed
+        return self._combine_results(results, host_of_rank), result.crashed
 
     def _run_elastic(self, host_of_rank: list[int], elastic: Elastic) -> tuple[Attempt, dict[int, str]]:
-        """Run workers that continue without each other. Return this host's result and crashes."""
+        """Run elastic workers, which keep training if one dies. Return this host's result and crashes."""
         job = ElasticJob(elastic, self._recipe.run.restarts)
         with (
             self._open_pool(host_of_rank, needs_store=not elastic.join) as pool,
@@ -285,7 +285,7 @@ class Supervisor:
 
     @contextlib.contextmanager
     def _open_pool(self, host_of_rank: list[int], *, needs_store: bool) -> Iterator[WorkerPool]:
-        """Yield the pool of one attempt. All its hosts must call this.
+        """Yield the worker pool for one launch attempt. All participating hosts must call this.
 
         Args:
             needs_store: Whether the coordinator serves the store at which the workers meet. Otherwise they meet at the
@@ -320,8 +320,8 @@ class Supervisor:
     def _should_kill(self) -> bool:
         return self._group.should_kill_workers(self._recipe.run.grace_s)
 
-    def _judge(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:
-        """Store the other hosts' outcomes on this disk, and derive one result from those of all ranks."""
+    def _combine_results(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:
+        """Save the other hosts' outcome files locally, and combine the outcomes of all ranks into one result."""
         names, own = self._group.names, results[self._group.index]
         suffixes = [f" on {name}" if name else "" for name in names]
         answered = [(where, result) for where, result in zip(suffixes, results, strict=True) if result]
@@ -344,7 +344,7 @@ class Supervisor:
 
 
 class RunInterrupted(KeyboardInterrupt):
-    """Ctrl-C has ended a run without saving. `advice` says what to do if the run has no snapshot."""
+    """Raised when Ctrl-C ends a run without saving. `advice` says what to do if the run has no snapshot."""
 
     def __init__(self, run: RunFolder, advice: str) -> None:
         super().__init__()

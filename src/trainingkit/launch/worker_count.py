@@ -14,7 +14,7 @@ from trainingkit.device import find_cuda
 
 
 def workers_given(overrides: Iterable[str]) -> list[str]:
-    """Return those of the `section.key=value` overrides that set `workers`."""
+    """Return the overrides that set `workers`."""
     return [each for each in overrides if each.partition("=")[0].strip() == "workers"]
 
 

@@ -91,7 +91,7 @@ def _run_init_process(spec: LabSpec, end: socket.socket, creator: int) -> None:
     """Run as PID 1: build the network and serve requests. The lab is destroyed when this exits."""
     try:
         linux.die_with_parent()
-        _serve(spec, end, creator)
+        _build_and_serve(spec, end, creator)
     except (BrokenPipeError, ConnectionResetError):
         pass
     except BaseException:
@@ -101,7 +101,7 @@ def _run_init_process(spec: LabSpec, end: socket.socket, creator: int) -> None:
         os._exit(0)
 
 
-def _serve(spec: LabSpec, end: socket.socket, creator: int) -> None:
+def _build_and_serve(spec: LabSpec, end: socket.socket, creator: int) -> None:
     try:
         linux.mount("none", "/", flags=linux.MS_REC | linux.MS_PRIVATE)
         linux.mount("proc", "/proc", "proc")
@@ -130,13 +130,13 @@ class Server:
         self._running: dict[int, tuple[subprocess.Popen[bytes], int]] = {}
         self._dead_relay: int | None = None
         self._handlers: dict[str, Callable[[dict[str, Any], list[int]], dict[str, Any]]] = {
-            "run": self._run,
-            "signal": self._signal,
+            "run": self._start_program,
+            "signal": self._signal_program,
             "signal_host": self._signal_host,
-            "connect": self._connect,
-            "rate": self._rate,
-            "counters": self._counters,
-            "relay": self._relay,
+            "connect": self._set_link_connected,
+            "rate": self._set_link_rate,
+            "counters": self._read_host_counters,
+            "relay": self._read_relay_counters,
         }
 
     def run(self) -> None:
@@ -146,7 +146,7 @@ class Server:
             side.setblocking(False)
         signal.signal(signal.SIGCHLD, _do_nothing)
         signal.set_wakeup_fd(woken.fileno(), warn_on_full_buffer=False)
-        self._reap()
+        self._reap_children()
         while True:
             ready, _, _ = select.select((self._socket, self._creator, wake), (), ())
             if self._creator in ready:
@@ -154,7 +154,7 @@ class Server:
             if wake in ready:
                 with contextlib.suppress(BlockingIOError):
                     wake.recv(4096)
-                self._reap()
+                self._reap_children()
             if self._socket in ready and not self._handle_request():
                 return
 
@@ -175,7 +175,7 @@ class Server:
             wire.send(self._socket, answer)
         return True
 
-    def _run(self, request: dict[str, Any], files: list[int]) -> dict[str, Any]:
+    def _start_program(self, request: dict[str, Any], files: list[int]) -> dict[str, Any]:
         stdin, stdout, stderr, status = files
         try:
             process = subprocess.Popen(
@@ -199,7 +199,7 @@ class Server:
         self._running[process.pid] = (process, os.dup(status))
         return {"pid": process.pid}
 
-    def _signal(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+    def _signal_program(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         pid = request["pid"]
         with contextlib.suppress(ProcessLookupError):
             if request["group"]:
@@ -209,7 +209,7 @@ class Server:
         return {}
 
     def _signal_host(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
-        """Stop all of the host's processes first, so that none reacts to the end of another or starts a new one."""
+        """Signal all processes of a host. They are paused first, so that none can fork or see another exit."""
         namespace = os.fstat(self._network.hosts[request["host"]].net)
         stopped: set[int] = set()
         while running := _processes_in(namespace) - stopped:
@@ -220,26 +220,26 @@ class Server:
             _signal_all(stopped, signal.SIGCONT)
         return {}
 
-    def _connect(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+    def _set_link_connected(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         link = next(link for link in self._network.links if link.host == request["host"])
         connect_link(link, connected=request["connected"])
         return {}
 
-    def _rate(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+    def _set_link_rate(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         for index in request["links"]:
             shape_link(self._network, self._network.links[index], request["rate_bps"])
         return {}
 
-    def _counters(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+    def _read_host_counters(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         with linux.inside(self._network.hosts[request["host"]].net):
             table, at_s = Path("/proc/self/net/dev").read_text(), time.monotonic()
         return {"at_s": at_s, **read_device(table, DEVICE)}
 
-    def _relay(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+    def _read_relay_counters(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         by_link = {index: load_counters(relay.memory) for index, relay in self._network.relays.items()}
         return {str(index): dataclasses.asdict(counters) for index, counters in by_link.items()}
 
-    def _reap(self) -> None:
+    def _reap_children(self) -> None:
         """Reap all exited children: programs, relays and adopted orphans."""
         while True:
             try:
@@ -249,12 +249,12 @@ class Server:
             if pid == 0:
                 return
             if pid in self._running:
-                self._report(pid, os.waitstatus_to_exitcode(status))
+                self._report_exit_code(pid, os.waitstatus_to_exitcode(status))
             for index, relay in self._network.relays.items():
                 if relay.pid == pid:
                     self._dead_relay = index
 
-    def _report(self, pid: int, code: int) -> None:
+    def _report_exit_code(self, pid: int, code: int) -> None:
         process, status = self._running.pop(pid)
         process.returncode = code
         with contextlib.suppress(BrokenPipeError):

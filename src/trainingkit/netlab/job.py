@@ -54,12 +54,12 @@ class JobResult:
                 "The job did not end before its deadline; all ranks were killed.",
                 field="deadline_s",
                 found="still running: rank " + ", ".join(map(str, self.unfinished)),
-                next_step="Their last output:\n" + "\n".join(_tail(self.ends[r]) for r in self.unfinished),
+                next_step="Their last output:\n" + "\n".join(_log_tail(self.ends[r]) for r in self.unfinished),
             )
         if self.first_failed is not None:
             end = self.first_failed
             raise ClusterError(
-                f"Rank {end.rank} on {host_name(end.rank)} failed first, after {end.seconds:.1f} s.\n{_tail(end)}",
+                f"Rank {end.rank} on {host_name(end.rank)} failed first, after {end.seconds:.1f} s.\n{_log_tail(end)}",
                 field=f"rank {end.rank}",
                 found=f"exit code {end.code}" if end.code >= 0 else f"killed by {signal.Signals(-end.code).name}",
                 expected="exit code 0 of every rank",
@@ -99,7 +99,7 @@ class _Rank:
 def run_job(
     ranks: Iterable[HostProcess], deadline_s: float | None, grace_s: float, on_line: LineSink | None
 ) -> JobResult:
-    """Wait until all ranks have exited. `ranks` starts them one by one, so that a failed start kills the others."""
+    """Wait until all ranks have exited. `ranks` starts them lazily. If one fails to start, the rest are killed."""
     monitor = _JobMonitor(deadline_s, grace_s, on_line)
     try:
         for rank, process in enumerate(ranks):
@@ -155,11 +155,11 @@ class _JobMonitor:
     def wait(self) -> JobResult:
         """Wait until all ranks have exited and their pipes are drained."""
         while self._running:
-            self._poll(self._next_limit())
+            self._handle_events(self._next_deadline())
             self._enforce_deadlines()
         until = time.monotonic() + DRAIN_S
         while self._selector.get_map() and time.monotonic() < until:
-            self._poll(until)
+            self._handle_events(until)
         ends = tuple(rank.end() for rank in self._ranks)
         return JobResult(ends, None if self._failed is None else ends[self._failed], self._unfinished)
 
@@ -172,16 +172,16 @@ class _JobMonitor:
             rank.process.close()
         self._selector.close()
 
-    def _poll(self, limit: float | None) -> None:
-        wait_s = None if limit is None else max(0.0, limit - time.monotonic())
+    def _handle_events(self, deadline: float | None) -> None:
+        wait_s = None if deadline is None else max(0.0, deadline - time.monotonic())
         for key, _ in self._selector.select(wait_s):
             rank, stream = key.data
             if stream is None:
                 self._on_exit(rank)
             else:
-                self._read(rank, stream, key.fd)
+                self._read_output(rank, stream, key.fd)
 
-    def _read(self, rank: _Rank, stream: str, pipe: int) -> None:
+    def _read_output(self, rank: _Rank, stream: str, pipe: int) -> None:
         data = os.read(pipe, READ_BYTES)
         rank.add_output(stream, data, self._on_line)
         if not data:
@@ -198,7 +198,7 @@ class _JobMonitor:
             self._kill_at = time.monotonic() + self._grace_s
             self._signal_all(signal.SIGTERM)
 
-    def _next_limit(self) -> float | None:
+    def _next_deadline(self) -> float | None:
         limits = [limit for limit in (self._deadline, self._kill_at) if limit is not None]
         return min(limits, default=None)
 
@@ -218,6 +218,6 @@ class _JobMonitor:
                 rank.process.send_signal(number, group=True)
 
 
-def _tail(end: RankEnd) -> str:
+def _log_tail(end: RankEnd) -> str:
     text = end.stderr.strip() or end.stdout.strip() or "(no output)"
     return "\n".join(f"  rank {end.rank} | {line}" for line in text.splitlines()[-TAIL_LINES:])

@@ -231,7 +231,7 @@ class Lab:
         return Counters(**self._request({"do": "counters", "host": self._validate_host(host)}))
 
     def relay_counters(self) -> dict[str, RelayCounters]:
-        """Return each relay's statistics by the name of its link's far end. Empty if no relay is used."""
+        """Return the statistics of each delay relay, keyed by its link's switch-side device. Empty without relays."""
         links = plan_links(self.spec)
         answer = self._request({"do": "relay"})
         return {links[int(index)].far: RelayCounters(**values) for index, values in answer.items()}

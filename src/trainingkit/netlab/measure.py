@@ -51,7 +51,7 @@ def measure_pair(lab: Lab, source: int, target: int, *, seconds: float = 0.5, pi
         _kill_and_read_stderr(sender)
     if receiver.returncode != 0:
         raise _measurement_error(receiver)
-    rate_bps, round_trips_s = json.loads(_text(receiver.stdout))
+    rate_bps, round_trips_s = json.loads(_read_pipe(receiver.stdout))
     receiver.close()
     return PairRate(rate_bps, statistics.median(round_trips_s or [0.0]))
 
@@ -71,14 +71,14 @@ def start_stream(
     lab: Lab, source: int, target: int, *, warm_s: float, seconds: float, pings: int
 ) -> tuple[HostProcess, HostProcess]:
     """Start the sender and the receiver of a measurement. The sender runs until it is killed."""
-    sender = _start(lab, source, "serve", lab.address(source), TIMEOUT_MARGIN_S + warm_s + seconds)
+    sender = _start_probe(lab, source, "serve", lab.address(source), TIMEOUT_MARGIN_S + warm_s + seconds)
     assert sender.stdout is not None
     if not (port_and_token := sender.stdout.readline().decode().split()):
         raise _measurement_error(sender)
-    return sender, _start(lab, target, "download", lab.address(source), *port_and_token, warm_s, seconds, pings)
+    return sender, _start_probe(lab, target, "download", lab.address(source), *port_and_token, warm_s, seconds, pings)
 
 
-def _start(lab: Lab, host: int, *arguments: object) -> HostProcess:
+def _start_probe(lab: Lab, host: int, *arguments: object) -> HostProcess:
     argv = [sys.executable, "-P", "-m", PROBE, *map(str, arguments)]
     return lab.run(host, argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
@@ -87,7 +87,7 @@ def _kill_and_read_stderr(process: HostProcess) -> str:
     """Kill a process, and return its stderr."""
     process.kill()
     process.wait()
-    text = _text(process.stderr)
+    text = _read_pipe(process.stderr)
     process.close()
     return text
 
@@ -101,6 +101,6 @@ def _measurement_error(process: HostProcess) -> ClusterError:
     )
 
 
-def _text(pipe: IO[bytes] | None) -> str:
+def _read_pipe(pipe: IO[bytes] | None) -> str:
     assert pipe is not None
     return pipe.read().decode(errors="replace")

@@ -65,7 +65,7 @@ class HostNamespaces:
     uts: int
 
     def enter(self) -> None:
-        """Move this process into the host."""
+        """Move this process into the emulated host's namespaces."""
         linux.setns(self.net)
         linux.setns(self.uts)
 
@@ -93,7 +93,7 @@ class Network:
     relays: dict[int, RelayProcess]
 
     def round_trip_s(self) -> float:
-        """Return the longest round-trip delay that the spec adds."""
+        """Return the longest emulated round-trip delay between two hosts."""
         return 2 * (self.spec.delay_s + self.spec.between_delay_s)
 
 
@@ -218,12 +218,12 @@ def _link_up_commands(device: str) -> tuple[str, str]:
 
 
 def burst_bytes(rate_bps: int) -> int:
-    """Return the bucket's burst size, rounded to kB. It is constant for rates up to 280 Mbit/s."""
+    """Return the token bucket's burst size, rounded to kB. It is constant for rates up to 280 Mbit/s."""
     return max(MIN_BURST_BYTES, 1000 * round(rate_bps * BURST_S / 8000))
 
 
 def limit_bytes(rate_bps: int, round_trip_s: float, frames: int) -> int:
-    """Return the bucket's queue size, which is at least `frames` full frames."""
+    """Return the token bucket's queue size in bytes, which holds at least `frames` full Ethernet frames."""
     return max(frames * ETHERNET_FRAME_BYTES, round(rate_bps * (QUEUE_S + round_trip_s) / 8)) + burst_bytes(rate_bps)
 
 

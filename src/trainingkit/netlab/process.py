@@ -44,7 +44,7 @@ class HostProcess:
         self._send = send_signal
 
     def fileno(self) -> int:
-        """Return a descriptor that becomes readable when the program exits. It is closed once `poll` sees that."""
+        """Return a descriptor that becomes readable when the program exits. `poll` closes it after the exit."""
         assert self._status is not None, "the program has ended"
         return self._status
 
@@ -121,7 +121,7 @@ class Streams:
         elif stream == subprocess.STDOUT:
             self.theirs.append(self.theirs[1])
         elif stream == subprocess.DEVNULL or (stream is None and name == "stdin"):
-            self._add_opened(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC))
+            self._add_owned_descriptor(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC))
         elif stream is None:
             self.theirs.append(_INHERITED[name])
         else:
@@ -130,9 +130,9 @@ class Streams:
     def _add_pipe(self, name: str) -> None:
         reading, writing = os.pipe()
         theirs, self.ours[name] = (reading, writing) if name == "stdin" else (writing, reading)
-        self._add_opened(theirs)
+        self._add_owned_descriptor(theirs)
 
-    def _add_opened(self, file: int) -> None:
+    def _add_owned_descriptor(self, file: int) -> None:
         self.opened.append(file)
         self.theirs.append(file)
 

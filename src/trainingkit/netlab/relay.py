@@ -74,7 +74,7 @@ def load_counters(memory: mmap.mmap) -> RelayCounters:
 
 @dataclass
 class Relay:
-    """The state of one relay.
+    """Forwards frames between two TAP devices, adding delay and packet loss.
 
     Args:
         near, far: The file descriptors of the two TAP devices.

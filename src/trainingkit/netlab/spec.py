@@ -87,7 +87,7 @@ class LabSpec:
 
     @property
     def island_of(self) -> tuple[int, ...]:
-        """The island of each host; all zero on one flat switch."""
+        """The index of each host's island (group of hosts), or all zeros if the lab has no islands."""
         sizes = self.islands or (self.hosts,)
         return tuple(island for island, size in enumerate(sizes) for _ in range(size))
 

@@ -1,4 +1,4 @@
-"""Find out whether the other workers are alive, on a thread that neither computes nor waits for collectives.
+"""Find out whether the other workers are alive, using a dedicated background thread.
 
 Each worker listens on a port of its own. A peer has exited if that port refuses a connection; a closed connection alone
 proves nothing, because a proxy may have closed it. A peer is silent if nothing arrives, which a frozen process, a dead
@@ -135,7 +135,7 @@ class LivenessService(abc.ABC):
         loop.close()
 
     def _release_sockets(self) -> None:
-        """Release the sockets in a forked child, such as a loader worker, which could keep a dead worker's open."""
+        """Release inherited sockets in a forked child, which would otherwise keep them open if its parent died."""
         sockets = [self._listener, *(writer.get_extra_info("socket") for writer in self._connections)]
         with open(os.devnull, "rb") as nothing:
             for each in sockets:
@@ -150,7 +150,7 @@ class Peer:
     Attributes:
         status: Its latest status, or None before the first.
         silent_s: The time since its last heartbeat, without the time in which this process was frozen.
-        doubted_at: When contact was last lost for long enough that the peer may have moved on unnoticed. Its exit then
+        doubted_at: When contact was last lost for so long that the peer may have changed rosters. Its exit then
             does not prove which side of a partition it was on. A new connection clears this.
     """
 
@@ -169,7 +169,7 @@ class Heartbeats(LivenessService):
 
     Args:
         listener: A listening socket at the address in `status.member`.
-        grace_s: The silence after which a peer is no longer heard.
+        grace_s: Seconds without a heartbeat after which a peer counts as lost.
         on_change: Called with `changed` held, after every tick and every change of a peer.
 
     Attributes:
@@ -190,7 +190,7 @@ class Heartbeats(LivenessService):
         self._ticked_at = time.monotonic()
 
     def start(self) -> None:
-        """Start the thread, and watch the members of this worker's rosters."""
+        """Start the background thread, and listen to the heartbeats of all known members."""
         self._call(lambda: self._spawn(self._tick()))
         self.watch(*self.status.candidates)
         super().start()
@@ -220,7 +220,7 @@ class Heartbeats(LivenessService):
                     self._call(lambda peer=peer: self._spawn(self._follow(peer)))
 
     def introduce(self, address: Address) -> None:
-        """Watch the worker at `address`, and through its status the other members.
+        """Start monitoring the worker at `address`, and the other members that its status lists.
 
         Raises:
             OSError, ValueError: If no worker answers there.
@@ -235,12 +235,12 @@ class Heartbeats(LivenessService):
         while True:
             await asyncio.sleep(TICK_S if len(self._watchers) <= FEW_PEERS else 2 * TICK_S)
             self._send(b"")
-            with self._changing():
+            with self._updating_peers():
                 pass
 
     @contextlib.contextmanager
-    def _changing(self) -> Iterator[None]:
-        """Hold the lock while peers change. Time is accounted for first, in case this process has just thawed."""
+    def _updating_peers(self) -> Iterator[None]:
+        """Hold the lock while peers are updated. Silence timers advance first, in case this process was paused."""
         with self.changed:
             now = time.monotonic()
             elapsed_s, self._ticked_at = now - self._ticked_at, now
@@ -287,11 +287,11 @@ class Heartbeats(LivenessService):
             try:
                 await self._read(peer)
             except ConnectionRefusedError:
-                with self._changing():
+                with self._updating_peers():
                     peer.exited = True
             except (OSError, ValueError) as error:
                 if isinstance(error, TimeoutError) and peer.doubted_at is None:
-                    with self._changing():  # a refusal after a silence may come from a firewall
+                    with self._updating_peers():  # a refusal after a silence may come from a firewall
                         peer.doubted_at = time.monotonic()
                 delay_s = RETRY_S[0] if peer.silent_s <= 2 * TICK_S else min(2 * delay_s, RETRY_S[1])
                 await asyncio.sleep(delay_s)
@@ -316,7 +316,7 @@ class Heartbeats(LivenessService):
     def _receive(self, peer: Peer, status: Status | None, opened_at: float) -> None:
         if status is not None and status.member.id != peer.member.id:
             raise ConnectionRefusedError  # another worker has taken over the port
-        with self._changing():
+        with self._updating_peers():
             peer.silent_s, peer.status = 0.0, status or peer.status
             if peer.doubted_at is not None and peer.doubted_at < opened_at:
                 peer.doubted_at = None

@@ -77,12 +77,12 @@ class Elastic:
 
     @staticmethod
     def from_environment() -> Elastic | None:
-        """Return what this worker's launcher has passed, if anything."""
+        """Read the settings that the launcher has put in this worker's environment, or return None."""
         text = os.environ.get(ELASTIC_VARIABLE)
         return None if text is None else TypeAdapter(Elastic).validate_json(text)
 
     def environment(self) -> dict[str, str]:
-        """Return the variable from which `from_environment` reads this."""
+        """Serialize these settings to the environment variable that `from_environment` reads."""
         return {ELASTIC_VARIABLE: json.dumps(asdict(self))}
 
     def shortage(self, members: Sequence[Member]) -> str | None:
@@ -98,7 +98,7 @@ class Elastic:
         return not self.max_hosts or len({member.host_id for member in (*members, joiner)}) <= self.max_hosts
 
     def report(self, kind: str, value: Any) -> None:
-        """Leave a JSON value for this worker's launcher, replacing the previous one of its kind."""
+        """Write a JSON value to a file for this worker's launcher, replacing any earlier report of this `kind`."""
         if self.reports:
             with contextlib.suppress(OSError):
                 write_atomic(Path(self.reports, f"{os.getpid()}.{kind}"), json.dumps(value))
@@ -111,7 +111,7 @@ class Elastic:
 
 
 class Dropped(PeerLost):
-    """The other members have continued without this worker."""
+    """Raised when the other workers have continued the run without this one."""
 
 
 @functools.cache
@@ -126,7 +126,7 @@ class Membership:
     Args:
         ip: The address at which the other hosts reach this one.
         elastic: None for a run of fixed size, in which silent peers are only reported.
-        grace_s: The silence after which a peer is dropped.
+        grace_s: Seconds without a heartbeat after which a peer is dropped.
         device: The device whose NCCL collectives are aborted when a member is lost.
         port: The preferred port for heartbeats. If it is in use, a free one is taken.
 
@@ -157,7 +157,7 @@ class Membership:
         self._aborting: threading.Thread | None = None
         self._silent_ids: set[str] = set()
         self._downloads: set[tuple[str, int]] = set()
-        self._heartbeats = self._listen()
+        self._heartbeats = self._start_heartbeats()
 
     @property
     def member(self) -> Member:
@@ -166,11 +166,11 @@ class Membership:
 
     @property
     def roster(self) -> Roster:
-        """The roster that this worker has adopted last."""
+        """The member list that this worker has most recently adopted."""
         return self._heartbeats.status.rosters[-1]
 
     def begin(self, members: Sequence[Member]) -> None:
-        """Start as one of the first members of a run."""
+        """Register this worker as one of the initial `members` of a run."""
         with self._heartbeats.changed:
             first = Roster(1, tuple(members))
             self._heartbeats.watch(*members)
@@ -195,15 +195,15 @@ class Membership:
         )
 
     def start_over(self) -> None:
-        """Become a new worker that is not a member, after the others have dropped this one."""
+        """Reset this worker to a non-member with a new ID, after the other workers have dropped it."""
         known = [peer.member for peer in self._heartbeats.peers.values() if not peer.exited]
         self._heartbeats.stop()
         self._silent_ids.clear()
-        self._heartbeats = self._listen()
+        self._heartbeats = self._start_heartbeats()
         self._heartbeats.watch(*known)
 
     def confirm(self) -> None:
-        """Record that all members have adopted the current roster, which its first collective proves."""
+        """Mark the current member list as adopted by all members. A first successful collective proves this."""
         with self._heartbeats.changed:
             self._heartbeats.publish(replace(self._heartbeats.status, confirmed=self.roster, pending=()))
         if self.elastic is not None:
@@ -211,13 +211,13 @@ class Membership:
 
     @property
     def has_roster(self) -> bool:
-        """Whether this worker has adopted a roster since it started, or started over."""
+        """Whether this worker has adopted a member list since its start or the last `start_over`."""
         return bool(self._heartbeats.status.rosters)
 
     def abandon(self) -> None:
-        """Make the collectives of the current roster fail on this worker. The others notice, and do the same."""
+        """Make the current process groups' collectives fail on this worker. Its peers notice and do the same."""
         with self._heartbeats.changed:
-            self._interrupt()
+            self._interrupt_collectives()
         if self._aborting is not None:
             self._aborting.join(self._grace_s)
 
@@ -232,7 +232,7 @@ class Membership:
             return self._heartbeats.changed.wait_for(lambda: self.interrupted, timeout_s)
 
     def has_joiner(self) -> bool:
-        """Return whether a worker is ready and could be admitted."""
+        """Return whether a new worker is ready to join the run and could be admitted."""
         assert self.elastic is not None
         with self._heartbeats.changed:
             heard = self._heartbeats.heard()
@@ -240,7 +240,7 @@ class Membership:
             return bool(joiners(members, heard, self.elastic.has_room))
 
     def running_members(self) -> list[Member]:
-        """For a worker that is not a member, wait until it hears from a running job, and return the members it hears.
+        """Wait for heartbeats from a running job, and return the members that send them. For joining workers.
 
         Raises:
             ClusterError: If all known members have exited or are silent.
@@ -290,7 +290,7 @@ class Membership:
                     raise Dropped("The other workers have continued without this one.")
                 waited_s, heard = time.monotonic() - began_s, heartbeats.heard()
                 if waited_s > patience_s:
-                    heard = {key: each for key, each in heard.items() if not self._is_stuck(each)}
+                    heard = {key: each for key, each in heard.items() if not self._is_still_training(each)}
                 exited = {key for key, peer in heartbeats.peers.items() if peer.exited and peer.doubted_at is None}
                 if not self._awaits_first_status():
                     heartbeats.publish(next_status(heartbeats.status, heard, exited, self.elastic.has_room))
@@ -312,7 +312,7 @@ class Membership:
         self._heartbeats.stop()
         GROUP_SOCKETS.reset(enabled=False)
 
-    def _listen(self) -> Heartbeats:
+    def _start_heartbeats(self) -> Heartbeats:
         listener = listen(Address(self._ip, self._port), or_free_port=True)
         member = Member(
             id=uuid.uuid4().hex[:12],
@@ -328,11 +328,11 @@ class Membership:
         return self._heartbeats
 
     def _awaits_first_status(self) -> bool:
-        """Return whether a member has not been heard yet, but is still within its grace period."""
+        """Return whether some member has not sent a status yet, but is still within its grace period."""
         peers = (self._heartbeats.peers.get(member.id) for member in self._heartbeats.status.candidates)
         return any(peer and peer.status is None and not self._heartbeats.is_lost(peer) for peer in peers)
 
-    def _is_stuck(self, peer: Status) -> bool:
+    def _is_still_training(self, peer: Status) -> bool:
         return peer.phase == Phase.TRAINING and peer.generation <= self._heartbeats.status.generation
 
     def _on_change(self) -> None:
@@ -340,18 +340,18 @@ class Membership:
         if not status.rosters:
             return
         members = [peers[key] for key in self.roster.ids if key in peers]
-        self._report_silent(members)
+        self._report_silent_peers(members)
         if self.elastic is None or status.phase != Phase.TRAINING:
             return
-        if any(self._disrupts(peer) for peer in members):
-            self._interrupt()
+        if any(self._blocks_collectives(peer) for peer in members):
+            self._interrupt_collectives()
         for peer in self._heartbeats.heard().values() if self.on_download else ():
             if peer.donor == status.member.id and (peer.member.id, peer.request) not in self._downloads:
                 self._downloads.add((peer.member.id, peer.request))
                 assert self.on_download is not None
                 self.on_download(peer)
 
-    def _interrupt(self) -> None:
+    def _interrupt_collectives(self) -> None:
         if self.interrupted:
             return
         self.interrupted = True
@@ -360,10 +360,10 @@ class Membership:
             self._aborting = threading.Thread(target=abort_collectives, args=(self._device,), daemon=True)
             self._aborting.start()
 
-    def _disrupts(self, peer: Peer) -> bool:
+    def _blocks_collectives(self, peer: Peer) -> bool:
         return self._heartbeats.is_lost(peer) or (peer.status is not None and has_abandoned(peer.status, self.roster))
 
-    def _report_silent(self, members: Sequence[Peer]) -> None:
+    def _report_silent_peers(self, members: Sequence[Peer]) -> None:
         silent = [peer for peer in members if not peer.exited and peer.silent_s >= REPORT_AFTER_S]
         returned = [peer for peer in members if peer.member.id in self._silent_ids and peer.silent_s < REPORT_AFTER_S]
         if any(peer.member.id not in self._silent_ids for peer in silent):
@@ -396,7 +396,7 @@ class Membership:
 
 
 def host_names(members: Iterable[Member]) -> list[str]:
-    """Return the name of each of the members' hosts, once."""
+    """Return the members' host names, without duplicates."""
     return list({member.host_id: printable(member.host) for member in members}.values())
 
 

@@ -1,7 +1,7 @@
 """The rules by which workers agree on a new set of members.
 
-The first member that can still be heard leads. Once all members that it hears have stopped training and follow it, it
-proposes a roster, and each of them adopts it. A roster is confirmed when its process group has formed.
+The first reachable member is the leader. Once all reachable members have stopped training and accepted the leader, it
+proposes a roster (a member list), which they all adopt. A roster is confirmed when its process group has formed.
 
 At most one side of a partition continues, by dynamic voting (Jajodia and Mutchler, 1990): a proposal needs a quorum of
 the last confirmed roster, and of each roster adopted since, because other members may have confirmed one of those.
@@ -70,12 +70,12 @@ class Status:
     """What a worker tells all others about itself.
 
     Args:
-        generation: That of the latest roster that it has adopted or declined.
+        generation: The generation of the latest roster that the worker has adopted or declined.
         pending: The rosters that it has adopted since `confirmed`.
         leader: The member whose proposal it would adopt.
         hears: The workers whose heartbeats reach it.
         donor: The member from which it wants to download the training state.
-        request: Numbers its requests for a download.
+        request: The sequence number of its latest download request.
     """
 
     member: Member
@@ -95,12 +95,12 @@ class Status:
 
     @property
     def candidates(self) -> list[Member]:
-        """The members of all its rosters, longest-serving first."""
+        """The members of all rosters in this status, ordered by how long they have been members."""
         return list(dict.fromkeys(member for roster in self.rosters for member in roster.members))
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it is a member that waits for a new roster."""
+        """Whether the worker is a member that has stopped training to wait for a new member list."""
         return self.phase in (Phase.PAUSING, Phase.REGROUPING)
 
 
@@ -109,10 +109,10 @@ HasRoom = Callable[[Sequence[Member], Member], bool]
 
 
 def has_quorum(present: Collection[str], roster: Roster, exited: Collection[str]) -> bool:
-    """Return whether `present` is a majority of the roster, or half of it with its first member.
+    """Return whether `present` is a majority of the roster, or exactly half including its first member.
 
     Args:
-        exited: Workers that are known to be dead. They cannot be on another side, so they do not count.
+        exited: Workers that are known to be dead. They cannot be across a network partition, so they do not count.
     """
     voters = [each for each in roster.ids if each not in exited]
     votes = sum(each in present for each in voters)
@@ -136,7 +136,7 @@ def has_abandoned(peer: Status, roster: Roster) -> bool:
 
 
 def next_status(own: Status, heard: Mapping[str, Status], exited: Collection[str], has_room: HasRoom) -> Status:
-    """Take one step towards an agreement. The phase of the result is `TRAINING` once a roster is adopted.
+    """Return this worker's next status in the membership protocol. Its phase is `TRAINING` once it adopts a roster.
 
     Args:
         own: The status of a worker that is stopped or ready.
@@ -150,25 +150,25 @@ def next_status(own: Status, heard: Mapping[str, Status], exited: Collection[str
             if roster.members[0] == peer.member and me in roster.ids and roster.generation > own.generation:
                 is_current = roster.based_on[roster.ids.index(me)] == own.generation
                 if is_current and own.leader in (peer.member.id, ""):
-                    return _adopt(own, roster)
+                    return _adopt_roster(own, roster)
                 own = replace(own, generation=roster.generation)
-    proposal = _propose(own, heard, exited, has_room) if own.leader == me else None
-    return _adopt(own, proposal) if proposal else own
+    proposal = _new_roster(own, heard, exited, has_room) if own.leader == me else None
+    return _adopt_roster(own, proposal) if proposal else own
 
 
 def joiners(members: Sequence[Status], heard: Mapping[str, Status], has_room: HasRoom) -> list[Status]:
-    """Return the ready workers that can be admitted beside `members`."""
+    """Return the workers that are ready to join and can be admitted in addition to `members`."""
     chosen = list(members)
     for peer in heard.values():
-        if peer.phase == Phase.READY and _reaches_all(peer, chosen):
+        if peer.phase == Phase.READY and _is_connected_to_all(peer, chosen):
             chosen += [peer] if has_room([each.member for each in chosen], peer.member) else []
     return chosen[len(members) :]
 
 
-def _propose(own: Status, heard: Mapping[str, Status], exited: Collection[str], has_room: HasRoom) -> Roster | None:
+def _new_roster(own: Status, heard: Mapping[str, Status], exited: Collection[str], has_room: HasRoom) -> Roster | None:
     chosen = [own]
     for peer in (heard[member.id] for member in own.candidates if member.id in heard):
-        if not peer.rosters or not _reaches_all(peer, chosen):
+        if not peer.rosters or not _is_connected_to_all(peer, chosen):
             continue
         if not peer.is_stopped or peer.leader != own.member.id:
             return None
@@ -184,9 +184,9 @@ def _propose(own: Status, heard: Mapping[str, Status], exited: Collection[str], 
     return Roster(max(based_on) + 1, tuple(each.member for each in chosen), based_on)
 
 
-def _reaches_all(peer: Status, others: Sequence[Status]) -> bool:
+def _is_connected_to_all(peer: Status, others: Sequence[Status]) -> bool:
     return all(peer.member.id in each.hears and each.member.id in peer.hears for each in others)
 
 
-def _adopt(own: Status, roster: Roster) -> Status:
+def _adopt_roster(own: Status, roster: Roster) -> Status:
     return replace(own, phase=Phase.TRAINING, generation=roster.generation, pending=(*own.pending, roster), donor="")

@@ -80,7 +80,7 @@ class AllReduceTiming:
 
 
 def measure_links(group: dist.ProcessGroup, *, budget_s: float) -> tuple[list[PairLink], list[tuple[int, int]]]:
-    """Measure all pairs in both directions. All ranks must call this.
+    """Measure the link between each pair of ranks in both directions. All ranks must call this.
 
     Args:
         budget_s: No new pair is started after this many seconds.
@@ -148,15 +148,15 @@ def measure_growing_all_reduces(
 
 
 def measure_pair(group: dist.ProcessGroup, one: int, other: int, effort: ProbeEffort) -> list[PairLink]:
-    """Measure both directions between two ranks, and return the incoming one. Both ranks must call this."""
+    """Measure the link between two ranks both ways, and return the incoming direction. Both ranks must call this."""
     rank = dist.get_rank(group)
-    latency_s = _ping(group, other, effort.pings) if rank == one else _pong(group, one, effort.pings)
+    latency_s = _ping(group, other, effort.pings) if rank == one else _answer_pings(group, one, effort.pings)
     links = []
     for source, target in ((one, other), (other, one)):
         if rank == source:
-            _send_until_enough(group, target, effort)
+            _send_test_data(group, target, effort)
         else:
-            links.append(PairLink(source, target, latency_s, _receive_until_enough(group, source, effort)))
+            links.append(PairLink(source, target, latency_s, _measure_receive_rate(group, source, effort)))
     return links
 
 
@@ -201,7 +201,7 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
 
 
 def measure_quickly(group: dist.ProcessGroup, *, budget_s: float) -> list[PairLink] | None:
-    """Measure all pairs repeatedly in both directions, or return None on timeout. All ranks must call this."""
+    """Measure the links of all rank pairs repeatedly, or return None on timeout. All ranks must call this."""
     rank, ranks = dist.get_rank(group), dist.get_world_size(group)
     began_s = time.monotonic()
     own: list[PairLink] = []
@@ -271,7 +271,7 @@ def _ping(group: dist.ProcessGroup, peer: int, pings: int) -> float:
     return latency_s
 
 
-def _pong(group: dist.ProcessGroup, peer: int, pings: int) -> float:
+def _answer_pings(group: dist.ProcessGroup, peer: int, pings: int) -> float:
     value = torch.zeros(1, dtype=torch.float64)
     for _ in range(pings):
         dist.recv(value, group=group, group_src=peer)
@@ -280,8 +280,8 @@ def _pong(group: dist.ProcessGroup, peer: int, pings: int) -> float:
     return float(value)
 
 
-def _send_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> None:
-    """Send transfers of the sizes that the receiver asks for; zero ends it."""
+def _send_test_data(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> None:
+    """Send test data of each size that the receiver requests, until it requests zero bytes."""
     wanted = torch.tensor([effort.first_bytes])
     while n_bytes := int(wanted):
         block = torch.zeros(n_bytes // BLOCKS, dtype=torch.uint8)
@@ -290,7 +290,7 @@ def _send_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort)
         dist.recv(wanted, group=group, group_src=peer)
 
 
-def _receive_until_enough(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> float:
+def _measure_receive_rate(group: dist.ProcessGroup, peer: int, effort: ProbeEffort) -> float:
     """Double the transfer size until it can be timed, and return the best rate in bits per second."""
     n_bytes, rates = effort.first_bytes, list[float]()
     while n_bytes:

@@ -95,7 +95,7 @@ def gemm_gflops(dtype: torch.dtype, side: int, try_s: float) -> float:
 
 
 def fastest(work: Callable[[], object], try_s: float) -> float:
-    """Return the shortest time of the runs that fit in `try_s` (at least two), after one warm-up run."""
+    """Call `work` once to warm up, then for `try_s` seconds (at least twice), and return its shortest time."""
     work()
     return min(_time_runs(work, 2, try_s))
 
@@ -142,7 +142,7 @@ def measure_training(
     Args:
         group: None for a single process.
         fast_links: On slow links, parallel blocks are skipped because they could take minutes.
-        try_s: Seconds per measurement. There are five, and six more with a group.
+        try_s: Seconds per measurement. Five measurements are taken, or eleven with a group.
     """
     precision = "bf16" if has_fast_bf16() else "fp32"
     clock = time.process_time if torch.get_num_threads() == 1 else time.perf_counter
@@ -155,7 +155,7 @@ def measure_training(
 
     starts, rates = [], []
     for width in WIDTHS:
-        few, many = (seconds(_training_pass(Block(width), width, tokens, precision)) for tokens in TOKENS)
+        few, many = (seconds(_make_training_pass(Block(width), width, tokens, precision)) for tokens in TOKENS)
         per_token = max(many - few, 0.1 * many) / (TOKENS[1] - TOKENS[0])
         starts.append(max(0.0, few - TOKENS[0] * per_token))
         rates.append(pass_flops(width) / per_token)
@@ -177,7 +177,7 @@ def _parallelism_overheads(group: dist.ProcessGroup, try_s: float) -> dict[str, 
         for change in (lambda _block: None, parallelize):
             block = Block(width)
             change(block)
-            work = _training_pass(block, width, tokens, "fp32")
+            work = _make_training_pass(block, width, tokens, "fp32")
             dist.barrier(group=group)
             work()  # warm-up
             runs = max_over_ranks(group, try_s / median(_time_runs(work, MIN_RUNS)))[0]
@@ -274,8 +274,8 @@ def _rms_norm(hidden: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
     return scale * (hidden * torch.rsqrt(hidden.pow(2).mean(-1, keepdim=True) + 1e-6))
 
 
-def _training_pass(block: Block, width: int, tokens: int, precision: str) -> Callable[[], object]:
-    """Set up a block's forward and backward pass for a number of tokens."""
+def _make_training_pass(block: Block, width: int, tokens: int, precision: str) -> Callable[[], object]:
+    """Return a function that runs the block's forward and backward pass on `tokens` tokens."""
     hidden = torch.randn(tokens // SEQ, SEQ, width, requires_grad=True)
 
     def work() -> None:

@@ -76,7 +76,7 @@ class ProbeResult:
 
 
 def probe(place: Place, *, budget_s: float) -> ProbeResult:
-    """Join the job, measure it and leave it. All ranks must call this.
+    """Join the distributed job, measure its hosts and links, and leave. All ranks must call this.
 
     Args:
         budget_s: No new pair is started after this many seconds.
@@ -213,7 +213,7 @@ def _median_by_rank(values: dict[tuple[int, int], float]) -> dict[int, float]:
 
 
 def main(file: str, budget_s: str) -> None:
-    """Probe as one rank."""
+    """Run the probe as one rank of a job. Rank 0 writes the result to `file`."""
     die_with_parent()
     place = find_place()
     inventory = probe(place, budget_s=float(budget_s))

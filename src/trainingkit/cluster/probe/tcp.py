@@ -66,7 +66,7 @@ class LinkServer:
 
 
 def translated_address(address: Address, token: str) -> str:
-    """Connect to a server. Return the address to which NAT translated this host's, or "" if there is no NAT.
+    """Return this host's address as a server sees it after NAT, or "" if there is no NAT.
 
     Raises:
         OSError: If the server cannot be reached.
