@@ -26,7 +26,7 @@ COUNT = 4096 + 77
 @pytest.fixture(autouse=True)
 def unchecked_kernels(monkeypatch):
     """Isolate each test from the checks and warnings that the process remembers."""
-    caches = (choice._codec_check, adamw.adamw_check, moments.moments_check, moments.fastest, small_states._kernel)
+    caches = (choice._codec_check, adamw.adamw_check, moments.moments_check, moments.fastest, small_states._pick_kernel)
     monkeypatch.setattr(self_check, "_seen", set())
     monkeypatch.setattr(self_check, "_pending", [])
     for cache in caches:

@@ -133,7 +133,7 @@ def resumed_recipe(run: RunFolder, overrides: Iterable[str]) -> tuple[Recipe, li
     """
     old = load_run_recipe(run)
     new = load_recipe(str(run.recipe), [*as_saved(run), *overrides])
-    before, after = _settings(old), _settings(new)
+    before, after = _flatten_settings(old), _flatten_settings(new)
     new_run_advice = f"trainingkit train {shlex.quote(str(run.recipe))} --set run.folder=NEW"
     return new, _check_changes(
         before, after, lambda setting: new_run_advice + f" --set {setting}=..." * (setting != "run.folder")
@@ -149,10 +149,10 @@ def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingCha
         ConfigError: If a change is not allowed, or the saved recipe was edited.
     """
     check_recipe_file(run.recipe)
-    after = _settings(config)
+    after = _flatten_settings(config)
     stored = flatten(toml.load(run.recipe))
     lacks_recipe_keys = isinstance(config, Recipe) and "model.kind" in stored and after.keys() - stored.keys()
-    before = {**_settings(load_run_recipe(run) if lacks_recipe_keys else load_kit_config(None)), **stored}
+    before = {**_flatten_settings(load_run_recipe(run) if lacks_recipe_keys else load_kit_config(None)), **stored}
     for name in [name for name in before if name not in after and find_resume_rule(name) is None]:
         del before[name]
     for name in FOLDER_SETTINGS:
@@ -188,7 +188,7 @@ def find_resume_rule(setting: str) -> str | None:
 def _check_changes(
     before: Mapping[str, Any], after: Mapping[str, Any], new_run_advice: Callable[[str], str]
 ) -> list[SettingChange]:
-    """Validate and return all differences. `new_run_advice` builds the advice for a setting that cannot change."""
+    """Validate and return all differences. `new_run_advice` builds the next step to suggest for a locked setting."""
     differing = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
     if after.get("optimizer.ns_form") == "auto":  # keeps whichever form the snapshot has
         differing = [name for name in differing if name != "optimizer.ns_form"]
@@ -216,6 +216,6 @@ def _check_change(setting: str, old: Any, new: Any, new_run_advice: str) -> Sett
     )
 
 
-def _settings(recipe: KitConfig) -> dict[str, Any]:
+def _flatten_settings(recipe: KitConfig) -> dict[str, Any]:
     """Flatten a resolved recipe into a dict with dotted keys."""
     return flatten(tomllib.loads(resolved_text(recipe)))

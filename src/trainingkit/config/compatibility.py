@@ -58,12 +58,12 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
 
 
 def is_fixed_layout(parallel: ParallelSection) -> bool:
-    """Return whether the layout is chosen for one number of ranks."""
+    """Return whether the parallel layout is tied to a specific world size."""
     return bool(parallel.auto) or parallel.replicate is not None
 
 
 def check_compatibility(config: KitConfig, *, world_size: int, observed: Collection[Feature] = ()) -> list[str]:
-    """Check a configuration and return a notice for each degraded combination in it.
+    """Check a configuration and return a notice for each feature combination that works only with limits.
 
     Args:
         observed: Features of the model, device or entry point that the configuration does not show.
@@ -77,7 +77,7 @@ def check_compatibility(config: KitConfig, *, world_size: int, observed: Collect
 
 
 def allows_layout(recipe: Recipe, layout: Mapping[str, Any], observed: Collection[Feature] = ()) -> bool:
-    """Return whether no rule refuses the recipe when `layout` overrides its `[parallel]` settings."""
+    """Return whether the compatibility rules allow the recipe with `layout` as its `[parallel]` overrides."""
     parallel = recipe.parallel.model_copy(update=layout)
     ranks = (parallel.replicate or 1) * parallel.shard * parallel.tensor * parallel.pipeline
     used = {*features_of(recipe.model_copy(update={"parallel": parallel}), ranks), *observed}
@@ -93,7 +93,7 @@ def checkpointing_mode(config: KitConfig) -> str:
 
 
 def continues_in_process(config: KitConfig) -> bool:
-    """Return whether the workers of an elastic run change members without restarting. That needs whole replicas."""
+    """Return whether workers can join or leave without a restart, which requires a full model on every rank."""
     parallel = config.parallel if isinstance(config, Recipe) else None
     has_mesh = parallel is not None and (parallel.spreads or is_fixed_layout(parallel))
     return config.membership.on_failure == "continue" and not has_mesh
@@ -102,7 +102,7 @@ def continues_in_process(config: KitConfig) -> bool:
 def restart_hosts(recipe: Recipe, host_of_rank: Sequence[int], lost: Collection[int], fewest: int) -> list[int]:
     """Return each rank's host after a restart without the `lost` hosts, or an empty list if none is possible.
 
-    More hosts are left out until the mesh is valid, first those whose shards an earlier host also has on its disk.
+    More hosts are dropped until the mesh is valid, starting with those whose shards are also on another host's disk.
     Host 0 coordinates restarts, so it must remain.
 
     Args:

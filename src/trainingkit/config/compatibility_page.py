@@ -47,7 +47,7 @@ IN_COMPRESS = {F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.ISLANDS}
 
 def render() -> str:
     """Return the page as Markdown."""
-    matrix = [[_label(row), *(_cell({row, axis}) for axis in MESH)] for row in ROWS]
+    matrix = [[_label(row), *(_status_cell({row, axis}) for axis in MESH)] for row in ROWS]
     sections = [
         INTRODUCTION,
         "## By mesh axis\n\nNumbers refer to the rules below, which also cover other pairs and triples.\n",
@@ -61,11 +61,11 @@ def render() -> str:
         ]
         sections += [f"## {status.value.capitalize()}\n", _table(["Rule", "Combination", heading, "Alternative"], rows)]
     header = ["Feature", "Refused with", "Degraded with", "Does not occur with", "Supported with"]
-    return "\n".join([*sections, PAIRS, _table(header, map(_pairs_row, F))])
+    return "\n".join([*sections, PAIRS, _table(header, map(_feature_pairs_row, F))])
 
 
 def pair_rules(one: F, other: F) -> dict[int, Rule]:
-    """Return the rules that two features trigger together but not separately, by number."""
+    """Return the rules that two features trigger together but not separately, keyed by rule number."""
     first, second = ({each, *IMPLIED.get(each, ())} for each in (one, other))
     return {
         number: rule
@@ -84,7 +84,7 @@ def can_combine(one: F, other: F) -> bool:
     return not any(pair <= values for values in EXCLUSIVE)
 
 
-def _pairs_row(feature: F) -> list[str]:
+def _feature_pairs_row(feature: F) -> list[str]:
     refused, degraded, impossible = [], [], []
     for other in (each for each in F if each is not feature):
         if not can_combine(feature, other):
@@ -99,8 +99,8 @@ def _label(feature: F) -> str:
     return f"`{feature.value}`" if feature.is_setting else feature.value
 
 
-def _cell(used: set[F]) -> str:
-    matched = [f"{rule.status.value} ({number})" for number, rule in enumerate(RULES, 1) if rule.matches(used)]
+def _status_cell(features: set[F]) -> str:
+    matched = [f"{rule.status.value} ({number})" for number, rule in enumerate(RULES, 1) if rule.matches(features)]
     return ", ".join(matched) or "supported"
 
 

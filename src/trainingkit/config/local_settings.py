@@ -65,7 +65,7 @@ def flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def as_overrides(settings: Mapping[str, Any]) -> list[str]:
-    """Format settings by dotted key as `section.key=value` overrides."""
+    """Format a mapping from dotted keys to values as `section.key=value` overrides."""
     return [f"{key}={_inline_toml(value)}" for key, value in settings.items()]
 
 
@@ -97,12 +97,12 @@ def input_paths(table: Mapping[str, Any]) -> dict[str, Path]:
 
 
 def setting_of(key: str) -> str:
-    """Return the setting that a key of `input_paths` belongs to."""
+    """Strip the list index from a key of `input_paths`, such as `data.extra_paths[0]`, to get its setting."""
     return key.partition("[")[0]
 
 
 def with_inputs_at(table: Mapping[str, Any], paths: Mapping[str, Path]) -> dict[str, Any]:
-    """Return the settings that move inputs of `table`, given by their keys in `input_paths`, to other paths."""
+    """Return the settings that point a recipe's inputs at new `paths`, which are keyed as in `input_paths`."""
     settings, changed = flatten(table), {}
     for key, path in paths.items():
         name, _, index = key.removesuffix("]").partition("[")

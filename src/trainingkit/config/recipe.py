@@ -129,7 +129,7 @@ class KitConfig(Section):
 
     @property
     def frees_gradients_early(self) -> bool:
-        """Whether a local step frees its gradients before the sync round. False for scripts, which may read them."""
+        """Whether gradients are freed before a sync round. False for a custom loop, which may still read them."""
         return False
 
 
@@ -181,7 +181,7 @@ class Recipe(KitConfig):
 
     @property
     def frees_gradients_early(self) -> bool:
-        """True under a memory budget, because activation checkpointing cannot lower the peak of a sync round."""
+        """Whether gradients are freed before a sync round, to lower its peak memory. True if a budget is set."""
         return self.memory.budget is not None
 
     @property
@@ -362,7 +362,7 @@ def _quote_path(path: str) -> str:
 
 
 def _older_defaults(data: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that a stored [data] table lacks, with the values that its release implied."""
+    """Return the old defaults of the settings that are missing from a [data] table saved by an earlier release."""
     defaults: dict[str, Any] = {"preprocessing": "plain"}
     if data.get("kind") == "text":
         defaults |= {"raw": True, "legacy_tables": "preprocessing" not in data}
@@ -370,7 +370,7 @@ def _older_defaults(data: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return, by table, the value that a stored recipe has or implies for each key in a section's `OLDER_DEFAULTS`."""
+    """Return a saved recipe's values, by table, for the settings whose defaults have changed (`OLDER_DEFAULTS`)."""
     settings: dict[str, dict[str, Any]] = {}
     for name, field in Recipe.model_fields.items():
         table, section = stored.get(name, {}), field.annotation
@@ -385,9 +385,9 @@ def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
 
 
 def with_stored_defaults(recipe: Recipe, run: RunFolder | None) -> Recipe:
-    """Return `recipe` with the unset keys whose defaults differ between releases taken from the run that it resumes.
+    """Return `recipe` with some unset keys filled in from the run that it resumes.
 
-    A resumed run must keep the values that it started with.
+    These are the keys whose defaults differ between releases. A resumed run must keep its original values.
     """
     run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
@@ -415,7 +415,7 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None) -> Recipe:
 
 
 def as_saved(run: RunFolder) -> list[str]:
-    """Return overrides that keep a stored recipe's meaning: older defaults, and inputs that have moved."""
+    """Return overrides that restore a saved recipe's original defaults and update the paths of moved inputs."""
     table = toml.load(run.recipe)
     overrides = as_overrides({f"data.{key}": value for key, value in _older_defaults(table.get("data", {})).items()})
     for name, values in _versioned_settings(table).items():
@@ -439,7 +439,7 @@ def load_run_recipe(run: RunFolder) -> Recipe:
     check_recipe_file(run.recipe)
     if "model" not in toml.load(run.recipe):
         raise RunFolderError(
-            "This run was made by a script of your own, which knows its model and data.",
+            "This run was made by a script of your own, so only that script can rebuild its model and data.",
             field="RUN",
             found=str(run.root),
             expected="a run that `trainingkit train` made",
@@ -482,11 +482,11 @@ def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -
     return config
 
 
-def _drop_inherited_recipe_keys(own: Mapping[str, Any], given: toml.Table) -> toml.Table:
-    """Drop inherited recipe-only settings. Those that `own` sets itself stay, so that validation rejects them."""
-    if isinstance(given.get("run"), dict) and "epochs" not in own.get("run", {}):
-        given = {**given, "run": {key: value for key, value in given["run"].items() if key != "epochs"}}
-    return {key: value for key, value in given.items() if key in own or key not in RECIPE_ONLY_KEYS}
+def _drop_inherited_recipe_keys(explicit: Mapping[str, Any], merged: toml.Table) -> toml.Table:
+    """Drop recipe-only settings that were inherited. Explicit ones are kept, so that validation rejects them."""
+    if isinstance(merged.get("run"), dict) and "epochs" not in explicit.get("run", {}):
+        merged = {**merged, "run": {key: value for key, value in merged["run"].items() if key != "epochs"}}
+    return {key: value for key, value in merged.items() if key in explicit or key not in RECIPE_ONLY_KEYS}
 
 
 def resolved_text(config: KitConfig) -> str:

@@ -96,7 +96,7 @@ class Rule:
         alternative: One sentence that says what to do instead.
         also: A third feature that must be present.
         unless: A feature that lifts the rule.
-        at_run_time: The feature reports the limit itself when it meets it, so no notice is added at the start.
+        at_run_time: Whether the limit is reported when it is reached during the run, instead of at startup.
     """
 
     status: Status
@@ -118,7 +118,7 @@ class Rule:
         )
 
     def combination(self, used: Collection[Feature] | None = None) -> str:
-        """Name the features that triggered the rule, or all that can if `used` is None."""
+        """Name the features in `used` that trigger the rule, or all of the rule's features if `used` is None."""
         labels = [other.value for other in self.others if used is None or other in used]
         text = self.feature.value + (f" and {self.also.value}" if self.also else "")
         if labels:
@@ -430,5 +430,5 @@ def check_features(used: Collection[Feature]) -> list[str]:
 
 
 def notice(rule: Rule, used: Collection[Feature]) -> str:
-    """Format the line that tells the user about a degraded combination."""
+    """Format the notice for a combination of features that works only with limits."""
     return f"Note: {rule.combination(used)}: {rule.effect} {rule.alternative}"

@@ -190,7 +190,7 @@ class SnapshotSection(Section):
         if every == "auto" or (isinstance(every, int) and every >= 0):
             return every
         if isinstance(every, int) or not _is_time(every):
-            raise ValueError("a number of steps from 0 on, a time above 0 such as '30s', or 'auto'")
+            raise ValueError("a step count of 0 or more, a time above 0 such as '30s', or 'auto'")
         return every
 
     @field_validator("mtbf")
@@ -237,7 +237,7 @@ class MembershipSection(Section):
 
 
 def is_adaptive_split(setting: str | Sequence[float]) -> bool:
-    """Return whether the split adapts to measured speeds during training."""
+    """Return whether this `balance` setting adapts per-rank batch sizes to measured speeds during training."""
     return isinstance(setting, str) and setting != NO_BALANCE
 
 
@@ -245,7 +245,7 @@ def read_balance(value: object) -> str | list[float]:
     """Validate and normalize the `balance` setting.
 
     Raises:
-        ValueError: with what is expected.
+        ValueError: If the value is invalid. The message lists the accepted values.
 
     >>> read_balance([4, 4, 4, 1]), read_balance("Auto")
     ([4.0, 4.0, 4.0, 1.0], 'auto')

@@ -95,22 +95,22 @@ def _run_kernel(arrays: list[Any], scalars: tuple[Any, ...], keys: tuple[Any, ..
     """Run the kernel on whole blocks, or on one zero-padded partial block."""
     import numpy as np
 
-    scratch = (_phases(), np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32))
+    scratch = (_rounding_phases(), np.empty(BLOCK, np.float32), np.empty(BLOCK, np.float32))
     count = len(arrays[0])
     if count % BLOCK == 0:
-        _compiled()(*arrays, scalars, keys, *scratch)
+        _compiled_adamw_kernel()(*arrays, scalars, keys, *scratch)
         return
     values, codes = (np.zeros((2, BLOCK), np.float32), np.full((2, encoded_bytes(BLOCK)), ZERO, np.uint8))
     filled = [*values, *codes]
     for full, array in zip(filled, arrays, strict=True):
         full[: len(array)] = array
-    _compiled()(*filled, scalars, keys, *scratch)
+    _compiled_adamw_kernel()(*filled, scalars, keys, *scratch)
     for full, array in zip(filled, arrays, strict=True):
         array[:] = full[: len(array)]
 
 
 @functools.cache
-def _phases() -> Any:
+def _rounding_phases() -> Any:
     return phases().numpy()
 
 
@@ -120,7 +120,7 @@ def _has_numba() -> bool:
 
 
 @functools.cache
-def _compiled() -> Callable[..., Any]:
+def _compiled_adamw_kernel() -> Callable[..., Any]:
     from trainingkit.kernels.numba.adamw import adamw
     from trainingkit.kernels.numba.options import driver
 
@@ -157,7 +157,7 @@ def _has_encoded_moments(state: Mapping[str, Any]) -> bool:
 
 
 def _increment_step(counter: Tensor) -> int:
-    """Increment a step counter and return its value. The GPU is read only if other code has written the counter."""
+    """Increment a step counter and return its value. This waits for the GPU only if other code changed the counter."""
     last_version, value = _host_counters.get(counter) or (None, 0)
     value = (value if last_version == version(counter) else int(counter)) + 1
     counter.fill_(value)

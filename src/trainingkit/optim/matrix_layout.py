@@ -37,7 +37,7 @@ def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     if inspect.ismethod(override):
         return override()
     filters = {id(module.weight) for module in model.modules() if isinstance(module, CONVOLUTIONS)}
-    outer = parameter_ids([*_inputs(model), *head(model)])
+    outer = parameter_ids([*_input_layers(model), *head(model)])
     return [
         parameter
         for parameter in model.parameters()
@@ -48,7 +48,7 @@ def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     ]
 
 
-def _inputs(model: nn.Module) -> Sequence[nn.Module]:
+def _input_layers(model: nn.Module) -> Sequence[nn.Module]:
     return embeddings(model) or [module for module in model.modules() if isinstance(module, CONVOLUTIONS)][:1]
 
 

@@ -70,7 +70,7 @@ class MuonAdamW(Optimizer):
         super().add_param_group({**reference.defaults, **group})
 
     def resolve_form(self, choose: Callable[[torch.device], str]) -> bool:
-        """Replace `ns_form = "auto"` by the form chosen for each group's device, and return whether any changed."""
+        """Replace `ns_form = "auto"` with `choose(device)` in each group, and return whether any group changed."""
         groups = [group for group in self.param_groups if group.get("ns_form") == "auto" and group["params"]]
         for group in groups:
             group["ns_form"] = choose(group["params"][0].device)
@@ -88,15 +88,15 @@ class MuonAdamW(Optimizer):
             with torch.enable_grad():
                 loss = closure()
         self.resolve_form(form_without_communication)
-        for group in self._groups_of("muon"):
+        for group in self._groups_for_algorithm("muon"):
             muon_update.step(group, [p for p in group["params"] if p.grad is not None], self.state, self._layouts)
-        if groups := self._groups_of("adamw"):
+        if groups := self._groups_for_algorithm("adamw"):
             adamw = AdamW(groups)
             adamw.state = self.state
             adamw.step()
         return loss
 
-    def _groups_of(self, algorithm: str) -> list[Group]:
+    def _groups_for_algorithm(self, algorithm: str) -> list[Group]:
         return [dict(group) for group in self.param_groups if group["algorithm"] == algorithm]
 
 
@@ -106,7 +106,7 @@ def has_native_bf16(device: torch.device) -> bool:
 
 
 def form_without_communication(device: torch.device) -> str:
-    """Choose the form for an optimizer that does not know which other ranks hold its replicas.
+    """Choose the Newton-Schulz implementation (`ns_form`) without communicating with other ranks.
 
     With several ranks, only the device type counts, because their CPUs or GPUs may be of different models.
     """
@@ -115,9 +115,9 @@ def form_without_communication(device: torch.device) -> str:
     return "iterated" if native else "gram"
 
 
-def _muon(group: Group) -> Muon:
-    """Apply the validation and defaults of torch's Muon for matrices of these sizes."""
+def _build_meta_muon(group: Group) -> Muon:
+    """Build torch's Muon on meta tensors, to validate the group's settings and fill in the defaults."""
     return Muon([{**group, "params": [torch.empty(p.shape, device="meta").flatten(1) for p in group["params"]]}])
 
 
-_FACTORIES: dict[str, Callable[[Group], Optimizer]] = {"muon": _muon, "adamw": lambda group: AdamW([group])}
+_FACTORIES: dict[str, Callable[[Group], Optimizer]] = {"muon": _build_meta_muon, "adamw": lambda group: AdamW([group])}

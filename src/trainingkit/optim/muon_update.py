@@ -66,15 +66,15 @@ def step(
         layouts: The layouts of the weights that are not plain [out, in] matrices.
     """
     for members, shardings in _batches(parameters):
-        weight_layouts = [_layout(layouts.get(parameter_of(parameter), PLAIN), group) for parameter in members]
+        weight_layouts = [_used_layout(layouts.get(parameter_of(parameter), PLAIN), group) for parameter in members]
         parts = [_update_momentum(p, state[p], group, sharding) for p, sharding in zip(members, shardings, strict=True)]
         with torch.autocast(parts[0].device.type, enabled=False):
-            updates = _updates(parts, shardings, weight_layouts, group)
+            updates = _orthogonalize_shards(parts, shardings, weight_layouts, group)
         for parameter, update, layout in zip(members, updates, weight_layouts, strict=True):
-            _apply(parameter, update, layout.shape(parameter_of(parameter).shape), group)
+            _apply_update(parameter, update, layout.shape(parameter_of(parameter).shape), group)
 
 
-def _layout(layout: Layout, group: Group) -> Layout:
+def _used_layout(layout: Layout, group: Group) -> Layout:
     return PLAIN if layout.turned and not group.get(TRANSPOSE_SETTING) else layout
 
 
@@ -114,7 +114,7 @@ def _balanced_batches(
         yield [parameters[each] for each in waiting], [shardings[each] for each in waiting]
 
 
-def _updates(
+def _orthogonalize_shards(
     parts: Sequence[Tensor], shardings: Sequence[ShardLayout | None], weight_layouts: Sequence[Layout], group: Group
 ) -> Sequence[Tensor]:
     """Return this rank's shards of the orthogonalized updates."""
@@ -129,7 +129,7 @@ def _updates(
     return apply_on_owners(parts, sharded, work, torch.float32 if in_fp32 else torch.bfloat16)
 
 
-def _apply(parameter: Tensor, update: Tensor, shape: tuple[int, int], group: Group) -> None:
+def _apply_update(parameter: Tensor, update: Tensor, shape: tuple[int, int], group: Group) -> None:
     """Apply weight decay, then the update with the learning rate for this shape."""
     (rows, columns), rate, local = shape, float(group["lr"]), local_tensor(parameter)
     rows = group["block_rows"] if splits_into_blocks(rows, columns, group.get("block_rows")) else rows
@@ -185,7 +185,7 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
             results[index] = orthogonalize_iterated(matrix, *settings)
     for height, indices in batches.items():
         wide = [matrices[index] if height < 0 else _transpose_if_tall(matrices[index]) for index in indices]
-        stacks = orthogonalize_by_gram([_blocks(matrix, abs(height)) for matrix in wide], *settings)
+        stacks = orthogonalize_by_gram([_stack_row_blocks(matrix, abs(height)) for matrix in wide], *settings)
         for index, matrix, stack in zip(indices, wide, stacks, strict=True):
             whole = stack.flatten(0, 1)[: len(matrix)]
             results[index] = whole if whole.shape == matrices[index].shape else whole.T
@@ -196,7 +196,7 @@ def _transpose_if_tall(matrix: Tensor) -> Tensor:
     return matrix.T if len(matrix) > matrix.shape[1] else matrix
 
 
-def _blocks(update: Tensor, rows: int) -> Tensor:
+def _stack_row_blocks(update: Tensor, rows: int) -> Tensor:
     """Stack row blocks as fp32 [blocks, rows, columns]. Zero padding in the last block does not affect the result."""
     missing = -len(update) % rows
     update = pad(update, (0, 0, 0, missing)) if missing else update
@@ -231,11 +231,11 @@ def orthogonalize_by_gram(
         coefficients: The polynomial's coefficients a, b and c.
         eps: Lower bound of the norm by which each matrix is divided.
     """
-    gram = _gram(updates)
+    gram = _gram_matrices(updates)
     norm = gram.diagonal(dim1=1, dim2=2).sum(1).sqrt_().clamp_(min=eps)[:, None, None]
     gram.div_(norm).div_(norm)
     for done in range(0, steps, ITERATIONS_PER_GRAM):
-        gram = _gram(updates) if done else gram
+        gram = _gram_matrices(updates) if done else gram
         factors = _polynomial_product(gram, coefficients, min(ITERATIONS_PER_GRAM, steps - done))
         factors = factors if done else factors.div_(norm)
         parts = factors.split([len(matrices) for matrices in updates])
@@ -243,7 +243,7 @@ def orthogonalize_by_gram(
     return updates
 
 
-def _gram(updates: Sequence[Tensor]) -> Tensor:
+def _gram_matrices(updates: Sequence[Tensor]) -> Tensor:
     """Return the Gram matrices of all stacks, with shape [matrices, r, r]."""
     return torch.cat([torch.bmm(matrices, matrices.mT) for matrices in updates])
 

@@ -53,7 +53,7 @@ class AdamWSection(OptimizerSection):
 
         groups = _decay_groups(model, self.weight_decay)
         adamw = AdamW(groups, lr=self.lr, betas=(self.beta1, self.beta2), eps=self.eps, fused=True)
-        return _with_states(adamw, self.states)
+        return _with_state_format(adamw, self.states)
 
 
 @OPTIMIZERS.register("sgd")
@@ -70,8 +70,8 @@ class SGDSection(OptimizerSection):
 
     @field_validator("nesterov")
     @classmethod
-    def _require_momentum(cls, nesterov: bool, others: ValidationInfo) -> bool:
-        if nesterov and others.data.get("momentum") == 0:
+    def _require_momentum(cls, nesterov: bool, info: ValidationInfo) -> bool:
+        if nesterov and info.data.get("momentum") == 0:
             raise ValueError("false, or a momentum above 0")
         return nesterov
 
@@ -81,7 +81,7 @@ class SGDSection(OptimizerSection):
 
         groups = _decay_groups(model, self.weight_decay)
         sgd = SGD(groups, lr=self.lr, momentum=self.momentum, nesterov=self.nesterov)
-        return _with_states(sgd, self.states)
+        return _with_state_format(sgd, self.states)
 
 
 def _decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
@@ -93,7 +93,7 @@ def _decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]
     return [group for group in groups if group["params"]] or groups[:1]  # a pipeline stage may be fully frozen
 
 
-def _with_states(optimizer: Optimizer, states: str) -> Optimizer:
+def _with_state_format(optimizer: Optimizer, states: str) -> Optimizer:
     if states == "fp32":
         return optimizer
     from trainingkit.optim.small_states import SmallStates
@@ -153,14 +153,14 @@ class MuonSection(OptimizerSection):
         rest = [p for p in model.parameters() if p.requires_grad and id(p) not in muon_ids]
         transpose_setting = {TRANSPOSE_SETTING: True} if any(each.turned for each in weight_layouts.values()) else {}
         groups = [
-            {"params": matrices, **self._muon(), **transpose_setting},
-            {"params": [p for p in rest if p.dim() >= 2], **self._adamw(self.weight_decay)},
-            {"params": [p for p in rest if p.dim() < 2], **self._adamw(0.0)},
+            {"params": matrices, **self._muon_settings(), **transpose_setting},
+            {"params": [p for p in rest if p.dim() >= 2], **self._adamw_settings(self.weight_decay)},
+            {"params": [p for p in rest if p.dim() < 2], **self._adamw_settings(0.0)},
         ]
         groups = [group for group in groups if group["params"]] or groups[-1:]
         return MuonAdamW(groups, weight_layouts)
 
-    def _muon(self) -> dict[str, Any]:
+    def _muon_settings(self) -> dict[str, Any]:
         form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # older snapshots lack this key
         return {
             "algorithm": "muon",
@@ -174,7 +174,7 @@ class MuonSection(OptimizerSection):
             **form,
         }
 
-    def _adamw(self, weight_decay: float) -> dict[str, Any]:
+    def _adamw_settings(self, weight_decay: float) -> dict[str, Any]:
         return {
             "algorithm": "adamw",
             "lr": self.lr,

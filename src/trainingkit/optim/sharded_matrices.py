@@ -62,7 +62,7 @@ def local_tensor(tensor: Any) -> Tensor:
 
 
 def shard_layout(parameter: Tensor) -> ShardLayout | None:
-    """Return the sharding of a parameter or its stand-in, or None if it is not sharded.
+    """Return the sharding of a parameter or of its proxy tensor, or None if it is not sharded.
 
     Raises:
         ValueError: If it is sharded along two mesh dimensions, or with a placement other than `Shard`.
@@ -97,7 +97,7 @@ def apply_on_owners(
     """
     group = shardings[0].group
     ranks, rank = range(group.size()), group.rank()
-    owners = assign_tasks([_cost(sharding.shape) for sharding in shardings], group.size())
+    owners = assign_tasks([_orthogonalization_cost(sharding.shape) for sharding in shardings], group.size())
     owned = [[index for index, owner in enumerate(owners) if owner == each] for each in ranks]
     local = owned[rank]
     outgoing, template = [[parts[index] for index in indices] for indices in owned], parts[0].new_empty(0, dtype=dtype)
@@ -122,7 +122,7 @@ def assign_tasks(costs: Sequence[float], ranks: int) -> list[int]:
     return owners
 
 
-def _cost(shape: Sequence[int]) -> float:
+def _orthogonalization_cost(shape: Sequence[int]) -> float:
     """Estimate the cost of orthogonalizing a matrix."""
     out, rest = shape[0], math.prod(shape[1:])
     return float(min(out, rest) * out * rest)

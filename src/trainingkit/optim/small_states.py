@@ -60,7 +60,7 @@ class SmallStates(Optimizer):
     """
 
     def __init__(self, inner: Optimizer) -> None:
-        _check(inner, sharded=False)  # the trainer replaces DTensors with their local shards before the first step
+        _check_support(inner, sharded=False)  # the trainer swaps DTensors for local shards before the first step
         super().__init__(inner.param_groups, inner.defaults)
         self._inner = inner
         self.state.update(inner.state)
@@ -164,7 +164,7 @@ def small_states(optimizer: Optimizer) -> SmallStates:
     Example:
         optimizer = trainingkit.small_states(torch.optim.AdamW(model.parameters(), lr=3e-4))
     """
-    _check(optimizer, sharded=_is_sharded(optimizer))
+    _check_support(optimizer, sharded=_is_sharded(optimizer))
     return SmallStates(optimizer)
 
 
@@ -178,7 +178,7 @@ def _is_sharded(optimizer: Optimizer) -> bool:
     return any(type(tensor) not in (Tensor, torch.nn.Parameter) for tensor in tensors)
 
 
-def _check(inner: Optimizer, *, sharded: bool) -> None:
+def _check_support(inner: Optimizer, *, sharded: bool) -> None:
     kind = type(inner).__name__
     if kind in ELEMENTWISE and not sharded:
         return
@@ -194,7 +194,7 @@ def _check(inner: Optimizer, *, sharded: bool) -> None:
 
 
 def _is_large(parameter: Tensor) -> bool:
-    """Return whether the parameter's states are stored in 8 bits. A sparse gradient has no flat view."""
+    """Return whether the parameter's states are stored in 8 bits, which requires a dense gradient."""
     dense = parameter.grad is not None and parameter.grad.layout is torch.strided
     count = parameter_of(parameter).numel()  # all shards of a parameter store their states in the same format
     return dense and count >= MIN_8BIT_ELEMENTS and parameter.dtype in (torch.float32, torch.bfloat16, torch.float16)
@@ -236,14 +236,14 @@ def encode_state(values: Tensor, code: Tensor, *, square: bool, step: int = 0, s
 
 def decode_state(code: Tensor, count: int, *, square: bool) -> Tensor:
     """Decode the output of `encode_state` to fp32 values of shape [count]."""
-    plan, kernel = _kernel(count, str(code.device))
+    plan, kernel = _pick_kernel(count, str(code.device))
     values = torch.empty(count, device=code.device)
     kernel.decode_async(plan, code, values, 1.0, False, new_flag(code.device))
     return values.square_().square_() if square else values.mul_(values.abs())
 
 
 @functools.lru_cache(4096)
-def _kernel(count: int, device: str) -> tuple[RowPlan, type[Kernel]]:
+def _pick_kernel(count: int, device: str) -> tuple[RowPlan, type[Kernel]]:
     plan = RowPlan(
         selection="all",
         width=count,

@@ -77,8 +77,8 @@ class CheckpointedBlock:
         state = ModuleState(self._module)
         if not self._selective:
             return contextlib.nullcontext(), state
-        saving, reusing = create_selective_checkpoint_contexts(_policy)
-        return saving, _enter_both(state, reusing)
+        saving, reusing = create_selective_checkpoint_contexts(_selective_checkpoint_policy)
+        return saving, _enter_both_contexts(state, reusing)
 
 
 def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
@@ -99,12 +99,12 @@ def disable_kv_cache(model: nn.Module) -> Callable[[], None]:
 
 
 @contextlib.contextmanager
-def _enter_both(outer: Any, inner: Any) -> Any:
+def _enter_both_contexts(outer: Any, inner: Any) -> Any:
     with outer, inner:
         yield
 
 
-def _policy(_context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:
+def _selective_checkpoint_policy(_context: Any, operation: Any, *_args: Any, **_kwargs: Any) -> CheckpointPolicy:
     return CheckpointPolicy.MUST_SAVE if operation in SAVED_OPERATIONS else CheckpointPolicy.PREFER_RECOMPUTE
 
 
@@ -120,7 +120,7 @@ class ModuleState:
 
     def __init__(self, root: nn.Module) -> None:
         self._modules = list(root.modules())
-        self._recorded = self._contents()
+        self._recorded = self._copy_containers()
         self._outside: _Contents = []
         self._buffers = [
             (module, name, buffer if name in non_persistent_buffers(module) else buffer.detach().clone())
@@ -130,21 +130,21 @@ class ModuleState:
         ]
 
     def __enter__(self) -> None:
-        self._outside = self._contents()
+        self._outside = self._copy_containers()
         self._outside += [(container, container.copy()) for container, _ in self._recorded]
-        _restore(self._recorded)
+        _restore_containers(self._recorded)
         for module, name, buffer in self._buffers:
             buffer_table(module)[name] = buffer.clone()
 
     def __exit__(self, *_error: object) -> None:
-        _restore(self._outside)
+        _restore_containers(self._outside)
         self._outside = []
 
-    def _contents(self) -> _Contents:
+    def _copy_containers(self) -> _Contents:
         return [(each, each.copy()) for module in self._modules for each in state_containers(module)]
 
 
-def _restore(contents: _Contents) -> None:
+def _restore_containers(contents: _Contents) -> None:
     for container, items in contents:
         if isinstance(container, list):
             container[:] = items

@@ -92,10 +92,10 @@ def check_chain(
         ConfigError: If the model cannot be cut at these blocks.
     """
     blocks, early = model_blocks(model, outline), [model.get_submodule(name) for name in outline.before]
-    calls: list[_Call] = []
+    calls: list[_ModuleCall] = []
 
     def record_call(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
-        calls.append(_Call(module, args[0] if args else None, output))
+        calls.append(_ModuleCall(module, args[0] if args else None, output))
 
     with _without_side_effects(model):
         with forward_hooks(blocks, record_call):
@@ -116,7 +116,7 @@ def check_chain(
 
 
 def trace_loss(model: nn.Module, outline: ModelOutline, run: Callable[[], torch.Tensor]) -> torch.Tensor:
-    """Return the loss with the end of its autograd graph, which shows its denominator, without saving activations."""
+    """Compute the loss without saving activations, keeping enough of its autograd graph to read its denominator."""
     with (
         _without_side_effects(model, grad=True),
         ModuleState(model),
@@ -128,7 +128,7 @@ def trace_loss(model: nn.Module, outline: ModelOutline, run: Callable[[], torch.
         return run()
 
 
-class _Call(NamedTuple):
+class _ModuleCall(NamedTuple):
     module: nn.Module
     input: Any
     output: Any
@@ -191,9 +191,9 @@ def _cannot_partition_error(model: nn.Module, reason: str) -> ConfigError:
 
 
 def check_side_paths(model: nn.Module, outline: ModelOutline, starts: Sequence[int], run: Callable[[], Tensor]) -> bool:
-    """Return whether the model has side paths, all of which have a zero gradient on this sample.
+    """Return whether the model has side paths, which are values that bypass the blocks between pipeline stages.
 
-    A model without side paths costs one forward pass that saves no activations.
+    Their gradients must be zero on this sample. A model without any costs one forward pass that saves no activations.
 
     Args:
         starts: The index of the first block of each stage after the first.
@@ -261,7 +261,7 @@ def _graph_leaves(output: Tensor) -> set[Tensor]:
 
 @contextlib.contextmanager
 def _training_pass(model: nn.Module) -> Iterator[None]:
-    """Put the model's own modules in training mode. PyTorch's stay in eval mode, as BatchNorm rejects one sample."""
+    """Put custom modules in training mode. Built-in ones stay in eval mode, as BatchNorm rejects a single sample."""
     with _without_side_effects(model, grad=True), ModuleState(model):
         for module in model.modules():
             module.training = not (type(module).__module__.startswith("torch.") or hasattr(module, "running_mean"))
@@ -270,7 +270,7 @@ def _training_pass(model: nn.Module) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _without_zero_parameters(model: nn.Module) -> Iterator[None]:
-    """Temporarily give random values to trainable parameters that start at zero, as training will."""
+    """Temporarily randomize the trainable parameters that start at zero, since training will make them nonzero."""
     zeros = [each for each in model.parameters() if each.requires_grad and not each.any()]
     generator = torch.Generator().manual_seed(0)
     for each in zeros:

@@ -60,12 +60,12 @@ class CompressedStage(WithoutWarmUpToSelf, PipelineStage):
 
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Decode the received activations, then run the forward pass."""
-        self._decode("forward", fwd_chunk_id)
+        self._decode_received("forward", fwd_chunk_id)
         return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
 
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Decode the received gradients, then run the backward pass."""
-        self._decode("backward", bwd_chunk_id)
+        self._decode_received("backward", bwd_chunk_id)
         return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
 
     def _encode_sends(self, operations: list[dist.P2POp]) -> list[dist.P2POp]:
@@ -82,14 +82,14 @@ class CompressedStage(WithoutWarmUpToSelf, PipelineStage):
             self._incoming[key] = [(each.tensor, out) for each, out in zip(operations, destinations, strict=True)]
         return operations
 
-    def _decode(self, direction: str, number: int) -> None:
-        for message, out in self._incoming.pop((direction, number), ()):
+    def _decode_received(self, direction: str, micro_batch: int) -> None:
+        for message, out in self._incoming.pop((direction, micro_batch), ()):
             assert self._codec is not None
             decode(self._codec, message, out)
 
 
 def all_reduce_compressed(codec: Codec, values: torch.Tensor, group: dist.ProcessGroup) -> None:
-    """Replace `values` with the sum of all ranks' decoded messages. Summing in rank order gives all the same bits."""
+    """Replace `values` with the sum of all ranks' decoded messages. The result is bitwise equal on all ranks."""
     local_message = encode(codec, values)
     messages = [torch.empty_like(local_message) for _ in range(dist.get_world_size(group))]
     dist.all_gather(messages, local_message, group=group)

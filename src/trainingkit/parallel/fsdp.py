@@ -66,15 +66,15 @@ def choose_shard_precision(
 
 
 def apply_fsdp(chunk: Chunk, experts: Iterable[str], mesh: Mesh, precision: ShardPrecision) -> set[nn.Parameter]:
-    """Shard a chunk in place, and return the parameters that stay replicated; see `average_gradients`."""
+    """Shard this rank's part of the model in place, and return the parameters that stay replicated."""
     replicated = {each for each in chunk.root.parameters() if precision.replicates_vectors and each.dim() < 2}
-    shard_experts(chunk.model, experts, mesh, _policy(precision.blocks))
+    shard_experts(chunk.model, experts, mesh, _mp_policy(precision.blocks))
     for block in chunk.blocks:
         materialize(block)
         block.register_forward_hook(_copy_output)
-        fully_shard(block, mesh=mesh.axis("shard"), mp_policy=_policy(precision.blocks), ignored_params=replicated)
+        fully_shard(block, mesh=mesh.axis("shard"), mp_policy=_mp_policy(precision.blocks), ignored_params=replicated)
     materialize(chunk.root)
-    fully_shard(chunk.root, mesh=mesh.axis("shard"), mp_policy=_policy(precision.rest), ignored_params=replicated)
+    fully_shard(chunk.root, mesh=mesh.axis("shard"), mp_policy=_mp_policy(precision.rest), ignored_params=replicated)
     return replicated
 
 
@@ -90,7 +90,7 @@ def average_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGro
         gradient.copy_(mean.view_as(gradient))
 
 
-def _policy(dtype: torch.dtype | None) -> MixedPrecisionPolicy:
+def _mp_policy(dtype: torch.dtype | None) -> MixedPrecisionPolicy:
     if dtype is None:
         return MixedPrecisionPolicy()
     return MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32, cast_forward_inputs=False)
@@ -105,7 +105,7 @@ def _accepts_bf16_parameters(model: nn.Module) -> bool:
 
 
 def _copy_output(_block: nn.Module, _args: Any, output: Any) -> Any:
-    """Make a block's output its newest autograd node, which backward visits first.
+    """Clone a block's output, so that backward reaches it before any other node of the block.
 
     FSDP gathers a block's parameters when the gradient of its output arrives. An auxiliary loss that the block computed
     after its output would otherwise run backward before that.
@@ -119,7 +119,7 @@ def _copy_output(_block: nn.Module, _args: Any, output: Any) -> Any:
 
 
 def repeat_last_batch(batches: Iterable[Any], group: dist.ProcessGroup) -> Iterator[tuple[Any, bool]]:
-    """Yield each batch and whether it counts. A rank that runs out repeats a batch, which does not count.
+    """Yield `(batch, is_new)`. A rank that runs out of batches repeats one until all ranks have finished.
 
     All ranks of the group must exhaust the iterator.
     """

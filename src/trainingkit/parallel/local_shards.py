@@ -57,7 +57,7 @@ class LocalShards(nn.Module):
             share_buffers(_ensure_submodule(self, path), module)
 
     def forward(self) -> None:
-        """Do nothing. Calling the module tells its hooks that a step begins."""
+        """Do nothing. The module is called only to trigger its forward hooks at the start of a step."""
 
     def pairs(self) -> Iterator[tuple[nn.Parameter, nn.Parameter]]:
         """Yield each shard with its parameter in the model."""

@@ -66,7 +66,7 @@ class Mesh:
 
     @property
     def counts_samples(self) -> bool:
-        """Whether this rank counts the samples that it shares with its tensor and pipeline peers."""
+        """Whether this is the one rank that counts samples among the tensor and pipeline peers that share a batch."""
         return self.coordinate("tensor") == self.coordinate("pipeline") == 0
 
     def new_buffer_group(self) -> dist.ProcessGroup | None:

@@ -46,7 +46,7 @@ class MeshSync(ReplicaSync):
 
     @property
     def reference_weight(self) -> float:
-        """The unit of `loss_factor`, or 0 before the first step. It affects rounding, so snapshots store it."""
+        """The divisor in `loss_factor`, or 0 before the first step. It affects rounding, so snapshots store it."""
         return self._reference_weight
 
     def restore_reference_weight(self, weight: float) -> None:
@@ -54,7 +54,7 @@ class MeshSync(ReplicaSync):
         self._reference_weight = weight
 
     def loss_factor(self, weight: float) -> float:
-        """Return `weight` divided by the replica's mean weight in its first micro-batch."""
+        """Return the loss multiplier for a micro-batch: its `weight` divided by `reference_weight`."""
         if not self._reference_weight:
             self._reference_weight = (
                 self._model.mesh.sum_number(weight, "shard") / self._model.mesh.degrees.shard or 1.0
@@ -131,7 +131,7 @@ class MeshSync(ReplicaSync):
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
-        """Temporarily replace this replica's weights with the global ones, if it takes local steps."""
+        """With local steps, temporarily replace this replica's weights with those of the global model."""
         if not self.local_steps:
             yield
             return

@@ -37,7 +37,7 @@ Timer = Callable[[str, str], contextlib.AbstractContextManager[None]]
 
 @dataclass(frozen=True)
 class Weighting:
-    """Describes how much a micro-batch counts.
+    """Describes how a micro-batch's loss is weighted within its batch.
 
     Args:
         count: Counts the labels or samples of a batch.
@@ -91,7 +91,7 @@ class MicroBatchLosses:
         return loss * (share * self._scale)
 
     def totals(self) -> list[float]:
-        """Return the sum of the weighted losses and the sum of their shares. Both are 0 on other stages."""
+        """Return the total weighted loss, and the total weight per label. Both are 0 except on the last stage."""
         if not self._results:
             return [0.0, 0.0]
         losses, weights = zip(*self._results.values(), strict=True)

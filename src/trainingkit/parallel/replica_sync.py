@@ -1,6 +1,6 @@
-"""What the synchronizers of models whose replicas span several ranks have in common.
+"""Shared code for synchronizing model replicas that each span several ranks.
 
-`ReplicaSync` is their base class. `EarlyExchange` overlaps the exchange between replicas with the backward pass. A hook
+`ReplicaSync` is the base class. `EarlyExchange` overlaps the exchange between replicas with the backward pass. A hook
 fires when a gradient is final within its replica, which under FSDP is after the reduce-scatter. It passes the local
 shard to `StepDDP`, which sends each bucket as soon as it is full.
 
@@ -132,7 +132,7 @@ class ReplicaSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """The reason why no journal is kept. It would need every rank's messages on every mesh axis."""
+        """The reason why this synchronizer cannot record its messages in the journal."""
         return "model parallelism"
 
 
@@ -169,7 +169,7 @@ class EarlyExchange:
 
     def close(self) -> None:
         """Send the remaining buckets, including unused parameters, and wait for all results."""
-        factor = self._begin() if self._factor is None else self._factor
+        factor = self._begin_exchange() if self._factor is None else self._factor
         for shard in self._late if factor != 1.0 else ():
             if shard.grad is not None:
                 shard.grad.mul_(factor)
@@ -183,7 +183,7 @@ class EarlyExchange:
         for handle in self._handles:
             handle.remove()
 
-    def _begin(self) -> float:
+    def _begin_exchange(self) -> float:
         self._factor = self._get_factor()
         with torch.enable_grad():
             self._ddp.expect()
@@ -192,7 +192,7 @@ class EarlyExchange:
     def _on_gradient(self, shard: nn.Parameter, parameter: torch.Tensor) -> None:
         if not self._open:
             return
-        factor = self._begin() if self._factor is None else self._factor
+        factor = self._begin_exchange() if self._factor is None else self._factor
         self._shards.take_gradient(shard)
         if self._ddp.gradient_as_bucket_view and parameter is not shard:
             parameter.grad = None  # so that its memory is freed once DDP has copied it into the bucket

@@ -125,20 +125,20 @@ class ShardedScriptModel(ScriptModel):
                 module.reshard()
 
     def union_over_shards(self, names: set[str]) -> set[str]:
-        """Return the parameter names that any rank of this replica passed."""
-        counts = self._sum([name in names for name in self._names.values()])
+        """Return the union of `names` over all ranks of this replica."""
+        counts = self._sum_over_shards([name in names for name in self._names.values()])
         return {name for name, count in zip(self._names.values(), counts, strict=True) if count}
 
     def replica_weight(self, weight: float) -> float:
         """Return the mean weight of this replica's ranks."""
         check_weight(weight)
-        return self._sum([weight])[0] / self._mesh.size()
+        return self._sum_over_shards([weight])[0] / self._mesh.size()
 
     def all_agree(self, condition: bool) -> bool:
         """Return whether `condition` is true on every rank of this replica."""
-        return not self._sum([not condition])[0]
+        return not self._sum_over_shards([not condition])[0]
 
-    def _sum(self, values: Sequence[float]) -> list[float]:
+    def _sum_over_shards(self, values: Sequence[float]) -> list[float]:
         totals = torch.tensor(values, dtype=torch.float64, device="cpu")
         for group in self._groups:
             dist.all_reduce(totals, group=group)
@@ -190,7 +190,7 @@ class ShardedSync(ReplicaSync):
 
     @property
     def weighs(self) -> bool:
-        """Whether the mean uses `weight`, which plain DDP does not."""
+        """Whether gradients are averaged with per-rank weights, unlike in plain DDP."""
         return self._inner.weighs
 
     @contextlib.contextmanager
@@ -205,7 +205,7 @@ class ShardedSync(ReplicaSync):
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
-        """Temporarily replace this replica's weights with the global model's, under local steps."""
+        """With local steps, temporarily replace this replica's weights with those of the global model."""
         if not self.local_steps:
             yield
             return

@@ -63,7 +63,7 @@ class ShardedState:
 
     def load_target(self, name: str, spec: TensorSpec) -> Tensor | None:
         """Return a meta tensor with the layout of this rank's shard, or None if this rank does not hold the tensor."""
-        owner = _parameter_of(_without_rank(name))
+        owner = _parameter_of(_strip_rank_prefix(name))
         if owner is not None and not self._holds_tensor(owner):
             return None
         region = self._stored_region(name, spec)
@@ -79,7 +79,7 @@ class ShardedState:
         """Convert loaded tensors to this rank's shards. Every rank must call this."""
         shards = {name: local_shard(tensor) for name, tensor in tensors.items()}
         for name in sorted(tensors):
-            parameter = self._dtensors.get(_parameter_of(_without_rank(name)) or "")
+            parameter = self._dtensors.get(_parameter_of(_strip_rank_prefix(name)) or "")
             if parameter is None or not isinstance(tensors[name], DTensor):
                 continue
             if (layout := _stored_layout(parameter)) is not parameter:
@@ -122,11 +122,11 @@ class ShardedState:
 
     def _parameter(self, name: str) -> Tensor:
         """Return the model parameter that a snapshot key belongs to."""
-        owner = _parameter_of(_without_rank(name)) or ""
+        owner = _parameter_of(_strip_rank_prefix(name)) or ""
         return self._dtensors[owner] if owner in self._dtensors else self._shards.get_parameter(owner)
 
     def _stored_name(self, name: str, tensor: Tensor) -> str:
-        """Append the shard's region to the name of a sharded 8-bit state, unless it is stored for this rank alone."""
+        """Return a tensor's snapshot name. A sharded 8-bit state gets its region appended, unless it is per-rank."""
         if not _is_quantized(name, tensor.dtype) or _parameter_of(name) not in self._dtensors:
             return name
         return f"{name}{REGION_SEPARATOR}{Region.from_parameter(self._parameter(name))}"
@@ -157,10 +157,10 @@ class ShardedState:
 
 
 def _is_quantized(name: str, dtype: torch.dtype) -> bool:
-    return dtype == torch.uint8 and _without_rank(name).startswith("optim/")
+    return dtype == torch.uint8 and _strip_rank_prefix(name).startswith("optim/")
 
 
-def _without_rank(name: str) -> str:
+def _strip_rank_prefix(name: str) -> str:
     return name.partition("/")[2] if name.startswith("rank-") else name
 
 
@@ -254,7 +254,7 @@ class Region:
 
     @classmethod
     def parse(cls, text: str) -> Region:
-        """Invert `str`."""
+        """Parse the text that `str(region)` produces."""
         dims = [dim.split("+") for dim in text.split(",")]
         return cls(tuple(tuple(range(*map(int, each.split(":"))) for each in dim) for dim in dims))
 
@@ -314,14 +314,14 @@ def _consecutive_ranges(indices: list[int]) -> Iterator[range]:
 
 
 def _common_slices(ours: Sequence[range], theirs: Sequence[range]) -> Iterator[tuple[slice, slice]]:
-    for (one, shift), (other, other_shift) in itertools.product(_shifts(ours), _shifts(theirs)):
+    for (one, shift), (other, other_shift) in itertools.product(_with_offsets(ours), _with_offsets(theirs)):
         start, stop = max(one.start, other.start), min(one.stop, other.stop)
         if start < stop:
             yield slice(start + shift, stop + shift), slice(start + other_shift, stop + other_shift)
 
 
-def _shifts(ranges: Sequence[range]) -> Iterator[tuple[range, int]]:
-    """Yield each range with the number to add to its indices to get positions in the shard."""
+def _with_offsets(ranges: Sequence[range]) -> Iterator[tuple[range, int]]:
+    """Yield each range with the offset that converts its full-tensor indices to positions in the shard."""
     position = 0
     for each in ranges:
         yield each, position - each.start

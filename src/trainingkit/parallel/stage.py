@@ -55,12 +55,12 @@ class Stage(nn.Module):
             end = self._save_output
             model.get_submodule(outline.blocks.rpartition(".")[0]).register_forward_hook(self._carry_router_logits)
         names = list(child_table(model.get_submodule(outline.blocks)))
-        handlers = {blocks.start - 1: self._return_received, blocks.stop: end}
+        handlers = {blocks.start - 1: self._received_activations, blocks.stop: end}
         for index, block in enumerate(all_blocks):
             if index not in blocks:
                 _replace(model, f"{outline.blocks}.{names[index]}", RemoteModule(block, handlers.get(index, _identity)))
         for name in outline.before if blocks.start else ():
-            _replace(model, name, RemoteModule(model.get_submodule(name), self._return_received))
+            _replace(model, name, RemoteModule(model.get_submodule(name), self._received_activations))
         for name in () if self.is_last else outline.after:
             _replace(model, name, RemoteModule(model.get_submodule(name), _identity))
         self.model = model
@@ -78,7 +78,7 @@ class Stage(nn.Module):
 
     @contextlib.contextmanager
     def preserve_state(self) -> Iterator[None]:
-        """Undo what passes in this context do to the buffers, the micro-batch seed and accumulated gradients.
+        """Restore the buffers, the micro-batch seed and the accumulated gradients when the context exits.
 
         Under FSDP, PyTorch clears all gradients after shape inference, which can happen in the middle of a step.
         """
@@ -130,7 +130,7 @@ class Stage(nn.Module):
         if self._seed is not None and self.training:
             torch.manual_seed(self._seed + (self._first_block + 1) * SEED_STRIDE)
 
-    def _return_received(self, *_args: Any, **_kwargs: Any) -> torch.Tensor:
+    def _received_activations(self, *_args: Any, **_kwargs: Any) -> torch.Tensor:
         return self._received[0]
 
     def _save_output(self, hidden: torch.Tensor, *_args: Any, **_kwargs: Any) -> torch.Tensor:

@@ -62,7 +62,7 @@ class StagePartition:
     @property
     def work(self) -> list[float]:
         """The total cost of each rank's blocks."""
-        return [sum(map(self._cost, stages)) for stages in self.by_rank]
+        return [sum(map(self._stage_cost, stages)) for stages in self.by_rank]
 
     def with_speeds(self, speeds: Sequence[float], max_blocks: Sequence[int] | None = None) -> StagePartition:
         """Return the best partition for ranks with these speeds.
@@ -88,7 +88,7 @@ class StagePartition:
         """Simulate the forward and backward time of a step, given speeds in cost units per second."""
         name = next(n for n in SCHEDULES.names() if (t := SCHEDULES.get(n).trained) and t.name == self.schedule)
         thirds = tuple(
-            tuple(self._cost(stage) / speed / self.micro_batches / 3 for stage in stages)
+            tuple(self._stage_cost(stage) / speed / self.micro_batches / 3 for stage in stages)
             for speed, stages in zip(speeds, self.by_rank, strict=True)
         )
         twice, zeros = (tuple(tuple(times * third for third in row) for row in thirds) for times in (2, 0))
@@ -96,7 +96,7 @@ class StagePartition:
         costs = PipeCosts(thirds, thirds if splits else twice, thirds if splits else zeros)
         return makespan(name, costs, self.micro_batches)
 
-    def _cost(self, stage: int) -> float:
+    def _stage_cost(self, stage: int) -> float:
         part = self.ranges[stage]
         return sum(self.costs[part.start : part.stop])
 

@@ -142,7 +142,7 @@ def preview_stages(
     tokens: int = 0,
     speeds: Sequence[float] | None = None,
 ) -> list[StageShare]:
-    """Return the share of each pipeline position.
+    """Predict which part of the model the ranks at each pipeline position will hold.
 
     Args:
         model: The full model, which may be on the meta device.

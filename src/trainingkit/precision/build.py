@@ -93,7 +93,7 @@ def build_compute(
 
 
 def _frozen_heads(model: Any) -> dict[str, nn.Module]:
-    """Return a language model's frozen output head by name. It cannot be measured, as its logits may never exist."""
+    """Return a language model's frozen output head by name. Its rounding error is not measured."""
     head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
     layer = getattr(head, "original_module", head)  # peft wraps a head of which some rows are trained.
     if not isinstance(layer, nn.Linear) or layer.weight.requires_grad:

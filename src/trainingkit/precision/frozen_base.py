@@ -33,7 +33,7 @@ def has_bf16_base(model: nn.Module | None) -> bool:
 
 
 def trains_on_bf16_base(section: PrecisionSection, computes: Collection[str], *, on_gpu: bool) -> bool:
-    """Return whether training keeps the base in bf16, given the default compute format of each rank."""
+    """Return whether the frozen base model stays in bf16, given the default compute format of each rank."""
     if section.frozen == "auto":
         return on_gpu or set(computes) != {"fp32"}
     return section.frozen == "checkpoint"

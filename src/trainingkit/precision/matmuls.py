@@ -140,8 +140,8 @@ class _FakeQuantizedLinear(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, w: torch.Tensor, kind: Format) -> torch.Tensor:
-        x, x_scale = _operand(x, kind)
-        w, w_scale = _operand(w, kind)
+        x, x_scale = _quantize_operand(x, kind)
+        w, w_scale = _quantize_operand(w, kind)
         ctx.save_for_backward(x, w)
         ctx.kind, ctx.scales = kind, (x_scale, w_scale)
         return linear(x, w) * _inverse_scale(x_scale, w_scale)  # not in place: selective checkpointing saves the matmul
@@ -150,7 +150,7 @@ class _FakeQuantizedLinear(torch.autograd.Function):
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None, None]:
         x, w = ctx.saved_tensors
         x_scale, w_scale = ctx.scales
-        g, scale = _operand(gradients[0], ctx.kind)
+        g, scale = _quantize_operand(gradients[0], ctx.kind)
         dx = dw = None
         if ctx.needs_input_grad[0]:
             dx = (g @ w).mul_(_inverse_scale(scale, w_scale))
@@ -169,7 +169,7 @@ def is_faster_in_float8(layer: nn.Linear) -> bool:
     return fits_float8(layer) and (layer.in_features > 4096 or layer.out_features > 1024)
 
 
-def _operand(values: torch.Tensor, kind: Format) -> tuple[torch.Tensor, float]:
+def _quantize_operand(values: torch.Tensor, kind: Format) -> tuple[torch.Tensor, float]:
     scale = kind.scale(abs_max(values)) if kind.scaled else 1.0
     return fake_quantize(values, scale, kind.dtype), scale
 

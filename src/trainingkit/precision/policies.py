@@ -241,7 +241,7 @@ class MeasuredPolicy:
         """Evaluate the step's samples, if any, and return the resulting format changes."""
         self._steps += 1
         samples, self._step_started = self._samples, False
-        self._watch(None)
+        self._attach_sampler(None)
         format_changes = self._choose_formats(samples, committed=committed) if samples is not None else []
         self._apply_formats()
         return format_changes
@@ -252,7 +252,7 @@ class MeasuredPolicy:
         return {"kind": self.kind, "steps": self._steps, "layers": layers}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Restore the state. A format that this device lacks becomes the next more precise one."""
+        """Restore the state, replacing any format that this device lacks with the next more precise one."""
         self._steps = int(state_dict["steps"])
         for name, (chosen, wait, clean) in state_dict["layers"].items():
             if name in self._states:
@@ -284,7 +284,7 @@ class MeasuredPolicy:
         return format_changes
 
     def _is_faster(self, name: str, kind: str) -> bool:
-        """Return whether a format speeds up a layer. Layers of other ranks are left to those ranks."""
+        """Return whether a format speeds up a layer. For a layer on another rank, that rank decides."""
         layer = self._layers.get(name)
         return layer is None or kind not in self._options or self._options[kind].is_faster(layer.module)
 
@@ -295,9 +295,9 @@ class MeasuredPolicy:
             layer.product = self._options[chosen].product
             layer.high = chosen == "fp32" != self._default_format
         self._step_started = False
-        self._watch(self._make_sampler() if self._names and self._is_measured(self._steps + 1) else None)
+        self._attach_sampler(self._make_sampler() if self._names and self._is_measured(self._steps + 1) else None)
 
-    def _watch(self, samples: OperandSamples | None) -> None:
+    def _attach_sampler(self, samples: OperandSamples | None) -> None:
         self._samples = samples
         for layer in self._layers.values():
             layer.watcher = samples.watch if samples is not None else None

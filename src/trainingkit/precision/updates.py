@@ -67,7 +67,7 @@ def cast_weights(model: nn.Module, weights: str | None) -> None:
 
 
 class OptimizerStepper:
-    """Steps an optimizer without changing how it rounds."""
+    """Runs plain optimizer steps, without stochastic rounding."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer

@@ -99,19 +99,19 @@ def _unpack(message: str) -> Any:
 
 
 def _to_plain(value: Any) -> Any:
-    """Replace paths, records and errors with dicts that name their type. A dict that looks like one is tagged too."""
-    return jsonstate.map_leaves(_tag, value, is_leaf=_is_tagged)
+    """Replace paths, records and errors with type-tagged dicts. A dict that already has a tag is escaped."""
+    return jsonstate.map_leaves(_encode_tagged, value, is_leaf=_is_tagged)
 
 
 def _from_plain(value: Any) -> Any:
-    return jsonstate.map_leaves(_untag, value, is_leaf=_is_tagged)
+    return jsonstate.map_leaves(_decode_tagged, value, is_leaf=_is_tagged)
 
 
 def _is_tagged(mapping: Mapping[Any, Any]) -> bool:
     return _TYPE in mapping
 
 
-def _tag(leaf: Any, _path: str) -> Any:
+def _encode_tagged(leaf: Any, _path: str) -> Any:
     kind = type(leaf)
     if isinstance(leaf, Mapping):
         return {_TYPE: "dict", "value": {key: _to_plain(item) for key, item in leaf.items()}}
@@ -126,7 +126,7 @@ def _tag(leaf: Any, _path: str) -> Any:
     return {_TYPE: f"{kind.__module__}:{kind.__name__}", "value": fields}
 
 
-def _untag(leaf: Any, _path: str) -> Any:
+def _decode_tagged(leaf: Any, _path: str) -> Any:
     if not isinstance(leaf, dict):
         return leaf
     if leaf[_TYPE] == "path":

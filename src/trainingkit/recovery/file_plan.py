@@ -66,7 +66,7 @@ def plan_files(shards_by_rank: Mapping[int, Sequence[Shard]]) -> list[PlannedFil
             distinct.setdefault((shard.name, shard.offsets), (shard, []))[1].append(rank)
     groups: dict[tuple[str, tuple[int, ...]], list[Shard]] = defaultdict(list)
     for shard, holders in distinct.values():
-        groups[_prefix(shard), tuple(holders)].append(shard)
+        groups[_file_prefix(shard), tuple(holders)].append(shard)
     files: list[PlannedFile] = []
     for (prefix, ranks), shards in groups.items():
         for batch in _split_by_size(shards):
@@ -98,7 +98,7 @@ def select_files_within(files: Sequence[PlannedFile], limit_bytes: float) -> lis
     return selected
 
 
-def _prefix(shard: Shard) -> str:
+def _file_prefix(shard: Shard) -> str:
     owner = owner_of(shard.name)
     if owner is not None:
         return f"{PER_RANK}-{owner}"

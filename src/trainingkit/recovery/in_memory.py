@@ -94,14 +94,14 @@ def _read_ids(snapshots: Path) -> list[str]:
     """Return the run's memory IDs, newest first. An ID file that was copied from another folder is ignored."""
     path = snapshots / ID_FILE
     words = path.read_text(encoding="ascii").split() if path.exists() else []
-    return words[1:] if words[:1] == [_identity(snapshots)] else []
+    return words[1:] if words[:1] == [_folder_identity(snapshots)] else []
 
 
 def _write_ids(snapshots: Path, names: Sequence[str]) -> None:
-    write_atomic(snapshots / ID_FILE, "\n".join([_identity(snapshots), *names]))
+    write_atomic(snapshots / ID_FILE, "\n".join([_folder_identity(snapshots), *names]))
 
 
-def _identity(snapshots: Path) -> str:
+def _folder_identity(snapshots: Path) -> str:
     """Identify a folder in a way that survives renaming and mounting elsewhere, but not copying."""
     return f"{os.statvfs(snapshots).f_fsid:x}:{snapshots.stat().st_ino}"
 
@@ -112,7 +112,7 @@ def has_snapshot_in_memory(snapshots: Path, *, base: Path = BASE) -> bool:
 
 
 def steps_in_memory(snapshots: Path, *, base: Path = BASE) -> list[int]:
-    """Return the steps of which this host's memory holds any part of a snapshot, in ascending order."""
+    """Return the steps of the full or partial snapshots in this host's memory, in ascending order."""
     steps = {layout.step_of(path) for folder in _folders(snapshots, base)[:1] for path in folder.glob("rank-*/step-*")}
     return sorted(step for step in steps if step is not None)
 
@@ -136,7 +136,7 @@ def write_in_memory(target: SnapshotTarget, memory: Path, content: SnapshotConte
         with explained_write_errors(partial, work.needed_bytes):
             return write_files(content, work, partial)
 
-    on_all_ranks(target.group, lambda: _begin_in_memory(partial, work.needed_bytes), doing=doing)
+    on_all_ranks(target.group, lambda: _create_partial_folder(partial, work.needed_bytes), doing=doing)
     parts = on_all_ranks(target.group, write, doing=doing)
     wanted = on_all_ranks(target.group, lambda: _link_or_request(target, partial, parts, earlier), doing=doing)
     on_all_ranks(target.group, lambda: _exchange_files(target, partial, wanted, work.needed_bytes), doing=doing)
@@ -148,22 +148,22 @@ def write_in_memory(target: SnapshotTarget, memory: Path, content: SnapshotConte
             shutil.rmtree(old, ignore_errors=True)
 
 
-def _begin_in_memory(partial: Path, needed: int) -> None:
-    with explained_write_errors(partial, needed):
+def _create_partial_folder(partial: Path, needed_bytes: int) -> None:
+    with explained_write_errors(partial, needed_bytes):
         if partial.exists():
             shutil.rmtree(partial)
         partial.mkdir(parents=True)
-        diskspace.require_space(partial, needed)
+        diskspace.require_space(partial, needed_bytes)
 
 
-def _neighbor(target: SnapshotTarget, shift: int) -> int:
+def _ring_neighbor(target: SnapshotTarget, shift: int) -> int:
     ring = target.disks.local_ranks
     return ring[(ring.index(target.rank) + shift) % len(ring)]
 
 
 def _link_or_request(target: SnapshotTarget, partial: Path, parts: Sequence[Files], earlier: Sequence[Path]) -> Files:
     """Link the previous rank's frozen files from an earlier snapshot, and return the files that it must send."""
-    previous_rank = _neighbor(target, -1)
+    previous_rank = _ring_neighbor(target, -1)
     wanted: Files = {}
     for name, record in parts[previous_rank].items() if previous_rank != target.rank else ():
         stored = find_intact(name, earlier) if name.startswith(FROZEN) else None
@@ -175,9 +175,9 @@ def _link_or_request(target: SnapshotTarget, partial: Path, parts: Sequence[File
 
 
 def _exchange_files(target: SnapshotTarget, partial: Path, wanted: Sequence[Files], needed: int) -> None:
-    """Send the next rank the files that it wants and store those of the previous rank, one message at a time."""
+    """Send the requested files to the next rank and receive those of the previous rank, one chunk at a time."""
     failure: OSError | None = None
-    outgoing, incoming = _messages(wanted[_neighbor(target, 1)]), _messages(wanted[target.rank])
+    outgoing, incoming = _file_chunks(wanted[_ring_neighbor(target, 1)]), _file_chunks(wanted[target.rank])
     for (source, offset, count), (name, _, size) in itertools.zip_longest(outgoing, incoming, fillvalue=("", 0, 0)):
         sent = np.fromfile(partial / source, np.uint8, count, offset=offset) if count else None
         received = _send_and_receive(target, sent, size)
@@ -191,20 +191,20 @@ def _exchange_files(target: SnapshotTarget, partial: Path, wanted: Sequence[File
         raise diskspace.write_error(failure, partial, needed) from failure
 
 
-def _messages(files: Files) -> Iterator[tuple[str, int, int]]:
-    """Yield the file name, offset and size of each message."""
+def _file_chunks(files: Files) -> Iterator[tuple[str, int, int]]:
+    """Split files into chunks for sending, and yield the file name, offset and size of each."""
     for name, record in files.items():
         for offset in range(0, record.bytes, MESSAGE_BYTES):
             yield manifest.checked_file_name(name), offset, min(MESSAGE_BYTES, record.bytes - offset)
 
 
-def _send_and_receive(target: SnapshotTarget, sent: np.ndarray | None, size: int) -> np.ndarray:
-    received, group, requests = np.empty(size, np.uint8), target.group, []
+def _send_and_receive(target: SnapshotTarget, outgoing: np.ndarray | None, incoming_bytes: int) -> np.ndarray:
+    received, group, requests = np.empty(incoming_bytes, np.uint8), target.group, []
     try:
-        if size:
-            requests.append(dist.irecv(torch.from_numpy(received), group=group, group_src=_neighbor(target, -1)))
-        if sent is not None:
-            requests.append(dist.isend(torch.from_numpy(sent), group=group, group_dst=_neighbor(target, 1)))
+        if incoming_bytes:
+            requests.append(dist.irecv(torch.from_numpy(received), group=group, group_src=_ring_neighbor(target, -1)))
+        if outgoing is not None:
+            requests.append(dist.isend(torch.from_numpy(outgoing), group=group, group_dst=_ring_neighbor(target, 1)))
         for request in filter(None, requests):
             request.wait()
     except RuntimeError as error:
@@ -242,7 +242,7 @@ def restore_from_memory(
         former: In-memory folders from before rollbacks, which are only deleted.
 
     Returns:
-        Its step and the step of the newest snapshot that was on disk (0 if none), or None if nothing was written.
+        The restored step and the previous newest step on disk (0 if none), or None if nothing was written.
 
     Raises:
         CheckpointError: If it cannot be written. The memory is then left unchanged.
@@ -287,7 +287,7 @@ def restore_from_memory(
 
 
 def _local_parts(memory: Path) -> list[_HostPart]:
-    """Return what this host's memory holds of each snapshot whose manifest is readable."""
+    """Return this host's part of each in-memory snapshot that has a readable manifest."""
     parts = []
     for path in sorted(memory.glob("rank-*/step-*")):
         with contextlib.suppress(BadManifest):
@@ -298,7 +298,7 @@ def _local_parts(memory: Path) -> list[_HostPart]:
 
 
 def _copy_own_files(target: SnapshotTarget, parts: Sequence[Sequence[_HostPart]], snapshot: Manifest) -> None:
-    """Copy the files for which this is the lowest rank that has them."""
+    """Copy this rank's share of a snapshot's files to disk. Each file is copied by the lowest rank that has it."""
     text, folder = manifest.render(snapshot), layout.hidden_path(target.folder, snapshot.step, "partial")
     copies = [(rank, part.files) for rank, rank_parts in enumerate(parts) for part in rank_parts if part.text == text]
     for name in snapshot.files:

@@ -86,7 +86,7 @@ def discard(folder: Path, step: int) -> None:
 
 
 def publish(folder: Path, step: int) -> None:
-    """Give a sealed partial folder its final name. Raise OSError on failure.
+    """Rename a fully written snapshot folder to its final name. Raise OSError on failure.
 
     An intact snapshot of the same step is first moved aside, where it stays usable. A damaged one is deleted.
     """

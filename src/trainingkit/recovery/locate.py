@@ -80,7 +80,7 @@ class LocatedSnapshot:
         return self._target.disks.leader in self._copies
 
     def missing_shards(self) -> str:
-        """Name the hosts that have essential files which no disk of this job has. Empty if there are none."""
+        """Name the hosts that hold required files which are missing from this job's disks, or return ""."""
         essential = self._index.files(MODEL, FROZEN, STATE)
         if len(self.lost_ranks) == self.world_size:  # there is no rank to borrow per-rank tensors from
             essential |= self._index.files(PER_RANK, rank=0)
@@ -95,7 +95,7 @@ class LocatedSnapshot:
         return self._index.files(MODEL, FROZEN, STATE, rank=rank)
 
     def own_files(self, rank: int) -> set[str]:
-        """Return the surviving files with the per-rank tensors of `rank`."""
+        """Return the files with the per-rank tensors of `rank` that still exist on some disk."""
         return self._index.files(PER_RANK, rank=rank) & self._available
 
     def fetch(self, files: set[str], frozen: Mapping[str, Tensor] | None = None) -> None:
@@ -118,10 +118,10 @@ class LocatedSnapshot:
         needed = {name for rank in disks.local_ranks for name in requests[rank]} if disks.is_leader else set()
         offered = {name: self.path / name for name in present}
         partial = layout.hidden_path(target.folder, self.step, "partial")
-        on_all_ranks(target.group, lambda: self._prepare(needed, present, frozen or {}), doing=_LOCATING)
-        wanted = {name: self._source(name)[0] for name in sorted(needed - set(present))}
+        on_all_ranks(target.group, lambda: self._start_partial(needed, present, frozen or {}), doing=_LOCATING)
+        wanted = {name: self._find_file_source(name)[0] for name in sorted(needed - set(present))}
         copy_from_peers(target.group, wanted, offered, partial, label=f"Copying the snapshot of step {self.step}")
-        received = {name: self._source(name)[1] for name in wanted}
+        received = {name: self._find_file_source(name)[1] for name in wanted}
         added = on_all_ranks(target.group, lambda: self._commit(present, received) if needed else None, doing=_LOCATING)
         for rank, result in enumerate(added):
             if result is not None:
@@ -136,17 +136,17 @@ class LocatedSnapshot:
         on_all_ranks(self._target.group, lambda: tensors.update(read()), doing="reading a snapshot")
         return tensors
 
-    def _source(self, name: str) -> tuple[int, FileRecord]:
+    def _find_file_source(self, name: str) -> tuple[int, FileRecord]:
         return next((rank, c.manifest.files[name]) for rank, c in self._copies.items() if name in c.manifest.files)
 
-    def _prepare(self, needed: set[str], present: dict[str, FileRecord], frozen: Mapping[str, Tensor]) -> None:
+    def _start_partial(self, needed: set[str], present: dict[str, FileRecord], frozen: Mapping[str, Tensor]) -> None:
         """Start a partial folder with all files that need no transfer, and add them to `present`."""
         if not needed:
             return
         folder = self._target.folder
         partial, earlier = layout.hidden_path(folder, self.step, "partial"), layout.published_paths(folder)
         stored = {name: copy for name in needed if name.startswith(FROZEN) and (copy := find_intact(name, earlier))}
-        size = sum(self._source(name)[1].bytes for name in needed - set(stored))
+        size = sum(self._find_file_source(name)[1].bytes for name in needed - set(stored))
         with explained_write_errors(folder, size):
             begin_partial(folder, self.step, size)
             for name in present:
@@ -293,7 +293,7 @@ def _transfer_files(group: ProcessGroup, paths: Sequence[Path], source: int, rec
 
 @dataclasses.dataclass(frozen=True)
 class CollectedSnapshot:
-    """The result for one snapshot. `missing` names the hosts whose shards are still absent, if any."""
+    """One snapshot after `collect_shards`. `missing` names the hosts whose shards are still absent, if any."""
 
     step: int
     added_bytes: int
@@ -301,7 +301,7 @@ class CollectedSnapshot:
 
 
 def collect_shards(folder: Path, sources: Sequence[Path]) -> Iterator[CollectedSnapshot]:
-    """Add to each snapshot in `folder` the files that only the snapshot folders `sources` have.
+    """Complete each snapshot in `folder` by copying its missing files from the folders in `sources`.
 
     Raises:
         ConfigError: If a source has no intact snapshot in common with `folder`. Nothing has been changed then.

@@ -65,7 +65,7 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
     gathered = on_all_ranks(group, lambda: _folder_state(run) if disks.is_leader else None, doing=_COMPARING)
     states = [state for state in gathered if state is not None]
     started = [state for state in states if state.newest_step >= 0]
-    newest = max(started or states, key=_precedence)
+    newest = max(started or states, key=_folder_precedence)
     unrelated = [state.host for state in started if state is not newest and not _same_run(state, newest)]
     if unrelated:
         raise ConfigError(
@@ -77,7 +77,7 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
         )
     known_id = next((state.history.run for state in started if state.history.run), "")
     run_id = known_id or on_all_ranks(group, lambda: uuid.uuid4().hex, doing=_COMPARING)[0]
-    on_all_ranks(group, lambda: _adopt(run, newest, run_id) if disks.is_leader else None, doing=_COMPARING)
+    on_all_ranks(group, lambda: _adopt_folder_state(run, newest, run_id) if disks.is_leader else None, doing=_COMPARING)
     mirror_records(run, disks, group, training=False)
 
 
@@ -88,7 +88,7 @@ def _folder_state(run: RunFolder) -> _FolderState:
             manifests.append(manifest.read(path))
     newest, times = max((each.step for each in manifests), default=-1), [each.time_s for each in manifests]
     return _FolderState(
-        socket.gethostname(), read_history(run), newest, times, _text_of(run.skips), _text_of(run.choices)
+        socket.gethostname(), read_history(run), newest, times, _text_or_none(run.skips), _text_or_none(run.choices)
     )
 
 
@@ -99,22 +99,22 @@ def _same_run(first: _FolderState, second: _FolderState) -> bool:
     return not set(first.snapshot_times).isdisjoint(second.snapshot_times)
 
 
-def _text_of(path: Path) -> str | None:
+def _text_or_none(path: Path) -> str | None:
     return path.read_text(encoding="utf-8", errors="replace") if path.exists() else None
 
 
-def _precedence(state: _FolderState) -> tuple[int, int, int]:
+def _folder_precedence(state: _FolderState) -> tuple[int, int, int]:
     """Prefer the disk with the most rollbacks, then the one rolled back furthest, then the newest snapshot."""
     rollbacks = state.history.rollbacks
     return len(rollbacks), -rollbacks[-1].step if rollbacks else 0, state.newest_step
 
 
-def _adopt(run: RunFolder, newest: _FolderState, run_id: str) -> None:
+def _adopt_folder_state(run: RunFolder, newest: _FolderState, run_id: str) -> None:
     local, agreed = read_history(run), History(run_id, newest.history.rollbacks)
     with explained_write_errors(run.root, 0):
         if newest.skips is None:
             run.skips.unlink(missing_ok=True)
-        elif newest.skips != _text_of(run.skips):
+        elif newest.skips != _text_or_none(run.skips):
             write_atomic(run.skips, newest.skips)
         if newest.choices is not None and not run.choices.exists():
             write_atomic(run.choices, newest.choices)
@@ -137,7 +137,7 @@ def mirror_records(run: RunFolder, disks: Disks, group: ProcessGroup | None, *, 
         return
     ranks = len(disks.leader_of)
     if not training:  # earlier attempts may have had more ranks
-        ranks = max(on_all_ranks(group, lambda: _recorded_ranks(run), doing=_COMPARING))
+        ranks = max(on_all_ranks(group, lambda: _count_recorded_ranks(run), doing=_COMPARING))
     writers = {run.decisions: 0, run.formats: 0}
     writers |= {path: rank for rank in range(ranks) for path in (run.metrics(rank), run.timeline(rank))}
     states = on_all_ranks(group, lambda: [_file_state(path) for path in writers if disks.is_leader], doing=_COMPARING)
@@ -150,7 +150,7 @@ def mirror_records(run: RunFolder, disks: Disks, group: ProcessGroup | None, *, 
     on_all_ranks(group, lambda: None, doing=_COMPARING)
 
 
-def _recorded_ranks(run: RunFolder) -> int:
+def _count_recorded_ranks(run: RunFolder) -> int:
     numbers = (path.stem.removeprefix("rank-") for path in run.metrics_folder.glob("rank-*.jsonl"))
     return 1 + max((int(number) for number in numbers if number.isdecimal()), default=0)
 
@@ -183,7 +183,7 @@ def _send_update(path: Path, group: ProcessGroup, source: int, outdated: Mapping
 
 
 def _read_update(path: Path, copies: Sequence[_FileState]) -> bytes:
-    """Return the position up to which all `copies` match the file (8 bytes), followed by the compressed rest."""
+    """Encode what the `copies` of a file lack: an 8-byte offset, then the compressed contents from that offset."""
     start = min(copy.size if _file_state(path, copy.size) == copy else 0 for copy in copies)
     with contextlib.suppress(OSError), open(path, "rb") as handle:
         handle.seek(start)

@@ -47,7 +47,7 @@ def _digest(parameter: torch.Tensor) -> str:
 
 
 def copy_pretrained_marks(model: nn.Module, wrapper: nn.Module) -> None:
-    """Give `wrapper`, such as a pipeline stage, the marks of the model that it was made from."""
+    """Copy what `mark_pretrained` recorded from `model` to its `wrapper`, such as a pipeline stage."""
     setattr(wrapper, _ATTRIBUTE, pretrained_digests(model))
 
 
@@ -69,7 +69,7 @@ def agreed_digests(digests: dict[str, str], group: ProcessGroup | None) -> dict[
 
 
 def check_pretrained(loaded: Mapping[str, str], omitted: Mapping[str, str]) -> None:
-    """Raise CheckpointError unless the `loaded` weights have the digests of those that a snapshot `omitted`."""
+    """Raise CheckpointError unless the `loaded` digests match those of the weights that a snapshot `omitted`."""
     changed = [name for name, digest in omitted.items() if loaded.get(name) != digest]
     if changed:
         raise CheckpointError(

@@ -72,7 +72,7 @@ def load(
     on_all_ranks(group, lambda: check_all_shards(path), doing=_READING)
     on_all_ranks(group, lambda: check_specs(tensors, _stored_specs(path, rank, only)), doing=_READING)
     on_all_ranks(group, lambda: Reader(path).read(tensors), doing=_READING)
-    return {} if only else _own_state(path, snapshot, rank, world_size)
+    return {} if only else _read_rank_state(path, snapshot, rank, world_size)
 
 
 def load_new(
@@ -105,7 +105,7 @@ def load_new(
     on_all_ranks(group, lambda: Reader(path).read(tensors), doing=_READING)
     if of is not None:
         return tensors, read_state(path, of)
-    return tensors, {} if only else _own_state(path, snapshot, owner, world_size)
+    return tensors, {} if only else _read_rank_state(path, snapshot, owner, world_size)
 
 
 def read_states(path: Path, ranks: int) -> list[dict[str, Any]]:
@@ -170,7 +170,7 @@ def check_specs(tensors: Mapping[str, Tensor], specs: Mapping[str, TensorSpec]) 
 
 
 def check_names(*, found: Iterable[str], expected: Iterable[str]) -> None:
-    """Raise CheckpointError that names the first few missing and extra names of a snapshot, if there are any."""
+    """Raise CheckpointError if a snapshot has missing or unexpected tensor names, and list the first few."""
     found, expected = set(found), set(expected)
     parts = [
         f"{label}: {format_names(sorted(names), NAMES_SHOWN)}"
@@ -215,7 +215,7 @@ def _damaged_error(path: Path, problem: str) -> CheckpointError:
     )
 
 
-def _own_state(path: Path, snapshot: Manifest, rank: int, world_size: int) -> dict[str, Any]:
+def _read_rank_state(path: Path, snapshot: Manifest, rank: int, world_size: int) -> dict[str, Any]:
     if world_size < snapshot.world_size and rank == 0:
         LOG.warning("%s: the state of ranks %d to %d is not used", path.name, world_size, snapshot.world_size - 1)
     if rank >= snapshot.world_size:
@@ -225,7 +225,7 @@ def _own_state(path: Path, snapshot: Manifest, rank: int, world_size: int) -> di
 
 
 class StoredTensor(Tensor):
-    """A read-only CPU tensor that every operation reads from disk again. Clone it to keep it.
+    """A read-only CPU tensor whose values are reloaded from disk on every use. Clone it to keep them in memory.
 
     Args:
         fill: Reads the values into a tensor of the same shape.

@@ -1,6 +1,6 @@
 """Save snapshots asynchronously, and choose how often to save them.
 
-A save stages what fits in memory, writes in a thread, and reports a failure at the next call.
+A save copies as many tensors as fit to host memory and writes them in a thread. The next call reports any failure.
 
 The interval balances the cost of saving against the work lost in a failure. It follows J. T. Daly, "A higher order
 estimate of the optimum checkpoint interval for restart dumps", FGCS 22 (2006), equation 37, which refines J. W. Young's
@@ -124,8 +124,8 @@ class Snapshots:
             shared: State that is equal on all ranks. Rank 0's copy is stored.
             wait: If True, skip staging and return only when the snapshot is durable.
             memory: If given, write to this in-memory folder (see `recovery.in_memory`) instead of the disk.
-            frozen: Names of tensors that are not expected to change (`FrozenTensors`). They are written from the
-                live tensors, so the first save that includes them waits for the disk.
+            frozen: Names of tensors that are not expected to change (`FrozenTensors`). They are written without
+                a copy, so the first save that includes them waits for the disk.
             best_steps: Steps ordered by validation loss, best first. Retention keeps the first one that is on disk.
             dtypes: The dtype to store a tensor in, if not its own.
             staging_bytes: Limit of the host memory for copies. Files that exceed it are written before this returns.
@@ -143,7 +143,7 @@ class Snapshots:
         self.wait()
         start = time.perf_counter()
         try:
-            self._check(tensors)
+            self._check_saveable(tensors)
             texts = {rank_file(self._target.rank): jsonstate.dumps(state, where="state")}
             if self._target.rank == 0:
                 texts[SHARED] = jsonstate.dumps(shared or {}, where="shared")
@@ -210,7 +210,7 @@ class Snapshots:
         self.close()
 
     def _find_unchanged_tensors(self, tensors: Mapping[str, Tensor]) -> FrozenTensors:
-        """Return the tensors that have been equal in every save. A loop may update a frozen one, as for an EMA."""
+        """Return the frozen tensors that have not changed between saves. An EMA, for example, does change."""
         known = self._frozen_digests
         candidates = {name: tensor for name, tensor in tensors.items() if known.get(name, "") is not None}
         current = FrozenTensors.from_tensors(candidates).digests
@@ -221,7 +221,7 @@ class Snapshots:
     def _stage(
         self, content: SnapshotContent, work: Assignment, limit_bytes: float
     ) -> tuple[SnapshotContent, Assignment]:
-        """Copy as many of this rank's files as fit, and move the others to the front of the writer's list."""
+        """Copy tensors to host memory up to `limit_bytes`, and order the files so that uncopied ones go first."""
         changing = [file for file in work.files if not file.name.startswith(FROZEN)]
         self.stageable_bytes = sum(file.bytes for file in changing)
         tensors = {name: content.tensors[name] for file in changing for name in file.tensors}
@@ -262,7 +262,7 @@ class Snapshots:
             return
         LOG.error("snapshot of step %d: %s", step, self._error, exc_info=self._error.__cause__)
 
-    def _check(self, tensors: Mapping[str, Tensor]) -> None:
+    def _check_saveable(self, tensors: Mapping[str, Tensor]) -> None:
         for name, tensor in tensors.items():
             if owner_of(name) not in (None, self._target.rank):
                 raise CheckpointError(

@@ -50,7 +50,7 @@ class Staging:
         for name, stream in streams.items():
             pieces: list[Tensor] = []
             for chunk in stream.chunks():
-                pieces += self._put(chunk, position)
+                pieces += self._copy_chunk(chunk, position)
                 position += len(chunk)
             copies[name] = dataclasses.replace(stream, device=cpu, chunks=pieces.copy)
         return copies
@@ -60,8 +60,8 @@ class Staging:
         self._blocks = [block for block, size in zip(self._blocks, sizes, strict=False) if len(block) == size]
         self._blocks += [host_buffer(size, torch.uint8, device) for size in sizes[len(self._blocks) :]]
 
-    def _put(self, chunk: Tensor, position: int) -> list[Tensor]:
-        """Copy a chunk to a position in the buffer, and return its piece in each block that it touches."""
+    def _copy_chunk(self, chunk: Tensor, position: int) -> list[Tensor]:
+        """Copy a chunk into the buffer at `position`, and return the copy as one view per buffer block."""
         pieces = []
         while len(chunk):
             block, start = divmod(position, BLOCK_BYTES)
@@ -72,7 +72,7 @@ class Staging:
 
 
 class LiveFiles:
-    """Blocks the training thread until the named files have been written from live tensors."""
+    """Blocks training while snapshot files are written directly from the training tensors, without a copy."""
 
     def __init__(self, names: Iterable[str] = ()) -> None:
         self._pending = set(names)
@@ -80,7 +80,7 @@ class LiveFiles:
         self._abandoned = False
 
     def wait(self) -> None:
-        """Block until the writer no longer reads live tensors."""
+        """Block until the writer thread has finished reading the training tensors."""
         try:
             if self._pending:
                 self._released.wait()
@@ -103,7 +103,7 @@ class LiveFiles:
 
 @dataclass(frozen=True)
 class FrozenTensors:
-    """Live frozen tensors, and their digests at the time of the snapshot."""
+    """References to frozen tensors, and their digests at the time of the snapshot."""
 
     tensors: Mapping[str, Tensor] = field(default_factory=dict)
     digests: Mapping[str, str] = field(default_factory=dict)
@@ -114,7 +114,7 @@ class FrozenTensors:
         return FrozenTensors(tensors, {name: tensor_digest(local_shard(tensor)) for name, tensor in tensors.items()})
 
     def streams(self) -> dict[str, TensorStream]:
-        """Return streams of the live tensors."""
+        """Return a stream for each tensor, without copying it."""
         return {name: TensorStream.from_tensor(tensor) for name, tensor in self.tensors.items()}
 
     def write(self, path: Path, names: Iterable[str]) -> FileRecord:

@@ -60,7 +60,7 @@ class TensorStream:
 
     @staticmethod
     def from_tensor(tensor: Tensor, dtype: torch.dtype | None = None) -> TensorStream:
-        """Stream a live tensor, optionally cast to `dtype`. It must not change until the stream has been read."""
+        """Stream a tensor without copying it, optionally cast to `dtype`. It must not change until it is read."""
         shard, stored = local_shard(tensor), dtype or tensor.dtype
         full_shape = list(tensor.shape) if isinstance(tensor, DTensor) else None
         return TensorStream(
@@ -123,7 +123,7 @@ def write(path: Path, streams: Mapping[str, TensorStream]) -> FileRecord:
 
 
 def _host_bytes(chunk: Tensor) -> memoryview:
-    """View a CPU chunk's bytes. `Tensor.numpy` would make a live storage non-resizable for the rest of the run."""
+    """View a CPU chunk's bytes. `Tensor.numpy` would make its storage non-resizable for the rest of the run."""
     return memoryview((ctypes.c_char * len(chunk)).from_address(chunk.data_ptr()))
 
 
@@ -185,7 +185,7 @@ class Reader:
         return [item for item in items if item.lengths.numel()]
 
     def execute(self, items: Iterable[ReadItem], shards: Mapping[str, Tensor], folder: Path) -> None:
-        """Copy planned reads into `shards`, mapping one file at a time. `folder` is where the snapshot is now."""
+        """Copy planned reads into `shards`, mapping one file at a time. `folder` is the snapshot's current path."""
         by_file: dict[str, list[ReadItem]] = defaultdict(list)
         for item in items:
             by_file[self._files[item.storage_index]].append(item)

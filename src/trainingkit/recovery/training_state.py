@@ -33,7 +33,7 @@ GroupNames = Sequence[Sequence[str]]
 
 
 def training_tensors(model: nn.Module, optimizer: Optimizer) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return the live tensors of the model and optimizer by name, and their other state as JSON values.
+    """Return the model's and optimizer's tensors by name, without copying, and their other state as JSON values.
 
     Args:
         model: May be compiled or wrapped in DistributedDataParallel. The inner model's names are used.
@@ -101,7 +101,7 @@ def unwrap_model(model: nn.Module) -> nn.Module:
 
 
 def model_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """Return the live parameters and persistent buffers. A tied tensor appears once, under its first name."""
+    """Return the parameters and persistent buffers by name. A tied tensor appears once, under its first name."""
     persistent = {name for name in module.state_dict(keep_vars=True) if not name.endswith(EXTRA_KEY)}
     named = [*module.named_parameters(), *module.named_buffers()]
     return {name: tensor for name, tensor in named if name in persistent}
@@ -138,7 +138,7 @@ def parameter_group_names(module: nn.Module, optimizer: Optimizer) -> list[list[
 
 
 def _flatten_optimizer(optimizer: Optimizer, group_names: GroupNames) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return the optimizer's live tensors by name, and its other state as JSON values."""
+    """Return the optimizer's tensors by name, without copying, and its other state as JSON values."""
     tensors: dict[str, Tensor] = {}
     state: dict[str, dict[str, Any]] = {}
     for name, (parameter, _) in _parameters_by_name(optimizer, group_names).items():

@@ -69,11 +69,11 @@ class SnapshotContent:
     """One rank's contribution to one snapshot.
 
     Args:
-        tensors: Live or staged tensors, by name.
+        tensors: The training tensors or their copies in host memory, by name.
         texts: JSON documents, by file name.
         best_steps: Steps ordered by validation loss, best first. Retention keeps the first one that is on disk.
         problem: Why this rank cannot contribute. The save then fails on all ranks before anything is written.
-        live: The files that are not staged, for which training waits.
+        live: The files that are written directly from the training tensors, so training must wait for them.
     """
 
     step: int
@@ -87,7 +87,7 @@ class SnapshotContent:
 
 @dataclass(frozen=True)
 class Assignment:
-    """What one rank writes.
+    """The files that one rank writes for a snapshot.
 
     Args:
         texts: Its own JSON documents. A leader also has the index and the documents of ranks on other disks.
@@ -107,7 +107,7 @@ class Assignment:
 
 @dataclass(frozen=True)
 class _Announcement:
-    """What a rank tells the others about its content. `own_files` has the size of each per-rank file, by name."""
+    """One rank's description of its part of a snapshot. `own_files` maps each per-rank file to its size."""
 
     host: str
     shards: list[Shard]
@@ -170,7 +170,7 @@ class _Stages:
         outcomes = on_all_ranks(self._target.group, lambda: try_task(run), doing=self._doing)
         for rank, (_, error) in enumerate(outcomes):
             if error is not None:
-                located = error if disks.shared else _on_host(error, index.hosts[rank])
+                located = error if disks.shared else _prefix_with_host(error, index.hosts[rank])
                 self.failures.setdefault(disks.leader_of[rank], located)
         if self.failures:
             working = {rank for rank, leader in enumerate(disks.leader_of) if leader not in self.failures}
@@ -179,7 +179,7 @@ class _Stages:
         return [result for result, _ in outcomes]
 
 
-def _on_host(error: CheckpointError, host: str) -> CheckpointError:
+def _prefix_with_host(error: CheckpointError, host: str) -> CheckpointError:
     problem = f"Host {host}: {error.problem}"
     return type(error)(
         problem, field=error.field, found=error.found, expected=error.expected, next_step=error.next_step
@@ -225,7 +225,7 @@ def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path)
 def _compare_contents(
     target: SnapshotTarget, content: SnapshotContent, common: Sequence[Shard], doing: str
 ) -> tuple[float, list[int]]:
-    """Return rank 0's time and, for each rank, the lowest rank with the same shards. Only that one lists them."""
+    """Check that all ranks save the same step. Return rank 0's time and each rank's lowest peer with equal shards."""
 
     def summary() -> tuple[int, float, str]:
         if content.problem is not None:

@@ -108,11 +108,11 @@ def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) 
     seconds = float(np.diff(table.elapsed_s, prepend=0.0)[complete].sum())
     cost = price_per_hour * seconds / 3600
     text = (
-        f"{format_seconds(seconds)} at {price_per_hour:g} per hour cost {_money(cost)}, "
+        f"{format_seconds(seconds)} at {price_per_hour:g} per hour cost {_format_money(cost)}, "
         f"for {format_count(trained)} {unit} that count in the loss.",
         "Start-up, pauses between restarts and steps lost to a failure are not included.",
     )
-    return Card(question, _money(cost / trained * 1e6), text, unit=f"per million {unit}")
+    return Card(question, _format_money(cost / trained * 1e6), text, unit=f"per million {unit}")
 
 
 def state_card(run: RunData, table: StepTable) -> Card:
@@ -144,7 +144,7 @@ def _recorded_by_all_ranks(run: RunData, table: StepTable) -> NDArray[np.bool_]:
 
 
 def _host_changes(run: RunData) -> list[str]:
-    """List the changes of members, and compare the hosts around restarts once every rank's record has arrived."""
+    """Describe each time that a host joined or left the run, with or without a restart."""
     hosts: dict[int, list[str]] = {}
     for start in run.starts:
         hosts.setdefault(start.attempt, []).append(start.host)
@@ -159,5 +159,5 @@ def _host_changes(run: RunData) -> list[str]:
     return [text for _, text in sorted(changes, key=lambda change: change[0])]
 
 
-def _money(amount: float) -> str:
+def _format_money(amount: float) -> str:
     return f"{amount:,.2f}" if amount >= 0.1 else f"{amount:.2g}"

@@ -121,7 +121,7 @@ def timeline(plan: Plan) -> Figure:
     data = []
     for kind, name in WORK_NAMES.items():
         if of_kind := [e for e in events if e.work.kind == kind]:
-            data.append(_bars(kind, name, of_kind))
+            data.append(_schedule_bars(kind, name, of_kind))
     plot_layout = axes("seconds", "stage") | {"barmode": "overlay", "bargap": 0.15}
     plot_layout["yaxis"] |= {"autorange": "reversed", "dtick": 1}
     micros_note = "" if micros == all_micros else f" Only {micros} of {all_micros:,} micro-batches are drawn."
@@ -130,7 +130,7 @@ def timeline(plan: Plan) -> Figure:
     return Figure("timeline", title, caption, data, plot_layout, height=min(620, 120 + 34 * min(layout.pp, MAX_STAGES)))
 
 
-def _bars(kind: str, name: str, events: list[Event]) -> dict[str, Any]:
+def _schedule_bars(kind: str, name: str, events: list[Event]) -> dict[str, Any]:
     return {
         "type": "bar",
         "orientation": "h",

@@ -37,7 +37,7 @@ def plans_table(answer: Answer, target_tokens: float | None) -> Table:
     )
     title += f", LoRA rank {job.lora_rank}" if job.lora_rank else ""
     title += f", {cluster.far_gbit * cluster.per_node:.4g} Gbit/s per host" if cluster.host_count > 1 else ""
-    return Table(title, tuple(columns), rows, f"{PLANS_NOTE} {_stack_note(answer.best)}".strip())
+    return Table(title, tuple(columns), rows, f"{PLANS_NOTE} {_assumed_software_note(answer.best)}".strip())
 
 
 def failures_table(answer: Answer, mtbf_s: float) -> Table:
@@ -68,8 +68,8 @@ def _format_interval(seconds: float) -> str:
     return f"{round(days, 1):,g} days" if days >= 2 else format_seconds(seconds)
 
 
-def _stack_note(plan: Plan) -> str:
-    """Name the assumed software features as options. CPU workers are measured instead."""
+def _assumed_software_note(plan: Plan) -> str:
+    """List the software features that the plan assumes as command-line options, or return "" for CPU workers."""
     if plan.cluster.workers is not None:
         return ""
     options = [
@@ -85,7 +85,7 @@ def _row(place: int, plan: Plan, degrees: list[str], sync: list[str], target_tok
     schedule = "-" if layout.pp == 1 else layout.schedule + (f" x{layout.virtual}" if layout.virtual > 1 else "")
     cells = [str(place), f"{layout.tp}{'+sp' if layout.sequence_parallel else ''}", str(layout.pp), str(layout.dp)]
     cells += [str(getattr(layout, name)) for name in degrees]
-    cells += [str(layout.micro_batch), schedule, layout.recompute, _shard(plan)]
+    cells += [str(layout.micro_batch), schedule, layout.recompute, _format_sharding(plan)]
     cells.append(f"{format_seconds(plan.step_s)} ({format_seconds(low)} to {format_seconds(high)})")
     cells.append(f"{plan.mfu:.1%}")
     cells.append(f"{format_bytes(plan.memory.total)} (to {format_bytes(plan.memory.high)}): {plan.verdict}")
@@ -97,7 +97,7 @@ def _row(place: int, plan: Plan, degrees: list[str], sync: list[str], target_tok
     return tuple(cells)
 
 
-def _shard(plan: Plan) -> str:
+def _format_sharding(plan: Plan) -> str:
     return f"{plan.layout.shard}" + (f" over {plan.layout.shard_group}" if plan.layout.shard_group else "")
 
 
@@ -108,7 +108,7 @@ def alternatives_table(answer: Answer) -> Table:
         cells = ("-",) * 4
         if plan := each.plan:
             cells = (
-                f"tp {plan.layout.tp}, pp {plan.layout.pp}, dp {plan.layout.dp}, shard {_shard(plan)}",
+                f"tp {plan.layout.tp}, pp {plan.layout.pp}, dp {plan.layout.dp}, shard {_format_sharding(plan)}",
                 format_seconds(plan.step_s),
                 f"{plan.tokens_per_s / answer.best.tokens_per_s:,.2f}x",
                 f"{format_bytes(plan.memory.total)}: {plan.verdict}",
@@ -119,7 +119,7 @@ def alternatives_table(answer: Answer) -> Table:
 
 
 def neighbors_table(answer: Answer) -> Table:
-    """List the cost of changing one setting of the plan at a time."""
+    """List the effect of changing each of the plan's settings on its own."""
     rows = tuple((n.change, "excluded" if n.lost is None else f"{n.lost:+.1%}", n.why) for n in answer.neighbours())
     return Table("Layouts that differ from the best in one setting", ("change", "time", "why"), rows)
 

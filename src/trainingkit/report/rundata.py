@@ -23,7 +23,7 @@ _RANK_FILE = re.compile(r"rank-(\d+)\.jsonl")
 
 @dataclass(frozen=True)
 class RankData:
-    """One rank's steps in order, without those that a later attempt discarded."""
+    """One rank's step records in order, excluding those that were discarded by a restart."""
 
     rank: int
     host: str
@@ -63,13 +63,13 @@ class RunData:
 
     @property
     def member_changes(self) -> list[EventRecord]:
-        """The events of workers leaving and joining without a restart, once each, in order."""
+        """The deduplicated events, in order, in which workers left or joined without a restart."""
         changes = {(e.attempt, e.event): e for e in reversed(self.events) if e.event in ("leave", "join", "regroup")}
         return sorted(changes.values(), key=lambda event: (event.attempt, event.event != "leave"))
 
     @property
     def attempts(self) -> int:
-        """The number of attempts that wrote a record, and at least 1. A change of members does not count."""
+        """The number of times that the run was started or restarted, at least 1. Membership changes do not count."""
         records = [*self.starts, *self.events, *(r.steps[-1] for r in self.ranks if r.steps)]
         return max(1, len({record.attempt for record in records} - {event.attempt for event in self.member_changes}))
 

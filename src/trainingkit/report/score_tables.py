@@ -10,13 +10,13 @@ from trainingkit.report.tables import Table
 
 
 def score_tables(score: Score, *, rows: bool) -> list[Table]:
-    """Return the tables of sources, kinds, sweeps, exclusions and checks, and optionally of every row."""
+    """Return the tables on the planner's prediction accuracy, optionally including one of all measured runs."""
     tables = [build(score) for build in (sources_table, kinds_table, sweeps_table, excluded_table, summary_table)]
     return [rows_table(score), *tables] if rows else tables
 
 
 def sources_table(score: Score) -> Table:
-    """List each source's mean absolute percentage error and worst row, worst source first."""
+    """List the mean absolute percentage error and worst prediction for each source of measurements, worst first."""
     rows = []
     for row in sorted(score.sources, key=lambda r: -r["stock"]):
         worst = max((p for p in score.predictions if p.row.source == row["source"]), key=lambda p: abs(p.error))
@@ -55,7 +55,7 @@ def sources_table(score: Score) -> Table:
 
 
 def kinds_table(score: Score) -> Table:
-    """List the error bar and its coverage for each quantity and kind of run."""
+    """List the error bar, and the share of measurements within it, for each predicted quantity and kind of run."""
     rows = tuple(
         (
             row["quantity"],
@@ -72,7 +72,7 @@ def kinds_table(score: Score) -> Table:
 
 
 def sweeps_table(score: Score) -> Table:
-    """List the regret of the planner's choice in each sweep."""
+    """List how much slower the planner's choice is than the best measured layout in each sweep."""
     rows = tuple(
         (s["source"], s["model"], str(s["layouts"]), _share(s["top1"]), _share(s["top3"]))
         for s in score.facts["sweeps"]
@@ -84,12 +84,12 @@ def sweeps_table(score: Score) -> Table:
 
 
 def excluded_table(score: Score) -> Table:
-    """List the rows whose step time cannot be predicted."""
+    """List the measured runs whose step time cannot be predicted."""
     return Table("Excluded", ("row", "source", "why"), tuple(score.excluded), "" if score.excluded else "Nothing.")
 
 
 def summary_table(score: Score) -> Table:
-    """List the checks and their reference values."""
+    """List the planner's overall accuracy figures and the baselines to compare them with."""
     facts = score.facts
     rows = [(name, f"{value:.0f}" if name.startswith("oom") else _share(value)) for name, value in score.checks.items()]
     rows += [("repeat floor", _share(facts["floor"])), ("baseline: one MFU", _share(facts["trivial"]))]
@@ -103,7 +103,7 @@ def summary_table(score: Score) -> Table:
 
 
 def rows_table(score: Score) -> Table:
-    """List every scored row."""
+    """List every measured run on which the planner was scored."""
     rows = tuple(
         (
             p.row.name,

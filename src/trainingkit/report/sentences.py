@@ -199,7 +199,7 @@ def ending_sentence(end: Ending, attempts: int, last_step: int, early: str = "")
 
 
 def member_sentences(changes: Sequence[EventRecord]) -> list[str]:
-    """Count how often workers left and joined without a restart, or return nothing if they never did."""
+    """Describe how often workers left and joined without a restart, or return an empty list if they never did."""
     left, joined = (sum(event.event == kind for event in changes) for kind in ("leave", "join"))
     counts = [f"{verb} {plural(count, 'time')}" for verb, count in (("left", left), ("joined", joined)) if count]
     return [f"Workers {join_words(counts)} without a restart."] if counts else []

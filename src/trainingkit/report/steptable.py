@@ -32,7 +32,7 @@ class StepTable:
         loss: mean over ranks weighted by their tokens; NaN when the loss of a rank with tokens was not finite.
         tokens: summed over ranks.
         step_s: mean over ranks.
-        tokens_per_s: all ranks' tokens by the slowest rank's seconds.
+        tokens_per_s: all ranks' tokens divided by the slowest rank's seconds.
         wire_bytes: sent per rank, mean over ranks.
         committed: bool; False when a rank aborted the step.
         phases, hidden: mean seconds over ranks by phase, for the phases that occur, in the order of PHASES.
@@ -95,20 +95,20 @@ def build(ranks: Sequence[RankData]) -> StepTable:
         step=step,
         attempt=attempt,
         time_s=time_s,
-        elapsed_s=_elapsed(time_s, step_s, attempt),
+        elapsed_s=_elapsed_seconds(time_s, step_s, attempt),
         loss=np.where(np.isfinite(mean_loss), mean_loss, np.nan),
         tokens=total(tokens),
         step_s=step_s,
         tokens_per_s=rate,
         wire_bytes=total([r.wire_bytes for r in rows]) / count,
         committed=total([0.0 if r.committed else 1.0 for r in rows]) == 0,
-        phases=_means(phases, total, count),
-        hidden=_means([r.hidden for r in rows], total, count),
+        phases=_mean_phase_times(phases, total, count),
+        hidden=_mean_phase_times([r.hidden for r in rows], total, count),
     )
 
 
 def elapsed_after(table: StepTable, step: int) -> float:
-    """Return the position on the `elapsed_s` axis for an event after a step, which is that step's end."""
+    """Return the elapsed training time at the end of `step`, where events that follow the step are plotted."""
     row = int(np.searchsorted(table.step, step, side="right")) - 1
     return float(table.elapsed_s[row]) if row >= 0 else 0.0
 
@@ -120,7 +120,7 @@ def is_between_steps(table: StepTable, record: EvalRecord | EventRecord) -> bool
     return len(around) == 2 and table.step[row] == record.step and bool((around == record.attempt).all())
 
 
-def _elapsed(time_s: Floats, step_s: Floats, attempt: NDArray[np.int64]) -> Floats:
+def _elapsed_seconds(time_s: Floats, step_s: Floats, attempt: NDArray[np.int64]) -> Floats:
     """Accumulate wall time. After a pause or a backward clock jump, add only the step's duration."""
     if len(time_s) == 0:
         return time_s
@@ -129,7 +129,7 @@ def _elapsed(time_s: Floats, step_s: Floats, attempt: NDArray[np.int64]) -> Floa
     return np.cumsum(np.concatenate([step_s[:1], np.where(usable, gap, step_s[1:])]))
 
 
-def _means(
+def _mean_phase_times(
     tables: Sequence[dict[str, float]], total: Callable[[list[float]], Floats], count: Floats
 ) -> dict[str, Floats]:
     return {name: total([table.get(name, 0.0) for table in tables]) / count for name in phase_names(tables)}

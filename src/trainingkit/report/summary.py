@@ -145,12 +145,12 @@ def loss_change(run: RunData, table: StepTable) -> LossChange | None:
     if metric is not None and len(run.evals) >= 2:
         values = [finite_or_none(e.metrics.get(metric)) for e in run.evals]
         steps = [e.step for e in run.evals]
-        return _change("validation", metric.replace("_", " "), values, steps, len(values))
+        return _loss_change("validation", metric.replace("_", " "), values, steps, len(values))
     if len(table) == 0:
         return None
     width = max(1, len(table) // 20)
     ends = [_mean(table.loss[:width]), _mean(table.loss[-width:])]
-    return _change("training", "loss", ends, [int(table.step[0]), int(table.step[-1])], len(run.evals))
+    return _loss_change("training", "loss", ends, [int(table.step[0]), int(table.step[-1])], len(run.evals))
 
 
 def _mean(values: np.ndarray) -> float | None:
@@ -159,7 +159,7 @@ def _mean(values: np.ndarray) -> float | None:
     return float(usable.mean()) if len(usable) else None
 
 
-def _change(source: str, unit: str, values: list[float | None], steps: list[int], evaluations: int) -> LossChange:
+def _loss_change(source: str, unit: str, values: list[float | None], steps: list[int], evaluations: int) -> LossChange:
     known = [(value, step) for value, step in zip(values, steps, strict=True) if value is not None]
     best, best_step = min(known, default=(None, 0), key=lambda pair: pair[0])
     return LossChange(source, unit, values[0], values[-1], best, best_step, evaluations)
@@ -212,8 +212,8 @@ def compare(run: RunData) -> Comparison:
     )
 
 
-def _rank_means(rank: RankData, wanted: set[int]) -> RankMeans:
-    steps = [s for s in rank.steps if s.step in wanted]
+def _rank_means(rank: RankData, step_numbers: set[int]) -> RankMeans:
+    steps = [s for s in rank.steps if s.step in step_numbers]
     sums: dict[str, float] = {}
     for record in steps:
         for name, seconds in complete_phases(record).items():

@@ -52,7 +52,7 @@ def machine_table(run: RunData) -> Table:
     hosts: dict[str, list[StartRecord]] = {}
     for start in last:
         hosts.setdefault(str(start.host), []).append(start)
-    described = {host: _machine(starts) for host, starts in hosts.items()}
+    described = {host: _describe_machine(starts) for host, starts in hosts.items()}
     names = list(dict.fromkeys(name for values in described.values() for name in values))
     rows = tuple((name.replace("_", " "), *(d.get(name, "") for d in described.values())) for name in names)
     note = "" if rows else "No machine information was recorded."
@@ -74,7 +74,7 @@ def memory_table(run: RunData) -> Table:
     return _truncated_table("Memory by rank", ("rank", *axes, *parts), rows, "No memory usage was recorded.")
 
 
-def _machine(starts: list[StartRecord]) -> dict[str, str]:
+def _describe_machine(starts: list[StartRecord]) -> dict[str, str]:
     ranks = ", ".join(str(s.rank) for s in starts)
     threads = ", ".join(sorted({str(s.threads) for s in starts}))
     values = {"ranks": ranks, "threads per worker": threads}
@@ -151,14 +151,14 @@ def evaluations_table(run: RunData) -> Table:
     """List the evaluations, with a column per metric."""
     metrics = list(dict.fromkeys(name for e in run.evals for name in e.metrics))
     rows = (
-        (str(e.step), *(_metric(e.metrics.get(name)) for name in metrics), str(e.samples), f"{e.seconds:.2f}")
+        (str(e.step), *(_format_metric(e.metrics.get(name)) for name in metrics), str(e.samples), f"{e.seconds:.2f}")
         for e in run.evals
     )
     columns = ("step", *(name.replace("_", " ") for name in metrics), "samples", "seconds")
     return _truncated_table("Evaluations", columns, rows, "No evaluation on held-out data is recorded.")
 
 
-def _metric(value: Any) -> str:
+def _format_metric(value: Any) -> str:
     return f"{value:.4f}" if isinstance(value, (int, float)) else "not finite"
 
 

@@ -1,4 +1,4 @@
-"""Compare a trace with the reference, one step at a time.
+"""Compare a recorded run with the single-process reference, one step at a time.
 
 Final weights are a poor test: Adam and clipping hide a gradient's scale, and Adam turns the rounding noise of a zero
 gradient into a full-sized update. Each step is therefore checked in two halves that start from the run's own values:
@@ -61,7 +61,7 @@ class _Gap(NamedTuple):
 
 def compare(reference: Reference, trace: Trace, result: Result, show: ShowStatus) -> None:
     """Add the comparison of each step to `result`, up to the first step that differs."""
-    result.differences = _compare_initial(reference, trace.tensors("weights", 0))
+    result.differences = _compare_initial_weights(reference, trace.tensors("weights", 0))
     compared: set[str] = set()
     for step in range(1, len(trace.steps) + 1):
         if result.differences:
@@ -72,7 +72,7 @@ def compare(reference: Reference, trace: Trace, result: Result, show: ShowStatus
     result.not_compared = [name for name in reference.parameters if name not in compared]
 
 
-def _compare_initial(reference: Reference, weights: Tensors) -> list[Difference]:
+def _compare_initial_weights(reference: Reference, weights: Tensors) -> list[Difference]:
     own = reference.parameters
     return [
         Difference(0, "initial value", name)
@@ -130,7 +130,7 @@ def _compare_step(reference: Reference, trace: Trace, step: int, result: Result)
 def _gradient_gaps(
     reference: Reference, batches: list[Batch], expected: Tensors, clipped: Tensors, unclip: float
 ) -> dict[str, _Gap]:
-    """Compare gradients, allowing for the measured rounding noise of those that exceed the tolerance.
+    """Compare gradients. If one exceeds the tolerance, measure its rounding noise and allow for that.
 
     The noise is how far a gradient moves when the weights are perturbed. Both directions are tried, so that a near tie
     in a ReLU or a router flips in one of them.

@@ -68,7 +68,7 @@ def check_reference(reference: Reference, steps: int, folder: Path) -> None:
 
 def _check_repeatable(reference: Reference, probe: Batch) -> None:
     for first, second in zip(reference.batches(1), reference.batches(1), strict=True):
-        if not all(_equal(first[name], second[name]) for name in first):
+        if not all(_nearly_equal(first[name], second[name]) for name in first):
             raise CannotVerify(
                 "The dataset returns different values each time a sample is read.",
                 field="data",
@@ -78,7 +78,7 @@ def _check_repeatable(reference: Reference, probe: Batch) -> None:
     for _ in range(3):
         reference.restore_buffers()
         losses.append(reference.loss(probe).detach())
-    if not all(_equal(losses[0], loss) for loss in losses):
+    if not all(_nearly_equal(losses[0], loss) for loss in losses):
         raise CannotVerify(
             "The model returns different losses for the same batch, even without dropout.",
             field="model",
@@ -87,7 +87,7 @@ def _check_repeatable(reference: Reference, probe: Batch) -> None:
         )
 
 
-def _equal(first: torch.Tensor, second: torch.Tensor) -> bool:
+def _nearly_equal(first: torch.Tensor, second: torch.Tensor) -> bool:
     return first.shape == second.shape and torch.allclose(first, second, rtol=1e-6, atol=0.0, equal_nan=True)
 
 
@@ -116,7 +116,7 @@ def _state_bytes(model: nn.Module) -> int:
     return WEIGHT_COPIES * _fp32_bytes(model.parameters()) + TRAINABLE_COPIES * _fp32_bytes(trainable)
 
 
-def _require_memory(needed: int, subject: str, advice: str) -> None:
+def _require_memory(needed_bytes: int, subject: str, advice: str) -> None:
     problem = f"{subject} does not fit in one process, so there is nothing to compare the run with."
-    found = f"about {format_bytes(needed)} needed in fp32"
-    require_free_memory(needed, problem, found=found, next_step=advice, error=CannotVerify)
+    found = f"about {format_bytes(needed_bytes)} needed in fp32"
+    require_free_memory(needed_bytes, problem, found=found, next_step=advice, error=CannotVerify)

@@ -1,4 +1,4 @@
-"""The result of a verification, which `--json` writes as it is."""
+"""The result of a verification, which is also the format of the `--json` output."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from trainingkit.core.errors import TrainingKitError
 
 
 class CannotVerify(TrainingKitError):
-    """No comparison is possible, which says nothing about whether the recipe trains correctly."""
+    """The run cannot be compared with the reference. This does not mean that the recipe trains incorrectly."""
 
     exit_code = 3
 
@@ -48,7 +48,7 @@ class Result:
         message: The cause of a difference if it is known, or why the verification could not finish.
         notes: What was changed for the comparison, and what it does not cover.
         differences: The differences of the first step that has any. Parameters are in the model's order.
-        compared, not_compared: The trainable parameters whose gradient did and did not rise above rounding noise.
+        compared, not_compared: The trainable parameters whose gradients were above and within rounding noise.
         configured_losses: The losses of the second run, which keeps the recipe's approximations.
     """
 

@@ -51,7 +51,7 @@ _EXACT = {
 
 
 def short_recipe(recipe: Recipe, steps: int) -> tuple[Recipe, list[str]]:
-    """Return a recipe of `steps` steps without trackers, run folder or timed choices, and the changes to show."""
+    """Shorten a recipe to `steps` steps without trackers or autotuning. Return it and a list of the changes."""
     table = tomllib.loads(resolved_text(recipe))
     for section in ("trackers", "snapshot", "journal"):
         table.pop(section, None)
@@ -63,12 +63,12 @@ def short_recipe(recipe: Recipe, steps: int) -> tuple[Recipe, list[str]]:
     wanted: dict[str, Any] = {"run.tune": False, "step.accumulate": min(recipe.step.accumulate, MAX_ACCUMULATE)}
     if isinstance(recipe.balance, str):
         wanted["balance"] = "off"
-    short, changes = _replace(table, wanted)
+    short, changes = _override_settings(table, wanted)
     return short, ["the learning rate stays at its peak", *changes]
 
 
 def exact_recipe(recipe: Recipe, *, equal_batches: bool) -> tuple[Recipe, list[str]]:
-    """Return the recipe without the settings that change results by design, and the changes to show.
+    """Turn off the settings that change results by design. Return the new recipe and a list of the changes.
 
     Args:
         equal_batches: Whether the reference relies on all ranks having the same batch size.
@@ -78,15 +78,15 @@ def exact_recipe(recipe: Recipe, *, equal_batches: bool) -> tuple[Recipe, list[s
     for section, key in (("sync", "replay"), ("sync", "warmup_steps"), ("precision", "policy")):
         table[section].pop(key, None)
     if table.get("memory", {}).pop("budget", None) is None:
-        return _replace(table, wanted)
-    exact, changes = _replace(table, wanted | {"parallel.recompute": "full"})
+        return _override_settings(table, wanted)
+    exact, changes = _override_settings(table, wanted | {"parallel.recompute": "full"})
     return exact, [*changes, "no memory.budget, which fp32 could exceed"]
 
 
-def _replace(table: dict[str, Any], wanted: Mapping[str, Any]) -> tuple[Recipe, list[str]]:
-    """Replace those of the wanted settings that the table has."""
+def _override_settings(table: dict[str, Any], overrides: Mapping[str, Any]) -> tuple[Recipe, list[str]]:
+    """Apply the overrides whose keys exist in `table`, and return the recipe and a description of each change."""
     before = flatten(table)
-    changed = {key: value for key, value in wanted.items() if before.get(key, value) != value}
+    changed = {key: value for key, value in overrides.items() if before.get(key, value) != value}
     recipe = check(Recipe, toml.apply_overrides(table, as_overrides(changed)))
     return recipe, [f"{key} = {value!r} instead of {before[key]!r}" for key, value in changed.items()]
 
@@ -133,12 +133,12 @@ class Verification:
         result = self._result
         exact, approximations = exact_recipe(self._recipe, equal_batches=self._preflight(run))
         if approximations:
-            self._note(f"Changed for the exact run only: {'; '.join(approximations)}.")
+            self._add_note(f"Changed for the exact run only: {'; '.join(approximations)}.")
         trace = self._train(exact, run, "exact")
         with self._progress() as show:
             # The saved recipe has the layout that parallel = "auto" chose.
             compare(Reference(load_run_recipe(run)), trace, result, show)
-        result.differences = result.differences or self._diverged(trace)
+        result.differences = result.differences or self._replica_differences(trace)
         if result.differences:
             return
         if not result.compared:
@@ -155,21 +155,21 @@ class Verification:
         recipe = self._recipe
         self._notify("Checking that the model runs in one process ...")
         if not check_model_fits(recipe):
-            self._note("The model cannot be built on the meta device, so its size is checked after it is built.")
+            self._add_note("The model cannot be built on the meta device, so its size is checked after it is built.")
         self._check_start(recipe, run)
         recipe.model_section().download()
         reference = Reference(recipe)
         check_reference(reference, self._steps, run.root.parent)
-        self._note(f"Changed for this check: {'; '.join([*reference.changes, *self._changes])}.")
+        self._add_note(f"Changed for this check: {'; '.join([*reference.changes, *self._changes])}.")
         if reference.batch_statistic:
-            self._note(
+            self._add_note(
                 f"{reference.batch_statistic} depends on the micro-batch, so the plain process uses the run's "
                 "micro-batches and loss weights. Other dependence on the split goes unnoticed."
             )
         if dict(reference.model.named_buffers()).keys() & reference.model.state_dict().keys():
-            self._note("Buffers, such as running statistics, are not compared.")
+            self._add_note("Buffers, such as running statistics, are not compared.")
         if recipe.workers == 1:
-            self._note("With one worker, nothing is distributed. Add --workers 2 to check that as well.")
+            self._add_note("With one worker, nothing is distributed. Add --workers 2 to check that as well.")
         return reference.batch_statistic is not None
 
     def _run_configured(self, run: RunFolder) -> None:
@@ -181,7 +181,7 @@ class Verification:
                 found=trace.steps[-1]["skipped"],
                 next_step="With fp16, raise --steps so that the loss scale can settle. Otherwise, train in fp32.",
             )
-        self._result.differences = self._diverged(trace)
+        self._result.differences = self._replica_differences(trace)
         if self._result.differences:
             self._result.message = "This happened in the configured run. The exact run matches."
 
@@ -211,9 +211,9 @@ class Verification:
             )
         return trace
 
-    def _diverged(self, trace: Trace) -> list[Difference]:
+    def _replica_differences(self, trace: Trace) -> list[Difference]:
         return [Difference(self._steps, "replicas", name) for name in trace.diverged()]
 
-    def _note(self, text: str) -> None:
+    def _add_note(self, text: str) -> None:
         self._result.notes.append(text)
         self._notify(f"Note: {text}")

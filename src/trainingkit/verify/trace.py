@@ -35,18 +35,18 @@ class TraceRecorder(Callback):
 
     def on_train_start(self, kit: RunContext) -> None:
         """Write the initial weights, and arrange to write the gradients that the optimizer receives."""
-        self._write(kit, "weights", 0)
-        kit.optimizer.register_step_pre_hook(lambda *_: self._write(kit, "gradients", kit.step_number + 1))
+        self._write_tensors(kit, "weights", 0)
+        kit.optimizer.register_step_pre_hook(lambda *_: self._write_tensors(kit, "gradients", kit.step_number + 1))
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         """Write the updated weights."""
         self._steps.append({"loss": metrics.loss, "grad_norm": metrics.grad_norm, "skipped": metrics.skip_reason})
-        self._write(kit, "weights", metrics.step)
+        self._write_tensors(kit, "weights", metrics.step)
         if self._tensors and metrics.step == kit.config.run.steps:
             self._write_summary(kit)  # the final snapshot fails if the replicas differ
 
     def on_train_end(self, kit: RunContext, status: EndStatus) -> None:
-        """Write the summary of a run that may have taken local steps, which have been merged by now."""
+        """Write the run's summary, after any local steps have been merged."""
         if status == "done" and not self._tensors:
             self._write_summary(kit)
 
@@ -61,7 +61,7 @@ class TraceRecorder(Callback):
             checksums = {}
         write_atomic(kit.folder / f"trace-{kit.rank}.json", json.dumps({"steps": self._steps, "checksums": checksums}))
 
-    def _write(self, kit: RunContext, kind: Kind, step: int) -> None:
+    def _write_tensors(self, kit: RunContext, kind: Kind, step: int) -> None:
         if not self._tensors:
             return
         session = cast(Kit, kit).session

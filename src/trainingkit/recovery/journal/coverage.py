@@ -69,19 +69,19 @@ NO_COVERAGE = Coverage((), None, None, ())
 
 
 def cover(base: Base, scans: Iterable[Scan]) -> Coverage:
-    """Return the replayable steps after `base`, up to the newest attempt that continues it with a complete step."""
-    attempts = _by_attempt(base, list(scans))
+    """Return the steps that the journal can replay after the snapshot `base`, following the run's restarts."""
+    attempts = _group_by_attempt(base, list(scans))
     fallback = NO_COVERAGE
     for attempt in sorted(attempts, reverse=True):
         spans = _attempt_chain(base, attempt, attempts)
-        coverage = _trim_to_valid_end(_cover_chain(base, spans, attempts)) if spans else fallback
+        coverage = _trim_to_valid_end(_replayable_in_chain(base, spans, attempts)) if spans else fallback
         if coverage.steps:
             return coverage
         fallback = coverage if fallback.why is None else fallback
     return fallback
 
 
-def _by_attempt(base: Base, scans: Sequence[Scan]) -> dict[int, list[Scan]]:
+def _group_by_attempt(base: Base, scans: Sequence[Scan]) -> dict[int, list[Scan]]:
     """Group the run's segments by attempt. Those with an unreadable header are assigned by file name."""
     attempts: dict[int, list[Scan]] = {}
     for scan in scans:
@@ -117,19 +117,19 @@ def _attempt_chain(base: Base, attempt: int, attempts: Mapping[int, Sequence[Sca
     return [_AttemptSpan(attempt, base.step, end), *spans]
 
 
-def _cover_chain(base: Base, spans: Sequence[_AttemptSpan], attempts: Mapping[int, Sequence[Scan]]) -> Coverage:
-    """Collect the steps of a chain of attempts. The result is empty if it has a gap or its last attempt has no step."""
+def _replayable_in_chain(base: Base, spans: Sequence[_AttemptSpan], attempts: Mapping[int, Sequence[Scan]]) -> Coverage:
+    """Collect the steps of consecutive attempts. Return no steps if there is a gap or the last attempt has none."""
     steps: list[Step] = []
     part = NO_COVERAGE
     for span in spans:
-        part = _cover_span(base, span, attempts.get(span.attempt, ()))
+        part = _replayable_in_span(base, span, attempts.get(span.attempt, ()))
         if span.end is not None and span.begin + len(part.steps) < span.end:
             return Coverage((), None, part.why, ())
         steps += part.steps
     return replace(part, steps=tuple(steps)) if part.steps else part
 
 
-def _cover_span(snapshot: Base, span: _AttemptSpan, scans: Sequence[Scan]) -> Coverage:
+def _replayable_in_span(snapshot: Base, span: _AttemptSpan, scans: Sequence[Scan]) -> Coverage:
     base = replace(snapshot, step=span.begin)
     records_by_rank = {
         rank: rank_records(base.step, [s for s in scans if s.slot.rank == rank]) for rank in range(base.world_size)
@@ -211,7 +211,7 @@ def check_reaches(covered: Coverage, base: Base, step: int) -> Coverage:
 
 
 def until(covered: Coverage, step: int) -> Coverage:
-    """Truncate `covered` at the last step, no later than `step`, at which a replay can end."""
+    """Truncate `covered` to `step`, or to the nearest earlier step at which a replay can end."""
     if step >= (covered.end or step):
         return covered
     return _trim_to_valid_end(_with_steps(covered, tuple(each for each in covered.steps if each.step <= step), None))

@@ -35,7 +35,7 @@ MEMORY = "memory"
 
 @dataclass(frozen=True)
 class RollbackPoint:
-    """The target of a rollback: `step`, as `attempt` reached it from the snapshot of `snapshot_step`."""
+    """The target of a rollback: a `step`, the `attempt` that ran it, and the `snapshot_step` to replay from."""
 
     step: int
     snapshot_step: int
@@ -112,7 +112,7 @@ def repeat_rollback(run: RunFolder, point: RollbackPoint) -> None:
 def _discard_after(
     run: RunFolder, contents: Survey, point: RollbackPoint, target_step: Step | None, ready: Callable[[], object]
 ) -> Rollback:
-    """Move everything newer than `point` aside. `target_step` is the journal's record of that step, if there is one."""
+    """Move everything newer than `point` to `aside/`. `target_step` is the journal's record of that step, or None."""
     step, history = point.step, read_history(run)
     segments = _segments_to_discard(contents, target_step, step, point.attempt)
     aside = _unused_path(run.root / ASIDE, f"{time.strftime('%Y%m%d-%H%M%S')}-after-step-{step}")
@@ -121,15 +121,15 @@ def _discard_after(
     ):
         for scan, end in segments:
             if end:
-                _copy(scan.slot.path, _aside_folder(scan, aside) / scan.slot.path.name)
+                _copy_durably(scan.slot.path, _aside_folder(scan, aside) / scan.slot.path.name)
         if contents.in_memory:
-            _copy(memory_folder(run.snapshots), aside / MEMORY)
+            _copy_durably(memory_folder(run.snapshots), aside / MEMORY)
     ready()
     with _as_checkpoint_error(aside, "The rollback is incomplete, but no file is lost. Repair the disk"):
         moved = [_discard_segment(scan, end, aside) for scan, end in segments]
         for entry in layout.list_snapshot_folders(run.snapshots):
             if entry.step > point.snapshot_step:
-                moved.append(_move(entry.path, aside / "snapshots"))
+                moved.append(_move_durably(entry.path, aside / "snapshots"))
         memory = memory_folder(run.snapshots) if contents.in_memory else None
         retire_memory_id(run.snapshots)
         if memory is not None:
@@ -208,17 +208,17 @@ def _aside_folder(scan: Scan, aside: Path) -> Path:
 
 
 def _discard_segment(scan: Scan, end: int, aside: Path) -> str:
-    """Move a segment aside or, if it has been copied there, truncate it at `end`."""
+    """Move a journal segment to the `aside` folder, or truncate it at `end` if it was already copied there."""
     path = scan.slot.path
     if not end:
-        return _move(path, _aside_folder(scan, aside))
+        return _move_durably(path, _aside_folder(scan, aside))
     with open(path, "rb+") as handle:
         handle.truncate(end)
         os.fsync(handle.fileno())
     return str(Path(path.parent.name) / path.name)
 
 
-def _move(path: Path, folder: Path) -> str:
+def _move_durably(path: Path, folder: Path) -> str:
     _make_folder(folder)
     path.rename(folder / path.name)
     fsync_folder(folder)
@@ -226,12 +226,12 @@ def _move(path: Path, folder: Path) -> str:
     return str(Path(path.parent.name) / path.name)
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy_durably(source: Path, target: Path) -> None:
     """Copy a file or folder, and fsync the copy."""
     if source.is_dir():
         _make_folder(target)
         for each in sorted(source.iterdir()):
-            _copy(each, target / each.name)
+            _copy_durably(each, target / each.name)
         return
     _make_folder(target.parent)
     shutil.copy2(source, target)

@@ -122,7 +122,7 @@ def write_record(handle: RawIOBase, parts: Sequence[Bytes]) -> int:
 
 
 def _parse_record(step: int, body: memoryview, head_bytes: int, length: int) -> Record:
-    """Parse a record with a valid checksum. If its head is still unusable, another program must have written it."""
+    """Parse the JSON head and the blobs of a record whose checksum has been verified."""
     try:
         head = jsonstate.loads(bytes(body[:head_bytes]), where="journal")
         blobs: dict[str, memoryview] = {}
@@ -139,7 +139,7 @@ def _parse_record(step: int, body: memoryview, head_bytes: int, length: int) -> 
 
 @dataclass(frozen=True)
 class Origin:
-    """A segment's header: who wrote it, and which state it continues.
+    """A journal segment's header, which identifies its writer and the training state that it starts from.
 
     Args:
         run: The journal's run ID.
@@ -261,7 +261,7 @@ def scan(slot: Slot) -> Scan:
                 expected = origin.base_step + 1 + len(entries)
                 if record.step != expected:
                     raise BadFrame(f"found step {record.step}, expected {expected}", cut=False)
-                entries.append(_entry(record, slot.path, offset))
+                entries.append(_entry_from_record(record, slot.path, offset))
                 offset += record.length
     except BadFrame as error:
         where = f"at byte {offset} of {size}" if offset else "at its beginning"
@@ -289,7 +289,7 @@ def _read_header(handle: Any, size: int, slot: Slot) -> tuple[Origin, int]:
     return origin, len(SEGMENT_MAGIC) + record.length
 
 
-def _entry(record: Record, path: Path, offset: int) -> Entry:
+def _entry_from_record(record: Record, path: Path, offset: int) -> Entry:
     blobs: dict[str, tuple[int, int]] = {}
     start = offset + record.length - sum(len(blob) for blob in record.blobs.values())
     for name, blob in record.blobs.items():

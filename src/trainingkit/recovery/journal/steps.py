@@ -71,7 +71,7 @@ class Step:
 
     @property
     def ends(self) -> bool:
-        """Whether a replay can end here. With local steps, this requires that the step applied a sync round."""
+        """Whether a replay can end at this step. With local steps, the step must have completed a sync round."""
         return bool(self.numbers.get("ends", True))
 
     def blob(self, name: str) -> bytes | None:

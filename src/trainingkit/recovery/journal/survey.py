@@ -88,11 +88,11 @@ class Survey:
 def survey(run: RunFolder) -> Survey:
     """Verify every snapshot and journal segment of a run, without modifying anything."""
     scans = tuple(scan(slot) for slot in slots(run.journal))
-    points = tuple(_find_replay(status, scans) for status in find(run.snapshots))
+    points = tuple(_find_recovery_point(status, scans) for status in find(run.snapshots))
     return Survey(points, scans, tuple(steps_in_memory(run.snapshots)))
 
 
-def _find_replay(status: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint:
+def _find_recovery_point(status: SnapshotStatus, scans: Sequence[Scan]) -> RecoveryPoint:
     base = _replay_base(status.path, status.step, status.world_size) if status.problem is None else None
     if base is None:
         return RecoveryPoint(status, None, NO_COVERAGE)
@@ -152,8 +152,8 @@ class JournalScan:
             return coverage
         present = {path for path, leaders in self._holders.items() if disks.leader in leaders}
         needed = self._select_needed_segments(coverage, present)
-        wanted = {self._name(path): self._holders[path][0] for path in sorted(needed - present) if disks.is_leader}
-        offered = {self._name(path): path for path in present}
+        wanted = {self._relpath(path): self._holders[path][0] for path in sorted(needed - present) if disks.is_leader}
+        offered = {self._relpath(path): path for path in present}
         copy_from_peers(self._group, wanted, offered, self._journal, label="Copying the journal")
 
         def readable(entry: Entry) -> Entry:
@@ -163,7 +163,7 @@ class JournalScan:
         return replace(coverage, steps=tuple(steps))
 
     def _select_needed_segments(self, coverage: Coverage, present: set[Path]) -> set[Path]:
-        """Return `present`, the segments of this disk's ranks, and enough others to supply all messages and buffers."""
+        """Return the segments that this disk needs for a replay, including those that are already `present`."""
         needed = set(present)
         for step in coverage.steps:
             needed |= {step.entries[rank].path for rank in self._disks.local_ranks if rank in step.entries}
@@ -174,7 +174,7 @@ class JournalScan:
                     blobs.update(entry.blobs)
         return needed
 
-    def _name(self, path: Path) -> str:
+    def _relpath(self, path: Path) -> str:
         return str(path.relative_to(self._journal))
 
     def _with_local_path(self, scanned: Scan) -> Scan:

@@ -84,7 +84,7 @@ class JournalWriter:
         self._handle: FileIO | None = None
         self._synced_at = 0.0
         self._unsynced = False
-        self._thread = threading.Thread(target=self._work, name="journal-writer", daemon=True)
+        self._thread = threading.Thread(target=self._process_queue, name="journal-writer", daemon=True)
         self._thread.start()
 
     def begin(self, origin: Origin, *, oldest_step: int) -> None:
@@ -98,7 +98,7 @@ class JournalWriter:
             oldest_step: The step of the oldest kept snapshot.
         """
         self._segments_requested += 1
-        self._put(_SegmentRequest(origin, oldest_step))
+        self._enqueue(_SegmentRequest(origin, oldest_step))
         began = time.perf_counter()
         with self._changed:
             while self._segments_started < self._segments_requested and self._thread.is_alive():
@@ -113,7 +113,7 @@ class JournalWriter:
         """
         parts = segments.pack_record(step, head, blobs)
         size = sum(len(part) for part in parts)
-        self._put(_Record(step, parts, size))
+        self._enqueue(_Record(step, parts, size))
         return size
 
     def problems(self) -> list[str]:
@@ -125,10 +125,10 @@ class JournalWriter:
     def close(self) -> None:
         """Write and fsync the queued records, and stop the thread. Safe to call twice."""
         if self._thread.is_alive():
-            self._put(None)
+            self._enqueue(None)
             self._thread.join()
 
-    def _put(self, item: _Record | _SegmentRequest | None) -> None:
+    def _enqueue(self, item: _Record | _SegmentRequest | None) -> None:
         size = item.size if isinstance(item, _Record) else 0
         began = time.perf_counter()
         with self._changed:
@@ -145,7 +145,7 @@ class JournalWriter:
         too_large = self._queued_records > 0 and self._queued_bytes + size > self._max_queue_bytes
         return too_large or self._queued_records >= QUEUE_STEPS
 
-    def _work(self) -> None:
+    def _process_queue(self) -> None:
         while True:
             with self._changed:
                 while not self._queue and self._changed.wait(self._seconds_until_sync()):
@@ -161,7 +161,7 @@ class JournalWriter:
                     self._queued_records -= 1
                     self._changed.notify_all()
             elif isinstance(item, _SegmentRequest):
-                self._rotate(item)
+                self._rotate_segment(item)
             del item  # otherwise a written record stays in memory until the next one arrives
             self._run_or_warn(self._sync_if_due, "made durable")
 
@@ -169,7 +169,7 @@ class JournalWriter:
         """Return the seconds until the next fsync is due, or None if nothing is unsynced."""
         return max(0.0, self._synced_at + self._fsync_s - time.monotonic()) if self._unsynced else None
 
-    def _run_or_warn(self, action: Any, doing: str) -> None:
+    def _run_or_warn(self, action: Any, failed_verb: str) -> None:
         try:
             action()
         except Exception as error:
@@ -179,14 +179,14 @@ class JournalWriter:
                 _close_quietly(handle)
             reason = (error.strerror if isinstance(error, OSError) else None) or f"{type(error).__name__}: {error}"
             text = (
-                f"The journal could not be {doing}: {reason}. Training continues without it until the "
+                f"The journal could not be {failed_verb}: {reason}. Training continues without it until the "
                 "next snapshot; a crash before then loses the steps in between."
             )
             LOG.warning("%s", text)
             with self._changed:
                 self._problems.append(text)
 
-    def _rotate(self, request: _SegmentRequest) -> None:
+    def _rotate_segment(self, request: _SegmentRequest) -> None:
         doing = f"begun after step {request.origin.base_step}"
         self._handle, previous = None, self._handle
         self._run_or_warn(lambda: self._open_segment(request.origin), doing)
@@ -207,7 +207,7 @@ class JournalWriter:
         """Make the new segment durable, and remove those that no snapshot needs any more."""
         if self._handle is None:
             return
-        self._sync()
+        self._fsync_segment()
         fsync_folder(segments.segment_path(self._journal, request.origin).parent)
         origin = request.origin
         for slot in find_unneeded_segments(self._journal, origin, oldest_step=request.oldest_step, leader=self._leader):
@@ -230,9 +230,9 @@ class JournalWriter:
 
     def _sync_if_due(self) -> None:
         if self._unsynced and time.monotonic() >= self._synced_at + self._fsync_s:
-            self._sync()
+            self._fsync_segment()
 
-    def _sync(self) -> None:
+    def _fsync_segment(self) -> None:
         if self._handle is not None:
             os.fsync(self._handle.fileno())
         self._unsynced = False
@@ -240,7 +240,7 @@ class JournalWriter:
 
     def _close_segment(self) -> None:
         if self._handle is not None:
-            self._sync()
+            self._fsync_segment()
             self._handle.close()
         self._handle = None
 
@@ -277,7 +277,7 @@ def _check_free_space(handle: FileIO, size: int) -> None:
 
 
 def _mark_loss(handle: FileIO, end: int) -> None:
-    """Append a sparse hole, which needs no disk space. It tells a reader that records were lost without a crash."""
+    """Mark that records were lost to a write error by appending a sparse hole, which needs no disk space."""
     with contextlib.suppress(OSError):
         handle.truncate(end)
         handle.truncate(end + segments.FRAME_BYTES)

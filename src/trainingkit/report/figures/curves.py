@@ -63,17 +63,17 @@ def unit_scale(run: RunData) -> tuple[str, float]:
 def _loss_figure(run: RunData, table: StepTable, name: str, title: str, x_title: str, *, against_time: bool) -> Figure:
     unit, scale = unit_scale(run)
     x = table.elapsed_s if against_time else table.step.astype(np.float64)
-    data = _training(x, table.loss * scale, unit) + _validation(run, table, unit, against_time)
+    data = _training_loss_traces(x, table.loss * scale, unit) + _validation_loss_traces(run, table, unit, against_time)
     if data:
         data += mark_traces(event_marks(table, run.events), against_time=against_time)
     layout = axes(x_title, unit) | {"yaxis2": _MARK_AXIS}
     if not against_time:
         layout["xaxis"]["tickformat"] = "d"
     empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else style.NO_DATA
-    return Figure(name, title, _caption(table, unit, against_time), data, layout, empty)
+    return Figure(name, title, _loss_caption(table, unit, against_time), data, layout, empty)
 
 
-def _training(x: np.ndarray, y: np.ndarray, unit: str) -> list[dict[str, Any]]:
+def _training_loss_traces(x: np.ndarray, y: np.ndarray, unit: str) -> list[dict[str, Any]]:
     if not np.isfinite(y).any():
         return []
     rows = steptable.keep_extremes(y)
@@ -93,7 +93,7 @@ def _loss_line(x: np.ndarray, y: np.ndarray, name: str, hover: str) -> dict[str,
     return shape | {"x": numbers(x, 7), "y": numbers(y)}
 
 
-def _validation(run: RunData, table: StepTable, unit: str, against_time: bool) -> list[dict[str, Any]]:
+def _validation_loss_traces(run: RunData, table: StepTable, unit: str, against_time: bool) -> list[dict[str, Any]]:
     metric = validation_unit(run)
     if metric is None or all(finite_or_none(e.metrics.get(metric)) is None for e in run.evals):
         return []
@@ -105,7 +105,7 @@ def _validation(run: RunData, table: StepTable, unit: str, against_time: bool) -
     return [trace | {"mode": "lines+markers", "line": {"color": style.VALIDATION_COLOR, "width": 2}, "marker": marker}]
 
 
-def _caption(table: StepTable, unit: str, against_time: bool) -> str:
+def _loss_caption(table: StepTable, unit: str, against_time: bool) -> str:
     text = "Lower is better. Training is the mean over ranks, weighted by their tokens; the trend is a moving mean."
     if against_time:
         text = "The same curves against training time, excluding pauses between attempts."
@@ -184,7 +184,7 @@ def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
 
 
 def bytes_per_step(table: StepTable, plain: Mapping[str, float] | None = None) -> Figure:
-    """Plot the mean bytes sent per rank and step, with dashed lines for `plain` DDP in each dtype."""
+    """Plot the mean bytes sent per rank and step, with dashed lines for plain DDP's bytes by dtype (`plain`)."""
     caption = "Bytes sent per rank and step, mean over ranks. Lower is better on a slow network."
     data, more = _binned_line(table, table.wire_bytes, color=style.BYTES_COLOR, unit="B")
     levels = {name: level for name, level in (plain or {}).items() if data and level > 0}
