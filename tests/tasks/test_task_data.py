@@ -76,7 +76,7 @@ def test_own_samples_of_unequal_length_are_padded(family, prepare, tmp_path) -> 
 
 def test_labels_that_the_first_row_lacks_are_not_ignored(prepare, tmp_path) -> None:
     rows = [{"input_ids": [5, 6], "labels": None}, {"input_ids": [5, 6], "labels": [-100, 6]}]
-    with pytest.raises(DataError, match="it has 'labels', but the first training row does not"):
+    with pytest.raises(DataError, match="the row has 'labels', but the first training row does not"):
         prepare(write_rows(tmp_path / "rows.jsonl", rows))
 
 

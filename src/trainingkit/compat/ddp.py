@@ -26,7 +26,7 @@ class CustomReducerDDP(DistributedDataParallel):
     """A base class for wrappers that control how the reducer is built, which DDP does in private methods."""
 
     def reducer_order(self, parameters: list[nn.Parameter]) -> list[int]:
-        """Return the indices of the parameters in the order for the reducer, which fills its buckets from the end."""
+        """Return the parameter indices in the order to pass to DDP's reducer, which fills buckets last to first."""
         return list(range(len(parameters)))
 
     def build_reducer(self, parameters: list[nn.Parameter], build: Callable[[], object]) -> None:
@@ -50,12 +50,12 @@ def ddp_process_group(ddp: DistributedDataParallel) -> dist.ProcessGroup:
 
 
 def ignored_names(module: nn.Module) -> set[str]:
-    """Return the parameters and buffers that a module tells DDP to ignore. Even the setter for them is private."""
+    """Return the names of a module's parameters and buffers that DDP must ignore. DDP has no public API for them."""
     return set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
 
 
 def list_exchanged_parameters(ddp: DistributedDataParallel) -> list[nn.Parameter]:
-    """Return the parameters that a reducer built now would exchange, in an order that only DDP knows."""
+    """Return the parameters whose gradients a newly built reducer would all-reduce, in DDP's internal order."""
     return ddp._build_params_for_reducer()[0]
 
 
@@ -77,7 +77,7 @@ def has_comm_hook(ddp: DistributedDataParallel) -> bool:
 def last_exchange_times(ddp: DistributedDataParallel) -> tuple[int, ...]:
     """Return a rank-local timestamp for each parameter of the reducer.
 
-    They change with every exchange and at no other time, which is the only sign of an exchange without a hook.
+    The timestamps change only when gradients are exchanged, so they reveal an exchange without a communication hook.
     """
     return tuple(ddp.reducer.get_backward_stats())
 
@@ -88,7 +88,7 @@ def can_detect_exchanges(ddp: DistributedDataParallel) -> bool:
 
 
 def used_parameter_map(ddp: DistributedDataParallel) -> torch.Tensor:
-    """Return a count for each exchanged parameter that is zero if no rank used it in the last backward pass.
+    """Return a usage count per parameter of the reducer: zero if no rank used it in the last backward pass.
 
     Only the reducer has this. Do not call it from a communication hook, where DDP holds the reducer's lock.
     """
@@ -96,22 +96,22 @@ def used_parameter_map(ddp: DistributedDataParallel) -> torch.Tensor:
 
 
 def forget_used_parameters(ddp: DistributedDataParallel) -> None:
-    """Reset the reducer's record of used parameters, which otherwise only an exchange clears."""
+    """Reset the reducer's record of used parameters. DDP itself resets it only after a gradient all-reduce."""
     ddp.reducer._reset_state()
 
 
 def expect_gradients(ddp: DistributedDataParallel, output: torch.Tensor) -> None:
-    """Make the reducer wait for the parameters that `output` depends on, which otherwise only DDP's forward does."""
+    """Make the reducer expect gradients for the parameters that `output` depends on, as DDP's forward does."""
     ddp.reducer.prepare_for_backward([output])
 
 
 def first_exchange_done(ddp: DistributedDataParallel) -> bool:
-    """Return whether a static-graph DDP has run its first exchange, which ignores `no_sync`."""
+    """Return whether a static-graph DDP has run its first gradient all-reduce, which ignores `no_sync`."""
     return bool(ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued)
 
 
 def set_first_exchange_done(ddp: DistributedDataParallel, done: bool) -> None:
-    """Suppress or restore a static-graph DDP's first exchange, since `no_sync` cannot. Other DDPs are unchanged."""
+    """Mark a static-graph DDP's first all-reduce, which ignores `no_sync`, as done or not. No-op for other DDPs."""
     if ddp.static_graph:
         ddp._static_graph_delay_allreduce_enqueued = done
 
@@ -174,5 +174,5 @@ def replace_buffer_broadcast(ddp: DistributedDataParallel, broadcast: Callable[.
 
 
 def stock_buffer_broadcast(ddp: DistributedDataParallel, bufs: Any, bucket_size: int | None, source: int) -> None:
-    """Broadcast buffers with the method that `replace_buffer_broadcast` has replaced."""
+    """Broadcast buffers with DDP's original method, bypassing `replace_buffer_broadcast`."""
     DistributedDataParallel._default_broadcast_coalesced(ddp, bufs, bucket_size, source)

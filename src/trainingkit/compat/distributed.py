@@ -82,14 +82,14 @@ def gloo_as_group(backend: ProcessGroupGloo, timeout_s: float) -> ProcessGroup:
 
 
 def reset_group_names() -> None:
-    """Restart the counter from which groups get their store keys. A failed `init_process_group` leaves it advanced."""
+    """Reset the counter that names process groups, which even a failed `init_process_group` increments."""
     from torch.distributed.distributed_c10d import _world
 
     _world.group_count = 0
 
 
 def nccl_backends(device: torch.device) -> list[Any]:
-    """Return the NCCL backend of each of this process's groups that has one, newest first."""
+    """Return the NCCL backends of all process groups in this process, newest first."""
     from torch.distributed.distributed_c10d import _world
 
     groups = [group for group, config in list(_world.pg_backend_config.items()) if "nccl" in config]

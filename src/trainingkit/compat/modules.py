@@ -20,22 +20,22 @@ BatchNorm = _BatchNorm
 
 
 def parameter_table(module: nn.Module) -> dict[str, Any]:
-    """Return the live table of a module's own parameters. An entry can be None."""
+    """Return the module's own `_parameters` dict, not a copy. A value can be None."""
     return module._parameters
 
 
 def buffer_table(module: nn.Module) -> dict[str, Tensor | None]:
-    """Return the live table of a module's own buffers."""
+    """Return the module's own `_buffers` dict, not a copy."""
     return module._buffers
 
 
 def child_table(module: nn.Module) -> dict[str, nn.Module | None]:
-    """Return the live table of a module's children, which lists a shared child under each of its names."""
+    """Return the module's `_modules` dict, not a copy. A shared child appears under each of its names."""
     return module._modules
 
 
 def non_persistent_buffers(module: nn.Module) -> set[str]:
-    """Return the live set of the buffer names that `state_dict` leaves out."""
+    """Return the module's set (not a copy) of the buffer names that `state_dict` omits."""
     return module._non_persistent_buffers_set
 
 
@@ -46,9 +46,9 @@ def share_buffers(module: nn.Module, source: nn.Module) -> None:
 
 
 def state_containers(module: nn.Module) -> list[Any]:
-    """Return the live tables of a module's attributes and buffers, and its attributes that are plain lists or dicts.
+    """Return a module's `__dict__`, its buffer dict, and its plain list and dict attributes, without copying.
 
-    The tables of its parameters and children are left out.
+    The dicts of its parameters and child modules are excluded.
     """
     return [module.__dict__] + [
         value
@@ -94,7 +94,7 @@ def nested_schedulers(scheduler: object) -> Sequence[LRScheduler]:
 
 
 def has_step_hooks(optimizer: object) -> bool:
-    """Return whether step hooks can be registered. A wrapper that skips `Optimizer.__init__` has no table for them."""
+    """Return whether the optimizer supports step hooks. A wrapper that skips `Optimizer.__init__` does not."""
     return "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})
 
 

@@ -19,7 +19,7 @@ def local_shard(tensor: Tensor) -> Tensor:
 
 
 def shard_offsets(tensor: Tensor) -> tuple[int, ...]:
-    """Return where this rank's shard begins in the full tensor. Only the hook of distributed checkpoints tells."""
+    """Return the offsets of this rank's shard in the full tensor, from DTensor's private checkpointing hook."""
     if isinstance(tensor, DTensor):
         return tuple(int(offset) for offset in tensor.__create_chunk_list__()[0].offsets)
     return (0,) * tensor.dim()

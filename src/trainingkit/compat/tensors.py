@@ -29,7 +29,7 @@ _function_modes = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
 
 
 def version(tensor: Tensor) -> int:
-    """Return the counter that autograd increments on each in-place change, the only way to notice one for free."""
+    """Return the tensor's version counter, which autograd increments on each in-place modification."""
     return tensor._version
 
 
@@ -131,7 +131,7 @@ def fake_tensor_mode() -> AbstractContextManager[Any]:
 
 
 class CrossEntropyNode:
-    """What the autograd node of a cross-entropy has saved. The loss itself does not reveal its denominator."""
+    """Exposes the values saved by a cross-entropy's autograd node, such as the denominator of the mean loss."""
 
     def __init__(self, node: Any) -> None:
         self.node = node

@@ -15,7 +15,7 @@ def attention_implementation(config: Any) -> str:
 
 
 def undecorated_function(function: Any) -> Any:
-    """Return a function of a modeling file. The package `kernels` turns some into modules, which hide the original."""
+    """Return the original of a transformers function that the `kernels` package may have wrapped in a module."""
     forward = getattr(type(function), "forward", None)
     return inspect.getclosurevars(forward).nonlocals.get("func") if inspect.isfunction(forward) else function
 
@@ -30,7 +30,7 @@ def set_attention_implementation(config: Any, name: str, *, nested: bool = True)
 
 
 def fp32_module_names(model: object) -> Collection[str]:
-    """Return the modules that `from_pretrained` neither quantizes nor casts to fp16. It does not report them."""
+    """Return the names of the modules that `from_pretrained` neither quantizes nor casts to fp16."""
     return getattr(model, "_keep_in_fp32_modules", None) or ()
 
 
@@ -40,12 +40,12 @@ def has_strict_fp32_modules(model: object) -> bool:
 
 
 def unsaved_keys(model: object) -> Collection[str]:
-    """Return the tensors that `save_pretrained` omits. It cannot list them without writing the whole model."""
+    """Return the names of the tensors that `save_pretrained` omits. transformers has no public getter for them."""
     return getattr(model, "_keys_to_ignore_on_save", None) or ()
 
 
 def set_weight_conversions(model: Any, rules: list[Any]) -> None:
-    """Record the renamings and fusions that saving must revert, which otherwise only `from_pretrained` does."""
+    """Record the weight renamings and fusions to revert when the model is saved, as `from_pretrained` does."""
     model._weight_conversions = rules
 
 
@@ -62,7 +62,7 @@ def plain_tokenizer(implementation: Any) -> Any:
 
 @contextlib.contextmanager
 def peft_without_bitsandbytes() -> Iterator[None]:
-    """Stop peft from importing bitsandbytes, which takes seconds, to look for layers that cannot exist without it.
+    """Skip peft's check for bitsandbytes layers, because importing bitsandbytes takes seconds.
 
     peft has no setting for this, so the checks in one of its modules are replaced. It must have been imported.
     """

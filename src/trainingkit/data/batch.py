@@ -26,19 +26,19 @@ def collate(samples: Sequence[dict[str, np.ndarray]], padding: Padding | None = 
     samples = (padding or Padding()).apply(samples)
     first = samples[0]
     for other in samples[1:]:
-        if _layout(other) != _layout(first):
+        if _shapes_and_dtypes(other) != _shapes_and_dtypes(first):
             raise DataError(
                 "Samples of one batch differ in layout.",
                 field="data",
-                found=_describe(other),
-                expected=_describe(first),
+                found=_describe_sample(other),
+                expected=_describe_sample(first),
                 next_step="Give all samples the same keys, dtypes and shapes. Only samples with input_ids are padded.",
             )
-    return {name: _stack(name, [sample[name] for sample in samples]) for name in first}
+    return {name: _stack_arrays(name, [sample[name] for sample in samples]) for name in first}
 
 
 def gather(source: Source, indices: np.ndarray, position: int = 0) -> Batch:
-    """Read and collate samples. `position` counts the samples consumed before them, which gives their epoch."""
+    """Read and collate samples. `position`, the number of samples already consumed, determines their epoch."""
     size, padding = len(source), getattr(source, "padding", None)
     samples = [_read_sample(source, int(index), (position + offset) // size) for offset, index in enumerate(indices)]
     return collate(samples, padding if isinstance(padding, Padding) else None)
@@ -81,15 +81,15 @@ def _read_sample(source: Source, index: int, epoch: int = 0) -> dict[str, np.nda
         ) from error
 
 
-def _layout(sample: dict[str, np.ndarray]) -> dict[str, tuple[tuple[int, ...], np.dtype]]:
+def _shapes_and_dtypes(sample: dict[str, np.ndarray]) -> dict[str, tuple[tuple[int, ...], np.dtype]]:
     return {name: (value.shape, value.dtype) for name, value in sample.items()}
 
 
-def _describe(sample: dict[str, np.ndarray]) -> str:
+def _describe_sample(sample: dict[str, np.ndarray]) -> str:
     return ", ".join(f"{name}: {value.dtype}{list(value.shape)}" for name, value in sample.items())
 
 
-def _stack(name: str, values: list[np.ndarray]) -> torch.Tensor:
+def _stack_arrays(name: str, values: list[np.ndarray]) -> torch.Tensor:
     stacked = np.stack(values)
     try:
         return torch.from_numpy(stacked)

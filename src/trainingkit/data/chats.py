@@ -60,7 +60,7 @@ class ChatFormat:
 
 
 def detect_format(values: Mapping[str, Any]) -> ChatFormat | None:
-    """Return the layout of a row, or None if it is not a chat. Column names match in any case."""
+    """Return the layout of a row, or None if it is not a chat. Column names are case-insensitive."""
     columns = {str(name).strip().lower(): name for name in values}
 
     def find(*names: str) -> str | None:
@@ -84,7 +84,7 @@ def detect_format(values: Mapping[str, Any]) -> ChatFormat | None:
 
 
 def conversation_format(column: str, value: Any, system: str | None = None) -> ChatFormat:
-    """Return the layout in which `column` holds a whole conversation, such as `value`."""
+    """Return the chat format for a `column` that holds whole conversations. `value` is an example cell."""
     turns = _as_list(value)
     sharegpt = turns and isinstance(turns[0], Mapping) and "from" in turns[0]
     return ChatFormat("ShareGPT" if sharegpt else "messages", (column,), _parse_conversation, system)

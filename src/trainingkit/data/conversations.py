@@ -53,7 +53,7 @@ _TAGGED_CALL = re.compile(r"</?tool_call>")
 
 @dataclass
 class Conversation:
-    """One normalized row.
+    """One chat row, normalized to the messages and tools that chat templates expect.
 
     Args:
         variables: The row's own arguments for the chat template.
@@ -84,25 +84,25 @@ def split_reasoning(text: str, *, opened: bool = False) -> tuple[str | None, str
 
 
 def plain_row(row: Row) -> Row:
-    """Return the row with JSON's types, and with a conversation that is stored as text or by column decoded."""
+    """Convert a row's values to JSON types, and decode a conversation stored as a string or as a dict of lists."""
     try:
         values = _as_json_value(row.values)
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("the row is nested too deeply") from None
     for name, value in values.items():
         if name.strip().lower() in chats.CONVERSATION_COLUMNS:
-            values[name] = _transposed(_decode_cell(value))
+            values[name] = _columns_to_messages(_decode_cell(value))
     return Row(values, row.path, row.line, row.unit)
 
 
 def detect_layout(row: Row) -> ChatFormat | None:
-    """Return the layout of a row from `plain_row`, or None if it is not a chat."""
+    """Return the chat format of a row that `plain_row` has converted, or None if the row is not a chat."""
     return chats.detect_format({name: value for name, value in row.values.items() if value is not None})
 
 
 def as_turns(value: Any) -> list[Any] | None:
     """Return the messages in a cell, or None if it holds something else, such as text."""
-    turns = _transposed(_decode_cell(value))
+    turns = _columns_to_messages(_decode_cell(value))
     turns = [turns] if isinstance(turns, dict) else turns
     first = _decode_cell(turns[0]) if isinstance(turns, list) and turns else None
     if not isinstance(first, dict) or not {"role", "from"} & first.keys():
@@ -113,7 +113,7 @@ def as_turns(value: Any) -> list[Any] | None:
 
 
 def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> Conversation:
-    """Normalize a row from `plain_row`.
+    """Convert a row, as returned by `plain_row`, to a normalized `Conversation`.
 
     Args:
         named: Whether the user named the columns, and thereby chose which answer of preference data to train on.
@@ -122,7 +122,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
         ValueError: If the row is malformed, or holds media or preference data.
     """
     if layout.body[0] not in row.values and cell(row, layout.body[0]) is None:
-        raise ValueError(f"it has no column {layout.body[0]!r}, only {excerpt(', '.join(row.values), 80)}")
+        raise ValueError(f"the row has no column {layout.body[0]!r}, only {excerpt(', '.join(row.values), 80)}")
     columns = {name.strip().lower(): value for name, value in row.values.items()}
     prose_columns = [name for name in ("history", "tools", "functions", *MEDIA_COLUMNS) if _is_prose(columns.get(name))]
     columns = {name: value for name, value in columns.items() if name not in prose_columns}
@@ -132,7 +132,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     # Only a writer that fills in missing keys gives a question `"tool_calls": null`. Other nulls are real values.
     null_filled = any(isinstance(t, dict) and _role_of(t) == "user" and t.get("tool_calls", ()) is None for t in turns)
     messages = [each for n, turn in enumerate(turns, 1) for each in _parse_message(turn, n, null_filled, notes)]
-    system = _text(cell(row, layout.system)) if layout.system else ""
+    system = _content_to_text(cell(row, layout.system)) if layout.system else ""
     if system and messages and messages[0]["role"] not in ("system", "developer"):
         messages.insert(0, {"role": "system", "content": system})
     elif system and messages and messages[0]["content"] != system:
@@ -141,7 +141,7 @@ def read_conversation(row: Row, layout: ChatFormat, *, named: bool = False) -> C
     if not isinstance(variables, dict):
         raise ValueError("chat_template_kwargs is not an object")
     variables = _without_nulls(variables)
-    tools = _tools(columns.get("tools") or columns.get("functions") or variables.pop("tools", None), null_filled)
+    tools = _parse_tools(columns.get("tools") or columns.get("functions") or variables.pop("tools", None), null_filled)
     return Conversation(messages, tools, variables, notes)
 
 
@@ -157,7 +157,7 @@ def _check_columns(columns: Mapping[str, Any], *, named: bool) -> list[str]:
         if _decode_cell(columns[name]):
             raise RowError(f"the column {name!r} holds images, audio or video", MEDIA_ADVICE)
     if not named and columns.get("chosen") and columns.get("rejected"):
-        raise RowError("it is a preference pair", f"{PREFERENCE_ADVICE} Or set data.target_column = 'chosen'.")
+        raise RowError("the row is a preference pair", f"{PREFERENCE_ADVICE} Or set data.target_column = 'chosen'.")
     for name in columns.keys() & {"label", "kto_tag"}:
         mark = str(columns[name]).lower()
         if mark == "false" and not named:
@@ -178,10 +178,10 @@ def _raw_messages(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
     """Return the raw messages of a row in order."""
     *prompts, last = (cell(row, column) for column in layout.body)
     if not prompts:
-        turns = _transposed(_decode_cell(last)) or []
+        turns = _columns_to_messages(_decode_cell(last)) or []
         if not isinstance(turns, list):
             raise ValueError(f"the conversation is of type {type(turns).__name__}, not a list of messages")
-        return turns if not history else [*_history(history), *turns]
+        return turns if not history else [*_history_to_messages(history), *turns]
     context, answer = as_turns(prompts[0]), as_turns(last)
     # Text that looks like messages is what the user wrote, unless both cells do or a CSV file holds a list.
     if isinstance(prompts[0], str) and not (_is_list_text(prompts[0]) and (answer or _is_csv(row))):
@@ -192,23 +192,23 @@ def _raw_messages(row: Row, layout: ChatFormat, history: Any) -> list[Any]:
     if context:
         context = [{**turn, "weight": 0} if isinstance(turn, dict) else turn for turn in map(_decode_cell, context)]
     else:
-        parts = [text for text in map(_text, prompts) if text.strip() or len(prompts) == 1]
+        parts = [text for text in map(_content_to_text, prompts) if text.strip() or len(prompts) == 1]
         context = [{"role": "user", "content": "\n\n".join(parts)}]
     if _role_of(_decode_cell(answer[0])) in ("system", "user"):  # It repeats the prompt, as `chosen` often does.
         return answer if len(context) == 1 else [*context, *answer[len(context) :]]
-    return [*_history(history or []), *context, *answer]
+    return [*_history_to_messages(history or []), *context, *answer]
 
 
 def _is_list_text(text: str) -> bool:
-    return isinstance(_transposed(_decode_cell(text)), list)
+    return isinstance(_columns_to_messages(_decode_cell(text)), list)
 
 
 def _is_csv(row: Row) -> bool:
     return bool({".csv", ".tsv"} & {suffix.lower() for suffix in Path(row.path).suffixes})
 
 
-def _history(history: Any) -> list[Any]:
-    """Convert LLaMA-Factory's pairs of earlier questions and answers. As there, the answers are in the loss."""
+def _history_to_messages(history: Any) -> list[Any]:
+    """Convert LLaMA-Factory's `history` of [question, answer] pairs to messages. The answers count in the loss."""
     if turns := as_turns(history):
         return turns
     if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
@@ -217,7 +217,7 @@ def _history(history: Any) -> list[Any]:
     return [{"role": role, "content": text} for pair in history for role, text in zip(roles, pair, strict=True)]
 
 
-def _transposed(value: Any) -> Any:
+def _columns_to_messages(value: Any) -> Any:
     """Convert `{"role": [...], "content": [...]}`, which is how `datasets` stores a `Sequence`, to a list."""
     if isinstance(value, dict) and value and all(isinstance(column, list) for column in value.values()):
         return [dict(zip(value, cells, strict=True)) for cells in zip(*value.values(), strict=False)]
@@ -241,7 +241,7 @@ def _parse_message(turn: Any, number: int, null_filled: bool, notes: list[str]) 
     if any(fields.get(key) for key in MEDIA_COLUMNS):
         raise RowError(f"message {number} has images, audio or video", MEDIA_ADVICE)
     content = next((fields[key] for key in (*_CONTENT_KEYS, "refusal") if key in fields), "")
-    reasoning = next((_text(fields[key]) for key in REASONING_KEYS if fields.get(key)), "")
+    reasoning = next((_content_to_text(fields[key]) for key in REASONING_KEYS if fields.get(key)), "")
     calls = _as_list(fields.get("tool_calls") or fields.get("function_call"))
     if str(fields.get("role") or fields.get("from")).strip().lower() in _CALL_ROLES:
         thought, text = split_reasoning(content) if isinstance(content, str) else (None, content)
@@ -260,7 +260,7 @@ def _parse_message(turn: Any, number: int, null_filled: bool, notes: list[str]) 
     consumed |= {*_CONTENT_KEYS, *REASONING_KEYS, *_WEIGHT_KEYS}
     message = {"role": role, "content": text} | {key: value for key, value in fields.items() if key not in consumed}
     optional = {"reasoning_content": reasoning.strip() and reasoning, "untaught": sorted(untaught)}
-    optional["tool_calls"] = [_tool_call(call, number, null_filled) for call in calls]
+    optional["tool_calls"] = [_parse_tool_call(call, number, null_filled) for call in calls]
     message |= {key: value for key, value in optional.items() if value}
     all_untaught = untaught and not calls and sum(end - start for start, end in untaught) >= len(text)
     if role == "assistant" and (all_untaught or not _is_in_loss(fields, notes)):
@@ -278,13 +278,13 @@ def _parse_message(turn: Any, number: int, null_filled: bool, notes: list[str]) 
 def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], list[tuple[int, int]]]:
     """Return the text, reasoning and tool calls in a message's content, and the ranges excluded from the loss."""
     if not _has_parts(content):
-        return _text(content), "", [], []
+        return _content_to_text(content), "", [], []
     text, reasoning, calls, untaught = "", "", [], []
     for part in content:
         kind = str(part.get("type"))
         value = next((part[key] for key in (kind, *_CONTENT_KEYS) if part.get(key) is not None), "")
         if kind in REASONING_KEYS:
-            reasoning += _text(value)
+            reasoning += _content_to_text(value)
         elif kind in _CALL_ROLES:
             calls += _as_list(value)
         else:
@@ -294,17 +294,17 @@ def _join_parts(content: Any, notes: list[str]) -> tuple[str, str, list[Any], li
     return text, reasoning, calls, untaught
 
 
-def _is_in_loss(marked: Mapping[str, Any], notes: list[str]) -> bool:
+def _is_in_loss(message: Mapping[str, Any], notes: list[str]) -> bool:
     """Return False if a key such as `weight` or `masked` excludes a message, or a part of one, from the loss."""
-    marks = {key: str(marked[key]).strip().lower() for key in _WEIGHT_KEYS if marked.get(key) is not None}
+    marks = {key: str(message[key]).strip().lower() for key in _WEIGHT_KEYS if message.get(key) is not None}
     if any(key != "label" and mark not in (*_OFF, *_ON) for key, mark in marks.items()):
         notes.append("An answer's weight is neither 0 nor 1, and counts as 1.")
-    masked = str(marked.get("masked")).lower() in _ON
+    masked = str(message.get("masked")).lower() in _ON
     return not masked and not any(mark in _OFF for mark in marks.values())
 
 
 def _has_parts(content: Any) -> bool:
-    """Return whether content is a list of typed parts, and not a list that a tool returned."""
+    """Return whether a message's content is a list of typed parts (text, image, ...), as opposed to tool output."""
     if not isinstance(content, list) or not content or not all(isinstance(part, dict) for part in content):
         return False
     keys = {*_CONTENT_KEYS, *REASONING_KEYS, *_CALL_ROLES}
@@ -323,10 +323,10 @@ def _part_text(part: Mapping[str, Any]) -> str:
         raise RowError(f"content of type {excerpt(str(part['type']), 40)} is not text", MEDIA_ADVICE)
     if (part.get("type") or "text") not in ("text", "input_text", "output_text"):
         raise ValueError(f"content has a part of the unknown type {excerpt(str(part['type']), 40)}")
-    return _text(next((part[key] for key in _CONTENT_KEYS if part.get(key) is not None), None))
+    return _content_to_text(next((part[key] for key in _CONTENT_KEYS if part.get(key) is not None), None))
 
 
-def _text(content: Any) -> str:
+def _content_to_text(content: Any) -> str:
     if content is None or content == []:
         return ""
     if isinstance(content, str | int | float):
@@ -340,12 +340,12 @@ def _text(content: Any) -> str:
 
 
 def _as_list(value: Any) -> list[Any]:
-    """Return the objects in a value that holds none, one or a list, each of which may be written as text."""
+    """Convert an empty value, a single object or a list of objects to a list, decoding any JSON strings."""
     value = _decode_cell(value.strip() if isinstance(value, str) else value)
     return [_decode_cell(each) for each in value] if isinstance(value, list) else [value] if value else []
 
 
-def _tool_call(call: Any, number: int, null_filled: bool) -> dict[str, Any]:
+def _parse_tool_call(call: Any, number: int, null_filled: bool) -> dict[str, Any]:
     function = (_decode_cell(call.get("function")) or call) if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise ValueError(f"a tool call in message {number} is not an object with a name and arguments")
@@ -368,7 +368,7 @@ def _decoded_schema(value: Any) -> Any:
     return list(map(_decoded_schema, value)) if isinstance(value, list) else value
 
 
-def _tools(value: Any, null_filled: bool) -> list[Any] | None:
+def _parse_tools(value: Any, null_filled: bool) -> list[Any] | None:
     tools = []
     for given in _without_nulls(_decoded_schema(_as_list(value)), keep=() if null_filled else ("default", "const")):
         if not isinstance(tool := given, dict):
@@ -380,7 +380,7 @@ def _tools(value: Any, null_filled: bool) -> list[Any] | None:
 
 
 def _as_json_value(value: Any) -> Any:
-    """Return a value as JSON would hold it. Declared JSON is decoded, NaN is None, and dates are text."""
+    """Convert a value to JSON types: `JsonText` is decoded, NaN becomes None, and dates become strings."""
     if isinstance(value, str):
         return _decode_cell(str(value), anything=True) if isinstance(value, JsonText) else value
     if isinstance(value, dict):
@@ -403,29 +403,29 @@ def _decode_cell(value: Any, *, anything: bool = False) -> Any:
             return value
     try:
         with warnings.catch_warnings(action="ignore"):  # Ordinary text may contain invalid escape sequences.
-            return _literal(ast.parse(_ARRAY_GAP.sub(",", value.strip()), mode="eval").body)
+            return _eval_literal(ast.parse(_ARRAY_GAP.sub(",", value.strip()), mode="eval").body)
     except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
         return value
 
 
 def _without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
-    """Remove, at any depth, the keys whose value is None. Arrow adds them to give all objects the same keys."""
+    """Recursively remove the None-valued keys that Arrow adds to its objects, except those listed in `keep`."""
     if isinstance(value, dict):
         return {key: _without_nulls(each, keep) for key, each in value.items() if each is not None or key in keep}
     return [_without_nulls(each, keep) for each in value] if isinstance(value, list) else value
 
 
-def _literal(node: ast.expr | None) -> Any:
+def _eval_literal(node: ast.expr | None) -> Any:
     """Evaluate a literal that may contain NumPy's `array(...)`. No code is run."""
     match node:
         case ast.Call(func=ast.Name("array" | "list") | ast.Attribute(value=ast.Name("np")), args=[inner]):
-            return _literal(inner)
+            return _eval_literal(inner)
         case ast.List(items) | ast.Tuple(items):
-            return [_literal(item) for item in items]
+            return [_eval_literal(item) for item in items]
         case ast.Dict(keys, values):
-            return {_literal(key): _literal(value) for key, value in zip(keys, values, strict=True)}
+            return {_eval_literal(key): _eval_literal(value) for key, value in zip(keys, values, strict=True)}
         case ast.Name("nan"):
             return None
         case ast.Constant(str() | int() | float() | None) | ast.UnaryOp():
             return ast.literal_eval(node)
-    raise ValueError("not a literal")
+    raise ValueError("the expression is not a Python literal")

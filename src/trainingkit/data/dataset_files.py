@@ -51,7 +51,7 @@ class DatasetFiles:
 
     @cached_property
     def head(self) -> list[Row]:
-        """The first training rows of each path; empty unless the layout is "tables"."""
+        """The first few training rows of each data path, or an empty list if the dataset does not consist of tables."""
         groups = [self.train, *([file] for file in self.joined)] if self.layout == "tables" else []
         count = min(HEAD_ROWS, self.max_rows or HEAD_ROWS)
         return [row for tables in groups for row in islice(self.rows(tables), count)]
@@ -81,7 +81,7 @@ class DatasetFiles:
 
     @cached_property
     def columns(self) -> list[str]:
-        """The column names that occur in `head`."""
+        """The column names that occur in the first training rows."""
         return list(dict.fromkeys(name for row in self.head for name in row.values))
 
     def find_column(self, *names: str) -> str | None:
@@ -136,7 +136,7 @@ def cell(row: Row, column: str) -> Any:
 
 
 def find_dataset_files(path: str, validation_path: str | None = None) -> DatasetFiles:
-    """Classify a file, folder or glob by the kind of file that makes up most of it.
+    """Find the files of a dataset (a file, folder or glob), and classify it by its predominant file type.
 
     Raises:
         DataError: If a path is missing or empty, or holds several datasets.
@@ -152,7 +152,7 @@ def find_dataset_files(path: str, validation_path: str | None = None) -> Dataset
     tables = [file for file in files if is_table(file.path)]
     if 2 * total_bytes(tables) <= total_bytes(files):
         return DatasetFiles(path, "text")
-    train, validation = _by_split(tables)
+    train, validation = _group_by_split(tables)
     if validation_path is not None:
         validation = _validation_tables(validation_path)
         train = without_files(train, validation)
@@ -178,11 +178,11 @@ def _validation_tables(path: str) -> list[DataFile]:
             expected="JSONL, JSON, CSV, TSV, Parquet or Arrow files",
             next_step="Use a file with the same columns as data.path.",
         )
-    train, validation = _by_split(tables)
+    train, validation = _group_by_split(tables)
     return validation or train
 
 
-def _by_split(tables: list[DataFile]) -> tuple[list[DataFile], list[DataFile]]:
+def _group_by_split(tables: list[DataFile]) -> tuple[list[DataFile], list[DataFile]]:
     """Return the training and validation tables. Without a split named like "train", all are training data."""
     splits: dict[str, list[DataFile]] = {}
     subsets: dict[str, set[str]] = {}

@@ -60,7 +60,7 @@ def find_files(path: str, *, field: str = "data.path") -> tuple[list[DataFile], 
     if len(candidates) == 1 and not readable:
         reason = "not a regular file" if candidates[0].exists() else "a broken symbolic link"
         raise _unreadable_error(candidates[0], field, reason)
-    files = [_data_file(each, root, field) for each in readable]
+    files = [_stat_data_file(each, root, field) for each in readable]
     nonempty = sorted((file for file in files if file.n_bytes), key=lambda file: file.name)
     if not nonempty:
         raise DataError(
@@ -139,7 +139,7 @@ def _walk_folder(root: Path, field: str) -> list[Path]:
     return paths
 
 
-def _data_file(path: Path, root: Path, field: str) -> DataFile:
+def _stat_data_file(path: Path, root: Path, field: str) -> DataFile:
     try:
         status = path.stat()
     except OSError as error:

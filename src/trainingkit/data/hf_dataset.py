@@ -53,23 +53,23 @@ def open_splits(
         return _all_rows(train), _all_rows(validation), ()
     loaded = _load_dataset(path)
     if not isinstance(loaded, dict):
-        return *_hold_out(loaded, share), ("Validation is a fixed random share of the rows.",)
+        return *_hold_out_validation(loaded, share), ("Validation is a fixed random share of the rows.",)
     train_name, validation_name = find_splits(loaded)
     if train_name is None:
-        raise _open_error(f"splits {', '.join(loaded)} in {path}", "a split called 'train'")
+        raise _cannot_open_error(f"splits {', '.join(loaded)} in {path}", "a split called 'train'")
     train = loaded[train_name]
     unread = sorted(set(loaded) - {train_name, validation_name})
     notes = (f"Splits that were not read: {', '.join(unread)}.",) if unread else ()
     if validation_name:
         return _all_rows(train), _all_rows(loaded[validation_name]), notes
-    return *_hold_out(train, share), (*notes, "Validation is a fixed random share of the rows of train.")
+    return *_hold_out_validation(train, share), (*notes, "Validation is a fixed random share of the rows of train.")
 
 
 def _all_rows(table: Any) -> DatasetSplit:
     return DatasetSplit(table, np.arange(len(table)))
 
 
-def _hold_out(table: Any, share: float) -> tuple[DatasetSplit, DatasetSplit]:
+def _hold_out_validation(table: Any, share: float) -> tuple[DatasetSplit, DatasetSplit]:
     train_rows, validation_rows = split_rows(len(table), share)
     return DatasetSplit(table, train_rows), DatasetSplit(table, validation_rows)
 
@@ -82,15 +82,15 @@ def arrow_files(path: str) -> list[DataFile]:
     return [DataFile(each.relative_to(root).as_posix(), each, each.stat().st_size) for each in paths]
 
 
-def typed_column(split: DatasetSplit, name: str, field: str, fits: Callable[[Any], bool], expected: str) -> Any:
-    """Return the Arrow column `name`, after checking its type with `fits`.
+def typed_column(split: DatasetSplit, name: str, field: str, type_ok: Callable[[Any], bool], expected: str) -> Any:
+    """Return the Arrow column `name`, after checking its type with `type_ok`.
 
     Raises:
         DataError: If the column is missing or has the wrong type.
     """
     require_column(split, name, field)
     values = split.table.data.column(name)
-    if not fits(values.type):
+    if not type_ok(values.type):
         raise DataError(
             f"The column {name!r} has the wrong type.",
             field=field,
@@ -140,11 +140,11 @@ def _load_dataset(path: str) -> Any:
         loaded = load_dataset(BUILDERS[shards[0].suffix], data_files=splits, cache_dir=str(cache_folder("datasets")))
         return loaded if len(splits) > 1 else next(iter(loaded.values()))  # pyright: ignore
     except Exception as error:
-        raise _open_error(f"{path}: {type(error).__name__}: {error}", EXPECTED_FOLDER) from error
+        raise _cannot_open_error(f"{path}: {type(error).__name__}: {error}", EXPECTED_FOLDER) from error
 
 
 def _table_files(root: Path) -> list[Path]:
-    """Return the file itself, or all files in a folder that have its dominant table format by size."""
+    """Return `root` if it is a file, or else the files below it in the table format with the most bytes."""
     paths = [root] if root.is_file() else sorted(each for each in root.rglob("*") if each.is_file())
     by_kind = {kind: [each for each in paths if each.suffix == kind] for kind in BUILDERS}
     return max(by_kind.values(), key=lambda files: sum(file.stat().st_size for file in files))
@@ -157,7 +157,7 @@ def _split_of(shard: Path, root: Path) -> str:
     return parent_name if shard.parent != root and any(find_splits([parent_name])) else stem
 
 
-def _open_error(found: str, expected: str) -> DataError:
+def _cannot_open_error(found: str, expected: str) -> DataError:
     return DataError(
         "This dataset cannot be opened.",
         field="data.path",

@@ -25,12 +25,12 @@ MAX_CELL_CHARS = 1 << 30
 
 
 class UnclearColumn(ValueError):
-    """It is not clear which column holds the text."""
+    """Raised when a table's text column is missing or ambiguous."""
 
 
 def is_table(path: Path) -> bool:
     """Return whether the file has a table extension, ignoring any compression suffix."""
-    return _reader(path) is not None
+    return _select_reader(path) is not None
 
 
 def texts(path: Path, column: str | None) -> Iterator[str]:
@@ -43,7 +43,7 @@ def texts(path: Path, column: str | None) -> Iterator[str]:
         UnclearColumn: If there is no such column, or several qualify.
         ValueError, OSError, ImportError: If the file is damaged, or pyarrow is missing.
     """
-    reader = _reader(path)
+    reader = _select_reader(path)
     assert reader is not None
     rows = reader(path)
     first = list(itertools.islice(rows, SAMPLE_ROWS))
@@ -72,19 +72,19 @@ def _is_text(value: Any) -> bool:
     return False
 
 
-def _reader(path: Path) -> Callable[[Path], Iterator[Row]] | None:
+def _select_reader(path: Path) -> Callable[[Path], Iterator[Row]] | None:
     endings = [ending.lower() for ending in path.suffixes[-2:]]
     return next((READERS[ending] for ending in reversed(endings) if ending in READERS), None)
 
 
-def _lines(path: Path) -> io.TextIOWrapper:
+def _open_as_text(path: Path) -> io.TextIOWrapper:
     with open_decompressed(path) as handle:
         encoding = detect_encoding(handle.read(SAMPLE_BYTES)) or "utf-8"
     return io.TextIOWrapper(open_decompressed(path), encoding=encoding, errors="replace", newline="")
 
 
 def _json_rows(path: Path) -> Iterator[Row]:
-    with _lines(path) as lines:
+    with _open_as_text(path) as lines:
         for line in lines:
             if line.strip():
                 yield _as_row(_parse_json(line))
@@ -99,7 +99,7 @@ def _parse_json(text: str) -> Any:
 
 def _json_list(path: Path) -> Iterator[Row]:
     """Read a JSON list of objects, an object that contains one such list, or JSON Lines."""
-    with _lines(path) as lines:
+    with _open_as_text(path) as lines:
         first, second = lines.readline(), lines.readline()
         by_line = first.rstrip().endswith("}") and second.startswith("{")  # JSON Lines need not be loaded whole.
         text = "" if by_line else first + second + lines.read()
@@ -122,7 +122,7 @@ def _as_row(value: Any) -> Row:
 
 def _csv_rows(path: Path) -> Iterator[Row]:
     csv.field_size_limit(MAX_CELL_CHARS)
-    with _lines(path) as lines:
+    with _open_as_text(path) as lines:
         head = next(lines, "")
         separator = max("\t;,|", key=head.count)
         yield from csv.DictReader(itertools.chain([head], lines), delimiter=separator)

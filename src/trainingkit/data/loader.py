@@ -92,14 +92,14 @@ class Loader:
         """Return the next batch. If one of its samples is unreadable, raise a DataError without advancing."""
         began = time.perf_counter()
         if self._prefetcher is None:
-            self._prefetcher = self._start()
+            self._prefetcher = self._start_prefetcher()
         batch = self._prefetcher.take()
         self.waited_s = time.perf_counter() - began
         self._samples += self.global_batch
         return batch
 
     def deal(self, counts: Sequence[int]) -> None:
-        """Give rank r `counts[r]` samples of each following global batch. All ranks call this after the same batch.
+        """Set the per-rank batch sizes: rank r gets `counts[r]` samples. All ranks must call this at the same step.
 
         A rank without samples gets empty dicts as batches.
 
@@ -119,12 +119,12 @@ class Loader:
             self.counts = tuple(counts)
 
     def resize(self, rank: int, world_size: int) -> None:
-        """Continue at the same position as another rank of another number of ranks, with equal batch sizes."""
+        """Change the loader's rank and world size, keeping its position. Per-rank batch sizes become equal again."""
         self.close()
         self.rank, self.world_size, self.counts = rank, world_size, (self.batch_size,) * world_size
 
     def again(self, batches: int) -> None:
-        """Rewind by a number of batches. All ranks call this after the same batch."""
+        """Rewind the loader so that it repeats its last `batches` batches. All ranks must rewind together."""
         self.close()
         self._samples = max(0, self._samples - batches * self.global_batch)
 
@@ -170,7 +170,7 @@ class Loader:
         self.close()
         self._samples = samples
 
-    def _start(self) -> Prefetcher[Batch]:
+    def _start_prefetcher(self) -> Prefetcher[Batch]:
         source, order, shuffle = self.source, self.order, self.shuffle
         first = self._samples + sum(self.counts[: self.rank])
         stride, count = self.global_batch, self.counts[self.rank]
@@ -204,7 +204,7 @@ class HostLoader(Loader):
     @property
     def epoch(self) -> float:
         """The number of passes over this host's dataset so far."""
-        return self._host_samples() / self.order.n
+        return self._host_samples_consumed() / self.order.n
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a position, which may have been saved by a host whose dataset has another length."""
@@ -213,15 +213,15 @@ class HostLoader(Loader):
             self._samples = self._samples // state_dict["world_size"] * self.world_size
 
     def resize_host(self, local_rank: int, local_world_size: int) -> None:
-        """Complete `resize` with this rank's place on its host. Load the position next."""
+        """Set the local rank and local world size. Call this after `resize` and before `load_state_dict`."""
         self._local_rank, self._local_world_size, self._resized = local_rank, local_world_size, True
 
-    def _host_samples(self) -> int:
+    def _host_samples_consumed(self) -> int:
         return self._samples * self._local_world_size // self.world_size
 
-    def _start(self) -> Prefetcher[Batch]:
+    def _start_prefetcher(self) -> Prefetcher[Batch]:
         source, order, size = self.source, self.order, self.batch_size
-        first, stride = self._host_samples() + self._local_rank * size, self._local_world_size * size
+        first, stride = self._host_samples_consumed() + self._local_rank * size, self._local_world_size * size
         return Prefetcher(
             lambda number: gather(source, order.indices(first + number * stride, size)),
             threads=self.threads,
@@ -252,7 +252,7 @@ def _data_mismatch_error(name: str, found: Any, expected: Any) -> DataError:
 
 @dataclass
 class _PrefetchState(Generic[T]):
-    """State shared with the threads. They do not reference the Prefetcher, so it can be garbage-collected."""
+    """State shared with the prefetch threads, kept apart from the Prefetcher so that it can be garbage-collected."""
 
     fetch: Callable[[int], T]
     depth: int

@@ -59,7 +59,7 @@ class SampleOrder:
         numbers = np.arange(start, start + count, dtype=np.uint64)
         epochs, positions = np.divmod(numbers, np.uint64(self.n))
         key = np.full(1, self.seed & _LOW_64, dtype=np.uint64)
-        keys = _mix(_mix(key + _GOLDEN) + epochs * _GOLDEN)
+        keys = _splitmix64(_splitmix64(key + _GOLDEN) + epochs * _GOLDEN)
         permuted = self._feistel(positions, keys)
         while (outside := np.flatnonzero(permuted >= self.n)).size:
             permuted[outside] = self._feistel(permuted[outside], keys[outside])
@@ -71,12 +71,12 @@ class SampleOrder:
         b = -(-self.n // a)
         left, right = np.divmod(values, np.uint64(b))
         for number in range(1, ROUNDS, 2):
-            left = (left + _mix(right + keys + number * _GOLDEN % (1 << 64)) % a) % a
-            right = (right + _mix(left + keys + (number + 1) * _GOLDEN % (1 << 64)) % b) % b
+            left = (left + _splitmix64(right + keys + number * _GOLDEN % (1 << 64)) % a) % a
+            right = (right + _splitmix64(left + keys + (number + 1) * _GOLDEN % (1 << 64)) % b) % b
         return left * b + right
 
 
-def _mix(values: np.ndarray) -> np.ndarray:
+def _splitmix64(values: np.ndarray) -> np.ndarray:
     """Apply the SplitMix64 finalizer, a 64-bit bijection in which every output bit depends on every input bit."""
     values = (values ^ (values >> 30)) * 0xBF58476D1CE4E5B9
     values = (values ^ (values >> 27)) * 0x94D049BB133111EB

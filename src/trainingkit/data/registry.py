@@ -47,7 +47,7 @@ class DataSection(Section):
     def example(cls, folder: Path) -> dict[str, Any]:
         """Write a tiny dataset into `folder` and return the settings that open it.
 
-        `tests/data/test_source_contract.py` opens it.
+        `tests/data/test_source_contract.py` uses this dataset.
         """
         return {}
 

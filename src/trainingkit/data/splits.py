@@ -32,7 +32,7 @@ _NAME_SUFFIXES = re.compile(r"(sets?|data|images?|imgs?|splits?)$")
 
 
 def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
-    """Return whether each name is held out, which it is if its hash falls in the lowest `share` of the range.
+    """Return whether each name is held out for validation: True if its hash, scaled to [0, 1), is below `share`.
 
     With two or more names, neither split is left empty: the name with the lowest or highest hash is moved.
     """
@@ -46,13 +46,13 @@ def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
 
 
 def split_by_name(items: Sequence[T], names: Sequence[str], share: float) -> tuple[list[T], list[T]]:
-    """Return the training and validation items in their order, as `hold_out_by_name` assigns their `names`."""
+    """Split `items` into training and validation lists by the hashes of their `names`, preserving order."""
     pairs = list(zip(items, hold_out_by_name(names, share), strict=True))
     return [item for item, held_out in pairs if not held_out], [item for item, held_out in pairs if held_out]
 
 
 def split_rows(n: int, share: float) -> tuple[np.ndarray, np.ndarray]:
-    """Return sorted (train, validation) row indices. A fixed random draw keeps sorted classes in both splits.
+    """Return sorted (train, validation) row indices, drawn with a fixed seed in case the rows are sorted by class.
 
     Both splits get at least one row if n >= 2.
     """

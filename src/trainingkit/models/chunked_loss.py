@@ -54,11 +54,11 @@ def chunk_loss(model: Any, mode: str, *, tensor_parallel: bool = False, fused: b
     if mode == "off" or (mode == "auto" and getattr(_linear(head), "out_features", 0) < LARGE_VOCABULARY):
         return None
     if head is None:
-        return _notice("the model does not return an output head from `get_output_embeddings`")
+        return _full_logits_notice("the model does not return an output head from `get_output_embeddings`")
     if type(_linear(head)) is not nn.Linear or "weight" not in parameter_table(_linear(head)):
-        return _notice("the output head has an adapter or is not a plain linear layer")
+        return _full_logits_notice("the output head has an adapter or is not a plain linear layer")
     if tensor_parallel:
-        return _notice("it does not support parallel.tensor")
+        return _full_logits_notice("it does not support parallel.tensor")
     if not hasattr(head, _ATTRIBUTE):
         min_logits = LARGE_LOGITS if mode == "auto" and not fused else 0  # The fused loss has no extra matmul.
         setattr(head, _ATTRIBUTE, ChunkedHead(model, head, min_logits, fused=fused))
@@ -84,8 +84,8 @@ class ChunkedHead:
         self._reported = False
         self._generation = 0
         wrap_forward(head, Slot.CHUNKED_LOSS, self)
-        model.register_forward_pre_hook(self._begin, with_kwargs=True)
-        model.register_forward_hook(self._end, always_call=True)
+        model.register_forward_pre_hook(self._before_model_forward, with_kwargs=True)
+        model.register_forward_hook(self._after_model_forward, always_call=True)
 
     def __call__(self, forward: Forward, hidden: torch.Tensor) -> Any:
         """Return the head's logits, lazily if possible."""
@@ -116,29 +116,29 @@ class ChunkedHead:
         if self._needed_by is None or self._reported:
             return None
         self._reported = True
-        return _notice(f"the model needs them for `{self._needed_by.strip('_')}`")
+        return _full_logits_notice(f"the model needs them for `{self._needed_by.strip('_')}`")
 
-    def _begin(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
+    def _before_model_forward(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
         self._calls = None if kwargs.get("labels") is None else []
 
-    def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
+    def _after_model_forward(self, _model: nn.Module, _args: Any, _output: Any) -> None:
         for call in self._calls or ():
             self._needed_by = self._needed_by or call.needed_by
         self._calls = None
 
 
 def _linear(head: Any) -> Any:
-    """Return the layer inside peft's wrapper for trained rows, whose own `weight` is the merged matrix, or `head`."""
+    """Return the linear layer inside peft's trainable-tokens wrapper, or `head` itself if it is not wrapped."""
     return head.original_module if type(head).__name__ == "TrainableTokensWrapper" else head
 
 
-def _notice(reason: str) -> str:
+def _full_logits_notice(reason: str) -> str:
     return f"Note: memory.chunked_loss is not used, and the full logits are computed: {reason}."
 
 
 @dataclass
 class HeadCall:
-    """The operands of one call of a linear head, and what became of its logits.
+    """Records the inputs of one call of the output head, and how its logits were used.
 
     Attributes:
         dtype: The dtype of the matmul.
@@ -163,11 +163,11 @@ class HeadCall:
     correct: Tensor | None = None
 
 
-def _on_full_tensor(name: str) -> Callable[..., Any]:
+def _materializing_method(name: str) -> Callable[..., Any]:
     return lambda self, *args: getattr(self.materialize(name), name)(*args)
 
 
-def _recorded_with_scalar(name: str) -> Callable[..., Any]:
+def _lazy_scalar_method(name: str) -> Callable[..., Any]:
     def method(self: LazyLogits, other: Any) -> Any:
         operation = operator.methodcaller(name, other)
         return self.then(operation) if isinstance(other, (int, float)) else operation(self.materialize(name))
@@ -197,13 +197,13 @@ class LazyLogits:
         self.operations = operations
         self._value: Tensor | None = None
 
-    __mul__ = __rmul__ = _recorded_with_scalar("__mul__")
-    __truediv__ = _recorded_with_scalar("__truediv__")
-    __add__, __radd__, __sub__, __rsub__ = map(_on_full_tensor, ("__add__", "__radd__", "__sub__", "__rsub__"))
-    __neg__, __abs__, __pow__, __matmul__ = map(_on_full_tensor, ("__neg__", "__abs__", "__pow__", "__matmul__"))
-    __lt__, __le__, __gt__, __ge__ = map(_on_full_tensor, ("__lt__", "__le__", "__gt__", "__ge__"))
-    __eq__, __ne__, __rtruediv__ = map(_on_full_tensor, ("__eq__", "__ne__", "__rtruediv__"))
-    __getitem__, __setitem__, __len__ = map(_on_full_tensor, ("__getitem__", "__setitem__", "__len__"))
+    __mul__ = __rmul__ = _lazy_scalar_method("__mul__")
+    __truediv__ = _lazy_scalar_method("__truediv__")
+    __add__, __radd__, __sub__, __rsub__ = map(_materializing_method, ("__add__", "__radd__", "__sub__", "__rsub__"))
+    __neg__, __abs__, __pow__, __matmul__ = map(_materializing_method, ("__neg__", "__abs__", "__pow__", "__matmul__"))
+    __lt__, __le__, __gt__, __ge__ = map(_materializing_method, ("__lt__", "__le__", "__gt__", "__ge__"))
+    __eq__, __ne__, __rtruediv__ = map(_materializing_method, ("__eq__", "__ne__", "__rtruediv__"))
+    __getitem__, __setitem__, __len__ = map(_materializing_method, ("__getitem__", "__setitem__", "__len__"))
     __hash__ = object.__hash__
 
     @property
@@ -307,13 +307,13 @@ class LazyLogits:
 
 @dataclass(frozen=True)
 class Projection:
-    """A matmul and the elementwise operations after it. It holds no tensors, since the autograd graph keeps it."""
+    """The head's matmul and subsequent elementwise operations. It is stored in the graph, so it holds no tensors."""
 
     dtype: torch.dtype
     operations: tuple[Callable[[Tensor], Tensor], ...] = ()
 
     def __call__(self, hidden: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        """Return the logits for the hidden states, some rows of the weight, and the same elements of the bias."""
+        """Compute logits from the hidden states and a vocabulary slice of the head's weight and bias."""
         with torch.autocast(hidden.device.type, enabled=False):
             logits = linear(hidden.to(self.dtype), weight.to(self.dtype), None if bias is None else bias.to(self.dtype))
         return self.transform(logits)
@@ -330,7 +330,7 @@ class _OnePassLogProbabilities(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, project: Projection, target: Tensor, hidden: Tensor, *rest: Any) -> tuple[Tensor, Tensor]:
-        """Return a tensor [N], and the number of targets that have the top logit."""
+        """Return the targets' log-probabilities [N], and the number of correct top-1 predictions."""
         weight, bias, grad_enabled = rest
         needs_grad = [grad_enabled and needed for needed in ctx.needs_input_grad[2:5]]
         totals: list[Any] = [
@@ -349,7 +349,7 @@ class _OnePassLogProbabilities(torch.autograd.Function):
                 values[rows], hits, gradient = _softmax_step(project, raw.detach(), target[rows, None], any(needs_grad))
                 correct += hits
                 if gradient is not None:
-                    _accumulate(totals, rows, gradient, hidden[rows], weight)
+                    _accumulate_gradients(totals, rows, gradient, hidden[rows], weight)
                 del gradient
         ctx.totals = totals
         ctx.mark_non_differentiable(correct)
@@ -369,7 +369,7 @@ class _OnePassLogProbabilities(torch.autograd.Function):
 def _softmax_step(
     project: Projection, raw: Tensor, target: Tensor, with_gradient: bool
 ) -> tuple[Tensor, Tensor, Tensor | None]:
-    """Return the log-probabilities of `target` [rows, 1], the top-1 hits, and the cross-entropy's gradient for `raw`.
+    """Return the log-probabilities of `target` [rows, 1], the top-1 hits, and the loss gradient for the logits `raw`.
 
     `raw` [rows, V] may be overwritten.
     """
@@ -386,8 +386,8 @@ def _softmax_step(
     return values, hits, torch.autograd.grad(logits, raw, gradient)[0] if is_transformed else gradient.to(raw.dtype)
 
 
-def _accumulate(totals: list[Any], rows: slice, gradient: Tensor, hidden: Tensor, weight: Tensor) -> None:
-    """Add the share of some rows of logits to the fp32 gradients of the hidden states, the weight and the bias."""
+def _accumulate_gradients(totals: list[Any], rows: slice, gradient: Tensor, hidden: Tensor, weight: Tensor) -> None:
+    """Backpropagate a chunk of logits into `totals`, the fp32 gradients of the hidden states, weight and bias."""
     grad_hidden, grad_weight, grad_bias = totals
     if grad_hidden is not None:
         grad_hidden[rows] = gradient @ weight
@@ -406,7 +406,7 @@ class _TargetLogProbabilities(torch.autograd.Function):
     def forward(
         ctx: Any, project: Projection, target: Tensor, hidden: Tensor, weight: Tensor, bias: Tensor | None
     ) -> tuple[Tensor, Tensor]:
-        """Return a tensor [N], in which ignored targets have no meaning, and the number of top-1 hits."""
+        """Return the targets' log-probabilities [N], arbitrary where ignored, and the number of top-1 hits."""
         slices = _vocabulary_slices(hidden, weight)
         target_logits = hidden.new_zeros((len(hidden), 1), dtype=torch.float32)
         sums, tops = target_logits.new_empty((2, len(hidden), len(slices)))
@@ -449,7 +449,7 @@ def _vocabulary_slices(hidden: Tensor, weight: Tensor) -> list[slice]:
 
 
 def _locate_targets(target: Tensor, rows: slice) -> tuple[Tensor, Tensor]:
-    """Return each target's nearest column in a slice, and whether it lies in the slice. Both are [N, 1]."""
+    """Return each target's clamped index in a vocabulary slice, and whether it is in the slice. Both are [N, 1]."""
     offset = target[:, None] - rows.start
     column = offset.clamp(0, rows.stop - rows.start - 1)
     return column, column == offset

@@ -104,7 +104,7 @@ class DeferredTensor(Tensor):
         tensors: list[Any] = [leaf for leaf in tree_leaves(args) if isinstance(leaf, Tensor)]
         deferrable = all(isinstance(each, cls) and (func.is_view or not each._views_only) for each in tensors)
         if deferrable and (func.is_view or func in _COPIES):
-            return _defer(partial(func, **kwargs), tree_map_only(cls, _independent_alias, args), tensors[0])
+            return _defer_operator(partial(func, **kwargs), tree_map_only(cls, _independent_alias, args), tensors[0])
         if mutates_inputs(func) and any(isinstance(leaf, cls) for leaf in tree_leaves(kwargs.get("out", args[0]))):
             raise ModelError(
                 "The model modifies a weight in place before it is loaded.",
@@ -129,13 +129,13 @@ def value_chunks(tensor: Tensor) -> Iterator[Tensor]:
 
 
 def replace_data(parameter: Tensor, value: Tensor) -> None:
-    """Do `parameter.data = value` where either may be deferred. The parameter keeps its identity, and so its ties."""
+    """Assign `parameter.data = value`, where either may be a `DeferredTensor`. Tied weights stay tied."""
     if value is not parameter:
         torch.utils.swap_tensors(parameter, nn.Parameter(value, parameter.requires_grad))
 
 
 def transform(parameter: Tensor, function: Callable[[Tensor], Tensor]) -> None:
-    """Replace a parameter's values with `function(values)`, of the same shape and dtype. Deferred ones stay so."""
+    """Replace a parameter's values with `function(values)`, of equal shape and dtype; lazily if it is deferred."""
     source = parameter.detach()
     if isinstance(parameter, DeferredTensor):
         parameter.data = DeferredTensor(lambda: function(values_of(source)), source)
@@ -150,15 +150,15 @@ def materialize(module: nn.Module, device: torch.device | None = None) -> None:
 
 
 def materialize_parameter(parameter: Tensor, device: torch.device | None = None) -> None:
-    """Read a deferred parameter onto `device`, or the local shard of a DTensor onto its own. Ignore any other."""
+    """Load a parameter onto `device` if it is deferred. A DTensor's local shard is loaded onto its current device."""
     if isinstance(parameter, DeferredTensor):
-        replace_data(parameter, _owned_values(parameter, device))
+        replace_data(parameter, _load_copy(parameter, device))
     elif isinstance(parameter, DTensor) and isinstance(shard := shard_storage(parameter), DeferredTensor):
-        replace_shard_storage(parameter, _owned_values(shard, None))
+        replace_shard_storage(parameter, _load_copy(shard, None))
 
 
 def build_with_placeholders(build: Callable[[], nn.Module]) -> nn.Module:
-    """Build a model whose matrices are deferred random values, for a snapshot to replace. Its buffers are real."""
+    """Build a model with real buffers but unallocated random weight matrices, which a checkpoint will replace."""
 
     def to_meta(_module: nn.Module, _name: str, parameter: Any) -> Any:
         if parameter.dim() < 2 or parameter.is_meta or not parameter.is_floating_point():
@@ -174,16 +174,16 @@ def build_with_placeholders(build: Callable[[], nn.Module]) -> nn.Module:
         return build()
     for parameter in model.parameters():
         if parameter.is_meta:
-            load = partial(_noise, parameter.shape, parameter.dtype)
+            load = partial(_random_placeholder, parameter.shape, parameter.dtype)
             replace_data(parameter, DeferredTensor(load, parameter, device="cpu"))
     return model
 
 
-def _noise(shape: torch.Size, dtype: torch.dtype) -> Tensor:
+def _random_placeholder(shape: torch.Size, dtype: torch.dtype) -> Tensor:
     return torch.empty(shape, dtype=dtype).uniform_(-0.02, 0.02, generator=torch.Generator().manual_seed(0))
 
 
-def _owned_values(tensor: DeferredTensor, device: torch.device | None) -> Tensor:
+def _load_copy(tensor: DeferredTensor, device: torch.device | None) -> Tensor:
     return tensor._load().to(device or tensor.device, tensor.dtype, copy=True)
 
 
@@ -192,13 +192,13 @@ def _independent_alias(tensor: DeferredTensor) -> DeferredTensor:
     return DeferredTensor(tensor._load, tensor, views_only=tensor._views_only, stored_dtype=tensor.stored_dtype)
 
 
-def _on_meta(tensor: Tensor) -> Tensor:
+def _meta_like(tensor: Tensor) -> Tensor:
     return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device="meta")
 
 
 def _convert(tensor: DeferredTensor, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Defer a cast or move. An upcast is only noted, so bf16 values that return to bf16 never exist in fp32."""
-    load, like = tensor._load, torch.empty_like(_on_meta(tensor), dtype=dtype)
+    """Defer a dtype or device conversion. Upcasts are only recorded, so bf16 -> fp32 -> bf16 allocates no fp32."""
+    load, like = tensor._load, torch.empty_like(_meta_like(tensor), dtype=dtype)
     if device.type == "meta":
         return like
     is_exact = dtype == torch.float32 and tensor.dtype in (torch.bfloat16, torch.float16)
@@ -207,15 +207,15 @@ def _convert(tensor: DeferredTensor, dtype: torch.dtype, device: torch.device) -
     )
 
 
-def _defer(operator: Callable[..., Any], args: Any, source: DeferredTensor) -> Any:
+def _defer_operator(operator: Callable[..., Any], args: Any, source: DeferredTensor) -> Any:
     # The inputs of a concatenation are copied, so that each slice does not keep a whole tensor alive.
-    read = partial(_owned_values, device=None) if isinstance(args[0], (list, tuple)) else values_of
+    read = partial(_load_copy, device=None) if isinstance(args[0], (list, tuple)) else values_of
 
     def load(index: int | None = None) -> Tensor:
         result = operator(*tree_map_only(DeferredTensor, read, args))
         return result if index is None else result[index]
 
-    layout = operator(*tree_map_only(DeferredTensor, _on_meta, args))
+    layout = operator(*tree_map_only(DeferredTensor, _meta_like, args))
     stored = {leaf.stored_dtype for leaf in tree_leaves(args) if isinstance(leaf, DeferredTensor)}
     inherited = {"views_only": source._views_only, "stored_dtype": stored.pop() if len(stored) == 1 else None}
     make = partial(DeferredTensor, device=source.device, **inherited)

@@ -32,7 +32,7 @@ _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "
 
 
 def can_defer(folder: Path, config: Any) -> bool:
-    """Return whether the weights are in the usual files, without an adapter, and need no quantizer of transformers."""
+    """Return whether weights can load lazily: standard file names, no adapter, and no transformers quantizer."""
     special = (getattr(config, name, None) for name in ("quantization_config", "transformers_weights"))
     return not any(special) and not (folder / ADAPTER_WEIGHTS).exists()
 
@@ -68,7 +68,7 @@ def from_pretrained_deferred(
 
 
 def _open_deferred(path: Path) -> dict[str, torch.Tensor]:
-    """Return the tensors of a file. Its matrices are deferred."""
+    """Return the tensors of a safetensors file, with each matrix as a lazily loaded `DeferredTensor`."""
     tensors = {}
     with safe_open(path, framework="pt", backend="pread") as file:
         for name in file.offset_keys():
@@ -131,5 +131,5 @@ def _dequantize_4bit(packed: Tensor, state: Mapping[str, Tensor]) -> Tensor:
 
 
 def _dequantize_8bit(codes: Tensor, row_maxima: Tensor) -> Tensor:
-    """Round to bf16, whose error is below that of 8 bits, so that the base takes 2 bytes per weight."""
+    """Dequantize int8 weights and round them to bf16, which adds less error than the quantization did."""
     return (values_of(codes).float() * (row_maxima.float()[:, None] / 127)).bfloat16()

@@ -87,7 +87,7 @@ def _use_default_permissions(folder: Path) -> None:
 
 @contextlib.contextmanager
 def patched_view(folder: Path, patches: dict[str, dict[str, Any]]) -> Generator[Path]:
-    """Yield a temporary folder of links to the files in `folder`, with other contents for some JSON files."""
+    """Yield a temporary folder that links to the files in `folder`, except for the JSON files given in `patches`."""
     with tempfile.TemporaryDirectory() as scratch:
         view = Path(scratch, folder.resolve().name)
         for path in (path for path in folder.rglob("*") if path.is_file()):

@@ -43,7 +43,7 @@ def read_json(path: Path) -> dict[str, Any]:
 
 
 def update_json(path: Path, values: dict[str, Any]) -> None:
-    """Make `values` the content of a JSON file. A file that already has them is left as it is, byte for byte."""
+    """Write `values` to a JSON file, unless the file already contains the same values."""
     if values != read_json(path):
         path.write_text(json.dumps(values, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
@@ -58,7 +58,7 @@ def copy_files(files: list[Path], source: Path, target: Path) -> bool:
 
 
 def other_files(base: Path, *, exclude: Iterable[Path] = ()) -> list[Path]:
-    """Return the base's files except its weights, configuration and tokenizer, and those at or below `exclude`."""
+    """Return the base model's files, except for weights, configuration, tokenizer and anything under `exclude`."""
     excluded = [path.resolve() for path in exclude if not base.resolve().is_relative_to(path.resolve())]
     paths = {path.relative_to(base).as_posix(): path for pattern in ("*", "*/*") for path in base.glob(pattern)}
     files = [paths[name] for name in _select_other_files(name for name, path in paths.items() if path.is_file())]
@@ -66,7 +66,7 @@ def other_files(base: Path, *, exclude: Iterable[Path] = ()) -> list[Path]:
 
 
 def download_other_files(name: str, commit: str, base: Path, notify: Callable[[str], object]) -> None:
-    """Complete the cached folder `base` of a Hub model with the files that training had no use for."""
+    """Download a Hub model's auxiliary files, which training did not need, into its cached folder `base`."""
     from huggingface_hub import HfApi, hf_hub_download
 
     try:
@@ -80,7 +80,7 @@ def download_other_files(name: str, commit: str, base: Path, notify: Callable[[s
 
 
 def _select_other_files(names: Iterable[str]) -> list[str]:
-    """Select by relative path. A subfolder with weights or a recipe is another model or a run, and is skipped."""
+    """Return the relative paths of auxiliary files, skipping subfolders that hold another model or a training run."""
     paths = [path for path in map(PurePosixPath, names) if not any(part.startswith(".") for part in path.parts)]
     weights = {path for path in paths if _SKIPPED_SUFFIXES & {suffix.lower() for suffix in path.suffixes}}
     skipped = {path.parts[0] for path in paths if path in weights or path.name in ("recipe.toml", "pyvenv.cfg")}
@@ -102,7 +102,7 @@ def _matches(name: str, patterns: Iterable[str]) -> bool:
 def save_config(
     model: Any, base: Path, path: Path, *, keeps_class: bool, dtype: str | None, token_ids: dict[str, int]
 ) -> None:
-    """Write the base's config.json to `path`, with the settings that training changed.
+    """Write the base model's config.json to `path`, with the settings that training changed.
 
     Args:
         keeps_class: Whether the weights are those of the class that the base names.
@@ -120,9 +120,9 @@ def save_config(
         before, nested = text_before, None
     for key in _TRAINED_KEYS:
         if type(after) is type(before):
-            _patch_key(values, key, before, after)
+            _update_changed_key(values, key, before, after)
         if text_before is not before:
-            _patch_key(nested or values, key, text_before, text_after)
+            _update_changed_key(nested or values, key, text_before, text_after)
     for level in (values, nested or {}):
         level |= {key: id_ for key, id_ in token_ids.items() if key in level or level is (nested or values)}
         level.pop("quantization_config", None)
@@ -135,7 +135,7 @@ def save_config(
     update_json(path, values)
 
 
-def _patch_key(values: dict[str, Any], key: str, before: Any, after: Any) -> None:
+def _update_changed_key(values: dict[str, Any], key: str, before: Any, after: Any) -> None:
     value = getattr(after, key, None)
     if value != getattr(before, key, None):
         values[key if key in values else before.attribute_map.get(key, key)] = json.loads(json.dumps(value))
@@ -144,7 +144,7 @@ def _patch_key(values: dict[str, Any], key: str, before: Any, after: Any) -> Non
 
 
 def _patch_dtype(values: dict[str, Any], dtype: str) -> bool:
-    """Replace the dtype under either key, also in nested configurations. Return whether `values` itself had one."""
+    """Replace `dtype` and `torch_dtype` in a config dict, recursively. Return whether the top level had either."""
     for key, value in values.items():
         if key.endswith("_config") and isinstance(value, dict):
             _patch_dtype(value, dtype)
@@ -177,7 +177,7 @@ def add_version_4_keys(path: Path) -> None:
 def save_generation_config(
     model: Any, folder: Path, base: Path | None, *, end_of_turn_id: int | None, token_ids: dict[str, int] | None = None
 ) -> None:
-    """Copy the base's generation settings, and add the tokens that ended texts in training to the stop tokens."""
+    """Copy the base model's generation config, adding the end tokens used in training to its stop tokens."""
     if getattr(model, "generation_config", None) is None:
         return
     path = folder / GENERATION_CONFIG
@@ -269,7 +269,7 @@ def _special_tokens(tokenizer: Any) -> dict[str, str]:
 
 
 def _patch_added_tokens(folder: Path, original: Any, tokenizer: Any) -> None:
-    """List all added tokens in each file. Some tokenizer classes add their own, and a gap would shift the later ids."""
+    """Write the complete list of added tokens to each tokenizer file, since a missing one would shift later ids."""
     known, added = original.added_tokens_decoder, tokenizer.added_tokens_decoder
     changed = {id_ for id_, token in added.items() if id_ not in known or known[id_].special != token.special}
     if not changed:
@@ -306,7 +306,7 @@ def _patch_special_tokens(folder: Path, original: Any, tokenizer: Any) -> dict[s
 
 
 def _patch_chat_template(folder: Path, template: str | dict[str, str] | None) -> None:
-    """Replace the template wherever the base has one, because servers and processors prefer different places."""
+    """Replace the chat template in every file that holds one, because different tools read different files."""
     shutil.rmtree(folder / "additional_chat_templates", ignore_errors=True)
     settings = read_json(folder / TOKENIZER_CONFIG)
     jinja, legacy = folder / TEMPLATE_FILE, folder / "chat_template.json"
@@ -329,7 +329,7 @@ def _patch_chat_template(folder: Path, template: str | dict[str, str] | None) ->
 
 
 def save_image_processor(processor: Any, base: Path | None, folder: Path, *, has_config: bool) -> None:
-    """Patch the copy of the base's image processor with the settings that training replaced, such as the size."""
+    """Update the exported image processor config with the settings that training overrode, such as the size."""
     path = folder / "preprocessor_config.json"
     if base is None or not path.is_file():
         processor.save_pretrained(folder)

@@ -53,7 +53,7 @@ class BaseTensor:
 
 @dataclass(frozen=True)
 class CheckpointLayout:
-    """How a model's tensors relate to those of its base checkpoint. The default describes a model without one.
+    """Maps a model's tensors to those of its base checkpoint. The defaults mean that there is no base checkpoint.
 
     Attributes:
         keeps_class: Whether the export is a checkpoint of the base's class. It is not if training added a head.
@@ -73,7 +73,7 @@ class CheckpointLayout:
 
 
 def fits_one_shard(model: Any) -> bool:
-    """Return whether the model's parameters, in fp32, take no more memory than one file."""
+    """Return whether the model's parameters, in fp32, fit in one safetensors shard."""
     return 4 * sum(parameter.numel() for parameter in model.parameters()) <= SHARD_BYTES
 
 
@@ -139,7 +139,7 @@ def save_weights(
     *,
     dtype: torch.dtype | None = None,
 ) -> None:
-    """Write the model's tensors and the base's other tensors, which are converted to `dtype` if it is given."""
+    """Write the model's tensors, plus those that only the base checkpoint has, which are cast to `dtype` if given."""
     state = model.state_dict(keep_vars=True)
     to_save = {*layout.sources, *_tensors_without_source(model, state, layout.sources)}
     copied = {tensor.name: tensor.deferred() for tensor in layout.copied}
@@ -149,7 +149,7 @@ def save_weights(
     for name in (name for name in state if name in to_save):
         prefix = re.match(r".*?\.\d+\.", name)
         blocks[prefix and prefix.group()][True, name] = state[name]
-    shards = _fill_shards([*blocks.values(), *({(False, name): value} for name, value in copied.items())])
+    shards = _group_into_shards([*blocks.values(), *({(False, name): value} for name, value in copied.items())])
     weight_map, total = {}, 0
     for number, shard in enumerate(shards, 1):
         file = WEIGHTS_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
@@ -208,7 +208,7 @@ def _most_common_dtype(tensors: Iterable[BaseTensor]) -> torch.dtype:
 
 
 def _tensors_without_source(model: Any, state: dict[str, Tensor], sources: dict[str, BaseTensor]) -> list[str]:
-    """Return the tensors to save that have no direct source. Of tied weights, only the primary one is saved."""
+    """Return the tensors to save that match no single tensor of the base checkpoint, omitting tied duplicates."""
     seen = {id(state[name]) for name in sources}
     secondary = getattr(model, "all_tied_weights_keys", None) or ()
     ignored = unsaved_keys(model)
@@ -227,7 +227,7 @@ def _revert(model: Any, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     return revert_weight_conversion(model, tensors)
 
 
-def _fill_shards(blocks: list[dict[Any, Tensor]]) -> list[dict[Any, Tensor]]:
+def _group_into_shards(blocks: list[dict[Any, Tensor]]) -> list[dict[Any, Tensor]]:
     shards: list[dict[Any, Tensor]] = []
     used = 0
     for block in blocks:

@@ -48,7 +48,7 @@ TRIAL_HEADS = 8, 2
 
 
 class Trial(NamedTuple):
-    """A forward pass on fixed random inputs, the tensors whose gradients are compared, and the module that runs."""
+    """A test case for a fused layer: a forward pass on fixed inputs, the tensors to differentiate, and the module."""
 
     forward: Callable[[], Sequence[Tensor]]
     leaves: list[Tensor]
@@ -74,7 +74,7 @@ class Fusion:
 
     @property
     def case(self) -> str:
-        """What a timing depends on: the class of the layers, and the shapes and dtypes of their parameters."""
+        """A key that identifies a benchmark: the layers' class, and the shapes and dtypes of their parameters."""
         module = self.modules[0]
         parameters = (f"{list(p.shape)} {p.dtype}{' trained' * p.requires_grad}" for p in module.parameters())
         return f"{type(module).__name__}: {', '.join(parameters)}"
@@ -82,10 +82,10 @@ class Fusion:
     def install(self, implementation: str) -> None:
         """Make all layers use `implementation`."""
         for module in self.modules:
-            self._wrap(module, implementation)
+            self._install_on(module, implementation)
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
-        """Return a trial on a copy of the first layer, which shares its large weights."""
+        """Return a test case that runs `implementation` on a copy of the first layer. Large weights are shared."""
         original, shared = self.modules[0], {}
         for name, parameter in original.named_parameters():
             shared[id(parameter)] = parameter
@@ -93,11 +93,11 @@ class Fusion:
                 values = 0.1 * random_tensor(parameter.shape, device).to(parameter.dtype)
                 shared[id(parameter)] = nn.Parameter(values, parameter.requires_grad)
         module = copy.deepcopy(original, shared)
-        self._wrap(module, implementation)
+        self._install_on(module, implementation)
         x = random_tensor((1, tokens, self.width), device).requires_grad_()
         return Trial(lambda: [module(x)], [x, *(p for p in module.parameters() if p.requires_grad)], module)
 
-    def _wrap(self, module: nn.Module, implementation: str) -> None:
+    def _install_on(self, module: nn.Module, implementation: str) -> None:
         if implementation == REFERENCE:
             unwrap_forward(module, Slot.FUSED_KERNEL)
         else:
@@ -116,7 +116,7 @@ def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> 
 
 
 def _maybe_compiled(function: F, compiled: bool) -> F:
-    """Return `function`, or its compiled form, which serves any number of tokens."""
+    """Return `function`, compiled for a dynamic number of tokens if `compiled` is set."""
 
     def call_compiled(*args: Any) -> Any:
         # Without detaching, each combination of `requires_grad` would be compiled.
@@ -131,7 +131,7 @@ def _compile(function: Any) -> Any:
 
 
 def _group_modules(modules: Iterable[Any], key: Callable[[Any], Hashable] = type) -> list[list[Any]]:
-    """Group modules that one trial can stand for."""
+    """Group equivalent modules, so that only one per group needs to be verified and timed."""
     groups: defaultdict[Hashable, list[Any]] = defaultdict(list)
     for module in modules:
         groups[key(module)].append(module)
@@ -192,7 +192,7 @@ def _mlp_forward(mlp: Any, compiled: bool, forward: Forward, /, *args: Any, **kw
 
 
 def _operands(layer: Any) -> _Operands | None:
-    """Return the operands of a linear or LoRA layer, or None if it currently does more than its matmuls."""
+    """Return the weights of a linear or LoRA layer, or None if its forward currently does more than matmuls."""
     if not hasattr(layer, "lora_A"):
         is_transposed = type(layer).__name__ == "Conv1D"
         if not ((type(layer) is nn.Linear or is_transposed) and _is_plain(layer.weight)):
@@ -211,17 +211,17 @@ def _operands(layer: Any) -> _Operands | None:
 
 
 def _can_bypass(module: nn.Module) -> bool:
-    """Return whether nothing depends on the module being called, such as a hook or a per-layer precision."""
+    """Return whether the module's forward can be skipped: it has no hooks or wrappers, such as for precision."""
     has_hooks = has_output_hooks(module) or forward_pre_hooks(module)
     return not has_hooks and wrapped_slots(module) <= {Slot.FUSED_KERNEL}
 
 
-def _gate(gate: Tensor, up: Tensor, activation: str) -> Tensor:
+def _gated_product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
     return _activate(gate, activation).mul_(up)
 
 
 def _gate_backward(gradient: Tensor, gate: Tensor, up: Tensor, activation: str) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the product of forward and the gradients of `gate` and `up`. `gradient` is overwritten."""
+    """Return `activation(gate) * up`, and the gradients of `gate` and `up`. `gradient` is overwritten."""
     active = _activate(gate, activation)
     grad_up = gradient * active
     if activation == "silu":
@@ -254,7 +254,7 @@ class _FusedLinear(torch.autograd.Function):
         ctx.shape = x.shape
         x, up, low_rank = x.flatten(0, -2).to(dtype), None if up is None else up.flatten(0, -2).to(dtype), None
         with torch.autocast(device, enabled=False):
-            inputs = x if up is None else _maybe_compiled(_gate, ctx.compiled)(x, up, ctx.activation)
+            inputs = x if up is None else _maybe_compiled(_gated_product, ctx.compiled)(x, up, ctx.activation)
             output = inputs.new_empty((*ctx.shape[:-1], len(weight)))
             rows = output.view(-1, len(weight))
             if bias is None:
@@ -304,12 +304,12 @@ def _find_rms_norms(model: nn.Module) -> list[Fusion]:
 
 def _is_rms_norm(module: Any) -> bool:
     code, weight = _forward_code(module), getattr(module, "weight", None)
-    has_weight = isinstance(weight, nn.Parameter) and weight.dim() == 1 and _eps(module) is not None
+    has_weight = isinstance(weight, nn.Parameter) and weight.dim() == 1 and _norm_epsilon(module) is not None
     is_plain_code = code.co_argcount == 2 and set(code.co_names) <= NORM_NAMES
     return has_weight and is_plain_code and type(module).__name__.endswith(("RMSNorm", "T5LayerNorm"))
 
 
-def _eps(module: nn.Module) -> float | None:
+def _norm_epsilon(module: nn.Module) -> float | None:
     return getattr(module, "variance_epsilon", getattr(module, "eps", None))
 
 
@@ -321,16 +321,16 @@ def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /,
     if len(args) != 1 or kwargs or not (_is_plain(args[0]) and _is_plain(norm.weight)):
         return forward(*args, **kwargs)
     weight = norm.weight.float() + offset if offset else norm.weight.float()
-    return _FusedNorm.apply(args[0], weight, _eps(norm), compiled)
+    return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled)
 
 
-def _normalize(x: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
+def _rms_norm(x: Tensor, weight: Tensor, eps: float) -> tuple[Tensor, Tensor]:
     norms = torch.linalg.vector_norm(x, dim=-1, keepdim=True, dtype=torch.float32)
     inverse = norms.square_().div_(x.shape[-1]).add_(eps).rsqrt_()
     return (x * inverse).mul_(weight).to(x.dtype), inverse
 
 
-def _normalize_backward(
+def _rms_backward(
     gradient: Tensor, x: Tensor, weight: Tensor, inverse: Tensor, needs_weight: bool
 ) -> tuple[Tensor, Tensor | None]:
     scaled = gradient * inverse
@@ -349,7 +349,7 @@ class _FusedNorm(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, compiled: bool) -> Tensor:
         """Return the normalized and scaled input, in its dtype."""
-        output, inverse = _maybe_compiled(_normalize, compiled)(x, weight, eps)
+        output, inverse = _maybe_compiled(_rms_norm, compiled)(x, weight, eps)
         ctx.save_for_backward(x, weight, inverse)
         ctx.compiled = compiled
         return output
@@ -359,7 +359,7 @@ class _FusedNorm(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the gradients of the input and the weight."""
         x, weight, inverse = ctx.saved_tensors
-        backward = _maybe_compiled(_normalize_backward, ctx.compiled)
+        backward = _maybe_compiled(_rms_backward, ctx.compiled)
         with torch.autocast(x.device.type, enabled=False):
             return *backward(gradients[0], x, weight, inverse, ctx.needs_input_grad[1]), None, None
 
@@ -369,7 +369,7 @@ class _RotaryFusion(Fusion):
     """Attention modules that call their file's `apply_rotary_pos_emb`. `width` is the size of a head."""
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
-        """Return a trial of the function alone."""
+        """Return a test case that runs only the rotary embedding function, without the attention module."""
         apply = _original_rotary_function(self.modules[0])
         if implementation != REFERENCE:
             apply = partial(_apply_rotary, apply, implementation == COMPILED)
@@ -401,7 +401,7 @@ def _rotates_halves(module: nn.Module) -> bool:
 
 
 def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    """Replace the function for this call only, so that other models in the process keep theirs."""
+    """Run attention with `apply_rotary_pos_emb` patched for this call only, so other models are unaffected."""
     namespace, original = sys.modules[type(attention).__module__], _original_rotary_function(attention)
     setattr(namespace, ROTARY_FUNCTION, partial(_apply_rotary, original, compiled))
     try:
@@ -424,7 +424,7 @@ def _apply_rotary(original: Forward, compiled: bool, /, *args: Any, **kwargs: An
 
 
 def _is_partial_rotary(function: Any) -> bool:
-    """Return whether the function rotates as many features as there are angles, and appends the others."""
+    """Return whether a rotary embedding function rotates only the leading features and passes the rest through."""
     return "cat" in inspect.unwrap(undecorated_function(function)).__code__.co_names
 
 

@@ -110,21 +110,21 @@ def write_gguf(
     with patched_view(folder, patches) as view, tempfile.TemporaryDirectory(dir=folder) as scratch:
         file, kind = Path(scratch, "converted.gguf").resolve(), "auto" if programs.quantizer else programs.kind
         options = ["--outfile", file, "--outtype", kind, f"--model-name={folder.resolve().name}"]
-        _run([programs.python, programs.converter, view, *options], "Converting to GGUF", folder, show)
+        _run_program([programs.python, programs.converter, view, *options], "Converting to GGUF", folder, show)
         if programs.quantizer:
             converted, file = file, file.with_name("quantized.gguf")
-            _run([programs.quantizer, converted, file, programs.kind.upper()], "Quantizing", folder, show)
+            _run_program([programs.quantizer, converted, file, programs.kind.upper()], "Quantizing", folder, show)
         file.replace(target)
     template = ollama_template(tokenizer) if tokenizer.chat_template else None
     if tokenizer.chat_template and template is None:
         notify("Note: The chat template cannot be translated for Ollama, so Ollama will choose a template itself.")
-    text = _modelfile(target.name, template, tokenizer, read_json(folder / GENERATION_CONFIG))
+    text = _render_modelfile(target.name, template, tokenizer, read_json(folder / GENERATION_CONFIG))
     (folder / "Modelfile").write_text(text, encoding="utf-8")
     return target
 
 
-def _run(command: list[Any], title: str, folder: Path, show: ShowStatus) -> None:
-    """Run a program, show that it is alive, and keep the end of its output for the error."""
+def _run_program(command: list[Any], title: str, folder: Path, show: ShowStatus) -> None:
+    """Run a program and show its progress. If it fails, raise an error with the last lines of its output."""
     show(Status(title))
     tail: deque[str] = deque(maxlen=5)
     options: Any = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -142,7 +142,7 @@ def _run(command: list[Any], title: str, folder: Path, show: ShowStatus) -> None
         )
 
 
-def _modelfile(file: str, template: str | None, tokenizer: Any, generation: dict[str, Any]) -> str:
+def _render_modelfile(file: str, template: str | None, tokenizer: Any, generation: dict[str, Any]) -> str:
     lines = [f"FROM ./{file}", *([f'TEMPLATE """{template}"""'] if template else [])]
     eos = generation.get("eos_token_id", tokenizer.eos_token_id)
     for token in tokenizer.convert_ids_to_tokens([eos] if isinstance(eos, int) else eos or []):
@@ -189,5 +189,5 @@ def ollama_template(tokenizer: Any) -> str | None:
 
 
 def _go(text: str) -> str:
-    """Return an action that prints `text`, whose braces and quotes then end neither it nor the Modelfile's value."""
+    """Return a Go template action that prints `text` literally, so that its braces and quotes are escaped."""
     return f"{{{{ {json.dumps(text, ensure_ascii=False)} }}}}" if text else ""

@@ -66,7 +66,7 @@ class LoraSection(Section):
         return [f"lora.{key}" for key in [*keys, *([] if self.adapter else ["adapter_revision"])] if getattr(self, key)]
 
     def resolved(self) -> LoraSection:
-        """Return these settings with the shape of `adapter`, and its absolute path or its commit.
+        """Return these settings, completed from the saved `adapter` and pinned to its absolute path or Hub commit.
 
         Raises:
             ModelError: If the adapter cannot be used, or other settings contradict it.
@@ -75,7 +75,7 @@ class LoraSection(Section):
             return self
         if not self.rank or self.targets:
             raise ModelError(
-                "`lora.adapter` continues to train the adapter's own layers.",
+                "This setting conflicts with `lora.adapter`, which trains the adapter's own layers.",
                 field="lora.targets" if self.rank else "lora.rank",
                 found=repr(self.targets or self.rank),
                 next_step="Remove this setting. To train other weights, merge the adapter and start from the result.",
@@ -104,7 +104,7 @@ def add_adapters(model: nn.Module, section: LoraSection) -> None:
     heads = [model.get_submodule(name) for name in getattr(model, TASK_MODULES, ())]
     head_parameters = [p for head in heads for p in head.parameters() if p.requires_grad and id(p) not in tied]
     in_heads = {id(p) for p in head_parameters}
-    config = saved.peft_config() if saved else _new_config(model, section, excluded=tied | in_heads)
+    config = saved.peft_config() if saved else _new_lora_config(model, section, excluded=tied | in_heads)
     config.lora_dropout = section.dropout
     _add_token_rows(model, config, section, in_heads)
     try:
@@ -179,7 +179,7 @@ def _adapter_layers(model: nn.Module) -> dict[str, Any]:
 
 
 def _merged_weight(layer: Any, weight: Tensor) -> Tensor:
-    """Let peft merge a copy of the layer whose base has the values `weight`."""
+    """Return `weight` with the layer's adapter merged into it by peft. The layer itself is not modified."""
     from torch import nn
 
     merged = nn.Parameter(weight.clone(), requires_grad=False)
@@ -188,7 +188,7 @@ def _merged_weight(layer: Any, weight: Tensor) -> Tensor:
 
 
 def _peft_task(model: Any) -> str | None:
-    """Return the task whose Auto class loads this model's class. Without a task, peft records the class itself."""
+    """Return the peft task type that matches the model's class, or None, in which case peft records the class."""
     from transformers.models.auto import modeling_auto as auto
 
     name = type(model).__name__
@@ -202,7 +202,7 @@ def _peft_task(model: Any) -> str | None:
     return None if is_multimodal and name not in auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.values() else "CAUSAL_LM"
 
 
-def _new_config(model: nn.Module, section: LoraSection, *, excluded: set[int]) -> Any:
+def _new_lora_config(model: nn.Module, section: LoraSection, *, excluded: set[int]) -> Any:
     from peft import LoraConfig
 
     targets = _target_layers(model, section, excluded=excluded)
@@ -217,7 +217,7 @@ def _new_config(model: nn.Module, section: LoraSection, *, excluded: set[int]) -
 
 
 def _add_token_rows(model: Any, config: Any, section: LoraSection, in_heads: set[int]) -> None:
-    """Make `config` train the rows of unknown tokens, except in layers that are adapted or trained in full."""
+    """Make `config` train the embedding rows of new tokens, except in layers that are adapted or fully trained."""
     from peft.tuners.tuners_utils import check_target_module_exists
 
     from trainingkit.models.token_rows import added_tokens, rows_to_train
@@ -228,7 +228,7 @@ def _add_token_rows(model: Any, config: Any, section: LoraSection, in_heads: set
         known = {token for tokens in (indices.values() if isinstance(indices, dict) else [indices]) for token in tokens}
         if missing := sorted(set(added_tokens(model)) - known):
             raise ModelError(
-                "The adapter trains its own token rows, and more cannot be added to it.",
+                "New tokens cannot be added to an adapter that already trains its own token rows.",
                 field="lora.adapter",
                 found=f"no rows for the token ids {missing[:10]}",
                 next_step="Add the tokens that the adapter was trained with, or start from its merged export.",
@@ -254,7 +254,7 @@ def _target_layers(model: Any, section: LoraSection, *, excluded: set[int]) -> l
         head = model.get_output_embeddings() if hasattr(model, "get_output_embeddings") else None
         linear = [name for name, m in usable.items() if isinstance(m, (nn.Linear, Conv1D)) and m is not head]
         if section.skip_fused:
-            linear = [name for name in linear if not _is_fused(model, name)]
+            linear = [name for name in linear if not _is_unadaptable(model, name)]
         convolutions = [name for name, m in usable.items() if isinstance(m, nn.Conv2d) and m.groups == 1]
         selected = {"all-linear": linear or convolutions}
     else:
@@ -268,8 +268,8 @@ def _target_layers(model: Any, section: LoraSection, *, excluded: set[int]) -> l
     return sorted({name for names in selected.values() for name in names})
 
 
-def _is_fused(model: nn.Module, name: str) -> bool:
-    """Return whether an adapter would be bypassed, get no gradient, or wrap more than a matmul."""
+def _is_unadaptable(model: nn.Module, name: str) -> bool:
+    """Return whether a LoRA adapter on this layer would be bypassed, get no gradient, or wrap more than a matmul."""
     kind = type(model.get_submodule(name)).__name__
     if "Router" in kind or "Grouped" in kind or ".indexer." in name:  # A sparse-attention indexer has no gradient.
         return True

@@ -45,11 +45,11 @@ class MaskInputs:
         is_token = mask != 0 if mask is not None and mask.shape == ids.shape else torch.ones_like(ids, dtype=torch.bool)
         if not torch.equal(ids * is_token, labels * is_token):
             return args, kwargs
-        seeds = torch.randint(2**62, (len(ids), 1), device=ids.device) if module.training else _digest(ids, is_token)
+        seeds = torch.randint(2**62, (len(ids), 1), device=ids.device) if module.training else _hash_ids(ids, is_token)
         count = (MASKED_SHARE * is_token.sum(1, keepdim=True).double()).round().clamp(min=1)
-        is_target = is_token & (_noise(ids, seeds).masked_fill(~is_token, 1.0).argsort(1).argsort(1) < count)
-        draw = _noise(ids, seeds + 1)
-        random_ids = (_noise(ids, seeds + 2) * self.vocab_size).long().clamp_(max=self.vocab_size - 1)
+        is_target = is_token & (_seeded_uniform(ids, seeds).masked_fill(~is_token, 1.0).argsort(1).argsort(1) < count)
+        draw = _seeded_uniform(ids, seeds + 1)
+        random_ids = (_seeded_uniform(ids, seeds + 2) * self.vocab_size).long().clamp_(max=self.vocab_size - 1)
         masked = torch.where(is_target & (draw < 0.8), self.mask_id, ids)
         masked = torch.where(is_target & (draw >= 0.9), random_ids, masked)
         return args, {**kwargs, "input_ids": masked, "labels": torch.where(is_target, labels, IGNORED)}
@@ -61,7 +61,7 @@ def masks_inputs(model: nn.Module) -> bool:
 
 
 def mask_padded_batch(model: nn.Module, batch: Any) -> Any:
-    """Apply the model's hook, if any, to a padded batch in advance, so that the caller can count its targets."""
+    """Mask a padded batch now if the model has a `MaskInputs` hook, so that the caller can count its targets."""
     hook = _masking_hook(model)
     return hook(model, (), batch)[1] if hook and isinstance(batch, dict) and "attention_mask" in batch else batch
 
@@ -72,13 +72,13 @@ def _masking_hook(model: nn.Module) -> MaskInputs | None:
     return next((hook for hook in hooks if isinstance(hook, MaskInputs)), None)
 
 
-def _digest(ids: torch.Tensor, is_token: torch.Tensor) -> torch.Tensor:
+def _hash_ids(ids: torch.Tensor, is_token: torch.Tensor) -> torch.Tensor:
     """Hash the unpadded tokens of each sample to a [batch, 1] int64 tensor."""
     positions = torch.arange(1, ids.shape[1] + 1, device=ids.device)
     return (_mix_bits(ids * _MIX[0] + positions) * is_token).sum(1, keepdim=True)
 
 
-def _noise(ids: torch.Tensor, seeds: torch.Tensor) -> torch.Tensor:
+def _seeded_uniform(ids: torch.Tensor, seeds: torch.Tensor) -> torch.Tensor:
     """Return [batch, length] uniform float64 values in [0, 1) that depend only on the seeds, on any device."""
     positions = torch.arange(1, ids.shape[1] + 1, device=ids.device)
     return (_mix_bits(_mix_bits(seeds) + positions * _MIX[0]) & ((1 << 52) - 1)).double() / (1 << 52)

@@ -134,16 +134,16 @@ def has_weights(folder: Path) -> bool:
 
 def weight_files(folder: Path) -> list[Path]:
     """Return the files that transformers would load from a folder that has weights."""
-    return [folder / name for name in ([WEIGHTS_FILE] if (folder / WEIGHTS_FILE).is_file() else _indexed_names(folder))]
+    return [folder / name for name in ([WEIGHTS_FILE] if (folder / WEIGHTS_FILE).is_file() else _shard_names(folder))]
 
 
-def _indexed_names(folder: Path) -> list[str]:
+def _shard_names(folder: Path) -> list[str]:
     return sorted(set(json.loads((folder / WEIGHTS_INDEX).read_text(encoding="utf-8-sig"))["weight_map"].values()))
 
 
 def _check_index(folder: Path) -> None:
     try:
-        names = _indexed_names(folder)
+        names = _shard_names(folder)
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         problem = "a git-lfs pointer" if is_lfs_pointer_file(folder / WEIGHTS_INDEX) else "not a list of weights"
         raise _incomplete_error(folder / WEIGHTS_INDEX, problem) from error

@@ -111,10 +111,10 @@ def quantize_layers(model: nn.Module, names: list[str], kind: str, device: torch
 
 
 def round_to_4bit(model: nn.Module, kind: str) -> None:
-    """Give the quantizable layers the values of their 4-bit weights, as ordinary fp32 parameters."""
+    """Quantize and dequantize the weights of the quantizable layers, which remain ordinary fp32 parameters."""
     for name in quantizable_layers(model):
         layer: Any = model.get_submodule(name).float()
-        transform(layer.weight, partial(_round_trip, kind=kind, transposed=not isinstance(layer, nn.Linear)))
+        transform(layer.weight, partial(_quantize_dequantize, kind=kind, transposed=not isinstance(layer, nn.Linear)))
 
 
 def _quantize(weight: Tensor, kind: str) -> tuple[Tensor, Any]:
@@ -122,6 +122,6 @@ def _quantize(weight: Tensor, kind: str) -> tuple[Tensor, Any]:
     return functional.quantize_4bit(weight.float().contiguous(), blocksize=BLOCK_SIZE, quant_type=kind)
 
 
-def _round_trip(weight: Tensor, *, kind: str, transposed: bool) -> Tensor:
+def _quantize_dequantize(weight: Tensor, *, kind: str, transposed: bool) -> Tensor:
     values = import_bitsandbytes().functional.dequantize_4bit(*_quantize(weight.T if transposed else weight, kind))
     return values.T.contiguous() if transposed else values

@@ -82,7 +82,7 @@ class ModelSection(Section):
         return None
 
     def stored_quantization(self) -> str | None:
-        """Return the value of `model.quantization` that keeps a 4-bit checkpoint as it is, or None for any other."""
+        """Return the `model.quantization` value that matches a 4-bit checkpoint, or None if it is not 4-bit."""
         return None
 
     def download(self) -> None:

@@ -64,7 +64,7 @@ class SavedAdapter:
         return {"rank": self.settings["r"], "alpha": float(self.settings["lora_alpha"]), **flags}
 
     def check_tokenizer(self, tokenizer: Any) -> None:
-        """Raise ModelError if the adapter's folder has a tokenizer whose added tokens `tokenizer` lacks."""
+        """Raise ModelError if `tokenizer` lacks any added token of the tokenizer saved with the adapter."""
         try:
             entries = json.loads((self.folder / "tokenizer.json").read_bytes())["added_tokens"]
             added_tokens = {entry["content"]: entry["id"] for entry in entries}
@@ -73,7 +73,7 @@ class SavedAdapter:
         vocabulary = tokenizer.get_vocab()
         if missing := [token for token, token_id in added_tokens.items() if vocabulary.get(token) != token_id]:
             raise ModelError(
-                "The adapter was trained with tokens that this run lacks or numbers differently.",
+                "Some of the adapter's added tokens are missing from this run's tokenizer or have different ids.",
                 field="lora.adapter",
                 found=repr(missing[:10]),
                 next_step="Set data.added_tokens and data.special_tokens as in the adapter's run.",
@@ -99,7 +99,7 @@ class SavedAdapter:
         from trainingkit.models.deferred import replace_data, values_of
 
         state, trained = model.state_dict(keep_vars=True), set()
-        for key, tensor in self._read(adapters=False).items():
+        for key, tensor in self._read_tensors(adapters=False).items():
             name = key.removeprefix(_PREFIX).replace(".base_layer.", ".").replace(".token_adapter.", ".")
             target = state.get(name)
             if target is None or target.shape != tensor.shape:
@@ -113,7 +113,7 @@ class SavedAdapter:
                 else:
                     target.copy_(tensor)
             elif _has_values(target) and not torch.equal(values_of(target).to(tensor.dtype), tensor):
-                raise self._unsupported(f"its own copy of {name}")
+                raise self._unsupported_error(f"its own copy of {name}")
         return trained
 
     def load_adapters(self, model: Any) -> None:
@@ -121,10 +121,10 @@ class SavedAdapter:
         from peft import set_peft_model_state_dict
 
         if any(type(module).__name__ == "ParamWrapper" for module in model.modules()):
-            raise self._unsupported("adapters on fused experts")
+            raise self._unsupported_error("adapters on fused experts")
         if not _has_values(next(model.parameters())):
             return
-        tensors = {key.removeprefix(_PREFIX): each for key, each in self._read(adapters=True).items()}
+        tensors = {key.removeprefix(_PREFIX): each for key, each in self._read_tensors(adapters=True).items()}
         try:
             if not self.settings.get("trainable_token_indices"):  # peft expects values for rows that this run adds.
                 rows = {name: p for name, p in model.named_parameters() if "trainable_tokens_delta" in name}
@@ -147,8 +147,8 @@ class SavedAdapter:
             next_step="Use that model, with the labels and added tokens that the adapter was trained with.",
         )
 
-    def _read(self, *, adapters: bool) -> dict[str, Tensor]:
-        """Return the tensors of the adapters and token rows, or else all other tensors."""
+    def _read_tensors(self, *, adapters: bool) -> dict[str, Tensor]:
+        """Return the LoRA and trainable-token tensors if `adapters` is True, and all other tensors if it is False."""
         from safetensors import safe_open
 
         with safe_open(self.folder / ADAPTER_WEIGHTS, framework="pt", backend="pread") as file:
@@ -167,9 +167,9 @@ class SavedAdapter:
         } | {key: not settings.get(key) for key in UNSUPPORTED_OPTIONS}
         for key, supported in is_supported.items():
             if not supported:
-                raise self._unsupported(f"{key} = {settings.get(key)!r:.100}")
+                raise self._unsupported_error(f"{key} = {settings.get(key)!r:.100}")
 
-    def _unsupported(self, feature: str) -> ModelError:
+    def _unsupported_error(self, feature: str) -> ModelError:
         return ModelError(
             "Training cannot continue from this kind of adapter.",
             field="lora.adapter",

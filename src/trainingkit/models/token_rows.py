@@ -24,7 +24,7 @@ _ADDED, _END_OF_TURN = "trainingkit_added_tokens", "trainingkit_end_of_turn"
 
 
 def add_token_rows(model: Any, info: DataInfo, *, has_weights: bool) -> None:
-    """Give the model a row for each added token, and record which rows `rows_to_train` must consider."""
+    """Give the model an embedding row for each added token, and record the candidates for `rows_to_train`."""
     old = model.config.get_text_config().vocab_size if info.added_token_ids else 0
     new = range(old, info.vocab_size or 0) if info.added_token_ids else range(0)
     if new:
@@ -39,7 +39,7 @@ def added_tokens(model: nn.Module) -> list[int]:
 
 
 def rows_to_train(model: Any) -> dict[str, list[int]]:
-    """Return the rows that LoRA must train, by layer name. Of tied layers, only the input embedding is named."""
+    """Return the ids of the tokens that LoRA must train, by layer name. A head tied to the embedding is omitted."""
     tokens, end = added_tokens(model), getattr(model, _END_OF_TURN, None)
     if not tokens and end is None:
         return {}
@@ -65,7 +65,7 @@ def _is_untrained(weight: Tensor, token: int) -> bool:
 
 
 def _row(weight: Tensor, index: int) -> Tensor:
-    """Return one row without converting the others."""
+    """Return one row of a weight matrix without converting the whole matrix."""
     for rows in value_chunks(weight):
         if index < len(rows):
             return rows[index]

@@ -78,7 +78,7 @@ class ChatEncoder:
 
     def __call__(self, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         """Encode a batch of rows."""
-        chats = [self._read(row) for row in rows]
+        chats = [self._read_conversation(row) for row in rows]
         rendered = [self._samples(chat) for chat in chats]
         texts = [valid_unicode(sample.text) for samples, _ in rendered for sample in samples]
         encodings = iter(tokenize_prefixes(self._tokenizer, texts, self._seq_len))
@@ -95,20 +95,20 @@ class ChatEncoder:
                 results.append(DroppedRow(reason, notes=notes))
         return results
 
-    def _read(self, row: Row) -> Conversation:
+    def _read_conversation(self, row: Row) -> Conversation:
         row = plain_row(row)
         layout = (None if self._named else detect_layout(row)) or self._layout
         try:
             chat = read_conversation(row, layout, named=self._named)
         except RecursionError:
-            raise ValueError("it is nested too deeply") from None
+            raise ValueError("the row is nested too deeply") from None
         unread = [name for name in chat.variables if name not in self.template.source(chat)]
         chat.notes += [f"The chat template ignores {name[:40]!r} in chat_template_kwargs." for name in unread[:1]]
         chat.variables = self._variables | chat.variables
         return self.template.adapt(chat)
 
     def _samples(self, chat: Conversation) -> tuple[list[TextSample], bool]:
-        """Return the samples of a conversation in order, and whether answers were skipped for their position."""
+        """Return a conversation's samples in order, and whether any answer was skipped for exceeding `seq_len`."""
         located: list[tuple[Answer, list[Span]]] = []
         fitting_chars, truncated, overflows, last_index = CHARS_PER_TOKEN * self._seq_len, False, False, 0
         for index, message in enumerate(chat.messages):
@@ -130,10 +130,10 @@ class ChatEncoder:
                 last_index = index
         if located:
             chat.notes += map(_discard_warning, self._discarded_context(chat, last_index))
-        return _merge(located), truncated
+        return _merge_answers(located), truncated
 
     def _loss_spans(self, chat: Conversation, index: int, answer: Answer) -> list[Span]:
-        """Return the ranges of an answer that are in the loss, and note what the template left out of it."""
+        """Return the character ranges of an answer that count in the loss, and warn of parts the template omits."""
         message, completion = chat.messages[index], answer.completion
         content, calls = message["content"].strip(), message.get("tool_calls", ())
         inline, text = split_reasoning(content, opened=True)
@@ -232,14 +232,14 @@ def locate_answer(template: ChatTemplate, chat: Conversation, index: int) -> Ans
 
 
 def _continue_prompt(template: ChatTemplate, chat: Conversation, index: int) -> tuple[str, str, bool]:
-    """Return an answer's prompt, its text, and whether the template prints the end of the prompt before that text."""
+    """Return an answer's prompt, the rendered answer, and whether the prompt's ending precedes it when rendered."""
     context, message = chat.messages[:index], chat.messages[index]
     prompt = template.render(chat, context, prompt=True)
     whole = template.render(chat, [*context, message])
     if whole.startswith(prompt):
         return prompt, whole[len(prompt) :], True
     # The renderings may differ anywhere, so they are compared from the end of the last message before the answer.
-    marked = _marked(context, "", MARK)
+    marked = _with_markers(context, "", MARK)
     ending = template.render(chat, marked, prompt=True).rpartition(MARK)[2]
     whole = template.render(chat, [*marked, message]).rpartition(MARK)[2]
     shared = template.common_start(ending, whole)
@@ -247,13 +247,13 @@ def _continue_prompt(template: ChatTemplate, chat: Conversation, index: int) -> 
 
 
 def _find_in_whole(template: ChatTemplate, chat: Conversation, index: int) -> Answer:
-    """Locate an answer between its neighbors, for a template that rejects the conversation before or through it."""
+    """Locate an answer by marking the messages around it, for templates that reject a truncated conversation."""
     message, later = chat.messages[index], chat.messages[index + 1 :]
-    through = [*_marked(chat.messages[:index], "", f"{MARK}E"), message]
+    through = [*_with_markers(chat.messages[:index], "", f"{MARK}E"), message]
     try:
         text = template.render(chat, through)
     except ValueError:
-        text = template.render(chat, [*through, *_marked(later, f"{MARK}S", "")])
+        text = template.render(chat, [*through, *_with_markers(later, f"{MARK}S", "")])
     text, is_earlier, _ = text.partition(f"{MARK}S")
     before, _, region = text.rpartition(f"{MARK}E")
     content = message["content"].strip()
@@ -267,12 +267,12 @@ def _find_in_whole(template: ChatTemplate, chat: Conversation, index: int) -> An
 
 
 def _header_suffixes(template: ChatTemplate) -> Iterator[str]:
-    """Yield ever shorter endings of the text that precedes an answer."""
+    """Yield the suffixes of the template's assistant header, longest first."""
     pieces = template.pieces(template.header)
     return ("".join(pieces[start:]) for start in range(len(pieces)))
 
 
-def _marked(messages: list[Message], before: str, after: str) -> list[Message]:
+def _with_markers(messages: list[Message], before: str, after: str) -> list[Message]:
     """Put marks around the text of each message, inside the whitespace that a template may trim."""
 
     def mark(content: str) -> str:
@@ -282,7 +282,7 @@ def _marked(messages: list[Message], before: str, after: str) -> list[Message]:
     return [{**message, "content": mark(message["content"])} for message in messages]
 
 
-def _merge(answers: list[tuple[Answer, list[Span]]]) -> list[TextSample]:
+def _merge_answers(answers: list[tuple[Answer, list[Span]]]) -> list[TextSample]:
     samples: list[TextSample] = []
     for answer, spans in reversed(answers):
         text = answer.prompt + answer.completion

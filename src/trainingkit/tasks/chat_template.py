@@ -104,7 +104,7 @@ def set_template_defaults(tokenizer: Any, variables: Mapping[str, Any]) -> None:
 
 
 class ChatTemplate:
-    """A tokenizer's chat template, and what probes show about it.
+    """A tokenizer's chat template, with properties inferred by rendering small test conversations.
 
     Attributes:
         end_of_turn: The token at which generation stops after an answer.
@@ -124,14 +124,14 @@ class ChatTemplate:
         self._token_pattern = "|".join(re.escape(token) for token in added if token in printed)
         self._wants_parts, self._preamble = False, []
         one_turn = self._first_probe()
-        two_turns = self._probe(_user(_QUESTION), _assistant(_ANSWER), _user(_NEXT), _assistant("A"))
-        prompt = self._probe(_user(_QUESTION), prompt=True)
+        two_turns = self._render_probe(_user(_QUESTION), _assistant(_ANSWER), _user(_NEXT), _assistant("A"))
+        prompt = self._render_probe(_user(_QUESTION), prompt=True)
         between = (two_turns or one_turn).partition(_QUESTION)[2].partition(_ANSWER)[0]
         self.header = self.common_start(between, prompt.partition(_QUESTION)[2]) if prompt else between
         self._last_closing = one_turn.rpartition(_ANSWER)[2]
         after_answer = two_turns.partition(_ANSWER)[2]
         self._closing = after_answer.partition(_NEXT)[0] if _NEXT in two_turns else self._last_closing
-        self._stop = self._find_stop(always_prompts=bool(prompt) and prompt == self._probe(_user(_QUESTION)))
+        self._stop = self._find_stop(always_prompts=bool(prompt) and prompt == self._render_probe(_user(_QUESTION)))
         self.end_of_turn: str = self.pieces(self._stop)[-1]
 
     def render(self, chat: Conversation, messages: list[Message], *, prompt: bool = False) -> str:
@@ -190,12 +190,12 @@ class ChatTemplate:
         return re.findall(rf"{self._token_pattern}|<[^<>\s]{{1,40}}>|.", text, re.DOTALL)
 
     def common_start(self, first: str, second: str) -> str:
-        """Return the longest start of `first` that `second` shares, without ending inside a token or a tag."""
+        """Return the longest common prefix of two strings that does not end inside an added token or a tag."""
         pairs = zip(self.pieces(first), self.pieces(second[: len(first) + 100]), strict=False)
         return "".join(piece for piece, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
     def end_last_answer(self, text: str, *, calls: bool) -> tuple[str, str]:
-        """Split the end of a conversation into the answer through its stop token, and what is printed after that."""
+        """Split a rendered final answer into two parts: up to and including its stop token, and the rest."""
         if not self._last_closing.startswith(self._stop):
             return text.removesuffix(self._last_closing) + (self._call_stop if calls else self._stop), ""
         if text.endswith(self._last_closing):
@@ -206,14 +206,14 @@ class ChatTemplate:
         return (answer, text[len(answer) :]) if closed else (answer + self.end_of_turn, "")
 
     def end_earlier_answer(self, text: str) -> str:
-        """Cut text that holds an answer and the start of the next message after the answer's stop token."""
+        """Truncate `text` after the answer's stop token, dropping the start of the next message."""
         for stop in (self.end_of_turn, *(piece for piece in self.pieces(self._closing) if piece in self._added_tokens)):
             if stop in text:
                 return text[: text.rindex(stop) + len(stop)]
         return text.removesuffix(self._closing) + self._stop
 
     def _find_stop(self, *, always_prompts: bool) -> str:
-        """Return what the model generates after the text of an answer, through the token at which it stops."""
+        """Return the text that the model must generate to end an answer, up to and including the stop token."""
         eos = self._tokenizer.eos_token
         shared = self.common_start(self._last_closing, self._closing)
         for closing in (shared, self._last_closing):
@@ -227,24 +227,24 @@ class ChatTemplate:
         return text + (opening or eos)
 
     def _opening_token(self, text: str) -> str:
-        """Return the start of `text` through an added token, or "" if it starts with anything else."""
+        """Return the added token that `text` starts with, including any leading whitespace, or "" if none."""
         token = "".join(self.pieces(text.lstrip()[:100])[:1])
         is_stop = token in self._added_tokens and token != self._tokenizer.bos_token
         return text[: text.index(token) + len(token)] if is_stop else ""
 
     @cached_property
     def _call_stop(self) -> str:
-        """The stop after a tool call, for a template without closing tokens."""
+        """The text that ends generation after a tool call, for a template without closing tokens."""
         messages = [_user(_QUESTION), _tool_call_probe(self._call_style)]
-        with_call = self._probe(*messages)
-        with_result = self._probe(*messages, {"role": "tool", "content": _NEXT, "tool_call_id": _call_id(0, 0)})
+        with_call = self._render_probe(*messages)
+        with_result = self._render_probe(*messages, {"role": "tool", "content": _NEXT, "tool_call_id": _call_id(0, 0)})
         return (with_result.startswith(with_call) and self._opening_token(with_result[len(with_call) :])) or self._stop
 
     @cached_property
     def _call_style(self) -> str:
-        """The first format of a tool call that the template prints properly."""
+        """The first tool-call format that the chat template renders correctly."""
         for style in ("object", "string", "flat"):
-            text = self._probe(_user(_QUESTION), _tool_call_probe(style))
+            text = self._render_probe(_user(_QUESTION), _tool_call_probe(style))
             if _ANSWER in text and "{'key'" not in text:
                 return style
         return "object"
@@ -253,12 +253,12 @@ class ChatTemplate:
     def _limits_call_ids(self) -> bool:
         """Whether the template rejects OpenAI's long call ids, as Mistral's do."""
         calls = (_tool_call_probe(self._call_style, each) for each in (_call_id(0, 0), "call_" + "x" * 24))
-        short, long = (self._probe(_user(_QUESTION), call) for call in calls)
+        short, long = (self._render_probe(_user(_QUESTION), call) for call in calls)
         return bool(short and not long)
 
     @cached_property
     def _prints_reasoning(self) -> bool:
-        return _NEXT in self._probe(_user(_QUESTION), _assistant(_ANSWER) | dict.fromkeys(REASONING_KEYS, _NEXT))
+        return _NEXT in self._render_probe(_user(_QUESTION), _assistant(_ANSWER) | dict.fromkeys(REASONING_KEYS, _NEXT))
 
     def _adapt_answer(self, message: Message) -> None:
         for stop in (self._tokenizer.eos_token, self.end_of_turn):
@@ -272,7 +272,7 @@ class ChatTemplate:
             message |= dict.fromkeys(REASONING_KEYS, message["reasoning_content"])
 
     def _adapt_calls(self, chat: Conversation, message: Message, number: int) -> list[tuple[Any, Any, str]]:
-        """Reformat a message's tool calls, and return the given id, the id to use and the name of each."""
+        """Reformat a message's tool calls, and return (original id, new id, function name) for each call."""
         links, calls = [], []
         for index, call in enumerate(message.get("tool_calls", ())):
             needs_id = self._limits_call_ids or ("id" not in call and "tool_call_id" in self.source(chat))
@@ -285,7 +285,7 @@ class ChatTemplate:
 
     @staticmethod
     def _link_result(message: Message, unanswered: list[tuple[Any, Any, str]]) -> None:
-        """Give a tool result the id and name of its call, which is the first open one unless the result names it."""
+        """Set a tool result's call id and name from the call that it refers to, or else the first unanswered call."""
         by_id = (link for link in unanswered if link[0] and link[0] == message.get("tool_call_id"))
         by_name = (link for link in unanswered if link[2] == message.get("name"))
         link = next(by_id, None) or next(by_name, unanswered[0])
@@ -308,7 +308,7 @@ class ChatTemplate:
                     return text
         raise template_error(errors[0] if errors else "it does not print the assistant's messages")
 
-    def _probe(self, *messages: Message, prompt: bool = False) -> str:
+    def _render_probe(self, *messages: Message, prompt: bool = False) -> str:
         try:
             return self.render(Conversation([]), [*self._preamble, *messages], prompt=prompt)
         except ValueError:
@@ -351,7 +351,7 @@ def _processor_template(folder: Path) -> str | None:
 
 
 def _check_variables(tokenizer: Any, variables: Mapping[str, Any]) -> None:
-    """Raise ValueError for a name that would control transformers instead of reaching the template."""
+    """Raise ValueError if a template variable's name collides with an argument that transformers itself uses."""
     for name in variables:
         options = inspect.signature(tokenizer.apply_chat_template).parameters.keys() - {"documents"}
         if not str(name).isidentifier() or name in {*options, "self", "messages", "conversations"}:
@@ -366,8 +366,8 @@ def _assistant(content: str) -> Message:
     return {"role": "assistant", "content": content}
 
 
-def _call_id(message: int, index: int) -> str:
-    return f"c{message % 10**5:05}{index % 1000:03}"
+def _call_id(message_index: int, call_index: int) -> str:
+    return f"c{message_index % 10**5:05}{call_index % 1000:03}"
 
 
 def _tool_call_probe(style: str, identifier: str = _call_id(0, 0)) -> Message:

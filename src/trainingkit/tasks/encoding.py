@@ -128,7 +128,7 @@ class EncodedSplits:
 
 
 def encode_for_model(data: TaskInput, encode: Encode, *key: Any) -> EncodedSplits:
-    """Tokenize a task's tables. `key` lists what `encode` depends on besides the tokenizer and `seq_len`."""
+    """Tokenize a task's tables. `key` adds to the cache key, which already covers the tokenizer and `seq_len`."""
 
     def checked(rows: Sequence[Row]) -> Sequence[EncodedRow | DroppedRow]:
         results = encode(rows)
@@ -140,7 +140,7 @@ def encode_for_model(data: TaskInput, encode: Encode, *key: Any) -> EncodedSplit
 
 
 def flag_outdated_rows(legacy: Encode, current: Encode | None) -> Encode:
-    """Return an encoder with the results of `legacy`, which flags the rows that `current` encodes differently."""
+    """Return an encoder that encodes rows with `legacy`, and flags those that `current` would encode differently."""
 
     def differs(row: Row, old: EncodedRow | DroppedRow) -> bool:
         try:
@@ -205,7 +205,7 @@ def check_vocabulary(results: Sequence[EncodedRow | DroppedRow], vocab_size: int
 
 
 def text_of(row: Row, *columns: str) -> str:
-    """Return the first of these cells that is not blank, or "". Raises ValueError if it is not text."""
+    """Return the row's first non-blank cell among `columns`, or "". Raise ValueError if a cell is not text."""
     for column in columns:
         value = cell(row, column)
         if value is not None and not isinstance(value, (str, int, float)):

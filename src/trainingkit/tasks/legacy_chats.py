@@ -1,4 +1,4 @@
-"""The preparation of chats with `data.preparation = 1`, which stored runs need to resume with their own samples.
+"""Legacy chat preprocessing (`data.preparation = 1`), kept so that older runs resume with identical samples.
 
 Do not correct anything here. Answers are located by rendering each conversation a second time with marker characters
 around them. If the template rewrites an answer, it is instead taken to start where the generation prompt ends.
@@ -141,14 +141,14 @@ class LegacyEncoder:
 
     def __call__(self, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         """Encode a batch of rows."""
-        texts, spans = zip(*map(self._render, rows), strict=True)
+        texts, spans = zip(*map(self._render_row, rows), strict=True)
         encoded = self.tokenizer(list(texts), add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-        return list(map(self._label, encoded["input_ids"], encoded["offset_mapping"], spans))
+        return list(map(self._label_answers, encoded["input_ids"], encoded["offset_mapping"], spans))
 
-    def _render(self, row: Row) -> tuple[str, list[Span]]:
+    def _render_row(self, row: Row) -> tuple[str, list[Span]]:
         layout = (chats.detect_format(row.values) if self.detect else None) or self.default
         if layout.body[0] not in row.values and cell(row, layout.body[0]) is None:
-            raise ValueError(f"it has no column {layout.body[0]!r}")
+            raise ValueError(f"the row has no column {layout.body[0]!r}")
         messages = layout.messages({column: cell(row, column) for column in layout.columns})
         while messages and not is_answer(messages[-1]):
             messages.pop()
@@ -158,7 +158,7 @@ class LegacyEncoder:
         text, spans = self.renderer.render(messages, json.loads(tools) if isinstance(tools, str) else tools)
         return valid_unicode(text), spans
 
-    def _label(self, tokens: list[int], offsets: list[Span], answers: list[Span]) -> EncodedRow | DroppedRow:
+    def _label_answers(self, tokens: list[int], offsets: list[Span], answers: list[Span]) -> EncodedRow | DroppedRow:
         if not answers:
             return DroppedRow("no answer")
         ids = np.array(tokens[: self.seq_len])

@@ -59,22 +59,22 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
         DataError, ModelError, ConfigError: If the data cannot be read or do not suit the model.
     """
     if section.preprocessing == "plain" or (isinstance(section, TextData) and (section.raw or section.legacy_tables)):
-        return _open_plain(section)
+        return _open_without_preprocessor(section)
     model = _find_pretrained(section, model_section)
     from_scratch = getattr(model_section, "from_scratch", False)
     has_text_or_images = isinstance(section, (AutoData, TextData, StdlibData, TokensData, ImagesData, HfData))
     if not has_text_or_images or getattr(section, "input_ids_column", None):
         return _open_user_samples(section, model, pretrained=not from_scratch, fixed_length=fixed_length)
     if model is None:
-        return _open_plain(section)
+        return _open_without_preprocessor(section)
     if isinstance(section, AutoData):
         needs_tokenizer = model.family != "vision" and model.vocab_size > BYTE_MODEL_VOCAB and not from_scratch
         if model.has_preprocessor or section.tokenizer or (needs_tokenizer and section.files().layout != "tokens"):
-            return _prepare(_task_input(section, model, fixed_length))
+            return _prepare_task_corpus(_task_input(section, model, fixed_length))
     elif model.has_preprocessor and not from_scratch:
-        return _prepare(_task_input(section, model, fixed_length))
-    corpus = _open_plain(section)
-    return corpus.with_warnings(*_plain_warnings(corpus, model, from_scratch))
+        return _prepare_task_corpus(_task_input(section, model, fixed_length))
+    corpus = _open_without_preprocessor(section)
+    return corpus.with_warnings(*_model_mismatch_warnings(corpus, model, from_scratch))
 
 
 def _find_pretrained(section: DataSection, model_section: ModelSection) -> Pretrained | None:
@@ -87,7 +87,7 @@ def _find_pretrained(section: DataSection, model_section: ModelSection) -> Pretr
     return Pretrained(folder, tokenizer, getattr(model_section, "architecture", None))
 
 
-def _open_plain(section: DataSection) -> Corpus:
+def _open_without_preprocessor(section: DataSection) -> Corpus:
     corpus = section.open()
     task = section.task if isinstance(section, AutoData) else "auto"
     if task.lower() != "auto" and TASKS.get(task, field="data.task") is not TASKS.get(PLAIN_TASKS[corpus.info.task]):
@@ -100,7 +100,7 @@ def _open_plain(section: DataSection) -> Corpus:
     return corpus
 
 
-def _plain_warnings(corpus: Corpus, model: Pretrained, from_scratch: bool) -> list[str]:
+def _model_mismatch_warnings(corpus: Corpus, model: Pretrained, from_scratch: bool) -> list[str]:
     warnings: list[str] = []
     if corpus.info.task != "language" or model.family == "vision":
         return warnings
@@ -115,7 +115,7 @@ def _plain_warnings(corpus: Corpus, model: Pretrained, from_scratch: bool) -> li
 
 
 def _task_input(section: DataSection, model: Pretrained, fixed_length: bool) -> TaskInput:
-    """Express any built-in data source in the settings of `kind = "auto"`."""
+    """Build a task's input, converting the settings of any built-in data source to those of `kind = "auto"`."""
     if isinstance(section, AutoData):
         files = section.files()
         return TaskInput(section, section.plain_section(files), files, model, fixed_length)
@@ -135,7 +135,7 @@ def _task_input(section: DataSection, model: Pretrained, fixed_length: bool) -> 
     return TaskInput(settings, section, files, model, fixed_length)
 
 
-def _prepare(data: TaskInput) -> Corpus:
+def _prepare_task_corpus(data: TaskInput) -> Corpus:
     model, settings = data.model, data.settings
     limits = {"max_rows": settings.max_rows, "max_row_chars": None if data.is_legacy else MAX_ROW_CHARS}
     data = dataclasses.replace(data, files=dataclasses.replace(data.files, **limits))

@@ -41,7 +41,7 @@ def format_line(files: DatasetFiles, layout: str, columns: Sequence[str]) -> str
 
 
 def with_sample_preview(corpus: Corpus, tokenizer: Any, labels: Labels, count: int = 1) -> Corpus:
-    """Add the decoded first training row, which has `count` samples, with double brackets around the loss tokens."""
+    """Add a preview of the first training row (`count` samples) to the overview, with loss tokens in brackets."""
     for index in sorted({0, count - 1}):
         sample = corpus.train.sample(index)
         corpus = corpus.with_overview(*_sample_lines(tokenizer, sample, corpus.info.label_names, labels))

@@ -74,11 +74,11 @@ class TaskInput:
 
     @property
     def is_legacy(self) -> bool:
-        """Whether rows are prepared by the rules that older stored runs started with."""
+        """Whether rows use the legacy preprocessing, which runs from older releases need in order to resume."""
         return self.settings.preparation == 1
 
     def as_current(self) -> TaskInput:
-        """Return this input as a new run would prepare it."""
+        """Return a copy of this input that uses the current preprocessing instead of the legacy one."""
         return replace(self, settings=self.settings.model_copy(update={"preparation": 2}))
 
     @property
@@ -94,7 +94,7 @@ class TaskInput:
         return None if per_token else column
 
     def column(self, setting: str, *usual: str) -> str | None:
-        """Return the column that a setting names, or else the first of the usual names that exists."""
+        """Return the column that a setting names, or else the first default column name that exists."""
         named = getattr(self.settings, setting)
         return self.files.require_column(named, f"data.{setting}") if named else self.files.find_column(*usual)
 
@@ -135,7 +135,7 @@ class Task(ABC):
     settings: ClassVar[tuple[str, ...]] = ("text_column",)
 
     def priority(self, data: TaskInput) -> int:
-        """Rate how well the task fits: 0 if it does not, 1 for its family's default, more if the columns ask for it."""
+        """Rate the task for this input: 0 if unsuitable, 1 as the model family's default, more if columns match."""
         return 1
 
     @abstractmethod

@@ -119,16 +119,16 @@ class TokenRows:
 
     def __call__(self, rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
         """Encode a batch of rows."""
-        return [self._encode(row) for row in rows]
+        return [self._encode_row(row) for row in rows]
 
-    def _encode(self, row: Row) -> EncodedRow | DroppedRow:
-        ids = _integers(row, self.columns[0])
+    def _encode_row(self, row: Row) -> EncodedRow | DroppedRow:
+        ids = _read_integer_list(row, self.columns[0])
         if not len(ids):
             return DroppedRow("no tokens")
         for name in ("labels", "attention_mask", *LOSS_MASKS):
             if name not in self.columns and _holds_list(row, name):
-                raise ValueError(f"it has {name!r}, but the first training row does not")
-        values = {"input_ids": ids} | {name: _integers(row, name) for name in self.columns[1:]}
+                raise ValueError(f"the row has {name!r}, but the first training row does not")
+        values = {"input_ids": ids} | {name: _read_integer_list(row, name) for name in self.columns[1:]}
         for name, sequence in values.items():
             if len(sequence) != len(ids) and (name, self.labels) != ("labels", "separate"):
                 raise ValueError(f"{name!r} has {len(sequence)} values for {len(ids)} tokens")
@@ -159,7 +159,7 @@ def pretokenized_corpus(data: TaskInput, labels: Labels) -> Corpus:
     return task_corpus(data, encode_for_model(data, encode, repr(encode)), TOKEN_LAYOUT, encode.columns)
 
 
-def _integers(row: Row, column: str) -> np.ndarray:
+def _read_integer_list(row: Row, column: str) -> np.ndarray:
     value = row.values.get(column) or []
     try:
         array = np.array(json.loads(value) if isinstance(value, str) else value)

@@ -62,7 +62,7 @@ class DroppedRow:
 
 @dataclass
 class CacheStats:
-    """What was counted while an entry was written.
+    """Statistics about the rows and samples in one entry of the sample cache.
 
     Args:
         kept: The number of rows that were not dropped.
@@ -91,9 +91,9 @@ class SampleCache:
     def __init__(self, folder: Path) -> None:
         self.stats = CacheStats(**json.loads((folder / "stats.json").read_text(encoding="utf-8")))
         totals = self.stats.totals
-        self._values = {name: _map(folder / f"{name}.values", "<i4", total) for name, total in totals.items()}
-        self._ends = {name: _map(folder / f"{name}.ends", "<i8", self.stats.samples) for name in totals}
-        self._row_ends = _map(folder / "row_ends", "<i8", self.stats.kept)
+        self._values = {name: _memory_map(folder / f"{name}.values", "<i4", total) for name, total in totals.items()}
+        self._ends = {name: _memory_map(folder / f"{name}.ends", "<i8", self.stats.samples) for name in totals}
+        self._row_ends = _memory_map(folder / "row_ends", "<i8", self.stats.kept)
 
     def rows_of(self, samples: np.ndarray) -> np.ndarray:
         """Return the row that each sample came from, counting only the rows that were kept."""
@@ -121,7 +121,7 @@ def cached_samples(key: str, encode: Callable[[], Iterable[EncodedRow | DroppedR
     """
     digest = hashlib.sha256(f"{VERSION}\n{key}".encode("utf-8", "surrogateescape")).hexdigest()
     folder = cache_folder("samples") / digest[:32]
-    if (cache := _open_finished(folder)) is not None:
+    if (cache := _open_if_complete(folder)) is not None:
         return cache
     partial = folder.with_name(f".{folder.name}.{uuid4().hex}.tmp")
     try:
@@ -129,9 +129,9 @@ def cached_samples(key: str, encode: Callable[[], Iterable[EncodedRow | DroppedR
         with open(folder.with_suffix(".lock"), "w") as lock:
             with contextlib.suppress(OSError):  # Without locks, as on some network disks, ranks repeat the work.
                 fcntl.flock(lock, fcntl.LOCK_EX)
-            if _open_finished(folder) is None:
+            if _open_if_complete(folder) is None:
                 shutil.rmtree(folder, ignore_errors=True)
-                _write(partial, encode())
+                _write_cache_entry(partial, encode())
                 with contextlib.suppress(OSError):  # Another rank finished first.
                     partial.rename(folder)
         return SampleCache(folder)
@@ -147,23 +147,23 @@ def cached_samples(key: str, encode: Callable[[], Iterable[EncodedRow | DroppedR
         shutil.rmtree(partial, ignore_errors=True)
 
 
-def _open_finished(folder: Path) -> SampleCache | None:
+def _open_if_complete(folder: Path) -> SampleCache | None:
     try:
         return SampleCache(folder)
     except (OSError, ValueError, TypeError):
         return None
 
 
-def _map(path: Path, dtype: str, count: int) -> np.ndarray:
+def _memory_map(path: Path, dtype: str, count: int) -> np.ndarray:
     return np.asarray(np.memmap(path, dtype, "r", shape=(count,))) if count else np.zeros(0, dtype)
 
 
-def _count(counts: dict[str, tuple[int, str]], key: str, location: str) -> None:
+def _count_occurrence(counts: dict[str, tuple[int, str]], key: str, location: str) -> None:
     count, first = counts.get(key, (0, location))
     counts[key] = (count + 1, first)
 
 
-def _write(folder: Path, rows: Iterable[EncodedRow | DroppedRow | str]) -> None:
+def _write_cache_entry(folder: Path, rows: Iterable[EncodedRow | DroppedRow | str]) -> None:
     folder.mkdir()
     stats, digest = CacheStats(), hashlib.sha256()
     labels: dict[str, int] = {}
@@ -182,9 +182,9 @@ def _write(folder: Path, rows: Iterable[EncodedRow | DroppedRow | str]) -> None:
                 stats.warnings.append(row)
                 continue
             for note in row.notes:
-                _count(stats.notes, note, row.location)
+                _count_occurrence(stats.notes, note, row.location)
             if isinstance(row, DroppedRow):
-                _count(stats.dropped, row.reason, row.location)
+                _count_occurrence(stats.dropped, row.reason, row.location)
                 continue
             label = {} if row.label is None else {CLASS_KEY: [labels.setdefault(row.label, len(labels))]}
             for sequences in (row.sequences, *row.more):

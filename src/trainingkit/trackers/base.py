@@ -97,7 +97,7 @@ class BackgroundTracker:
         self._closing = threading.Event()
         name = f"tracker-{key}"
         self._predecessors = [thread for thread in threading.enumerate() if thread.name == name]
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._writer_loop, name=name, daemon=True)
         self._thread.start()
 
     def submit(self, point: Point) -> None:
@@ -106,7 +106,7 @@ class BackgroundTracker:
         self._buffer.append(point)
 
     def take_problems(self) -> list[str]:
-        """Return the problems since the last call, each as the rest of a sentence that starts with the tracker."""
+        """Return and clear the recorded problems. Each is a phrase to print after the tracker's name."""
         return [self._problems.popleft() for _ in range(len(self._problems))]
 
     def close(self, *, failed: bool = False) -> None:
@@ -122,7 +122,7 @@ class BackgroundTracker:
         elif self._thread.is_alive():
             self._problems.append("did not finish uploading")
 
-    def _run(self) -> None:
+    def _writer_loop(self) -> None:
         for thread in self._predecessors:
             thread.join()
         tracker: Tracker | None = None
@@ -133,26 +133,26 @@ class BackgroundTracker:
             pause_s = self._interval_s
             try:
                 tracker = tracker or self._open_tracker()
-                self._write(tracker, batch)  # left over from a failed write
+                self._flush_batch(tracker, batch)  # left over from a failed write
                 batch.extend(self._buffer.popleft() for _ in range(len(self._buffer)))
-                self._write(tracker, batch)
+                self._flush_batch(tracker, batch)
             except Exception as error:
-                self._report(error)
+                self._record_first_error(error)
                 pause_s *= self.RETRY_FACTOR
             self._closing.wait(pause_s)
         try:
             if tracker is not None:
                 tracker.close(failed=self._run_failed)
         except Exception as error:
-            self._report(error)
+            self._record_first_error(error)
 
-    def _write(self, tracker: Tracker, batch: list[Point]) -> None:
+    def _flush_batch(self, tracker: Tracker, batch: list[Point]) -> None:
         if batch:
             tracker.write(tuple(batch))
             self._written += len(batch)
             batch.clear()
 
-    def _report(self, error: Exception) -> None:
+    def _record_first_error(self, error: Exception) -> None:
         if not self._error_reported:
             self._error_reported = True
             self._problems.append(f"failed ({type(error).__name__}: {str(error)[:300]})")

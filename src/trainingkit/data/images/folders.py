@@ -155,7 +155,7 @@ def _split_images(
 
 
 def _images_of_split(files: Sequence[DataFile], *, validation: bool) -> list[LabeledImage]:
-    """Label the images of one split. If the files have no folders named after splits, all of them belong to it."""
+    """Return the labeled images of one split, or all images if no folder is named after a split."""
     images = _strip_common_folders([LabeledImage(file, tuple(file.name.split("/")[:-1])) for file in files])
     train, validation_name = find_splits(dict.fromkeys(image.label for image in images))
     if train and validation_name:

@@ -176,7 +176,7 @@ def read_header(opener: Opener, *, decode: bool) -> ImageHeader:
 
 
 def _lacks_end_marker(handle: IO[bytes], picture: Any) -> bool:
-    """Return whether the format's end marker is missing. Formats without one always give True."""
+    """Return whether an image file lacks its format's end marker. Always True for formats that have none."""
     position = handle.tell()
     size = handle.seek(0, os.SEEK_END)
     handle.seek(max(size - TAIL_BYTES, 0))

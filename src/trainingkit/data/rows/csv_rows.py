@@ -42,7 +42,7 @@ def read_csv(path: Path, warn: Callable[[str], None]) -> Iterator[Row]:
         return
     if any(line.strip() for line in head[: header.index]):
         warn(f"{path.name}: the header is on line {header.index + 1}; the lines above it were skipped.")
-    records = _records(path, header, _dialect(path, header, head))
+    records = _records(path, header, _detect_dialect(path, header, head))
     _, titles = next(records)
     names = _column_names(titles)
     short_rows, first_short = 0, 0
@@ -94,21 +94,21 @@ def _find_header(lines: Sequence[str]) -> Header | None:
         if candidate.common_name_count:
             # A data row can hold a word such as "text" too, but then the line above it has the same shape.
             above = candidates[position - 1]
-            groups_columns = len(above.names) < len(candidate.names) and _has_only_names(candidate)
+            groups_columns = len(above.names) < len(candidate.names) and _is_all_names(candidate)
             same_shape = len(above.cells) >= len(candidate.cells) and len(above.names) > 1 and not groups_columns
             all_common = candidate.common_name_count == len(candidate.names)
-            set_apart = above.index < candidate.index - 1 and _has_only_names(candidate)
+            set_apart = above.index < candidate.index - 1 and _is_all_names(candidate)
             is_word_list = len(candidate.cells) == 1 and candidate.names[0].lower() != "text"
             if position == 0 or (not is_word_list and (not same_shape or all_common or set_apart)):
                 return candidate
             break
     wide = next((candidate for candidate in candidates[: _MAX_TITLES + 1] if len(candidate.names) > 1), None)
-    if wide and _has_only_names(wide) and all(len(c.cells) >= len(wide.cells) for c in candidates[_MAX_TITLES:][:-1]):
+    if wide and _is_all_names(wide) and all(len(c.cells) >= len(wide.cells) for c in candidates[_MAX_TITLES:][:-1]):
         return wide
     return candidates[0] if candidates else None
 
 
-def _has_only_names(candidate: Header) -> bool:
+def _is_all_names(candidate: Header) -> bool:
     return all(_NAME.fullmatch(cell) for cell in candidate.cells if cell)
 
 
@@ -134,7 +134,7 @@ def _column_names(titles: list[str]) -> list[str]:
     return [name if name and last[name] == index else f"column {index + 1}" for index, name in enumerate(names)]
 
 
-def _dialect(path: Path, header: Header, head: list[str]) -> dict[str, Any]:
+def _detect_dialect(path: Path, header: Header, head: list[str]) -> dict[str, Any]:
     padded = all(cell.startswith(" ") for cell in header.cells[1:])
     literal = header.delimiter == "\t" and len(header.cells) > 1 and _quotes_are_literal(path, header)
     return {
@@ -162,7 +162,7 @@ def _quotes_are_literal(path: Path, header: Header) -> bool:
 
 
 def _records(path: Path, header: Header, dialect: dict[str, Any]) -> Iterator[tuple[int, list[str]]]:
-    """Yield the first line and the cells of each record, starting with the header."""
+    """Yield the starting line number and the cells of each CSV record, beginning with the header."""
     raw: list[str] = []
 
     def lines() -> Iterator[str]:

@@ -49,9 +49,9 @@ def read_json(path: Path, *, json_lines: bool, max_chars: int | None = None) -> 
                 is_row = json_lines and any(isinstance(cell, str) for cell in value.values())
                 table = None if is_row else _unwrap(value)
             if table is None:
-                yield Row(_as_values(value), path, line)
+                yield Row(_to_row_values(value), path, line)
             else:
-                yield from (Row(_as_values(item), path, number, "row") for number, item in enumerate(table, 1))
+                yield from (Row(_to_row_values(item), path, number, "row") for number, item in enumerate(table, 1))
         first = False
 
 
@@ -59,22 +59,22 @@ def _array_rows(scanner: _Scanner, *, may_be_chat: bool) -> Iterator[Row]:
     """Yield one row per element of a top-level array, or a single row if the array is one conversation."""
     elements = scanner.elements()
     for number, (line, value) in enumerate(elements):
-        if may_be_chat and number == 0 and _is_turn(value):
+        if may_be_chat and number == 0 and _is_message(value):
             yield Row({"messages": [value, *(turn for _, turn in elements)]}, scanner.path, line)
         else:
-            yield Row(_as_values(value), scanner.path, line)
+            yield Row(_to_row_values(value), scanner.path, line)
 
 
-def _is_turn(value: Any) -> bool:
+def _is_message(value: Any) -> bool:
     return isinstance(value, dict) and ({"role", "content"} <= value.keys() or {"from", "value"} <= value.keys())
 
 
-def _as_values(value: Any) -> dict[str, Any]:
+def _to_row_values(value: Any) -> dict[str, Any]:
     if isinstance(value, dict):
         return value
     if not isinstance(value, list):
         return {"text": value}
-    return {"messages": value} if value and _is_turn(value[0]) else {str(i): cell for i, cell in enumerate(value)}
+    return {"messages": value} if value and _is_message(value[0]) else {str(i): cell for i, cell in enumerate(value)}
 
 
 def _unwrap(document: dict[str, Any]) -> Iterable[Any] | None:
@@ -86,7 +86,7 @@ def _unwrap(document: dict[str, Any]) -> Iterable[Any] | None:
             return (dict(zip(names, cells, strict=True)) for cells in lists["data"])
     records = [value for value in lists.values() if value and isinstance(value[0], dict)]
     if records:  # {"data": [...]}; also pandas, orient="table"
-        return records[0] if len(records) == 1 and not _is_turn(records[0][0]) else None
+        return records[0] if len(records) == 1 and not _is_message(records[0][0]) else None
     if len(lists) == len(document) and len({len(column) for column in lists.values()}) == 1:  # one list per column
         if not any(isinstance(cell, str | list) for column in lists.values() for cell in column):
             return None
@@ -137,9 +137,9 @@ class _Scanner:
                 if position + _LOOKAHEAD < len(self._text) or not self._refill():
                     raise self._syntax_error(position, error.msg) from None
             except RecursionError:
-                raise self._error(self._position, "the JSON is nested too deeply", "Flatten that row.") from None
+                raise self._row_error(self._position, "the JSON is nested too deeply", "Flatten that row.") from None
             except ValueError:
-                raise self._error(self._position, "a number has too many digits", "Write it as a string.") from None
+                raise self._row_error(self._position, "a number has too many digits", "Write it as a string.") from None
             else:
                 if not isinstance(value, int | float) or end + _LOOKAHEAD < len(self._text) or not self._refill():
                     self._advance(end)
@@ -163,7 +163,7 @@ class _Scanner:
         self._position = position
 
     def _refill(self) -> bool:
-        """Double the unread text, which keeps repeated parsing linear. Return False at the end of the file."""
+        """Read enough to double the unparsed buffer, so that parsing takes linear time. Return False at EOF."""
         unread = len(self._text) - self._position
         limit = self._max_chars * _ESCAPE_CHARS if self._max_chars else MAX_ROW_CHARS
         if unread > limit:
@@ -197,9 +197,9 @@ class _Scanner:
             fix = "In Python, write rows with json.dumps(), not with str() or print()."
         else:
             cause, fix = f"the JSON is invalid ({message})", "Correct or remove that row."
-        return self._error(position, cause, fix)
+        return self._row_error(position, cause, fix)
 
-    def _error(self, position: int, cause: str, next_step: str) -> TableError:
+    def _row_error(self, position: int, cause: str, next_step: str) -> TableError:
         line = self.line + self._text.count("\n", self._position, position)
         start = max(self._text.rfind("\n", 0, position) + 1, position - 50)
         context = excerpt(self._text[start : start + 100].partition("\n")[0])

@@ -67,7 +67,7 @@ def text_size(value: Any) -> int:
 
 
 class RowError(ValueError):
-    """A row cannot be used, and there is a better remedy than to correct it. The caller adds the row's location."""
+    """An error for an unusable row that carries its own advice to the user. The caller adds the row's location."""
 
     def __init__(self, cause: str, next_step: str) -> None:
         super().__init__(cause)

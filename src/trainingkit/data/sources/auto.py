@@ -63,7 +63,7 @@ class AutoData(HubDatasetSection):
 
     @field_validator("added_tokens", mode="before")
     @classmethod
-    def _split_tokens(cls, tokens: Any) -> Any:
+    def _split_comma_separated_tokens(cls, tokens: Any) -> Any:
         return [token.strip() for token in tokens.split(",")] if isinstance(tokens, str) else tokens
 
     @field_validator("added_tokens", "special_tokens")
@@ -76,7 +76,7 @@ class AutoData(HubDatasetSection):
     @field_validator("chat_template_kwargs")
     @classmethod
     def _read_booleans(cls, variables: dict[str, Any] | None) -> dict[str, Any] | None:
-        """Read Python's `False` as a boolean. TOML does not, and a template would take the string for true."""
+        """Convert strings such as "False" to booleans, because a chat template would treat them as true."""
         return variables and {
             name: value == "True" if value in ("True", "False") else value for name, value in variables.items()
         }

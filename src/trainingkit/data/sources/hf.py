@@ -53,7 +53,7 @@ class HfData(HubDatasetSection):
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out if there is no such split")
 
     def open(self) -> Corpus:
-        """Map the tables and read the chosen column.
+        """Memory-map the dataset and read the configured column.
 
         Raises:
             ConfigError: Unless exactly one of the three columns is set.
@@ -84,9 +84,9 @@ class HfData(HubDatasetSection):
         """Return whether the token rows have labels or padding, which packing them end to end would lose."""
         assert self.input_ids_column is not None
         train, _, _ = open_splits(self.local_path(), self.validation_share)
-        typed_column(train, self.input_ids_column, "data.input_ids_column", _is_ids, "lists of integers")
+        typed_column(train, self.input_ids_column, "data.input_ids_column", _is_id_list, "lists of integers")
         table = train.table.data
-        lists = {name: table.column(name) for name in table.column_names if _is_ids(table.column(name).type)}
+        lists = {name: table.column(name) for name in table.column_names if _is_id_list(table.column(name).type)}
         if "labels" in lists and not _same_tokens(lists["labels"], lists[self.input_ids_column]):
             return True
         masks = [lists[name] for name in ("attention_mask", *LOSS_MASKS) if name in lists]
@@ -108,17 +108,19 @@ class HfData(HubDatasetSection):
         assert self.text_column is not None
         columns = [typed_column(part, self.text_column, "data.text_column", _is_text, "strings") for part in splits]
         info = byte_corpus_info(name, digest, "not stated", (*notes, *_empty_row_notes(columns, splits)))
-        return language_corpus(*_streams(columns, splits, FILE_SEPARATOR), self.seq_len, info)
+        return language_corpus(*_token_streams(columns, splits, FILE_SEPARATOR), self.seq_len, info)
 
     def _open_token_ids(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.input_ids_column is not None
         field = "data.input_ids_column"
-        columns = [typed_column(part, self.input_ids_column, field, _is_ids, "lists of integers") for part in splits]
+        columns = [
+            typed_column(part, self.input_ids_column, field, _is_id_list, "lists of integers") for part in splits
+        ]
         vocab_size = self.vocab_size or max(_max_value(each) for each in columns) + 1
         notes += _empty_row_notes(columns, splits)
         notes += ("Bits per byte are unknown: the dataset has token ids but no text.",)
         info = language_info(name, digest, "not stated", vocab_size=vocab_size, notes=notes)
-        return language_corpus(*_streams(columns, splits, None), self.seq_len, info)
+        return language_corpus(*_token_streams(columns, splits, None), self.seq_len, info)
 
     def _open_images(self, splits: Splits, name: str, digest: str, notes: tuple[str, ...]) -> Corpus:
         assert self.image_column is not None
@@ -160,7 +162,7 @@ class HfData(HubDatasetSection):
         return Corpus(images[0], images[1], info)
 
 
-def _streams(columns: list[Any], splits: Splits, separator: int | None) -> tuple[TokenStream, TokenStream]:
+def _token_streams(columns: list[Any], splits: Splits, separator: int | None) -> tuple[TokenStream, TokenStream]:
     train, validation = (column_stream(each, part.rows, separator) for each, part in zip(columns, splits, strict=True))
     return train, validation
 
@@ -173,7 +175,7 @@ def _empty_row_notes(columns: list[Any], splits: Splits) -> tuple[str, ...]:
 def _max_value(values: Any) -> int:
     import pyarrow.compute as pc
 
-    flat = pc.list_flatten(values) if _is_ids(values.type) else values  # pyright: ignore
+    flat = pc.list_flatten(values) if _is_id_list(values.type) else values  # pyright: ignore
     return pc.max(flat).as_py() or 0  # pyright: ignore
 
 
@@ -187,7 +189,7 @@ def _is_text(kind: Any) -> bool:
     return str(kind) in ("string", "large_string", "binary", "large_binary")
 
 
-def _is_ids(kind: Any) -> bool:
+def _is_id_list(kind: Any) -> bool:
     return hasattr(kind, "value_type") and _is_integer(kind.value_type)
 
 

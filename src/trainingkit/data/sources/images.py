@@ -49,7 +49,7 @@ class ImagesData(FileSection):
             raise missing_path_error(str(held_out), "data.validation_path", EXPECTED_LAYOUT)
         idx = find_idx_folder(folder)
         if idx is not None:
-            self._refuse_for_idx()
+            self._reject_idx_conversion()
             return open_idx(
                 idx, self.mean, self.std, self.validation_share, held_out and (find_idx_folder(held_out) or held_out)
             )
@@ -67,7 +67,7 @@ class ImagesData(FileSection):
             (folder / f"train-{name}-ubyte").write_bytes(head + values.tobytes())
         return {"path": str(folder), "validation_share": 0.2}
 
-    def _refuse_for_idx(self) -> None:
+    def _reject_idx_conversion(self) -> None:
         for name, value in (("channels", self.channels), ("image_size", self.image_size)):
             if value is not None:
                 raise DataError(

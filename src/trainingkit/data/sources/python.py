@@ -28,7 +28,7 @@ DIGEST_NOTE = (
 
 @SOURCES.register("python")
 class PythonData(DataSection):
-    """The function is called once per worker and must give every worker the same data."""
+    """Data from a user-defined function, which each worker calls once and which must return the same data in each."""
 
     ref: str = Field(min_length=1, description="package.module:function, or file.py:function")
     args: dict[str, Any] = Field(default={}, description="keyword arguments of the function")
@@ -36,13 +36,13 @@ class PythonData(DataSection):
     classes: int | None = Field(default=None, ge=1, description="number of classes, for classification")
 
     def open(self) -> Corpus:
-        """Call the function and validate its result.
+        """Call the user's data function and validate its result.
 
         Raises:
             ConfigError: If the reference does not name a function.
             DataError: If the function raises or does not return a dataset.
         """
-        result = self._call()
+        result = self._call_data_function()
         if isinstance(result, Corpus):
             _first_sample(result.train, "train")
             _first_sample(result.validation, "validation")
@@ -59,7 +59,7 @@ class PythonData(DataSection):
         train, validation = _as_source(result[0], "train"), _as_source(result[1], "validation")
         sample = _first_sample(train, "train")
         _first_sample(validation, "validation")
-        return Corpus(train, validation, self._describe(train, validation, sample))
+        return Corpus(train, validation, self._build_data_info(train, validation, sample))
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
@@ -71,7 +71,7 @@ class PythonData(DataSection):
         )
         return {"ref": f"{folder / 'rows.py'}:rows", "args": {"count": 20}}
 
-    def _call(self) -> Any:
+    def _call_data_function(self) -> Any:
         function = load_ref(self.ref, field="data.ref")
         if not callable(function):
             raise ConfigError(
@@ -94,7 +94,7 @@ class PythonData(DataSection):
                 next_step="Call it directly to see the full traceback.",
             ) from error
 
-    def _describe(self, train: Source, validation: Source, sample: dict[str, Any]) -> DataInfo:
+    def _build_data_info(self, train: Source, validation: Source, sample: dict[str, Any]) -> DataInfo:
         ids, pixels = sample.get("input_ids"), sample.get("pixel_values")
         layout = {name: str(value.dtype) for name, value in sorted(sample.items())}
         # The file may be in a different folder on each host. Snapshots of earlier releases include the folder.
@@ -131,7 +131,7 @@ class CollectionSource:
         Raises:
             DataError: If the item is not a dict, or has a non-numeric value.
         """
-        return _arrays(self.collection[index], f"{self.split}[{index}]")
+        return _item_to_arrays(self.collection[index], f"{self.split}[{index}]")
 
 
 def _as_source(collection: Any, split: str) -> Source:
@@ -167,18 +167,18 @@ def _first_sample(source: Source, split: str) -> dict[str, np.ndarray]:
     except Exception as error:
         problem = f"sample 0 raised {type(error).__name__}: {error}"
         raise _invalid_data_error(split, problem, "a dict of arrays") from error
-    return _arrays(sample, f"{split}[0]")
+    return _item_to_arrays(sample, f"{split}[0]")
 
 
-def _arrays(item: Any, name: str) -> dict[str, np.ndarray]:
+def _item_to_arrays(item: Any, name: str) -> dict[str, np.ndarray]:
     if not isinstance(item, dict) or not item or not all(isinstance(key, str) for key in item):
         detail = " that is empty or has other keys" if isinstance(item, dict) else ""
         problem = f"{name} is a {type(item).__name__}{detail}"
         raise _invalid_data_error(name, problem, "a dict with names as keys, for example input_ids and labels")
-    return {key: _array(value, f"{name}[{key!r}]") for key, value in item.items()}
+    return {key: _to_numeric_array(value, f"{name}[{key!r}]") for key, value in item.items()}
 
 
-def _array(value: Any, name: str) -> np.ndarray:
+def _to_numeric_array(value: Any, name: str) -> np.ndarray:
     try:
         array = np.asarray(value)
     except Exception as error:

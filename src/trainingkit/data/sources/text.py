@@ -43,7 +43,7 @@ class TextData(FileSection):
     legacy_tables: bool = Field(default=False, description="read tables without checks, as bytes; set for older runs")
 
     def open(self) -> Corpus:
-        """Find the files and map them on first use.
+        """Find the text files, which are memory-mapped on first use.
 
         Raises:
             DataError: If the files are missing or unreadable, or a split is shorter than one sample.
@@ -52,7 +52,7 @@ class TextData(FileSection):
         if held_out:
             train, validation = (MappedFiles(each, separator=FILE_SEPARATOR) for each in (files, held_out))
         else:
-            train, validation = _splits(files, self.validation_share)
+            train, validation = _split_into_streams(files, self.validation_share)
         return language_corpus(train, validation, self.seq_len, info)
 
     def documents(self) -> tuple[list[Span], list[Span], DataInfo]:
@@ -63,13 +63,13 @@ class TextData(FileSection):
         return *split_documents(files, self.validation_share), info
 
     def _find_files(self) -> tuple[list[DataFile], list[DataFile], DataInfo]:
-        files, notes, warnings = self._read(self.path, "data.path")
+        files, notes, warnings = self._find_text_files(self.path, "data.path")
         for path in self.extra_paths or ():
-            more, more_notes, more_warnings = self._read(path, "data.extra_paths")
+            more, more_notes, more_warnings = self._find_text_files(path, "data.extra_paths")
             files, notes, warnings = files + more, notes + more_notes, warnings + more_warnings
         held_out: list[DataFile] = []
         if self.validation_path is not None:
-            held_out, more_notes, more_warnings = self._read(self.validation_path, "data.validation_path")
+            held_out, more_notes, more_warnings = self._find_text_files(self.validation_path, "data.validation_path")
             notes, warnings = notes + more_notes, warnings + more_warnings
             files = without_files(files, held_out)
         digest = self.digest(files, held_out)
@@ -79,7 +79,7 @@ class TextData(FileSection):
         )
         return files, held_out, dataclasses.replace(info, warnings=warnings, overview=notes)
 
-    def _read(self, path: str, field: str) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
+    def _find_text_files(self, path: str, field: str) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
         if self.raw:
             return *find_files(path, field=field), ()
         return text_files(
@@ -93,7 +93,7 @@ class TextData(FileSection):
         return {"path": str(folder), "seq_len": 32, "validation_share": 0.2}
 
 
-def _splits(files: list[DataFile], share: float) -> tuple[TokenStream, TokenStream]:
+def _split_into_streams(files: list[DataFile], share: float) -> tuple[TokenStream, TokenStream]:
     if len(files) >= MIN_FILES_TO_SPLIT:
         train, validation = split_by_name(files, [file.name for file in files], share)
         return MappedFiles(train, separator=FILE_SEPARATOR), MappedFiles(validation, separator=FILE_SEPARATOR)

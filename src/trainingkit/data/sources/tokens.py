@@ -32,16 +32,16 @@ class TokensData(FileSection):
     )
 
     def open(self) -> Corpus:
-        """Check the files against the manifest and map them on first use.
+        """Check the files against the manifest and memory-map them on first use.
 
         Raises:
             DataError: If the folder is not a finished build, or a file is missing or damaged.
         """
-        manifest, train, validation = self._read(self.path)
+        manifest, train, validation = self._read_token_folder(self.path)
         digest = hashlib.sha256((Path(self.path).expanduser() / MANIFEST_NAME).read_bytes())
         evaluated = [manifest.validation]
         if self.validation_path is not None:
-            other, *parts = self._read(self.validation_path)
+            other, *parts = self._read_token_folder(self.validation_path)
             self._check_same_tokenizer(self.validation_path)
             train, validation, evaluated = train + validation, parts[0] + parts[1], [other.train, other.validation]
             digest.update(other.model_dump_json().encode())
@@ -61,7 +61,7 @@ class TokensData(FileSection):
         """The folder of the tokenizer that produced the tokens."""
         return Path(self.path).expanduser() / "tokenizer"
 
-    def _read(self, path: str) -> tuple[TokenManifest, list[DataFile], list[DataFile]]:
+    def _read_token_folder(self, path: str) -> tuple[TokenManifest, list[DataFile], list[DataFile]]:
         folder = Path(path).expanduser()
         manifest = read_manifest(folder)
         is_small = sum(each.n_bytes for each in manifest.all_files()) <= MAX_AUTO_CRC_BYTES

@@ -68,9 +68,9 @@ class BuildOptions:
                 next_step="Try --train-bpe 8192.",
             )
         if not 0 < self.validation_share < 1:
-            raise _out_of_range("--validation-share", self.validation_share, "a number between 0 and 1")
+            raise _out_of_range_error("--validation-share", self.validation_share, "a number between 0 and 1")
         if self.shard_bytes < 4:
-            raise _out_of_range("--shard-bytes", self.shard_bytes, "at least 4 bytes")
+            raise _out_of_range_error("--shard-bytes", self.shard_bytes, "at least 4 bytes")
 
 
 def build_tokens(source: str, output: Path, options: BuildOptions, progress: Progress) -> TokenManifest:
@@ -97,7 +97,7 @@ def build_tokens(source: str, output: Path, options: BuildOptions, progress: Pro
         )
     _create_output_folder(output)
     try:
-        return _build(source, files, notes, (train, validation), output, options, progress)
+        return _write_token_folder(source, files, notes, (train, validation), output, options, progress)
     except OSError as error:
         raise DataError(
             f"The token folder cannot be written: {error.strerror or error}.",
@@ -108,7 +108,7 @@ def build_tokens(source: str, output: Path, options: BuildOptions, progress: Pro
         ) from error
 
 
-def _build(
+def _write_token_folder(
     source: str,
     files: Sequence[DataFile],
     notes: tuple[str, ...],
@@ -245,7 +245,7 @@ def _create_output_folder(output: Path) -> None:
         )
 
 
-def _out_of_range(field: str, found: float, expected: str) -> ConfigError:
+def _out_of_range_error(field: str, found: float, expected: str) -> ConfigError:
     return ConfigError(
         "This number is out of range.", field=field, found=found, expected=expected, next_step=f"Change {field}."
     )

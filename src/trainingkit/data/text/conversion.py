@@ -87,9 +87,9 @@ def text_files(
         raise _no_text_error(path, unread or skipped, field)
     table_notes, warnings = describe_tables(converter.summaries)
     if converter.legacy_names:
-        warnings.append(f"Tables were read without checks (data.legacy_tables): {_first_few(converter.legacy_names)}")
+        warnings.append(f"Tables were read without checks (data.legacy_tables): {_list_names(converter.legacy_names)}")
     if converter.plain_json:
-        warnings.append(f"JSON files that hold no rows were read as plain text: {_first_few(converter.plain_json)}")
+        warnings.append(f"JSON files that hold no rows were read as plain text: {_list_names(converter.plain_json)}")
     return converted, (*table_notes, *notes), (*_describe_skipped(skipped), *warnings)
 
 
@@ -169,7 +169,7 @@ def _is_mostly_plain(files: Sequence[DataFile]) -> bool:
 
 
 def _is_json_source(path: Path, head: bytes) -> bool:
-    """Return whether a .json file in a source tree counts as plain text, as a `tsconfig.json` with comments does.
+    """Return whether to read a .json file in a source tree as plain text, such as a commented `tsconfig.json`.
 
     The data digests of stored runs depend on this exact rule.
     """
@@ -261,10 +261,10 @@ def _describe_skipped(skipped: Sequence[SkippedFile]) -> list[str]:
         folder = each.file.name.removesuffix(each.file.path.name)
         detail = folder + each.error.problem.rstrip(".") if each.error else each.file.name
         by_reason.setdefault(each.reason, []).append(detail)
-    return [f"Skipped {len(names)} file(s) ({reason}): {_first_few(names)}" for reason, names in by_reason.items()]
+    return [f"Skipped {len(names)} file(s) ({reason}): {_list_names(names)}" for reason, names in by_reason.items()]
 
 
-def _first_few(names: Sequence[str]) -> str:
+def _list_names(names: Sequence[str]) -> str:
     return "; ".join(names[:5]) + "; ..." * (len(names) > 5)
 
 

@@ -69,7 +69,7 @@ def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span]
     for file in files:
         cut = min(max(border - begin, 0), file.n_bytes)
         cut = _next_line_start(file, cut) if 0 < cut < file.n_bytes else cut
-        at_nul = file.rows and 0 < cut < file.n_bytes and _ends_row(file, cut)  # this NUL belongs to neither split
+        at_nul = file.rows and 0 < cut < file.n_bytes and _is_row_end(file, cut)  # this NUL belongs to neither split
         train += [Span(file, 0, cut - at_nul)] if cut else []
         validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
         begin += file.n_bytes
@@ -147,7 +147,7 @@ def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
         ) from error
 
 
-def _ends_row(file: DataFile, offset: int) -> bool:
+def _is_row_end(file: DataFile, offset: int) -> bool:
     with open(file.path, "rb") as handle:
         handle.seek(offset - 1)
         return handle.read(1) == b"\0"

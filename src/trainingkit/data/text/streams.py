@@ -110,7 +110,7 @@ class MappedFiles:
         self._separator = separator
         self._counts = np.array([file.n_bytes // self._dtype.itemsize for file in files], dtype=np.int64)
         self._ends = np.cumsum(self._counts + (separator is not None))
-        self._map = lru_cache(maxsize=MAX_OPEN_MAPS)(self._open)
+        self._map = lru_cache(maxsize=MAX_OPEN_MAPS)(self._memory_map_file)
 
     def __len__(self) -> int:
         return int(self._ends[-1]) if len(self._ends) else 0
@@ -134,7 +134,7 @@ class MappedFiles:
             start, number = min(end, stop), number + 1
         return out
 
-    def _open(self, number: int) -> np.ndarray:
+    def _memory_map_file(self, number: int) -> np.ndarray:
         file = self._files[number]
         try:
             size = file.path.stat().st_size
@@ -169,7 +169,7 @@ class Windows:
             IndexError: If there is no such window.
         """
         if not 0 <= index < len(self):
-            raise IndexError(f"window {index} of {len(self)}")
+            raise IndexError(f"window index {index} is out of range for {len(self)} windows")
         ids = self.stream.read(index * self.seq_len, (index + 1) * self.seq_len)
         return {"input_ids": ids, "labels": ids.copy()}
 

@@ -87,7 +87,7 @@ def text_columns(sample: Sequence[Row], column: str | None, *, field: str = "dat
 
 
 def _with_synonyms(sample: Sequence[Row], chosen: str, others: Sequence[str]) -> tuple[str, ...]:
-    """Append the names that never share a row with `chosen`, as happens when files are concatenated."""
+    """Return the column `chosen` and its synonyms: columns that never occur in the same row, as in merged files."""
     in_same_rows = {name for row in sample if chosen in row.values for name in row.values}
     return (chosen, *(name for name in others if name not in in_same_rows))
 
@@ -116,7 +116,7 @@ def _is_text(value: Any) -> bool:
 
 
 def _is_metadata(name: str, cells: Sequence[str], nested_size: int) -> bool:
-    """Judge a column by its name, its values, and its size relative to the text nested in other columns."""
+    """Return whether a column holds metadata rather than text, based on its name, values and relative size."""
     if name.lower() in TEXT_NAMES:
         return False
     # Scripts without spaces, such as Chinese, count two characters per word.
@@ -211,7 +211,7 @@ def table_texts(path: Path, column: str | None, summary: TableSummary, *, column
 
 
 def describe_tables(summaries: Sequence[TableSummary]) -> tuple[list[str], list[str]]:
-    """Return notes that say what was read, one per layout, and warnings about what was not."""
+    """Return one note per table layout that was read, and warnings about the data that was skipped."""
     by_layout: dict[str, list[TableSummary]] = {}
     for summary in summaries:
         by_layout.setdefault(summary.layout, []).append(summary)

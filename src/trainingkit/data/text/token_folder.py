@@ -139,7 +139,7 @@ class ShardWriter:
         assert not ids.size or (ids.min() >= 0 and ids.max() <= np.iinfo(self._dtype).max)
         while len(ids):
             part, ids = np.split(ids, [self._max_shard_tokens - self._tokens_in_shard])
-            self._append(part.astype(self._dtype).tobytes(), len(part))
+            self._append_to_shard(part.astype(self._dtype).tobytes(), len(part))
             if self._tokens_in_shard == self._max_shard_tokens:
                 self._finish_shard()
 
@@ -148,12 +148,12 @@ class ShardWriter:
         self._finish_shard()
         return tuple(self._finished_shards)
 
-    def _name(self) -> str:
+    def _shard_name(self) -> str:
         return f"{self._split}-{len(self._finished_shards):05d}.bin"
 
-    def _append(self, content: bytes, count: int) -> None:
+    def _append_to_shard(self, content: bytes, count: int) -> None:
         if self._handle is None:
-            self._handle = open(self._folder / self._name(), "wb")  # noqa: SIM115 - closed by _finish_shard
+            self._handle = open(self._folder / self._shard_name(), "wb")  # noqa: SIM115 - closed by _finish_shard
             self._crc = 0
         self._handle.write(content)
         self._crc = zlib.crc32(content, self._crc)
@@ -168,5 +168,5 @@ class ShardWriter:
         self._handle.close()
         self._handle = None
         n_bytes = self._tokens_in_shard * self._dtype.itemsize
-        self._finished_shards.append(FileChecksum(file=self._name(), n_bytes=n_bytes, crc32=self._crc))
+        self._finished_shards.append(FileChecksum(file=self._shard_name(), n_bytes=n_bytes, crc32=self._crc))
         self._tokens_in_shard = 0

@@ -50,7 +50,7 @@ def load_tokenizer(path: Path) -> Any:
         is_json_file = path.is_file() and path.suffix == ".json" and path.name != VOCAB_FILE
         json_path = path if is_json_file else folder / "tokenizer.json"
         readers = {
-            json_path: _from_json,
+            json_path: _load_tokenizer_json,
             folder / VOCAB_FILE: _from_vocabulary,
             folder / WORDPIECE_FILE: _from_wordpiece_vocab,
         }
@@ -78,7 +78,7 @@ def tokenizer_folder(path: Path) -> Path:
     return path.parent if path.is_file() else path
 
 
-def _from_json(path: Path) -> Any:
+def _load_tokenizer_json(path: Path) -> Any:
     from tokenizers import Tokenizer
 
     return Tokenizer.from_str(path.read_text(encoding="utf-8-sig"))
@@ -240,7 +240,7 @@ def _declared_eos(folder: Path | None) -> list[str]:
 
 
 class BpeSampler:
-    """Keeps ordinary words, and an evenly spaced sample of long runs without spaces, split into short pieces.
+    """Selects the text for BPE training: all ordinary words, and a subsample of long strings without spaces.
 
     Attributes:
         skipped_bytes: The number of bytes skipped so far.
@@ -256,9 +256,9 @@ class BpeSampler:
         runs = _SPACELESS.findall(text)
         if not runs:
             return [text]
-        return [_SPACELESS.sub(" ", text), *self._words(runs, max(0.25, share_done))]
+        return [_SPACELESS.sub(" ", text), *self._sample_long_runs(runs, max(0.25, share_done))]
 
-    def _words(self, runs: list[str], share: float) -> Iterator[str]:
+    def _sample_long_runs(self, runs: list[str], share: float) -> Iterator[str]:
         for run in runs:
             available = round(self._budget * share) - self._used
             size = len(run.encode("utf-8", "replace"))

@@ -94,10 +94,10 @@ class HfSection(ModelSection):
     def _build(self, info: DataInfo, *, deferred: bool) -> nn.Module:
         from trainingkit.models.token_rows import add_token_rows
 
-        config = self._config(info)
+        config = self._build_config(info)
         loader = self._model_class(info, config)
-        loaded, is_bf16 = self._starts_from_weights(), str(config.dtype).endswith("bfloat16")
-        with self._build_errors():
+        loaded, is_bf16 = self._uses_pretrained_weights(), str(config.dtype).endswith("bfloat16")
+        with self._translate_build_errors():
             if loaded:
                 model, new_tensors = self._load(loader, config, info, deferred=deferred)
             else:
@@ -121,18 +121,18 @@ class HfSection(ModelSection):
         """Count parameters on the meta device. Also verifies local weights, but does not download any."""
         import torch
 
-        config = self._config(info)
+        config = self._build_config(info)
         loader = self._model_class(info, config)
         if not self._on_hub():
-            self._starts_from_weights()
+            self._uses_pretrained_weights()
         self._check_quantization()
-        with torch.device("meta"), self._build_errors():
+        with torch.device("meta"), self._translate_build_errors():
             model = _from_config(loader, config)
         return sum(p.numel() for p in model.parameters())
 
     def notes(self) -> tuple[str, ...]:
         """Warn if the folder has no weights and `from_scratch` is not set."""
-        if self.from_scratch or self._starts_from_weights():
+        if self.from_scratch or self._uses_pretrained_weights():
             return ()
         return (f"{self.path} has no weights: the model is randomly initialized.",)
 
@@ -198,7 +198,7 @@ class HfSection(ModelSection):
             )
 
     @contextlib.contextmanager
-    def _build_errors(self) -> Iterator[None]:
+    def _translate_build_errors(self) -> Iterator[None]:
         try:
             yield
         except (ValueError, OSError, RuntimeError, ImportError, KeyError) as error:
@@ -230,7 +230,7 @@ class HfSection(ModelSection):
     def _on_hub(self) -> bool:
         return hub.is_hub_name(self.path, self.revision)
 
-    def _starts_from_weights(self) -> bool:
+    def _uses_pretrained_weights(self) -> bool:
         self.download()
         return not self.from_scratch and has_weights(self.pretrained_folder())
 
@@ -260,7 +260,7 @@ class HfSection(ModelSection):
                 )
         return sorted(name for name, _, _ in mismatched)
 
-    def _config(self, info: DataInfo) -> Any:
+    def _build_config(self, info: DataInfo) -> Any:
         config = read_config(self.pretrained_folder())
         text = config.get_text_config()
         for each in (config, text):
@@ -362,7 +362,7 @@ def _multimodal_class(config: Any) -> str | None:
 
 
 def _freeze_other_modalities(model: Any) -> None:
-    """Freeze the vision and audio encoders of a multimodal model and their projectors, which text never reaches."""
+    """Freeze a multimodal model's vision and audio encoders and projectors, which text-only training never uses."""
     from trainingkit.models.quantization import UNUSED_MODULES
 
     text = model.config.get_text_config()

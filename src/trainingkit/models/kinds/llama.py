@@ -32,7 +32,7 @@ class LlamaSection(ModelSection):
     tie_embeddings: bool = Field(default=False, description="use the embedding as head")
 
     @model_validator(mode="after")
-    def _shapes_fit(self) -> LlamaSection:
+    def _check_head_counts(self) -> LlamaSection:
         if self.hidden % self.heads or (self.hidden // self.heads) % 2:
             raise ValueError(f"hidden ({self.hidden}) must be an even multiple of heads ({self.heads})")
         if self.heads % self.kv_heads:

@@ -89,7 +89,7 @@ def remove_padding(
 
 
 def _packing_obstacle(model: Any) -> str:
-    """Return what rules out packing even if a few short samples show no difference, or an empty string."""
+    """Return a reason why the model cannot be packed that a test on short samples would miss, or "" if none."""
     config = model.config.get_text_config()
     stack = model.get_decoder() if config is not model.config else model
     for module in stack.modules():
@@ -103,7 +103,7 @@ def _packing_obstacle(model: Any) -> str:
 
 
 def _is_candidate(form: Form, model: Any, trial: Mapping[str, Tensor]) -> bool:
-    """Return False for `SHARED` unless this is a causal model whose loss needs only the tokens before a label."""
+    """Return whether `form` is worth testing. `Form.SHARED` needs a causal model without a router loss."""
     is_causal = model.can_generate() and not model.config.is_encoder_decoder and trial["labels"].dim() == 2
     return form is not Form.SHARED or (is_causal and not getattr(model.config, "output_router_logits", False))
 
@@ -111,7 +111,7 @@ def _is_candidate(form: Form, model: Any, trial: Mapping[str, Tensor]) -> bool:
 def _first_exact_form(
     model: Any, remover: PaddingRemover, trial: dict[str, Tensor], forms: list[Form]
 ) -> tuple[Form, str]:
-    """Return the first form that reproduces the padded batch, and why the form before it did not."""
+    """Return the first of `forms` whose results match the padded batch's, and why the previous one failed."""
     try:
         expected = _loss_and_logits(model, trial)
     except Exception as error:  # Training reports the error, unless only the trial's samples cause it.
@@ -129,7 +129,7 @@ def _first_exact_form(
             LOG.info("The model cannot run %s batches.", form.value, exc_info=True)
             failure = f"its code cannot run {form.value} samples"
             continue
-        if remover.computed_tokens and all(map(_matches, actual, expected)):
+        if remover.computed_tokens and all(map(_is_close, actual, expected)):
             return form, failure
         failure = f"{form.value} samples give other results than separate ones"
     return Form.PADDED, failure
@@ -145,7 +145,7 @@ def _loss_and_logits(model: Any, trial: dict[str, Tensor]) -> tuple[Tensor, Tens
     return output.loss[None], logits
 
 
-def _matches(actual: Tensor, expected: Tensor) -> bool:
+def _is_close(actual: Tensor, expected: Tensor) -> bool:
     actual, expected = actual.float(), expected.float()
     return bool(((actual - expected).norm(dim=-1) <= TOLERANCE * expected.norm(dim=-1).max()).all())
 

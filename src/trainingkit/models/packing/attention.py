@@ -51,10 +51,10 @@ class VarlenSupport:
         return (dtype, head_dim) in self._verified
 
     def verify(self, device: torch.device) -> None:
-        """Compare the kernel with separate samples, for each head size that the model has used so far."""
+        """Check the variable-length kernel against per-sample attention, for each head size used so far."""
         for dtype, head_dim in product((torch.bfloat16, torch.float16), self._requested if is_gpu(device) else ()):
             try:
-                if all(_varlen_matches(device, dtype, head_dim, causal=causal) for causal in (True, False)):
+                if all(_varlen_matches_sdpa(device, dtype, head_dim, causal=causal) for causal in (True, False)):
                     self._verified.add((dtype, head_dim))
             except (RuntimeError, TypeError, ImportError) as error:  # Flash attention needs compute capability 8.0.
                 LOG.info("Variable-length attention is not available in %s: %s", dtype, error)
@@ -62,7 +62,7 @@ class VarlenSupport:
 
 @dataclass(frozen=True)
 class Segments:
-    """Which keys the queries of a packed row may attend to. The two layouts differ in cross-attention."""
+    """The sample boundaries of the queries and keys in a packed row. They differ only in cross-attention."""
 
     queries: Layout
     keys: Layout
@@ -129,7 +129,7 @@ class _PackedMask:
 
     @cached_property
     def is_plain(self) -> bool:
-        """Whether even the longest sample needs no mask other than the `is_causal` flag."""
+        """Whether the `is_causal` flag alone describes the mask of every sample."""
         segments = self.segments
         longest = {"q_length": int(segments.queries.lengths.max()), "kv_length": int(segments.keys.lengths.max())}
         return self._build(batch_size=1, attention_mask=None, **longest) is None
@@ -187,7 +187,7 @@ def _attend(
     if options.get("position_bias") is not None:
         raise NotPackableError("its relative position bias would grow with the square of the row's length")
     rows = [tensor.squeeze(0).transpose(0, 1) for tensor in (query, key, value)]
-    if base is not None and not rest and _suits_varlen(mask, rows, options):
+    if base is not None and not rest and _can_use_varlen(mask, rows, options):
         causal = options.get("is_causal")
         causal = getattr(module, "is_causal", True) if causal is None else causal
         return _varlen(mask.segments, *rows, causal=causal, scale=options.get("scaling"))[None], None
@@ -197,7 +197,7 @@ def _attend(
     return groups.queries.to_row(torch.cat(outputs))[None], None
 
 
-def _suits_varlen(mask: _PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
+def _can_use_varlen(mask: _PackedMask, rows: list[Tensor], options: dict[str, Any]) -> bool:
     dim = rows[0].shape[-1]
     return (
         mask.segments.varlen.allows(_compute_dtype(rows[0]), dim)
@@ -229,7 +229,7 @@ def _varlen(
     return groups.queries.to_row(output)
 
 
-def _varlen_matches(device: torch.device, dtype: torch.dtype, head_dim: int, *, causal: bool) -> bool:
+def _varlen_matches_sdpa(device: torch.device, dtype: torch.dtype, head_dim: int, *, causal: bool) -> bool:
     lengths = [19, 7, 12]
     layout = Layout(np.array(lengths), max(lengths), device)
     values = torch.randn((4, sum(lengths), 2, head_dim), generator=torch.Generator().manual_seed(0), device="cpu")

@@ -18,7 +18,7 @@ MAX_CUTS = 64
 
 
 class Layout:
-    """Places samples one after the other in a row. Only the first sample keeps the prefix that all of them share.
+    """Concatenates a batch's samples into one packed row. A prefix common to all samples is stored only once.
 
     Args:
         lengths: The number of leading tokens to compute in each sample, at least 1.
@@ -63,7 +63,7 @@ class Layout:
 
 
 def group_by_length(lengths: np.ndarray, call_cost: int) -> list[np.ndarray]:
-    """Return the groups of sample indices that minimize the padded tokens plus `call_cost` tokens per group."""
+    """Group sample indices by length to minimize the padded size, counting `call_cost` extra tokens per group."""
     order = np.argsort(lengths, kind="stable")
     ordered = lengths[order]
     ends = [*(np.flatnonzero(np.diff(ordered)) + 1).tolist(), len(order)]

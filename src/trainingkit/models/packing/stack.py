@@ -37,7 +37,7 @@ _MEMORY, _MEMORY_MASK = "encoder_hidden_states", "encoder_attention_mask"
 
 
 class Form(enum.Enum):
-    """How a stack computes a batch, from the cheapest to the most general."""
+    """The ways in which a model's layers can process a padded batch, from the cheapest to the most general."""
 
     SHARED = "shared"
     """One row without the tokens after each sample's last prediction, and with a common prefix only once."""
@@ -50,7 +50,7 @@ class Form(enum.Enum):
 
 
 class PaddingRemover:
-    """Installs itself on a model, whose stacks then compute batches in the given `form`.
+    """Wraps a model's layer stacks (encoder or decoder) so that they skip padding in the way that `form` selects.
 
     Attributes:
         varlen: Where attention may use the variable-length kernel.
@@ -76,8 +76,8 @@ class PaddingRemover:
             names = list(inspect.signature(stack.forward).parameters)
             wrap_forward(stack, Slot.PACKING, partial(self._run_stack, stack, names, reads_labels))
         self._hooks = (
-            model.register_forward_pre_hook(self._begin, with_kwargs=True),
-            model.register_forward_hook(self._end, always_call=True),
+            model.register_forward_pre_hook(self._before_model_forward, with_kwargs=True),
+            model.register_forward_hook(self._after_model_forward, always_call=True),
         )
 
     def set_form(self, form: Form) -> None:
@@ -96,8 +96,8 @@ class PaddingRemover:
         for hook in self._hooks:
             hook.remove()
 
-    def _begin(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
-        """Compute the layouts of a call: `_layouts[False]` of the inputs and, for a decoder, `[True]` of the labels."""
+    def _before_model_forward(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+        """Compute the packing layouts: `_layouts[False]` for the inputs, `_layouts[True]` for a decoder's labels."""
         inputs = {name: value for name, value in kwargs.items() if value is not None}
         if self.form is Form.PADDED or args or not is_token_batch(inputs):
             return
@@ -124,7 +124,7 @@ class PaddingRemover:
         if all(len(layout.batch_indices) == layout.sources.size for layout in self._layouts.values()):
             self._layouts = {}
 
-    def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
+    def _after_model_forward(self, _model: nn.Module, _args: Any, _output: Any) -> None:
         self._layouts = {}
 
     def _run_stack(
@@ -153,12 +153,12 @@ class PaddingRemover:
         if inputs.get("position_ids") is None:
             inputs = {**inputs, "position_ids": _default_positions(stack, inputs, layout)}
         packed = {
-            name: _to_row(value, layout, batch_indices) if name not in (_MEMORY, _MEMORY_MASK) else value
+            name: _pack_into_row(value, layout, batch_indices) if name not in (_MEMORY, _MEMORY_MASK) else value
             for name, value in inputs.items()
         }
         packed["attention_mask"] = Segments(layout, layout, self.varlen).as_mask()
         if memory is not None:
-            packed[_MEMORY] = _to_row(inputs[_MEMORY], memory, memory.index(memory.batch_indices))
+            packed[_MEMORY] = _pack_into_row(inputs[_MEMORY], memory, memory.index(memory.batch_indices))
             packed[_MEMORY_MASK] = Segments(layout, memory, self.varlen).as_mask()
         output = _to_padded([forward(**packed)], layout, layout.sources)
         self.computed_tokens += len(layout.batch_indices)
@@ -197,7 +197,7 @@ def is_token_batch(batch: Mapping[str, Any]) -> bool:
 
 
 def _find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
-    """Return each stack, and whether its length is that of the labels. Of nested stacks, the outer one acts."""
+    """Return each layer stack, and whether it reads the labels. If stacks are nested, only the outer one packs."""
     from transformers import PreTrainedModel
 
     if model.config.is_encoder_decoder:
@@ -243,7 +243,7 @@ def _is_per_token(value: Any, layout: Layout) -> bool:
     return isinstance(value, Tensor) and value.shape[:2] in (layout.sources.shape, (1, layout.width))
 
 
-def _to_row(value: Any, layout: Layout, batch_indices: Tensor) -> Any:
+def _pack_into_row(value: Any, layout: Layout, batch_indices: Tensor) -> Any:
     if not _is_per_token(value, layout):
         return value
     return value.expand(len(layout.lengths), *value.shape[1:]).flatten(0, 1).index_select(0, batch_indices)[None]

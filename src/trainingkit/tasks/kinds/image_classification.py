@@ -108,5 +108,5 @@ def _image_processor(data: TaskInput, channels: int) -> Any:
 
 
 def _without_resizing(notes: Sequence[str]) -> tuple[str, ...]:
-    """Drop the notes on how plain preprocessing would have unified the images' shapes."""
+    """Drop the notes about resizing and converting images, because the model's image processor does that instead."""
     return tuple(note for note in notes if "data.image_size" not in note)

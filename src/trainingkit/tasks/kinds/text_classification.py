@@ -102,7 +102,7 @@ def _attach_label(result: EncodedRow | DroppedRow, name: str) -> EncodedRow | Dr
 def _class_name(row: Row, column: str, declared: Sequence[str]) -> str:
     """Return a row's class, or "" if it has none. 1, "1" and 1.0 are the same class."""
     if isinstance(cell(row, column), list):
-        raise ValueError("its label is a list; multi-label classification is not supported")
+        raise ValueError("the row's label is a list; multi-label classification is not supported")
     name = text_of(row, column).strip()
     try:
         number = float(name)
@@ -111,7 +111,7 @@ def _class_name(row: Row, column: str, declared: Sequence[str]) -> str:
     if math.isnan(number):
         return ""
     if not number.is_integer():
-        raise ValueError(f"its label {name[:40]} is not a class; regression is not supported")
+        raise ValueError(f"the row's label {name[:40]} is not a class; regression is not supported")
     if declared:  # The Hub marks unlabeled rows with -1.
         return declared[int(number)] if 0 <= number < len(declared) else ""
     return str(int(number))
