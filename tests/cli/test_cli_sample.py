@@ -51,7 +51,7 @@ def test_a_model_that_does_not_fit_is_skipped(train, monkeypatch):
 
 
 def test_an_encoder_is_skipped(train, tmp_path):
-    assert "skipped. It needs a causal language model" in train("--model", tiny_encoder(tmp_path / "bert"))
+    assert "skipped. Text generation needs a causal language model" in train("--model", tiny_encoder(tmp_path / "bert"))
 
 
 @pytest.mark.long_variants

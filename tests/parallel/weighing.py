@@ -60,7 +60,7 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
                 loss = placed.module(**piece)
                 weights.add(_labels(piece))
                 sync.weight = weights.total
-                weights.scaled(loss, _labels(piece), last=last).backward()
+                weights.scale_loss(loss, _labels(piece), last=last).backward()
         sync.commit()
         found = {}
         for name, part, spread in placed.shards.named_shards():

@@ -94,19 +94,19 @@ def _install_faults() -> None:
 
     if is_due("slow_link") is not None:
         download.MIN_PROBED_STATE_BYTES = download.MAX_MESSAGE_SHARE = 0
-    copy_differences, reduce = regroup._copy_differences, StepEngine.reduce
+    copy_differences, weight_and_clip = regroup._copy_differences, StepEngine.weight_and_clip
 
     def struck_merge(*arguments: Any) -> str:
         strike("merge")
         return copy_differences(*arguments)
 
-    def struck_reduce(engine: StepEngine) -> Any:
+    def struck_clip(engine: StepEngine) -> Any:
         _ENGINES[:] = [engine]
         if is_due("last_bucket") is not None:
             engine.wait_for_control()
             engine._session.membership.wait_for_interruption(60)  # pyright: ignore[reportOptionalMemberAccess]
             raise PeerLost("The last message was lost with its sender.")
-        return reduce(engine)
+        return weight_and_clip(engine)
 
-    regroup._copy_differences, StepEngine.reduce = struck_merge, struck_reduce  # pyright: ignore[reportAttributeAccessIssue]
+    regroup._copy_differences, StepEngine.weight_and_clip = struck_merge, struck_clip  # pyright: ignore[reportAttributeAccessIssue]
     register_optimizer_step_pre_hook(lambda *_: strike("update"))

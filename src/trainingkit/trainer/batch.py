@@ -58,13 +58,13 @@ def find_labels(batch: Any) -> torch.Tensor | None:
     """Return the labels: the tensor under one of the keys in `LABELS`, or the last of several unnamed tensors."""
     named = fields(batch)
     if named is None:
-        tensors = [value for value in batch if _is_batched(value)] if isinstance(batch, (tuple, list)) else []
+        tensors = [value for value in batch if _has_batch_dimension(value)] if isinstance(batch, (tuple, list)) else []
         if len(tensors) > 1:
             return tensors[-1]
         parts = list(batch) if isinstance(batch, (tuple, list)) else []
     else:
         for name in LABELS:
-            if _is_batched(named.get(name)):
+            if _has_batch_dimension(named.get(name)):
                 return named[name]
         parts = list(named.values())
     inner = (find_labels(part) for part in parts if fields(part) is not None)
@@ -82,7 +82,7 @@ def count_tokens(batch: Any) -> int:
 
 
 def count_tokens_on_device(batch: Any) -> int | torch.Tensor:
-    """Return `count_tokens`, as a tensor if reading the count would wait for a GPU."""
+    """Count the batch's tokens like `count_tokens`, but return a tensor if reading the count would wait for a GPU."""
     labels = find_labels(batch)
     if labels is None or labels.is_floating_point() or labels.dtype is torch.bool:
         return count_samples(batch)
@@ -114,7 +114,7 @@ def count_samples(batch: Any) -> int:
         return int(batch.shape[0]) if batch.dim() else 1
     named = fields(batch)
     parts = list(named.values()) if named is not None else list(batch) if isinstance(batch, (tuple, list)) else []
-    first = next((part for part in parts if _is_batched(part)), None)
+    first = next((part for part in parts if _has_batch_dimension(part)), None)
     if first is not None:
         return int(first.shape[0])
     return next(_inner_samples(parts), 1)
@@ -150,7 +150,7 @@ def _inner_samples(parts: list[Any]) -> Iterator[int]:
             yield count_samples(part)
 
 
-def _is_batched(value: Any) -> bool:
+def _has_batch_dimension(value: Any) -> bool:
     return isinstance(value, torch.Tensor) and value.dim() > 0
 
 
@@ -165,7 +165,7 @@ def _mapping_to_device(batch: Mapping[Any, Any], device: torch.device) -> Any:
 
 
 def _call_to(batch: Any, device: torch.device) -> Any:
-    """Move a copy with its own `.to`, which may work in place. Return the original if `.to` rejects a device."""
+    """Call `.to(device)` on a copy of the batch, as it may work in place. Return the batch if it takes no device."""
     try:
         own = copy.copy(batch)
         moved = own.to(device)

@@ -221,7 +221,7 @@ class Kit:
         return self._state.restarting
 
     def may_begin_anew(self, seconds: float) -> None:
-        """Promise to start a new loop if `begins_anew` is true at the end. A restart takes about `seconds`."""
+        """Declare that the caller restarts the loop if `begins_anew` is true, and that this takes about `seconds`."""
         self._state.balance.restart_s = seconds
         self._state.can_restart = True
 
@@ -291,11 +291,11 @@ class Kit:
         Each rank needs its own part of the data, for example from a DistributedSampler.
         """
         if self._changes is None:
-            yield from self._open_pass(loader)
+            yield from self._iterate_batches(loader)
         else:
-            yield from self._changes.batches(loader, partial(self._open_pass, loader))
+            yield from self._changes.batches(loader, partial(self._iterate_batches, loader))
 
-    def _open_pass(self, loader: Iterable[Any]) -> Generator[Any]:
+    def _iterate_batches(self, loader: Iterable[Any]) -> Generator[Any]:
         state = self._state
         self._runtime.saving.save_due()
         with cpu_default_device():
@@ -354,7 +354,7 @@ class Kit:
         state, begin = self._state, time.perf_counter()
         if self._changes is not None and isinstance(batches, Iterator):
             batches = list(batches)
-        measure = partial(self._measure, batches, loss_fn)
+        measure = partial(self._compute_eval_metrics, batches, loss_fn)
         with self.session.watched(), state.clock.excluded():
             metrics, samples = self._run_collective(measure, otherwise=partial(measure, alone=True))
             if self._changes is None or self._changes.is_in_lockstep:
@@ -362,7 +362,7 @@ class Kit:
                 self._run_collective(partial(self._after_evaluation, metrics["loss"]), otherwise=lambda: None)
         return metrics
 
-    def _measure(
+    def _compute_eval_metrics(
         self, batches: Iterable[Any] | Callable[[], Iterable[Any]], loss_fn: LossFn, *, alone: bool = False
     ) -> tuple[dict[str, float], int]:
         state, runtime, session = self._state, self._runtime, self.session
@@ -400,7 +400,7 @@ class Kit:
         self._agree_on_finish()
 
     def _run_collective(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
-        """Run a collective operation. A worker that has just joined runs `otherwise`, since the others are past it."""
+        """Run a collective `operation`. A worker that joined after the others ran it calls `otherwise` instead."""
         return operation() if self._changes is None or self._closed else self._changes.run(operation, otherwise)
 
     @cpu_default_device()
@@ -520,7 +520,7 @@ class Kit:
         self.close()
 
     def _end_alone(self) -> None:
-        """Leave a run that this worker has only just joined. The others continue as after a failure."""
+        """Leave a run right after joining it. The other workers treat this one as failed, and continue."""
         self._runtime.abort()
         self._events.end("stopped")
         self.session.fail()

@@ -53,7 +53,7 @@ def find_loss(output: Any) -> torch.Tensor:
     raise StepError(
         "The model or the loss function did not return a loss.",
         field="loss",
-        found=_describe(output),
+        found=_describe_output(output),
         expected="a 0-dim tensor, or an output with `.loss`",
         next_step="Return the mean loss over the batch, and check that the model receives its labels.",
     )
@@ -101,10 +101,10 @@ class StepWeights:
 
     Attributes:
         total: The sum of this rank's weights in the current step.
-        usual: The mean total per rank in the previous step. Gradients are scaled by it until the true total is known.
+        previous_total: The previous step's mean `total` per rank. It scales gradients until the true total is known.
     """
 
-    def __init__(self, sync: Sync, model: nn.Module, accumulate: int, *, usual: float = 0.0) -> None:
+    def __init__(self, sync: Sync, model: nn.Module, accumulate: int, *, previous_total: float = 0.0) -> None:
         self.total = 0.0
         self._loss_factor = sync.loss_factor
         self._model = model
@@ -112,18 +112,18 @@ class StepWeights:
         self._plain_ranks = 0 if sync.weighs else sync.ranks
         self._alone = not isinstance(sync.module, nn.parallel.DistributedDataParallel)
         self._first = 0.0
-        self.usual = usual
+        self.previous_total = previous_total
         self._rescaled_by = 1.0
 
     @property
-    def among_ranks(self) -> bool:
-        """Whether ranks are weighted here, which requires a call to `set_total` after each step's backward pass."""
+    def weights_ranks(self) -> bool:
+        """Whether this class, not `Sync`, weights the ranks. If so, call `set_total` after a step's backward."""
         return self._plain_ranks > 1
 
     @property
-    def wants_usual(self) -> bool:
+    def lacks_previous_total(self) -> bool:
         """Whether `set_total` must also be called before the backward pass, because there is no previous total."""
-        return self.among_ranks and not self.usual
+        return self.weights_ranks and not self.previous_total
 
     def begin(self, weights: Sequence[float] = ()) -> None:
         """Start a step. To retry a step partway through, pass the weights of its completed micro-batches."""
@@ -131,7 +131,7 @@ class StepWeights:
         for weight in weights:
             self.add(weight)
         if weights:  # The last micro-batch rescaled the earlier gradients before it failed.
-            self._multiply(1 / self._rescaled_by)
+            self._scale_gradients(1 / self._rescaled_by)
         self._rescaled_by = 1.0
 
     def add(self, weight: float) -> None:
@@ -139,18 +139,18 @@ class StepWeights:
         self.total += weight
         self._first = self._first or weight
 
-    def scaled(self, loss: torch.Tensor, weight: float, *, last: bool) -> torch.Tensor:
+    def scale_loss(self, loss: torch.Tensor, weight: float, *, last: bool) -> torch.Tensor:
         """Return the loss to call backward on. For the last micro-batch, also rescale the accumulated gradients."""
         factor = self._loss_factor(weight)
         if factor is not None:
             return (loss if weight else loss.nan_to_num()) * factor  # A mean over no targets is NaN.
         if not weight and not (self._alone and self._accumulate == 1):
             loss = torch.zeros((), requires_grad=True, device=loss.device)  # A mean over no targets is NaN.
-        share = self.total / self.usual if self.among_ranks and last else 1.0
+        share = self.total / self.previous_total if self.weights_ranks and last else 1.0
         even = self.total == self._first * self._accumulate
         if last and self.total and (not even or share != 1.0):
             self._rescaled_by = self._first * self._accumulate / self.total * share
-            self._multiply(self._rescaled_by)
+            self._scale_gradients(self._rescaled_by)
             return loss * (weight / self.total * share)
         if weight and weight != self._first:
             loss = loss * (weight / self._first)
@@ -158,16 +158,16 @@ class StepWeights:
 
     def set_total(self, total: float) -> None:
         """Record the total weight of all ranks, and correct gradients that were scaled by the previous total."""
-        if self.usual and total and total != self.usual * self._plain_ranks:
-            self._multiply(self.usual * self._plain_ranks / total)
-        self.usual = total / self._plain_ranks or 1.0
+        if self.previous_total and total and total != self.previous_total * self._plain_ranks:
+            self._scale_gradients(self.previous_total * self._plain_ranks / total)
+        self.previous_total = total / self._plain_ranks or 1.0
 
-    def _multiply(self, factor: float) -> None:
+    def _scale_gradients(self, factor: float) -> None:
         for parameter in self._model.parameters() if factor != 1.0 else ():
             if parameter.grad is not None:
                 parameter.grad.mul_(factor)
 
 
-def _describe(output: Any) -> str:
+def _describe_output(output: Any) -> str:
     shape = getattr(output, "shape", None)
     return type(output).__name__ + (f" of shape {list(shape)}" if shape is not None else "")

@@ -17,7 +17,7 @@ BYTES_PER_FROZEN_PARAMETER = 4
 
 
 def worker_bytes(parameters: int | None, *, frozen: bool = False) -> int:
-    """Return a rough size of a worker, for choices between layouts. `frozen` counts the weights alone."""
+    """Roughly estimate a worker's memory, to choose a parallel layout. If `frozen`, count only the weights."""
     return PROCESS_BYTES + (BYTES_PER_FROZEN_PARAMETER if frozen else BYTES_PER_PARAMETER) * (parameters or 0)
 
 

@@ -157,7 +157,7 @@ def test_the_backlog_reports_the_recent_rate_of_its_entries(monkeypatch):
     for step in range(1, 21):
         clock.now_s = 2.0 * step
         entry = {"blobs": {"bucket": torch.zeros(1000 if step < 10 else 300, dtype=torch.uint8)}}
-        entries._append((step - 1, None), entry, latest=(step, None))
+        entries._append_entry((step - 1, None), entry, latest=(step, None))
     assert entries.bytes_per_s() == pytest.approx(150)
     clock.now_s += 1000
     assert entries.bytes_per_s() < 3, "a run that has stopped adds nothing"

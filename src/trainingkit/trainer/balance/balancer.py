@@ -73,7 +73,7 @@ class RewindableLoader(Protocol):
     """A loader that can rewind and yield its latest batches again with a different split."""
 
     def again(self, batches: int) -> None:
-        """Rewind by `batches` batches."""
+        """Rewind the loader, so that it yields its last `batches` batches again."""
         ...
 
 
@@ -134,7 +134,7 @@ class LoadBalancer:
 
     @property
     def width(self) -> int:
-        """The number of values that `control_values` returns."""
+        """The number of slots that load balancing needs in each step's control all-reduce."""
         return 0 if self._policy is None else self._ranks * VALUES_PER_RANK
 
     @property
@@ -206,7 +206,7 @@ class LoadBalancer:
         if self._known is None or self._counts is not None:
             return None
         fitting = [max(fitting, count) for fitting, count in zip(self._known.fitting_sizes, loader.counts, strict=True)]
-        change = self._apply(self._policy.begin(self._known, loader.counts, fitting))
+        change = self._apply_split(self._policy.begin(self._known, loader.counts, fitting))
         self._known = None if change is not None else self._known
         return change
 
@@ -261,7 +261,7 @@ class LoadBalancer:
         if oom_ranks:
             new = self._split_within_limits(limits, counts, oom_ranks)
             return (
-                self._apply(SplitChange(new, self._out_of_memory_reason(oom_ranks, "its gradients were discarded")))
+                self._apply_split(SplitChange(new, self._describe_oom(oom_ranks, "its gradients were discarded")))
                 if new != self._counts
                 else None
             )
@@ -270,7 +270,7 @@ class LoadBalancer:
         timings = [StepTiming(step - 1, int(size), tuple(scaling), fixed) for size, *scaling, fixed, _limit in rows]
         change = change or self._policy.observe(timings, left=left, limits=limits)
         self._cache_speeds(counts)
-        return self._apply(change)
+        return self._apply_split(change)
 
     def shrink_after_out_of_memory(self, ran_out: bool, group: dist.ProcessGroup | None) -> SplitChange | None:
         """After an aborted step, halve the batch of each rank that ran out of memory and rewind the loader.
@@ -296,7 +296,7 @@ class LoadBalancer:
             self._limits[rank] = counts[rank] // 2
         new = self._split_within_limits(self._limits, counts, ranks)
         self._loader.again(self.accumulate)
-        return self._apply(SplitChange(new, self._out_of_memory_reason(ranks, "the step is repeated")))
+        return self._apply_split(SplitChange(new, self._describe_oom(ranks, "the step is repeated")))
 
     def _split_within_limits(
         self, limits: Sequence[float], counts: Sequence[int], oom_ranks: Sequence[int]
@@ -306,7 +306,7 @@ class LoadBalancer:
         samples = self._loader.global_batch
         if sum(limits) < samples or min(limits) < 1:
             raise StepError(
-                f"A batch does not fit into the memory of {self._names(oom_ranks)}, "
+                f"A batch does not fit into the memory of {self._format_rank_names(oom_ranks)}, "
                 "and the other ranks cannot take more.",
                 field="batch.size",
                 found=f"{samples} samples over {self._ranks} ranks",
@@ -317,14 +317,14 @@ class LoadBalancer:
         self._policy.register_split(new)
         return new
 
-    def _out_of_memory_reason(self, oom_ranks: Sequence[int], then: str) -> str:
-        return f"{self._names(oom_ranks)} ran out of memory: its batch size is halved, and {then}"
+    def _describe_oom(self, oom_ranks: Sequence[int], consequence: str) -> str:
+        return f"{self._format_rank_names(oom_ranks)} ran out of memory: its batch size is halved, and {consequence}"
 
-    def _names(self, ranks: Sequence[int]) -> str:
+    def _format_rank_names(self, ranks: Sequence[int]) -> str:
         return " and ".join(self._name(rank) for rank in ranks)
 
     def _cache_speeds(self, counts: Sequence[int]) -> None:
-        """Cache the speeds once per split. Equal speeds are stored only to replace an older entry."""
+        """Cache the ranks' speeds once per batch split. If all are equally fast, only overwrite an existing entry."""
         if self._speed_cache is None or self._policy is None or self._cached_split == tuple(counts):
             return
         if self._counts is None and self._cached_split is None:
@@ -334,7 +334,7 @@ class LoadBalancer:
             self._speed_cache.store(speeds, counts)
             self._cached_split = tuple(counts)
 
-    def _apply(self, change: SplitChange | None) -> SplitChange | None:
+    def _apply_split(self, change: SplitChange | None) -> SplitChange | None:
         if change is not None and self._loader is not None:
             self._counts = change.counts
             self._loader.deal(change.counts)
@@ -365,7 +365,7 @@ class MemoryHeadroom:
         self._baseline: int | None = None
 
     def begin(self) -> None:
-        """Record the baseline before the first step, ignoring the temporary peak from loading the model."""
+        """Record the memory in use before the first step, ignoring the temporary peak from loading the model."""
         if self._baseline is not None:
             return
         self._peak = 0
@@ -393,7 +393,7 @@ class MemoryHeadroom:
         return 1.0 + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) / max(1, self._peak_so_far())
 
     def _peak_so_far(self) -> int:
-        """Return the peak since the first step. It is tracked here because `memory.budget` resets the counter."""
+        """Return the peak memory since the first step, tracked separately because `memory.budget` resets the peak."""
         self._peak = max(self._peak, peak_bytes(self._device))
         return self._peak
 

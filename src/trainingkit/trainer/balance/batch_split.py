@@ -166,7 +166,7 @@ class Overhead:
         self._weight = 0.0
 
     def learn(self, one: tuple[int, float], other: tuple[int, float]) -> None:
-        """Update the overhead h from two (samples, seconds) pairs of one rank: (n1 + h) / (n2 + h) = t1 / t2."""
+        """Update the overhead h from one rank's (samples n, seconds t) at two batch sizes: (n1+h)/(n2+h) = t1/t2."""
         (fewer, shorter_s), (more, longer_s) = min(one, other), max(one, other)
         if more - fewer < MIN_BATCH_CHANGE * more or longer_s <= shorter_s:
             return  # The batch size barely changed, or the speed changed as well.
@@ -199,18 +199,21 @@ class SpeedEstimate:
     def add(self, timing: StepTiming) -> None:
         """Record the timing of the next step."""
         if self._recent and timing.samples != self._recent[-1].samples:
-            self._before = (self._recent[-1].samples, _median_s(list(self._recent)[-min(MIN_STEPS, self.steps) :]))
+            self._before = (
+                self._recent[-1].samples,
+                _median_seconds(list(self._recent)[-min(MIN_STEPS, self.steps) :]),
+            )
             self.steps = 0
         self._recent.append(timing)
         self.steps += 1
         if self.steps == MIN_STEPS and self._before is not None:
-            self._overhead.learn(self._before, (timing.samples, _median_s(list(self._recent)[-MIN_STEPS:])))
+            self._overhead.learn(self._before, (timing.samples, _median_seconds(list(self._recent)[-MIN_STEPS:])))
 
     def speed(self, steps: int) -> Speed | None:
         """Estimate the speed over a window of `steps` or more. Returns None until `MIN_STEPS` steps are recorded."""
         if self.steps < MIN_STEPS:
             return None
-        times = self._times()
+        times = self._seconds_per_sample()
         length, noise_s = self._steady_window(times, steps)
         sample_s = max(statistics.median(times[-length:]), MIN_SECONDS)
         fixed_s = statistics.median([timing.fixed_s for timing in list(self._recent)[-length:]])
@@ -219,7 +222,7 @@ class SpeedEstimate:
 
     def phases(self, steps: int) -> tuple[float, ...]:
         """Return the seconds per sample in each phase of `SCALING_PHASES`."""
-        seen = list(self._recent)[-self._steady_window(self._times(), steps)[0] :]
+        seen = list(self._recent)[-self._steady_window(self._seconds_per_sample(), steps)[0] :]
         return tuple(
             statistics.median([timing.growing_s[kind] / (timing.samples + self._overhead.samples) for timing in seen])
             for kind in range(len(SCALING_PHASES))
@@ -227,14 +230,14 @@ class SpeedEstimate:
 
     def since(self, steps: int) -> int | None:
         """Return the step at which the current speed began, or None if the speed never changed."""
-        times = self._times()
+        times = self._seconds_per_sample()
         usual_s = statistics.median(times[-steps:])
         same = [usual_s / SAME_SPEED_RATIO <= seconds <= usual_s * SAME_SPEED_RATIO for seconds in times]
         if not all(same) and same[-1]:
             self._since = self._recent[len(same) - same[::-1].index(False)].step
         return self._since
 
-    def _times(self) -> list[float]:
+    def _seconds_per_sample(self) -> list[float]:
         """Return the seconds per sample of each recent step."""
         overhead = self._overhead.samples
         return [timing.samples_s / (timing.samples + overhead) for timing in self._recent]
@@ -268,5 +271,5 @@ def _assign_greedily(samples: int, counts: list[int], speeds: Sequence[Speed], l
             heapq.heappop(free)
 
 
-def _median_s(timings: Sequence[StepTiming]) -> float:
+def _median_seconds(timings: Sequence[StepTiming]) -> float:
     return statistics.median([timing.samples_s for timing in timings])

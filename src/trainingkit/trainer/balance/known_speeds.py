@@ -89,11 +89,11 @@ def known_speeds(
 def gather_rank_hardware(session: Session) -> list[tuple[str, str]]:
     """Gather the host name and device model of each rank. Every rank must call this."""
 
-    def own() -> tuple[str, str]:
+    def local_hardware() -> tuple[str, str]:
         device = session.device
         return socket.gethostname(), gpu_name(device) if device.type == "cuda" else cpu_name()
 
-    return on_all_ranks(session.snapshot_group, own, doing="comparing machines")
+    return on_all_ranks(session.snapshot_group, local_hardware, doing="comparing machines")
 
 
 def name_workers(places: Sequence[tuple[str, str]]) -> list[str]:
@@ -227,7 +227,7 @@ def _share_of_host(workers: Sequence[Speed], ranks: int) -> Speed:
 
 def _cluster_file_error(path: Path, found: str, expected: str) -> ConfigError:
     return ConfigError(
-        "This cluster file does not say how fast the ranks are.",
+        "The ranks' speeds cannot be read from this cluster file.",
         field="balance",
         found=f"{short_path(path)}: {found}",
         expected=expected,

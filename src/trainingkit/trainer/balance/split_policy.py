@@ -121,7 +121,7 @@ class BatchSplitPolicy:
         return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, limits)
 
     def _try_idle_ranks(self, counts: tuple[int, ...]) -> SplitChange | None:
-        """Give one sample to each idle rank that is due for a trial, and discard its old timings."""
+        """Give one sample to each idle rank whose speed is due to be measured again, and discard its old timings."""
         due = [rank for rank, idle in self._idle.items() if not counts[rank] and idle.trial_due]
         if not due:
             return None
@@ -154,7 +154,7 @@ class BatchSplitPolicy:
         for rank in range(len(new)):
             if counts[rank] and not new[rank]:
                 self._idle.setdefault(rank, IdleRank(speeds[rank], CHANGE_COST_S)).restart(speeds[rank])
-        return SplitChange(new, self._explain(speeds, steps, now_s, new))
+        return SplitChange(new, self._explain_split(speeds, steps, now_s, new))
 
     def _best_split(
         self, counts: Sequence[int], speeds: Sequence[Speed], limits: Sequence[float] | None
@@ -195,19 +195,19 @@ class BatchSplitPolicy:
         return speeds if len(speeds) == len(self._estimates) else None
 
     def register_split(self, counts: tuple[int, ...]) -> None:
-        """Register a split that was chosen elsewhere, and make no decision until timings reflect it."""
+        """Register a batch split that this policy did not choose, and propose no other until the timings reflect it."""
         self._pending = counts
 
-    def _explain(self, speeds: Sequence[Speed], steps: int, now_s: float, new: Sequence[int]) -> str:
-        then_s = step_s(new, speeds)
-        gain = f"the longest compute time drops from {format_seconds(now_s)} to about {format_seconds(then_s)} per step"
+    def _explain_split(self, speeds: Sequence[Speed], steps: int, old_s: float, new_counts: Sequence[int]) -> str:
+        then_s = step_s(new_counts, speeds)
+        gain = f"the longest compute time drops from {format_seconds(old_s)} to about {format_seconds(then_s)} per step"
         parts = [self.describe_slowest(speeds, steps), gain]
-        if idle := [rank for rank, count in enumerate(new) if not count]:
+        if idle := [rank for rank, count in enumerate(new_counts) if not count]:
             names = " and ".join(map(self._name, idle))
             parts.append(f"no samples go to {names}, where even one would delay the step")
-        last = max(range(len(new)), key=lambda rank: speeds[rank].seconds(new[rank]))
+        last = max(range(len(new_counts)), key=lambda rank: speeds[rank].seconds(new_counts[rank]))
         others = [speed for rank, speed in enumerate(speeds) if rank != last]
-        if new[last] <= 1 and step_s(split_batch(sum(new), others), others) < (1 - MIN_GAIN) * then_s:
+        if new_counts[last] <= 1 and step_s(split_batch(sum(new_counts), others), others) < (1 - MIN_GAIN) * then_s:
             parts.append(f"the run would be faster without {self._name(last)}")
         return "; ".join(parts)
 
@@ -231,7 +231,7 @@ class BatchSplitPolicy:
 
 
 class IdleRank:
-    """Tracks one rank from the step in which it lost its samples until it gets more than a trial.
+    """Tracks a rank that gets no samples because it is too slow, and decides when to measure its speed again.
 
     Args:
         speed: The rank's speed when it became idle.
@@ -245,7 +245,7 @@ class IdleRank:
         self.restart(speed)
 
     def restart(self, speed: Speed) -> None:
-        """Start an idle period. An update time that led to a failed trial does not lead to another one."""
+        """Start an idle period. An optimizer time that has already prompted a failed speed test prompts no other."""
         self.speed = speed
         self._reference_s = min(self._reference_s, statistics.median(self._update_s or [speed.seconds(0)]))
         self._update_s.clear()

@@ -281,13 +281,13 @@ class StageBalancer(LoadBalancer):
             self._headroom = self._memory.headroom_factor()
         self.wants_restart = agreed[-1] > 0 and self.restart_s is not None and left != 0
         if self._session.rank == 0 and not self._wants_repartition:
-            repartition = self._review(agreed, left)
+            repartition = self._consider_repartition(agreed, left)
             if repartition is not None:
                 self._wants_repartition = True
-                self._report(repartition, step)
+                self._report_repartition(repartition, step)
         return None
 
-    def _review(self, agreed: Sequence[float], left: int | None) -> Repartition | None:
+    def _consider_repartition(self, control_sums: Sequence[float], steps_left: int | None) -> Repartition | None:
         if self._repartition_policy is None:
             name = lambda rank: f"rank {rank} ({self._hosts[rank]})"  # noqa: E731
             rows = decisions.read(self._session.run.decisions)
@@ -295,9 +295,9 @@ class StageBalancer(LoadBalancer):
             cost_s = (self.restart_s or 0.0) * 2**repartitions  # Exponential backoff.
             self._repartition_policy = RepartitionPolicy(self._partition, self._places, cost_s=cost_s, name=name)
         ranks = len(self._places)
-        return self._repartition_policy.observe(agreed[:ranks], left=left, headroom=agreed[ranks:-1])
+        return self._repartition_policy.observe(control_sums[:ranks], left=steps_left, headroom=control_sums[ranks:-1])
 
-    def _report(self, repartition: Repartition, step: int) -> None:
+    def _report_repartition(self, repartition: Repartition, step: int) -> None:
         record_speeds(self._session.run, repartition.speeds, step=step, reason=repartition.reason)
         fits = "estimated from each rank's current memory use"
         record_block_limits(self._session.run, repartition.max_blocks, step=step, reason=fits)

@@ -61,7 +61,7 @@ class UnevenBatchSampler:
         self._delivered += 1
 
     def __iter__(self) -> Iterator[list[int]]:
-        order, ranks, rank = self._order(), self.sampler.num_replicas, self.sampler.rank
+        order, ranks, rank = self._global_sample_order(), self.sampler.num_replicas, self.sampler.rank
         self._prefetched_counts.clear()
         for start in range(self._delivered * self.global_batch, len(order), self.global_batch):
             piece = order[start : start + self.global_batch]
@@ -77,7 +77,7 @@ class UnevenBatchSampler:
         whole, rest = divmod(self.sampler.total_size, self.global_batch)
         return whole + (rest > 0 and not self._drop_last)
 
-    def _order(self) -> list[int]:
+    def _global_sample_order(self) -> list[int]:
         """Return this epoch's global sample order, by running the sampler as a single replica."""
         alone = copy.copy(self.sampler)
         alone.rank, alone.num_replicas, alone.num_samples = 0, 1, self.sampler.total_size

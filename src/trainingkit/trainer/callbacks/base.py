@@ -177,7 +177,7 @@ class EarlyStopping(Callback):
 
     @property
     def state_key(self) -> str:
-        """The key that all releases use in snapshots."""
+        """The name under which snapshots store this callback's state. It is the same in all releases."""
         return "judge"
 
     def on_train_start(self, kit: RunContext) -> None:
@@ -196,7 +196,7 @@ class EarlyStopping(Callback):
             kit.request_stop(f"No better loss in {self._patience} evaluations: stopping here.")
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the best loss, the patience used and the latest evaluation."""
+        """Return the best loss, the number of evaluations without improvement, and the latest evaluation."""
         return {"best": self.best_loss, "worse": self._bad_evals, "seen_step": self.last_step, "metrics": self.metrics}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

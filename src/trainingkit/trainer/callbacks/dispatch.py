@@ -55,13 +55,13 @@ class Dispatcher:
         self._deferred: deque[tuple[str, str, bool, dict[str, Any] | None]] = deque()
         self._warned_unwritable = False
 
-    def add(self, callback: Callback, keep: Callable[[str, Callback], None]) -> None:
-        """Start a callback. If it has a state, `keep` first restores it and registers it for snapshots."""
+    def add(self, callback: Callback, register_state: Callable[[str, Callback], None]) -> None:
+        """Start a callback. If it is stateful, first call `register_state` to restore and checkpoint its state."""
         if type(callback).state_dict is not Callback.state_dict:
             key = callback.state_key
             self._state_keys.append(key)
             count = self._state_keys.count(key)
-            keep(key if count == 1 else f"{key}-{count}", callback)
+            register_state(key if count == 1 else f"{key}-{count}", callback)
         with script_default_device():
             callback.on_train_start(self._kit)
         self._callbacks.append(callback)
@@ -74,12 +74,12 @@ class Dispatcher:
 
     def log(self, values: Mapping[str, float]) -> None:
         """Report custom metrics."""
-        self._call_all(lambda callback: callback.on_log(self._kit, values))
+        self._for_each_callback(lambda callback: callback.on_log(self._kit, values))
 
     def evaluation(self, metrics: dict[str, float], samples: int, seconds: float) -> None:
         """Report an evaluation at the current step."""
         record = EvalRecord(self._attempt, self._kit.step_number, time.time(), dict(metrics), samples, seconds)
-        self._call_all(lambda callback: callback.on_eval(self._kit, record))
+        self._for_each_callback(lambda callback: callback.on_eval(self._kit, record))
 
     def snapshot(self, step: int, waited_s: float, *, durable: bool) -> None:
         """Report a snapshot that blocked training for `waited_s` seconds. If `durable`, it is already on disk."""
@@ -91,15 +91,15 @@ class Dispatcher:
             text = f"{what}: training waited {format_seconds(waited_s)} for it."
             detail = {"waited_s": waited_s} | ({} if size is None else {"bytes": size})
             self.event(step, "snapshot", text, show=False, detail=detail)
-        self._call_all(lambda callback: callback.on_checkpoint(self._kit, step))
+        self._for_each_callback(lambda callback: callback.on_checkpoint(self._kit, step))
 
     def start_attempt(self, run: RunFolder, attempt: int) -> None:
-        """Report later events as part of another attempt, after the members have changed."""
+        """Label later events with a new attempt number, after workers have left or joined the run."""
         self._run, self._attempt = run, attempt
 
     def world_change(self) -> None:
-        """Report that the runtime was rebuilt."""
-        self._call_all(lambda callback: callback.on_world_change(self._kit))
+        """Tell the callbacks that the process groups were rebuilt."""
+        self._for_each_callback(lambda callback: callback.on_world_change(self._kit))
 
     def end(self, status: EndStatus) -> None:
         """End all callbacks, even if one raises. The order is reversed, so that the records are closed last."""
@@ -115,7 +115,7 @@ class Dispatcher:
         LOG.info("%s", text)
         if show:
             self._show(text)
-        self._call_all(lambda callback: callback.on_event(self._kit, record))
+        self._for_each_callback(lambda callback: callback.on_event(self._kit, record))
 
     def notify(self, event: str, text: str) -> None:
         """Report an event at the current step."""
@@ -166,7 +166,7 @@ class Dispatcher:
             with contextlib.suppress(OSError):
                 sys.stderr.write(text + "\n")
 
-    def _call_all(self, call: Callable[[Callback], None]) -> None:
+    def _for_each_callback(self, call: Callable[[Callback], None]) -> None:
         with script_default_device():
             for callback in self._callbacks:
                 call(callback)

@@ -184,7 +184,7 @@ class Timelines(Callback):
             state.model.timer = state.clock.piece
 
     def on_world_change(self, kit: RunContext) -> None:
-        """Profile the new ranks soon, and at the same steps on all of them."""
+        """Restart the profiling schedule, so that all ranks profile the same steps after workers leave or join."""
         if self._state.start_step == kit.step_number:
             self._next, self._clock.detailed = kit.step_number + FIRST_PROFILED_STEP, False
 
@@ -217,7 +217,7 @@ class Timelines(Callback):
 
     def _memory(self) -> dict[str, int]:
         """Return the bytes of this rank's parameters, gradients and optimizer states, and its peak memory."""
-        states = [value for state in self._state.optimizer.state.values() for value in _tensors(state)]
+        states = [value for state in self._state.optimizer.state.values() for value in _tensor_values(state)]
         parameters = list(self._state.local_model.parameters())
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
         gradients = gradients or [parameter for parameter in parameters if parameter.requires_grad]  # already freed
@@ -320,7 +320,7 @@ class Tracking(Callback):
 
 
 def stored_run_id(folder: Path) -> str:
-    """Read or create the run's id. The file covers a restart before the first snapshot."""
+    """Read or create the run's id. It is kept in a file so that it survives a restart before the first snapshot."""
     with contextlib.suppress(OSError, ValueError):
         return uuid.UUID((folder / TRACKER_ID_FILE).read_text(encoding="ascii")).hex
     run_id = uuid.uuid4().hex
@@ -329,5 +329,5 @@ def stored_run_id(folder: Path) -> str:
     return run_id
 
 
-def _tensors(state: Any) -> list[torch.Tensor]:
+def _tensor_values(state: Any) -> list[torch.Tensor]:
     return [value for value in state.values() if isinstance(value, torch.Tensor)] if isinstance(state, dict) else []

@@ -53,7 +53,7 @@ class Backlog:
         self._ranks = 0
 
     def listen(self, sync: JournalHooks, state: TrainState, ranks: int) -> bool:
-        """Collect the messages of a new synchronizer. Return whether steps must be probed for `add`."""
+        """Start collecting a synchronizer's messages. Return whether `add` needs each step's optimizer checksums."""
         self._gradients, self._rounds, self._ranks = None, None, ranks
         with self._lock:
             self._recent.clear()
@@ -61,7 +61,7 @@ class Backlog:
             return False
         if (rounds := sync.round_messages) is not None:
             journal, self._rounds = rounds.tap, rounds
-            rounds.tap = lambda landed: _call_both(journal, self._add_round, landed)
+            rounds.tap = lambda landed: _call_both_listeners(journal, self._add_sync_round, landed)
         elif (gradients := sync.gradient_messages) is not None:
             shared: Any = _SharedTap(gradients)
             self._gradients = GradientCollector(shared, state.model, range(ranks), state.clip_norm)
@@ -88,7 +88,7 @@ class Backlog:
             "shared": messages.shared,
             "blobs": blobs,
         }
-        self._append((step - 1, messages.probe.get(PARAMETERS)), entry, latest=(step, None))
+        self._append_entry((step - 1, messages.probe.get(PARAMETERS)), entry, latest=(step, None))
 
     def discard_step(self) -> None:
         """Discard the messages of a step that is about to be retried."""
@@ -112,27 +112,27 @@ class Backlog:
         return [entry for _, _, entry in entries[first:]] if fits else None
 
     def bytes_per_s(self) -> float:
-        """Return the rate at which the current members have recently added entries, or 0 if it is unknown."""
+        """Return how fast the backlog has recently grown with the current workers, or 0 if that is unknown."""
         with self._lock:
             recent = list(self._recent)
         seconds = time.monotonic() - recent[0][0] if recent else 0.0
         return sum(size for _, size in recent[1:]) / seconds if seconds else 0.0
 
-    def _add_round(self, landed: FragmentMessages) -> None:
+    def _add_sync_round(self, fragment_messages: FragmentMessages) -> None:
         assert self._rounds is not None
-        rows = [each.to("cpu", copy=True) for each in landed.rows]
-        if landed.loaded_age is not None:  # a snapshot has its mean, but not its messages
+        rows = [each.to("cpu", copy=True) for each in fragment_messages.rows]
+        if fragment_messages.loaded_age is not None:  # a snapshot has its mean, but not its messages
             self.clear()
             return
-        entry = {"wire": self._rounds.wire_format, "fragment": landed.fragment, "rows": rows}
-        self._append(self._global_cursor(), entry, latest=None)
+        entry = {"wire": self._rounds.wire_format, "fragment": fragment_messages.fragment, "rows": rows}
+        self._append_entry(self._global_cursor(), entry, latest=None)
 
     def _global_cursor(self) -> Cursor:
         assert self._rounds is not None
         buckets = (bucket for fragment in self._rounds.fragments for bucket in fragment.buckets)
         return global_cursor({name: each.global_weights[span] for each in buckets for name, span in each.spans.items()})
 
-    def _append(self, before: Cursor, entry: Entry, *, latest: Cursor | None) -> None:
+    def _append_entry(self, before: Cursor, entry: Entry, *, latest: Cursor | None) -> None:
         size = tensor_bytes(entry.get("blobs") or entry.get("rows"))
         with self._lock:
             if before[0] != GLOBAL_MODEL_STEP and self._latest != (before[0], None):
@@ -148,28 +148,28 @@ class Backlog:
 
 
 def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:
-    """Return the cursor of a global model, given as flat fp32 tensors."""
+    """Return the backlog position that identifies the global model of local steps, given as flat fp32 tensors."""
     samples = [flat[:: max(1, flat.numel() // SAMPLE_ELEMENTS)] for _, flat in sorted(parameters.items())]
     return GLOBAL_MODEL_STEP, zlib.crc32(torch.cat(samples).cpu().numpy().tobytes())
 
 
 class _SharedTap:
-    """Lets a collector listen to a synchronizer beside the journal's."""
+    """Passes a synchronizer's gradient messages to a second listener, in addition to the journal."""
 
     def __init__(self, messages: GradientMessages) -> None:
         self.tap: BucketTap | None = None
         self._messages = weakref.proxy(messages)
         self.progress = dict
         journal = messages.tap
-        messages.tap = lambda bucket: _call_both(journal, self.tap, bucket)
+        messages.tap = lambda bucket: _call_both_listeners(journal, self.tap, bucket)
 
     @property
     def wire_format(self) -> list[Any]:
         return self._messages.wire_format
 
 
-def _call_both(first: Any, second: Any, messages: Any) -> None:
-    for tap in filter(None, (first, second)):
+def _call_both_listeners(first_listener: Any, second_listener: Any, messages: Any) -> None:
+    for tap in filter(None, (first_listener, second_listener)):
         tap(messages)
 
 

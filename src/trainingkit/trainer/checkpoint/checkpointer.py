@@ -119,7 +119,7 @@ class Checkpointer:
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return what `restore` and evaluations have established, for a checkpointer that replaces this one."""
+        """Return the state that a replacement checkpointer needs, such as the best validation loss so far."""
         return {PRETRAINED: self._pretrained, IMPROVEMENTS: self._improvements, "memory": self._memory}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -127,10 +127,10 @@ class Checkpointer:
         self._pretrained, self._improvements = state_dict[PRETRAINED], state_dict[IMPROVEMENTS]
         self._memory = state_dict.get("memory")
         if "memory" not in state_dict and self._memory_every:
-            self._memory, _ = self._open_memory()
+            self._memory, _ = self._find_in_memory_snapshots()
 
     def abandon(self) -> None:
-        """Wait for the snapshot in progress, which a lost rank may have cut short, and free the staging buffers."""
+        """Wait until the pending snapshot finishes or fails because of a lost rank, then free the staging buffers."""
         with contextlib.suppress(CheckpointError):
             self._snapshots.close()
 
@@ -212,7 +212,7 @@ class Checkpointer:
 
     @cached_property
     def _staging_bytes(self) -> int:
-        """The limit from `snapshot.staging`. Free memory is measured at first use, when training has taken its own."""
+        """The byte limit from `snapshot.staging`. Free memory is measured on first use, once training has started."""
         on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
         budgeted = self._config.memory.budget is not None
         return staging_limit(self._config.snapshot.staging, on_gpu=on_gpu, budgeted=budgeted, local_ranks=local_ranks)
@@ -356,19 +356,19 @@ class Checkpointer:
                 best.fetch(best.common_files() | best.own_files(best.surviving(0)) if not best.is_local else set())
 
     def _adapt_to_ranks(
-        self, snapshot: LocatedSnapshot, old: int, restored: rank_state.RestoredState
+        self, snapshot: LocatedSnapshot, old_world_size: int, restored: rank_state.RestoredState
     ) -> rank_state.RestoredState:
         """Convert the restored state if the number of ranks or the sync method has changed."""
         rank, ranks = self._session.rank, self._session.world_size
         if is_local_steps(restored.sync):
-            if old == ranks and self._sync.continues(restored.sync):
+            if old_world_size == ranks and self._sync.continues(restored.sync):
                 return restored
             restored, text = rank_state.convert_local_steps(
-                partial(read_rank, snapshot), old, (rank, ranks), self._sync
+                partial(read_rank, snapshot), old_world_size, (rank, ranks), self._sync
             )
-        elif old != ranks:
-            sync = rank_state.resize_sync_state(partial(read_rank, snapshot), old)
-            restored, text = replace(restored, sync=sync), rank_state.describe_resize(old, ranks)
+        elif old_world_size != ranks:
+            sync = rank_state.resize_sync_state(partial(read_rank, snapshot), old_world_size)
+            restored, text = replace(restored, sync=sync), rank_state.describe_resize(old_world_size, ranks)
         else:
             return restored
         self._notify("resume", text)
@@ -380,7 +380,7 @@ class Checkpointer:
         wanted = on_all_ranks(target.group, lambda: has_memory_id(target.folder), doing="opening the memory")
         if not (self._memory_every or any(wanted)):
             return
-        memory, former = self._open_memory()
+        memory, former = self._find_in_memory_snapshots()
         assert memory is not None
         self._memory = memory if self._memory_every else None
         try:
@@ -393,12 +393,12 @@ class Checkpointer:
             older = f"the newest on disk was from step {on_disk}" if on_disk else "there was none on disk"
             self._notify("snapshot", f"Snapshot of step {step} was restored from the hosts' memory: {older}.")
 
-    def _open_memory(self) -> tuple[Path | None, list[Path]]:
+    def _find_in_memory_snapshots(self) -> tuple[Path | None, list[Path]]:
         group, leader = self._session.snapshot_group, self._session.disks.leader
         return on_all_ranks(group, self._memory_folders, doing="opening the memory")[leader]
 
     def _memory_folders(self) -> tuple[Path | None, list[Path]]:
-        """Return the run's in-memory folder and those from before rollbacks. Only a disk's leader looks them up."""
+        """Return the current and pre-rollback folders of in-memory snapshots. Only one rank per disk looks them up."""
         target = self._snapshots.target
         if not target.disks.is_leader:
             return None, []
@@ -430,7 +430,7 @@ class ReplicaCheck:
 
     def __init__(self, session: Session, initial: Mapping[str, Tensor]) -> None:
         self._session = session
-        self._initial = _sample(initial) if session.world_size > 1 else {}
+        self._initial = _sample_weights(initial) if session.world_size > 1 else {}
 
     def verify(self, step: int, weights: Mapping[str, Tensor]) -> None:
         """Raise StepError on all ranks if the replicas' `weights` differ by more than rounding errors."""
@@ -438,7 +438,7 @@ class ReplicaCheck:
         if session.world_size == 1:
             return
         group = session.snapshot_group
-        sample = {name: values.to(self._initial.get(name, values)) for name, values in _sample(weights).items()}
+        sample = {name: values.to(self._initial.get(name, values)) for name, values in _sample_weights(weights).items()}
         places = session.mesh.coordinates() if session.mesh else {}
         shard = [place for axis, place in places.items() if axis != "replicate"]
         summary = shard, combined_digest(map(tensor_digest, sample.values())), socket.gethostname()
@@ -464,12 +464,12 @@ class ReplicaCheck:
                 )
 
 
-def _sample(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _sample_weights(weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
     parts = {name: local_shard(tensor) for name, tensor in weights.items()}
     return {n: sample_elements(p, SAMPLE_ELEMENTS).real.to("cpu", copy=True) for n, p in parts.items() if p.numel()}
 
 
 def _with_gradient_state_loaded(sync_state: dict[str, Any]) -> dict[str, Any]:
-    """Load the tensors that a gradient synchronizer keeps. Local steps copy theirs straight from the files."""
+    """Read a gradient synchronizer's saved tensors into memory. Those of local steps are read later, from disk."""
     lazy = set(sync_state) - {GRADIENTS_KEY} if is_local_steps(sync_state) else ()
     return {key: value if key in lazy else materialize(value) for key, value in sync_state.items()}

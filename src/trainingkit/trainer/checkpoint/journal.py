@@ -111,7 +111,7 @@ class JournalRecorder:
         return self._writes and self._collector.probes
 
     def write(self, on: bool) -> None:
-        """Turn recording on or off, equally on all ranks. After a gap, replay needs a new snapshot to start from."""
+        """Turn journaling on or off. All ranks must pass the same value. After a gap, replay needs a new snapshot."""
         self._writes = on
         self._collector.listen(on)
 
@@ -121,13 +121,13 @@ class JournalRecorder:
         return {"run": self._run, "attempt": self._session.attempt}
 
     def follows(self, state: Mapping[str, Any]) -> int | None:
-        """Return the attempt that saved `state`, or None if it was saved without this journal."""
+        """Return the number of the run attempt that saved `state`, or None if it was saved without this journal."""
         mark = state.get(MARK) or {}
         return mark["attempt"] if mark.get("run") == self._run else None
 
     @property
     def written_bytes(self) -> int:
-        """Bytes handed to the kernel so far."""
+        """The number of journal bytes passed to the operating system so far."""
         return self._writer.written_bytes
 
     @property
@@ -136,7 +136,7 @@ class JournalRecorder:
         return self._writer.waited_s
 
     def begin(self, step: int, *, base_attempt: int) -> None:
-        """Start a segment after `step`, whose state was produced by `base_attempt`."""
+        """Start a journal segment after `step`. `base_attempt` is the attempt of the run that computed that step."""
         self._recorded, self._written, self._random_before, self._begun_after = {}, {}, {}, step
         self._collector.forget()
         snapshot_steps = [
@@ -195,10 +195,10 @@ class JournalRecorder:
         self._collector.listen(False)
         self._writer.close()
 
-    def _diff_from_previous(self, kind: str, now: dict[str, Any]) -> dict[str, Any]:
+    def _diff_from_previous(self, kind: str, current: dict[str, Any]) -> dict[str, Any]:
         """Return the changes since the previous record, as a copy because the state may be modified in place."""
         before = self._recorded.get(kind, {})
-        changed = copy.deepcopy(differing(before, now))
+        changed = copy.deepcopy(differing(before, current))
         self._recorded[kind] = patched(before, changed)
         return changed
 
@@ -215,9 +215,9 @@ class JournalRecorder:
         copies = {name: HostCopy(buffer) for name, buffer in self._buffers.persistent().items()}
         if copies:
             Event(self._session.device).synchronize()  # one wait for all of them
-        return self._changed({f"buffer/{name}": buffer_bytes(copy.wait()) for name, copy in copies.items()})
+        return self._changed_blobs({f"buffer/{name}": buffer_bytes(copy.wait()) for name, copy in copies.items()})
 
-    def _changed(self, blobs: dict[str, bytes]) -> dict[str, bytes]:
+    def _changed_blobs(self, blobs: dict[str, bytes]) -> dict[str, bytes]:
         sums = {name: zlib.crc32(blob) for name, blob in blobs.items()}
         changed = {name: blob for name, blob in blobs.items() if self._written.get(name) != sums[name]}
         self._written |= sums
@@ -308,7 +308,7 @@ class GradientCollector:
             shared=self._describe_buckets(pending, result),
             blobs=blobs if result.committed else {},
             probe=result.probe,
-            gap=_why_not_replayable(result, covered=bool(pending)),
+            gap=_why_not_replayable(result, has_compressed_gradients=bool(pending)),
         )
 
     def forget(self) -> None:
@@ -320,7 +320,7 @@ class GradientCollector:
         self._sync.tap = self._collect if on else None
 
     def _collect(self, agreed: BucketMessages) -> None:
-        """Copy a bucket's messages before the next step overwrites them. Runs on the exchange's last thread."""
+        """Copy a bucket's messages before the next step overwrites them. Runs on a gradient exchange thread."""
         self._pending.append((agreed, {row: agreed.rows[row].numpy().tobytes() for row in self._rows}))
 
     def _describe_buckets(
@@ -414,9 +414,9 @@ def _clipping_factors(result: StepResult) -> dict[str, Any]:
     return {"factors": {name: factor.hex() for name, factor in result.factors.items()}} if result.factors else {}
 
 
-def _why_not_replayable(result: StepResult, *, covered: bool) -> str | None:
+def _why_not_replayable(result: StepResult, *, has_compressed_gradients: bool) -> str | None:
     unrecorded = find_unencoded_setting(result.groups)
-    if result.committed and not covered:
+    if result.committed and not has_compressed_gradients:
         return "sent no compressed gradients, and the journal keeps only those"
     if result.committed and unrecorded is not None:
         return f"was taken with a setting of the optimizer that cannot be recorded ({unrecorded})"

@@ -75,9 +75,9 @@ def _encode(value: Any) -> Any:
     if kind in PLAIN:
         return value
     if kind in (tuple, list):
-        return _or_unknown([kind.__name__, *(_encode(part) for part in value)])
+        return _propagate_unknown([kind.__name__, *(_encode(part) for part in value)])
     if kind is dict and all(type(key) in PLAIN for key in value):
-        return _or_unknown(["dict", *([key, _encode(part)] for key, part in value.items())])
+        return _propagate_unknown(["dict", *([key, _encode(part)] for key, part in value.items())])
     if isinstance(value, np.generic) and type(value.item()) in NUMBERS:
         return ["numpy", value.dtype.str, value.item()]
     if isinstance(value, torch.Tensor):
@@ -86,7 +86,7 @@ def _encode(value: Any) -> Any:
     return ["unknown", kind.__qualname__] if name is None else ["same", name]
 
 
-def _or_unknown(recorded: list[Any]) -> list[Any]:
+def _propagate_unknown(recorded: list[Any]) -> list[Any]:
     """Return a container's encoding, or the encoding of its first unknown item if it has one."""
     parts = [part[1] for part in recorded[1:]] if recorded[0] == "dict" else recorded[1:]
     return next((part for part in parts if _has_tag(part, "unknown")), recorded)
@@ -146,7 +146,7 @@ def probe(optimizer: Optimizer) -> dict[str, int]:
 
 @torch.no_grad()
 def start_probe(optimizer: Optimizer) -> Callable[[], dict[str, int]]:
-    """Sample the optimizer's tensors now, and return a function that waits for the samples and completes `probe`."""
+    """Sample the optimizer's tensors now, and return a function that waits for and checksums the samples."""
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     state = [optimizer.state.get(parameter, {}) for parameter in parameters]
     values = [each[name] for each in state for name in sorted(each)]

@@ -202,7 +202,7 @@ def read_rank(snapshot: LocatedSnapshot, rank: int) -> tuple[dict[str, Tensor], 
 
 
 def describe_lost(snapshot: LocatedSnapshot) -> str:
-    """Return the notice about ranks whose per-rank tensors are on no disk."""
+    """Return a notice for the user about the ranks whose own tensors are missing from the snapshot on all disks."""
     ranks = ", ".join(map(str, snapshot.lost_ranks))
     return (
         f"No disk has the per-rank tensors of rank {ranks} for step {snapshot.step}. The model is complete. Any "

@@ -111,7 +111,7 @@ def replay(
     if not covered.steps:
         return None
     reasons = on_all_ranks(
-        session.snapshot_group, lambda: _incompatibility(target, covered), doing="replaying the journal"
+        session.snapshot_group, lambda: _why_incompatible(target, covered), doing="replaying the journal"
     )
     why = next((each for each in reasons if each is not None), None)
     if why is not None:
@@ -176,7 +176,7 @@ def _replay_steps(session: Session, target: ReplayTarget, covered: Coverage) -> 
 
 
 def replay_gradients(target: ReplayTarget, step: Step, session: Session) -> None:
-    """Apply one step's gradients, which the current synchronizer decodes. See `apply_recorded`."""
+    """Decode one recorded step's gradients with the current synchronizer, and apply them. See `apply_recorded`."""
     messages = target.sync.gradient_messages
     assert messages is not None
     apply_recorded(target.state, step, session.world_size, messages.replay_gradients)
@@ -190,9 +190,9 @@ def apply_recorded(state: TrainState, step: Step, ranks: int, decode: Decode) ->
     """
     if step.numbers["committed"]:
         _set_gradients(state.model, step, decode(_recorded_messages(step, ranks)))
-        _clip(state.model, step)
+        _verify_norm_and_clip(state.model, step)
         for group, lr in zip(state.optimizer.param_groups, step.numbers["lrs"], strict=True):
-            _set_rate(group, float.fromhex(lr))
+            _set_learning_rate(group, float.fromhex(lr))
         other = set_hyperparameters(state.optimizer, list(step.shared["groups"].values()))
         if other is not None:
             raise _changed_setting_error(step.step, other)
@@ -249,7 +249,7 @@ def _recorded_messages(step: Step, ranks: int) -> list[BucketMessages]:
     return buckets
 
 
-def _clip(model: nn.Module, step: Step) -> None:
+def _verify_norm_and_clip(model: nn.Module, step: Step) -> None:
     gradients = [p.grad for p in model.parameters() if p.grad is not None]
     norm = torch.nn.utils.get_total_norm(gradients)
     recorded = float.fromhex(step.numbers["norm"])
@@ -272,7 +272,7 @@ def _clip(model: nn.Module, step: Step) -> None:
     )
 
 
-def _set_rate(group: dict[str, Any], lr: float) -> None:
+def _set_learning_rate(group: dict[str, Any], lr: float) -> None:
     if isinstance(group["lr"], torch.Tensor):
         group["lr"].fill_(lr)
     else:
@@ -337,21 +337,21 @@ def _report_other_attempts(scans: list[Scan], base: Base, notify: Callable[[str,
         notify("journal", f"{text} To keep them, resume with {ranks} workers first.")
 
 
-def _incompatibility(target: ReplayTarget, covered: Coverage) -> str | None:
+def _why_incompatible(target: ReplayTarget, coverage: Coverage) -> str | None:
     """Return why the recorded steps do not fit the current configuration, or None if they do."""
     rounds = target.sync.round_messages
     messages = rounds or target.sync.gradient_messages
     if messages is None:
         return f"it does not cover {unsupported_feature(target.sync)}"
-    if any(step.shared["wire"] != messages.wire_format for step in covered.steps):
+    if any(step.shared["wire"] != messages.wire_format for step in coverage.steps):
         what = "model changes" if rounds is not None else "gradients"
         return f"{what} are now compressed or exchanged differently than when it was written"
     if rounds is not None:
         return None
     groups = len(target.state.optimizer.param_groups)
-    if any("groups" not in step.shared for step in covered.steps):
+    if any("groups" not in step.shared for step in coverage.steps):
         return "an earlier version wrote it without the optimizer's hyperparameters"
-    if any(len(step.numbers["lrs"]) != groups for step in covered.steps):
+    if any(len(step.numbers["lrs"]) != groups for step in coverage.steps):
         return f"it was not written for an optimizer with {groups} group{'s' if groups > 1 else ''}"
     return None
 
@@ -401,10 +401,10 @@ def _restore_local_state(
     return ({**state, **last.own[session.rank]["extra"]}, {n: json.loads(data) for n, data in rng_states.items()})
 
 
-def _latest_blobs(covered: Coverage, prefix: str, ranks: Container[int]) -> dict[str, bytes]:
+def _latest_blobs(coverage: Coverage, prefix: str, ranks: Container[int]) -> dict[str, bytes]:
     """Return the latest blob of each name that starts with `prefix`, keyed by the rest of the name."""
     latest: dict[str, Entry] = {}
-    for step in covered.steps:
+    for step in coverage.steps:
         for entry in (entry for rank, entry in step.entries.items() if rank in ranks):
             latest |= {name: entry for name in entry.blobs if name.startswith(prefix)}
     return {name.removeprefix(prefix): entry.blob(name) for name, entry in latest.items()}
@@ -422,10 +422,10 @@ def _sum_of_residuals(session: Session, sync: LoopHooks) -> float:
     return sum(on_all_ranks(session.snapshot_group, own_sum, doing="replaying the journal"))
 
 
-def _describe_lost_records(covered: Coverage, step: int, common: CommonState) -> str:
-    if not covered.lost:
+def _describe_lost_records(coverage: Coverage, step: int, common: CommonState) -> str:
+    if not coverage.lost:
         return ""
-    ranks = ", ".join(str(rank) for rank in covered.lost)
+    ranks = ", ".join(str(rank) for rank in coverage.lost)
     text = f" The records of rank {ranks} are lost: it resumes with its RNG state from step {step} and "
     return text + (
         "another rank's data position." if common.same_position else f"repeats its batches since step {step}."

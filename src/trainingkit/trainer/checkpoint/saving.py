@@ -144,7 +144,7 @@ class SaveCoordinator:
             self._checkpointer.save(step, self._snapshot_state(), in_memory=True)
 
     def _save_if_possible(self, step: int) -> None:
-        """Take the base snapshot for a journal that was turned on at resume. Only warn if the write fails."""
+        """Take the snapshot that a newly enabled journal starts from. If the write fails, warn instead of raising."""
         try:
             self.save(step, wait=True)
         except NotWritten as error:

@@ -79,7 +79,7 @@ class TimeSchedule(StepSchedule):
         return self._just_requested
 
     def due(self, step: int, *, agreed: bool) -> bool:
-        """Return whether the deciding rank requested a snapshot."""
+        """Return whether the rank that watches the clock has requested a snapshot."""
         return agreed
 
     def saved(self, staging_s: float) -> None:

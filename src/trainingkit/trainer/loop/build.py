@@ -210,7 +210,7 @@ def make_sync(
 
 
 def agree_on_muon_form(optimizer: torch.optim.Optimizer, session: Session, events: Dispatcher) -> None:
-    """Resolve `ns_form = "auto"`, unless a snapshot has done so. All ranks must call this after restoring."""
+    """Resolve Muon's `ns_form = "auto"`, unless a snapshot stored the choice. All ranks call this after restoring."""
     if not isinstance(optimizer, MuonAdamW):
         return
     with detect_lost_peers():

@@ -1,7 +1,7 @@
 """Find the denominator of a micro-batch's mean loss without waiting for the GPU.
 
 The host needs the denominator before backward, but cross-entropy computes it on the GPU. Reading it would drain the
-GPU's queue between forward and backward. Instead, a batch's targets are counted in each usual way before it leaves the
+GPU's queue between forward and backward. Instead, a batch's targets are counted in several ways before it leaves the
 host. For the first micro-batches the true value is read, which eliminates the ways that do not match. After that, it is
 predicted whenever the remaining ways agree, and read otherwise.
 
@@ -28,7 +28,7 @@ CALIBRATION_BATCHES = 3
 
 
 class _HostCounts(NamedTuple):
-    """The counts of a batch, which hold as long as `tensor`, its labels on the GPU, has this `version`."""
+    """A batch's target counts. They are valid while `tensor` (the labels on the GPU) is still at `version`."""
 
     tensor: weakref.ref[torch.Tensor]
     version: int
@@ -37,7 +37,7 @@ class _HostCounts(NamedTuple):
 
 
 class DenominatorPredictor:
-    """Provides the values of `loss_weight` on a GPU.
+    """Predicts the denominator of each micro-batch's mean loss on the host, to avoid waiting for the GPU.
 
     Args:
         notify: Receives the notice about a wrong prediction.
@@ -51,8 +51,8 @@ class DenominatorPredictor:
         self._unverified: list[tuple[float, HostCopy]] = []
 
     def count_on_host(self, batch: Any, on_device: Any) -> None:
-        """Count the targets of the next batch, of which `on_device` is the copy that the loop will use."""
-        source, copy = _key_tensor(batch), _key_tensor(on_device)
+        """Count the targets of `batch` on the host. `on_device` is the copy of it that the training step will use."""
+        source, copy = _labels_or_first_tensor(batch), _labels_or_first_tensor(on_device)
         self._latest = None
         if source is not None and copy is not None and source.is_cpu and not copy.is_inference():
             self._latest = _HostCounts(weakref.ref(copy), version(copy), count_targets(batch), _count_by_rule(batch))
@@ -95,20 +95,20 @@ class DenominatorPredictor:
         return True
 
     def _counts_of(self, batch: Any) -> _HostCounts | None:
-        latest, tensor = self._latest, _key_tensor(batch)
+        latest, tensor = self._latest, _labels_or_first_tensor(batch)
         if latest is None or tensor is None or latest.tensor() is not tensor:
             return None
         return latest if version(tensor) == latest.version else None
 
 
 def _scale_first_class(factor: torch.Tensor, input_gradients: Any, _output_gradients: Any) -> None:
-    """Multiply one log-probability's gradient per target. Unlike a factor on the loss, this reaches ignored targets."""
+    """Scale the gradient of class 0's log-probability. Unlike scaling the loss, this also affects ignored targets."""
     gradient = input_gradients[0]
     if gradient is not None:
         gradient.select(min(1, gradient.dim() - 1), 0).mul_(factor)
 
 
-def _key_tensor(batch: Any) -> torch.Tensor | None:
+def _labels_or_first_tensor(batch: Any) -> torch.Tensor | None:
     labels = find_labels(batch)
     return first_tensor(batch) if labels is None else labels
 

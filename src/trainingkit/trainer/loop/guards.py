@@ -120,7 +120,7 @@ class NonFiniteGuard(StepGuard):
 
 
 class SpikeGuard(StepGuard):
-    """Skips a step that is a spike."""
+    """Skips a step whose loss or gradient norm is far above that of recent steps."""
 
     def __init__(self, detector: SpikeDetector, collectives: Collectives) -> None:
         self._detector = detector
@@ -147,7 +147,7 @@ class DenominatorGuard(StepGuard):
         self._collectives = collectives
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
-        """Ask all ranks whether a wrong prediction is why the gradient is NaN."""
+        """Check on all ranks whether a mispredicted loss denominator made the gradient NaN."""
         if not isinstance(verdict, Skip) or attempt.is_retry:
             return verdict
         if attempt.is_local:
@@ -210,7 +210,7 @@ class Fp32Retry(StepGuard):
         self._overflows = Overflows({}, {}, 0.0)
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
-        """Turn a first skip into a retry if every rank still has the step's micro-batches."""
+        """Retry a failed step once instead of skipping it, if every rank still has the step's micro-batches."""
         if not isinstance(verdict, Skip) or attempt.is_retry:
             return verdict
         self._loss_was_finite = math.isfinite(attempt.loss)
@@ -222,7 +222,7 @@ class Fp32Retry(StepGuard):
         return verdict if without_inputs else Retry(verdict.reason, attempt.micro_batches, self._in_fp32)
 
     def after_step(self, attempt: Attempt, verdict: Verdict) -> None:
-        """Adjust the loss scale, or act on what the retry has shown."""
+        """Adjust the loss scale or, after an fp32 retry, respond to the overflows that the retry found."""
         committed = isinstance(verdict, Commit)
         if attempt.is_retry:
             self._after_retry(attempt, committed=committed)
@@ -249,7 +249,7 @@ class Fp32Retry(StepGuard):
         if committed and self._spike is not None:
             text = f"Step {step} was recomputed in fp32, where it is not a spike. First attempt: {self._spike}."
         elif committed:
-            text = f"Step {step} was recomputed in fp32: {self._adapt(step)}"
+            text = f"Step {step} was recomputed in fp32: {self._adapt_precision(step)}"
         elif math.isfinite(attempt.grad_norm):
             return
         elif self._collectives.any(attempt.out_of_memory):
@@ -260,7 +260,7 @@ class Fp32Retry(StepGuard):
             text = f"Step {step} also produces NaN or Inf in fp32{where}."
         self._events.notify("precision", text)
 
-    def _adapt(self, step: int) -> str:
+    def _adapt_precision(self, step: int) -> str:
         """Lower the loss scale or keep the overflowing modules in fp32, and return a description of the change."""
         overflows, scaler = self._overflows, self._scaler
         in_backward = self._loss_was_finite and (overflows.gradients or not overflows.outputs)
@@ -299,7 +299,7 @@ class RepeatedSpikeGuard(StepGuard):
         self._rollback = rollback
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
-        """Record a skipped spike, and turn the last of a series into a rollback if one is possible."""
+        """Count a step skipped for a loss spike. After too many in a row, request a rollback if one is possible."""
         if not isinstance(verdict, Skip) or not math.isfinite(attempt.grad_norm):
             return verdict
         self._events.record_decision(attempt.step, "spike", "left out", verdict.reason)

@@ -96,7 +96,7 @@ class Loop:
     def begin(self) -> None:
         """Set up what depends on the restored state."""
         state, session = self.state, self.session
-        self._read_skips()
+        self._load_batch_skipper()
         self._memory = MemoryAccounting(
             state.model,
             state.optimizer,
@@ -106,32 +106,32 @@ class Loop:
             local_model=state.local_model,
         )
         self.budget = make_budget(state.config, state.model, session.device, self._memory, self.stop)
-        self._watch_snapshots()
+        self._track_snapshot_memory()
 
     def install(self, runtime: Runtime) -> None:
         """Continue on a new runtime."""
         self.runtime = runtime
-        self._read_skips()  # the position may precede a skip
+        self._load_batch_skipper()  # the position may precede a skip
         if self.is_running:
             self._saves_on_request = False
-            self._watch_snapshots()
+            self._track_snapshot_memory()
             watch_compression(runtime.sync, self.events, resumed=True)
             self.events.world_change()
 
     def before_step(self) -> None:
-        """Take a deferred snapshot, and end a script that ignores `finished` after its memory budget was exceeded."""
+        """Take any deferred snapshot. Raise if the script continues after the run stopped for exceeding its memory."""
         self.runtime.saving.save_due()
         if self.state.stopped is not None and self.runtime.engine.between_steps:
             _raise_if_fatal(self._gather_overruns(), self.state.step)
 
     def after_step(self, step: FinishedStep) -> None:
-        """Count a finished step, report it, adapt to it and save it."""
+        """Count and report a finished step, adjust the settings for the next one, and write the journal or snapshot."""
         attempt, verdict, result = step
         state, runtime, events = self.state, self.runtime, self.events
         state.step += 1
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
-        self._accept_requests(attempt, verdict, result)
-        metrics = self._measure(attempt, result)
+        self._handle_control_requests(attempt, verdict, result)
+        metrics = self._collect_step_metrics(attempt, result)
         runtime.engine.unreported = None
         if runtime.backlog is not None:
             runtime.backlog.add(state.step, result)
@@ -140,7 +140,7 @@ class Loop:
             events.notify("abort", f"Step {state.step} was aborted: {result.reason}.")
         for text in result.stats.events:
             events.notify("sync", text)
-        self._adapt(attempt, result, metrics)
+        self._adapt_for_next_step(attempt, result, metrics)
         if runtime.journal is not None:
             runtime.saving.journal_step(state.step, result)
         if state.all_done if state.stopped is None else state.restarting:
@@ -177,7 +177,7 @@ class Loop:
         self.events.step_end(metrics)
 
     def settle(self) -> bool:
-        """Call `Runtime.settle` on the current runtime, which a change of members may have replaced."""
+        """Merge the replicas after local steps on the current runtime, and return whether the model changed."""
         return self.runtime.settle()
 
     def drop_partial_step(self) -> None:
@@ -260,15 +260,15 @@ class Loop:
         except Exception:  # it must not hide the first error
             LOG.exception("a callback failed while the loop was ending")
 
-    def _read_skips(self) -> None:
+    def _load_batch_skipper(self) -> None:
         spans, accumulate = read_skips(self.runtime.session.run), self.state.config.step.accumulate
         self.skipper = BatchSkipper(spans, accumulate=accumulate, notify=self.events.notify)
 
-    def _watch_snapshots(self) -> None:
+    def _track_snapshot_memory(self) -> None:
         if self.budget is not None:
             self.runtime.saving.watch = partial(self.budget.phase, SNAPSHOT)
 
-    def _accept_requests(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
+    def _handle_control_requests(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
         state, control = self.state, result.control
         if isinstance(verdict, Rollback):
             state.stopped = RestartReason.ROLLBACK  # a pending signal applies to the restarted loop
@@ -282,7 +282,7 @@ class Loop:
         if self._saves_on_request:
             state.save_request = False
 
-    def _measure(self, attempt: Attempt, result: StepResult) -> StepMetrics:
+    def _collect_step_metrics(self, attempt: Attempt, result: StepResult) -> StepMetrics:
         """End the step's timing and collect its metrics."""
         state, session, stats = self.state, self.runtime.session, result.stats
         if state.step == state.start_step + STEPS_BEFORE_GC_FREEZE:
@@ -312,7 +312,7 @@ class Loop:
             skip_reason=result.reason,
         )
 
-    def _adapt(self, attempt: Attempt, result: StepResult, metrics: StepMetrics) -> None:
+    def _adapt_for_next_step(self, attempt: Attempt, result: StepResult, metrics: StepMetrics) -> None:
         """Adjust batch shares, learning rate, number formats and activation checkpointing for the next step."""
         state = self.state
         if state.balance.width:
@@ -349,7 +349,7 @@ class Loop:
         )
 
     def _snapshot_if_due(self, result: StepResult, step_s: float) -> None:
-        """Take a due snapshot. If the one for repartitioning a pipeline fails, keep the current partition."""
+        """Take a snapshot if one is due. If it fails before a pipeline is repartitioned, keep the current partition."""
         state = self.state
         try:
             self.runtime.saving.snapshot_if_due(
@@ -362,7 +362,7 @@ class Loop:
             self.events.notify("balance", f"{error.problem} The pipeline keeps its current partition.")
 
     def _gather_overruns(self) -> dict[int, Overrun]:
-        """Return the overruns by rank. Ranks without a budget take part too, since each host sets its own."""
+        """Gather the memory budget overruns by rank. All ranks must call this, even those without a budget."""
         runtime, own = self.runtime, None if self.budget is None else self.budget.finish()
         with contextlib.suppress(PeerLost):
             if runtime.collectives.any(own is not None):
@@ -401,7 +401,7 @@ def is_plain_exit(error: BaseException) -> bool:
 
 
 def _raise_if_fatal(overruns: dict[int, Overrun], step: int) -> None:
-    """Raise the StepError of the first rank that cannot keep its budget."""
+    """Raise the StepError of the first rank that cannot stay within its memory budget."""
     for rank, overrun in overruns.items():
         if overrun.is_fatal:
             raise overrun.error(rank, step)

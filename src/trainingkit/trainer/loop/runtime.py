@@ -39,7 +39,7 @@ class Handover:
 
     Attributes:
         sync: The synchronizer's state: residuals, compression level and, with local steps, the global model.
-        usual_weight: See `StepEngine.usual_weight`.
+        usual_weight: The per-rank loss weight of the previous step; see `StepEngine.previous_weight`.
         random: The state of the global random generators, from which reconnecting may draw.
         checkpointer: See `Checkpointer.state_dict`.
         islands: Replaces `sync.islands`, after the members have changed.
@@ -103,7 +103,7 @@ class Runtime:
             )
             on_error.callback(self.engine.close)
             if handover is not None:
-                self._take_over(handover)
+                self._load_handover(handover)
             on_error.pop_all()
 
     def restore(self) -> StartPoint:
@@ -113,10 +113,10 @@ class Runtime:
         start = begin_or_resume(self.session, self.checkpointer, target, self._events.defer)
         if start.state is not None:
             state.restore(start.step, start.state)
-            self.engine.restore_usual_weight(
+            self.engine.restore_previous_weight(
                 self.collectives.gather(start.state.get(USUAL_WEIGHT_KEY, 0.0), doing="resuming")[0]
             )
-            self._align_history()
+            self._broadcast_step_history()
         return start
 
     def settle(self) -> bool:
@@ -136,7 +136,7 @@ class Runtime:
         self.saving.save_due()
         self.engine.wait_for_control()
         handover = Handover(
-            self.sync.state_dict(), self.engine.usual_weight, random_state(), self.checkpointer.state_dict()
+            self.sync.state_dict(), self.engine.previous_weight, random_state(), self.checkpointer.state_dict()
         )
         self.checkpointer.wait()
         self.close()
@@ -149,7 +149,7 @@ class Runtime:
         return handover
 
     def salvage(self) -> dict[str, Any]:
-        """Close the runtime at any point of a step, without collectives, and return `Sync.salvage`.
+        """Close the runtime at any point of a step, without collectives, and return the recoverable sync state.
 
         The collectives in flight must have finished or been interrupted.
         """
@@ -175,17 +175,17 @@ class Runtime:
         self.saving.close()
         self.engine.close()
 
-    def _take_over(self, handover: Handover) -> None:
+    def _load_handover(self, handover: Handover) -> None:
         self.sync.load_state_dict(handover.sync)
-        self.engine.restore_usual_weight(handover.usual_weight)
+        self.engine.restore_previous_weight(handover.usual_weight)
         self.checkpointer.load_state_dict(handover.checkpointer)
-        self._align_history()
+        self._broadcast_step_history()
         set_random_state(handover.random)
 
     def _loop_state(self) -> dict[str, Any]:
-        usual = self.engine.usual_weight
+        usual = self.engine.previous_weight
         return self._state.state_dict() | ({USUAL_WEIGHT_KEY: usual} if usual else {})
 
-    def _align_history(self) -> None:
+    def _broadcast_step_history(self) -> None:
         if not self.sync.local_steps:
             self._state.history.broadcast(self.collectives)

@@ -1,10 +1,10 @@
 """One optimizer step, from a micro-batch to the update. `Kit.step` calls `StepEngine.run`, which reads top to bottom:
 
-1. `_micro_batch` runs forward and backward. The step's last backward also exchanges the gradients, while the control
-   all-reduce (`trainer/state/control.py`) is in flight.
-2. `reduce` weights the exchanged gradients and clips them.
+1. `_run_micro_batch` runs forward and backward. No call here starts the gradient exchange: DDP's communication hook
+   does, inside the step's last backward, while the control all-reduce (`trainer/state/control.py`) is in flight.
+2. `weight_and_clip` turns the exchanged gradients into the mean over all samples, and clips them.
 3. The guards (`guards.py`) turn the reduced values into one verdict for all ranks: commit, skip, retry or rollback.
-4. `_conclude` steps the optimizer (`trainer/state/update.py`), or restores the state from before the step.
+4. `_commit_or_abort` steps the optimizer (`trainer/state/update.py`), or restores the state from before the step.
 
 On a GPU, the training thread waits once per step, for the gradient norm. Everything else that the host needs is copied
 ahead of the norm (`StepReadback`) or counted before the batch leaves the host (`denominators.py`).
@@ -47,7 +47,7 @@ MAX_RETRY_BYTES = 256 << 20
 
 
 class FinishedStep(NamedTuple):
-    """A step's last attempt, the guards' verdict on it, and the result of carrying that out."""
+    """A training step's last attempt, the verdict on it (such as commit or skip), and the result of the step."""
 
     attempt: Attempt
     verdict: Verdict
@@ -109,16 +109,16 @@ class StepEngine:
         self._infers_weights = self._reduces_loss or self._accumulate > 1
         self._on_gpu = is_gpu(session.device)
         self._has_peers = session.world_size > 1
-        self._denominators = DenominatorPredictor(notify)
+        self._predictor = DenominatorPredictor(notify)
         self._in_backward = False
         on_gradient = self._abort_if_peer_lost if session.is_elastic else None
         self._gradient_clock = GradientClock(state.model, state.clock, on_gradient) if sync.ranks > 1 else None
         self._out_of_memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
-        self._scales = StepWeights(sync, state.model, self._accumulate)
+        self._weighting = StepWeights(sync, state.model, self._accumulate)
         self._is_retry = False
-        self._usual_before = 0.0
+        self._weight_at_start = 0.0
         self._update_began: Any = None
-        self._reset()
+        self._reset_step()
 
     def run(self, loss_fn: LossFn, batch: Any, weight: float | None) -> FinishedStep | None:
         """Process one micro-batch. Return the step that it completes, or None if that needs further batches.
@@ -132,9 +132,9 @@ class StepEngine:
         """
         try:
             with self._session.watched():
-                if not self._micro_batch(loss_fn, batch, weight):
+                if not self._run_micro_batch(loss_fn, batch, weight):
                     return None
-                step = self._decide()
+                step = self._check_and_update()
                 while step is not None and isinstance(step.verdict, Retry):
                     step = self._retry(step.verdict)
                 if step is not None:
@@ -145,35 +145,35 @@ class StepEngine:
             for head in self._chunked_heads:
                 head.expire()
 
-    def _micro_batch(self, loss_fn: LossFn, batch: Any, weight: float | None, *, is_retry: bool = False) -> bool:
+    def _run_micro_batch(self, loss_fn: LossFn, batch: Any, weight: float | None, *, is_retry: bool = False) -> bool:
         """Run forward and backward, and return whether this was the step's last micro-batch."""
         state = self._state
         if not self._losses:
-            self._begin(is_retry)
+            self._begin_step(is_retry)
         done = len(self._losses)
-        if len(self._weights) > done:  # the script caught an error of the previous micro-batch and continued
-            del self._weights[done:]
-            self._scales.begin(self._weights)
-        last = done == self._accumulate - 1
+        if len(self._denominators) > done:  # the script caught an error of the previous micro-batch and continued
+            del self._denominators[done:]
+            self._weighting.begin(self._denominators)
+        last = done == self._accumulate - 1  # only the last micro-batch exchanges gradients; the others accumulate
         with detect_lost_peers(), self._sync.micro_batch(last=last), state.compute.weights():
-            is_idle = self._has_peers and state.balance.is_idle
+            is_idle = self._has_peers and state.balance.is_idle  # load balancing gave this rank no samples
             loss = None if is_idle else self._out_of_memory.run(self._forward, loss_fn, batch)
-            if loss is None:
+            if loss is None:  # idle or out of memory: use a placeholder, since the other ranks expect the exchange
                 loss = self._nan_loss()
             if is_idle:
-                self._weights.append(0.0)
+                self._denominators.append(0.0)
             else:
-                self._add_weight(loss, batch, weight)
+                self._record_denominator(loss, batch, weight)
             if last:
-                self._weigh_ranks()
+                self._set_rank_weight()
             if last and not self._loss_in_backward:
-                self._start_control(loss)
-            scaled = self._scales.scaled(loss, self._weights[-1], last=last)
+                self._start_control_all_reduce(loss)
+            scaled_loss = self._weighting.scale_loss(loss, self._denominators[-1], last=last)
             if state.scaler is not None:
-                scaled = scaled.float() * state.scaler.get_scale()
-            self._out_of_memory.run(self._backward, scaled)
-            if last and self._loss_in_backward:
-                self._start_control(loss)
+                scaled_loss = scaled_loss.float() * state.scaler.get_scale()
+            self._out_of_memory.run(self._backward, scaled_loss)  # if `last`, DDP's hook exchanges the gradients here
+            if last and self._loss_in_backward:  # a pipeline knows its loss only after backward
+                self._start_control_all_reduce(loss)
             if self._out_of_memory.caught:
                 loss = self._nan_loss()
                 if last:
@@ -206,32 +206,32 @@ class StepEngine:
         ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
         self._clock.add(("backward", "stall"), begin, ready, end)
 
-    def _decide(self) -> FinishedStep:
+    def _check_and_update(self) -> FinishedStep:
         """Ask the guards about the accumulated gradient, then apply or discard it."""
-        attempt = self.reduce()
+        attempt = self.weight_and_clip()
         verdict: Verdict = COMMIT
         for guard in self._guards:
             verdict = guard.check(attempt, verdict)
-        return FinishedStep(attempt, verdict, self._conclude(attempt, verdict.reason))
+        return FinishedStep(attempt, verdict, self._commit_or_abort(attempt, verdict.reason))
 
-    def reduce(self) -> Attempt:
-        """Turn the exchanged gradients into the clipped, unscaled mean over all samples.
+    def weight_and_clip(self) -> Attempt:
+        """Turn the gradients that backward has exchanged into the clipped, unscaled mean over all samples.
 
         Raises:
             PeerLost: If a rank has failed, so that the gradients are incomplete.
         """
         state = self._state
-        if self._scales.among_ranks:
+        if self._weighting.weights_ranks:
             with self._clock.phase("stall"):
                 total = self._channel.wait(with_loss=False).weight
-            self._scales.set_total(total)
+            self._weighting.set_total(total)
         self._update_began = self._clock.mark()
         if self._journal is not None or self._backlog_probes:
-            self._probe_optimizer()
-        readback = StepReadback(self._losses, self._weights, self._tokens) if self._on_gpu else None
+            self._record_optimizer_state()
+        readback = StepReadback(self._losses, self._denominators, self._tokens) if self._on_gpu else None
         norm = state.clipper.clip(self._sync, state.scaler.get_scale() if state.scaler is not None else 1.0)
         if readback is None:
-            loss = mean_loss(self._losses, self._weights)
+            loss = mean_loss(self._losses, self._denominators)
         else:
             loss, self._tokens = readback.wait()
         self._sync.report_loss(loss)
@@ -245,7 +245,7 @@ class StepEngine:
             out_of_memory=self._out_of_memory.caught,
             micro_batches=self._inputs,
             tokens=int(self._tokens),
-            mispredicted=self._on_gpu and not self._denominators.verify(),
+            mispredicted=self._on_gpu and not self._predictor.verify(),
         )
         if state.spikes is not None and math.isfinite(norm) and not self.is_local_step:
             control = self.wait_for_control()
@@ -253,7 +253,7 @@ class StepEngine:
                 attempt.global_loss = control.weighted_loss / control.weight
         return attempt
 
-    def _conclude(self, attempt: Attempt, skip_reason: str | None) -> StepResult:
+    def _commit_or_abort(self, attempt: Attempt, skip_reason: str | None) -> StepResult:
         """Apply the update or, given a `skip_reason`, restore the buffers and the error-feedback residuals.
 
         Raises:
@@ -268,7 +268,7 @@ class StepEngine:
             clock.move("update", "stall", stats.waited_s)
         for phase, seconds in stats.exposed.items():
             clock.move("stall", phase, seconds)
-        self._reset()
+        self._reset_step()
         if not (self.is_local_step and self._sync.local_steps):
             self._control = self.wait_for_control()
             if not self._control.has_gradient:
@@ -318,11 +318,11 @@ class StepEngine:
             self._clock.restart()
             return None
         if not retry.is_final:  # the repetition must be rounded like a first attempt
-            self.restore_usual_weight(self._usual_before)
+            self.restore_previous_weight(self._weight_at_start)
         with retry.context():
             for micro_batch in retry.micro_batches:
-                self._micro_batch(*micro_batch, is_retry=retry.is_final)
-            return self._decide()
+                self._run_micro_batch(*micro_batch, is_retry=retry.is_final)
+            return self._check_and_update()
 
     @property
     def between_steps(self) -> bool:
@@ -330,13 +330,13 @@ class StepEngine:
         return not self._losses
 
     @property
-    def usual_weight(self) -> float:
+    def previous_weight(self) -> float:
         """The per-rank loss weight of the previous step, which affects how the next gradient is rounded."""
-        return self._scales.usual
+        return self._weighting.previous_total
 
-    def restore_usual_weight(self, weight: float) -> None:
-        """Resume with a saved `usual_weight`, which must be the same on all ranks."""
-        self._scales = StepWeights(self._sync, self._state.model, self._accumulate, usual=weight)
+    def restore_previous_weight(self, weight: float) -> None:
+        """Resume with a saved `previous_weight`, which must be the same on all ranks."""
+        self._weighting = StepWeights(self._sync, self._state.model, self._accumulate, previous_total=weight)
 
     def load_batch(self, batch: Any) -> Any:
         """Return the next micro-batch on the device, without waiting for the copy."""
@@ -345,14 +345,14 @@ class StepEngine:
             for name, tensor in batch.items():
                 keep_host_values(on_device[name], tensor)
         if self._on_gpu and self._infers_weights and self.keeps_inputs:  # a mesh could not repeat a mispredicted step
-            self._denominators.count_on_host(batch, on_device)
+            self._predictor.count_on_host(batch, on_device)
         return on_device
 
     def cancel(self) -> None:
-        """Discard a partly accumulated step. Only the random numbers that it drew are not restored."""
+        """Discard a partly accumulated step, restoring everything except the RNG state."""
         self._buffers.restore()
         clear_gradients(self._state.optimizer)
-        self._reset()
+        self._reset_step()
 
     def wait_for_control(self) -> Control:
         """Return the sums of the latest control all-reduce, timing the wait as a stall."""
@@ -367,18 +367,18 @@ class StepEngine:
         if self._gradient_clock is not None:
             self._gradient_clock.close()
 
-    def _reset(self) -> None:
+    def _reset_step(self) -> None:
         self._losses: list[torch.Tensor] = []
-        self._weights: list[float] = []
+        self._denominators: list[float] = []  # of each micro-batch's mean loss: its weight in the step
         self._inputs: list[MicroBatch] = []
         self._tokens: int | torch.Tensor = 0
         self._input_bytes = 0
         self._has_gradient = False
-        self._scales.begin()
+        self._weighting.begin()
         self._buffers.discard_backup()
 
-    def _begin(self, is_retry: bool) -> None:
-        self._is_retry, self._usual_before = is_retry, self._scales.usual
+    def _begin_step(self, is_retry: bool) -> None:
+        self._is_retry, self._weight_at_start = is_retry, self._weighting.previous_total
         if self._gradient_clock is not None:
             self._gradient_clock.hook_new_parameters()
         self._buffers.back_up()
@@ -392,37 +392,37 @@ class StepEngine:
         if was_local and not self.is_local_step:
             self._state.history.broadcast(self._collectives)
 
-    def _add_weight(self, loss: torch.Tensor, batch: Any, weight: float | None) -> None:
+    def _record_denominator(self, loss: torch.Tensor, batch: Any, weight: float | None) -> None:
         """Add a micro-batch's tokens and loss weight to the step's totals."""
         if weight is None and self._infers_weights and self._on_gpu:
-            weight = self._denominators.weigh(loss, batch)
+            weight = self._predictor.weigh(loss, batch)
         elif weight is None:
             weight = loss_weight(loss, batch) if self._infers_weights else 1.0
         weight = float(weight)
         self._tokens = self._tokens + count_tokens_on_device(batch)
-        self._weights.append(weight)
+        self._denominators.append(weight)
         check_weight(weight)
-        self._scales.add(weight)
+        self._weighting.add(weight)
         self._has_gradient = self._has_gradient or loss.requires_grad
 
-    def _weigh_ranks(self) -> None:
+    def _set_rank_weight(self) -> None:
         """Set this rank's weight in the gradient average before the exchange starts."""
-        self._sync.weight = self._scales.total
-        if self._scales.wants_usual:
+        self._sync.weight = self._weighting.total
+        if self._weighting.lacks_previous_total:
             with self._clock.phase("stall"):
-                self._scales.set_total(self._collectives.sum(self._scales.total)[0])
+                self._weighting.set_total(self._collectives.sum(self._weighting.total)[0])
 
-    def _start_control(self, last_loss: torch.Tensor) -> None:
-        """Start the all-reduce of this rank's loss and requests. Reading them late lets more requests take effect."""
+    def _start_control_all_reduce(self, last_loss: torch.Tensor) -> None:
+        """Start the all-reduce of this rank's loss and its requests to stop or save, which are read late on purpose."""
         state = self._state
         if self.is_local_step:
             self._control = self.wait_for_control()
-        weight, loss, readback = self._scales.total, 0.0, None
+        weight, loss, readback = self._weighting.total, 0.0, None
         tokens = self._tokens if self._session.counts_samples else 0
         if self._on_gpu:
-            readback, tokens = StepReadback([*self._losses, last_loss.detach()], self._weights, tokens), 0
+            readback, tokens = StepReadback([*self._losses, last_loss.detach()], self._denominators, tokens), 0
         elif self._reduces_loss and weight:
-            loss = mean_loss([*self._losses, last_loss.detach()], self._weights)
+            loss = mean_loss([*self._losses, last_loss.detach()], self._denominators)
         values = Control(
             stop=self._stop.poll(),
             finish=state.finish_request is not None,
@@ -438,14 +438,14 @@ class StepEngine:
         )
         self._channel.start(values, readback)
 
-    def _probe_optimizer(self) -> None:
-        """Note the hyperparameters, and start the checksums, against which a replay checks this step."""
+    def _record_optimizer_state(self) -> None:
+        """Record the optimizer's hyperparameters and start checksumming its state, so that a replay can verify both."""
         optimizer = self._state.optimizer
         needs_checksums = self._backlog_probes or (self._journal is not None and self._journal.probes)
         self._probed = get_hyperparameters(optimizer), start_probe(optimizer) if needs_checksums else dict
 
     def _abort_if_peer_lost(self) -> None:
-        """End a backward pass whose exchange is bound to fail. Local steps and a script's own passes continue."""
+        """Abort backward if a lost rank will make the gradient exchange fail. Local steps and user passes continue."""
         if self._in_backward and not self.is_local_step:
             self._session.raise_if_interrupted()
 
@@ -457,7 +457,7 @@ class StepEngine:
         self._input_bytes += batch_bytes(micro_batch.batch)
 
     def _survives_out_of_memory(self) -> bool:
-        """Return whether the step can be repeated with other shares, or is an fp32 retry that can be skipped."""
+        """Return whether the step can be repeated with other per-rank batch sizes, or is a skippable fp32 retry."""
         can_skip = self._sync.ranks == 1 or isinstance(self._sync.module, StepDDP)
         return self._state.balance.can_repeat or (self._is_retry and can_skip)
 

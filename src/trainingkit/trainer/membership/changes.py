@@ -89,7 +89,7 @@ class MembershipChanges:
         self._failures = 0
 
     def begin(self) -> None:
-        """Start as one of the first members, once the state has been restored. All of them call this."""
+        """Start as one of the run's initial workers, once the state has been restored. All of them call this."""
         state, runtime = self._state, self._loop.runtime
         self._progress = LoopProgress(state.step, state.position.state_dict())
         self._roster = self._membership.roster
@@ -108,13 +108,13 @@ class MembershipChanges:
         self._membership.introduce(self._elastic.join)
         self._pretrained = pretrained_digests(self._state.model)
         empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
-        self._change(load_stored(empty, session.joins), Phase.READY, time.monotonic())
+        self._change_members(load_stored(empty, session.joins), Phase.READY, time.monotonic())
 
     def run(self, operation: Callable[[], T], otherwise: Callable[[], T]) -> T:
-        """Run a collective operation that is neither a step nor a fetch. Its result must be a JSON value.
+        """Run a collective other than a step or loading a batch. Its result must be a JSON value.
 
         Args:
-            otherwise: Replaces it unless `is_in_lockstep`.
+            otherwise: Runs instead of `operation` on a worker that has just joined (see `is_in_lockstep`).
         """
         while self.is_in_lockstep:
             try:
@@ -136,7 +136,7 @@ class MembershipChanges:
         except Exception as error:
             self._check_recoverable(error)
         else:
-            self._mark_step()
+            self._record_completed_step()
             return loss
         self._recover()
         return math.nan
@@ -153,7 +153,7 @@ class MembershipChanges:
                     if batches is not None and not self._must_reopen:
                         self._between_steps()
                     if batches is None or self._must_reopen:
-                        batches = self._reopen(loader, batches, open_pass)
+                        batches = self._reopen_loader(loader, batches, open_pass)
                         continue
                     batch = next(batches, _END)
                 except Exception as error:
@@ -170,11 +170,11 @@ class MembershipChanges:
             self._in_pass = False
 
     def reshard(self, loader: Any) -> None:
-        """Give a loader this worker's current share of the data, if the members have ever changed."""
+        """Point a loader at this worker's current shard of the data, if any worker has left or joined the run."""
         if self._has_changed:
             reshard(loader, self._loop.session)
 
-    def _reopen(
+    def _reopen_loader(
         self, loader: Iterable[Any], old: Generator[Any] | None, open_pass: Callable[[], Generator[Any]]
     ) -> Generator[Any]:
         if old is not None:
@@ -184,7 +184,7 @@ class MembershipChanges:
         self._must_reopen = False
         return batches
 
-    def _mark_step(self) -> None:
+    def _record_completed_step(self) -> None:
         state = self._state
         if state.step != self._progress.step:
             self._progress = LoopProgress(state.step, state.position.state_dict())
@@ -220,8 +220,8 @@ class MembershipChanges:
             runtime.sync.rest()
             runtime.checkpointer.wait()
             runtime.collectives.barrier()
-            self._change(self._salvage(), Phase.PAUSING, began_s)
-            self._return_to_position()
+            self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
+            self._restore_data_position()
 
     def _wait_for_workers(self, shortage: str) -> None:
         """Save a snapshot, then serve downloads until the members admit a worker or stop. All of them call this.
@@ -261,35 +261,35 @@ class MembershipChanges:
         began_s = time.monotonic()
         self._membership.abandon()
         self._loop.report_interrupted()
-        self._mark_step()
+        self._record_completed_step()
         step, done = self._progress.step, len(self._progress.results)
-        leader_progress = self._change(self._salvage(), Phase.REGROUPING, began_s).leader_progress
+        leader_progress = self._change_members(self._close_and_keep_state(), Phase.REGROUPING, began_s).leader_progress
         is_at_same_step = step == leader_progress["step"] and self.is_in_lockstep
         completed = leader_progress["results"][done : done + 1] if is_at_same_step else []
         if not (is_fetch and completed):  # a fetch has a result only at the end of the pass
-            self._return_to_position()
+            self._restore_data_position()
         return completed
 
-    def _return_to_position(self) -> None:
+    def _restore_data_position(self) -> None:
         if self._in_pass:
             self._state.position.move_to(self._progress.position)
 
-    def _salvage(self) -> Replica:
+    def _close_and_keep_state(self) -> Replica:
         runtime = self._loop.runtime
-        self._collect_extras(runtime)
+        self._save_handover_values(runtime)
         replica = Replica(self._state, runtime.salvage(), self._pretrained, has_optimizer=True)
         self.backlog.release()
         return replica
 
-    def _change(self, replica: Replica, phase: Phase, began_s: float) -> MergeResult:
-        """Agree on new members and install a runtime for them, however often further failures interrupt that."""
+    def _change_members(self, replica: Replica, phase: Phase, began_s: float) -> MergeResult:
+        """Agree on the new set of workers and install a runtime for them, retrying if further workers fail."""
         membership, seen = self._membership, self._roster
         while True:
             try:
                 if phase == Phase.READY:
                     self._download(replica)
                     began_s = time.monotonic()
-                roster = membership.agree(phase, patience_s=self._timeout_s, check=self._raise_if_wait_is_over)
+                roster = membership.agree(phase, patience_s=self._timeout_s, check=self._raise_if_timed_out)
                 if seen is None or roster.ids != seen.ids:
                     seen, self._failures = roster, 0
                 runtime, merged = self._rebuild(replica)
@@ -313,7 +313,7 @@ class MembershipChanges:
         self._roster = roster
         return merged
 
-    def _raise_if_wait_is_over(self, waited_s: float) -> None:
+    def _raise_if_timed_out(self, waited_s: float) -> None:
         if (self._stop.poll() and waited_s > LOSS_REPORT_WAIT_S + CONNECT_S) or waited_s > self._section.wait_s:
             why = f"{self._stop.requested} arrived" if self._stop.requested else "membership.wait_s has passed"
             raise ClusterError(
@@ -381,8 +381,8 @@ class MembershipChanges:
         self._loop.install(runtime)
         self._offer_downloads(runtime)
 
-    def _collect_extras(self, runtime: Runtime) -> None:
-        """Note what the next runtime takes over from this one, also on a new worker."""
+    def _save_handover_values(self, runtime: Runtime) -> None:
+        """Record the values that the next runtime inherits from `runtime`, and that joining workers receive."""
         checkpointer = {key: value for key, value in runtime.checkpointer.state_dict().items() if key != "memory"}
         self._pretrained = checkpointer[PRETRAINED]
         self._extras = {
@@ -393,7 +393,7 @@ class MembershipChanges:
         }
 
     def _offer_downloads(self, runtime: Runtime) -> None:
-        self._collect_extras(runtime)
+        self._save_handover_values(runtime)
         self._donor.hello = download.describe_run(self._state, runtime, self._pretrained)
         self._membership.on_download = self._donor.start
 

@@ -72,7 +72,7 @@ _StateCopy = tuple[SharedState, dict[str, Any]]
 
 
 class Donor:
-    """Serves downloads on a member.
+    """Runs on a training worker, and sends the training state to workers that are joining the run.
 
     Attributes:
         hello: The reply to "hello". Its `state_bytes` is the size of the shared state.
@@ -89,7 +89,7 @@ class Donor:
         threading.Thread(target=self._serve, args=(joiner,), name="donor", daemon=True).start()
 
     def between_steps(self, views: Callable[[], _StateCopy]) -> None:
-        """Copy the state for the downloads that wait for it. `views` returns it with `LoopProgress.describe`."""
+        """Copy the training state if a download is waiting. `views` returns that state and the loop's progress."""
         if self._pending_copies.empty():
             return
         shared, loop = views()
@@ -128,7 +128,7 @@ class Donor:
 
 
 class Download:
-    """A joiner's connection to a donor. All methods raise PeerLost if the donor is lost."""
+    """A joining worker's connection to the worker that sends it the state. Methods raise PeerLost if that one fails."""
 
     def __init__(self, membership: Membership, donor: Member, *, timeout_s: float) -> None:
         own = membership.member
@@ -143,7 +143,7 @@ class Download:
             ) from error
 
     def hello(self) -> dict[str, Any]:
-        """Return the donor's `hello`."""
+        """Return the sending worker's description of the run: its settings, inputs and state size."""
         return self._request({"kind": "hello"})
 
     def can_catch_up(self, state_bytes: int) -> bool:
@@ -188,7 +188,7 @@ def _connect(store: Store, joiner: Member, request: int, rank: int, timeout_s: f
 
 
 def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, str]) -> dict[str, Any]:
-    """Return the donor's reply to "hello"."""
+    """Return the description of the run that a joining worker checks before it downloads the state."""
     return {
         "fingerprint": _fingerprint(state, runtime.session),
         "run": read_history(runtime.session.run).run,
@@ -235,21 +235,21 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
 
 
 def share_tracker_id(runtime: Runtime, *, has_trackers: bool) -> None:
-    """Store rank 0's ID in trackers on every disk, so that any worker can take them over. All ranks call this."""
+    """Write rank 0's experiment-tracker run ID to every disk, so that any worker can log to it. All ranks call this."""
     session = runtime.session
     own = stored_run_id(session.run.root) if session.rank == 0 and has_trackers else ""
     store_tracker_id(session, runtime.collectives.gather(own, doing="starting the run")[0])
 
 
 def read_tracker_id(session: Session) -> str:
-    """Return the run's ID in trackers, or "" if it has none."""
+    """Return the ID under which experiment trackers know this run, or "" if there is none."""
     with contextlib.suppress(OSError, ValueError):
         return (session.run.root / TRACKER_ID_FILE).read_text(encoding="ascii")
     return ""
 
 
 def store_tracker_id(session: Session, run_id: str) -> None:
-    """Write the run's ID in trackers, unless it is empty."""
+    """Save the ID under which experiment trackers know this run, unless the ID is empty."""
     if run_id and session.disks.is_leader and run_id != read_tracker_id(session):
         with contextlib.suppress(OSError):
             write_atomic(session.run.root / TRACKER_ID_FILE, run_id.encode())

@@ -59,7 +59,7 @@ COPY_LABEL = "Copying the training state"
 
 
 def reopen_session(old: Session, membership: Membership, *, timeout_s: float) -> Session:
-    """Return the session of the roster that was just adopted, as a new attempt. All its members must call this."""
+    """Open a session for the newly agreed set of workers, with a new attempt number. All of them must call this."""
     roster, own = membership.roster, membership.member
     first, rank, ranks = roster.members[0], roster.members.index(own), len(roster.members)
     with GROUP_SOCKETS.recording():
@@ -115,7 +115,7 @@ class _MemberProgress(NamedTuple):
 
 @dataclass(frozen=True)
 class MergeResult:
-    """The result of a merge.
+    """The result of bringing all workers to the same training state after some have left or joined.
 
     Args:
         leader_progress: The most advanced member's `LoopProgress.describe`, with its `extras`.
@@ -182,7 +182,7 @@ def merge(
 
 
 def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
-    """Replay received entries, and return whether that worked. If not, the tensors will be sent instead."""
+    """Replay the steps that this worker missed, and return whether that worked. If not, it must download tensors."""
     replica.received_bytes += sum(tensor_bytes(entry.get("blobs") or entry.get("rows")) for entry in entries)
     try:
         replica.replay(entries)
@@ -276,7 +276,7 @@ def report_change(
         "recovery_s": seconds,
         "received_bytes": replica.received_bytes,
         "replayed_steps": replica.replayed_steps,
-        "samples": _samples(progress),
+        "samples": _samples_consumed(progress),
         "digest": merged.digest,
     }
     changes: list[tuple[str, str, dict[str, Any]]] = []
@@ -303,7 +303,7 @@ def resized_hosts(old: Sequence[Member], new: Sequence[Member]) -> list[str]:
     return sorted({each.host for each in new if before[each.host_id] not in (0, after[each.host_id])})
 
 
-def _samples(progress: LoopProgress) -> int | None:
+def _samples_consumed(progress: LoopProgress) -> int | None:
     """Return the position of TrainingKit's loader, which counts the samples of all ranks."""
     loader = (progress.position.get("feed") or {}).get("loader")
     return loader.get("samples") if isinstance(loader, dict) else None

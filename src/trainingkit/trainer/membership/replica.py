@@ -75,7 +75,7 @@ class LoopProgress:
     is_current: bool = True
 
     def describe(self, state: TrainState) -> dict[str, Any]:
-        """Return this with the JSON state of the loop."""
+        """Return this progress record, together with the loop's state, as JSON values."""
         return {
             "step": self.step,
             "position": self.position,
@@ -89,7 +89,7 @@ class LoopProgress:
         }
 
     def follow(self, state: TrainState, leader_progress: Mapping[str, Any]) -> None:
-        """Take over the most advanced member's `describe`. A worker at the same step keeps its own data position."""
+        """Adopt the progress of the worker that is furthest ahead. At the same step, keep the local data position."""
         if not self.is_current or self.step != leader_progress["step"]:
             self.step, self.position = leader_progress["step"], leader_progress["position"]
             self.results = [] if self.is_current else list(leader_progress["results"])
@@ -116,7 +116,7 @@ class SharedState:
 
     @staticmethod
     def from_live_state(state: TrainState, sync_state: Mapping[str, Any], omitted: Container[str]) -> SharedState:
-        """Return views of the live state, without the parameters named in `omitted`."""
+        """Return views (not copies) of the current training state, without the parameters named in `omitted`."""
         training, rest = training_tensors(state.model, state.optimizer)
         sync, sync_outline = detach_tensors(_shared_part(sync_state), "sync")
         in_global_model = sync_state[AGREED]["parameters"] if is_local_steps(sync_state) else ()
@@ -144,7 +144,7 @@ class SharedState:
 
 
 class Replica:
-    """Holds the parts of the training state that a runtime owned, and updates the others in `state`.
+    """One worker's training state while its runtime is rebuilt. Holds the sync state, and updates `state` in place.
 
     Args:
         sync_state: The result of `Runtime.salvage`, or an empty dict for a new worker.
@@ -178,7 +178,7 @@ class Replica:
 
     @property
     def takes_local_steps(self) -> bool:
-        """Whether the state is one of local steps."""
+        """Whether this replica's sync state comes from training with local steps."""
         return is_local_steps(self._shared)
 
     def shared(self) -> SharedState:
@@ -190,7 +190,7 @@ class Replica:
         return {"digests": self.shared().digests(), "has_optimizer": self.has_optimizer}
 
     def cursor(self) -> Cursor:
-        """Identify the state for `Backlog.since`."""
+        """Return the position of this replica's state in the backlog of recent messages, for `Backlog.since`."""
         if self.takes_local_steps:
             return global_cursor(self._shared[AGREED]["parameters"])
         return self.state.step, probe(self.state.optimizer).get(PARAMETERS)
@@ -202,7 +202,7 @@ class Replica:
             parameters[name].detach().copy_(flat.view(parameters[name].shape))
 
     def forget_own_work(self) -> None:
-        """Drop the residuals and local steps, which the others have moved on without."""
+        """Discard this worker's residuals and unsynchronized local steps, because the others trained on without it."""
         self._residuals = self._update = ResidualState(own={}, answer={})
         self._local, self._tokens, self._abandoned = {}, [], {}
 
@@ -222,13 +222,13 @@ class Replica:
                     self._shared["moment"], self.state.step = decoder.moment, each.step
                 else:
                     apply_round(model, self._shared[AGREED], each["wire"], each["fragment"], each["rows"])
-                    self._follow_global_model({each["fragment"]})
+                    self._finish_abandoned_rounds({each["fragment"]})
                     self.landed += 1
                 self.replayed_steps += 1
         self.use_global_weights()
 
     def load(self, outline: Mapping[str, Any], received: Mapping[str, Tensor]) -> None:
-        """Take over another worker's shared state, of which `received` holds the tensors that differed."""
+        """Load another worker's shared state. `received` holds only the tensors that differ from this worker's."""
         own, previous = self.shared(), self._shared
         available = own.tensors | dict(received)
         tensors = {name: available[name] for name in outline["names"] if name in available}
@@ -236,7 +236,7 @@ class Replica:
         if self.takes_local_steps and self._shared["spec"] == previous.get("spec"):
             moved = {name.removeprefix(f"sync/{AGREED}/parameters/") for name in received}
             fragments = enumerate(self._shared["fragments"])
-            self._follow_global_model({number for number, each in fragments if moved.intersection(each["names"])})
+            self._finish_abandoned_rounds({number for number, each in fragments if moved.intersection(each["names"])})
         elif self.takes_local_steps or is_local_steps(previous) or own.tensors.keys() != tensors.keys():
             self.forget_own_work()
         if received or (not self.takes_local_steps and own.tensors.keys() != tensors.keys()):
@@ -281,8 +281,8 @@ class Replica:
             {GRADIENTS_KEY: gradients} if GRADIENTS_KEY in shared else {}
         )
 
-    def _follow_global_model(self, fragments: set[int]) -> None:
-        """Finish the abandoned rounds that another member has applied. They include this worker's update."""
+    def _finish_abandoned_rounds(self, fragments: set[int]) -> None:
+        """Finish the interrupted sync rounds that another worker has applied. They include this worker's update."""
         for number in fragments & self._abandoned.keys():
             abandoned = self._abandoned.pop(number)
             self._tokens[number] = max(0.0, self._tokens[number] - abandoned["weight"])
@@ -325,7 +325,7 @@ def load_stored(empty: Replica, run: RunFolder) -> Replica:
 
 
 def state_digest(digests: Mapping[str, str]) -> str:
-    """Combine the result of `SharedState.digests`."""
+    """Combine the per-tensor digests from `SharedState.digests` into one."""
     return combined_digest(f"{name}={digest}" for name, digest in sorted(digests.items()))
 
 
@@ -364,7 +364,7 @@ def _shared_part(sync_state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _fold_residuals(residuals: ResidualState, ranks: int) -> dict[str, Any]:
-    """Add the `answer` residuals, whose shards change owners, to `own`, which enters the mean divided by `ranks`."""
+    """Move the sharded `answer` residuals into the `own` residuals, times `ranks` because `own` is averaged."""
     own = dict(residuals["own"])
     for name, pieces in residuals["answer"].items():
         own[name] = torch.clone(own[name])

@@ -102,7 +102,7 @@ class MemoryAccounting:
         return ", ".join(f"{name} {format_bytes(size)}" for name, size in self.parts(peak).items() if size)
 
     def advice(self, peak: int, *, missing: int = 0) -> str:
-        """Describe the three cheapest remedies."""
+        """Describe the three cheapest ways to reduce memory use. `missing` is the number of bytes to save."""
         parts = self.parts(peak)
         parts[GRADIENTS] = parts[GRADIENTS] or parts[PARAMETERS]  # The first step may have failed before backward.
         if not parts[STATES] and type(self._optimizer).__name__ in ("AdamW", "Adam"):
@@ -208,7 +208,7 @@ def _model_parallel_remedies(parts: Mapping[str, int], recipe: Recipe, ranks: in
     """Yield the remedies that work with model parallelism, cheapest first."""
     parallel, degrees = recipe.parallel, recipe.parallel.degrees(ranks)
     if degrees.pipeline == 1 or recipe.batch.size // 2 % parallel.micro_batches == 0:
-        yield from _half_batch(parts, recipe)
+        yield from _halve_batch_remedy(parts, recipe)
     if blocks > 1 and parallel.recompute != "full" and recipe.memory.budget is None:
         saved = round(parts.get(ACTIVATIONS, 0) * (1 - 1 / blocks))
         costs = "activation checkpointing, about a third more time per step"
@@ -218,9 +218,9 @@ def _model_parallel_remedies(parts: Mapping[str, int], recipe: Recipe, ranks: in
         settings += ("parallel.replicate=1",) if parallel.replicate else ()
         yield _sharding_remedy(parts, settings, degrees.replicate)
     if _can_quantize_states(recipe):
-        yield _quantized_states(parts)
+        yield _8bit_states_remedy(parts)
     if recipe.precision.weights != "bf16" and not keeps_bf16_base(recipe):
-        yield _bf16_weights(parts)
+        yield _bf16_weights_remedy(parts)
 
 
 def _replicated_remedies(
@@ -238,10 +238,10 @@ def _replicated_remedies(
             "Halving the batch and doubling step.accumulate",
         )
     else:
-        yield from _half_batch(parts, recipe)
+        yield from _halve_batch_remedy(parts, recipe)
         small_states = _can_quantize_states(recipe)
     if small_states:
-        yield _quantized_states(parts, "" if recipe else "trainingkit.small_states(optimizer)")
+        yield _8bit_states_remedy(parts, "" if recipe else "trainingkit.small_states(optimizer)")
     current_budget = config.memory.budget_bytes
     too_large = current_budget is not None and limit is not None and limit < current_budget
     if blocks > 1 and (current_budget is None or too_large):
@@ -254,12 +254,12 @@ def _replicated_remedies(
             "" if recipe else f"memory.budget = '{max(1, int(budget / 1e6))}MB'",
         )
     if config.precision.weights != "bf16":
-        yield _bf16_weights(parts, "" if recipe else "model.bfloat16() and precision.weights = 'bf16'")
+        yield _bf16_weights_remedy(parts, "" if recipe else "model.bfloat16() and precision.weights = 'bf16'")
     if ranks > 1 and recipe is not None and _can_be_sharded(recipe):
         yield _sharding_remedy(parts, (f"parallel.shard={ranks}",), ranks)
 
 
-def _half_batch(parts: Mapping[str, int], recipe: Recipe) -> Iterator[Remedy]:
+def _halve_batch_remedy(parts: Mapping[str, int], recipe: Recipe) -> Iterator[Remedy]:
     size, half = recipe.batch.size, recipe.batch.size // 2
     if half:
         settings = (f"batch.size={half}", f"step.accumulate={-(-size * recipe.step.accumulate // half)}")
@@ -271,13 +271,13 @@ def _can_quantize_states(recipe: Recipe) -> bool:
     return recipe.optimizer.get("kind") in QUANTIZABLE_OPTIMIZERS and recipe.optimizer.get("states") != "8bit"
 
 
-def _quantized_states(parts: Mapping[str, int], in_script: str = "") -> Remedy:
+def _8bit_states_remedy(parts: Mapping[str, int], in_script: str = "") -> Remedy:
     saved = round((1 - QUANTIZED_STATE_RATIO) * parts.get(STATES, 0))
     costs = "8-bit optimizer states, with almost no effect on the loss"
     return Remedy(("optimizer.states=8bit",), saved, costs, in_script)
 
 
-def _bf16_weights(parts: Mapping[str, int], in_script: str = "") -> Remedy:
+def _bf16_weights_remedy(parts: Mapping[str, int], in_script: str = "") -> Remedy:
     saved = (parts.get(PARAMETERS, 0) + parts.get(GRADIENTS, 0)) // 2
     return Remedy(("precision.weights=bf16",), saved, "bf16 weights with stochastic rounding", in_script)
 

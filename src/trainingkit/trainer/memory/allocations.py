@@ -242,7 +242,7 @@ class GlibcHeap(Heap):
             refused = self._libc.posix_memalign(ctypes.byref(self._pointer), ALIGNMENT, size)
             if not refused and self._pointer.value:
                 return self._pointer.value
-        self._mmapped += _pages(size)
+        self._mmapped += _round_up_to_pages(size)
         return 0
 
     def free(self, block: int, size: int) -> None:
@@ -250,7 +250,7 @@ class GlibcHeap(Heap):
         if block:
             self._libc.free(block)
         else:
-            self._mmapped -= _pages(size)
+            self._mmapped -= _round_up_to_pages(size)
 
     def update_peak(self) -> None:
         """Update `peak` with the current heap size."""
@@ -271,12 +271,12 @@ def worker_heap() -> Heap:
     return Heap()
 
 
-def _pages(size: int) -> int:
+def _round_up_to_pages(size: int) -> int:
     return -(-size // PAGE_BYTES) * PAGE_BYTES
 
 
 class ConvolutionCall(NamedTuple):
-    """One oneDNN call: the sizes of its input copies, and its result, which briefly exists in both layouts."""
+    """The memory of one oneDNN convolution: its reordered input copies, and its result, briefly in two layouts."""
 
     inputs: Sequence[int]
     result: Tensor
@@ -286,14 +286,14 @@ def convolution_calls(func: Any, args: Sequence[Any], result: Any) -> list[Convo
     """Return the oneDNN calls of an operation, or an empty list if it copies nothing."""
     if func is torch.ops.aten.convolution.default:
         image, weight = args[:2]
-        return [ConvolutionCall(_copies(image, weight), result)] if _is_copied(image) else []
+        return [ConvolutionCall(_reorder_copy_sizes(image, weight), result)] if _is_copied(image) else []
     if func is torch.ops.aten.convolution_backward.default:
         gradient, image, weight = args[:3]
         if not _is_copied(image):
             return []
         calls = [
-            ConvolutionCall(_copies(gradient, weight), result[0]),
-            ConvolutionCall(_copies(gradient, image), result[1]),
+            ConvolutionCall(_reorder_copy_sizes(gradient, weight), result[0]),
+            ConvolutionCall(_reorder_copy_sizes(gradient, image), result[1]),
         ]
         return [each for each in calls if each.result is not None]
     return []
@@ -309,5 +309,5 @@ def _is_copied(image: Tensor) -> bool:
     )
 
 
-def _copies(*tensors: Tensor) -> list[int]:
+def _reorder_copy_sizes(*tensors: Tensor) -> list[int]:
     return [tensor.nbytes for tensor in tensors if tensor.shape[1] >= MIN_COPIED_CHANNELS]

@@ -65,7 +65,7 @@ class Overrun(NamedTuple):
     is_fatal: bool
 
     def error(self, rank: int, step: int) -> StepError:
-        """Build the error of a run that has saved `step`."""
+        """Build the error that reports this overrun on `rank`, and says that `step` was saved."""
         return StepError(
             f"Peak memory exceeds `memory.budget` on rank {rank}. Step {step} is saved, so no work is lost.",
             field=BUDGET,
@@ -118,7 +118,7 @@ class MemoryBudget:
         peak, self._pending_peak = max(self._pending_peak, peak_bytes(self._device)), 0
         retained = [block for block in self._blocks if not block.checkpointed]
         # The first steps also measure the blocks, so later ones may need less.
-        self._record(STEP, peak, is_fatal=self._steps >= CHOOSE_STEP and not retained)
+        self._record_peak(STEP, peak, is_fatal=self._steps >= CHOOSE_STEP and not retained)
         if self._steps == MEASURE_STEP - 1:
             for block in self._blocks:
                 block.measure_next()
@@ -132,7 +132,7 @@ class MemoryBudget:
 
     def end_phase(self, name: str) -> None:
         """Check the peak of a phase other than a step."""
-        self._record(name, peak_bytes(self._device), is_fatal=True)
+        self._record_peak(name, peak_bytes(self._device), is_fatal=True)
         reset_peak(self._device)
 
     @contextlib.contextmanager
@@ -145,12 +145,12 @@ class MemoryBudget:
 
     def finish(self) -> Overrun | None:
         """Check what was allocated after the last step, and return the run's overrun."""
-        self._record(STEP, max(self._pending_peak, peak_bytes(self._device)), is_fatal=False)
+        self._record_peak(STEP, max(self._pending_peak, peak_bytes(self._device)), is_fatal=False)
         return self.overrun
 
     @contextlib.contextmanager
     def without_checkpointing(self, on: bool = True) -> Iterator[None]:
-        """Suspend the checks and, if `on`, checkpointing, so that a benchmark can time steps."""
+        """Suspend the memory checks so that a benchmark can time steps. If `on`, also disable checkpointing."""
         before = [block.checkpointed for block in self._blocks]
         for block in self._blocks if on else ():
             block.checkpointed = False
@@ -169,19 +169,19 @@ class MemoryBudget:
         self._restore_kv_cache()
 
     def _choose_blocks(self, min_peak: int) -> str:
-        """Use the memory between the minimum peak and the budget to keep activations."""
+        """Turn off checkpointing for the blocks whose activations fit between `min_peak` and the budget."""
         self.min_peak = min_peak
         reserved = 0 if SNAPSHOT in self.peaks else self._accounting.staging_bytes()
         self._keep_activations(self._blocks, USABLE_FRACTION * self._budget - min_peak - reserved)
         expected = min_peak + sum(block.bytes for block in self._blocks if not block.checkpointed)
-        return f"{self._describe()}: about {format_bytes(expected)} of {format_bytes(self._budget)}."
+        return f"{self._describe_blocks()}: about {format_bytes(expected)} of {format_bytes(self._budget)}."
 
     def _checkpoint_more_blocks(self, peak: int, retained: Sequence[MeasuredBlock]) -> str:
         """Checkpoint more blocks after a step that came too close to the budget."""
         excess = peak - USABLE_FRACTION * self._budget
         reset_peak(self._device)
         self._keep_activations(retained, sum(block.bytes for block in retained) - excess)
-        return f"{self._describe()}: peak memory was {format_bytes(peak)} of {format_bytes(self._budget)}."
+        return f"{self._describe_blocks()}: peak memory was {format_bytes(peak)} of {format_bytes(self._budget)}."
 
     def _keep_activations(self, blocks: Sequence[MeasuredBlock], available_bytes: float) -> None:
         chosen = blocks_to_keep(
@@ -190,7 +190,7 @@ class MemoryBudget:
         for number, block in enumerate(blocks):
             block.checkpointed = number not in chosen
 
-    def _describe(self) -> str:
+    def _describe_blocks(self) -> str:
         checkpointed = self.checkpointed
         if not checkpointed:
             return "All activations are kept"
@@ -200,7 +200,7 @@ class MemoryBudget:
             f"{1000.0 * seconds:.0f} ms per step"
         )
 
-    def _record(self, phase: str, peak: int, *, is_fatal: bool) -> None:
+    def _record_peak(self, phase: str, peak: int, *, is_fatal: bool) -> None:
         self.peaks[phase] = max(self.peaks.get(phase, 0), peak)
         if peak <= self._budget or (self.overrun is not None and self.overrun.is_fatal):
             return
@@ -262,7 +262,7 @@ def before_large_gradients(model: nn.Module, release: Callable[[], None]) -> Non
     """
     for module in model.modules():
         if isinstance(module, nn.Embedding) and module.weight.is_cpu and module.weight.nbytes >= MAX_MMAP_THRESHOLD:
-            module.register_forward_hook(partial(_hook_output, release))
+            module.register_forward_hook(partial(_release_in_backward, release))
 
 
 def blocks_to_keep(seconds: Sequence[float], sizes: Sequence[float], available_bytes: float) -> set[int]:
@@ -340,7 +340,7 @@ class MeasuredBlock(CheckpointedBlock):
     ) -> tuple[float, list[Tensor | None]]:
         """Run the block without side effects. Return its forward time and its input and parameter gradients."""
         leaves, structure = tree_flatten((args, kwargs))
-        leaves = [_leaf(value) for value in leaves]
+        leaves = [_detach_as_leaf(value) for value in leaves]
         inputs = [value for value in leaves if isinstance(value, Tensor) and value.requires_grad]
         inputs += [parameter for parameter in self._module.parameters() if parameter.requires_grad]
         device = next((value.device for value in inputs), torch.device("cpu"))
@@ -364,22 +364,22 @@ class _SavedBytes:
 
     def __init__(self, module: nn.Module, inputs: Any) -> None:
         tensors = [value for value in tree_leaves(inputs) if isinstance(value, Tensor)]
-        self._seen = {_address(tensor) for tensor in [*tensors, *module.parameters(), *module.buffers()]}
+        self._seen = {_storage_address(tensor) for tensor in [*tensors, *module.parameters(), *module.buffers()]}
         self.bytes = 0
 
     def note(self, tensor: Tensor) -> Tensor:
         """Count a tensor. This is the pack hook of `saved_tensors_hooks`."""
-        if _address(tensor) not in self._seen:
-            self._seen.add(_address(tensor))
+        if _storage_address(tensor) not in self._seen:
+            self._seen.add(_storage_address(tensor))
             self.bytes += tensor.untyped_storage().nbytes()
         return tensor
 
 
-def _address(tensor: Tensor) -> int:
+def _storage_address(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr()
 
 
-def _leaf(value: Any) -> Any:
+def _detach_as_leaf(value: Any) -> Any:
     if not isinstance(value, Tensor):
         return value
     return value.detach().requires_grad_(value.requires_grad)
@@ -404,6 +404,6 @@ def _gradients_match(one: list[Tensor | None], other: list[Tensor | None], toler
     return True
 
 
-def _hook_output(release: Callable[[], None], _module: nn.Module, _args: Any, output: Tensor) -> None:
+def _release_in_backward(release: Callable[[], None], _module: nn.Module, _args: Any, output: Tensor) -> None:
     if output.requires_grad:
         output.register_hook(lambda _gradient: release())

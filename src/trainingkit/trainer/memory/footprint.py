@@ -167,8 +167,8 @@ class _FootprintCounter:
     def footprint(self) -> Footprint:
         """Count all categories."""
         recipe, degrees, device, host = self._recipe, self._share.degrees, self._device, self._host
-        weights = self._bytes(self._parameters) + sum(buffer.nbytes for buffer in self._model.buffers())
-        gradients, states, sync = self._bytes(self._trainable), self._states(), self._sync()
+        weights = self._param_bytes(self._parameters) + sum(buffer.nbytes for buffer in self._model.buffers())
+        gradients, states, sync = self._param_bytes(self._trainable), self._optimizer_bytes(), self._sync_footprint()
         residuals = device if recipe.sync.residuals == "device" else host  # "auto" falls back to the host
         for phase in (STEP, EVALUATION, SNAPSHOT):
             device[phase].update({PARAMETERS: weights, GRADIENTS: gradients, STATES: sum(states.values())})
@@ -183,20 +183,20 @@ class _FootprintCounter:
                 after_backward += size
             else:
                 place[STEP][IN_FLIGHT] += size
-        self._add_loading(weights)
+        self._add_loading_memory(weights)
         saved = (gradients if recipe.model_section().is_pretrained() else weights) + sum(states.values())
-        self._add_staging(saved // max(1, degrees.replicate // self._hosts) + sync.saved)
+        self._add_staging_memory(saved // max(1, degrees.replicate // self._hosts) + sync.saved)
         gathers_cast = degrees.shard > 1 and self._add_gathered().blocks is not None
         return Footprint(self._share, device, host, states, after_backward, gathers_cast)
 
-    def _bytes(self, names: Iterable[str]) -> int:
+    def _param_bytes(self, names: Iterable[str]) -> int:
         widths = {
             name: 0.5 + 4 / BLOCK_SIZE if name in self._quantized else self._parameters[name].element_size()
             for name in names
         }
         return round(sum(self._share.elements[name] * width for name, width in widths.items()))
 
-    def _states(self) -> dict[str, int]:
+    def _optimizer_bytes(self) -> dict[str, int]:
         moments, small = _count_moments(self._model, self._recipe), self._recipe.optimizer.get("states") == "8bit"
         sizes = {}
         for name, count in self._trainable.items():
@@ -205,7 +205,7 @@ class _FootprintCounter:
             sizes[name] = moments.get(parameter, 0) * each
         return sizes
 
-    def _sync(self) -> SyncFootprint:
+    def _sync_footprint(self) -> SyncFootprint:
         section, trainable = self._recipe.sync, self._trainable
         if not trainable:
             return SyncFootprint()
@@ -222,22 +222,22 @@ class _FootprintCounter:
             bucket_mb=section.bucket_mb,
         )
 
-    def _add_loading(self, weights: int) -> None:
+    def _add_loading_memory(self, weight_bytes: int) -> None:
         sizes = [parameter.numel() for parameter in self._model.parameters()]
-        self._device[LOADING][PARAMETERS] = weights
+        self._device[LOADING][PARAMETERS] = weight_bytes
         if self._recipe.model_section().is_pretrained():
             self._host[LOADING][READING] = 6 * max(sizes, default=0)
         else:  # on a CPU, the rank's parameters replace the full model piece by piece
-            self._host[LOADING][FULL_MODEL] = max(0, 4 * sum(sizes) - (0 if self._on_gpu else weights))
+            self._host[LOADING][FULL_MODEL] = max(0, 4 * sum(sizes) - (0 if self._on_gpu else weight_bytes))
 
-    def _add_staging(self, written: int) -> None:
+    def _add_staging_memory(self, saved_bytes: int) -> None:
         section, budgeted = self._recipe.snapshot, self._recipe.memory.budget is not None
         if section.every == 0 and not section.keep_best and not section.memory_every:
             return  # the final snapshot is written from the live tensors
         local_ranks = max(1, self._share.degrees.ranks // self._hosts)
         limit = staging_limit(section.staging, on_gpu=self._on_gpu, budgeted=budgeted, local_ranks=local_ranks)
         for phase in (STEP, EVALUATION, SNAPSHOT):
-            self._host[phase][STAGING] = min(limit, written) + (4 * written if section.memory_every else 0)
+            self._host[phase][STAGING] = min(limit, saved_bytes) + (4 * saved_bytes if section.memory_every else 0)
 
     def _add_gathered(self) -> ShardPrecision:
         """Count FSDP's unsharded copies of the largest block and of the parameters outside the blocks."""

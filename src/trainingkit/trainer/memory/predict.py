@@ -176,7 +176,7 @@ class _RecipeTracer:
         """Measure real micro-batches of two and four samples and extrapolate, ignoring fragmentation."""
         parallel = self._recipe.parallel
         low, high = (size * (parallel.micro_batches if parallel.pipeline > 1 else 1) for size in FALLBACK_BATCH_SIZES)
-        small_batch, large_batch = self._on_samples(footprint, low), self._on_samples(footprint, high)
+        small_batch, large_batch = self._trace_real_samples(footprint, low), self._trace_real_samples(footprint, high)
         rows = (self._recipe.batch.size - low) / (high - low)
         return {
             phase: +Counter(
@@ -185,7 +185,7 @@ class _RecipeTracer:
             for phase, parts in small_batch.items()
         }
 
-    def _on_samples(self, footprint: Footprint, count: int) -> Phases:
+    def _trace_real_samples(self, footprint: Footprint, count: int) -> Phases:
         model = self.build()
         sample = {name: value[torch.arange(count) % len(value)] for name, value in self._sample.items()}  # may repeat
         with AllocationTracer(on_gpu=self._on_gpu) as tracer:

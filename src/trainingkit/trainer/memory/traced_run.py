@@ -116,14 +116,14 @@ class TracedRun:
                 tracer.reset_peak()
         end_phase(STEP)
         end_phase(SNAPSHOT)
-        batch = self._load(sample, parts=1)
+        batch = self._load_batch(sample, parts=1)
         with tracer.scaled(self._scale), torch.no_grad(), self._compute.forward():
             call_model(self._model.eval(), batch)
         end_phase(EVALUATION)
         del prefetched
         return phases
 
-    def _load(self, sample: Mapping[str, Tensor], *, parts: int) -> dict[str, Tensor]:
+    def _load_batch(self, sample: Mapping[str, Tensor], *, parts: int) -> dict[str, Tensor]:
         with self._tracer.named(BATCHES):
             return {name: value.clone().to(self._device).chunk(parts)[0] for name, value in sample.items()}
 
@@ -134,7 +134,7 @@ class TracedRun:
             self._gradients.clear()
         for _ in range(min(2, self._recipe.step.accumulate)):
             tracer.set_gaps_resident(True)
-            batch = self._load(sample, parts=parallel.micro_batches if parallel.pipeline > 1 else 1)
+            batch = self._load_batch(sample, parts=parallel.micro_batches if parallel.pipeline > 1 else 1)
             with tracer.scaled(self._scale), self._compute.weights():
                 with self._compute.forward():
                     loss = find_loss(call_model(self._model, batch))
@@ -185,10 +185,10 @@ class MeshScale:
         }
         blocks = model_blocks(model, outline_model(model))
         for index, block in enumerate(blocks):
-            block.register_forward_pre_hook(partial(self._enter, index))
+            block.register_forward_pre_hook(partial(self._before_block, index))
         if blocks:
-            model.register_forward_pre_hook(partial(self._enter, 0))
-            blocks[-1].register_forward_hook(self._leave_last)
+            model.register_forward_pre_hook(partial(self._before_block, 0))
+            blocks[-1].register_forward_hook(self._after_last_block)
 
     def __call__(self, func: Any, args: Any, tensor: torch.Tensor) -> float:
         """Return the factor on the size of `tensor`, which `func(*args)` has created."""
@@ -197,12 +197,12 @@ class MeshScale:
         is_split = tensor.dim() > 1 and tensor.shape[-1] not in self._unsplit_widths
         return self._factor / (self._share.degrees.tensor if is_split else 1)
 
-    def _enter(self, index: int, _module: nn.Module, args: Any) -> None:
+    def _before_block(self, index: int, _module: nn.Module, args: Any) -> None:
         self._factor = (index in self._share.blocks) * (self._share.in_flight if torch.is_grad_enabled() else 1.0)
         if args and isinstance(args[0], torch.Tensor):
             self._unsplit_widths.update(args[0].shape[-1:])
 
-    def _leave_last(self, _module: nn.Module, _args: Any, output: Any) -> None:
+    def _after_last_block(self, _module: nn.Module, _args: Any, output: Any) -> None:
         for leaf in tree_leaves(output):
             if isinstance(leaf, torch.Tensor) and leaf.requires_grad:
                 leaf.register_hook(self._begin_backward)

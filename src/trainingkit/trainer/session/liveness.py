@@ -36,10 +36,10 @@ STDERR = 2
 
 
 def find_elastic(config: KitConfig) -> Elastic | None:
-    """Return the limits of the run if its members may change: from TrainingKit's launcher, or from the settings.
+    """Return the elastic configuration from the launcher or the settings, or None if the workers are fixed.
 
     Raises:
-        ConfigError: If a script asks for something that a change of members cannot serve.
+        ConfigError: If a script's setup is incompatible with workers leaving or joining.
     """
     if OWN_LAUNCH in os.environ:
         return Elastic.from_environment()
@@ -76,7 +76,7 @@ def start_membership(
 
 
 def joining_place() -> Place:
-    """Return the place of a worker that has not joined yet: alone, but aware of the other workers on its host."""
+    """Return the ranks of a worker that has not joined yet: world size 1, but with its real local rank."""
     local_rank, local_size = (int(os.environ.get(name) or 0) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE"))
     return Place(0, 1, local_rank, max(local_size, local_rank + 1), "none")
 
@@ -97,14 +97,14 @@ def _create_membership(
         ip,
         elastic,
         grace_s=config.membership.grace_s,
-        notify=_printer(shown=place.local_rank == 0 and config.run.log_every > 0),
+        notify=_make_notice_printer(shown=place.local_rank == 0 and config.run.log_every > 0),
         device=device,
         port=DEFAULT_PORT if is_joined_directly else 0,
     )
 
 
-def _printer(*, shown: bool) -> Notify:
-    """Return the `notify` of a loop whose progress display has not started yet."""
+def _make_notice_printer(*, shown: bool) -> Notify:
+    """Return a function that logs notices and, if `shown`, prints them, before the progress display has started."""
 
     def notify(text: str, _hosts: Sequence[str]) -> None:
         LOG.info("%s", text)
@@ -135,7 +135,7 @@ class LostRankHandler:
         self._armed = False
 
     def __call__(self, lost: int) -> None:
-        """Record the failure, then unblock the training thread, which replaces the outcome with its own."""
+        """Write the failure to the outcome file, then unblock the training thread, which may overwrite that file."""
         outcome.write_provisional_failure(self._run, self._rank, lost_rank_error(lost))
         if self._deadline_s is not None:
             # Unlike a Python timer, this also fires if the blocked call holds the GIL.

@@ -221,7 +221,7 @@ def open_session(
     number = next(_OPENED)
     if joined is not None:
         _check_settings(config, optimizer, joined)
-    folder = run or RunFolder(_agreed_path(joined, number, config, place))
+    folder = run or RunFolder(_agree_on_run_folder(joined, number, config, place))
     folder.create()
     with folder.written():
         disks = detect_disks(folder.root, joined.store, place.rank, place.world_size) if joined else Disks.single()
@@ -352,7 +352,7 @@ def _choose_threads(wanted: int | None, place: Place) -> tuple[int, str]:
     return threads, "set in the recipe" if wanted else f"{place.local_world_size} workers share this host's cores"
 
 
-def _agreed_path(joined: JoinedRanks | None, number: int, config: KitConfig, place: Place) -> Path:
+def _agree_on_run_folder(joined: JoinedRanks | None, number: int, config: KitConfig, place: Place) -> Path:
     """Return this rank's run folder, which stays the same across restarts.
 
     Ranks on one host use the path of its first rank. Each resolves a relative path against its own working folder.
@@ -429,7 +429,7 @@ def _lock_folder(
 
 
 def clear_outcomes(folder: RunFolder, disks: Disks) -> None:
-    """Remove the previous attempt's outcomes. The disk's leader also removes those of ranks that are not on it."""
+    """Remove the previous attempt's outcome files. One rank per disk also removes those of ranks on other disks."""
     folder.outcome(disks.rank).unlink(missing_ok=True)
     for rank in outcome.read(folder) if disks.is_leader else ():
         if rank not in disks.local_ranks:
@@ -437,7 +437,7 @@ def clear_outcomes(folder: RunFolder, disks: Disks) -> None:
 
 
 def _next_attempt(folder: RunFolder) -> int:
-    """Return an attempt number above all in the records and the journal. A crash can lose either one."""
+    """Return an attempt number higher than any in the metrics records or the journal, as a crash can lose either."""
     attempts = [slot.attempt for slot in slots(folder.journal)]
     for path in folder.metrics_folder.glob("rank-*.jsonl"):
         history, _ = records.read_records(path)

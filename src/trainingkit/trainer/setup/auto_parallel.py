@@ -55,12 +55,12 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
     """Return the recipe with the chosen layout, and the session with its mesh. Every rank must call this."""
     choice: list[Any] = [{}, "there is only one process"]
     if session.group is not None and session.control_group is not None:
-        choice = _broadcast(session, _previous_layout(session) if session.rank == 0 else None)
+        choice = _broadcast_layout(session, _previous_layout(session) if session.rank == 0 else None)
         if choice[0] is None:
             cluster, memory, speeds = _measure_cluster(session.place, session.group, session.device)
             if session.rank == 0 and speeds and max(speeds) > UNEQUAL_SPEED_RATIO * min(speeds):
                 record_speeds(session.run, speeds, step=0, reason="measured at the start, with blocks of a transformer")
-            choice = _broadcast(
+            choice = _broadcast_layout(
                 session, _plan_layout(recipe, cluster, memory, session.world_size) if session.rank == 0 else None
             )
     settings, reason = choice
@@ -85,9 +85,9 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
     return chosen, dataclasses.replace(session, mesh=build_mesh(chosen, session.place, session.device), notes=notes)
 
 
-def _broadcast(session: Session, own: list[Any] | None) -> list[Any]:
-    """Return rank 0's settings and reason on all ranks."""
-    return broadcast_json(own or [None, None], session.control_group)
+def _broadcast_layout(session: Session, local_choice: list[Any] | None) -> list[Any]:
+    """Return rank 0's parallel layout settings, and the reason for choosing them, on all ranks."""
+    return broadcast_json(local_choice or [None, None], session.control_group)
 
 
 def _previous_layout(session: Session) -> list[Any] | None:
@@ -146,13 +146,13 @@ def _fallback_layout(recipe: Recipe, memory_bytes: float, ranks: int, why: str) 
 
 def _explain(answer: Answer) -> str:
     """Summarize the predicted step time of the best plan, of another mesh, and of a much faster alternative."""
-    best, mesh = answer.best, _mesh(answer.best)
+    best, mesh = answer.best, _format_mesh(answer.best)
     text = f"the fastest of {answer.found.considered:,} layouts that run here, {format_seconds(best.step_s)} per step"
-    other = next((plan for plan in answer.plans if _mesh(plan) != mesh), None)
+    other = next((plan for plan in answer.plans if _format_mesh(plan) != mesh), None)
     if best.verdict == "tight":
         text += ", but memory is tight"
     if other is not None:
-        text += f"; {_mesh(other)} would take {format_seconds(other.step_s)}"
+        text += f"; {_format_mesh(other)} would take {format_seconds(other.step_s)}"
     gains = [(each.plan.tokens_per_s / best.tokens_per_s, each.name) for each in answer.alternatives() if each.plan]
     speedup, name = max(gains, key=lambda gain: gain[0], default=(1.0, ""))
     if speedup > MIN_REPORTED_SPEEDUP:
@@ -160,7 +160,7 @@ def _explain(answer: Answer) -> str:
     return text
 
 
-def _mesh(plan: Plan) -> str:
+def _format_mesh(plan: Plan) -> str:
     settings = recipe_settings(plan_table(plan))["parallel"]
     return str(check(ParallelSection, settings).degrees(plan.layout.devices))
 

@@ -172,7 +172,7 @@ class _KernelChooser:
                 if max_relative_error(actual(), expected()) <= self._tolerance(fusion):
                     return FUSED
             return REFERENCE
-        choice = self._choice(fusion)
+        choice = self._make_tuning_choice(fusion)
         machine = describe_environment(self._session.device, ())["device"]
         key = {"choice": choice.name, "case": choice.case, "device": machine}
         winner: Winner | None = self._run_choices.find(key)
@@ -187,7 +187,7 @@ class _KernelChooser:
                 self._run_choices.keep(key, self._tuner.winners[choice.name])
         return name or REFERENCE
 
-    def _choice(self, fusion: Fusion) -> Choice:
+    def _make_tuning_choice(self, fusion: Fusion) -> Choice:
         device = self._session.device
         names = [FUSED, REFERENCE, *([COMPILED] if fusion.can_compile and _can_compile(device) else [])]
         tokens = GPU_TIMED_TOKENS if is_gpu(device) else CPU_TIMED_TOKENS

@@ -86,7 +86,7 @@ def plan_recipe(
         precision=precision or (compute if compute in ("fp32", "fp16", "fp8") else "bf16"),
         space=replace(trainer_space(space), accepts=_layout_filter(recipe, model)),
         stack=trainer_stack(recipe, stack),
-        adapt=lambda job: _with_recipe(
+        adapt=lambda job: _apply_recipe(
             job, recipe, model, 1.0 if seq else _mean_length_fraction(recipe, corpus), keeps_sync
         ),
         **more,
@@ -99,11 +99,11 @@ def recipe_job(recipe: Recipe, global_batch: int, precision: str, stack: Stack |
     model = _meta_model(recipe, corpus)
     shape, software = find_model(model), trainer_stack(recipe, stack).software(precision)
     job = TrainingJob(shape, corpus.info.seq_len or getattr(shape, "seq", 1), global_batch, precision, software)
-    return _with_recipe(job, recipe, model, _mean_length_fraction(recipe, corpus), keeps_sync=False)
+    return _apply_recipe(job, recipe, model, _mean_length_fraction(recipe, corpus), keeps_sync=False)
 
 
 def trainer_stack(recipe: Recipe, stack: Stack | None) -> Stack:
-    """Fill in the software features that the user has not stated with those of the trainer."""
+    """Return `stack`, with the trainer's own software features as defaults for those that the user left unset."""
     stated = stack.stated() if stack else {}
     parallel = bool(stated.get("tp_overlap"))
     return replace(Stack(sequence_parallel=parallel, tp_overlap=False, compile=recipe.run.compile == "on"), **stated)
@@ -118,7 +118,7 @@ def fixed_level(codec: str) -> Level:
 
 
 def _with_recipe_codec(space: Space, recipe: Recipe) -> Space:
-    """Limit a space to the recipe's codec. "auto" gets the better of no compression and its initial level."""
+    """Limit the search space to the recipe's codec. For "auto", allow no compression and its initial level."""
     sync = recipe.sync
     if sync.codec == AUTO_CODEC:
         first = initial_level(max_ratio=sync.max_ratio, min_density=sync.min_density)
@@ -141,7 +141,7 @@ def _meta_model(recipe: Recipe, corpus: Corpus) -> nn.Module:
     return model
 
 
-def _with_recipe(job: TrainingJob, recipe: Recipe, model: nn.Module, fill: float, keeps_sync: bool) -> TrainingJob:
+def _apply_recipe(job: TrainingJob, recipe: Recipe, model: nn.Module, fill: float, keeps_sync: bool) -> TrainingJob:
     sizes = {name: each.numel() for name, each in model.named_parameters() if each.requires_grad}
     inner, matrices = (
         sum(sizes.get(name, 0) for name in compressed_names(model, with_embeddings=flag)) for flag in (False, True)
@@ -207,7 +207,7 @@ def observe_run(run: RunFolder, stack: Stack | None = None) -> ObservedRun:
     ranks = _read_ranks(run)
     start = ranks[min(ranks)][0]
     level, numbers = _steady_steps(run, recipe, start, set.intersection(*(set(steps) for _, steps in ranks.values())))
-    layout = _layout(recipe, start.world_size, level)
+    layout = _layout_from_recipe(recipe, start.world_size, level)
     samples = recipe.batch.size * recipe.step.accumulate * layout.dp
     precision = "fp8" if recipe.precision.compute == "fp8" else start.machine.get("compute", "fp32")
     job = recipe_job(recipe, samples, precision, stack)
@@ -218,7 +218,9 @@ def observe_run(run: RunFolder, stack: Stack | None = None) -> ObservedRun:
         known = complete and layout.is_plain and tokens[record.step]
         return _observe_step(record, samples * (record.tokens / tokens[record.step] if known else 1 / layout.dp))
 
-    hosts = _hosts([(first, tuple(observe(steps[n]) for n in numbers)) for _, (first, steps) in sorted(ranks.items())])
+    hosts = _group_by_host(
+        [(first, tuple(observe(steps[n]) for n in numbers)) for _, (first, steps) in sorted(ranks.items())]
+    )
     if complete:
         return ObservedRun(job, layout, tuple(hosts))
     missing, size = start.world_size - len(ranks), len(hosts[0].ranks)
@@ -281,7 +283,7 @@ def _short_run_error(run: RunFolder, found: int, needed: int) -> RunFolderError:
     )
 
 
-def _layout(recipe: Recipe, world_size: int, level: Level) -> Layout:
+def _layout_from_recipe(recipe: Recipe, world_size: int, level: Level) -> Layout:
     degrees, parallel = recipe.degrees(world_size), recipe.parallel
     layout = Layout(
         tp=degrees.tensor,
@@ -319,7 +321,7 @@ def _observe_step(record: StepRecord, samples: float) -> ObservedStep:
     )
 
 
-def _hosts(ranks: Sequence[tuple[StartRecord, tuple[ObservedStep, ...]]]) -> list[ObservedHost]:
+def _group_by_host(ranks: Sequence[tuple[StartRecord, tuple[ObservedStep, ...]]]) -> list[ObservedHost]:
     """Group consecutive ranks by host. The local rank separates cloned machines that have the same name."""
     groups: list[tuple[StartRecord, list[tuple[ObservedStep, ...]]]] = []
     for start, steps in ranks:

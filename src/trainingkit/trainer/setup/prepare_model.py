@@ -136,7 +136,7 @@ def prepare_model(
     quantized = quantizable_layers(model) if quantization else []
     if quantization:
         session = _announce_quantization(model, quantized, session)
-    split = _split(model, recipe, session, corpus) if recipe and corpus is not None and session.mesh else None
+    split = _parallelize(model, recipe, session, corpus) if recipe and corpus is not None and session.mesh else None
     chunks = split.chunks if split else [_as_single_chunk(model)]
     for chunk in chunks:
         if quantization:
@@ -247,7 +247,7 @@ def predicted_compute(recipe: Recipe, *, on_gpu: bool) -> str:
 
 
 def keeps_bf16_base(recipe: Recipe) -> bool:
-    """Return whether LoRA on this host holds its base in bf16 without `precision.weights`."""
+    """Return whether a LoRA run on this host keeps its base model in bf16 even if `precision.weights` is not set."""
     on_gpu, section = recipe.run.device != "cpu" and find_cuda().count > 0, recipe.precision
     if not recipe.lora.rank or section.weights is not None or not recipe.model_section().is_pretrained():
         return False
@@ -266,7 +266,7 @@ def _with_note(session: Session, event: str, text: str | None) -> Session:
 
 
 def _announce_quantization(model: nn.Module, layers: list[str], session: Session) -> Session:
-    """Add a note on how much is quantized. Raise ModelError if hosts differ, as 4-bit weights cannot be aligned."""
+    """Add a note on how much is quantized. Raise ModelError if the hosts' pretrained weights differ."""
     digests = pretrained_digests(model)
     if differing := sorted(digests.keys() - agreed_digests(digests, session.control_group).keys()):
         raise ModelError(
@@ -305,7 +305,7 @@ def _as_single_chunk(model: nn.Module) -> Chunk:
     return Chunk(model, model, model_blocks(model, outline_model(model)))
 
 
-def _split(model: nn.Module, recipe: Recipe, session: Session, corpus: Corpus) -> SplitModel:
+def _parallelize(model: nn.Module, recipe: Recipe, session: Session, corpus: Corpus) -> SplitModel:
     assert session.mesh is not None
     section, speeds = recipe.parallel, stage_speeds(recipe, session)
     return split_model(

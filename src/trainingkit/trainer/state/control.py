@@ -90,7 +90,7 @@ class ControlChannel:
         """Start the all-reduce of this rank's values. A `readback` supplies `weighted_loss` and `tokens`."""
         self._late_sums = None
         if readback is not None:
-            values = self._start_late_sums(values, readback)
+            values = self._start_loss_all_reduce(values, readback)
         if self.single_process:
             self._result = values
             return
@@ -117,7 +117,7 @@ class ControlChannel:
         if self._helper is not None:
             self._helper.shutdown()
 
-    def _start_late_sums(self, values: Control, readback: StepReadback) -> Control:
+    def _start_loss_all_reduce(self, values: Control, readback: StepReadback) -> Control:
         def read() -> list[float]:
             loss, tokens = readback.wait()
             return [loss * values.weight if values.weight else 0.0, tokens]
@@ -205,7 +205,7 @@ class StopRequest:
         self.requested = self.requested or reason
 
     def poll(self) -> bool:
-        """Look for the stop file if that is due, and return whether a stop has been requested."""
+        """Return whether a stop has been requested. The stop file is checked periodically, not on every call."""
         if self.requested is None and self._file is not None and time.monotonic() - self._polled_s >= STOP_FILE_POLL_S:
             self._polled_s = time.monotonic()
             if self._file.exists():

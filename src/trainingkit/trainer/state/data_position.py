@@ -82,12 +82,12 @@ class DataPosition:
         self._generators = LoaderGenerators(state_dict.get("loader_random") or {})
 
     def rewind(self, batches: int) -> None:
-        """Move the count back by `batches`, which the loader is about to repeat."""
+        """Move the data position back by `batches` batches, which the loader is about to repeat."""
         if self._loader is not None:
             self._loader.rewind(batches)
 
     def opening(self, loader: Iterable[Any]) -> dict[str, Any]:
-        """Return the position from which `batches` is about to start, in the format of `state_dict`."""
+        """Return the data position at which the next call of `batches` will start, in the format of `state_dict`."""
         return self.state_dict() | {"feed": self._loader_state or self._wrap(loader).state_dict()}
 
     def resize(self, ranks: int) -> None:
@@ -95,7 +95,7 @@ class DataPosition:
         self._ranks = ranks
 
     def move_to(self, position: Mapping[str, Any]) -> None:
-        """Let the next call of `batches` start at an earlier `state_dict`, which may be another rank's."""
+        """Make the next call of `batches` start at `position`, an earlier `state_dict` of this or another rank."""
         self._epoch, self._loader = position["epoch"], None
         self._loader_state = position["feed"] and {**position["feed"], "mark": None}  # this rank's batches change
         self._generators = LoaderGenerators(position["loader_random"] or {})
@@ -229,7 +229,7 @@ class ResumableLoader:
         return state
 
     def rewind(self, batches: int) -> None:
-        """Move the count back by `batches`, at most to the start of this pass."""
+        """Move the data position back by `batches` batches, at most to the start of this pass over the loader."""
         self._batches = max(0, self._batches - batches)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -300,12 +300,12 @@ class ResumableLoader:
             self._check_order(resume.get("mark"), batch_checksum(batch), unknown)
         return iterator
 
-    def _check_order(self, saved_checksum: int | None, checksum: int | None, unknown: list[str]) -> None:
+    def _check_order(self, saved_checksum: int | None, checksum: int | None, unsaved: list[str]) -> None:
         """Warn if the rest of the pass may differ from that of an uninterrupted run."""
         self._checksum = checksum
-        if unknown:
+        if unsaved:
             reason = (
-                f"this snapshot does not hold the state of the loader's own random generator ({', '.join(unknown)})"
+                f"this snapshot does not hold the state of the loader's own random generator ({', '.join(unsaved)})"
             )
         elif saved_checksum is not None and saved_checksum != checksum:
             reason = (

@@ -58,17 +58,17 @@ class RecipeSchedule:
         self._total = total
         self._peaks = [float(group["lr"]) for group in optimizer.param_groups]
         self._update = 0
-        self._apply()
+        self._set_learning_rates()
 
     def step(self) -> None:
         """Advance by one update."""
         self._update += 1
-        self._apply()
+        self._set_learning_rates()
 
     def set_total(self, total: int) -> None:
         """Change the number of updates in the whole run."""
         self._total = total
-        self._apply()
+        self._set_learning_rates()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the update count and the peak rates."""
@@ -77,9 +77,9 @@ class RecipeSchedule:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the update count. Peak rates come from the recipe, so that a resume can change them."""
         self._update = state_dict["update"]
-        self._apply()
+        self._set_learning_rates()
 
-    def _apply(self) -> None:
+    def _set_learning_rates(self) -> None:
         factor = self._schedule.factor(self._update, self._total)
         for group, peak in zip(self._optimizer.param_groups, self._peaks, strict=True):
             group["lr"] = peak * factor
@@ -120,7 +120,7 @@ class ScriptSchedule:
         saved = decode_arrays(state_dict if is_old_format else state_dict["scheduler"])
         self._done = saved.get("last_epoch", 0) if is_old_format else state_dict["done"]
         before, now = (
-            (_settings(saved), _settings(self._initial_state))
+            (_without_progress_keys(saved), _without_progress_keys(self._initial_state))
             if is_old_format
             else (state_dict["begun"], self._initial_state)
         )
@@ -177,10 +177,10 @@ def _all_schedulers(scheduler: Any) -> Iterator[Any]:
         yield from _all_schedulers(inner)
 
 
-def _settings(state: Any) -> Any:
+def _without_progress_keys(state: Any) -> Any:
     if isinstance(state, Mapping):
-        return {name: _settings(value) for name, value in state.items() if name not in PROGRESS_KEYS}
-    return [_settings(value) for value in state] if isinstance(state, (list, tuple)) else state
+        return {name: _without_progress_keys(value) for name, value in state.items() if name not in PROGRESS_KEYS}
+    return [_without_progress_keys(value) for value in state] if isinstance(state, (list, tuple)) else state
 
 
 def _describe_changed_settings(before: Any, now: Any) -> str:

@@ -67,7 +67,7 @@ class PhaseClock:
         self._pieces.append((phase, name, begin, self.mark()))
 
     def add(self, phases: tuple[str, ...], *marks: Any) -> None:
-        """Record consecutive phases by their boundaries. Inner marks are clamped between the first and the last."""
+        """Record consecutive phases from the timestamps around them. Inner timestamps are clamped to the outer two."""
         assert len(marks) == len(phases) + 1 and PHASE_NAMES.issuperset(phases), phases
         self._spans.append((phases, marks))
 
@@ -123,7 +123,7 @@ class PhaseClock:
 
 
 def _split_pipeline_time(seconds: dict[str, float], pieces: list[tuple[str, str, float, float]]) -> None:
-    """Split the time of a pipeline schedule, measured as backward, into forward, backward and stall."""
+    """Split a pipeline schedule's time, which was all recorded as "backward", into forward, backward and stall."""
     left_s = seconds.pop("backward", 0.0) + seconds.get("stall", 0.0)
     for phase, _, begin, end in pieces:
         own_s = min(end - begin, left_s)

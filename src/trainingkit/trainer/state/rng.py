@@ -64,9 +64,9 @@ def set_random_state(state: dict[str, Any]) -> None:
     random.setstate((version, tuple(words), gauss))
     name, keys, position, has_gauss, cached = state["numpy"]
     np.random.set_state((name, np.array(keys, dtype=np.uint32), position, has_gauss, cached))
-    torch.set_rng_state(_unpack(state["torch"]))
+    torch.set_rng_state(_base64_to_tensor(state["torch"]))
     if "cuda" in state:
-        set_gpu_rng_state(_unpack(state["cuda"]))
+        set_gpu_rng_state(_base64_to_tensor(state["cuda"]))
 
 
 def seed_all(seed: int) -> None:
@@ -76,7 +76,7 @@ def seed_all(seed: int) -> None:
     torch.manual_seed(seed)
 
 
-def _unpack(text: str) -> torch.Tensor:
+def _base64_to_tensor(text: str) -> torch.Tensor:
     return torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
 
 
@@ -88,7 +88,7 @@ class _StateAccessors(NamedTuple):
 GENERATOR_KINDS: dict[type, _StateAccessors] = {
     torch.Generator: _StateAccessors(
         lambda own: base64.b64encode(own.get_state().numpy().tobytes()).decode(),
-        lambda own, state: own.set_state(_unpack(state)),
+        lambda own, state: own.set_state(_base64_to_tensor(state)),
     ),
     np.random.Generator: _StateAccessors(
         lambda own: encode_arrays(own.bit_generator.state),
@@ -129,13 +129,13 @@ def find_generators(loader: Any) -> dict[str, Any]:
 
 def get_states(generators: Mapping[str, Any]) -> dict[str, Any]:
     """Return the JSON state of each generator."""
-    return {name: _kind(own).get(own) for name, own in generators.items()}
+    return {name: _state_accessors_for(own).get(own) for name, own in generators.items()}
 
 
 def set_states(generators: Mapping[str, Any], states: Mapping[str, Any]) -> list[str]:
     """Restore the generators, and return the names of those that have no saved state."""
     for name in generators.keys() & states.keys():
-        _kind(generators[name]).put(generators[name], states[name])
+        _state_accessors_for(generators[name]).put(generators[name], states[name])
     return sorted(generators.keys() - states.keys())
 
 
@@ -152,7 +152,7 @@ def iter_samplers(loader: Any) -> Iterator[Any]:
                 yield inner
 
 
-def _kind(generator: Any) -> _StateAccessors:
+def _state_accessors_for(generator: Any) -> _StateAccessors:
     return next(kind for base, kind in GENERATOR_KINDS.items() if isinstance(generator, base))
 
 

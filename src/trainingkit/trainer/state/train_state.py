@@ -124,7 +124,7 @@ class TrainState:
 
     @property
     def stop_text(self) -> str | None:
-        """`stopped` as the string that users see and that workers send to each other."""
+        """The reason for stopping (`stopped`), as the string that users see and that workers send to each other."""
         return self.stopped.value if isinstance(self.stopped, RestartReason) else self.stopped
 
     @stop_text.setter
@@ -260,14 +260,14 @@ def _validated_state(name: str, stateful: Stateful) -> Any:
         raise ConfigError(
             "The state of this object cannot be saved in a snapshot.",
             field=f"kit.keep({name!r})",
-            found=f"{type(stateful).__name__}: {_reason(error)}",
+            found=f"{type(stateful).__name__}: {_describe_error(error)}",
             expected="state_dict() and load_state_dict(), with a state of tensors, strings, numbers, lists and dicts",
             next_step="Pass only such objects to kit.keep, and rebuild the others when the script starts.",
         ) from error
     return state
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     return f"{error.field} is a {error.found}" if isinstance(error, CheckpointError) else str(error)
 
 

@@ -60,7 +60,7 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
     if fits_one_shard(model):  # The rounding check is faster if it need not read the weights for each sample.
         materialize(model)
     if merge:
-        model = _merge(trained, notify)
+        model = _merge_adapters(trained, notify)
     elif recipe.lora.rank and not section.is_pretrained():
         raise ConfigError(
             "This run has no pretrained base model that an adapter could refer to.",
@@ -114,7 +114,7 @@ def run_preprocessor(trained: TrainedModel) -> Any:
     return load_preprocessor(trained.run)
 
 
-def _merge(trained: TrainedModel, notify: Notify) -> Any:
+def _merge_adapters(trained: TrainedModel, notify: Notify) -> Any:
     model: Any = trained.model
     if trained.recipe.lora.rank:
         # Merging in fp32 leaves all rounding to `_cast`, which measures it.
@@ -127,7 +127,7 @@ def _merge(trained: TrainedModel, notify: Notify) -> Any:
 
 
 def _match_base(trained: TrainedModel, base: Path, notify: Notify) -> CheckpointLayout:
-    """Match the model to its base's weights. A run that trained all weights can be exported without them."""
+    """Map the model's tensors to the base model's checkpoint, which may be missing if all weights were trained."""
     try:
         trained.recipe.model_section().download()
         available = has_weights(base)
@@ -154,7 +154,7 @@ def _unused_towers(model: Any) -> set[int]:
 
 
 def _restore_towers(model: Any, layout: CheckpointLayout, unused: set[int]) -> None:
-    """Give the `unused` parameters the base's values again. Training may have held them in bf16 or in 4 bits."""
+    """Reload the `unused` parameters from the base model, because training may have rounded them to bf16 or 4 bits."""
     for name, parameter in model.named_parameters():
         source = layout.sources.get(name)
         if id(parameter) in unused and source is not None and source.dtype and source.shape == parameter.shape:

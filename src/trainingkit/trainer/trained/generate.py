@@ -62,7 +62,7 @@ class TextModel:
     scope: Callable[[], AbstractContextManager[object]] = contextlib.nullcontext
 
     def encode(self, messages: list[Message]) -> list[int]:
-        """Return the tokens after which the model answers, or for a plain model those of the last message."""
+        """Tokenize `messages` as a chat prompt. For a model that is not a chat model, tokenize only the last one."""
         if not self.is_chat:
             return self.tokenizer.encode(messages[-1]["content"])
         from jinja2 import TemplateError
@@ -71,7 +71,7 @@ class TextModel:
             return self.tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
         except TemplateError as error:
             advice = "Omit --system." if messages[0]["role"] == "system" else "Check the model's chat template."
-            raise ModelError(f"The chat template refuses this chat: {error}", next_step=advice) from error
+            raise ModelError(f"The chat template rejected these messages: {error}", next_step=advice) from error
 
     def generate(
         self,
@@ -119,7 +119,7 @@ class TextModel:
 
 
 class _Stream:
-    """Decodes tokens as `generate` produces them. transformers' `TextStreamer` would show a stop token that is text.
+    """Decodes tokens as `generate` produces them. Unlike `TextStreamer`, it also hides non-special stop tokens.
 
     Args:
         before: Tokens that precede the text, which decide whether it starts with a space.
@@ -134,13 +134,13 @@ class _Stream:
     def put(self, tokens: torch.Tensor) -> None:
         if self._has_prompt:
             self._ids += [token for token in tokens.tolist() if token not in self._stops]
-            self._show(complete=False)
+            self._emit_new_text(complete=False)
         self._has_prompt = True
 
     def end(self) -> None:
-        self._show(complete=True)
+        self._emit_new_text(complete=True)
 
-    def _show(self, *, complete: bool) -> None:
+    def _emit_new_text(self, *, complete: bool) -> None:
         old, new = self._decode(self._ids[: self._shown]), self._decode(self._ids)
         # A character can span several tokens, and is shown once it is whole.
         if len(new) > len(old) and (complete or not new.endswith("\N{REPLACEMENT CHARACTER}")):
@@ -160,7 +160,7 @@ def from_run(trained: TrainedModel) -> TextModel:
         ModelError: If the model is not a causal language model of transformers, or the run has no tokenizer.
     """
     model: Any = trained.model.eval()
-    _check_generates(model)
+    _check_can_generate(model)
     info, section = trained.info, trained.recipe.model_section()
     tokenizer = run_preprocessor(trained) or (_ByteTokenizer() if info.bytes_per_token == 1.0 else None)
     if tokenizer is None:
@@ -170,8 +170,8 @@ def from_run(trained: TrainedModel) -> TextModel:
         model.float() if on_cpu else model,
         tokenizer,
         is_chat=info.objective == "sft" and bool(tokenizer.chat_template),
-        settings=_settings(model, tokenizer, section.pretrained_folder(), info.end_of_turn_id),
-        context=_context(model) if pretrained else info.seq_len,  # A new model has never seen a later position.
+        settings=_generation_settings(model, tokenizer, section.pretrained_folder(), info.end_of_turn_id),
+        context=_context_length(model) if pretrained else info.seq_len,  # A new model has never seen a later position.
         base=(str(trained.recipe.model["path"]), section.hub_commit()) if pretrained else None,
         scope=contextlib.nullcontext if on_cpu else trained.compute.forward,
     )
@@ -205,8 +205,10 @@ def from_folder(
         raise ModelError("The model has no tokenizer.", found=name, next_step="Copy its files into that folder.")
     tokenizer = load_tokenizer(with_tokenizer[0], config) if with_tokenizer else like or _ByteTokenizer()
     model = _load(base_folder, config, folder if adapter else None, device)
-    settings = _settings(model, tokenizer, folder if (folder / GENERATION_CONFIG).is_file() else base_folder, None)
-    return TextModel(model, tokenizer, bool(tokenizer.chat_template), settings, _context(model), origin)
+    settings = _generation_settings(
+        model, tokenizer, folder if (folder / GENERATION_CONFIG).is_file() else base_folder, None
+    )
+    return TextModel(model, tokenizer, bool(tokenizer.chat_template), settings, _context_length(model), origin)
 
 
 def base_of(tuned: TextModel, name: str | None) -> TextModel:
@@ -233,7 +235,7 @@ def base_of(tuned: TextModel, name: str | None) -> TextModel:
         base = dataclasses.replace(
             tuned,
             tokenizer=tokenizer,
-            settings=_settings(tuned.model, tokenizer, folder, None),
+            settings=_generation_settings(tuned.model, tokenizer, folder, None),
             scope=lambda: _without_adapters(layers, tuned.scope()),
         )
     if tuned.is_chat and not base.tokenizer.chat_template:
@@ -285,7 +287,7 @@ def _load(folder: Path, config: Any, adapter: Path | None, device: torch.device)
     options = {"dtype": torch.float32 if device.type == "cpu" else "auto", "use_safetensors": True}
     try:
         model = loader.from_pretrained(folder, config=config, local_files_only=True, use_kernels=False, **options)
-        _check_generates(model)
+        _check_can_generate(model)
         if adapter is not None:
             model = _add_adapter(model, adapter, trained_on.get("text_config", trained_on).get("vocab_size"))
     except (OSError, ValueError, RuntimeError, ImportError) as error:
@@ -301,27 +303,27 @@ def _add_adapter(model: Any, adapter: Path, vocab_size: int | None) -> Any:
     from peft import PeftModel
 
     if read_json(adapter / ADAPTER_CONFIG).get("task_type") == "SEQ_CLS":
-        _check_generates(None)
+        _check_can_generate(None)
     if vocab_size and vocab_size > model.config.get_text_config().vocab_size:
         model.resize_token_embeddings(vocab_size, mean_resizing=False)
     # As in training, `requires_grad` then marks what the adapter changes.
     return PeftModel.from_pretrained(model, str(adapter), is_trainable=True, torch_device="cpu").get_base_model()
 
 
-def _check_generates(model: Any) -> None:
+def _check_can_generate(model: Any) -> None:
     if not hasattr(model, "can_generate") or not model.can_generate() or model.config.is_encoder_decoder:
         raise ModelError(
-            "It needs a causal language model from transformers.",
+            "Text generation needs a causal language model from transformers.",
             next_step="Use other models through transformers.pipeline, after `trainingkit export`.",
         )
 
 
-def _context(model: Any) -> int | None:
+def _context_length(model: Any) -> int | None:
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     return positions if positions and positions > 0 else None
 
 
-def _settings(model: Any, tokenizer: Any, folder: Path | None, end_of_turn_id: int | None) -> dict[str, Any]:
+def _generation_settings(model: Any, tokenizer: Any, folder: Path | None, end_of_turn_id: int | None) -> dict[str, Any]:
     """Return the generation settings in `folder`, with a list of all stop tokens."""
     settings: dict[str, Any] = {}
     with contextlib.suppress(ValueError):  # transformers also ignores a damaged file.

@@ -46,11 +46,11 @@ def write_model_card(trained: TrainedModel, folder: Path, *, is_adapter: bool) -
     origin = "It was trained from scratch"
     if section.is_pretrained():
         name, commit = str(trained.recipe.model["path"]), section.hub_commit()
-        origin = f"It is a fine-tuned version of {_code(PurePath(section.pretrained_folder() or name).name)}"
+        origin = f"It is a fine-tuned version of {_code_span(PurePath(section.pretrained_folder() or name).name)}"
         if commit:
             relation = "adapter" if is_adapter else "finetune"
             metadata |= {"base_model": name, "base_model_relation": relation, "base_model_revision": commit}
-            origin = f"It is a fine-tuned version of {_code(name)} (commit {_code(commit[:12])})"
+            origin = f"It is a fine-tuned version of {_code_span(name)} (commit {_code_span(commit[:12])})"
     metadata |= {"library_name": "peft" if is_adapter else "transformers", "tags": ["trainingkit"]}
     metadata["pipeline_tag"] = _PIPELINES.get(info.objective or "")
     records = _read_history(trained)
@@ -67,14 +67,18 @@ def write_model_card(trained: TrainedModel, folder: Path, *, is_adapter: bool) -
     kind = "a LoRA adapter in peft's format" if is_adapter else "a complete model in the format of transformers"
     parts = [
         f"---\n{ModelCardData(**metadata).to_yaml()}\n---",
-        f"# {_code(folder.resolve().name)}",
+        f"# {_code_span(folder.resolve().name)}",
         f"This is {kind}. {origin}. TrainingKit {__version__} exported it at step {trained.step:,}.",
         *([f"The base model's card is in [{BASE_CARD}]({BASE_CARD})."] if (folder / BASE_CARD).is_file() else []),
         "## Data",
-        _table(["Property", "Value"], [[key, _code(value)] for key, value in data.items() if value is not None]),
+        _md_table(
+            ["Property", "Value"], [[key, _code_span(value)] for key, value in data.items() if value is not None]
+        ),
         "## Settings",
-        _table(["Setting", "Value"], [[key, _code(value)] for key, value in _settings(trained, records).items()]),
-        *_losses(records, trained.step),
+        _md_table(
+            ["Setting", "Value"], [[key, _code_span(value)] for key, value in _settings(trained, records).items()]
+        ),
+        *_loss_section(records, trained.step),
     ]
     (folder / CARD).write_text("\n\n".join(parts) + "\n", encoding="utf-8")
 
@@ -96,7 +100,7 @@ def _read_history(trained: TrainedModel) -> list[Any]:
 
 
 def _settings(trained: TrainedModel, records: list[Any]) -> dict[str, Any]:
-    """Return the settings that shaped the weights. None of these tables holds a path or a secret."""
+    """Return the training settings for the model card, from recipe sections that contain no paths or secrets."""
     recipe = trained.recipe
     tables = {"optimizer": recipe.optimizer_section().model_dump(), "schedule": recipe.schedule}
     tables["optimizer"] = {"kind": recipe.optimizer["kind"], **tables["optimizer"]}
@@ -122,7 +126,7 @@ def _settings(trained: TrainedModel, records: list[Any]) -> dict[str, Any]:
     return {key: value for key, value in settings.items() if value is not None and "/" not in str(value)}
 
 
-def _losses(records: list[Any], last_step: int) -> list[str]:
+def _loss_section(records: list[Any], last_step: int) -> list[str]:
     """Return the section on losses up to the exported step. A repeated step counts with its latest result."""
     train = {each.step: each.loss for each in records if isinstance(each, StepRecord) and each.step <= last_step}
     evals = {each.step: each.metrics for each in records if isinstance(each, EvalRecord) and each.step <= last_step}
@@ -131,31 +135,31 @@ def _losses(records: list[Any], last_step: int) -> list[str]:
         steps = [steps[row * (len(steps) - 1) // (MAX_LOSS_ROWS - 1)] for row in range(MAX_LOSS_ROWS)]
     names = list(dict.fromkeys(name for metrics in evals.values() for name in metrics))
     rows = [
-        [f"{step:,}", *map(_number, (train.get(step), *(evals.get(step, {}).get(name) for name in names)))]
+        [f"{step:,}", *map(_format_number, (train.get(step), *(evals.get(step, {}).get(name) for name in names)))]
         for step in steps
     ]
     header = ["Step", "Training loss", *("Validation " + re.sub(r"[\W_]+", " ", name) for name in names)]
     note = "The training loss is that of one worker's batch. All losses were measured before rounding for export."
-    return ["## Losses", _table(header, rows), note] if rows else []
+    return ["## Losses", _md_table(header, rows), note] if rows else []
 
 
-def _number(value: object) -> str:
+def _format_number(value: object) -> str:
     return f"{value:.4f}" if isinstance(value, (int, float)) else ""
 
 
-def _table(header: list[str], rows: list[list[str]]) -> str:
+def _md_table(header: list[str], rows: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
 
 
-def _code(value: object) -> str:
-    """Format any text as a code span that cannot end itself, its line or its table cell."""
+def _code_span(value: object) -> str:
+    """Format a value as a Markdown code span, so that backticks, newlines and pipes in it cannot break the layout."""
     text = "".join(char if char.isprintable() else " " for char in str(value)).replace("|", "\N{BROKEN BAR}")
     fence = "`" * (1 + max(map(len, re.findall("`+", text)), default=0))
     return f"{fence} {text} {fence}" if "`" in text else f"{fence}{text}{fence}"
 
 
 def create_repository(name: str, *, public: bool) -> str:
-    """Create a model repository unless it exists, and return its full name. This proves the access before long work.
+    """Create a model repository unless it exists, and return its full name. This verifies write access early.
 
     Raises:
         ConfigError: If the name is invalid, there is no token, or the repository is public and `public` is not set.

@@ -56,7 +56,7 @@ class RunChoice(Protocol):
         ...
 
     def pays(self, winner: Winner, run_s: float) -> bool:
-        """Return whether a cached winner repays its startup time in a run that otherwise takes `run_s` seconds."""
+        """Return whether the fastest candidate saves more than its startup time in a run of `run_s` seconds."""
         ...
 
     def take(self, name: str) -> str:
@@ -184,9 +184,9 @@ class _RunTuner:
                 self._tuner.keep(choice, winner)
         return winner
 
-    def _host_winner(self, own: Winner | None) -> Winner | None:
-        """Return the winner of this host's first rank, or None unless every host has a winner."""
-        winners = self._gather((host_key(), own))
+    def _host_winner(self, local_winner: Winner | None) -> Winner | None:
+        """Return the fastest candidate as measured by this host's first rank, or None if any host has no result."""
+        winners = self._gather((host_key(), local_winner))
         by_host = dict(reversed(winners))
         return None if None in by_host.values() else by_host[host_key()]
 
@@ -209,9 +209,9 @@ class _RunTuner:
         self.first.clean_up_failed_step()
         return None
 
-    def _all_agree(self, own: bool) -> bool:
-        """Return whether `own` is true on every rank. Hosts can differ in speed and cache contents."""
-        return all(self._gather(own))
+    def _all_agree(self, local_value: bool) -> bool:
+        """Return whether `local_value` is true on every rank. Hosts can differ in speed and cache contents."""
+        return all(self._gather(local_value))
 
     def _gather(self, own: Any) -> list[Any]:
         return on_all_ranks(self._session.control_group, lambda: own, doing="autotuning")

@@ -41,7 +41,7 @@ class CompiledBlocks:
 
     def choice(self) -> Choice:
         """Return the eager and compiled candidates."""
-        candidates = {PLAIN: lambda: self._step(on=False), COMPILED: lambda: self._step(on=True)}
+        candidates = {PLAIN: lambda: self._run_trial_step(on=False), COMPILED: lambda: self._run_trial_step(on=True)}
         first = self._first
         case = (
             f"{first.case}, {first.session.threads} threads{', any batch size' if first.batch_size_may_change else ''}"
@@ -83,8 +83,8 @@ class CompiledBlocks:
     def _matches_eager(self) -> bool:
         """Check that compiled and eager blocks give the same loss and gradients, even for a cached winner."""
         try:
-            plain = self._step(on=False)
-            relative_error = max_relative_error(self._step(on=True), plain)
+            plain = self._run_trial_step(on=False)
+            relative_error = max_relative_error(self._run_trial_step(on=True), plain)
         except Exception as error:  # Compiler errors have no common type, and memory may run out.
             LOG.warning("the model is not compiled: %s", error)
             self._first.clean_up_failed_step()
@@ -93,7 +93,7 @@ class CompiledBlocks:
             LOG.warning("the model is not compiled: its gradients would differ by %.2g of their size", relative_error)
         return relative_error <= self._first.tolerance
 
-    def _step(self, *, on: bool) -> Any:
+    def _run_trial_step(self, *, on: bool) -> Any:
         if on and not self._blocks:
             first = self._first
             dynamic = first.batch_size_may_change or first.session.mesh is not None

@@ -40,12 +40,12 @@ class Threads:
 
     def choice(self) -> Choice:
         """Return one candidate per thread count."""
-        candidates = {_name(number): self._step_with_threads(number) for number in self._thread_counts}
+        candidates = {_format_thread_count(number): self._step_with_threads(number) for number in self._thread_counts}
         first = self._first
         return Choice(
             "threads per worker",
             candidates,
-            _name(self._default),
+            _format_thread_count(self._default),
             case=first.case,
             tolerance=first.tolerance,
             sources=SOURCES,
@@ -73,5 +73,5 @@ class Threads:
         return step
 
 
-def _name(number: int) -> str:
+def _format_thread_count(number: int) -> str:
     return f"{number} thread" if number == 1 else f"{number} threads"
