@@ -45,7 +45,7 @@ __all__ = ["Choice", "ChoiceCache", "Tuner", "Winner", "users_cache"]
 
 MIN_ROUNDS, MAX_ROUNDS = 5, 20
 BUDGET_S = 0.5
-"""No further round starts after this time, once `MIN_ROUNDS` are done."""
+"""No further timing trial starts after this time, once `MIN_ROUNDS` are done."""
 MIN_TRIAL_S = 1e-3
 """Minimum duration of a trial. Shorter calls are repeated."""
 DROP_RATIO = 2.0
@@ -80,7 +80,7 @@ class Choice:
         reference: Computes the expected result. By default, the `usual` candidate does.
         tolerance: The allowed error relative to the reference's norm. 0 requires bitwise equality.
         sources: Packages or modules whose source code is part of the cache key.
-        budget_s: The time after which no further round starts, once `MIN_ROUNDS` are done.
+        budget_s: The time after which no further timing trial starts, once `MIN_ROUNDS` are done.
         min_gain: The relative speedup that another candidate needs to replace `usual`.
     """
 
@@ -98,7 +98,7 @@ class Choice:
 
 @dataclass(frozen=True)
 class Winner:
-    """The result of a choice.
+    """The result of autotuning one operation: the selected implementation and its timings.
 
     Args:
         choice: The name of the choice.
@@ -141,7 +141,7 @@ class Winner:
 
 
 class Tuner:
-    """Makes the tuning choices of one process.
+    """Selects the fastest correct implementation of each operation, and caches the results.
 
     Args:
         cache: Where results are stored, or None for no caching.
@@ -183,19 +183,19 @@ class Tuner:
         return result.taken
 
     def find(self, choice: Choice) -> Winner | None:
-        """Return the cached winner if it is still a candidate, otherwise None."""
+        """Return the cached tuning result, or None if there is none or its implementation is no longer offered."""
         if self._cache is None or (self._anew and choice.name not in self.winners):
             return None
         result = self._cache.find(self._cache_key(choice))
         return result if result is not None and result.taken in choice.candidates else None
 
     def keep(self, choice: Choice, winner: Winner) -> None:
-        """Cache the winner of a choice that was measured elsewhere."""
+        """Cache a tuning result that was measured outside this tuner."""
         if self._cache is not None:
             self._cache.keep(self._cache_key(choice), winner)
 
     def take(self, winner: Winner) -> None:
-        """Record a winner, and call `on_winner` if the choice is new."""
+        """Record a tuning result, and call `on_winner` if it is the first result for its operation."""
         if winner.choice not in self.winners:
             self._on_winner(winner)
         self.winners[winner.choice] = winner
@@ -216,7 +216,7 @@ class Tuner:
 
 
 def measure(choice: Choice) -> Winner | None:
-    """Return the winner, or None if no candidate produces the correct result."""
+    """Verify and time the candidates. Return the tuning result, or None if no candidate is correct."""
     begin, wait = time.perf_counter(), partial(synchronize, torch.device(choice.device))
     refused, first_s = _check_candidates(choice, wait)
     valid = {name: choice.candidates[name] for name in first_s}
@@ -301,24 +301,24 @@ def time_interleaved(
     return seconds
 
 
-def select_fastest(seconds: Mapping[str, Sequence[float]], usual: str, min_gain: float = MIN_GAIN) -> str:
-    """Return the fastest candidate that beats `usual` by `min_gain` in 75% of the rounds, otherwise `usual`."""
+def select_fastest(seconds: Mapping[str, Sequence[float]], default: str, min_gain: float = MIN_GAIN) -> str:
+    """Return the fastest candidate that beats `default` by `min_gain` in 75% of timing trials, otherwise `default`."""
     ranking = sorted(seconds, key=lambda name: median(seconds[name]))
-    if usual not in seconds:
+    if default not in seconds:
         return ranking[0]
     return next(
-        (name for name in ranking if name == usual or _is_reliably_faster(seconds[name], seconds[usual], min_gain)),
-        usual,
+        (name for name in ranking if name == default or _is_reliably_faster(seconds[name], seconds[default], min_gain)),
+        default,
     )
 
 
-def _is_reliably_faster(own: Sequence[float], usual: Sequence[float], min_gain: float) -> bool:
-    ratios = sorted(before / now for now, before in zip(own, usual, strict=False))
+def _is_reliably_faster(candidate_s: Sequence[float], default_s: Sequence[float], min_gain: float) -> bool:
+    ratios = sorted(before / now for now, before in zip(candidate_s, default_s, strict=False))
     return ratios[len(ratios) // 4] > 1.0 + min_gain
 
 
 def speedup(seconds: Mapping[str, Sequence[float]], taken: str, other: str) -> float:
-    """Return the median speedup of `taken` over `other` across their common rounds."""
+    """Return the median speedup of `taken` over `other` across the timing trials that both ran."""
     return median(before / now for now, before in zip(seconds[taken], seconds[other], strict=False))
 
 
@@ -345,7 +345,7 @@ def _relative_error(value: Any, expected_value: Any, min_norm: float) -> float:
     value, expected_value = value.detach().cpu(), expected_value.detach().cpu()
     if value.shape != expected_value.shape or value.dtype != expected_value.dtype:
         return math.inf
-    if torch.equal(_bits(value), _bits(expected_value)):
+    if torch.equal(_view_as_bytes(value), _view_as_bytes(expected_value)):
         return 0.0
     if not expected_value.is_floating_point():
         return math.inf
@@ -356,7 +356,7 @@ def _relative_error(value: Any, expected_value: Any, min_norm: float) -> float:
     return max(distance / norm, math.ulp(0.0)) if norm else math.inf
 
 
-def _bits(tensor: torch.Tensor) -> torch.Tensor:
+def _view_as_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.contiguous().reshape(-1).view(torch.uint8)
 
 
@@ -368,7 +368,7 @@ class ChoiceCache:
 
     def find(self, about: Mapping[str, str]) -> Winner | None:
         """Return the cached result for the key `about`, or None."""
-        row = self._read().get(_key(about))
+        row = self._read().get(_hash_key(about))
         try:
             return Winner.from_table(row["winner"]) if row is not None else None
         except (LookupError, TypeError, ValueError, AttributeError):
@@ -377,8 +377,8 @@ class ChoiceCache:
     def keep(self, about: Mapping[str, str], winner: Winner) -> None:
         """Store a result. A write error is only logged."""
         rows = self._read()
-        rows.pop(_key(about), None)
-        rows[_key(about)] = {"about": dict(about), "winner": winner.to_table()}
+        rows.pop(_hash_key(about), None)
+        rows[_hash_key(about)] = {"about": dict(about), "winner": winner.to_table()}
         newest = dict(list(rows.items())[-MAX_ENTRIES:])
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -415,8 +415,8 @@ def users_cache() -> ChoiceCache | None:
         return None
 
 
-def _key(about: Mapping[str, str]) -> str:
-    return hashlib.sha256(json.dumps(dict(about), sort_keys=True).encode()).hexdigest()[:24]
+def _hash_key(key_fields: Mapping[str, str]) -> str:
+    return hashlib.sha256(json.dumps(dict(key_fields), sort_keys=True).encode()).hexdigest()[:24]
 
 
 def describe_environment(device: torch.device, sources: Iterable[str]) -> dict[str, str]:

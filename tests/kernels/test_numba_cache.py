@@ -12,9 +12,9 @@ from trainingkit.kernels.numba.options import driver, source_digest
 
 CODE = """
 from trainingkit.codec import Codec
-from trainingkit.kernels.codec_kernels import _compiled
+from trainingkit.kernels.codec_kernels import _compile_codec
 Codec("topk(0.05)|int4", kernel="numba").warm()
-print([sum(function.stats.cache_misses.values()) for function in _compiled("topk", "linear4", "elias_fano")])
+print([sum(function.stats.cache_misses.values()) for function in _compile_codec("topk", "linear4", "elias_fano")])
 """
 
 

@@ -178,16 +178,16 @@ def test_a_planted_wrong_kernel_is_never_chosen(
 ) -> None:
     monkeypatch.setitem(KERNELS._entries, "planted", Planted)
     codec, values = Codec(INT4), torch.randn(4096)
-    assert codec._kernel_on(values) is Planted  # by the fixed order
+    assert codec._kernel_for_tensor(values) is Planted  # by the fixed order
     tuner = Tuner(cache)
     with caplog.at_level(logging.WARNING):
         codec.warm(tuner)
-    assert codec._kernel_on(values) is not Planted
+    assert codec._kernel_for_tensor(values) is not Planted
     assert tuner.winners[f"codec {INT4}"].refused.keys() == {"planted"}
     assert "planted is not used" in caplog.text
     again = Codec(INT4)
     again.warm(Tuner(cache))
-    assert again._kernel_on(values) is codec._kernel_on(values)
+    assert again._kernel_for_tensor(values) is codec._kernel_for_tensor(values)
 
 
 def test_a_candidate_that_fails_or_differs_is_left_out(cache: ChoiceCache) -> None:

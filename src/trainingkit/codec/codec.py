@@ -54,7 +54,7 @@ class Codec:
         """
         if start % self.granule:
             raise ConfigError(
-                "A message cannot be split at this offset.",
+                "An encoded message cannot be split at this offset.",
                 field="start",
                 found=start,
                 expected=f"a multiple of {self.granule} values for {self.spec}",
@@ -78,7 +78,7 @@ class Codec:
         Raises:
             ConfigError: If a tensor has the wrong dtype, size, layout or device, or `new_residual` overlaps an input.
         """
-        kernel, finite = self._kernel_on(x), True
+        kernel, finite = self._kernel_for_tensor(x), True
         for arguments in self._encode_arguments(x, residual, message, new_residual):
             finite &= kernel.encode(*arguments)
         return finite
@@ -92,8 +92,8 @@ class Codec:
             flag: [1] int32 on the device of `x` (see `kernels.new_flag`). It is set to 1 if y contains NaN or Inf, and
                 is never cleared.
         """
-        kernel = self._kernel_on(x)
-        _expect("flag", flag, 1, "int32", str(x.device))
+        kernel = self._kernel_for_tensor(x)
+        _check_tensor("flag", flag, 1, "int32", str(x.device))
         for arguments in self._encode_arguments(x, residual, message, new_residual):
             kernel.encode_async(*arguments, flag)
 
@@ -111,7 +111,7 @@ class Codec:
             ConfigError: If a tensor has the wrong dtype, size, layout or device.
             StepError: If the message's indices are out of order or out of range. `out` is then undefined.
         """
-        kernel = self._kernel_on(out)
+        kernel = self._kernel_for_tensor(out)
         for run in self._decode_runs(message, out):
             code = message[run.first_byte : run.end_byte]
             if not kernel.decode(run.plan, code, out[run.start : run.stop], weight, accumulate):
@@ -126,9 +126,9 @@ class Codec:
             flag: [1] int32 on the device of `out`. It is set to 1 if the message is damaged, and is never cleared.
                 Even a damaged message writes nothing outside `out`.
         """
-        kernel = self._kernel_on(out)
+        kernel = self._kernel_for_tensor(out)
         flag = new_flag(out.device) if flag is None else flag
-        _expect("flag", flag, 1, "int32", str(out.device))
+        _check_tensor("flag", flag, 1, "int32", str(out.device))
         for run in self._decode_runs(message, out):
             code = message[run.first_byte : run.end_byte]
             kernel.decode_async(run.plan, code, out[run.start : run.stop], weight, accumulate, flag)
@@ -136,7 +136,7 @@ class Codec:
     def damaged_error(self, found: str = "invalid indices") -> StepError:
         """Return the error to raise when `decode_async` has set its flag."""
         return StepError(
-            "A message is damaged: its indices are out of order or out of range.",
+            "A compressed message is damaged: its indices are out of order or out of range.",
             field="message",
             found=found,
             expected=f"a message of {self.spec}",
@@ -149,14 +149,14 @@ class Codec:
         On a GPU, this also compares them with the reference, which otherwise synchronizes at their first use.
 
         Args:
-            tuner: Measures which CPU kernel is the fastest, where "auto" leaves a choice.
+            tuner: Times the CPU kernels to select the fastest, if the kernel is "auto".
         """
         on_cpu = str(device) == "cpu"
         warm(self._kernel_name, self._sample, None if on_cpu else str(device))
         if on_cpu and tuner is not None and self._kernel_name == "auto":
             self._kernels["cpu"] = fastest_kernel(self.spec, pick("auto", self._sample), "cpu", tuner)
 
-    def _kernel_on(self, tensor: Tensor) -> type[Kernel]:
+    def _kernel_for_tensor(self, tensor: Tensor) -> type[Kernel]:
         device = str(tensor.device)
         if device not in self._kernels:
             self._kernels[device] = pick(self._kernel_name, self._sample, device)
@@ -165,34 +165,34 @@ class Codec:
     def _encode_arguments(
         self, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None
     ) -> Iterator[tuple[RowPlan, Tensor, Tensor | None, Tensor, Tensor | None]]:
-        """Validate the tensors, and yield the kernel's arguments for each run of equal rows."""
+        """Validate the tensors, and yield the kernel's arguments for each group of equally sized rows."""
         n, device = x.numel(), str(x.device)
-        _expect("x", x, n, "float32", device)
-        _expect("message", message, self.message_bytes(n), "uint8", device)
+        _check_tensor("x", x, n, "float32", device)
+        _check_tensor("message", message, self.message_bytes(n), "uint8", device)
         for name, tensor in (("residual", residual), ("new_residual", new_residual)):
             if tensor is not None:
-                _expect(name, tensor, n, "float32", device)
-        _expect_no_overlap(new_residual, x, residual)
+                _check_tensor(name, tensor, n, "float32", device)
+        _check_no_overlap(new_residual, x, residual)
         for run in runs(self.spec, n):
             part = slice(run.start, run.stop)
             old, new = (None if tensor is None else tensor[part] for tensor in (residual, new_residual))
             yield run.plan, x[part], old, message[run.first_byte : run.end_byte], new
 
     def _decode_runs(self, message: Tensor, out: Tensor) -> tuple[Run, ...]:
-        """Validate the tensors, and return the message's runs of equal rows."""
+        """Validate the tensors, and return the message's groups of equally sized rows."""
         n, device = out.numel(), str(out.device)
-        _expect("out", out, n, "float32", device)
-        _expect("message", message, self.message_bytes(n), "uint8", device)
+        _check_tensor("out", out, n, "float32", device)
+        _check_tensor("message", message, self.message_bytes(n), "uint8", device)
         return runs(self.spec, n)
 
 
-def _expect(name: str, tensor: Tensor, n: int, dtype: str, device: str) -> None:
+def _check_tensor(name: str, tensor: Tensor, n: int, dtype: str, device: str) -> None:
     kind = str(tensor.dtype).removeprefix("torch.")
     if kind == dtype and tensor.shape == (n,) and tensor.is_contiguous() and str(tensor.device) == device:
         return
     layout = "contiguous" if tensor.is_contiguous() else "strided"
     raise ConfigError(
-        "The codec cannot use this tensor.",
+        "A tensor passed to the codec has the wrong dtype, size, layout or device.",
         field=name,
         found=f"{list(tensor.shape)} {kind}, {layout}, on {tensor.device}",
         expected=f"[{n}] {dtype}, contiguous, on {device}",
@@ -200,13 +200,13 @@ def _expect(name: str, tensor: Tensor, n: int, dtype: str, device: str) -> None:
     )
 
 
-def _expect_no_overlap(new_residual: Tensor | None, x: Tensor, residual: Tensor | None) -> None:
+def _check_no_overlap(new_residual: Tensor | None, x: Tensor, residual: Tensor | None) -> None:
     if new_residual is None or not new_residual.numel():
         return
     for name, tensor in (("x", x), ("residual", residual)):
-        if tensor is not None and _overlap(tensor, new_residual):
+        if tensor is not None and _tensors_overlap(tensor, new_residual):
             raise ConfigError(
-                "The new residual must not alias an input, or the step could not be aborted.",
+                "The new residual must not alias an input, because an aborted step needs its inputs intact.",
                 field="new_residual",
                 found=f"the memory of {name}",
                 expected="a second buffer",
@@ -214,6 +214,6 @@ def _expect_no_overlap(new_residual: Tensor | None, x: Tensor, residual: Tensor 
             )
 
 
-def _overlap(one: Tensor, other: Tensor) -> bool:
+def _tensors_overlap(one: Tensor, other: Tensor) -> bool:
     start, start_other = one.data_ptr(), other.data_ptr()
     return start < start_other + 4 * other.numel() and start_other < start + 4 * one.numel()

@@ -1,4 +1,4 @@
-"""Compare kernels with the reference, to pick a codec's fastest exact kernel or to report on a GPU."""
+"""Compare kernels with the reference implementation, to select a codec's kernel or to validate a GPU."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def fastest_kernel(spec: Spec, default: type[Kernel], device: str, tuner: Tuner)
 
 
 def kernel_choice(spec: Spec, default: type[Kernel], device: str) -> Choice:
-    """Build the tuning choice that times each kernel on `TIMED_VALUES` values."""
+    """Build the autotuner's `Choice` among a codec's kernels, each timed on `TIMED_VALUES` values."""
     from trainingkit.tuning import Choice
 
     plan = runs(spec, TIMED_VALUES)[0].plan
@@ -69,7 +69,7 @@ def kernel_choice(spec: Spec, default: type[Kernel], device: str) -> Choice:
 
 
 def _round_trip(spec: Spec, kernel: type[Kernel], device: str) -> tuple[Tensor, ...]:
-    """Return the message, the new residual and the sum of two decoded messages."""
+    """Encode and decode sample data. Return the message, the new residual and the sum of two decodings."""
     import torch
 
     x, old = _sample_input(device)

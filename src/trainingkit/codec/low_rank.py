@@ -41,7 +41,7 @@ def matrix_codec(codec: Codec, shape: tuple[int, int] | None) -> Codec:
 
 
 class LowRankCodec(Codec):
-    """The codec of one matrix, in row-major order. Tensors may have padding after it, which decodes to zero.
+    """Encodes one row-major matrix as low-rank factors. Any padding after the matrix decodes to zero.
 
     The new residual is y - decoded, rounded to fp32. Values above about 1e18 are reported like Inf.
 
@@ -81,11 +81,11 @@ class LowRankCodec(Codec):
     def encode_async(
         self, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None, flag: Tensor
     ) -> None:
-        """See `Codec.encode_async`. Choosing the form waits for the current stream."""
+        """See `Codec.encode_async`. This synchronizes with the stream to choose between factors and rows."""
         y = torch.empty_like(x) if new_residual is None else new_residual
-        y = self._matrix(y.copy_(x) if residual is None else torch.add(x, residual, out=y))
+        y = self._view_as_matrix(y.copy_(x) if residual is None else torch.add(x, residual, out=y))
         with torch.autocast(x.device.type, enabled=False):
-            touched = self._touched_rows(self._matrix(x))
+            touched = self._nonzero_row_mask(self._view_as_matrix(x))
             if touched is None:
                 self._encode_factors(y, message, flag)
             else:
@@ -96,38 +96,38 @@ class LowRankCodec(Codec):
     def decode_async(
         self, message: Tensor, out: Tensor, flag: Tensor | None = None, *, weight: float = 1.0, accumulate: bool = False
     ) -> None:
-        """See `Codec.decode_async`. Reading the form waits for the current stream."""
+        """See `Codec.decode_async`. This synchronizes with the stream to read the message's format byte."""
         form = int(message[0])
         if not accumulate:
             out[self._rows * self._columns if form == FACTORS else 0 :].zero_()
         if form == FACTORS:
             with torch.autocast(out.device.type, enabled=False):
-                self._decode_factors(message, self._matrix(out), weight, accumulate)
-        elif not (form == ROWS and self._add_rows(message, self._matrix(out), weight)) and flag is not None:
+                self._decode_factors(message, self._view_as_matrix(out), weight, accumulate)
+        elif not (form == ROWS and self._add_rows(message, self._view_as_matrix(out), weight)) and flag is not None:
             flag.fill_(1)
 
-    def _matrix(self, flat: Tensor) -> Tensor:
+    def _view_as_matrix(self, flat: Tensor) -> Tensor:
         return flat[: self._rows * self._columns].view(self._rows, self._columns)
 
-    def _touched_rows(self, gradient: Tensor) -> Tensor | None:
+    def _nonzero_row_mask(self, gradient: Tensor) -> Tensor | None:
         """Return a [rows] mask of the nonzero rows if they fit into a message, and otherwise None."""
         if int(gradient[:, 0].count_nonzero()) > self._row_capacity:  # spares dense gradients a full pass
             return None
         touched = (gradient.amax(1) != 0) | (gradient.amin(1) != 0)
         return touched if int(touched.sum()) <= self._row_capacity else None
 
-    def _encode_rows(self, y: Tensor, touched: Tensor, message: Tensor, flag: Tensor) -> None:
-        """Send the touched rows, and fill the message with the rows that have the largest residuals."""
-        priority = torch.linalg.vector_norm(y, dim=1).masked_fill_(touched, math.inf)
+    def _encode_rows(self, y: Tensor, nonzero: Tensor, message: Tensor, nonfinite_flag: Tensor) -> None:
+        """Encode the nonzero gradient rows, and fill the remaining space with the rows of largest residual."""
+        priority = torch.linalg.vector_norm(y, dim=1).masked_fill_(nonzero, math.inf)
         rows = priority.topk(self._row_capacity).indices.sort().values
         message.zero_()[:1].fill_(ROWS)
-        indices, values = self._row_fields(message)
+        indices, values = self._split_indices_and_values(message)
         indices.copy_(rows.int().view(torch.uint8))
-        self._dense.encode_async(y[rows].view(-1), None, values, None, flag)
+        self._dense.encode_async(y[rows].view(-1), None, values, None, nonfinite_flag)
 
     def _add_rows(self, message: Tensor, out: Tensor, weight: float) -> bool:
         """Add the rows of a message to `out`. Return False, and add nothing, if their indices are invalid."""
-        indices, values = self._row_fields(message)
+        indices, values = self._split_indices_and_values(message)
         rows = indices.clone().view(torch.int32).long()
         if not bool((rows[0] >= 0) & (rows[-1] < self._rows) & (rows.diff() > 0).all()):
             return False
@@ -136,20 +136,20 @@ class LowRankCodec(Codec):
         out.index_add_(0, rows, decoded)
         return True
 
-    def _row_fields(self, message: Tensor) -> tuple[Tensor, Tensor]:
+    def _split_indices_and_values(self, message: Tensor) -> tuple[Tensor, Tensor]:
         start = 1 + INDEX_BYTES * self._row_capacity
         return message[1:start], message[start : start + self._dense.message_bytes(self._row_capacity * self._columns)]
 
-    def _encode_factors(self, y: Tensor, message: Tensor, flag: Tensor) -> None:
+    def _encode_factors(self, y: Tensor, message: Tensor, nonfinite_flag: Tensor) -> None:
         message[:1].fill_(FACTORS)
-        self._factors.encode_async(factorize(y, self._rank).view(-1), None, message[1:], None, flag)
-        _round_scales(message[1:].view(self._rows + self._columns, -1), flag)
+        self._factors.encode_async(factorize(y, self._rank).view(-1), None, message[1:], None, nonfinite_flag)
+        _round_scales(message[1:].view(self._rows + self._columns, -1), nonfinite_flag)
 
     def _decode_factors(self, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> None:
         factors = out.new_empty(self._rows + self._columns, self._rank)
         self._factors.decode_async(message[1:], factors.view(-1))
         left, right = factors[: self._rows], factors[self._rows :].T.contiguous()
-        for rows in self._tiles(out):
+        for rows in self._row_slices(out):
             # Not addmm, which would round the partial sums after adding `out`.
             product = torch.mm(left[rows], right) if accumulate else torch.mm(left[rows], right, out=out[rows])
             if abs(weight) != 1.0 or (weight < 0 and not accumulate):
@@ -157,7 +157,7 @@ class LowRankCodec(Codec):
             if accumulate:
                 out[rows].add_(product, alpha=-1 if weight == -1.0 else 1)
 
-    def _tiles(self, out: Tensor) -> Iterator[slice]:
+    def _row_slices(self, out: Tensor) -> Iterator[slice]:
         height = max(64, (CPU_TILE if out.is_cpu else GPU_TILE) // self._columns)
         return (slice(start, start + height) for start in range(0, self._rows, height))
 
@@ -187,10 +187,10 @@ def _dct(size: int) -> Tensor:
     return (torch.cos(torch.outer(centers, centers) * (math.pi / size)) * math.sqrt(2 / size)).float()
 
 
-def _round_scales(blocks: Tensor, flag: Tensor) -> None:
+def _round_scales(blocks: Tensor, nonfinite_flag: Tensor) -> None:
     """Round the bf16 scale at the start of each row of `blocks` to 5 significant bits, in place."""
     bits = blocks[:, 0].int() | blocks[:, 1].int() << 8
     bits = (bits + (1 << DROPPED_BITS - 1)) >> DROPPED_BITS << DROPPED_BITS
-    flag.bitwise_or_((bits > MAX_SCALE).any().int())
+    nonfinite_flag.bitwise_or_((bits > MAX_SCALE).any().int())
     bits.masked_fill_((bits < MIN_SCALE) | (bits > MAX_SCALE), 0)
     blocks[:, 0], blocks[:, 1] = bits & 0xFF, bits >> 8

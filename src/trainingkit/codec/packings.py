@@ -9,7 +9,7 @@ from trainingkit.core.section import Section
 
 
 class Packing(Section, ABC):
-    """Settings and size calculations of a packing. Its implementation has the same name in `trainingkit.kernels`.
+    """Settings and encoded size of an index format, implemented under the same name in `trainingkit.kernels`.
 
     A row sends `count` indices, each of which refers to one of `index_range` positions.
     """

@@ -1,4 +1,4 @@
-"""Selections, which divide a tensor into rows and say how many values of each are sent.
+"""Selections, such as top-k, which divide a tensor into rows and determine how many values per row are sent.
 
 These counts can be computed without torch.
 """
@@ -28,11 +28,11 @@ class Rows:
 
 
 class Selection(Section, ABC):
-    """Settings and size calculations of a selection. Its implementation has the same name in `trainingkit.kernels`.
+    """A rule for which values are sent, such as top-k. `trainingkit.kernels` implements it under the same name.
 
     Attributes:
         indexed: Whether the message includes the indices of the selected values.
-        kernel_name: The name of its implementation, if that is another selection's.
+        kernel_name: The name of another selection whose kernel this one reuses, if any.
     """
 
     indexed: ClassVar[bool]
@@ -40,11 +40,11 @@ class Selection(Section, ABC):
 
     @abstractmethod
     def rows(self, n: int) -> list[Rows]:
-        """Divide `n` values into at most one run of full rows and one shorter row."""
+        """Divide `n` values into full-width rows, followed by at most one shorter row."""
 
     @abstractmethod
     def granule(self, block: int) -> int:
-        """Return the alignment at which a tensor can be split without changing its concatenated message.
+        """Return the split alignment: parts of a multiple of this length encode to the same bytes as the whole.
 
         Args:
             block: The number of values that share a scale.

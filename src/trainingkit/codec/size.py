@@ -1,6 +1,6 @@
 """Compute the layout and size of a message without torch, for planning and for allocating buffers.
 
-A spec and a length determine runs of equal rows, each with its range of bytes.
+A codec spec and a tensor length determine groups of equally sized rows (`Run`), each with its range of bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Run(NamedTuple):
 
 @functools.lru_cache(maxsize=4096)
 def runs(spec: Spec, n: int) -> tuple[Run, ...]:
-    """Split a tensor of `n` values into at most two runs."""
+    """Split a tensor of `n` values into at most two groups of equally sized rows."""
     row_runs: list[Run] = []
     start = first_byte = 0
     for rows in spec.selection.rows(n):
@@ -68,7 +68,7 @@ def message_bytes(spec: str | Spec, n: int) -> int:
 
 
 def granule(spec: str | Spec) -> int:
-    """Return the alignment at which a tensor can be split without changing its concatenated message."""
+    """Return the split alignment: parts of a multiple of this length encode to the same bytes as the whole tensor."""
     parsed = parse(spec)
     return parsed.selection.granule(parsed.quantiser.scale_block())
 
@@ -85,7 +85,7 @@ def factor_spec(spec: Spec) -> Spec:
 
 
 def is_factorized(spec: Spec, rows: int, columns: int) -> bool:
-    """Return whether the codec sends a matrix as factors, which must at least halve its bytes."""
+    """Return whether a matrix is sent as low-rank factors. This requires that they at least halve the message size."""
     return is_low_rank(spec) and 2 * _factor_bytes(spec, rows, columns) <= message_bytes(spec, rows * columns)
 
 

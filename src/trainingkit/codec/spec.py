@@ -145,7 +145,7 @@ def split_part(text: str, *, field: str) -> tuple[str, list[str]]:
         raise _normalized_suffix_error(text, suffixed[1], field)
     if match is None:
         raise ConfigError(
-            "This part of a codec cannot be read.",
+            "A part of the codec string has invalid syntax.",
             field=field,
             found=repr(text),
             expected="name, name(value) or name(key=value), for example int4(block=64)",
@@ -182,7 +182,7 @@ def bind_arguments(section: type[BaseModel], arguments: list[str], *, field: str
 
 
 def format_part(name: str, section: BaseModel) -> str:
-    """Format a part with all settings as keywords, in a form that can be parsed again."""
+    """Format one part of a codec string as `name(key=value, ...)`, listing all of its settings."""
     inside = ", ".join(f"{key}={value}" for key, value in section.model_dump().items())
     return f"{name}({inside})" if inside else name
 
@@ -197,7 +197,7 @@ def _parse_value(raw: str) -> int | float | str:
 
 
 def _normalized_suffix_error(text: str, without: str, field: str) -> ConfigError:
-    """Reject the "normalised" suffix that result tables show, and point to the flag."""
+    """Build the error for a codec string that ends in "normalised" instead of the flag "+normalise"."""
     setting = field.removesuffix("codec") + "normalise" if field.endswith("codec") else "normalise"
     return ConfigError(
         "Normalization is a flag or a separate setting, not a part of the quantizer.",

@@ -19,14 +19,14 @@ MAX_DRIFT = 1e-4
 
 
 class Clock(Protocol):
-    """Records marks in a device's work queue and reports when they were reached. No method blocks."""
+    """Records timing events (marks) in a device's work queue, and reports their times without blocking."""
 
     def now(self) -> float:
         """Return the host's `time.perf_counter`, which is the time base of all clocks."""
         ...
 
     def mark(self, again: Any = None) -> Any:
-        """Record a mark after all work that this thread has queued on the device.
+        """Record a timing event (mark) after all work that this thread has queued on the device.
 
         Args:
             again: An earlier mark to reuse.
@@ -50,7 +50,7 @@ class HostClock:
         return time.perf_counter()
 
     def read(self, marks: Sequence[float]) -> list[float]:
-        """Return the marks, which are already timestamps."""
+        """Return `marks` unchanged, because on a CPU they are already timestamps."""
         return list(marks)
 
 
@@ -104,5 +104,5 @@ class CudaClock:
 
 
 def device_clock(device: torch.device) -> Clock:
-    """Return a new clock for a device. Any thread may mark it, and one thread may read it."""
+    """Return a new clock for a device. Any thread may call `mark`, but only one may call `read`."""
     return CudaClock(device) if is_gpu(device) else HostClock()

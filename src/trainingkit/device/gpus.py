@@ -87,7 +87,7 @@ def set_gpu_rng_state(state: torch.Tensor) -> None:
 
 
 def allocated_bytes(device: torch.device) -> int:
-    """Return the bytes that tensors occupy."""
+    """Return the bytes of GPU memory that tensors occupy."""
     return torch.cuda.memory_allocated(device) if is_gpu(device) else 0
 
 
@@ -97,7 +97,7 @@ def peak_allocated_bytes(device: torch.device) -> int:
 
 
 def reset_peak_allocated(device: torch.device) -> None:
-    """Restart the measurement of the peak."""
+    """Reset the allocator's peak memory statistic."""
     if is_gpu(device):
         torch.cuda.reset_peak_memory_stats(device)
 

@@ -115,13 +115,13 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def keep_host_values(copy: Tensor, source: Tensor) -> None:
-    """Note that the GPU tensor `copy` has the values of `source`, so that `host_values` need not wait for them."""
+    """Cache the CPU tensor `source` as the values of the GPU tensor `copy`, so `host_values` need not synchronize."""
     if is_gpu(copy.device) and source.is_cpu and not copy.is_inference():
         setattr(copy, _HOST_VALUES, (source.clone(), version(copy)))
 
 
 def host_values(tensor: Tensor) -> Tensor:
-    """Return a tensor's values on the host. This waits for a GPU unless they were kept and are unchanged."""
+    """Return a tensor's values on the host. This synchronizes unless `keep_host_values` cached the current ones."""
     values, kept_version = getattr(tensor, _HOST_VALUES, (None, None))
     return tensor.cpu() if values is None or kept_version != version(tensor) else values
 
@@ -143,6 +143,6 @@ class HostCopy:
         self._done = Event(tensor.device)
 
     def wait(self) -> Tensor:
-        """Block this thread until the copy has arrived, and return it. Work queued after the copy is not awaited."""
+        """Block until the copy has finished, and return the CPU tensor. Later work in the stream is not awaited."""
         self._done.synchronize()
         return self._host

@@ -96,7 +96,7 @@ def adamw_check(device: str) -> SelfCheck[type[AdamWKernel]]:
 
 
 def probe_adamw(scalars: Coefficients, kernel: type[AdamWKernel], device: str) -> dict[str, Tensor]:
-    """Take two steps on fp32 weights, and two on bf16 weights."""
+    """Run two AdamW steps each on fp32 and bf16 test weights, and return the outputs for the self-check."""
     import torch
 
     from trainingkit.kernels.reference.adamw import encoded_bytes

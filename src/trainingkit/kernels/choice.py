@@ -1,4 +1,4 @@
-"""Choose the codec kernel for a plan and a device, and compile it before training."""
+"""Choose the codec kernel for a message layout (`RowPlan`) and a device, and compile it before training."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def usable_kernels(plan: RowPlan, device: str) -> list[str]:
 
 
 def codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
-    """Return the check that selects a codec's kernel for a GPU, such as "cuda:0". Dense rows of any width share one."""
+    """Return the self-check that selects a codec's kernel on a GPU. For dense codecs, it ignores the row width."""
     return _codec_check(plan if plan.packing else plan.with_blocks(-(-PROBED_VALUES // plan.block)), device)
 
 
@@ -93,7 +93,7 @@ def _codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
 
 
 def probe_codec(plan: RowPlan, kernel: type[Kernel], device: str) -> dict[str, Tensor]:
-    """Encode with a residual, decode with and without accumulation, and encode NaN and Inf."""
+    """Return a kernel's self-check outputs: encoding (also of NaN and Inf), and decoding with and without adding."""
     import torch
 
     x, residual, total = (sample_gradient(PROBED_ROWS * plan.width, seed, device) for seed in range(3))

@@ -59,7 +59,7 @@ class TorchKernel(AsyncKernel):
         """See `Kernel.encode_async`."""
         from trainingkit.kernels.reference.selections import encode
 
-        for part, values, code in _chunks(plan, x.numel()):
+        for part, values, code in _split_into_chunks(plan, x.numel()):
             old, new = (None if tensor is None else tensor[values] for tensor in (residual, new_residual))
             encode(part, x[values], old, message[code], new, flag)
 
@@ -70,11 +70,11 @@ class TorchKernel(AsyncKernel):
         """See `Kernel.decode_async`."""
         from trainingkit.kernels.reference.selections import decode
 
-        for part, values, code in _chunks(plan, out.numel()):
+        for part, values, code in _split_into_chunks(plan, out.numel()):
             decode(part, message[code], out[values], weight, accumulate, flag)
 
 
-def _chunks(plan: RowPlan, count: int) -> Iterator[tuple[RowPlan, slice, slice]]:
+def _split_into_chunks(plan: RowPlan, count: int) -> Iterator[tuple[RowPlan, slice, slice]]:
     """Split `count` values into chunks of about `CHUNK`, and yield the plan, value range and byte range of each."""
     rows = count // plan.width
     if plan.packing or plan.width <= CHUNK:
@@ -123,8 +123,8 @@ class NumbaKernel:
     @staticmethod
     def encode(plan: RowPlan, x: Tensor, residual: Tensor | None, message: Tensor, new_residual: Tensor | None) -> bool:
         """See `Kernel.encode`."""
-        arrays = (_array(x), _array(residual), _array(message), _array(new_residual))
-        encode, _ = _compiled(plan.selection, _format_name(plan), plan.packing)
+        arrays = (_numpy(x), _numpy(residual), _numpy(message), _numpy(new_residual))
+        encode, _ = _compile_codec(plan.selection, _format_name(plan), plan.packing)
         return bool(encode(*arrays, *_scratch_and_sizes(plan)))
 
     @staticmethod
@@ -132,8 +132,8 @@ class NumbaKernel:
         """See `Kernel.decode`."""
         import numpy as np
 
-        _, decode = _compiled(plan.selection, _format_name(plan), plan.packing)
-        return bool(decode(_array(message), _array(out), np.float32(weight), accumulate, *_scratch_and_sizes(plan)))
+        _, decode = _compile_codec(plan.selection, _format_name(plan), plan.packing)
+        return bool(decode(_numpy(message), _numpy(out), np.float32(weight), accumulate, *_scratch_and_sizes(plan)))
 
     @staticmethod
     def encode_async(
@@ -152,7 +152,7 @@ class NumbaKernel:
             flag.fill_(1)
 
 
-def _array(tensor: Tensor | None) -> Any:
+def _numpy(tensor: Tensor | None) -> Any:
     from trainingkit.kernels.numba.selections import NO_RESIDUAL
 
     return NO_RESIDUAL if tensor is None else tensor.detach().numpy()
@@ -172,7 +172,7 @@ def _scratch_and_sizes(plan: RowPlan) -> tuple[Any, ...]:
 
 
 @functools.cache
-def _compiled(selection: str, number_format: str, packing: str) -> tuple[Callable[..., Any], Callable[..., Any]]:
+def _compile_codec(selection: str, number_format: str, packing: str) -> tuple[Callable[..., Any], Callable[..., Any]]:
     from trainingkit.kernels.numba.formats import FORMATS
     from trainingkit.kernels.numba.options import driver
     from trainingkit.kernels.numba.packings import PACKINGS

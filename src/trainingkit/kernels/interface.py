@@ -57,7 +57,7 @@ class RowPlan:
         return replace(self, width=blocks * self.block, keep=blocks * self.block, value_bytes=blocks * self.block_bytes)
 
     def describe(self) -> str:
-        """Name the codec in a message to the user."""
+        """Return a short description of the codec for warnings and errors."""
         values = f"int{self.bits}" if self.format == "linear" else self.format
         values += f"(block={self.block})" if self.block > 1 else ""
         return f"{self.selection}({self.keep} of {self.width})|{values}|{self.packing}" if self.packing else values
@@ -134,7 +134,7 @@ KERNELS: Registry[type[Kernel]] = Registry("kernel", "trainingkit.kernels.codec_
 
 
 def new_flag(device: torch.device | str) -> Tensor:
-    """Create a zeroed [1] int32 flag. Kernels set it to 1 and never clear it, so many calls can share one."""
+    """Create a zeroed [1] int32 error flag. Kernels set it to 1 and never clear it, so many calls can share one."""
     import torch
 
     return torch.zeros(1, dtype=torch.int32, device=device)

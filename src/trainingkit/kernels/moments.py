@@ -56,9 +56,10 @@ class MomentKernel(Protocol):
 
     @staticmethod
     def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
-        """Set `unit` to `max(sqrt(square), floor)`, and multiply one or two residuals by old unit / new unit.
+        """Set the normalization scale `unit` to `max(sqrt(square), floor)`, and rescale `residuals` to match.
 
-        `floor` must be positive, and is rounded to fp32. `square` is not modified.
+        The one or two residuals are multiplied by old unit / new unit. `floor` must be positive, and is rounded to
+        fp32. `square` is not modified.
         """
         ...
 
@@ -83,7 +84,7 @@ def moments_check(device: str) -> SelfCheck[type[MomentKernel]]:
 
 
 def probe_moments(kernel: type[MomentKernel], device: str) -> dict[str, Tensor]:
-    """Update a second moment, then rescale one and two residuals."""
+    """Return a kernel's self-check outputs, from updating a second moment and rescaling residuals."""
     import torch
 
     square, root, one, other = (sample_gradient(PROBED_ELEMENTS, seed, device) for seed in range(4))
@@ -95,7 +96,7 @@ def probe_moments(kernel: type[MomentKernel], device: str) -> dict[str, Tensor]:
 
 
 def warm(device: torch.device | str = "cpu") -> None:
-    """Compile the fastest kernel by running it once on zeros. As with codecs, rank 0 goes first."""
+    """Compile the fastest kernel by running it once on zeros. Rank 0 should call this before the other ranks."""
     import torch
 
     kernel, zeros = fastest(device), torch.zeros(16, dtype=torch.float32, device=device)
@@ -160,7 +161,7 @@ class NumbaMoments:
         if not mean.numel():
             return 0.0
         roots, sums = np.empty(TILE, np.float32), np.empty(-(-mean.numel() // TILE), np.float32)
-        return float(_compiled("follow")(mean.numpy(), square.numpy(), np.float32(share), roots, sums))
+        return float(_compile_numba_kernel("follow")(mean.numpy(), square.numpy(), np.float32(share), roots, sums))
 
     @staticmethod
     def follow_async(mean: Tensor, square: Tensor, share: float) -> Tensor:
@@ -173,11 +174,11 @@ class NumbaMoments:
         import numpy as np
 
         arrays = [residual.numpy() for residual in residuals] + [np.empty(0, np.float32)]
-        _compiled("settle")(square.numpy(), np.float32(floor), unit.numpy(), *arrays[:2])
+        _compile_numba_kernel("settle")(square.numpy(), np.float32(floor), unit.numpy(), *arrays[:2])
 
 
 @functools.cache
-def _compiled(name: str) -> Callable[..., Any]:
+def _compile_numba_kernel(name: str) -> Callable[..., Any]:
     from trainingkit.kernels.numba import moment
     from trainingkit.kernels.numba.options import driver
 

@@ -71,7 +71,7 @@ class SelfCheck(Generic[K]):
     def result(self, kernel: str) -> KernelCheck:
         """Check the named kernel."""
         if kernel not in self._results:
-            self._results[kernel] = self._check(kernel)
+            self._results[kernel] = self._compare_with_reference(kernel)
         return self._results[kernel]
 
     def results(self) -> list[KernelCheck]:
@@ -80,7 +80,7 @@ class SelfCheck(Generic[K]):
 
     @functools.cached_property
     def fastest(self) -> K | None:
-        """The first kernel that passes, or None. Each kernel before it causes a warning."""
+        """The fastest kernel that matches the reference, or None. A warning is logged for each one skipped."""
         for name, kernel in self._kernels.items():
             result = self.result(name)
             if result.status == "ok":
@@ -95,7 +95,7 @@ class SelfCheck(Generic[K]):
         return None
 
     def require(self) -> K:
-        """Return the fastest kernel for an operation that compression cannot do without.
+        """Return the fastest kernel that matches the reference implementation.
 
         Raises:
             ConfigError: If no kernel passes.
@@ -110,15 +110,15 @@ class SelfCheck(Generic[K]):
             )
         return self.fastest
 
-    def _check(self, name: str) -> KernelCheck:
+    def _compare_with_reference(self, name: str) -> KernelCheck:
         import torch
 
         kernel: Any = self._kernels[name]
         if reason := kernel.missing():
             return KernelCheck(self._name, name, "unavailable", reason)
-        expected = self._outputs(self._kernels[REFERENCE], "cpu")
+        expected = self._run_probe(self._kernels[REFERENCE], "cpu")
         try:
-            actual = self._outputs(kernel, self._device)
+            actual = self._run_probe(kernel, self._device)
         except torch.OutOfMemoryError:
             raise  # This says nothing about the kernel.
         except Exception as error:
@@ -127,7 +127,7 @@ class SelfCheck(Generic[K]):
             return KernelCheck(self._name, name, "failed", f"it differs from the reference in: {', '.join(wrong)}")
         return KernelCheck(self._name, name, "ok")
 
-    def _outputs(self, kernel: K, device: str) -> dict[str, Tensor]:
+    def _run_probe(self, kernel: K, device: str) -> dict[str, Tensor]:
         import torch
 
         return {name: value.cpu().reshape(-1).view(torch.uint8) for name, value in self._probe(kernel, device).items()}
@@ -156,7 +156,7 @@ def take_notices() -> list[str]:
 def sample_gradient(count: int, seed: int, device: str) -> Tensor:
     """Generate fp32 values over seven orders of magnitude, with zeros and ties.
 
-    There are no subnormals, on which the reference itself depends on `torch.set_flush_denormal`.
+    Subnormals are excluded, because the reference's results for them vary with `torch.set_flush_denormal`.
     """
     import numpy as np
     import torch

@@ -40,7 +40,7 @@ MIN_GBIT, MAX_GBIT = 1e-6, 1e4
 
 @dataclass(frozen=True)
 class ObservedStep:
-    """One step of one rank.
+    """The measured timings of one training step on one rank.
 
     Args:
         samples: The rank's share of the global batch.
@@ -77,7 +77,7 @@ class ObservedHost:
 
 @dataclass(frozen=True)
 class ObservedRun:
-    """What a run trained, and its steps after warm-up. `notes` name gaps in the measurements."""
+    """A measured run: its job, layout and step timings after warm-up. `notes` lists missing measurements."""
 
     job: TrainingJob
     layout: Layout
@@ -90,10 +90,10 @@ class ObservedRun:
         over_ranks: Callable[[Sequence[float]], float] = fmean,
         host: ObservedHost | None = None,
     ) -> float:
-        """Return the interquartile mean of a value over sync rounds, which ignores steps that something disturbed.
+        """Return the interquartile mean of a value over sync rounds, which ignores outliers.
 
         Args:
-            over_ranks: Combines the ranks' values of one round.
+            over_ranks: Combines the ranks' values for one sync round.
             host: Limits the ranks to this host.
         """
         ranks = [rank for each in ([host] if host else self.hosts) for rank in each.ranks]
@@ -118,26 +118,26 @@ def calibrate(run: ObservedRun, stated: Cluster | None = None) -> Cluster:
         workers = cluster.workers.model_copy(update={"precision": run.job.precision})
         cluster = cluster.model_copy(update={"workers": workers})
     cluster = cluster.model_copy(update={"calibration": Calibration()})
-    fit = _fit_replicas if run.layout.is_plain else _fit_mesh
+    fit = _fit_data_parallel if run.layout.is_plain else _fit_model_parallel
     cluster, note = fit(run, cluster, link_known=stated is not None)
     steps, step_s = len(run.hosts[0].ranks[0]), run.typical(lambda step: step.step_s)
     speeds = ", ".join(f"{host.name} {host.speed:.2f}" for host in cluster.hosts)
     summary = f"Calibrated on {steps} steps of {format_seconds(step_s)}. Speed relative to the cost model: {speeds}."
-    cluster = _with_constants(cluster, notes=(summary, note, *run.notes))
+    cluster = _with_calibration(cluster, notes=(summary, note, *run.notes))
     if stated is None or has_same_hosts(run, stated):
         return cluster
     fitted = {"speed": cluster.speed, "calibration": cluster.calibration, "workers": cluster.workers, "hosts": ()}
     return with_link(stated.model_copy(update=fitted), cluster.far_gbit * cluster.per_node)
 
 
-def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[Cluster, str]:
+def _fit_data_parallel(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[Cluster, str]:
     job, layout = run.job, run.layout
     cluster = with_hosts(
-        cluster, [_fit_host(run, cluster, *pair) for pair in zip(cluster.hosts, run.hosts, strict=True)]
+        cluster, [_fit_host_speed(run, cluster, *pair) for pair in zip(cluster.hosts, run.hosts, strict=True)]
     )
     predicted_codec_s = codec_seconds(cluster, layout, trained_params(job, layout))
     measured_codec_s = run.typical(lambda step: step.codec_s + _codec_contention_s(step))
-    cluster = _with_constants(
+    cluster = _with_calibration(
         cluster,
         update=run.typical(lambda step: step.update_s, max) / optimizer_seconds(job, cluster, layout),
         codec=measured_codec_s / predicted_codec_s if predicted_codec_s and measured_codec_s else 1.0,
@@ -156,13 +156,13 @@ def _fit_replicas(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tu
         jitter_s = max(0.0, run.typical(_compute_s, max) - compute_s)
         cluster, note = _fit_link(run, cluster, lambda each: step_time(each).step_s + jitter_s, link_known=link_known)
     sync_s = max(0.0, step_s - step_time(cluster).step_s) if layout.devices > 1 else 0.0
-    return _with_constants(cluster, sync_s=sync_s * layout.every), note
+    return _with_calibration(cluster, sync_s=sync_s * layout.every), note
 
 
 def _fit_link(
     run: ObservedRun, cluster: Cluster, predicted_s: Callable[[Cluster], float], *, link_known: bool
 ) -> tuple[Cluster, str]:
-    """Attribute the rest of the step to the network, if even the last rank to arrive waits for it."""
+    """Fit the link rate to the step time that compute does not explain, if all ranks waited for the network."""
     step_s, wait_s = run.typical(lambda step: step.step_s), run.typical(lambda step: step.wait_s, min)
     waited, stated_gbit = wait_s > MIN_WAIT_SHARE * step_s, cluster.far_gbit * cluster.per_node
     target_s = step_s if waited else predicted_s(with_link(cluster, MAX_GBIT)) + wait_s
@@ -170,16 +170,18 @@ def _fit_link(
     if not waited and link_known and gbit < stated_gbit:
         return cluster, "The run hardly waited for the network, so the link rate is that of --cluster."
     if not waited:
-        note = f"The run hardly waited for the network, so the link may be faster than the assumed {_mbit(gbit)}."
+        note = f"The run hardly waited for the network, so the link may be faster than the assumed {_as_mbit(gbit)}."
         return _with_slowest_link(cluster, gbit), note
     if link_known and run.layout.codec != "none" and gbit < stated_gbit < MAX_STRETCH * gbit:
-        note = f"The compressed exchange reached {gbit / stated_gbit:.0%} of the expected rate on {_mbit(stated_gbit)}."
-        return _with_constants(cluster, stretch=stated_gbit / gbit), note
-    return _with_slowest_link(cluster, gbit), f"The run measured a link of {_mbit(gbit)}."
+        note = (
+            f"The compressed exchange reached {gbit / stated_gbit:.0%} of the expected rate on {_as_mbit(stated_gbit)}."
+        )
+        return _with_calibration(cluster, stretch=stated_gbit / gbit), note
+    return _with_slowest_link(cluster, gbit), f"The run measured a link of {_as_mbit(gbit)}."
 
 
-def _fit_host(run: ObservedRun, cluster: Cluster, host: Host, observed: ObservedHost) -> Host:
-    """Set a host's speed to its predicted compute time divided by the measured one, at its share of the batch."""
+def _fit_host_speed(run: ObservedRun, cluster: Cluster, host: Host, observed: ObservedHost) -> Host:
+    """Return the host with its speed set to predicted / measured compute time, for the samples that it processed."""
     alone = with_hosts(cluster, [host.model_copy(update={"speed": 1.0})])
     micros = run.layout.micro_batches(run.job.global_batch)
     samples = run.typical(lambda step: step.samples, host=observed) / micros
@@ -190,7 +192,7 @@ def _fit_host(run: ObservedRun, cluster: Cluster, host: Host, observed: Observed
 
 
 def _codec_contention_s(step: ObservedStep) -> float:
-    """Return the time by which the codec slowed backward. Both share the device equally while they overlap."""
+    """Return how long compression delayed the backward pass, assuming that the two share the device equally."""
     return min(step.hidden_codec_s, step.compute_s) / 2
 
 
@@ -198,7 +200,7 @@ def _compute_s(step: ObservedStep) -> float:
     return step.compute_s - _codec_contention_s(step)
 
 
-def _fit_mesh(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[Cluster, str]:
+def _fit_model_parallel(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[Cluster, str]:
     if len(run.hosts) > 1 and not link_known:
         raise ConfigError(
             "A model-parallel run on several hosts does not separate compute time from network time.",
@@ -217,9 +219,12 @@ def _fit_mesh(run: ObservedRun, cluster: Cluster, *, link_known: bool) -> tuple[
     measured_s = run.typical(lambda step: step.step_s)
     if step_s(cluster) > 2 * step_s(with_link(cluster, MAX_GBIT)):
         gbit = _solve(lambda rate: step_s(with_link(cluster, rate)), measured_s, MIN_GBIT, MAX_GBIT)
-        fitted, what = _with_slowest_link(cluster, gbit), f"the link rate ({_mbit(gbit)})"
+        fitted, what = _with_slowest_link(cluster, gbit), f"the link rate ({_as_mbit(gbit)})"
     else:
-        fitted, what = faster(_solve(lambda factor: step_s(faster(factor)), measured_s, 1e-4, 100)), "the device speed"
+        fitted, what = (
+            faster(_solve(lambda factor: step_s(faster(factor)), measured_s, 1e-4, 100)),
+            "the device speed",
+        )
     if not math.isclose(step_s(fitted), measured_s, rel_tol=0.01):
         return cluster, "No constant was changed, because none explains this model-parallel run. Use plain replicas."
     return fitted, f"The run was model-parallel, so only {what} is calibrated."
@@ -233,18 +238,18 @@ def _with_slowest_link(cluster: Cluster, gbit: float) -> Cluster:
 
 
 def _solve(seconds: Callable[[float], float], target_s: float, low: float, high: float) -> float:
-    """Return the smallest rate at which a decreasing time reaches the target, by bisecting its logarithm."""
+    """Return the smallest rate in [low, high] with `seconds(rate) <= target_s`, by bisection on a log scale."""
     for _ in range(40):
         middle = math.sqrt(low * high)
         low, high = (middle, high) if seconds(middle) > target_s else (low, middle)
     return high
 
 
-def _with_constants(cluster: Cluster, **changes: object) -> Cluster:
+def _with_calibration(cluster: Cluster, **changes: object) -> Cluster:
     return cluster.model_copy(update={"calibration": cluster.calibration.model_copy(update=changes)})
 
 
-def _mbit(gbit: float) -> str:
+def _as_mbit(gbit: float) -> str:
     return f"{1000 * gbit:,.1f} Mbit/s"
 
 

@@ -41,7 +41,7 @@ KINDS = {
 
 
 class ErrorBar(NamedTuple):
-    """The range of measured / predicted that is expected to hold nine in ten runs."""
+    """The range in which the ratio measured / predicted is expected to lie for 90% of runs."""
 
     low: float
     high: float
@@ -65,7 +65,7 @@ def run_kind(job: TrainingJob, layout: Layout) -> str:
 
 @lru_cache(maxsize=1000)
 def error_bar(quantity: Quantity, kind: str, *, without: str | None = None) -> ErrorBar:
-    """Return a kind's error bar, derived from all published sources except the one named `without`."""
+    """Return the error bar for a kind of run, derived from all publications except the one named `without`."""
     others = [one for one in stored_residuals() if one.quantity == quantity and one.source != without]
     return ErrorBar(*interval(others, kind))
 
@@ -76,7 +76,7 @@ def memory_verdict(estimate: float, high: float, capacity: float) -> Verdict:
 
 
 class Residuals(NamedTuple):
-    """The ratios of measured to predicted for one source's runs of one kind."""
+    """The measured / predicted ratios of the runs of one kind that one publication reports."""
 
     quantity: str
     kind: str
@@ -86,13 +86,13 @@ class Residuals(NamedTuple):
 
     @property
     def run_weight(self) -> float:
-        """The weight of each run. Together they weigh less than one source."""
+        """The statistical weight of each run in this group. The group's weights sum to less than 1."""
         return (TUNED_WEIGHT if self.tuned else 1.0) / (len(self.ratios) + HALF_WEIGHT_RUNS)
 
 
 @lru_cache(maxsize=1)
 def stored_residuals() -> tuple[Residuals, ...]:
-    """Read the residuals that ship with the package."""
+    """Read the planner's errors on published runs, which ship with the package."""
     _, *lines = csv.reader(RESIDUALS_FILE.read_text(encoding="utf-8").splitlines())
     return tuple(
         Residuals(quantity, kind, source, tuned == "True", tuple(map(float, ratios.split())))
@@ -110,7 +110,7 @@ def write_residuals(groups: Iterable[Residuals], path: Path) -> None:
 
 
 def interval(groups: Sequence[Residuals], kind: str) -> tuple[float, float]:
-    """Return the range of measured / predicted for a run of this kind from a new source. It always includes 1."""
+    """Return the expected range of the ratio measured / predicted for an unseen run. The range always includes 1."""
     pooled = POOLED_SOURCES / sum(group.run_weight * len(group.ratios) for group in groups)
     runs = sorted(
         (ratio, group.run_weight * (pooled + (group.kind == kind))) for group in groups for ratio in group.ratios

@@ -72,7 +72,7 @@ def reasons(result: SearchResult) -> list[str]:
 
 
 def _cautions(result: SearchResult) -> Iterator[str]:
-    """Describe unequal hosts and tight memory."""
+    """Yield warnings about hosts that differ from each other and about plans that may not fit in memory."""
     plan = result.plans[0]
     shares, factor = batch_shares(plan.job, plan.cluster, plan.layout)
     rates = [host.device_rate for host in plan.cluster.hosts]
@@ -100,14 +100,14 @@ def single_device_advice(plan: Plan) -> str:
 def neighbors(plan: Plan) -> list[Neighbor]:
     """Return the layouts that differ in one setting, fastest first and infeasible ones last."""
     evaluated = [
-        _evaluate(plan, change, layout)
-        for change, layout in _single_changes(plan)
+        _evaluate_neighbor(plan, change, layout)
+        for change, layout in _neighboring_layouts(plan)
         if layout.dp * layout.cp % layout.shard_over == 0
     ]
     return sorted(evaluated, key=lambda n: (n.lost is None, n.lost or 0.0))
 
 
-def _single_changes(plan: Plan) -> Iterator[tuple[str, Layout]]:
+def _neighboring_layouts(plan: Plan) -> Iterator[tuple[str, Layout]]:
     best = plan.layout
     for shard in sorted({0, 1, 2, 3} - {best.shard}) if best.dp * best.cp > 1 else ():
         yield f"shard {shard}", replace(best, shard=shard, shard_group=0)
@@ -131,7 +131,7 @@ def _single_changes(plan: Plan) -> Iterator[tuple[str, Layout]]:
             yield schedule, replace(best, schedule=schedule, virtual=virtual)
 
 
-def _evaluate(plan: Plan, change: str, layout: Layout) -> Neighbor:
+def _evaluate_neighbor(plan: Plan, change: str, layout: Layout) -> Neighbor:
     if layout.replicas == 1:
         layout = replace(layout, codec="none", every=1, tau=0)
     violation = find_violated_rule(plan, layout)
@@ -174,7 +174,7 @@ def _describe_slowdown(best: StepTime, other: StepTime) -> str:
 
 @dataclass(frozen=True)
 class Alternative:
-    """Another way to train.
+    """A training setup to compare with the best plan, such as fewer hosts, compression or LoRA.
 
     Args:
         plan: Its best plan, or None if it has none.
@@ -195,7 +195,7 @@ def alternatives(best: Plan, space: Space) -> list[Alternative]:
     if is_link_slow(best):
         baseline = best
         if job.trainer is None:
-            job, space = replace(job, trainer=TrainerSettings()), _space_without_recipe(job, space)
+            job, space = replace(job, trainer=TrainerSettings()), _restrict_to_trainable(job, space)
             note = "the best layout that `train` runs as predicted"
             options.append(_search_alternative("all hosts", job, cluster, space, note))
             baseline = options[0].plan
@@ -220,7 +220,7 @@ def is_link_slow(best: Plan) -> bool:
     )
 
 
-def _space_without_recipe(job: TrainingJob, space: Space) -> Space:
+def _restrict_to_trainable(job: TrainingJob, space: Space) -> Space:
     """Exclude the layouts that `train` may refuse for this model, judging by its shape alone."""
     tied = getattr(job.model, "tied", False)
     has_tensor_plan = getattr(job.model, "gated", False)  # transformers has plans for the Llama-like families
@@ -235,7 +235,7 @@ def _space_without_recipe(job: TrainingJob, space: Space) -> Space:
 def _low_traffic_alternatives(
     job: TrainingJob, cluster: Cluster, space: Space, baseline: Plan | None
 ) -> Iterator[Alternative]:
-    """Yield the settings that send less, starting with the smallest change to the training."""
+    """Yield alternatives that reduce network traffic, starting with the one that changes training least."""
     assert job.trainer is not None
     pretrained = job.trainer.pretrained
     job = replace(job, trainer=replace(job.trainer, keeps_sync=False))
@@ -265,7 +265,7 @@ def _low_traffic_alternatives(
 def _search_alternative(
     name: str, job: TrainingJob, cluster: Cluster, space: Space, note: str, fixed: FixedChoices = ()
 ) -> Alternative:
-    """Search with the nearest global batch that the devices can share equally."""
+    """Find an alternative's best plan, after rounding the global batch to a multiple of the device count."""
     state_bytes = job.model.params() * (job.width + job.trained_share * job.state_bytes)
     if state_bytes > cluster.devices * cluster.gpu.memory_bytes:
         return Alternative(name, None, "No plan fits in memory.")

@@ -49,7 +49,7 @@ _MAX_EXPONENT = 300.0
 
 @dataclass(frozen=True)
 class Recovery:
-    """What failures cost with one way of recovering.
+    """The time that host failures cost under one recovery method.
 
     Args:
         downtime_s: From a failure until training restarts.
@@ -69,7 +69,7 @@ class Recovery:
         return self.downtime_s + (self.work_s + self.save_s) / 2
 
     def goodput(self, failures_per_s: float) -> float:
-        """Return the fraction of time spent on steps that are kept. Hosts return as often as they fail."""
+        """Return the fraction of time spent on steps that are kept. Every failed host is assumed to rejoin."""
         exponents = [failures_per_s * seconds for seconds in (self.downtime_s + self.join_s, self.work_s + self.save_s)]
         if max(exponents) > _MAX_EXPONENT:
             return 0.0
@@ -78,7 +78,7 @@ class Recovery:
 
 @dataclass(frozen=True)
 class FailureEstimate:
-    """The model's result for one host count, way of recovering and kind of failure.
+    """The predicted recovery time and goodput for one host count, recovery method and kind of failure.
 
     Args:
         method: "in process" or "restart".
@@ -99,7 +99,7 @@ class FailureEstimate:
 
 
 def estimate_failures(plan: Plan, mtbf_s: float) -> list[FailureEstimate]:
-    """Estimate the plan's own host count and those of `HOST_COUNTS`, keeping its step time and its state per host.
+    """Estimate failure costs at the plan's host count and at `HOST_COUNTS`, with fixed step time and state per host.
 
     Args:
         mtbf_s: The mean time between failures of one host.
@@ -120,11 +120,11 @@ def estimate_failures(plan: Plan, mtbf_s: float) -> list[FailureEstimate]:
             expected=f"at most {MAX_HOSTS:,}",
             next_step="Omit --mtbf, or plan for fewer hosts.",
         )
-    return [each for hosts in sorted({own, *HOST_COUNTS}) for each in _estimates(plan, hosts, hosts / mtbf_s)]
+    return [each for hosts in sorted({own, *HOST_COUNTS}) for each in _estimate_for_hosts(plan, hosts, hosts / mtbf_s)]
 
 
 def with_best_interval(downtime_s: float, step_s: float, save_s: float, failures_per_s: float) -> Recovery:
-    """Return the restart recovery with the number of steps between snapshots that maximizes goodput."""
+    """Return the `Recovery` for restarting from snapshots, at the snapshot interval that maximizes goodput."""
 
     def recovery(steps: int) -> Recovery:
         return Recovery(downtime_s, steps * step_s, save_s)
@@ -139,7 +139,7 @@ def with_best_interval(downtime_s: float, step_s: float, save_s: float, failures
     return recovery(low)
 
 
-def _estimates(plan: Plan, hosts: int, rate: float) -> list[FailureEstimate]:
+def _estimate_for_hosts(plan: Plan, hosts: int, rate: float) -> list[FailureEstimate]:
     job, cluster, layout = plan.job, plan.cluster, plan.layout
     whole_replicas = layout.is_plain
     state_bytes = STATE_BYTES * job.model.params() * job.trained_share / (1 if whole_replicas else cluster.host_count)

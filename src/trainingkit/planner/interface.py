@@ -62,7 +62,7 @@ class Answer:
         return neighbors(self.best)
 
     def alternatives(self) -> list[Alternative]:
-        """Return plans on fewer hosts and, on a slow link, with a codec, local steps and LoRA. They ignore `fix`."""
+        """Return plans on fewer hosts and, on a slow link, with a codec, local steps and LoRA. `fix` is ignored."""
         return self._alternatives
 
     def failures(self, mtbf_s: float) -> list[FailureEstimate]:
@@ -122,7 +122,7 @@ def plan(
     """
     shape, cluster = find_model(model), find_cluster(cluster)
     if link is not None:
-        cluster = with_link(cluster, _link_gbit(link))
+        cluster = with_link(cluster, _parse_link_gbit(link))
     canonical = match_choice(precision, PRECISIONS)
     if canonical not in (None, precision):
         report_reading(precision, canonical)
@@ -130,18 +130,20 @@ def plan(
     if cluster.workers is not None:
         precision = cluster.workers.precision  # CPU workers train in the precision at which they were measured
     _check_arguments(precision, cluster, seq, global_batch, top)
-    _check_length(shape, seq)
+    _check_seq_length(shape, seq)
     length = seq or (shape.seq if isinstance(shape, Transformer) else 1)
     software = (stack or Stack()).software(precision)
     job = TrainingJob(shape, length, global_batch or default_batch(shape, length, cluster.devices), precision, software)
     job = replace(job, trainable=lora_trainable(shape, lora) if lora else None, compress_embeddings=compress_embeddings)
     job, space = adapt(job) if adapt else job, space or Space()
     run_search = partial(search, job, space=space, top=top, fixed=parse_fixed(fix) if fix else (), show=show)
-    answer = Answer(job, cluster, run_search(cluster)) if objective == "time" else _cheapest(job, cluster, run_search)
+    answer = (
+        Answer(job, cluster, run_search(cluster)) if objective == "time" else _find_cheapest(job, cluster, run_search)
+    )
     return replace(answer, space=space)
 
 
-def _link_gbit(text: str) -> float:
+def _parse_link_gbit(text: str) -> float:
     gbit = parse_rate(text, field="--link") / 1e9
     if not gbit > 0:
         raise ConfigError(
@@ -181,7 +183,7 @@ def default_batch(model: Model, seq: int, devices: int) -> int:
     return batch
 
 
-def _check_arguments(precision: str, cluster: Cluster, seq: int | None, batch: int | None, top: int) -> None:
+def _check_arguments(precision: str, cluster: Cluster, seq: int | None, batch: int | None, plan_count: int) -> None:
     if precision not in PRECISIONS:
         raise unknown_name_error("precision", precision, PRECISIONS, "--precision")
     if precision == "fp8" and not cluster.gpu.has("fp8"):
@@ -192,10 +194,10 @@ def _check_arguments(precision: str, cluster: Cluster, seq: int | None, batch: i
             expected="one of " + ", ".join(sorted(cluster.gpu.achievable)),
             next_step="Use --precision bf16.",
         )
-    for option, value in (("--seq", seq), ("--global-batch", batch), ("--top", top)):
+    for option, value in (("--seq", seq), ("--global-batch", batch), ("--top", plan_count)):
         if value is not None and not 1 <= value <= MAX_COUNT:
             raise ConfigError(
-                "This number must be positive and within the supported range.",
+                f"`{option}` must be positive and within the supported range.",
                 field=option,
                 found=str(value),
                 expected=f"1 to {MAX_COUNT:,}",
@@ -203,7 +205,7 @@ def _check_arguments(precision: str, cluster: Cluster, seq: int | None, batch: i
             )
 
 
-def _check_length(shape: Model, seq: int | None) -> None:
+def _check_seq_length(shape: Model, seq: int | None) -> None:
     """Reject a sequence length beyond the model's learned position embeddings."""
     positions = shape.positions if isinstance(shape, Transformer) else 0
     if seq is None or not positions or seq <= positions:
@@ -217,11 +219,11 @@ def _check_length(shape: Model, seq: int | None) -> None:
     )
 
 
-def _cheapest(job: TrainingJob, cluster: Cluster, run_search: Callable[[Cluster], SearchResult]) -> Answer:
+def _find_cheapest(job: TrainingJob, cluster: Cluster, run_search: Callable[[Cluster], SearchResult]) -> Answer:
     """Find the plan with the fewest device-seconds per sample, repeatedly halving the number of hosts."""
     if cluster.price_per_gpu_hour is None:
         raise ConfigError(
-            "To compare costs the cluster needs a price.",
+            "To compare costs, the cluster needs a price.",
             field="cluster.price_per_gpu_hour",
             found="nothing",
             expected="the price of one device for an hour",

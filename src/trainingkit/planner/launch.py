@@ -14,7 +14,7 @@ def recipe_settings(table: Mapping[str, Any]) -> dict[str, Any]:
     """Return the recipe settings, by section, for a plan from `output.plan_table`.
 
     Micro-batches become pipeline micro-batches if there is a pipeline, and gradient accumulation otherwise. ZeRO stages
-    1 and 2 run as full sharding. The plan's own `[sync]`, which older plans lack, takes precedence over its layout.
+    1 and 2 run as full sharding. If the plan has a `[sync]` table, that table takes precedence over the layout.
     """
     layout, batch = table["layout"], table["job"]["global_batch"]
     shards = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
@@ -53,22 +53,22 @@ def as_overrides(settings: Mapping[str, Any]) -> list[str]:
 
 def obstacle(layout: Mapping[str, Any], samples: int | None = None) -> str | None:
     """Return why `trainingkit train` cannot run a layout, or None. `samples` is the global batch size, if known."""
-    return next(_obstacles(layout, samples), None)
+    return next(_unsupported_reasons(layout, samples), None)
 
 
-def _obstacles(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
+def _unsupported_reasons(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
     shards = (layout["shard_group"] or layout["dp"]) if layout["shard"] else 1
     if layout["cp"] > 1:
         yield "it uses context parallelism; use --fix cp=1"
     if layout["pp"] > 1:
-        yield from _pipeline_obstacles(layout, samples)
+        yield from _unsupported_pipeline_reasons(layout, samples)
     if layout["ep"] > 1 and (layout["tp"] > 1 or shards % layout["ep"]):
         yield "it uses expert parallelism without full sharding; use --fix shard=3,tp=1"
     if layout["dp"] % shards:
         yield "its shard group size does not divide the data-parallel degree"
 
 
-def _pipeline_obstacles(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
+def _unsupported_pipeline_reasons(layout: Mapping[str, Any], samples: int | None) -> Iterator[str]:
     schedule = _trainer_schedule(layout)
     if schedule is None:
         yield f"the trainer has no schedule {layout['schedule']!r}; use --fix schedule=1f1b"

@@ -129,7 +129,7 @@ class Stack:
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     def software(self, precision: str, base: Software = _DEFAULT) -> Software:
-        """Return `base` with the stated features.
+        """Return a copy of `base`, overridden by this stack's settings that are not `None`.
 
         Raises:
             ConfigError: If `fp8_scaling` is set and `precision` is not "fp8".
@@ -259,7 +259,7 @@ class TrainingJob:
 
     @property
     def has_dropout(self) -> bool:
-        """Whether dropout is modeled, which it is for older models on frameworks without fused attention."""
+        """Whether the cost model includes dropout: true for older models on frameworks without fused attention."""
         return isinstance(self.model, Transformer) and self.model.dropout and not self.software.flash
 
     @property
@@ -333,7 +333,7 @@ class Layout:
 
 
 def trainable_counts(job: TrainingJob) -> Trainable:
-    """Return the job's own counts, or those of training all weights."""
+    """Return the job's trainable parameter counts. If the job specifies none, all weights count as trainable."""
     if job.trainable is not None:
         return job.trainable
     model = job.model

@@ -81,11 +81,11 @@ class Memory:
 
 def peak_memory(job: TrainingJob, cluster: Cluster, layout: Layout) -> Memory:
     """Estimate the memory of the stage that needs the most."""
-    candidates = (stage_memory(job, cluster, layout, stage) for stage in _peak_candidates(job, layout))
+    candidates = (stage_memory(job, cluster, layout, stage) for stage in _peak_memory_stages(job, layout))
     return max(candidates, key=lambda memory: memory.total)
 
 
-def _peak_candidates(job: TrainingJob, layout: Layout) -> tuple[int, ...]:
+def _peak_memory_stages(job: TrainingJob, layout: Layout) -> tuple[int, ...]:
     """Return the stages that may need the most memory, because of activations, logits or layer count."""
     if not isinstance(job.model, Transformer):
         return (0,)
@@ -103,8 +103,8 @@ def stage_memory(job: TrainingJob, cluster: Cluster, layout: Layout, stage: int)
     grads = trained * (owned if layout.shard >= 2 else params) * job.stored_grad_bytes
     fp32_gradient_bytes = 4 if job.grad_bytes < 4 else 0
     states = trained * owned * (job.state_bytes + fp32_gradient_bytes)
-    saved, working = _activations(job, layout, stage)
-    logits = _logits(job, layout, stage)
+    saved, working = _activation_bytes(job, layout, stage)
+    logits = _logit_bytes(job, layout, stage)
     era = "classic" if job.software.double_grads else "plain" if job.software.wide_norms else "modern"
     temporary_overhead, persistent_overhead = FRAGMENTATION[era]
     buckets = BUCKET_BYTES if layout.shard in (1, 2) and era == "classic" else 0.0
@@ -128,7 +128,7 @@ def stage_memory(job: TrainingJob, cluster: Cluster, layout: Layout, stage: int)
 
 
 def _owned_params(job: TrainingJob, layout: Layout, stage: int, params: float) -> float:
-    """Count the parameters in a rank's shard, out of the `params` that it computes with."""
+    """Count the parameters in a rank's shard, given the rank's unsharded parameter count `params`."""
     if layout.ep == 1 or not isinstance(job.model, Transformer):
         return params / layout.shard_over
     layers = sum(layer_counts(job, layout)[stage]) - sum(dense_layer_counts(job, layout)[stage])
@@ -137,7 +137,7 @@ def _owned_params(job: TrainingJob, layout: Layout, stage: int, params: float) -
 
 
 def _exchange_bytes(cluster: Cluster, layout: Layout) -> int:
-    """Return a codec's extra bytes per trained parameter. It is 0 on GPUs, which offload to the host as needed."""
+    """Return a codec's extra bytes per trained parameter. It is 0 on GPUs, where codec state can be offloaded."""
     if cluster.workers is None or (layout.codec == "none" and layout.every == 1):
         return 0
     return LOCAL_STEPS_BYTES if layout.every > 1 else CODEC_BYTES
@@ -160,7 +160,7 @@ def _stage_params(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, 
     return total, max(layer, dense_layer) if dense else layer
 
 
-def _activations(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, float]:
+def _activation_bytes(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, float]:
     """Return a stage's peak bytes of saved and of temporary activations."""
     model = job.model
     if isinstance(model, ConvNet):
@@ -177,7 +177,7 @@ def _activations(job: TrainingJob, layout: Layout, stage: int) -> tuple[float, f
     return saved, layer.working
 
 
-def _logits(job: TrainingJob, layout: Layout, stage: int) -> float:
+def _logit_bytes(job: TrainingJob, layout: Layout, stage: int) -> float:
     model = job.model
     if not isinstance(model, Transformer) or model.family == "vit" or stage != last_stage(layout):
         return 0.0
@@ -187,7 +187,7 @@ def _logits(job: TrainingJob, layout: Layout, stage: int) -> float:
 
 @dataclass(frozen=True)
 class LayerBytes:
-    """A layer's bytes per micro-batch that are saved for backward, and that are temporary (`working`)."""
+    """A layer's activation bytes per micro-batch: those saved for backward, and temporary ones (`working`)."""
 
     saved: float
     working: float
@@ -200,7 +200,7 @@ def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> Lay
     tokens = layout.micro_batch * job.seq / layout.cp
     sequence_shards = layout.tp if layout.sequence_parallel else 1
     replicated = tokens * _replicated_bytes(job, model) / sequence_shards
-    split = tokens * _split_bytes(job, model, dense) / layout.tp
+    split = tokens * _tensor_parallel_bytes(job, model, dense) / layout.tp
     scores = 0.0 if job.software.flash else tokens * 5.0 * model.heads * job.seq / layout.cp / layout.tp
     fp32_norms = tokens * _fp32_norm_bytes(job, model) / sequence_shards
     full = replicated + fp32_norms + split + scores
@@ -214,7 +214,7 @@ def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> Lay
 
 
 def _replicated_bytes(job: TrainingJob, model: Transformer) -> float:
-    """Return the bytes per token of the inputs of both norms, attention and the MLP, and two dropout masks."""
+    """Return the activation bytes per token that tensor parallelism replicates: sublayer inputs and dropout masks."""
     return model.hidden * (4 * job.width + (2 if job.has_dropout else 0))
 
 
@@ -223,7 +223,7 @@ def _fp32_norm_bytes(job: TrainingJob, model: Transformer) -> float:
     return model.hidden * WIDE_NORM_BYTES if model.rms and job.software.wide_norms else 0.0
 
 
-def _split_bytes(job: TrainingJob, model: Transformer, dense: bool) -> float:
+def _tensor_parallel_bytes(job: TrainingJob, model: Transformer, dense: bool) -> float:
     """Return the bytes per token of queries, keys, values, attention output and MLP activations."""
     q_width, kv_width = model.heads * model.head_size, model.kv_heads * model.head_size
     eager = 0 if not job.software.wide_norms or not model.rms else q_width + kv_width + model.ffn // 2

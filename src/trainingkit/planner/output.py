@@ -69,7 +69,7 @@ def plan_table(plan: Plan) -> dict[str, Any]:
 
 
 def _recipe_tables(plan: Plan) -> dict[str, Any]:
-    """Return the recipe settings besides the mesh that the prediction depends on."""
+    """Return the recipe settings that the prediction assumes, other than the parallel degrees."""
     job, layout = plan.job, plan.layout
     sync: dict[str, Any] = {}
     if layout.replicas > 1 and not (job.trainer and job.trainer.keeps_sync):
@@ -88,7 +88,7 @@ def _recipe_tables(plan: Plan) -> dict[str, Any]:
 
 
 def train_options(plan: Plan) -> str:
-    """Return the options of `trainingkit train RECIPE` on the first host, for a plan that it can run."""
+    """Return the command-line options with which `trainingkit train RECIPE` runs this plan on the first host."""
     cluster, settings = plan.cluster, recipe_settings(plan_table(plan))
     words = ["--hosts", str(cluster.host_count)] if cluster.host_count > 1 else []
     words += ["--workers", str(cluster.hosts[0].devices if cluster.hosts else cluster.per_node)]
@@ -151,14 +151,14 @@ def limits(answer: Answer, target_tokens: float | None) -> list[str]:
     precision = answer.job.precision
     text = [
         f"At 100 % of the data sheet's peak ({gpu.peak_rate(precision) / 1e12:.0f} TFLOP/s), {devices:,} x "
-        f"{gpu.name} process {_abbreviate(headline_tokens)} {unit} in {HEADLINE_HOURS:.0f} hours. "
+        f"{gpu.name} process {_abbreviate_number(headline_tokens)} {unit} in {HEADLINE_HOURS:.0f} hours. "
         "This is a hard upper limit.",
         f"The fastest large matmuls reach {gpu.rate(precision) / gpu.peak_rate(precision):.0%} of that peak, and no "
         "prediction exceeds this.",
     ]
     if target_tokens:
         days = target_tokens / tokens_per_s / 86400
-        text.append(f"{_abbreviate(target_tokens)} {unit} take at least {days:.3g} days at 100 % of the peak.")
+        text.append(f"{_abbreviate_number(target_tokens)} {unit} take at least {days:.3g} days at 100 % of the peak.")
     return text
 
 
@@ -170,7 +170,7 @@ def _peak_tokens_per_s(job: TrainingJob, cluster: Cluster) -> float:
     return cluster.devices * cluster.gpu.peak_rate(job.precision) / flops_per_token
 
 
-def _abbreviate(value: float) -> str:
+def _abbreviate_number(value: float) -> str:
     for size, letter in ((1e12, "T"), (1e9, "B"), (1e6, "M")):
         if value >= size:
             return f"{value / size:.3g} {letter}"

@@ -28,9 +28,9 @@ def read_levels(codes, scale, out):
 
 
 @inlined
-def update(weight, gradient, mean, square, numbers):
+def update(weight, gradient, mean, square, coefficients):
     """Apply AdamW to one block, whose moments are stored as roots (see `trainingkit.optim.small_states`)."""
-    beta1, one_minus_beta1, beta2, one_minus_beta2, root_correction, eps, step_size, decay = numbers
+    beta1, one_minus_beta1, beta2, one_minus_beta2, root_correction, eps, step_size, decay = coefficients
     for i in range(BLOCK):
         root, fourth = mean[i], square[i] * square[i]
         second = fourth * fourth
@@ -45,13 +45,13 @@ def update(weight, gradient, mean, square, numbers):
 
 
 @inlined
-def write_means(roots, inverse, phases, block_draw, codes):
+def write_means(roots, inverse, phases, random_offset, codes):
     """Quantize signed square roots with stochastic rounding that leaves their squares unbiased."""
     for i in range(BLOCK):
         value = roots[i] * inverse
         size = abs(value)
         low = np.float32(np.int32(size))
-        draw = phases[i] + block_draw
+        draw = phases[i] + random_offset
         draw = draw - ONE if draw >= ONE else draw
         level = low + ONE if draw * (low + low + ONE) < size * size - low * low else low
         level = level if level < LEVELS else LEVELS
@@ -60,12 +60,12 @@ def write_means(roots, inverse, phases, block_draw, codes):
 
 
 @inlined
-def write_squares(roots, inverse, phases, block_draw, codes):
+def write_squares(roots, inverse, phases, random_offset, codes):
     """Quantize fourth roots with stochastic rounding that leaves their fourth powers unbiased."""
     for i in range(BLOCK):
         size = roots[i] * inverse
         low = np.float32(np.int32(size))
-        draw = phases[i] + block_draw
+        draw = phases[i] + random_offset
         draw = draw - ONE if draw >= ONE else draw
         power, low_power = size * size, low * low
         gap = ((FOUR * low + SIX) * low + FOUR) * low + ONE
@@ -83,7 +83,7 @@ def block_offset(key):
     return np.float32(np.int32(key >> np.uint32(8))) * UNIT
 
 
-def adamw(weight, gradient, mean_code, square_code, numbers, keys, phases, mean, square):
+def adamw(weight, gradient, mean_code, square_code, coefficients, keys, phases, mean, square):
     """Apply one AdamW step to [blocks * 64] fp32 weights.
 
     Args:
@@ -100,7 +100,7 @@ def adamw(weight, gradient, mean_code, square_code, numbers, keys, phases, mean,
         mean_codes, square_codes = mean_code[codes:ends], square_code[codes:ends]
         read_levels(mean_codes, read_bf16(mean_code, offset), mean)
         read_levels(square_codes, read_bf16(square_code, offset), square)
-        update(weight[start:stop], gradient[start:stop], mean, square, numbers)
+        update(weight[start:stop], gradient[start:stop], mean, square, coefficients)
         mean_scale = bf16_scale(copy_64(mean, mean, 0), LEVELS)
         square_scale = bf16_scale(copy_64(square, square, 0), LEVELS)
         write_bf16(mean_scale, mean_code, offset)

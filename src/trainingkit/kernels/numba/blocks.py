@@ -1,4 +1,4 @@
-"""Loop templates shared by all block-scaled formats. Each format supplies its own arithmetic through `build`.
+"""Numba loop templates for formats with one scale per block. Each format supplies its arithmetic through `build`.
 
 A few thousand values at a time are processed while they are in the L1 cache. Loops over a run of exactly 64 values are
 unrolled by LLVM into a few vector instructions.
@@ -19,19 +19,19 @@ Function = Callable[..., Any]
 
 
 @inlined
-def scale_of(values, count, top):
-    """Return a block's scale (0 to send nothing) and the `gauge` argument of `to_code`. `build` replaces this.
+def scale_of(values, count, max_bits):
+    """Return a block's scale (0 to send nothing) and the `quant_param` of `to_code`. `build` replaces this.
 
     Args:
         values: The block's values, all finite. A short block is zero-padded to 64 values.
         count: The number of values in the block.
-        top: The bits of the largest magnitude.
+        max_bits: The bits of the largest magnitude.
     """
-    return bf16_scale(top, np.float32(1)), np.float32(0)
+    return bf16_scale(max_bits, np.float32(1)), np.float32(0)
 
 
 @inlined
-def to_code(value, gauge):
+def to_code(value, quant_param):
     """Return a value's code and the number that it represents. `build` replaces this placeholder."""
     return np.uint8(0), np.float32(0)
 
@@ -48,7 +48,7 @@ join, spread = join_64(BITS), spread_64(BITS)
 
 
 def scratch(capacity, block):
-    """Allocate scratch memory for one block of codes, one packed run and one run of values."""
+    """Allocate scratch memory for one block of codes, and for 64 values in packed and in fp32 form."""
     return np.empty(block + RUN, np.uint8), np.zeros(8 * RUN, np.uint8), np.empty(RUN, np.float32)
 
 
@@ -61,16 +61,16 @@ def fill_run(x, residual, start, stop, run):
     return copy_64(run, run, 0)
 
 
-def quantize(values, scale, gauge, codes):
+def quantize(values, scale, quant_param, codes):
     """Quantize a block of finite values, and replace them with their errors."""
     whole = values.size // RUN * RUN
     for first in range(0, whole, RUN):
         code, part = codes[first : first + RUN], values[first : first + RUN]
         for j in range(RUN):
-            code[j], number = to_code(part[j], gauge)
+            code[j], number = to_code(part[j], quant_param)
             part[j] = part[j] - number * scale
     for i in range(whole, values.size):
-        codes[i], number = to_code(values[i], gauge)
+        codes[i], number = to_code(values[i], quant_param)
         values[i] = values[i] - number * scale
 
 
@@ -117,7 +117,7 @@ def copy_bytes(source, origin, target, at, count):
 
 
 def measure(x, residual, errors, start, stop):
-    """Add the residual to a block, and return whether it is finite, its scale and its gauge."""
+    """Add the residual to a block, and return whether it is finite, its scale and its `quant_param`."""
     top = add(x, residual, errors, start, stop)
     if top >= INFINITE:
         return False, np.float32(0), np.float32(0)
@@ -125,10 +125,10 @@ def measure(x, residual, errors, start, stop):
     return True, scale, gauge
 
 
-def put_block(values, count, finite, scale, gauge, codes, packed, message, offset):
+def put_block(values, count, finite, scale, quant_param, codes, packed, message, offset):
     """Write a block's scale and codes. If all its values are finite, replace them with their errors."""
     if finite:
-        quantize(values, scale, gauge, codes)
+        quantize(values, scale, quant_param, codes)
     else:
         codes[:count] = ZERO
     write_scale(scale, message, offset)

@@ -76,11 +76,11 @@ def nearest_integer(value):
 
 
 @inlined
-def bf16_scale(top, largest):
-    """Return the bf16 scale that maps the magnitude `top`, given as bits, to the format's maximum `largest`."""
-    raw = np.uint32(bits_of(float_of(top) / largest))
-    up = raw + (np.uint32(0xFFFF) if top < HUGE else np.uint32(0))
-    if up < SMALLEST_NORMAL or top >= INFINITE:
+def bf16_scale(max_bits, largest):
+    """Return the bf16 scale that maps a block's maximum (as fp32 bits) to the format's maximum `largest`."""
+    raw = np.uint32(bits_of(float_of(max_bits) / largest))
+    up = raw + (np.uint32(0xFFFF) if max_bits < HUGE else np.uint32(0))
+    if up < SMALLEST_NORMAL or max_bits >= INFINITE:
         return np.float32(0)
     return float_of(np.int32(up & np.uint32(0xFFFF0000)))
 

@@ -78,7 +78,7 @@ put = put_fp32
 
 
 def encode_unscaled(x, residual, values, block, message, offset, memory):
-    """Implement `Format.encode`. The next run is summed before the current one is written, to hide memory latency."""
+    """Implement `Format.encode`. To hide memory latency, the residual is added one chunk ahead of writing."""
     n = values.size
     ahead = min(n, RUN)
     top = add(x, residual, values, 0, ahead)
@@ -115,15 +115,15 @@ WIDTHS = range(2, 9)
 LEVELS, OFFSET = np.float32(7), np.int32(8)
 
 
-def linear_scale(values, count, top):
+def linear_scale(values, count, max_bits):
     """Return the scale that maps the largest magnitude to the highest level, and its inverse."""
-    scale = bf16_scale(top, LEVELS)
+    scale = bf16_scale(max_bits, LEVELS)
     return scale, inverse_of(scale)
 
 
-def to_linear(value, inverse):
+def to_linear(value, inverse_scale):
     """Return a value's unsigned code and its signed quantization level."""
-    level = min(max(nearest_integer(value * inverse), -LEVELS), LEVELS)
+    level = min(max(nearest_integer(value * inverse_scale), -LEVELS), LEVELS)
     return np.uint8(np.int32(level) + OFFSET), level
 
 
@@ -150,15 +150,15 @@ SHIFT, BELOW_HALF, REBIAS = np.int32(20), np.int32(0x7FFFF), np.int32(120 << 3)
 ONE, REST, SIGN, SIGN_PLACE = np.int32(1), np.int32(0x7F), np.int32(-(2**31)), np.int32(24)
 
 
-def fp8_scale(values, count, top):
+def fp8_scale(values, count, max_bits):
     """Return the scale that maps the largest magnitude to the format's maximum, and its inverse."""
-    scale = bf16_scale(top, LARGEST)
+    scale = bf16_scale(max_bits, LARGEST)
     return scale, inverse_of(scale)
 
 
-def to_fp8(value, inverse):
+def to_fp8(value, inverse_scale):
     """Return a scaled value's fp8 code and its rounded value, handling subnormals separately."""
-    scaled = bits_of(value * inverse)
+    scaled = bits_of(value * inverse_scale)
     magnitude = min(float_of(np.int32(scaled & ABSOLUTE)), LARGEST)
     bits = bits_of(magnitude)
     odd = np.int32(np.int32(bits >> SHIFT) & ONE)
@@ -200,48 +200,48 @@ ZERO, FLOAT_ONE, NEVER = np.float32(0), np.float32(1), np.float32(np.inf)
 
 
 @inlined
-def steps_of(value, to_steps):
+def steps_of(value, fixed_point_scale):
     """Convert a value's magnitude to fixed point."""
-    return np.int32(float_of(np.int32(bits_of(value) & ABSOLUTE)) * to_steps)
+    return np.int32(float_of(np.int32(bits_of(value) & ABSOLUTE)) * fixed_point_scale)
 
 
 @inlined
-def sum_steps(values, to_steps):
+def sum_steps(values, fixed_point_scale):
     """Sum the fixed-point magnitudes. Integer sums do not depend on the order."""
     total = np.int32(0)
     for first in range(0, values.size // RUN * RUN, RUN):
         part = values[first : first + RUN]
         for j in range(RUN):
-            total = np.int32(total + steps_of(part[j], to_steps))
+            total = np.int32(total + steps_of(part[j], fixed_point_scale))
     for i in range(values.size // RUN * RUN, values.size):
-        total = np.int32(total + steps_of(values[i], to_steps))
+        total = np.int32(total + steps_of(values[i], fixed_point_scale))
     return total
 
 
 @inlined
-def sum_large(values, to_steps, threshold):
+def sum_large(values, fixed_point_scale, threshold):
     """Return the sum and count of the fixed-point magnitudes above `threshold`."""
     total, count = np.int32(0), np.int32(0)
     for first in range(0, values.size // RUN * RUN, RUN):
         part = values[first : first + RUN]
         for j in range(RUN):
-            steps = steps_of(part[j], to_steps)
+            steps = steps_of(part[j], fixed_point_scale)
             total = np.int32(total + (steps if steps > threshold else np.int32(0)))
             count = np.int32(count + np.int32(steps > threshold))
     for i in range(values.size // RUN * RUN, values.size):
-        steps = steps_of(values[i], to_steps)
+        steps = steps_of(values[i], fixed_point_scale)
         total = np.int32(total + (steps if steps > threshold else np.int32(0)))
         count = np.int32(count + np.int32(steps > threshold))
     return total, count
 
 
 @inlined
-def ternary_scale(values, count, top):
+def ternary_scale(values, count, max_bits):
     """Return a block's scale and the smallest magnitude that is sent.
 
     The scale is the mean of the magnitudes above 3/4 of the mean magnitude, rounded to two mantissa bits.
     """
-    exponent = np.int32(top >> 23)
+    exponent = np.int32(max_bits >> 23)
     if exponent < MIN_EXPONENT:
         return ZERO, NEVER
     to_steps = float_of(np.int32((2 * 127 + FIXED_POINT_BITS - exponent) << 23))
@@ -270,9 +270,9 @@ def read_scale(message, offset):
 
 
 @inlined
-def to_ternary(value, least):
+def to_ternary(value, threshold):
     """Return a value's code and its level, which is -1, 0 or 1."""
-    level = FLOAT_ONE if value >= least else (-FLOAT_ONE if value <= -least else ZERO)
+    level = FLOAT_ONE if value >= threshold else (-FLOAT_ONE if value <= -threshold else ZERO)
     return np.uint8(np.int32(level) + 2), level
 
 

@@ -40,7 +40,7 @@ def reaching_mask(typing_context: Any, bits: Any, start: Any, threshold: Any) ->
 
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         lanes = ir.VectorType(ir.IntType(32), 64)
-        values = builder.load(_address(context, builder, signature, arguments, 0, 1, lanes), align=4)
+        values = builder.load(_emit_pointer(context, builder, signature, arguments, 0, 1, lanes), align=4)
         magnitudes = builder.and_(values, ir.Constant(lanes, [0x7FFFFFFF] * 64))
         one = builder.insert_element(ir.Constant(lanes, ir.Undefined), arguments[2], ir.IntType(32)(0))
         many = builder.shuffle_vector(one, one, ir.Constant(ir.VectorType(ir.IntType(32), 64), [0] * 64))
@@ -55,10 +55,10 @@ def add_64(typing_context: Any, x: Any, residual: Any, y: Any, start: Any) -> An
 
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         floats = ir.VectorType(ir.FloatType(), 64)
-        one, other, place = (_address(context, builder, signature, arguments, k, 3, floats) for k in range(3))
+        one, other, place = (_emit_pointer(context, builder, signature, arguments, k, 3, floats) for k in range(3))
         total = builder.fadd(builder.load(one, align=4), builder.load(other, align=4))
         builder.store(total, place, align=4)
-        return _largest(builder, total)
+        return _emit_max_magnitude(builder, total)
 
     return types.int32(x, residual, y, types.intp), emit
 
@@ -69,10 +69,10 @@ def copy_64(typing_context: Any, x: Any, y: Any, start: Any) -> Any:
 
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         floats = ir.VectorType(ir.FloatType(), 64)
-        source, place = (_address(context, builder, signature, arguments, k, 2, floats) for k in range(2))
+        source, place = (_emit_pointer(context, builder, signature, arguments, k, 2, floats) for k in range(2))
         values = builder.load(source, align=4)
         builder.store(values, place, align=4)
-        return _largest(builder, values)
+        return _emit_max_magnitude(builder, values)
 
     return types.int32(x, y, types.intp), emit
 
@@ -82,7 +82,7 @@ def prefetch(typing_context: Any, array: Any, index: Any) -> Any:
     """Prefetch `array[index]` into the L2 cache. An index past the end is harmless."""
 
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-        address = _address(context, builder, signature, arguments, 0, 1, ir.IntType(8))
+        address = _emit_pointer(context, builder, signature, arguments, 0, 1, ir.IntType(8))
         number = ir.IntType(32)
         kind = ir.FunctionType(ir.VoidType(), [address.type, number, number, number])
         ask = builder.module.declare_intrinsic("llvm.prefetch", [address.type], kind)
@@ -102,15 +102,15 @@ def join_64(width: int) -> Any:
     @intrinsic
     def join(typing_context: Any, codes: Any, start: Any, target: Any, at: Any) -> Any:
         def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-            lanes = builder.load(_address(context, builder, signature, arguments, 0, 1, LANES), align=1)
+            lanes = builder.load(_emit_pointer(context, builder, signature, arguments, 0, 1, LANES), align=1)
             for room in () if width == 8 else (8, 16, 32):
                 used = width * room // 8
                 nearer = builder.lshr(
                     builder.and_(lanes, _repeated_mask(room, used, 2 * room)), _broadcast(room - used)
                 )
                 lanes = builder.or_(builder.and_(lanes, _repeated_mask(0, used, 2 * room)), nearer)
-            joined = _shuffle(builder, builder.bitcast(lanes, BYTES), used_bytes)
-            place = _address(context, builder, signature, arguments, 2, 3, joined.type)
+            joined = _shuffle_bytes(builder, builder.bitcast(lanes, BYTES), used_bytes)
+            place = _emit_pointer(context, builder, signature, arguments, 2, 3, joined.type)
             builder.store(joined, place, align=1)
             return context.get_dummy_value()
 
@@ -129,15 +129,15 @@ def spread_64(width: int) -> Any:
     def spread(typing_context: Any, source: Any, at: Any, codes: Any, start: Any) -> Any:
         def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
             kind = ir.VectorType(ir.IntType(8), 8 * width)
-            packed = builder.load(_address(context, builder, signature, arguments, 0, 1, kind), align=1)
-            lanes = builder.bitcast(_shuffle(builder, packed, places), LANES)
+            packed = builder.load(_emit_pointer(context, builder, signature, arguments, 0, 1, kind), align=1)
+            lanes = builder.bitcast(_shuffle_bytes(builder, packed, places), LANES)
             for room in () if width == 8 else (32, 16, 8):
                 used = width * room // 8
                 farther = builder.and_(
                     builder.shl(lanes, _broadcast(room - used)), _repeated_mask(room, used, 2 * room)
                 )
                 lanes = builder.or_(builder.and_(lanes, _repeated_mask(0, used, 2 * room)), farther)
-            place = _address(context, builder, signature, arguments, 2, 3, LANES)
+            place = _emit_pointer(context, builder, signature, arguments, 2, 3, LANES)
             builder.store(lanes, place, align=1)
             return context.get_dummy_value()
 
@@ -146,11 +146,11 @@ def spread_64(width: int) -> Any:
     return spread
 
 
-def _loader(n_bytes: int, kind: Any) -> Any:
+def _make_load(n_bytes: int, kind: Any) -> Any:
     @intrinsic
     def load(typing_context: Any, source: Any, at: Any) -> Any:
         def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
-            address = _address(context, builder, signature, arguments, 0, 1, ir.IntType(8 * n_bytes))
+            address = _emit_pointer(context, builder, signature, arguments, 0, 1, ir.IntType(8 * n_bytes))
             number = builder.load(address, align=1)
             return builder.zext(number, ir.IntType(kind.bitwidth))
 
@@ -159,12 +159,12 @@ def _loader(n_bytes: int, kind: Any) -> Any:
     return load
 
 
-def _storer(n_bytes: int, kind: Any) -> Any:
+def _make_store(n_bytes: int, kind: Any) -> Any:
     @intrinsic
     def store(typing_context: Any, target: Any, at: Any, number: Any) -> Any:
         def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
             low = builder.trunc(arguments[2], ir.IntType(8 * n_bytes))
-            builder.store(low, _address(context, builder, signature, arguments, 0, 1, low.type), align=1)
+            builder.store(low, _emit_pointer(context, builder, signature, arguments, 0, 1, low.type), align=1)
             return context.get_dummy_value()
 
         return types.void(target, types.intp, kind), emit
@@ -172,9 +172,9 @@ def _storer(n_bytes: int, kind: Any) -> Any:
     return store
 
 
-load_2, load_4, load_8 = _loader(2, types.int32), _loader(4, types.int32), _loader(8, types.uint64)
+load_2, load_4, load_8 = (_make_load(2, types.int32), _make_load(4, types.int32), _make_load(8, types.uint64))
 """source[at : at + n] as one little-endian number, int32 or uint64."""
-store_2, store_4, store_8 = _storer(2, types.int32), _storer(4, types.int32), _storer(8, types.uint64)
+store_2, store_4, store_8 = (_make_store(2, types.int32), _make_store(4, types.int32), _make_store(8, types.uint64))
 """Store the low n bytes of a number in target[at : at + n], in little-endian order."""
 
 
@@ -204,19 +204,19 @@ def move_16(typing_context: Any, target: Any, at: Any, source: Any, origin: Any)
 
     def emit(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         lanes = ir.VectorType(ir.IntType(8), 16)
-        value = builder.load(_address(context, builder, signature, arguments, 2, 3, lanes), align=1)
-        builder.store(value, _address(context, builder, signature, arguments, 0, 1, lanes), align=1)
+        value = builder.load(_emit_pointer(context, builder, signature, arguments, 2, 3, lanes), align=1)
+        builder.store(value, _emit_pointer(context, builder, signature, arguments, 0, 1, lanes), align=1)
         return context.get_dummy_value()
 
     return types.void(target, types.intp, source, types.intp), emit
 
 
-def _address(context: Any, builder: Any, signature: Any, arguments: Any, array: int, index: int, kind: Any) -> Any:
+def _emit_pointer(context: Any, builder: Any, signature: Any, arguments: Any, array: int, index: int, kind: Any) -> Any:
     data = context.make_array(signature.args[array])(context, builder, arguments[array]).data
     return builder.bitcast(builder.gep(data, [arguments[index]]), kind.as_pointer())
 
 
-def _largest(builder: Any, values: Any) -> Any:
+def _emit_max_magnitude(builder: Any, values: Any) -> Any:
     integers = ir.VectorType(ir.IntType(32), 64)
     magnitudes = builder.and_(builder.bitcast(values, integers), ir.Constant(integers, [0x7FFFFFFF] * 64))
     kind = ir.FunctionType(ir.IntType(32), [integers])
@@ -233,8 +233,8 @@ def _repeated_mask(first: int, count: int, period: int) -> Any:
     return _broadcast(sum(((1 << count) - 1) << start for start in range(first, 64, period)))
 
 
-def _shuffle(builder: Any, source: Any, places: list[int]) -> Any:
+def _shuffle_bytes(builder: Any, source: Any, indices: list[int]) -> Any:
     """Shuffle a vector's bytes by index. An index equal to its length selects zero."""
     zeros = ir.Constant(source.type, [0] * source.type.count)
-    order = ir.Constant(ir.VectorType(ir.IntType(32), len(places)), places)
+    order = ir.Constant(ir.VectorType(ir.IntType(32), len(indices)), indices)
     return builder.shuffle_vector(source, zeros, order)

@@ -13,10 +13,10 @@ RUN = 64
 
 
 @inlined
-def follow_run(mean, square, share, roots):
+def follow_run(mean, square, ema_weight, roots):
     """Overwrite `mean` with the next second moment, and store its square roots."""
     for i in range(mean.size):
-        following = (mean[i] * mean[i] - square[i]) * share + square[i]
+        following = (mean[i] * mean[i] - square[i]) * ema_weight + square[i]
         mean[i] = following
         roots[i] = math.sqrt(following)
 
@@ -45,36 +45,36 @@ def fold(sums, count):
     return sums[0]
 
 
-def follow(mean, square, share, roots, sums):
-    """Implement `MomentKernel.follow`. `roots` (one tile) and `sums` (one value per tile) are scratch memory."""
+def follow(mean, square, ema_weight, roots, sums):
+    """Update the second moment (`MomentKernel.follow`). `roots` (a tile) and `sums` (one per tile) are scratch."""
     whole = mean.size // TILE * TILE
     for start in range(0, whole, TILE):
-        follow_run(mean[start : start + TILE], square[start : start + TILE], share, roots)
+        follow_run(mean[start : start + TILE], square[start : start + TILE], ema_weight, roots)
         sums[start // TILE] = fold_tile(roots)
     if whole < mean.size:
         roots[:] = 0
-        follow_run(mean[whole:], square[whole:], share, roots)
+        follow_run(mean[whole:], square[whole:], ema_weight, roots)
         sums[whole // TILE] = fold_tile(roots)
     return fold(sums, sums.size)
 
 
 @inlined
-def settle_run(square, floor, unit, one, other):
-    """Apply `MomentKernel.settle` to one slice."""
+def settle_run(square, floor, unit, residual, residual2):
+    """Update one slice of the normalization scale `unit`, and rescale the residuals to match."""
     for i in range(square.size):
         root = np.float32(math.sqrt(square[i]))
         following = root if root > floor else floor
         change = unit[i] / following
         unit[i] = following
-        one[i] = one[i] * change
-        if other.size:
-            other[i] = other[i] * change
+        residual[i] = residual[i] * change
+        if residual2.size:
+            residual2[i] = residual2[i] * change
 
 
-def settle(square, floor, unit, one, other):
-    """See `MomentKernel.settle`; `other` may be empty."""
+def settle(square, floor, unit, residual, residual2):
+    """Update the normalization scale and rescale the residuals (`MomentKernel.settle`). `residual2` may be empty."""
     whole = square.size // RUN * RUN
     for start in range(0, whole, RUN):
         stop = start + RUN
-        settle_run(square[start:stop], floor, unit[start:stop], one[start:stop], other[start:stop])
-    settle_run(square[whole:], floor, unit[whole:], one[whole:], other[whole:])
+        settle_run(square[start:stop], floor, unit[start:stop], residual[start:stop], residual2[start:stop])
+    settle_run(square[whole:], floor, unit[whole:], residual[whole:], residual2[whole:])

@@ -111,7 +111,7 @@ def write_bitmap(indices, count, shift, step, message, at, end):
 
 
 @compiled
-def read_bitmap(message, at, end, count, places):
+def read_bitmap(message, at, end, count, positions):
     """Read the positions of the set bits in bytes `at` to `end`. Returns whether there are exactly `count`."""
     written, base = 0, 0
     while at < end:
@@ -120,7 +120,7 @@ def read_bitmap(message, at, end, count, places):
         if total > count:
             return False
         for j in range(written, total):
-            places[j] = np.uint32(np.uint64(base) + trailing_zeros(word))
+            positions[j] = np.uint32(np.uint64(base) + trailing_zeros(word))
             word &= word - ONE
         written, at, base = total, at + 8, base + BITMAP_WORD_BITS
     return written == count
@@ -166,13 +166,13 @@ def pack_elias_fano(indices, count, bits, n_bytes, message, offset):
 
 
 @compiled
-def unpack_elias_fano(message, offset, count, bits, n_bytes, limit, indices, places):
+def unpack_elias_fano(message, offset, count, bits, n_bytes, limit, indices, positions):
     """See `Packing.unpack`."""
-    if not read_bitmap(message, offset + (count * bits + 7) // 8, offset + n_bytes, count, places):
+    if not read_bitmap(message, offset + (count * bits + 7) // 8, offset + n_bytes, count, positions):
         return False
     read_numbers(message, offset, count, bits, indices)
     for j in range(count):
-        indices[j] |= np.uint32(np.uint32(places[j] - j) << np.uint32(bits))
+        indices[j] |= np.uint32(np.uint32(positions[j] - j) << np.uint32(bits))
     return is_ascending(indices, count, limit)
 
 

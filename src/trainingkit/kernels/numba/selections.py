@@ -43,11 +43,11 @@ FIRST_GUESS, FIRST_STEP, MARGIN = np.int64(0x3F800000), np.int64(1 << 19), np.in
 
 @dataclass(frozen=True)
 class Drivers:
-    """Templates with the globals `FORMAT_ENCODE`, `FORMAT_DECODE` and, where indices are sent, `PACK` and `UNPACK`.
+    """A selection's kernel templates, which call `FORMAT_ENCODE`, `FORMAT_DECODE`, `PACK` and `UNPACK`.
 
     Args:
-        encode: `(x, residual, message, new_residual, memory, own, *numbers) -> finite`.
-        decode: `(message, out, weight, accumulate, memory, own, *numbers) -> valid`.
+        encode: `(x, residual, message, new_residual, memory, work, *numbers) -> finite`.
+        decode: `(message, out, weight, accumulate, memory, work, *numbers) -> valid`.
         capacity: Returns the maximum number of values that the format processes at a time.
         scratch: Allocates the selection's scratch memory, a tuple of arrays.
         numbers: Converts the plan to plain integers.
@@ -63,9 +63,9 @@ class Drivers:
 SELECTIONS: Registry[Drivers] = Registry("compiled selection", "trainingkit.kernels.numba.selections")
 
 
-def encode_all(x, residual, message, new_residual, memory, own, block, tile, tile_bytes):
+def encode_all(x, residual, message, new_residual, memory, work, block, tile, tile_bytes):
     """Encode one row of any length."""
-    (tile_values,) = own
+    (tile_values,) = work
     finite, offset = True, START
     for start in range(0, x.size, tile):
         stop = min(x.size, start + tile)
@@ -75,9 +75,9 @@ def encode_all(x, residual, message, new_residual, memory, own, block, tile, til
     return finite
 
 
-def decode_all(message, out, weight, accumulate, memory, own, block, tile, tile_bytes):
+def decode_all(message, out, weight, accumulate, memory, work, block, tile, tile_bytes):
     """Decode one row: out = weight * values, or out += weight * values."""
-    (tile_values,) = own
+    (tile_values,) = work
     offset, direct = START, weight == np.float32(1) and not accumulate
     for start in range(0, out.size, tile):
         place = out[start : start + tile]
@@ -93,24 +93,24 @@ def decode_all(message, out, weight, accumulate, memory, own, block, tile, tile_
     return True
 
 
-def _tile(plan: RowPlan) -> int:
+def _tile_size(plan: RowPlan) -> int:
     return plan.block * max(1, TILE // plan.block)
 
 
 def _scratch_all(plan: RowPlan) -> tuple[Any, ...]:
-    return (np.empty(_tile(plan), np.float32),)
+    return (np.empty(_tile_size(plan), np.float32),)
 
 
-def _numbers_all(plan: RowPlan) -> tuple[int, ...]:
-    return plan.block, _tile(plan), _tile(plan) // plan.block * plan.block_bytes
+def _dense_kernel_args(plan: RowPlan) -> tuple[int, ...]:
+    return plan.block, _tile_size(plan), _tile_size(plan) // plan.block * plan.block_bytes
 
 
-SELECTIONS.register("all")(Drivers(encode_all, decode_all, _tile, _scratch_all, _numbers_all))
+SELECTIONS.register("all")(Drivers(encode_all, decode_all, _tile_size, _scratch_all, _dense_kernel_args))
 
 
 @compiled
 def narrow_bracket(bits, keep, slack, low, count_low, high, guess, count, step):
-    """Narrow the bracket until `keep <= count(low) <= keep + slack`, or until `high == low + 1`.
+    """Narrow the top-k threshold's range until `keep <= count(low) <= keep + slack`, or until `high == low + 1`.
 
     Args:
         guess, count: The first threshold to try, and the number of magnitudes that reach it.
@@ -166,7 +166,7 @@ def add_and_mark(x, residual, y, threshold, masks):
 def mark(bits, threshold, masks):
     """Set a mask bit for each magnitude that reaches `threshold`."""
     for base in range(0, bits.size, LANES):
-        masks[base // LANES] = _mask(bits, base, threshold)
+        masks[base // LANES] = _threshold_mask(bits, base, threshold)
 
 
 @compiled
@@ -190,7 +190,7 @@ def gather_indices(masks, size, indices):
 
 
 @compiled
-def _mask(bits, base, threshold):
+def _threshold_mask(bits, base, threshold):
     if base + LANES <= bits.size:
         return reaching_mask(bits, base, threshold)
     mask = np.uint64(0)
@@ -223,14 +223,14 @@ def select_candidates(bits, keep, low, count_low, high, margin, indices, kept_bi
             kept_bits[:padded], keep, NO_SLACK, low, count_low, high, guess, count, FINE_STEP
         )
     if count_low == keep:
-        _keep_reaching(low, candidates, indices, kept_bits)
+        _keep_at_least(low, candidates, indices, kept_bits)
     else:
         _keep_first_ties(low, count_low - keep, candidates, indices, kept_bits)
     return low
 
 
 @compiled
-def _keep_reaching(low, candidates, indices, kept_bits):
+def _keep_at_least(low, candidates, indices, kept_bits):
     slot = np.uint64(0)
     for j in range(candidates):
         value = kept_bits[j]
@@ -239,12 +239,12 @@ def _keep_reaching(low, candidates, indices, kept_bits):
 
 
 @compiled
-def _keep_first_ties(low, spare, candidates, indices, kept_bits):
-    """Keep the candidates that reach `low`, except the last `spare` that equal it."""
+def _keep_first_ties(low, excess, candidates, indices, kept_bits):
+    """Keep the candidates whose magnitude is at least `low`, but drop the last `excess` of those equal to `low`."""
     equals = 0
     for j in range(candidates):
         equals += np.int64((kept_bits[j] & ABSOLUTE) == low)
-    room, slot = equals - spare, np.uint64(0)
+    room, slot = equals - excess, np.uint64(0)
     for j in range(candidates):
         value = kept_bits[j]
         equal = np.int64((value & ABSOLUTE) == low)
@@ -261,13 +261,13 @@ def replace_nans(bits, ranked):
 
 
 def encode_topk(
-    x, residual, message, new_residual, memory, own, width, keep, index_bits, index_bytes, row_bytes, block
+    x, residual, message, new_residual, memory, work, width, keep, index_bits, index_bytes, row_bytes, block
 ):
     """Encode the `keep` largest of each row of `width` values.
 
     An eighth of the next row is prefetched between phases. Prefetching more at once was measured to be slower.
     """
-    values, indices, masks, kept_bits, ranked, row = own
+    values, indices, masks, kept_bits, ranked, row = work
     selected, ahead = kept_bits[:keep].view(np.float32), width // 8
     finite, offset, guess = True, START, FIRST_GUESS
     for start in range(0, x.size, width):
@@ -298,9 +298,9 @@ def encode_topk(
     return finite
 
 
-def decode_topk(message, out, weight, accumulate, memory, own, width, keep, index_bits, index_bytes, row_bytes, block):
+def decode_topk(message, out, weight, accumulate, memory, work, width, keep, index_bits, index_bytes, row_bytes, block):
     """Decode rows, and return False if the indices are corrupt. Accumulating touches only the selected values."""
-    values, indices, _, spare, _, _ = own
+    values, indices, _, spare, _, _ = work
     valid, offset = True, START
     for start in range(0, out.size, width):
         place = out[start : start + width]
@@ -328,8 +328,8 @@ def _scratch_topk(plan: RowPlan) -> tuple[Any, ...]:
     return np.empty(plan.keep, np.float32), indices, masks, kept_bits, ranked, row
 
 
-def _numbers_topk(plan: RowPlan) -> tuple[int, ...]:
+def _topk_kernel_args(plan: RowPlan) -> tuple[int, ...]:
     return plan.width, plan.keep, plan.index_bits, plan.index_bytes, plan.row_bytes, plan.block
 
 
-SELECTIONS.register("topk")(Drivers(encode_topk, decode_topk, _capacity_topk, _scratch_topk, _numbers_topk))
+SELECTIONS.register("topk")(Drivers(encode_topk, decode_topk, _capacity_topk, _scratch_topk, _topk_kernel_args))

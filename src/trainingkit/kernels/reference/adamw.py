@@ -31,13 +31,13 @@ def encoded_bytes(count: int) -> int:
     return count + SCALE_BYTES * -(-count // BLOCK)
 
 
-def block_key(place: int, step: int, *, square: bool) -> int:
-    """Return the 32-bit random key of the block at offset `place` in a parameter."""
-    return (place // BLOCK * PER_BLOCK + step * PER_STEP + square * PER_MOMENT) % 2**32
+def block_key(offset: int, step: int, *, square: bool) -> int:
+    """Return the 32-bit random key of the block at offset `offset` in a parameter."""
+    return (offset // BLOCK * PER_BLOCK + step * PER_STEP + square * PER_MOMENT) % 2**32
 
 
 def phases(device: torch.device | str = "cpu") -> Tensor:
-    """Return the offset of each element's random draw from the first in its block, as fp32 [BLOCK]."""
+    """Return the fp32 [BLOCK] per-element offsets that stochastic rounding adds to a block's random number."""
     return _to_fraction(torch.arange(BLOCK, device=device) * PER_ELEMENT)
 
 
@@ -46,21 +46,21 @@ def read_roots(code: Tensor) -> Tensor:
     return code[:, SCALE_BYTES:].float().sub_(ZERO).mul_(bf16_from_bytes(code[None, :, :SCALE_BYTES])[0])
 
 
-def write_roots(sizes: Tensor, signs: Tensor, code: Tensor, *, square: bool, key: int) -> None:
+def write_roots(magnitudes: Tensor, signs: Tensor, code: Tensor, *, square: bool, key: int) -> None:
     """Quantize [blocks, n] roots to [blocks, SCALE_BYTES + n] bytes with stochastic rounding.
 
     Args:
-        sizes: Square roots of the magnitudes, or fourth roots if `square`. Overwritten.
+        magnitudes: Square roots of the magnitudes, or fourth roots if `square`. Overwritten.
         signs: Values whose signs are stored with the roots.
         key: The random key of the first block.
     """
-    offsets = _to_fraction(random_bits(len(sizes), key, sizes.device, stride=PER_BLOCK))
-    thresholds = (offsets[:, None] + phases(sizes.device)[: sizes.shape[1]]).frac_()  # random draws in [0, 1)
-    top = sizes.amax(-1, keepdim=True)
+    offsets = _to_fraction(random_bits(len(magnitudes), key, magnitudes.device, stride=PER_BLOCK))
+    thresholds = (offsets[:, None] + phases(magnitudes.device)[: magnitudes.shape[1]]).frac_()  # random draws in [0, 1)
+    top = magnitudes.amax(-1, keepdim=True)
     scale = torch.where(top.isfinite(), bf16_scale(top, LEVELS), 0.0)
-    sizes.mul_(inverse_of(scale)).nan_to_num_(0.0)
-    low = sizes.floor()
-    power, low_power = sizes * sizes, low * low
+    magnitudes.mul_(inverse_of(scale)).nan_to_num_(0.0)
+    low = magnitudes.floor()
+    power, low_power = magnitudes * magnitudes, low * low
     if square:
         gap = ((4 * low + 6) * low + 4) * low + 1
         power, low_power = power * power, low_power * low_power

@@ -92,14 +92,14 @@ def inverse_of(scale: Tensor) -> Tensor:
     return torch.where(scale > 0, 1 / scale, 0.0)
 
 
-def bf16_scale(top: Tensor, largest: float) -> Tensor:
-    """Return the bf16 scale that maps a block's maximum magnitude `top` to the format's maximum `largest`.
+def bf16_scale(block_max: Tensor, largest: float) -> Tensor:
+    """Return the bf16 scale that maps a block's maximum magnitude `block_max` to the format's maximum `largest`.
 
     The scale is rounded up, unless decoded values could then overflow fp32. A subnormal scale becomes 0.
     """
     # CUDA divides by a Python scalar by multiplying with its reciprocal, which rounds differently.
-    raw = (top / top.new_full((), largest)).view(torch.int32)
-    scale_bits = torch.where(top < HUGE, raw + 0xFFFF, raw) & ~0xFFFF
+    raw = (block_max / block_max.new_full((), largest)).view(torch.int32)
+    scale_bits = torch.where(block_max < HUGE, raw + 0xFFFF, raw) & ~0xFFFF
     return torch.where(scale_bits >= SMALLEST_NORMAL_BITS, scale_bits, 0).to(torch.int32).view(torch.float32)
 
 

@@ -33,22 +33,22 @@ BF16_NAN = tl.constexpr(0x7FC0)
 
 
 @jit
-def load_floats(place, valid):
+def load_floats(ptr, valid):
     """Load fp32 values, or bf16 values through an int16 pointer, as fp32."""
-    values = tl.load(place, mask=valid, other=0)
-    if place.dtype.element_ty == tl.int16:
+    values = tl.load(ptr, mask=valid, other=0)
+    if ptr.dtype.element_ty == tl.int16:
         values = (values.to(tl.int32) << 16).to(tl.float32, bitcast=True)
     return values
 
 
 @jit
-def store_floats(place, values, valid):
+def store_floats(ptr, values, valid):
     """Store fp32 values. Through an int16 pointer, round them to the nearest bf16, with ties to even."""
-    if place.dtype.element_ty == tl.int16:
+    if ptr.dtype.element_ty == tl.int16:
         bits = values.to(tl.int32, bitcast=True)
         rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
         values = tl.where(magnitude_of(values) > INFINITE, BF16_NAN, rounded).to(tl.int16)
-    tl.store(place, values, mask=valid)
+    tl.store(ptr, values, mask=valid)
 
 
 @jit
@@ -59,7 +59,7 @@ def fraction_of(bits):
 
 @jit
 def block_draws(key, block, lane):
-    """Return the [blocks, BLOCK] random draws of `reference.adamw.write_roots`."""
+    """Return [blocks, BLOCK] random numbers for stochastic rounding, as in `reference.adamw.write_roots`."""
     bits = block.to(tl.uint32) * PER_BLOCK + key.to(tl.uint32)
     bits = (bits ^ (bits >> 16)) * 0x7FEB352D
     bits = (bits ^ (bits >> 15)) * 0x846CA68B
@@ -68,14 +68,14 @@ def block_draws(key, block, lane):
 
 
 @jit
-def read_roots(place, lane, used, valid):
-    """See `reference.adamw.read_roots`. `used` masks blocks, and `valid` masks elements."""
-    levels = tl.load(place + SCALE_BYTES + lane, mask=valid, other=ZERO).to(tl.int32) - ZERO
-    return levels.to(tl.float32) * read_bf16(place, used)
+def read_roots(ptr, lane, block_mask, valid):
+    """See `reference.adamw.read_roots`. `block_mask` masks blocks, and `valid` masks elements."""
+    levels = tl.load(ptr + SCALE_BYTES + lane, mask=valid, other=ZERO).to(tl.int32) - ZERO
+    return levels.to(tl.float32) * read_bf16(ptr, block_mask)
 
 
 @jit
-def write_roots(roots, signs, draws, place, lane, used, valid, SQUARE: tl.constexpr):
+def write_roots(roots, signs, draws, ptr, lane, block_mask, valid, SQUARE: tl.constexpr):
     """See `reference.adamw.write_roots`."""
     roots, top = finite_blocks(roots)
     scale = bf16_scale(top, LEVELS)
@@ -89,8 +89,8 @@ def write_roots(roots, signs, draws, place, lane, used, valid, SQUARE: tl.conste
     else:
         gap = low + low + 1.0
     level = tl.minimum(level + (draws * gap < power - low_power).to(tl.int32), LEVELS)
-    write_bf16(scale, place, used)
-    tl.store(place + SCALE_BYTES + lane, (tl.where(signs < 0, -level, level) + ZERO).to(tl.uint8), mask=valid)
+    write_bf16(scale, ptr, block_mask)
+    tl.store(ptr + SCALE_BYTES + lane, (tl.where(signs < 0, -level, level) + ZERO).to(tl.uint8), mask=valid)
 
 
 @triton.jit(do_not_specialize=["mean_key", "square_key"])

@@ -41,11 +41,11 @@ def finite_blocks(values):
 
 
 @jit
-def bf16_scale(top, LARGEST: tl.constexpr):
-    """Return the bits of bf16(top / LARGEST), rounded like the reference. `top` is also given as bits."""
-    size = top.to(tl.float32, bitcast=True)
+def bf16_scale(max_bits, LARGEST: tl.constexpr):
+    """Return the bits of bf16(block maximum / LARGEST), rounded like the reference. `max_bits` is in fp32 bits."""
+    size = max_bits.to(tl.float32, bitcast=True)
     raw = tl.div_rn(size, tl.full(size.shape, LARGEST, tl.float32)).to(tl.int32, bitcast=True)
-    scale = tl.where(top < HUGE, raw + 0xFFFF, raw) & UPPER_HALF
+    scale = tl.where(max_bits < HUGE, raw + 0xFFFF, raw) & UPPER_HALF
     return tl.where(scale >= SMALLEST_NORMAL, scale, 0)
 
 
@@ -58,17 +58,17 @@ def inverse_of(scale):
 
 
 @jit
-def write_bf16(scale, place, valid):
+def write_bf16(scale, ptr, valid):
     """Write the upper two bytes of a scale in little-endian order."""
-    tl.store(place, ((scale >> 16) & 0xFF).to(tl.uint8), mask=valid)
-    tl.store(place + 1, (scale >> 24).to(tl.uint8), mask=valid)
+    tl.store(ptr, ((scale >> 16) & 0xFF).to(tl.uint8), mask=valid)
+    tl.store(ptr + 1, (scale >> 24).to(tl.uint8), mask=valid)
 
 
 @jit
-def read_bf16(place, valid):
+def read_bf16(ptr, valid):
     """Read a bf16 scale as fp32. Lanes that are not `valid` get 0."""
-    low = tl.load(place, mask=valid, other=0).to(tl.int32)
-    high = tl.load(place + 1, mask=valid, other=0).to(tl.int32)
+    low = tl.load(ptr, mask=valid, other=0).to(tl.int32)
+    high = tl.load(ptr + 1, mask=valid, other=0).to(tl.int32)
     return ((low << 16) | (high << 24)).to(tl.float32, bitcast=True)
 
 
@@ -80,13 +80,13 @@ def group_size(bits: Any) -> Any:
 
 
 @jit
-def write_bits(numbers, place, n_bytes, BITS: tl.constexpr):
+def write_bits(numbers, ptr, n_bytes, BITS: tl.constexpr):
     """Pack each line of integers into `n_bytes` bytes.
 
     Args:
         numbers: [lines, lanes] int32 below 2**BITS, with zeros in unused lanes. `lanes` must be a multiple of
             `group_size(BITS)`.
-        place: [lines, 1] pointers to the first byte of each line.
+        ptr: [lines, 1] pointers to the first byte of each line.
         n_bytes: [lines, 1] byte counts. An unused line has a count of at most zero.
     """
     GROUP: tl.constexpr = group_size(BITS)
@@ -100,19 +100,19 @@ def write_bits(numbers, place, n_bytes, BITS: tl.constexpr):
         right = tl.minimum(tl.maximum(8 * byte - first_bit, 0), 16)
         whole = tl.sum(((parts << left) >> right) & 0xFF, axis=2)
         at = first_byte + byte
-        tl.store(place + at, whole.to(tl.uint8), mask=at < n_bytes)
+        tl.store(ptr + at, whole.to(tl.uint8), mask=at < n_bytes)
 
 
 @jit
-def read_bits(place, number, valid, BITS: tl.constexpr):
+def read_bits(ptr, number, valid, BITS: tl.constexpr):
     """Read the packed integers at the indices `number` as int32. Lanes that are not `valid` get 0."""
     first = number * BITS
     byte, shift = first >> 3, first & 7
-    word = tl.load(place + byte, mask=valid, other=0).to(tl.int32)
+    word = tl.load(ptr + byte, mask=valid, other=0).to(tl.int32)
     if group_size(BITS) * BITS > 8:
         second = valid & (shift + BITS > 8)
-        word |= tl.load(place + byte + 1, mask=second, other=0).to(tl.int32) << 8
+        word |= tl.load(ptr + byte + 1, mask=second, other=0).to(tl.int32) << 8
     if BITS > 9:
         third = valid & (shift + BITS > 16)
-        word |= tl.load(place + byte + 2, mask=third, other=0).to(tl.int32) << 16
+        word |= tl.load(ptr + byte + 2, mask=third, other=0).to(tl.int32) << 16
     return (word >> shift) & (2**BITS - 1)

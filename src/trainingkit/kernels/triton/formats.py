@@ -45,10 +45,10 @@ class Format:
     """The device functions that encode and decode a tile with one block per row.
 
     Args:
-        encode: `(values, place, length, BITS) -> decoded`. Writes the blocks and returns their decoded values. `values`
-            is zero-padded [blocks, lanes] fp32. `place` and `length` are [blocks, 1] output pointers and value counts.
+        encode: `(values, ptr, length, BITS) -> decoded`. Writes the blocks and returns their decoded values. `values`
+            is zero-padded [blocks, lanes] fp32. `ptr` and `length` are [blocks, 1] output pointers and value counts.
             An unused block has a length of at most zero.
-        decode: `(place, length, LANES, BITS) -> values`, as [blocks, LANES] fp32.
+        decode: `(ptr, length, LANES, BITS) -> values`, as [blocks, LANES] fp32.
     """
 
     encode: Any
@@ -59,41 +59,41 @@ FORMATS: Registry[Format] = Registry("Triton number format", "trainingkit.kernel
 
 
 @jit
-def write_upper(word, place, length, N_BYTES: tl.constexpr):
+def write_upper(word, ptr, length, N_BYTES: tl.constexpr):
     """Write the upper N_BYTES bytes of each int32 in little-endian order."""
     lane = tl.arange(0, word.shape[1])[None, :]
     for byte in tl.static_range(N_BYTES):  # pyright: ignore[reportGeneralTypeIssues]
         part = (word >> (32 - 8 * N_BYTES + 8 * byte)) & 0xFF
-        tl.store(place + lane * N_BYTES + byte, part.to(tl.uint8), mask=lane < length)
+        tl.store(ptr + lane * N_BYTES + byte, part.to(tl.uint8), mask=lane < length)
 
 
 @jit
-def read_upper(place, length, LANES: tl.constexpr, N_BYTES: tl.constexpr):
+def read_upper(ptr, length, LANES: tl.constexpr, N_BYTES: tl.constexpr):
     """Read the output of `write_upper` as fp32."""
     lane = tl.arange(0, LANES)[None, :]
     word = tl.full((length.shape[0], LANES), 0, tl.int32)
     for byte in tl.static_range(N_BYTES):  # pyright: ignore[reportGeneralTypeIssues]
-        part = tl.load(place + lane * N_BYTES + byte, mask=lane < length, other=0).to(tl.int32)
+        part = tl.load(ptr + lane * N_BYTES + byte, mask=lane < length, other=0).to(tl.int32)
         word |= part << (32 - 8 * N_BYTES + 8 * byte)
     return word.to(tl.float32, bitcast=True)
 
 
 @jit
-def encode_fp32(values, place, length, BITS: tl.constexpr):
+def encode_fp32(values, ptr, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     sent = tl.where(magnitude_of(values) < INFINITE, values, 0.0)
-    write_upper(sent.to(tl.int32, bitcast=True), place, length, 4)
+    write_upper(sent.to(tl.int32, bitcast=True), ptr, length, 4)
     return sent
 
 
 @jit
-def decode_fp32(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
+def decode_fp32(ptr, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
-    return read_upper(place, length, LANES, 4)
+    return read_upper(ptr, length, LANES, 4)
 
 
 @jit
-def encode_bf16(values, place, length, BITS: tl.constexpr):
+def encode_bf16(values, ptr, length, BITS: tl.constexpr):
     """Encode as bf16, rounding to nearest even with integer arithmetic. See `Format.encode`."""
     magnitude = magnitude_of(values)
     sign = values.to(tl.int32, bitcast=True) & ~ABSOLUTE
@@ -101,14 +101,14 @@ def encode_bf16(values, place, length, BITS: tl.constexpr):
     low = tl.where(finite, magnitude, 0)
     rounded = tl.minimum((low + 0x7FFF + ((low >> 16) & 1)) & UPPER_HALF, LARGEST_BF16)
     word = tl.where(finite, rounded | sign, 0)
-    write_upper(word, place, length, 2)
+    write_upper(word, ptr, length, 2)
     return word.to(tl.float32, bitcast=True)
 
 
 @jit
-def decode_bf16(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
+def decode_bf16(ptr, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
-    return read_upper(place, length, LANES, 2)
+    return read_upper(ptr, length, LANES, 2)
 
 
 FORMATS.register("fp32")(Format(encode_fp32, decode_fp32))
@@ -116,7 +116,7 @@ FORMATS.register("bf16")(Format(encode_bf16, decode_bf16))
 
 
 @jit
-def encode_linear(values, place, length, BITS: tl.constexpr):
+def encode_linear(values, ptr, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     LEVELS: tl.constexpr = 2 ** (BITS - 1) - 1
     values, top = finite_blocks(values)
@@ -125,18 +125,18 @@ def encode_linear(values, place, length, BITS: tl.constexpr):
     level = tl.minimum(tl.maximum(level, -LEVELS), LEVELS)
     lane = tl.arange(0, values.shape[1])[None, :]
     code = tl.where(lane < length, level.to(tl.int32) + (LEVELS + 1), 0)
-    write_bf16(scale, place, length > 0)
-    write_bits(code, place + 2, (length * BITS + 7) // 8, BITS)
+    write_bf16(scale, ptr, length > 0)
+    write_bits(code, ptr + 2, (length * BITS + 7) // 8, BITS)
     return level * scale.to(tl.float32, bitcast=True)
 
 
 @jit
-def decode_linear(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
+def decode_linear(ptr, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     lane = tl.arange(0, LANES)[None, :]
-    code = read_bits(place + 2, lane, lane < length, BITS)
+    code = read_bits(ptr + 2, lane, lane < length, BITS)
     level = (code - 2 ** (BITS - 1)).to(tl.float32)
-    return level * read_bf16(place, length > 0)
+    return level * read_bf16(ptr, length > 0)
 
 
 FORMATS.register("linear")(Format(encode_linear, decode_linear))
@@ -171,7 +171,7 @@ def from_fp8(code, FRACTION: tl.constexpr, BIAS: tl.constexpr):
 
 
 @jit
-def encode_fp8(values, place, length, LARGEST: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
+def encode_fp8(values, ptr, length, LARGEST: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     """Implement `Format.encode` for the variant with this maximum, number of mantissa bits and exponent bias."""
     values, top = finite_blocks(values)
     scale = bf16_scale(top, LARGEST)
@@ -179,41 +179,41 @@ def encode_fp8(values, place, length, LARGEST: tl.constexpr, FRACTION: tl.conste
     low = to_fp8(wanted, FRACTION, BIAS)
     code = tl.where((wanted < 0) & (low > 0), low | 0x80, low)
     lane = tl.arange(0, values.shape[1])[None, :]
-    write_bf16(scale, place, length > 0)
-    write_bits(tl.where(lane < length, code, 0), place + 2, length, 8)
+    write_bf16(scale, ptr, length > 0)
+    write_bits(tl.where(lane < length, code, 0), ptr + 2, length, 8)
     return from_fp8(code, FRACTION, BIAS) * scale.to(tl.float32, bitcast=True)
 
 
 @jit
-def decode_fp8(place, length, LANES: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
+def decode_fp8(ptr, length, LANES: tl.constexpr, FRACTION: tl.constexpr, BIAS: tl.constexpr):
     """Implement `Format.decode` for the variant with this number of mantissa bits and exponent bias."""
     lane = tl.arange(0, LANES)[None, :]
-    code = read_bits(place + 2, lane, lane < length, 8)
-    return from_fp8(code, FRACTION, BIAS) * read_bf16(place, length > 0)
+    code = read_bits(ptr + 2, lane, lane < length, 8)
+    return from_fp8(code, FRACTION, BIAS) * read_bf16(ptr, length > 0)
 
 
 @jit
-def encode_e4m3(values, place, length, BITS: tl.constexpr):
+def encode_e4m3(values, ptr, length, BITS: tl.constexpr):
     """See `Format.encode`."""
-    return encode_fp8(values, place, length, 448.0, 3, 7)
+    return encode_fp8(values, ptr, length, 448.0, 3, 7)
 
 
 @jit
-def decode_e4m3(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
+def decode_e4m3(ptr, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
-    return decode_fp8(place, length, LANES, 3, 7)
+    return decode_fp8(ptr, length, LANES, 3, 7)
 
 
 @jit
-def encode_e5m2(values, place, length, BITS: tl.constexpr):
+def encode_e5m2(values, ptr, length, BITS: tl.constexpr):
     """See `Format.encode`."""
-    return encode_fp8(values, place, length, 57344.0, 2, 15)
+    return encode_fp8(values, ptr, length, 57344.0, 2, 15)
 
 
 @jit
-def decode_e5m2(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
+def decode_e5m2(ptr, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
-    return decode_fp8(place, length, LANES, 2, 15)
+    return decode_fp8(ptr, length, LANES, 2, 15)
 
 
 FORMATS.register("fp8_e4m3")(Format(encode_e4m3, decode_e4m3))
@@ -221,12 +221,12 @@ FORMATS.register("fp8_e5m2")(Format(encode_e5m2, decode_e5m2))
 
 
 @jit
-def ternary_scale(values, top, length):
+def ternary_scale(values, max_bits, length):
     """Return each block's scale byte, and the mask of values above its threshold.
 
-    `values` is [blocks, lanes] fp32, and `top` holds the bits of each block's largest magnitude.
+    `values` is [blocks, lanes] fp32, and `max_bits` holds the bits of each block's largest magnitude.
     """
-    exponent = (top >> 23) - 127
+    exponent = (max_bits >> 23) - 127
     to_steps = ((-tl.maximum(exponent, MIN_EXPONENT) + (127 + FIXED_POINT_BITS)) << 23).to(tl.float32, bitcast=True)
     magnitudes = (values.to(tl.int32, bitcast=True) & ABSOLUTE).to(tl.float32, bitcast=True)
     steps = (magnitudes * to_steps).to(tl.int32)
@@ -248,23 +248,23 @@ def scale_bits(byte):
 
 
 @jit
-def encode_ternary(values, place, length, BITS: tl.constexpr):
+def encode_ternary(values, ptr, length, BITS: tl.constexpr):
     """See `Format.encode`."""
     values, top = finite_blocks(values)
     byte, large = ternary_scale(values, top, length)
     level = tl.where(large & (byte > 0), tl.where(values > 0, 1, -1), 0)
     lane = tl.arange(0, values.shape[1])[None, :]
-    tl.store(place, byte.to(tl.uint8), mask=length > 0)
-    write_bits(tl.where(lane < length, level + 2, 0), place + 1, (length + 3) // 4, 2)
+    tl.store(ptr, byte.to(tl.uint8), mask=length > 0)
+    write_bits(tl.where(lane < length, level + 2, 0), ptr + 1, (length + 3) // 4, 2)
     return level.to(tl.float32) * scale_bits(byte).to(tl.float32, bitcast=True)
 
 
 @jit
-def decode_ternary(place, length, LANES: tl.constexpr, BITS: tl.constexpr):
+def decode_ternary(ptr, length, LANES: tl.constexpr, BITS: tl.constexpr):
     """See `Format.decode`."""
     lane = tl.arange(0, LANES)[None, :]
-    level = (read_bits(place + 1, lane, lane < length, 2) - 2).to(tl.float32)
-    byte = tl.load(place, mask=length > 0, other=0).to(tl.int32)
+    level = (read_bits(ptr + 1, lane, lane < length, 2) - 2).to(tl.float32)
+    byte = tl.load(ptr, mask=length > 0, other=0).to(tl.int32)
     return level * scale_bits(byte).to(tl.float32, bitcast=True)
 
 

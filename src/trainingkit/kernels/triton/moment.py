@@ -46,21 +46,21 @@ def fold_sums(sums, count):
 
 
 @jit
-def settle_tile(squares, units, one, other, count, floor, HAS_OTHER: tl.constexpr):
-    """See `MomentKernel.settle`, for one tile."""
+def settle_tile(squares, units, residual, residual2, count, floor, HAS_OTHER: tl.constexpr):
+    """Update one tile of the normalization scale and rescale the residuals. See `MomentKernel.settle`."""
     at = tl.program_id(0).to(tl.int64) * LANES + tl.arange(0, LANES)
     valid = at < count
     unit = tl.maximum(tl.sqrt_rn(tl.load(squares + at, mask=valid, other=1.0)), floor)
     change = tl.div_rn(tl.load(units + at, mask=valid, other=1.0), unit)
     tl.debug_barrier()  # As in `follow_tile`.
     tl.store(units + at, unit, mask=valid)
-    tl.store(one + at, tl.load(one + at, mask=valid, other=0.0) * change, mask=valid)
+    tl.store(residual + at, tl.load(residual + at, mask=valid, other=0.0) * change, mask=valid)
     if HAS_OTHER:
-        tl.store(other + at, tl.load(other + at, mask=valid, other=0.0) * change, mask=valid)
+        tl.store(residual2 + at, tl.load(residual2 + at, mask=valid, other=0.0) * change, mask=valid)
 
 
 def follow(mean: Tensor, square: Tensor, share: float) -> Tensor:
-    """See `MomentKernel.follow_async`."""
+    """Update the second moment and sum its square roots. See `MomentKernel.follow_async`."""
     tiles = -(-len(mean) // TILE)
     if not tiles:
         return mean.new_zeros(())
@@ -72,7 +72,7 @@ def follow(mean: Tensor, square: Tensor, share: float) -> Tensor:
 
 
 def settle(square: Tensor, floor: float, unit: Tensor, residuals: tuple[Tensor, ...]) -> None:
-    """See `MomentKernel.settle`."""
+    """Update the normalization scale and rescale the residuals. See `MomentKernel.settle`."""
     if tiles := -(-len(square) // TILE):
         arguments = (square, unit, residuals[0], residuals[-1], len(square), float(floor))
         launch(settle_tile, (tiles,), TILE, *arguments, per_thread=4, HAS_OTHER=len(residuals) > 1)

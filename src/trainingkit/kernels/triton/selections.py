@@ -148,7 +148,7 @@ def decode_tile(
     tl.store(out + at, value, mask=valid)
 
 
-def _grid(plan: RowPlan, tiles: Tiling, n: int) -> tuple[int, int]:
+def _launch_grid(plan: RowPlan, tiles: Tiling, n: int) -> tuple[int, int]:
     blocks = -(-plan.width // tiles.block)
     return -(-blocks // tiles.BLOCKS), n // plan.width
 
@@ -162,7 +162,7 @@ def encode_all(
     numbers = (plan.width, plan.row_bytes, tiles.block, tiles.block_bytes)
     has = {"HAS_OLD": residual is not None, "HAS_NEW": new_residual is not None}
     constants = {"FORMAT": FORMATS.get(plan.format).encode, "BITS": plan.bits} | tiles.constants()
-    launch(encode_tile, _grid(plan, tiles, x.numel()), tiles.size, *tensors, *numbers, **constants, **has)
+    launch(encode_tile, _launch_grid(plan, tiles, x.numel()), tiles.size, *tensors, *numbers, **constants, **has)
 
 
 def decode_all(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
@@ -170,7 +170,7 @@ def decode_all(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accum
     tiles = tiling(plan, plan.width, TILE)
     numbers = (plan.width, plan.row_bytes, tiles.block, tiles.block_bytes)
     constants = {"FORMAT": FORMATS.get(plan.format).decode, "BITS": plan.bits} | tiles.constants()
-    grid, factor = _grid(plan, tiles, out.numel()), out.new_full((1,), weight)
+    grid, factor = _launch_grid(plan, tiles, out.numel()), out.new_full((1,), weight)
     launch(decode_tile, grid, tiles.size, message, out, factor, *numbers, **constants, ACCUMULATE=accumulate)
 
 
@@ -203,7 +203,7 @@ def select_largest(magnitude, keep):
 
 @jit
 def blocks_of_slots(keep, block, BLOCKS: tl.constexpr, LANES: tl.constexpr):
-    """Return [BLOCKS, 1] block indices and lengths, and [BLOCKS, LANES] slots and their validity mask."""
+    """Split `keep` values into blocks. Return block indices, block lengths, value positions and a validity mask."""
     number = tl.arange(0, BLOCKS)[:, None]
     lane = tl.arange(0, LANES)[None, :]
     length = tl.minimum(keep - number * block, block)
@@ -322,13 +322,13 @@ def fits_topk(plan: RowPlan) -> bool:
     return fits_blocks(plan) and whole_row and max(lanes(plan.width), lanes(flags)) <= MAX_TILE
 
 
-def _constants(plan: RowPlan, tiles: Tiling) -> dict[str, Any]:
+def _topk_constants(plan: RowPlan, tiles: Tiling) -> dict[str, Any]:
     flags = PACKINGS.get(plan.packing).flags(plan)
     sizes = {"WIDTH": lanes(plan.width), "SLOTS": lanes(plan.keep, 8), "FLAGS": lanes(flags, 8)}
     return {"BITS": plan.bits, "INDEX_BITS": plan.index_bits} | sizes | tiles.constants()
 
 
-def _numbers(plan: RowPlan, tiles: Tiling) -> tuple[int, ...]:
+def _topk_kernel_args(plan: RowPlan, tiles: Tiling) -> tuple[int, ...]:
     return plan.width, plan.keep, plan.row_bytes, plan.index_bytes, tiles.block, tiles.block_bytes
 
 
@@ -337,14 +337,14 @@ def encode_topk(
 ) -> None:
     """See `Selection.encode`."""
     tiles, rows = _row_tiling(plan), x.numel() // plan.width
-    constants = _constants(plan, tiles)
+    constants = _topk_constants(plan, tiles)
     values = x.new_empty(rows * plan.keep)
     indices = x.new_empty(rows * plan.keep, dtype=torch.int32)
     marks = x.new_empty(rows * constants["FLAGS"], dtype=torch.int32)
     tensors = (x, x if residual is None else residual, message, x if new_residual is None else new_residual, flag)
     forms = {"FORMAT": FORMATS.get(plan.format).encode, "PACK": PACKINGS.get(plan.packing).pack}
     has = {"HAS_OLD": residual is not None, "HAS_NEW": new_residual is not None}
-    arguments = (*tensors, values, indices, marks, *_numbers(plan, tiles))
+    arguments = (*tensors, values, indices, marks, *_topk_kernel_args(plan, tiles))
     # With 16 values per thread, their masks overflow the scalar registers of AMD GPUs.
     launch(encode_row, (rows,), constants["WIDTH"], *arguments, per_thread=8, **forms, **constants, **has)
 
@@ -352,10 +352,10 @@ def encode_topk(
 def decode_topk(plan: RowPlan, message: Tensor, out: Tensor, weight: float, accumulate: bool, flag: Tensor) -> None:
     """See `Selection.decode`."""
     tiles, rows = _row_tiling(plan), out.numel() // plan.width
-    constants = _constants(plan, tiles)
+    constants = _topk_constants(plan, tiles)
     indices = out.new_empty(rows * plan.keep, dtype=torch.int32)
     forms = {"FORMAT": FORMATS.get(plan.format).decode, "UNPACK": PACKINGS.get(plan.packing).unpack}
-    arguments = (message, out, flag, indices, out.new_full((1,), weight), *_numbers(plan, tiles))
+    arguments = (message, out, flag, indices, out.new_full((1,), weight), *_topk_kernel_args(plan, tiles))
     launch(decode_row, (rows,), constants["WIDTH"], *arguments, **forms, **constants, ACCUMULATE=accumulate)
 
 

@@ -80,7 +80,7 @@ class CatalogEntry:
     clouds: tuple[str, ...]
 
     def distance(self, parsed: ParsedName) -> float | None:
-        """Return the relative difference from the memory size in `parsed`, or None if they describe another GPU."""
+        """Return the relative difference from the memory size in `parsed`, or None if the GPU model differs."""
         plain = parsed.family in self.families and parsed.arch in ("", self.arch)
         if not plain and parsed.family + parsed.arch not in self.families:
             return None
@@ -92,7 +92,7 @@ class CatalogEntry:
 
 def gpu_names() -> list[str]:
     """Return the sorted names in the catalog."""
-    return sorted(_entries())
+    return sorted(_load_catalog())
 
 
 def gpu_named(name: str, *, field: str = "gpu") -> Gpu:
@@ -107,7 +107,7 @@ def gpu_named(name: str, *, field: str = "gpu") -> Gpu:
     if gpu is None:
         raise _unknown_gpu_error(name, field)
     count = parse_gpu_name(name).count
-    if count > 1 and name.strip().lower() not in _entries()[gpu.name].names:
+    if count > 1 and name.strip().lower() not in _load_catalog()[gpu.name].names:
         raise ConfigError(
             f"{name!r} describes {count} devices, but this setting takes only the GPU model.",
             field=field,
@@ -123,7 +123,7 @@ def gpu_named(name: str, *, field: str = "gpu") -> Gpu:
 def find_gpu(name: str) -> Gpu | None:
     """Look up a GPU, ignoring any device count in `name`. Return None if it is unknown."""
     text = " ".join(name.lower().split())
-    entries = _entries().values()
+    entries = _load_catalog().values()
     for entry in entries:
         if text in entry.names or any(fnmatchcase(text.removeprefix("ml."), cloud) for cloud in entry.clouds):
             return entry.gpu
@@ -131,14 +131,14 @@ def find_gpu(name: str) -> Gpu | None:
 
 
 def _find_nearest_gpu(parsed: ParsedName) -> Gpu | None:
-    distances = {entry.gpu: entry.distance(parsed) for entry in _entries().values()}
+    distances = {entry.gpu: entry.distance(parsed) for entry in _load_catalog().values()}
     matches = {gpu: distance for gpu, distance in distances.items() if distance is not None}
     return min(matches, key=matches.__getitem__, default=None)
 
 
 def _unknown_gpu_error(name: str, field: str) -> ConfigError:
     parsed = parse_gpu_name(name)
-    close = correct_spelling(parsed.family, (family for entry in _entries().values() for family in entry.families))
+    close = correct_spelling(parsed.family, (family for entry in _load_catalog().values() for family in entry.families))
     meant = _find_nearest_gpu(ParsedName(close, parsed.arch, parsed.form, parsed.gb)) if close else None
     return ConfigError(
         f"There is no GPU called {name!r} in the catalog.",
@@ -156,7 +156,7 @@ def parse_gpu_name(name: str) -> ParsedName:
     """Parse a GPU name. If an attribute occurs twice, the second occurrence stays part of the family."""
     form, arch, gb, count = "", "", 0.0, 0
     family = []
-    for word in _words(name):
+    for word in _split_gpu_name(name):
         if word in IGNORED_WORDS or _IGNORED_WORD.fullmatch(word):
             continue
         if word in ARCHITECTURES and not arch:
@@ -172,7 +172,7 @@ def parse_gpu_name(name: str) -> ParsedName:
     return ParsedName("".join(family), arch, form, gb, count)
 
 
-def _words(name: str) -> list[str]:
+def _split_gpu_name(name: str) -> list[str]:
     text = unicodedata.normalize("NFKC", name).lower()
     for pattern, replacement in _SPELLINGS:
         text = re.sub(pattern, replacement, text)
@@ -180,12 +180,12 @@ def _words(name: str) -> list[str]:
 
 
 @lru_cache(maxsize=1)
-def _entries() -> dict[str, CatalogEntry]:
+def _load_catalog() -> dict[str, CatalogEntry]:
     text = resources.files("trainingkit.planner.cluster").joinpath("gpus.toml").read_text(encoding="utf-8")
     table: dict[str, dict[str, Any]] = {}
     for name, values in tomllib.loads(text).items():
         table[name] = _with_inherited(values, table)
-    return {name: _entry(name, values) for name, values in table.items()}
+    return {name: _build_entry(name, values) for name, values in table.items()}
 
 
 def _with_inherited(values: dict[str, Any], table: dict[str, dict[str, Any]]) -> dict[str, Any]:
@@ -199,7 +199,7 @@ def _with_inherited(values: dict[str, Any], table: dict[str, dict[str, Any]]) ->
     return inherited | values
 
 
-def _entry(name: str, values: dict[str, Any]) -> CatalogEntry:
+def _build_entry(name: str, values: dict[str, Any]) -> CatalogEntry:
     gpu = {key: value for key, value in values.items() if key not in NAMING_KEYS or key == "also"}
     families = values["family"]
     return CatalogEntry(

@@ -67,26 +67,26 @@ _SHORTHANDS = tuple(
 )
 
 
-def _rate_reader(scale: float) -> Reader:
+def _make_rate_parser(scale: float) -> Reader:
     return lambda text, field: parse_rate(text, field=field) / scale
 
 
-def _microseconds(text: str, field: str) -> float:
+def _parse_microseconds(text: str, field: str) -> float:
     return 1e6 * parse_seconds(text, field=field)
 
 
-def _price(text: str, field: str) -> float:
+def _parse_price(text: str, field: str) -> float:
     return parse_count(_CURRENCY.sub(" ", text), field=field)
 
 
 READERS: dict[str, Reader] = {
-    "node_gbit": _rate_reader(1e9),
-    "far_gbit": _rate_reader(1e9),
-    "near_gbps": _rate_reader(8e9),
-    "memory_gbps": _rate_reader(8e9),
+    "node_gbit": _make_rate_parser(1e9),
+    "far_gbit": _make_rate_parser(1e9),
+    "near_gbps": _make_rate_parser(8e9),
+    "memory_gbps": _make_rate_parser(8e9),
     "memory_gib": lambda text, field: parse_device_gib(text, field=field),
-    **dict.fromkeys(("latency_us", "near_latency_us", "host_us"), _microseconds),
-    "price_per_gpu_hour": _price,
+    **dict.fromkeys(("latency_us", "near_latency_us", "host_us"), _parse_microseconds),
+    "price_per_gpu_hour": _parse_price,
     **dict.fromkeys(("nodes", "per_node", "island", "units"), lambda text, field: parse_count(text, field=field)),
 }
 """For each key, a parser that converts a quantity with a unit to the key's own unit."""
@@ -210,7 +210,7 @@ def normalize_table(table: Mapping[str, Any], field: str) -> dict[str, Any]:
         key = KEY_ALIASES.get(plain, plain)
         if key in values:
             raise ConfigError(
-                "A setting is given twice.",
+                "A setting is given twice in the cluster file.",
                 field=f"{field}.{key}",
                 found=repr(typed),
                 expected="each setting once",
@@ -230,11 +230,11 @@ def _parse_value(key: str, value: Any, field: str) -> Any:
             report_reading(f'{key} = "{value}"', f"{parsed:g}")
         return int(parsed) if parsed == int(parsed) and key in ("nodes", "per_node", "island", "units") else parsed
     if isinstance(value, Mapping) and key in ("peak", "achievable"):
-        return {_precision(name, field): _teraflops(rate, f"{field}.{name}") for name, rate in value.items()}
+        return {_parse_precision(name, field): _parse_tflops(rate, f"{field}.{name}") for name, rate in value.items()}
     return value
 
 
-def _precision(name: str, field: str) -> str:
+def _parse_precision(name: str, field: str) -> str:
     """Normalize a precision name. Unknown names are rejected because they would otherwise be ignored."""
     precision = match_choice(name, PRECISIONS)
     if precision is None:
@@ -242,7 +242,7 @@ def _precision(name: str, field: str) -> str:
     return precision
 
 
-def _teraflops(rate: Any, field: str) -> Any:
+def _parse_tflops(rate: Any, field: str) -> Any:
     """Parse a TFLOP/s value given as a number or a string."""
     if not isinstance(rate, str):
         return rate
@@ -276,7 +276,7 @@ def probed_cluster(table: Mapping[str, Any]) -> Cluster:
         )
         memory = min(host["ram_bytes"] for host in hosts) / 2**30 / ranks
         copy_gbps = min(host["copy_gb_per_s"] for host in hosts)
-        near, far = _links(table.get("links", []), names)
+        near, far = _median_links(table.get("links", []), names)
         cores = max(1, min(int(host.get("threads", 1)) for host in hosts))
         workers_per_core = max(1.0, *(ranks * cores / host.get("cores", ranks * cores) for host in hosts))
         training = table.get("training")
@@ -334,7 +334,7 @@ def _probed_host(table: Mapping[str, Any], names: list[str], name: str, gpu: Gpu
     )
 
 
-def _links(links: list[Mapping[str, Any]], names: list[str]) -> tuple[tuple[float, float], tuple[float, float]]:
+def _median_links(links: list[Mapping[str, Any]], names: list[str]) -> tuple[tuple[float, float], tuple[float, float]]:
     """Return the median (GB/s, latency in microseconds) within a host and between hosts."""
     inside = [link for link in links if names[link["source"]] == names[link["target"]]]
     between = [link for link in links if names[link["source"]] != names[link["target"]]]

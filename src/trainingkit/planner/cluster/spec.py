@@ -77,7 +77,7 @@ class Gpu(Section):
         return self.memory_gib * 2**30
 
     def island_size(self, per_node: int) -> int:
-        """Return how many GPUs share fast links. These links end at the host, except in rack-scale systems."""
+        """Return how many GPUs share a fast interconnect. Only rack-scale systems extend it beyond one host."""
         return max(self.island, per_node) if self.island > BOARD_GPUS else per_node
 
     def has(self, precision: str) -> bool:
@@ -92,7 +92,7 @@ def _rate_or_wider(rates: dict[str, float], precision: str) -> float:
 
 
 class Workers(Section):
-    """The median compute and communication speeds of the workers."""
+    """The median compute and communication speeds of a cluster's CPU worker processes."""
 
     precision: str = Field(description="compute precision of the workers")
     widths: tuple[int, ...] = Field(description="size of the transformer blocks that were timed")
@@ -107,13 +107,13 @@ class Workers(Section):
         return hash((self.flops, self.start_s, self.update_s, self.alone))
 
     def rate(self, width: float) -> float:
-        """Return the FLOP/s for blocks of this width, interpolated in its logarithm within the measured range."""
+        """Return the FLOP/s of a transformer block of this width, interpolated log-linearly between measurements."""
         low, high = math.log(self.widths[0]), math.log(self.widths[-1])
         fraction = min(1.0, max(0.0, (math.log(max(1.0, width)) - low) / (high - low)))
         return self.flops[0] + fraction * (self.flops[-1] - self.flops[0])
 
     def start(self, width: float) -> float:
-        """Return the fixed overhead of a block's forward and backward pass, in seconds. It grows with the weights."""
+        """Return the fixed overhead in seconds of the forward and backward pass of a block of this width."""
         low, high = self.widths[0] ** 2, self.widths[-1] ** 2
         fraction = min(1.0, max(0.0, (width**2 - low) / (high - low)))
         return self.start_s[0] + fraction * (self.start_s[-1] - self.start_s[0])
@@ -133,7 +133,7 @@ class Workers(Section):
 
 
 def typical_workers(precision: str) -> Workers:
-    """Return the figures of one server core, as a starting point for calibration."""
+    """Return the typical speeds of one server CPU core, as a starting point for calibration."""
     return Workers(
         precision=precision,
         widths=(128, 512),
@@ -189,7 +189,7 @@ class Host(Section):
 
 
 class Calibration(Section):
-    """The constants that a run can correct, besides device speeds and link rates."""
+    """Cost-model constants that are fitted to a measured run, in addition to device speeds and link rates."""
 
     update: float = Field(default=1.0, description="factor on the time of the optimizer update")
     codec: float = Field(default=1.0, description="factor on the time of encoding and decoding")
@@ -239,7 +239,7 @@ class Cluster(Section):
 
 
 def list_hosts(cluster: Cluster) -> tuple[Host, ...]:
-    """Return the hosts in rank order, also for a cluster that does not list them."""
+    """Return the hosts in rank order, deriving them from the cluster's totals if `cluster.hosts` is empty."""
     gbit = cluster.far_gbit * cluster.per_node
     return cluster.hosts or tuple(
         Host(name=f"host {index}", gpu=cluster.gpu, devices=cluster.per_node, gbit=gbit, speed=cluster.speed)

@@ -39,7 +39,7 @@ SCALAR_SHARE = 0.45
 
 
 class Fp8Cost(NamedTuple):
-    """A recipe's memory traffic for casts and its matmul throughput, both relative to delayed scaling."""
+    """The cast memory traffic and matmul throughput of an fp8 scaling recipe, both relative to delayed scaling."""
 
     cast_traffic: float
     matmul_share: float
@@ -78,7 +78,7 @@ def job_chip(job: TrainingJob, gpu: Gpu, *, attention: bool = False) -> Chip:
 
 @lru_cache(maxsize=1000)
 def _chip(rate: float, units: int, memory: float, scalar: float) -> Chip:
-    """Reuse equal chips, so that the cache of `gemm_seconds` can compare them by identity."""
+    """Return one shared `Chip` per set of arguments, so that the `gemm_seconds` cache can compare by identity."""
     return Chip(rate, units, memory, scalar)
 
 

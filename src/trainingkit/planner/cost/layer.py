@@ -66,7 +66,7 @@ class LayerTime:
 
 
 class LayerSettings(NamedTuple):
-    """The layout settings that affect a layer's time, which is cached by them."""
+    """The layout settings that affect a layer's time. They are the cache key of the estimate."""
 
     tp: int
     cp: int
@@ -93,7 +93,7 @@ def _layer_time(job: TrainingJob, cluster: Cluster, layout: LayerSettings, dense
     linear_f = sum(count * gemm_seconds(linear_chip, m, n, k, b, width) for m, n, k, b, count in matmuls)
     dgrad = sum(count * gemm_seconds(linear_chip, m, k, n, b, width) for m, n, k, b, count in matmuls)
     wgrad = sum(count * gemm_seconds(linear_chip, k, n, m, b, width) for m, n, k, b, count in matmuls)
-    attention_f, attention_b = _attention(job, model, layout, attention_chip)
+    attention_f, attention_b = _attention_seconds(job, model, layout, attention_chip)
     stream_f = _elementwise_seconds(job, model, layout, tokens, attention_chip, dense)
     stream_b = BACKWARD_TRAFFIC * stream_f
     forward, backward = linear_f + attention_f + stream_f, dgrad + wgrad + attention_b + stream_b
@@ -142,7 +142,7 @@ def _matmuls(job: TrainingJob, model: Transformer, layout: LayerSettings, tokens
     return matmuls
 
 
-def _attention(job: TrainingJob, model: Transformer, layout: LayerSettings, chip: Chip) -> tuple[float, float]:
+def _attention_seconds(job: TrainingJob, model: Transformer, layout: LayerSettings, chip: Chip) -> tuple[float, float]:
     """Estimate the forward and backward time of the attention scores, softmax and weighted sum."""
     heads, size, seq = max(1, model.heads // layout.tp), model.head_size, job.seq
     rows, b = seq // layout.cp, layout.micro_batch
@@ -188,7 +188,7 @@ def _elementwise_seconds(
 def _exposed_collectives(
     job: TrainingJob, model: Transformer, layout: LayerSettings, tokens: int, cluster: Cluster, dense: bool
 ) -> float:
-    """Estimate the time of collectives that do not overlap with compute, which is equal in forward and backward."""
+    """Estimate the communication time per pass (forward or backward) that does not overlap with compute."""
     total = 0.0
     if layout.tp > 1:
         group = axis_group(cluster, layout.tp, 1)
@@ -225,7 +225,7 @@ def conv_time(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple[float
     """Estimate the forward and backward time of one micro-batch."""
     model, images, chip = job.model, layout.micro_batch, job_chip(job, cluster.gpu)
     assert isinstance(model, ConvNet)
-    matmuls = [_conv(chip, conv, images, job) for conv in model.convs]
+    matmuls = [_conv_seconds(chip, conv, images, job) for conv in model.convs]
     values = sum(conv.side**2 * conv.outside for conv in model.convs) * images * float(job.width)
     kernels = len(model.convs) * KERNELS_PER_CONV
     layout_passes = LAYOUT_PASSES if job.precision == "tf32" else 0.0
@@ -235,7 +235,7 @@ def conv_time(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple[float
     return max(forward, host), max(backward, 1.5 * host)
 
 
-def _conv(chip: Chip, conv: Conv, images: int, job: TrainingJob) -> float:
+def _conv_seconds(chip: Chip, conv: Conv, images: int, job: TrainingJob) -> float:
     rows = images * conv.side**2
     share = CONV_SHARE if conv.kernel > 1 else 0.8
     share *= WINOGRAD_SPEEDUP if job.precision == "fp32" and conv.kernel == 3 else 1.0

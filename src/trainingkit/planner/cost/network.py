@@ -27,14 +27,14 @@ HOP_S = 1.5e-6
 
 @dataclass(frozen=True)
 class Group:
-    """A process group, described by its size and its number of ranks per island."""
+    """A process group, described by its size and its ranks per island (devices that share a fast interconnect)."""
 
     size: int
     near: int
 
     @property
     def islands(self) -> int:
-        """The number of islands that the group spans."""
+        """The number of islands (sets of devices with a fast interconnect) that the group spans."""
         return math.ceil(self.size / self.near)
 
 
@@ -98,13 +98,13 @@ def send_seconds(cluster: Cluster, n_bytes: float, *, far: bool) -> float:
 def stage_stride(job: TrainingJob, layout: Layout) -> int:
     """Return the distance between the ranks of adjacent stages.
 
-    Megatron places replicas next to each other and stages apart. `trainingkit train` does the opposite.
+    Megatron gives neighboring ranks to replicas, whereas `trainingkit train` gives them to pipeline stages.
     """
     return layout.tp * (layout.shard_over if job.trainer else layout.dp * layout.cp)
 
 
 def pipeline_islands(job: TrainingJob, cluster: Cluster, layout: Layout) -> int:
-    """Return the number of islands that one pipeline spans."""
+    """Return the number of islands (sets of devices with a fast interconnect) that one pipeline spans."""
     ranks = stage_stride(job, layout) * layout.pp
     straddles = ranks < cluster.island < layout.devices and cluster.island % ranks
     return min(layout.pp, 2 if straddles else -(-ranks // cluster.island))

@@ -26,7 +26,7 @@ ADAPTER_SHARE = 0.15
 
 @lru_cache(maxsize=5000)
 def assign_layers(layers: int, stages: int, chunks: int, folded: bool = False) -> tuple[tuple[int, ...], ...]:
-    """Return layer counts by stage and chunk. With `folded`, the second chunk runs back from the last stage."""
+    """Return layer counts by pipeline stage and chunk. With `folded`, the second chunk is in reverse stage order."""
     pieces = stages * chunks
     base, remainder = divmod(layers, pieces)
     middle = sorted(range(pieces), key=lambda piece: (abs(2 * piece - pieces + 1), piece))[:remainder]
@@ -47,12 +47,12 @@ def dense_layer_counts(job: TrainingJob, layout: Layout) -> tuple[tuple[int, ...
     model = job.model
     assert isinstance(model, Transformer)
     folded = SCHEDULES.get(layout.schedule).folded
-    return _dense_counts(model.layers, model.dense_layers, model.dense_first, layout.pp, layout.virtual, folded)
+    return _count_dense_layers(model.layers, model.dense_layers, model.dense_first, layout.pp, layout.virtual, folded)
 
 
 @lru_cache(maxsize=5000)
-def _dense_counts(
-    layers: int, dense: int, first: bool, stages: int, chunks: int, folded: bool
+def _count_dense_layers(
+    layers: int, dense: int, dense_first: bool, stages: int, chunks: int, folded: bool
 ) -> tuple[tuple[int, ...], ...]:
     counts = assign_layers(layers, stages, chunks, folded)
     dense_counts, depth = [[0] * chunks for _ in range(stages)], 0
@@ -60,7 +60,7 @@ def _dense_counts(
         order = range(stages - 1, -1, -1) if folded and chunk else range(stages)
         for stage in order:
             begin, depth = depth, depth + counts[stage][chunk]
-            ends = [min(end, dense) if first else dense * end // layers for end in (begin, depth)]
+            ends = [min(end, dense) if dense_first else dense * end // layers for end in (begin, depth)]
             dense_counts[stage][chunk] = ends[1] - ends[0]
     return tuple(tuple(line) for line in dense_counts)
 
@@ -134,7 +134,7 @@ def pipe_costs(job: TrainingJob, cluster: Cluster, layout: Layout) -> PipeCosts:
 
 
 def blocked_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, micros: int) -> float:
-    """Estimate the time that a step of PyTorch's 1F1B waits for messages between hosts.
+    """Estimate the time per step that PyTorch's 1F1B schedule spends waiting for transfers between hosts.
 
     It pairs each send with a receive and waits for both, so no transfer overlaps with compute.
     """
@@ -152,7 +152,7 @@ def scale_pass_times(costs: PipeCosts, factor: float) -> PipeCosts:
     return PipeCosts(forward, backward, weight, costs.send_s)
 
 
-def _partly_frozen(job: TrainingJob, time: LayerTime) -> LayerTime:
+def _adjust_for_frozen_weights(job: TrainingJob, time: LayerTime) -> LayerTime:
     """Remove the weight gradients of frozen parameters, and add the time of any adapters."""
     saved_s, factor = (1 - job.trained_share) * time.wgrad_s, 1 + (ADAPTER_SHARE if job.lora_rank else 0.0)
     return replace(
@@ -174,7 +174,7 @@ def _nominal_costs(job: TrainingJob, cluster: Cluster, layout: Layout) -> PipeCo
     assert isinstance(job.model, Transformer)
     dense = layer_time(job, cluster, layout, dense=True) if job.model.dense_layers else times
     if job.trainable is not None:
-        times, dense = _partly_frozen(job, times), _partly_frozen(job, dense)
+        times, dense = _adjust_for_frozen_weights(job, times), _adjust_for_frozen_weights(job, dense)
     splits = SCHEDULES.get(layout.schedule).splits
     send = send_time(job, cluster, layout)
     blocking_s = send if job.software.blocking_p2p else 0.0

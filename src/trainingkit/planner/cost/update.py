@@ -1,4 +1,4 @@
-"""Estimate the exchange between replicas, also with a codec or local steps, and the optimizer update."""
+"""Estimate the time of replica synchronization (including compression and local steps) and of the optimizer update."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ MIN_BUCKET_BYTES, BUCKETS = 2 << 20, 24
 
 @dataclass(frozen=True)
 class ExchangeTime:
-    """The total exchange time, its part that does not overlap with compute, and the update time."""
+    """The times of replica synchronization (in total, and not overlapped with compute) and of the optimizer update."""
 
     total_s: float
     exposed_s: float
@@ -80,7 +80,7 @@ def replica_group(cluster: Cluster, layout: Layout, size: int | None = None) -> 
 
 
 def trained_params(job: TrainingJob, layout: Layout) -> float:
-    """Count the part of `stage_params` that receives gradients."""
+    """Count the trainable parameters per rank in the largest pipeline stage."""
     return stage_params(job, layout) * job.trained_share
 
 
@@ -96,7 +96,7 @@ def optimizer_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, params
 def exchange_time(
     job: TrainingJob, cluster: Cluster, layout: Layout, last_backward_s: float, pipe_s: float
 ) -> ExchangeTime:
-    """Estimate the exchange and the update per step.
+    """Estimate the time per step of replica synchronization and of the optimizer update.
 
     Args:
         last_backward_s: The compute that a gradient exchange may overlap with.
@@ -136,22 +136,22 @@ def _trainer_overlap_seconds(
 
 
 def _collective_seconds(
-    job: TrainingJob, cluster: Cluster, layout: Layout, params: float, sent: float, rounds: int
+    job: TrainingJob, cluster: Cluster, layout: Layout, params: float, sent_bytes: float, repeats: int
 ) -> float:
-    """Estimate one exchange of `sent` bytes. Sharded gradients are reduce-scattered `rounds` times."""
+    """Estimate one exchange of `sent_bytes` bytes. Sharded gradients are reduce-scattered `repeats` times."""
     if layout.shard in (0, 3):  # hybrid sharding still all-reduces each shard across the replicas
         shards = layout.shard_over
         group = axis_group(cluster, layout.replicas, layout.tp * shards * (layout.pp if job.trainer else 1))
         if job.trainer and group.islands > 1 and (layout.codec != "none" or layout.every > 1):
             # Compressed messages do not use a ring. Each island sends one, or each rank if islands are disabled.
             sharing = group.near if job.trainer.islands else 1
-            return reduce_seconds(cluster, Group(group.islands, 1), sent / shards / sharing)
-        return reduce_seconds(cluster, group, sent / shards)
+            return reduce_seconds(cluster, Group(group.islands, 1), sent_bytes / shards / sharing)
+        return reduce_seconds(cluster, group, sent_bytes / shards)
     group = replica_group(cluster, layout)
     if layout.shard_over >= group.size:
-        return rounds * gather_seconds(cluster, group, sent) + gather_seconds(cluster, group, params * job.width)
+        return repeats * gather_seconds(cluster, group, sent_bytes) + gather_seconds(cluster, group, params * job.width)
     inner = replica_group(cluster, layout, layout.shard_over)
-    return rounds * reduce_seconds(cluster, group, sent) + gather_seconds(cluster, inner, params * job.width)
+    return repeats * reduce_seconds(cluster, group, sent_bytes) + gather_seconds(cluster, inner, params * job.width)
 
 
 def sharded_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> tuple[float, float]:
@@ -186,7 +186,7 @@ def bytes_per_parameter(job: TrainingJob, layout: Layout) -> float:
     counts = trainable_counts(job)
     exempt = (counts.small + (0 if job.compress_embeddings else counts.embeddings)) / counts.parameters
     if not is_low_rank(layout.codec):
-        return exempt * BF16_BYTES + (1 - exempt) * _codec_bytes(layout.codec)
+        return exempt * BF16_BYTES + (1 - exempt) * _codec_bytes_per_value(layout.codec)
     # A typical matrix of a transformer or adapter. All-gather sends replicas / 2 times as much as a ring.
     hidden = getattr(job.model, "hidden", TYPICAL_HIDDEN)
     rows, columns = job.lora_rank or hidden, max(1, 2 * hidden // layout.tp)
@@ -212,6 +212,6 @@ def codec_seconds(cluster: Cluster, layout: Layout, parameters: float) -> float:
 
 
 @lru_cache(maxsize=100)
-def _codec_bytes(codec: str) -> float:
+def _codec_bytes_per_value(codec: str) -> float:
     sample = 1 << 20
     return message_bytes(codec, sample) / sample

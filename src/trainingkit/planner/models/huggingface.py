@@ -88,7 +88,7 @@ def from_config(name: str, config: Config) -> Transformer | ConvNet:
         shape = MODEL_TYPES.get(kind)(name, config)
     except KeyError as error:
         raise ModelError(
-            "The configuration lacks a size.",
+            "The model's configuration lacks a required dimension.",
             field=f"model.{error.args[0]}",
             found="nothing",
             expected="a whole number",
@@ -100,7 +100,7 @@ def from_config(name: str, config: Config) -> Transformer | ConvNet:
 
 
 def _unknown_type_error(kind: str, config: Config) -> ModelError:
-    """Build the error for an unknown model type. It suggests no similar name, which would be another model."""
+    """Build the error for an unknown model type. Similar names are not suggested, as they are different models."""
     parts = [key for key in ("text_config", "llm_config") if isinstance(config.get(key), dict)]
     return ModelError(
         "This kind of model is not known to the planner.",
@@ -146,7 +146,7 @@ def check_kv_heads(heads: int, groups: int) -> None:
 
 def _size_error(name: str, found: str, expected: str) -> ModelError:
     return ModelError(
-        "A size in the configuration cannot be used.",
+        "A dimension in the model's configuration is invalid.",
         field=f"model.{name}",
         found=found,
         expected=expected,
@@ -156,7 +156,7 @@ def _size_error(name: str, found: str, expected: str) -> ModelError:
 
 def gated_decoder(
     name: str,
-    c: Config,
+    config: Config,
     *,
     kv_heads: int | None = None,
     head_dim: int | None = None,
@@ -175,59 +175,59 @@ def gated_decoder(
         norms: Norm weight vectors of size `hidden` per layer.
         layer_other: Any additional parameters per layer.
     """
-    hidden, heads, ffn = c["hidden_size"], c["num_attention_heads"], c["intermediate_size"]
-    groups = c.get("num_key_value_heads", kv_heads) or heads
+    hidden, heads, ffn = config["hidden_size"], config["num_attention_heads"], config["intermediate_size"]
+    groups = config.get("num_key_value_heads", kv_heads) or heads
     check_kv_heads(heads, groups)
     biases = (hidden if out_bias else 0) + (2 * ffn + hidden if mlp_bias else 0)
     return Transformer(
         name=name,
         family="decoder",
-        layers=c["num_hidden_layers"],
+        layers=config["num_hidden_layers"],
         hidden=hidden,
         ffn=ffn,
         heads=heads,
         kv_heads=groups,
-        head_dim=c.get("head_dim", head_dim) or hidden // heads,
-        vocab=c["vocab_size"],
-        seq=min(c.get("max_position_embeddings") or 2048, MAX_DEFAULT_SEQ),
+        head_dim=config.get("head_dim", head_dim) or hidden // heads,
+        vocab=config["vocab_size"],
+        seq=min(config.get("max_position_embeddings") or 2048, MAX_DEFAULT_SEQ),
         gated=True,
-        tied=bool(c.get("tie_word_embeddings", tied)),
+        tied=bool(config.get("tie_word_embeddings", tied)),
         qkv_bias=qkv_bias,
         rms=True,
         layer_other=layer_other + biases + (norms - 2) * hidden,
     )
 
 
-def first_value(c: Config, *keys: str) -> int:
-    """Return the value of the first key that is set. If none is, the error names the first key."""
+def first_value(config: Config, *keys: str) -> int:
+    """Return the config's value for the first of the given keys that is set, and raise an error if none is."""
     for key in keys:
-        if c.get(key) is not None:
-            return c[key]
+        if config.get(key) is not None:
+            return config[key]
     raise KeyError(keys[0])
 
 
-def qk_norm_params(c: Config, head_dim: int | None = None) -> int:
+def qk_norm_params(config: Config, head_dim: int | None = None) -> int:
     """Return the parameter count of one layer's per-head query and key norms."""
-    return 2 * (c.get("head_dim", head_dim) or c["hidden_size"] // c["num_attention_heads"])
+    return 2 * (config.get("head_dim", head_dim) or config["hidden_size"] // config["num_attention_heads"])
 
 
-def label_count(c: Config) -> int:
+def label_count(config: Config) -> int:
     """Return the number of classes of a classification head."""
-    return int(c.get("num_labels") or len(c.get("id2label") or {}) or 2)
+    return int(config.get("num_labels") or len(config.get("id2label") or {}) or 2)
 
 
-def head_type(c: Config) -> str:
+def head_type(config: Config) -> str:
     """Return the head type, such as "CausalLM". "" means the default head, and "Model" means no head."""
-    for name in c.get("architectures") or ():
+    for name in config.get("architectures") or ():
         match = _HEAD.search(str(name))
         if match:
             return match[1] or match[2] or "Model"
     return ""
 
 
-def decoder_head(shape: Transformer, c: Config) -> Transformer:
+def decoder_head(shape: Transformer, config: Config) -> Transformer:
     """Replace the LM head of a decoder shape with the head that the config names."""
-    head, hidden, labels = head_type(c), shape.hidden, label_count(c)
+    head, hidden, labels = head_type(config), shape.hidden, label_count(config)
     if head in ("", *LM_HEADS):
         return shape
     sizes = {
@@ -236,14 +236,14 @@ def decoder_head(shape: Transformer, c: Config) -> Transformer:
         "TokenClassification": (labels, hidden * labels + labels),
         "QuestionAnswering": (2, 2 * hidden + 2),
     }
-    return _with_head(shape, c, head, sizes)
+    return _with_head(shape, config, head, sizes)
 
 
-def encoder_head(shape: Transformer, c: Config) -> Transformer:
+def encoder_head(shape: Transformer, config: Config) -> Transformer:
     """Add the head that the config names to a bare encoder shape."""
-    head, hidden, labels = head_type(c) or "MaskedLM", shape.hidden, label_count(c)
+    head, hidden, labels = head_type(config) or "MaskedLM", shape.hidden, label_count(config)
     dense_layer = hidden * hidden + hidden
-    is_distilbert = c["model_type"] == "distilbert"
+    is_distilbert = config["model_type"] == "distilbert"
     lm_head = dense_layer + 2 * hidden + shape.vocab * (1 if shape.tied or is_distilbert else 2)
     if head in LM_HEADS:
         return replace(shape, other_params=shape.other_params + lm_head)
@@ -257,22 +257,22 @@ def encoder_head(shape: Transformer, c: Config) -> Transformer:
         "MultipleChoice": (1, dense_layer + hidden + 1),
         "NextSentencePrediction": (2, dense_layer + 2 * hidden + 2),
     }
-    return _with_head(shape, c, head, sizes)
+    return _with_head(shape, config, head, sizes)
 
 
-def _with_head(shape: Transformer, c: Config, head: str, sizes: dict[str, tuple[int, int]]) -> Transformer:
+def _with_head(shape: Transformer, config: Config, head: str, sizes: dict[str, tuple[int, int]]) -> Transformer:
     if head not in sizes:
-        raise unknown_head_error(c)
+        raise unknown_head_error(config)
     classes, params = sizes[head]
     return replace(shape, classes=classes, other_params=shape.other_params + params)
 
 
-def unknown_head_error(c: Config) -> ModelError:
+def unknown_head_error(config: Config) -> ModelError:
     """Build the error for a head that the planner cannot size."""
     return ModelError(
         "The head of this model is not known to the planner.",
         field="model.architectures",
-        found=", ".join(str(name) for name in c.get("architectures") or ()),
+        found=", ".join(str(name) for name in config.get("architectures") or ()),
         expected="a language model, or a sequence or token classifier",
         next_step="Remove `architectures` from config.json to plan with the default head.",
     )

@@ -48,7 +48,7 @@ def find_model(source: Any) -> Transformer | ConvNet:
     if exact is not None:
         return exact
     if path.exists():
-        return _from_file(path)
+        return _read_config_file(path)
     name = match_preset(_strip_hub_url(text))
     if name is None:
         raise _unknown_model_error(text)
@@ -70,7 +70,7 @@ def _strip_hub_url(text: str) -> str:
     return match[1] if match else text
 
 
-def _from_file(path: Path) -> Transformer | ConvNet:
+def _read_config_file(path: Path) -> Transformer | ConvNet:
     file = path / "config.json" if path.is_dir() else path
     try:
         values = json.loads(read_text(file, field="--model"))
@@ -114,7 +114,9 @@ def _presets() -> dict[str, dict[str, Any]]:
 
 @lru_cache(maxsize=1)
 def _presets_by_words() -> dict[tuple[str, ...], str]:
-    return {_words(called): name for name, values in _presets().items() for called in (name, *values.get("also", ()))}
+    return {
+        _name_words(called): name for name, values in _presets().items() for called in (name, *values.get("also", ()))
+    }
 
 
 def preset_names() -> list[str]:
@@ -127,7 +129,7 @@ def match_preset(name: str) -> str | None:
 
     All words and numbers must match, except those that do not affect the shape, such as "Instruct".
     """
-    return _presets_by_words().get(_words(name.rpartition("/")[2]))
+    return _presets_by_words().get(_name_words(name.rpartition("/")[2]))
 
 
 def preset(name: str) -> Transformer | ConvNet | None:
@@ -142,7 +144,7 @@ def preset(name: str) -> Transformer | ConvNet | None:
     return Transformer(name=name, **{"kv_heads": values["heads"], **values})
 
 
-def _words(name: str) -> tuple[str, ...]:
+def _name_words(name: str) -> tuple[str, ...]:
     """Return the words that identify a shape. "base" counts in "bert-base", but not after a size ("Qwen3-8B-Base")."""
     words = tuple(word for word in _WORD.findall(name.lower()) if word not in IGNORED_WORDS)
     return words[:-1] if words[-1:] == ("base",) and any(word[0].isdigit() for word in words) else words

@@ -231,14 +231,14 @@ def deepseek_v2(name: str, c: Config) -> Transformer:
     """Read a DeepSeek V2 config, which has latent attention and dense first layers."""
     bias = bool(c.get("mlp_bias"))
     return _with_experts_after_dense(
-        _latent(name, c, mlp_bias=bias), c, first=0, experts=64, used=0, ffn=1407, shared=2, bias=bias
+        _mla_decoder(name, c, mlp_bias=bias), c, first=0, experts=64, used=0, ffn=1407, shared=2, bias=bias
     )
 
 
 @MODEL_TYPES.register("deepseek_v3")
 def deepseek_v3(name: str, c: Config) -> Transformer:
     """Read a DeepSeek V3 or R1 config, excluding the multi-token prediction layers."""
-    return _with_experts_after_dense(_latent(name, c), c, first=3, experts=256, used=8, ffn=2048, shared=1)
+    return _with_experts_after_dense(_mla_decoder(name, c), c, first=3, experts=256, used=8, ffn=2048, shared=1)
 
 
 def _with_experts_after_dense(
@@ -262,7 +262,7 @@ def _with_experts_after_dense(
     )
 
 
-def _latent(name: str, c: Config, *, mlp_bias: bool = False) -> Transformer:
+def _mla_decoder(name: str, c: Config, *, mlp_bias: bool = False) -> Transformer:
     """Build the shape of a decoder with multi-head latent attention."""
     size, values = c.get("qk_nope_head_dim", 128), c.get("v_head_dim", 128)
     rank, rope, queries = c.get("kv_lora_rank", 512), c.get("qk_rope_head_dim", 64), c.get("q_lora_rank", 1536) or 0
@@ -374,7 +374,7 @@ def starcoder2(name: str, c: Config) -> Transformer:
 
 
 def _gpt2_like(name: str, c: Config, *, tied: bool = True, **sizes: Any) -> Transformer:
-    """Build a shape with biases, by default a decoder with multi-head attention. `tied` is the default for `c`."""
+    """Build a shape with biases, by default a decoder with multi-head attention. The config overrides `tied`."""
     sizes = {"family": "decoder", "kv_heads": sizes["heads"], **sizes}
     tied = bool(c.get("tie_word_embeddings", tied))
     return Transformer(name=name, vocab=c["vocab_size"], tied=tied, bias=True, **sizes)

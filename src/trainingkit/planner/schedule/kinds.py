@@ -63,7 +63,7 @@ class OneForwardOneBackward(_SingleChunk):
         return float(min(shape.micros, shape.stages - stage))
 
 
-def _require_whole_rounds(stages: int, micros: int) -> str | None:
+def _require_equal_groups(stages: int, micros: int) -> str | None:
     rounds = max(1, micros // stages)
     return f"a multiple of {stages}, the ranks of a pipeline" if micros % rounds else None
 
@@ -78,17 +78,17 @@ class Interleaved:
     folded = False
     needs_chunks = True
     trained = TrainerSchedule(
-        "interleaved", "ScheduleInterleaved1F1B", chunks=2, unmet_requirement=_require_whole_rounds
+        "interleaved", "ScheduleInterleaved1F1B", chunks=2, unmet_requirement=_require_equal_groups
     )
 
     def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""
         total = shape.micros * shape.chunks
         warmup = self._warmup_passes(shape, stage)
-        passes = [self._pass_at(shape, "F", index) for index in range(warmup)]
+        passes = [self._nth_pass(shape, "F", index) for index in range(warmup)]
         for index in range(warmup, total):
-            passes += [self._pass_at(shape, "F", index), self._pass_at(shape, "B", index - warmup)]
-        return passes + [self._pass_at(shape, "B", index) for index in range(total - warmup, total)]
+            passes += [self._nth_pass(shape, "F", index), self._nth_pass(shape, "B", index - warmup)]
+        return passes + [self._nth_pass(shape, "B", index) for index in range(total - warmup, total)]
 
     def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak number of chunks in flight, divided by the chunks per stage."""
@@ -103,7 +103,7 @@ class Interleaved:
         p, v, m = shape.stages, shape.chunks, shape.micros
         return m * v if m == p else min(m * v, 2 * (p - stage - 1) + (v - 1) * p)
 
-    def _pass_at(self, shape: PipeShape, kind: str, index: int) -> Work:
+    def _nth_pass(self, shape: PipeShape, kind: str, index: int) -> Work:
         p, v = shape.stages, shape.chunks
         group, within = divmod(index, p * v)
         chunk, offset = divmod(within, p)
@@ -135,7 +135,7 @@ class ZeroBubbleH1(_SingleChunk):
         return passes + [Work("W", micro, 0) for micro in range(done, m)]
 
     def held(self, shape: PipeShape, stage: int) -> float:
-        """Return the peak of 1F1B's first stage, which delayed weight gradients make every stage reach."""
+        """Return the peak number of micro-batches in flight, which on every stage equals that of 1F1B's first."""
         return float(min(shape.micros, shape.stages))
 
 
@@ -157,7 +157,7 @@ class ZeroBubbleV:
 
     def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes in the greedy order."""
-        return list(_orders(shape)[stage])
+        return list(_greedy_pass_orders(shape)[stage])
 
     def held(self, shape: PipeShape, stage: int) -> float:
         """Return the peak number of micro-batches in flight, at most one per stage."""
@@ -179,7 +179,7 @@ class _Stage:
 
 
 @lru_cache(maxsize=256)
-def _orders(shape: PipeShape) -> tuple[tuple[Work, ...], ...]:
+def _greedy_pass_orders(shape: PipeShape) -> tuple[tuple[Work, ...], ...]:
     p, m = shape.stages, shape.micros
     stages = [_Stage() for _ in range(p)]
     ended: set[tuple[int, Work]] = set()
@@ -192,15 +192,15 @@ def _orders(shape: PipeShape) -> tuple[tuple[Work, ...], ...]:
     return tuple(tuple(stage.order) for stage in stages)
 
 
-def _next_pass(shape: PipeShape, index: int, stage: _Stage, ended: set[tuple[int, Work]]) -> Work | None:
-    """Return the pass that a stage runs in this tick, or None if it is idle."""
+def _next_pass(shape: PipeShape, index: int, stage: _Stage, finished: set[tuple[int, Work]]) -> Work | None:
+    """Return the pass that a pipeline stage runs in the current time slot, or None if the stage is idle."""
     full = stage.live >= 2 * shape.stages - 1
     for kind, chunk in (("B", 0), ("B", 1), ("F", 1), ("F", 0)):
         work = Work(kind, stage.done[kind, chunk], chunk)
         if work.micro == shape.micros or (kind == "F" and chunk == 0 and full):
             continue
         dependency = folded_dependency(shape, index, work)
-        if dependency is None or dependency in ended:
+        if dependency is None or dependency in finished:
             return stage.weights[0] if kind == "F" and full and stage.weights else work
     return stage.weights[0] if stage.weights else None
 

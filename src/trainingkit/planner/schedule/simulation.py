@@ -115,7 +115,7 @@ def makespan(schedule: str, costs: PipeCosts, micros: int) -> float:
 
 
 def _extrapolate(seconds: Callable[[int], float], stages: int, groups: int, micros: int) -> float:
-    """Return `seconds(micros)`, assuming that after this many groups each further one takes the same time."""
+    """Estimate `seconds(micros)`, extrapolating linearly beyond `groups` groups of `stages` micro-batches."""
     few = groups * stages + micros % stages
     if micros <= few + stages:
         return seconds(micros)

@@ -1,4 +1,4 @@
-"""Turn a row into the jobs, clusters and layouts that it may describe, without using its measured result.
+"""Infer the possible jobs, clusters and layouts of a measured run (a CSV row), without using its measured result.
 
 A row is excluded if its values are missing, impossible or not modeled. Its model is reconstructed from its sizes, with
 gating, weight tying and experts inferred from the parameter count. Settings that the row omits get weighted, plausible
@@ -45,7 +45,7 @@ they are fitted to the result."""
 
 @dataclass(frozen=True)
 class WeightedConfiguration:
-    """One plausible configuration of a row, with its weight."""
+    """One configuration that a measured run may have used, weighted by its plausibility."""
 
     weight: float
     job: TrainingJob
@@ -54,7 +54,7 @@ class WeightedConfiguration:
 
 
 def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
-    """Return all plausible configurations of a row, or the reason why it cannot be predicted."""
+    """Return all configurations that a measured run may have used, or the reason why the run cannot be predicted."""
     if reason := exclusion_reason(row):
         return reason
     model = infer_model(row)
@@ -78,25 +78,25 @@ def list_configurations(row: Row) -> list[WeightedConfiguration] | str:
 def _configurations(row: Row, model: Model, gpu: Gpu) -> Iterator[WeightedConfiguration]:
     choices = product(
         software.software_profiles(row, gpu),
-        _networks(row, gpu),
-        _recomputes(row, gpu),
+        _plausible_link_rates(row, gpu),
+        _plausible_recompute_modes(row, gpu),
         _micro_batch_sizes(row),
         _virtual_stage_counts(row),
     )
     batch, precision = row.whole("global_batch") or 1, software.row_precision(row)
     for (profile, w1), (gbit, w2), (recompute, w3), (micro, w4), (virtual, w5) in choices:
-        layout = _layout(row, profile, recompute, micro, virtual)
-        job = TrainingJob(model, _length(row, model), batch, precision, profile)
-        yield WeightedConfiguration(w1 * w2 * w3 * w4 * w5, job, _cluster(row, gpu, gbit), layout)
+        layout = _build_layout(row, profile, recompute, micro, virtual)
+        job = TrainingJob(model, _effective_seq_length(row, model), batch, precision, profile)
+        yield WeightedConfiguration(w1 * w2 * w3 * w4 * w5, job, _build_cluster(row, gpu, gbit), layout)
 
 
-def _length(row: Row, model: Model) -> int:
+def _effective_seq_length(row: Row, model: Model) -> int:
     """Return the effective sequence length. Encoders skip padding, which is about half of a 512-token sample."""
     seq = row.whole("seq_len") or 1
     return seq // 2 if getattr(model, "family", "") == "encoder" and seq >= 512 else seq
 
 
-def _networks(row: Row, gpu: Gpu) -> list[tuple[float, float]]:
+def _plausible_link_rates(row: Row, gpu: Gpu) -> list[tuple[float, float]]:
     """Return the plausible network speeds per device in Gbit/s, with their weights."""
     per_node = row.whole("gpus_per_node") or 8
     total = row.number("inter_node_gbps")
@@ -107,7 +107,7 @@ def _networks(row: Row, gpu: Gpu) -> list[tuple[float, float]]:
     return [(gpu.far_gbit, 0.85), (gpu.far_gbit / 2, 0.15)]
 
 
-def _recomputes(row: Row, gpu: Gpu) -> list[tuple[Recompute, float]]:
+def _plausible_recompute_modes(row: Row, gpu: Gpu) -> list[tuple[Recompute, float]]:
     text = row.text("recompute").rstrip("?")
     if text in ("none", "selective", "full"):
         return [(text, 1.0)]
@@ -138,7 +138,7 @@ def _virtual_stage_counts(row: Row) -> list[tuple[int, float]]:
     return [(v, 1.0 / len(fits)) for v in fits]
 
 
-def _layout(row: Row, profile: Software, recompute: Recompute, micro: int, virtual: int) -> Layout:
+def _build_layout(row: Row, profile: Software, recompute: Recompute, micro: int, virtual: int) -> Layout:
     tp, pp, cp, ep = (row.whole(column) or 1 for column in ("tp", "pp", "cp", "ep"))
     dp = replicas(row)
     shard, group = software.row_sharding(row)
@@ -165,7 +165,7 @@ def _layout(row: Row, profile: Software, recompute: Recompute, micro: int, virtu
     )
 
 
-def _cluster(row: Row, gpu: Gpu, gbit: float) -> Cluster:
+def _build_cluster(row: Row, gpu: Gpu, gbit: float) -> Cluster:
     per_node = row.whole("gpus_per_node") or 8
     devices = row.whole("n_gpus") or 1
     island = gpu.island_size(per_node)
@@ -176,11 +176,11 @@ def exclusion_reason(row: Row) -> str:
     """Return the reason for excluding a row, or "" if it is usable."""
     return (
         row.text(UNREADABLE)
-        or _invalid_number(row)
-        or _unsupported_setting(row)
+        or _find_invalid_number(row)
+        or _find_unsupported_setting(row)
         or software.invalid_feature(row)
-        or _missing_value(row)
-        or _contradiction(row)
+        or _find_missing_value(row)
+        or _find_contradiction(row)
     )
 
 
@@ -194,7 +194,7 @@ def replicas(row: Row) -> int:
     return devices // others if devices % others == 0 else 0
 
 
-def _invalid_number(row: Row) -> str:
+def _find_invalid_number(row: Row) -> str:
     for column in POSITIVE_COLUMNS:
         value = row.number(column)
         if row.text(column) and (value is None or value <= 0):
@@ -202,7 +202,7 @@ def _invalid_number(row: Row) -> str:
     return ""
 
 
-def _unsupported_setting(row: Row) -> str:
+def _find_unsupported_setting(row: Row) -> str:
     if "offload" in row.text("zero_or_fsdp"):
         return "CPU offloading is not modelled"
     precision = row.text("precision").lower().removeprefix("mx")
@@ -215,13 +215,13 @@ def _unsupported_setting(row: Row) -> str:
     return ""
 
 
-def _missing_value(row: Row) -> str:
+def _find_missing_value(row: Row) -> str:
     if not (row.whole("tp") and row.whole("pp") and replicas(row)):
         return "parallel degrees are missing"
     return "" if row.whole("global_batch") else "global batch is missing"
 
 
-def _contradiction(row: Row) -> str:
+def _find_contradiction(row: Row) -> str:
     devices, degrees = row.whole("n_gpus"), [row.whole(column) or 1 for column in ("tp", "pp", "cp")]
     if devices and math.prod((*degrees, replicas(row))) != devices:
         return f"its degrees do not multiply to {devices} devices"
@@ -254,7 +254,7 @@ def infer_model(row: Row) -> Model | str:
     return _expert_model(row) if row.number("params_active_b") else _dense_model(row)
 
 
-def _transformer(row: Row, **more: Any) -> Transformer:
+def _infer_transformer(row: Row, **more: Any) -> Transformer:
     heads, hidden = row.whole("heads") or 1, row.whole("hidden") or 1
     values: dict[str, Any] = {
         "name": row.text("model"),
@@ -273,7 +273,7 @@ def _transformer(row: Row, **more: Any) -> Transformer:
 def _dense_model(row: Row) -> Transformer:
     """Choose the combination of gating and weight tying that best matches the published parameter count."""
     choices = [
-        _transformer(row, gated=g, rms=g, bias=not g, dropout=not g, tied=t)
+        _infer_transformer(row, gated=g, rms=g, bias=not g, dropout=not g, tied=t)
         for g, t in product((False, True), (True, False))
     ]
     stated = row.number("params_b")
@@ -284,7 +284,7 @@ def _dense_model(row: Row) -> Transformer:
 
 def _vision_model(row: Row) -> Transformer:
     seq = row.whole("seq_len") or 197
-    return _transformer(row, family="vit", vocab=1000, positions=seq, patch_values=768, bias=True)
+    return _infer_transformer(row, family="vit", vocab=1000, positions=seq, patch_values=768, bias=True)
 
 
 def _expert_model(row: Row) -> Transformer:
@@ -294,7 +294,7 @@ def _expert_model(row: Row) -> Transformer:
         attention = {"head_dim": 128}
     elif row.whole("kv_heads"):
         attention = {}
-    core = _transformer(row, gated=True, rms=True, **attention)
+    core = _infer_transformer(row, gated=True, rms=True, **attention)
     expert = core.layers * core.mlp_params(core.ffn)
     rest = core.params() - expert
     total, active = (1e9 * (row.number(column) or 0.0) for column in ("params_b", "params_active_b"))

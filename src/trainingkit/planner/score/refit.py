@@ -15,7 +15,7 @@ from trainingkit.planner.score.scoring import score_file
 
 
 def group_residuals(score: Score, *, tuned: bool) -> list[Residuals]:
-    """Group the errors by quantity, kind and source. `tuned` says whether the constants were set on these runs."""
+    """Group prediction errors by quantity, run kind and source. `tuned` marks runs used to fit the cost model."""
     ratios: dict[tuple[str, str, str], list[float]] = defaultdict(list)
     for run in score.predictions:
         ratios["time", run.kind, run.row.source].append(run.measured_s / run.predicted_s)
@@ -26,7 +26,7 @@ def group_residuals(score: Score, *, tuned: bool) -> list[Residuals]:
 
 
 def main() -> None:
-    """Score both files and overwrite the package's residuals."""
+    """Score the two CSV files named on the command line, and overwrite the packaged prediction errors."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tuned", type=Path, help="the runs on which the constants were set")
     parser.add_argument("unseen", type=Path, help="runs from other sources")

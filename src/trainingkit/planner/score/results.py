@@ -22,7 +22,7 @@ class ExcludedRow(NamedTuple):
 
 @dataclass(frozen=True)
 class PredictedRow:
-    """A row with its measured and predicted step time. `low_s` and `high_s` span the settings that it omits."""
+    """A run's measured and predicted step time. `low_s` to `high_s` is the range over its unreported settings."""
 
     row: Row
     measured_s: float
@@ -116,7 +116,7 @@ def coverage(runs: Sequence[PredictedRow | MemoryRow]) -> float:
 
 
 def by_kind(predictions: Sequence[PredictedRow], memory: Sequence[MemoryRow]) -> list[dict[str, Any]]:
-    """Return the coverage of each measured quantity and kind, with the bar that `plan` shows for it."""
+    """Return, per quantity and kind of run, the error bar and the fraction of measurements that lie within it."""
     table = []
     for quantity in ("time", "memory"):
         measured = predictions if quantity == "time" else [peak for peak in memory if peak.measured_gib]

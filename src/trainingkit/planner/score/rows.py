@@ -253,7 +253,7 @@ def normalize_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
         if text.lower() in MISSING:
             plain[column] = ""
             continue
-        number = _number(column, text, decimal)
+        number = _normalize_number(column, text, decimal)
         if number is None:
             plain.setdefault(UNREADABLE, f"{column} is {text!r}, which cannot be read")
         else:
@@ -267,12 +267,12 @@ def normalize_cells(cells: Mapping[str, str], decimal: str) -> dict[str, str]:
     return plain
 
 
-def _number(column: str, text: str, decimal: str) -> str | None:
+def _normalize_number(column: str, text: str, decimal: str) -> str | None:
     """Return a cell as text that `float` can parse, or None if it is not a number."""
     try:
         value = float("" if decimal == "," and "." in text else text)  # with decimal commas, "1.024" means 1024
     except ValueError:
-        parsed = _quantity(column, _NOTE.sub("", text), decimal)
+        parsed = _parse_cell_quantity(column, _NOTE.sub("", text), decimal)
         if parsed is None:
             return None
         value, text = parsed, repr(parsed)
@@ -281,7 +281,7 @@ def _number(column: str, text: str, decimal: str) -> str | None:
     return text
 
 
-def _quantity(column: str, text: str, decimal: str) -> float | None:
+def _parse_cell_quantity(column: str, text: str, decimal: str) -> float | None:
     number = parse_number(text, decimal=decimal)
     if number is not None:
         return float(number)
@@ -294,7 +294,7 @@ def _quantity(column: str, text: str, decimal: str) -> float | None:
         return None
 
 
-def _sharding(text: str) -> str:
+def _normalize_sharding(text: str) -> str:
     """Normalize a sharding mode: 'ZeRO-2', 'stage 2' and '2' become 'zero2', and FSDP modes 'fsdp(MODE)'."""
     lowered = text.lower()
     if lowered in ("0", "1", "2", "3"):
@@ -306,19 +306,19 @@ def _sharding(text: str) -> str:
     return f"fsdp({mode[1].replace(' ', '_').upper()})" if mode else text if "(" in text else lowered
 
 
-def _precision(text: str) -> str:
+def _normalize_precision(text: str) -> str:
     return match_choice(text, ("fp8", "bf16", "fp16", "tf32", "fp32")) or text
 
 
-def _outcome(text: str) -> str:
+def _normalize_outcome(text: str) -> str:
     normalized = re.sub(r"[^a-z]", "", text.lower())
     return "OOM" if normalized in ("oom", "outofmemory", "cudaoom", "cudaoutofmemory") else text
 
 
 _NORMALIZERS: dict[str, Callable[[str], str]] = {
-    "zero_or_fsdp": _sharding,
-    "precision": _precision,
+    "zero_or_fsdp": _normalize_sharding,
+    "precision": _normalize_precision,
     "recompute": str.lower,
     "fp8_scaling": lambda text: "" if text.lower() == "none" else text,
-    "outcome": _outcome,
+    "outcome": _normalize_outcome,
 }

@@ -74,8 +74,8 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
                 excluded.append(ExcludedRow(row.name, row.source, candidates))
             continue
         if measured:
-            predictions.append(_predict(row, measured, candidates))
-        memory.append(_memory(row, candidates))
+            predictions.append(_predict_step_time(row, measured, candidates))
+        memory.append(_predict_memory(row, candidates))
         if show is not None:
             show((place + 1) / len(rows))
     if not predictions:
@@ -89,7 +89,7 @@ def score_file(path: Path, *, stack: Stack | None = None, show: Callable[[float]
     return summarize(rows, predictions, memory, excluded)
 
 
-def _predict(row: Row, measured_s: float, candidates: Sequence[WeightedConfiguration]) -> PredictedRow:
+def _predict_step_time(row: Row, measured_s: float, candidates: Sequence[WeightedConfiguration]) -> PredictedRow:
     """Predict step time as the weighted geometric mean over the plausible configurations, with its range."""
     times = [predict(each.job, each.cluster, each.layout).step_s for each in candidates]
     middle = math.exp(sum(each.weight * math.log(t) for each, t in zip(candidates, times, strict=True)))
@@ -97,7 +97,7 @@ def _predict(row: Row, measured_s: float, candidates: Sequence[WeightedConfigura
     return PredictedRow(row, measured_s, middle, min(times), max(times), regression_features(candidates[0]), kind)
 
 
-def _memory(row: Row, candidates: Sequence[WeightedConfiguration]) -> MemoryRow:
+def _predict_memory(row: Row, candidates: Sequence[WeightedConfiguration]) -> MemoryRow:
     """Predict peak memory as a weighted mean. Peaks reported by PyTorch exclude memory outside its allocator."""
     peaks = [peak_memory(each.job, each.cluster, each.layout) for each in candidates]
     from_nvidia_smi = "nvidia-smi" in row.text("notes")
@@ -178,7 +178,7 @@ def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
 
 
 def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
-    """Count the OOM runs predicted to fit, and the fractions of successful runs with the other two verdicts."""
+    """Count the OOM runs predicted to fit, and the fractions of successful runs predicted as tight or too large."""
     ran = [m.verdict for m in memory if not m.oom]
     return {
         "oom_called_fit": float(sum(m.fits for m in memory if m.oom)),
@@ -258,7 +258,7 @@ def run_class(row: Row) -> tuple[str, ...]:
 
 
 def constant_mfu_errors(items: Sequence[tuple[Row, float]]) -> list[tuple[str, float]]:
-    """Return (source, error) for each run when one MFU per class is fitted in-sample."""
+    """Return each run's (source, error) under a baseline that fits one constant MFU per `run_class`."""
     work = [(row, seconds, flops) for row, seconds in items if (flops := estimated_flops(row)) is not None]
     rates: dict[tuple[str, ...], list[float]] = defaultdict(list)
     for row, seconds, flops in work:
@@ -298,6 +298,6 @@ def _score_sweep(key: tuple[str, ...], layouts: dict[tuple[str, ...], list[tuple
     }
 
 
-def mean_regret(scored: Sequence[dict[str, Any]], which: str) -> float:
-    """Average the regret within each source, then over sources."""
-    return _mean(by_source((sweep["source"], sweep[which]) for sweep in scored)) if scored else 0.0
+def mean_regret(scored: Sequence[dict[str, Any]], regret_key: str) -> float:
+    """Average the regret (the chosen layout's slowdown against the best) per publication, then over publications."""
+    return _mean(by_source((sweep["source"], sweep[regret_key]) for sweep in scored)) if scored else 0.0

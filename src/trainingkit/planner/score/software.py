@@ -1,4 +1,4 @@
-"""Describe a run's software: the features that its row states, on a profile inferred from its sharding, date and GPU.
+"""Describe a measured run's software. Unreported features are inferred from the run's sharding, date and GPU.
 
 Software explains more variation than hardware, but is rarely reported. Measured results are never used here.
 
@@ -81,7 +81,7 @@ def uses_feature(row: Row, feature: str) -> bool | None:
 
 
 def stated_stack(row: Row, precision: str) -> Stack:
-    """Return the features that a row states. `compile` and `flash` select the framework's profile instead."""
+    """Return the software features that a run reports, except `compile` and `flash`, which select its profile."""
     sequence_parallel = uses_feature(row, "sequence_parallel")
     if parse_bool(row.text("tp_overlap")):
         sequence_parallel = True
@@ -148,10 +148,10 @@ def software_profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
     for column, name in (("flash", "flash"), ("compile", "fused")):
         stated = uses_feature(row, column)
         defaults |= {} if stated is None else {name: stated}
-    return [(stack.software(precision, replace(base, **defaults)), weight) for base, weight in _profiles(row, gpu)]
+    return [(stack.software(precision, replace(base, **defaults)), weight) for base, weight in _base_profiles(row, gpu)]
 
 
-def _profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
+def _base_profiles(row: Row, gpu: Gpu) -> list[tuple[Software, float]]:
     if gpu.has("fp8"):
         return [(_hopper_era_profile(row), 1.0)]
     fp32_grads = "fp32 grad" in row.text("precision")

@@ -69,14 +69,14 @@ class Plan:
     @property
     def mfu(self) -> float:
         """The model FLOPs utilization, relative to the data sheet's peak."""
-        return self.model_flops / self.step_s / self._total(lambda gpu: gpu.peak_rate(self.job.precision))
+        return self.model_flops / self.step_s / self._sum_over_devices(lambda gpu: gpu.peak_rate(self.job.precision))
 
     @property
     def of_achievable(self) -> float:
         """The utilization relative to the achievable matmul throughput. It cannot exceed 1."""
-        return self.model_flops / self.step_s / self._total(lambda gpu: gpu.rate(self.job.precision))
+        return self.model_flops / self.step_s / self._sum_over_devices(lambda gpu: gpu.rate(self.job.precision))
 
-    def _total(self, rate: Callable[[Gpu], float]) -> float:
+    def _sum_over_devices(self, rate: Callable[[Gpu], float]) -> float:
         listed = sum(host.devices * rate(host.gpu) for host in self.cluster.hosts)
         return listed or self.layout.devices * rate(self.cluster.gpu)
 

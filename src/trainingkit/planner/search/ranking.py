@@ -67,7 +67,7 @@ class SearchResult:
 
 
 @contextlib.contextmanager
-def _collector_paused() -> Iterator[None]:
+def _gc_paused() -> Iterator[None]:
     """Pause garbage collection. It would take a tenth of the search time, and the search creates no cycles."""
     running = gc.isenabled()
     gc.disable()
@@ -78,7 +78,7 @@ def _collector_paused() -> Iterator[None]:
             gc.enable()
 
 
-@_collector_paused()
+@_gc_paused()
 def search(
     job: TrainingJob,
     cluster: Cluster,
@@ -89,7 +89,7 @@ def search(
     show: Callable[[float], None] | None = None,
     advise: bool = True,
 ) -> SearchResult:
-    """Return the `top` best plans that match the `fixed` settings and fit in memory, or else the best tight ones.
+    """Return the `top` best plans that match `fixed` and fit in memory. If none surely fits, allow a tight fit.
 
     Args:
         advise: If nothing fits, search for a host count to suggest.
@@ -98,7 +98,7 @@ def search(
         ConfigError: If no layout is valid or none fits in memory. The message suggests what would work.
     """
     cut: Counter[str] = Counter()
-    bounds = _bounds(job, cluster, space, cut, fixed, show)
+    bounds = _layout_lower_bounds(job, cluster, space, cut, fixed, show)
     if not bounds:
         error = fixed_setting_error(job, cluster, space, fixed) if fixed else None
         raise error or _no_layout_error(job, cluster, cut, fixed)
@@ -115,7 +115,7 @@ def search(
                 tight.append((bound, layout))
             continue
         timed += 1
-        _insert(best, timed_plan(job, cluster, layout, memory), top)
+        _insert_ranked(best, timed_plan(job, cluster, layout, memory), top)
     limit_s = best[0].merit_s / TIGHT_SPEEDUP if best else math.inf
     tight_plans = _find_fastest_layouts(job, cluster, tight, 1 if best else top, limit_s)
     if not best and not tight_plans:
@@ -128,20 +128,20 @@ def search(
 
 
 def _find_fastest_layouts(
-    job: TrainingJob, cluster: Cluster, bounds: list[tuple[float, Layout]], top: int, limit_s: float
+    job: TrainingJob, cluster: Cluster, bounds: list[tuple[float, Layout]], plan_count: int, limit_s: float
 ) -> list[Plan]:
-    """Return the `top` best of the layouts that beat `limit_s`, regardless of memory."""
+    """Return the `plan_count` best of the layouts that beat `limit_s`, regardless of memory."""
     best: list[Plan] = []
     for bound, layout in bounds:
-        if bound > limit_s or (len(best) >= top and bound > best[-1].merit_s):
+        if bound > limit_s or (len(best) >= plan_count and bound > best[-1].merit_s):
             break
-        _insert(best, timed_plan(job, cluster, layout), top)
+        _insert_ranked(best, timed_plan(job, cluster, layout), plan_count)
     return [plan for plan in best if plan.merit_s < limit_s]
 
 
-def _insert(best: list[Plan], plan: Plan, top: int) -> None:
+def _insert_ranked(best: list[Plan], plan: Plan, plan_count: int) -> None:
     insort(best, plan, key=lambda each: (each.merit_s, each.layout))
-    del best[top:]
+    del best[plan_count:]
 
 
 def timed_plan(job: TrainingJob, cluster: Cluster, layout: Layout, memory: Memory | None = None) -> Plan:
@@ -156,7 +156,7 @@ def timed_plan(job: TrainingJob, cluster: Cluster, layout: Layout, memory: Memor
 def bound_s(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
     """Return a lower bound on `Plan.merit_s` for this layout."""
     key = _CostKey(job, cluster, layout)
-    plain = _costs(key)
+    plain = _cached_costs(key)
     costs = _adjust_costs(job, cluster, layout, plain)
     micros = layout.micro_batches(job.global_batch)
     pipe_s = _plain_bound_s(key) if costs is plain else _pipe_bound_s(cluster, layout, costs, micros)
@@ -189,7 +189,7 @@ def pipe_bound_s(schedule: str, costs: PipeCosts, micros: int) -> float:
 
 def sharded_costs(job: TrainingJob, cluster: Cluster, layout: Layout) -> PipeCosts:
     """Return the pipeline costs including FSDP, reusing the cached costs of equivalent layouts."""
-    return _adjust_costs(job, cluster, layout, _costs(_CostKey(job, cluster, layout)))
+    return _adjust_costs(job, cluster, layout, _cached_costs(_CostKey(job, cluster, layout)))
 
 
 def _adjust_costs(job: TrainingJob, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
@@ -247,26 +247,26 @@ class _CostKey:
 
 
 @lru_cache(maxsize=100_000)
-def _costs(key: _CostKey) -> PipeCosts:
+def _cached_costs(key: _CostKey) -> PipeCosts:
     return pipe_costs(key.job, key.cluster, key.layout)
 
 
 @lru_cache(maxsize=100_000)
 def _plain_bound_s(key: _CostKey) -> float:
     """Return the cached pipeline bound for layouts without parameter sharding."""
-    return _pipe_bound_s(key.cluster, key.layout, _costs(key), key.layout.micro_batches(key.job.global_batch))
+    return _pipe_bound_s(key.cluster, key.layout, _cached_costs(key), key.layout.micro_batches(key.job.global_batch))
 
 
-def _bounds(
+def _layout_lower_bounds(
     job: TrainingJob,
     cluster: Cluster,
     space: Space,
-    cut: Counter[str],
+    pruned: Counter[str],
     fixed: FixedChoices,
     show: Callable[[float], None] | None,
 ) -> list[tuple[float, Layout]]:
     bounds = []
-    for place, layout in enumerate(layouts(job, cluster, space, cut)):
+    for place, layout in enumerate(layouts(job, cluster, space, pruned)):
         if matches_fixed_settings(fixed, layout):
             bounds.append((bound_s(job, cluster, layout), layout))
         if show is not None and place % SHOW_EVERY == 0:
@@ -275,7 +275,7 @@ def _bounds(
     return bounds
 
 
-def _no_layout_error(job: TrainingJob, cluster: Cluster, cut: Counter[str], fixed: FixedChoices) -> ConfigError:
+def _no_layout_error(job: TrainingJob, cluster: Cluster, pruned: Counter[str], fixed: FixedChoices) -> ConfigError:
     if fixed:
         return ConfigError(
             "Each `--fix` setting is possible, but not together with the others.",
@@ -290,7 +290,7 @@ def _no_layout_error(job: TrainingJob, cluster: Cluster, cut: Counter[str], fixe
         "No layout is possible with this batch size and device count.",
         field="--global-batch",
         found=f"{job.global_batch} samples on {cluster.devices} devices; excluded by: "
-        f"{', '.join(sorted(cut)) or 'nothing'}",
+        f"{', '.join(sorted(pruned)) or 'nothing'}",
         expected="a batch size that is divisible by the number of replicas",
         next_step=f"Use --global-batch {rounded}, or {devices} devices.",
     )
@@ -320,7 +320,7 @@ def out_of_memory_error(
 
 
 def nodes_that_fit(job: TrainingJob, cluster: Cluster, space: Space) -> int | None:
-    """Return the smallest tried host count on which a plan fits, or None.
+    """Try larger host counts, and return the first on which a plan fits in memory, or None.
 
     Only layouts with a micro-batch size of 1 and full activation checkpointing are considered.
     """

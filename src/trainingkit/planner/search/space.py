@@ -62,7 +62,7 @@ class Space:
 
 
 def trainer_space(space: Space) -> Space:
-    """Limit a space to the sharding stages and chunk counts that `trainingkit train` has."""
+    """Limit a search space to the ZeRO stages and virtual stage counts that `trainingkit train` supports."""
     return replace(space, shards=(0, 3), most_virtual=2)
 
 
@@ -74,7 +74,7 @@ def divisors(n: int) -> list[int]:
 
 def layouts(job: TrainingJob, cluster: Cluster, space: Space, cut: Counter[str]) -> Iterator[Layout]:
     """Yield every valid layout that uses all devices, counting excluded branches by rule in `cut`."""
-    for tp, pp, cp, dp in _degrees(job, cluster, cut):
+    for tp, pp, cp, dp in _mesh_degrees(job, cluster, cut):
         for ep in _expert_degrees(job, dp * cp, cut):
             for layout in _layouts_for_degrees(job, space, (tp, pp, dp, cp, ep), cluster.island, cut):
                 if _is_trainable(job, layout) and (space.accepts is None or space.accepts(layout)):
@@ -84,71 +84,71 @@ def layouts(job: TrainingJob, cluster: Cluster, space: Space, cut: Counter[str])
 
 
 def _is_trainable(job: TrainingJob, layout: Layout) -> bool:
-    """Return False if `trainingkit train` is to run the job and cannot run this layout."""
+    """Return whether `trainingkit train` supports the layout. Always True for jobs of other frameworks."""
     return not job.trainer or (not layout.sequence_parallel and obstacle(vars(layout), job.global_batch) is None)
 
 
-def _degrees(job: TrainingJob, cluster: Cluster, cut: Counter[str]) -> Iterator[tuple[int, int, int, int]]:
-    for tp in _tensor_degrees(job, cluster, cut):
+def _mesh_degrees(job: TrainingJob, cluster: Cluster, pruned: Counter[str]) -> Iterator[tuple[int, int, int, int]]:
+    for tp in _tensor_degrees(job, cluster, pruned):
         rest = cluster.devices // tp
         for pp in divisors(rest):
-            if pp > _layers(job):
-                cut["pp layers"] += 1
+            if pp > _layer_count(job):
+                pruned["pp layers"] += 1
                 continue
-            for cp in _context_degrees(job, rest // pp, cut):
+            for cp in _context_degrees(job, rest // pp, pruned):
                 yield tp, pp, cp, rest // pp // cp
 
 
-def _tensor_degrees(job: TrainingJob, cluster: Cluster, cut: Counter[str]) -> Iterator[int]:
+def _tensor_degrees(job: TrainingJob, cluster: Cluster, pruned: Counter[str]) -> Iterator[int]:
     model = job.model
     if not isinstance(model, Transformer):
         yield 1
         return
     for tp in divisors(cluster.devices):
         if tp > cluster.island or cluster.island % tp:
-            cut["tp island"] += 1
+            pruned["tp island"] += 1
         elif model.heads % tp or (model.kv_heads % tp and tp % model.kv_heads):
-            cut["tp heads"] += 1
+            pruned["tp heads"] += 1
         elif model.ffn % tp or model.shared_ffn % tp or model.dense_ffn % tp:
-            cut["tp ffn"] += 1
+            pruned["tp ffn"] += 1
         else:
             yield tp
 
 
-def _layers(job: TrainingJob) -> int:
+def _layer_count(job: TrainingJob) -> int:
     return job.model.layers if isinstance(job.model, Transformer) else 1
 
 
-def _context_degrees(job: TrainingJob, rest: int, cut: Counter[str]) -> Iterator[int]:
+def _context_degrees(job: TrainingJob, device_count: int, pruned: Counter[str]) -> Iterator[int]:
     yield 1
-    degrees = [cp for cp in (2, 4, 8, 16, 32) if rest % cp == 0 and not job.is_conv]
+    degrees = [cp for cp in (2, 4, 8, 16, 32) if device_count % cp == 0 and not job.is_conv]
     if job.seq < LONG_SEQUENCE:
-        cut["cp short"] += len(degrees)
+        pruned["cp short"] += len(degrees)
         return
     yield from (cp for cp in degrees if job.seq % (2 * cp) == 0)
 
 
-def _expert_degrees(job: TrainingJob, replicas: int, cut: Counter[str]) -> Iterator[int]:
+def _expert_degrees(job: TrainingJob, replicas: int, pruned: Counter[str]) -> Iterator[int]:
     yield 1
     experts = job.model.experts if isinstance(job.model, Transformer) else 0
     for ep in divisors(experts)[1:] if experts else []:
         if replicas % ep:
-            cut["ep"] += 1
+            pruned["ep"] += 1
         else:
             yield ep
 
 
 def _layouts_for_degrees(
-    job: TrainingJob, space: Space, degrees: tuple[int, int, int, int, int], island: int, cut: Counter[str]
+    job: TrainingJob, space: Space, degrees: tuple[int, int, int, int, int], island: int, pruned: Counter[str]
 ) -> Iterator[Layout]:
     tp, pp, dp, cp, ep = degrees
     if job.global_batch % dp:
-        cut["batch"] += 1
+        pruned["batch"] += 1
         return
     sequence = (True, False) if tp > 1 and job.software.sequence_parallel and job.seq % (tp * cp) == 0 else (False,)
     shards = [shard for shard in space.shards if shard == 0 or dp * cp > 1]
     if pp > 1 and any(shard > 1 for shard in shards):
-        cut["shard pp"] += 1
+        pruned["shard pp"] += 1
         shards = [shard for shard in shards if shard < 2]
     groups = [(shard, 0) for shard in shards]
     if job.trainer and 3 in shards and 1 < island // tp < dp:
@@ -162,7 +162,7 @@ def _layouts_for_degrees(
     for micro in divisors(job.global_batch // dp):
         if micro > MAX_MICRO_BATCH and not job.is_conv:
             break
-        pipes = list(_schedules(job, space, pp, job.global_batch // dp // micro, cut))
+        pipes = list(_schedules(job, space, pp, job.global_batch // dp // micro, pruned))
         for (schedule, virtual), recompute, (shard, group, codec, every), sp in product(
             pipes, recomputes, exchanges, sequence
         ):
@@ -170,7 +170,7 @@ def _layouts_for_degrees(
             yield Layout(tp, pp, dp, cp, ep, micro, schedule, virtual, recompute, shard, group, sp, codec, every, tau)
 
 
-def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, cut: Counter[str]) -> Iterator[tuple[str, int]]:
+def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, pruned: Counter[str]) -> Iterator[tuple[str, int]]:
     """Yield each valid schedule with its number of chunks per stage."""
     if pp == 1:
         yield "1f1b", 1
@@ -180,11 +180,11 @@ def _schedules(job: TrainingJob, space: Space, pp: int, micros: int, cut: Counte
         if not entry.needs_chunks:
             yield schedule, 1
         elif entry.folded:
-            yield from [(schedule, 2)] if _layers(job) >= 2 * pp else []
+            yield from [(schedule, 2)] if _layer_count(job) >= 2 * pp else []
         elif micros % pp:
-            cut["interleaved"] += 1
+            pruned["interleaved"] += 1
         else:
-            max_chunks = min(space.most_virtual, _layers(job) // pp)
+            max_chunks = min(space.most_virtual, _layer_count(job) // pp)
             yield from (("interleaved", virtual) for virtual in range(2, max_chunks + 1))
 
 
