@@ -38,7 +38,7 @@ CACHE_BYTES = 32 << 20
 MAX_COMMUNICATORS = 2
 
 
-class _Done:
+class _CompletedWork:
     """The handle of a collective that has already completed."""
 
     def wait(self) -> None:
@@ -53,15 +53,15 @@ class Loopback(Communicator):
         self.world_size = ranks
         self.sent_bytes = 0
 
-    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> _Done:
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> _CompletedWork:
         """Fill every received row with the row addressed to rank 0."""
         received.copy_(sent[:1].expand_as(received))
-        return _Done()
+        return _CompletedWork()
 
-    def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> _Done:
+    def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> _CompletedWork:
         """Fill every received row with this rank's row."""
         received.copy_(sent.expand_as(received))
-        return _Done()
+        return _CompletedWork()
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,7 @@ class CodecBenchmark:
         return CodecBenchmark(ranks, tuple(levels), buckets)
 
     def loads(self, shapes: Sequence[BucketShape]) -> list[ExchangeLoad]:
-        """Return the bytes that each level sends, with the codec time set to zero."""
+        """Return the bytes that each compression level sends, with the codec time set to zero."""
         return self.buckets.loads(shapes, self.levels, self.ranks)
 
     def code_s(self, level: Level, shapes: Sequence[BucketShape], gradients: Sequence[torch.Tensor]) -> float:
@@ -122,17 +122,17 @@ class CodecBenchmark:
         return seconds * sum(gradient.numel() for gradient in gradients) / sampled_elements
 
     def _time_trial(self, level: Level, sampled: Sequence[tuple[BucketShape, torch.Tensor]]) -> float:
-        """Return the CPU seconds of one round per bucket. Caches are evicted before each, as backward would do."""
+        """Return the CPU seconds to exchange each sampled bucket once, starting from cold CPU caches."""
         cache_filler = torch.zeros(CACHE_BYTES // 4)
         seconds = 0.0
         for shape, gradient in sampled:
             cache_filler.add_(1.0)
             begin = time.process_time()
-            self._round(level, shape, gradient)
+            self._exchange_bucket(level, shape, gradient)
             seconds += time.process_time() - begin
         return seconds
 
-    def _round(self, level: Level, shape: BucketShape, gradient: torch.Tensor) -> None:
+    def _exchange_bucket(self, level: Level, shape: BucketShape, gradient: torch.Tensor) -> None:
         self.buckets.use(level)
         bucket = self.buckets.get_or_create(shape)
         round_ = bucket.round(level, 0, level.codec)
@@ -146,7 +146,7 @@ class CodecBenchmark:
 
 
 def sample_buckets(sizes: Sequence[int], wanted: int = SAMPLE_ELEMENTS) -> list[int]:
-    """Return evenly spaced bucket indices that cover at least `wanted` elements, or all indices."""
+    """Return the indices of evenly spaced buckets with at least `wanted` elements in total, or of all buckets."""
     for count in range(1, len(sizes)):
         picked = [round((i + 0.5) * len(sizes) / count - 0.5) for i in range(count)]
         if sum(sizes[index] for index in picked) >= wanted:
@@ -174,12 +174,12 @@ class RecipeCodec:
         """Return this codec's index in `levels`, or the next free index if it is not among them.
 
         Args:
-            compress_more: Whether the levels compress embeddings, and the model has some.
+            compress_more: Whether the model has embeddings and the levels compress them.
         """
         text = str(self.level) if self.local_steps is None else self.setting
         if compress_more and not self.embeddings and self.level.codec not in (NO_CODEC, DENSE_CODEC):
             return RecipeLevel(f"{text}, embeddings in bf16", len(levels), added=True)
-        position = next((index for index, level in enumerate(levels) if self._matches(level)), None)
+        position = next((index for index, level in enumerate(levels) if self._is_same_as_level(level)), None)
         return RecipeLevel(text, len(levels) if position is None else position, added=position is None)
 
     def bench(self, model: nn.Module, ranks: int) -> CodecBenchmark:
@@ -193,12 +193,12 @@ class RecipeCodec:
             [self.level], compressed, ranks, exempt_codec=exempt_codec(self.local_steps), exchange=exchange
         )
 
-    def _matches(self, level: Level) -> bool:
+    def _is_same_as_level(self, level: Level) -> bool:
         return SyncSection(codec=level.setting).codec == self.setting and level.normalise == self.level.normalise
 
 
 def read_recipe_codec(section: SyncSection) -> RecipeCodec | None:
-    """Return the codec in `[sync]`, or None for "auto" and for `every(1)`, which has no forecast."""
+    """Return the recipe's `sync.codec`, or None if it is "auto" or `every(1)`, which cannot be forecast."""
     if section.codec == AUTO_CODEC:
         return None
     if not takes_local_steps(section.codec):

@@ -32,7 +32,7 @@ MATRIX = "matrix"
 
 @dataclass(frozen=True)
 class ForecastInputs:
-    """The measured or given numbers, with `notes` on their origin such as the thread count."""
+    """The inputs of a step-time forecast. `notes` records how they were obtained, such as the thread count."""
 
     situation: JobProfile
     notes: dict[str, Any] = field(default_factory=dict)
@@ -49,14 +49,14 @@ class ForecastInputs:
 
 @dataclass(frozen=True)
 class StatedWorkload:
-    """The values that the user provides.
+    """A training workload that the user describes with numbers, so that no model has to run.
 
     Args:
         params: The parameter count. All parameters are treated as matrices.
         step_s: The step time without communication.
         backward_share: The fraction of the step during which gradients become ready.
         bucket_mb: The fp32 bucket size, or None for the trainer's default.
-        code_here: Time the codecs on this CPU and charge that to the step. Otherwise they are assumed to be free.
+        code_here: Whether to time the codecs on this CPU and add the result to the step time.
     """
 
     params: int

@@ -60,6 +60,6 @@ def measure_link(group: dist.ProcessGroup) -> tuple[Link, float]:
 
 
 def link_from_timings(collectives: Sequence[AllReduceTiming], tiny_s: float, ranks: int) -> Link:
-    """Derive the bandwidth from the largest all-reduce and `tiny_s`, the duration of a minimal one."""
+    """Estimate the link from the largest timed all-reduce. `tiny_s` is the duration of a nearly empty all-reduce."""
     biggest = max(collectives, key=lambda each: each.n_bytes)
     return Link(ring_bytes(biggest.n_bytes, ranks) / max(biggest.seconds - tiny_s, biggest.seconds / 2), tiny_s)

@@ -62,7 +62,7 @@ def exchange_stretch(group: dist.ProcessGroup, link: Link, *, sent_bytes: float,
     transport = set_up_exchange(group, NO_ISLANDS, timeout_s=TIMEOUT_S, meter=None)
     role = EXCHANGES.get(transport.exchange).role(transport.communicators)
     elements = max(MIN_ELEMENTS, int(_limit_probe_bytes(sent_bytes, link) * role.shards / role.copies / buckets))
-    rounds = [_zero_round(transport.exchange, transport.communicators, elements) for _ in range(buckets)]
+    rounds = [_build_probe_round(transport.exchange, transport.communicators, elements) for _ in range(buckets)]
     queue = OrderedQueue("stretch", stages=max(len(round_.stages) for round_ in rounds))
     before = sum(each.sent_bytes for each in transport.communicators)
     _run_rounds(queue, rounds)
@@ -71,7 +71,7 @@ def exchange_stretch(group: dist.ProcessGroup, link: Link, *, sent_bytes: float,
     queue.close()
     for communicator in transport.communicators:
         dist.destroy_process_group(communicator.group)
-    return _stretch(seconds - role.trips * link.latency_s, sent, link)
+    return _slowdown_factor(seconds - role.trips * link.latency_s, sent, link)
 
 
 def ring_stretch(group: dist.ProcessGroup, link: Link, *, elements: Sequence[int]) -> float:
@@ -95,14 +95,14 @@ def ring_stretch(group: dist.ProcessGroup, link: Link, *, elements: Sequence[int
             assert work is not None
             work.wait()
 
-    return _stretch(_median_seconds(group, reduce) - link.latency_s, sent, link)
+    return _slowdown_factor(_median_seconds(group, reduce) - link.latency_s, sent, link)
 
 
 def _limit_probe_bytes(sent_bytes: float, link: Link) -> float:
     return min(sent_bytes, MAX_PROBE_BYTES, MAX_PROBE_S * link.bytes_per_s)
 
 
-def _stretch(seconds: float, sent_bytes: float, link: Link) -> float:
+def _slowdown_factor(seconds: float, sent_bytes: float, link: Link) -> float:
     return max(1.0, seconds * link.bytes_per_s / sent_bytes)
 
 
@@ -117,7 +117,7 @@ def _median_seconds(group: dist.ProcessGroup, work: Callable[[], None]) -> float
     return statistics.median(trials)
 
 
-def _zero_round(exchange: str, communicators: Sequence[Communicator], elements: int) -> Round:
+def _build_probe_round(exchange: str, communicators: Sequence[Communicator], elements: int) -> Round:
     kind, codec = EXCHANGES.get(exchange), Codec(PROBE_CODEC)
     role = kind.role(communicators)
     layout = Layout(elements, role.shards, codec.granule, role.owned is not None)
@@ -126,7 +126,7 @@ def _zero_round(exchange: str, communicators: Sequence[Communicator], elements: 
 
 
 def _run_rounds(queue: OrderedQueue, rounds: Sequence[Round]) -> None:
-    """Put all rounds into the queue at once, and wait for them. Raise the first error of any round."""
+    """Put all exchange rounds into the queue at once, and wait for them. Raise the first error of any round."""
     finished = threading.Semaphore(0)
     errors: list[BaseException] = []
 
@@ -170,7 +170,7 @@ def measure(
     recipe_codec: RecipeCodec | None = None,
     embeddings: bool = False,
 ) -> ForecastInputs:
-    """Measure everything that was not given. All ranks of `group` must call this.
+    """Measure the step time, the codec times and, unless it is given, the link. All ranks of `group` must call this.
 
     Args:
         timer: A timer whose warm-up steps have run.
@@ -230,7 +230,7 @@ def _add_link_efficiency(
     link: Link,
     group: dist.ProcessGroup,
 ) -> list[ExchangeLoad]:
-    """Add the measured link efficiency to each load. All compressed levels use the value for `START_CODEC`."""
+    """Record in each load how well it uses the link. The result for `START_CODEC` stands for all compressed levels."""
     start = next(load for load, level in zip(loads, levels, strict=True) if level.codec == START_CODEC)
     ring = ring_stretch(group, link, elements=[sum(shape.sizes.values()) for shape in shapes])
     exchange = exchange_stretch(group, link, sent_bytes=start.sent_bytes, buckets=len(shapes))
@@ -248,10 +248,10 @@ def combine_measurements(
     loads = [replace(load, code_s=timings.crowding * load.code_s, ready=timings.ready) for load in costs.loads]
     window = ComputeWindow(timings.compute_s, timings.hide_s, 1.0, timings.crowding * costs.byte_s)
     situation = JobProfile(ranks, costs.link, window, timings.rest_s, tuple(loads), tuple(levels))
-    return ForecastInputs(situation, _notes(timer, timings, costs))
+    return ForecastInputs(situation, _describe_setup(timer, timings, costs))
 
 
-def _notes(timer: StepTimer, timings: CombinedStepTimings, costs: ExchangeCosts) -> dict[str, Any]:
+def _describe_setup(timer: StepTimer, timings: CombinedStepTimings, costs: ExchangeCosts) -> dict[str, Any]:
     ranks = dist.get_world_size(timer.group)
     return {
         "parameters": sum(p.numel() for p in timer.work.model.parameters()),
@@ -265,7 +265,7 @@ def _notes(timer: StepTimer, timings: CombinedStepTimings, costs: ExchangeCosts)
 
 
 def _time_steps(timer: StepTimer, report: Callable[[float], None]) -> list[RankStepTimings]:
-    """Time steps for about `STEP_BUDGET_S` seconds. All ranks run the same number."""
+    """Time steps for about `STEP_BUDGET_S` seconds. All ranks run the same number of steps."""
     steps: list[RankStepTimings] = []
     spent_s = 0.0
     while len(steps) < MAX_STEPS and (len(steps) < MIN_STEPS or spent_s < STEP_BUDGET_S):
@@ -283,7 +283,7 @@ def _time_codecs(
     group: dist.ProcessGroup,
     report: ReportProgress,
 ) -> list[float]:
-    """Time each level's codec on all ranks at once, and return the mean CPU seconds."""
+    """Time each compression level's codec on all ranks at once, and return the mean CPU seconds."""
     runs = [(bench, level) for bench in benches for level in bench.levels]
     local_s = []
     for number, (bench, level) in enumerate(runs):

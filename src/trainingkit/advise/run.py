@@ -63,7 +63,7 @@ OWN_LAUNCHER = "trainingkit"
 
 @dataclass(frozen=True)
 class MeasurementRequest:
-    """What the ranks should measure.
+    """The world size and network link for which `trainingkit advise` should forecast.
 
     Args:
         ranks: The world size to forecast for. By default, the number of measuring ranks.
@@ -81,7 +81,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: MeasurementRequest, re
         ConfigError: If the recipe runs on a GPU, which is not supported here.
         ClusterError: If some ranks do not join.
     """
-    _check_device(recipe)
+    _require_cpu_device(recipe)
     threads = threads_per_worker(place.local_world_size, wanted=recipe.run.threads)
     torch.set_num_threads(threads)
     keep_freed_memory()
@@ -133,7 +133,7 @@ def build_workload(recipe: Recipe, place: Place) -> Workload:
     )
 
 
-def _check_device(recipe: Recipe) -> None:
+def _require_cpu_device(recipe: Recipe) -> None:
     if recipe.run.device == "cpu" or (recipe.run.device == "auto" and find_cuda().count == 0):
         return
     raise ConfigError(
@@ -146,7 +146,7 @@ def _check_device(recipe: Recipe) -> None:
 
 
 def main(folder: str) -> None:
-    """Measure as one rank."""
+    """Run the measurements in one worker process. `folder` holds the request and receives the result."""
     faulthandler.enable()
     place = find_place()
     if place.launcher == OWN_LAUNCHER:
@@ -167,7 +167,7 @@ def main(folder: str) -> None:
 def measure_on_this_host(
     recipe: Recipe, request: MeasurementRequest, *, workers: int, show: ShowStatus
 ) -> ForecastInputs:
-    """Measure with `workers` local processes. Raise ClusterError if one fails."""
+    """Measure the recipe with `workers` local processes. Raise ClusterError if a process fails."""
 
     def start(folder: Path) -> None:
         threads = threads_per_worker(workers, wanted=recipe.run.threads)
@@ -182,7 +182,7 @@ def measure_on_this_host(
 
 
 def measure_in_lab(recipe: Recipe, request: MeasurementRequest, spec: LabSpec, *, show: ShowStatus) -> ForecastInputs:
-    """Measure on netlab hosts. Raise ClusterError if the lab cannot be created or a rank fails."""
+    """Measure the recipe on netlab hosts. Raise ClusterError if the lab cannot be created or a rank fails."""
 
     def start(folder: Path) -> None:
         with Lab(spec) as lab:
@@ -209,14 +209,14 @@ def _launch_and_collect(
         return ForecastInputs.from_json(folder.measured.read_text(encoding="utf-8"))
 
 
-def _worker_error(how: str, folder: Path, rank: int) -> ClusterError:
+def _worker_error(cause: str, folder: Path, rank: int) -> ClusterError:
     """Return the error for a failed worker, quoting the relevant line of its log."""
     log = folder / f"{LOG_PREFIX}{rank}.txt"
     text = log.read_text(encoding="utf-8", errors="replace") if log.exists() else ""
     return ClusterError(
         "A measurement worker failed.",
         field="workers",
-        found=f"{how}; {failure_line(text)}",
+        found=f"{cause}; {failure_line(text)}",
         expected="every rank to exit successfully",
         next_step="For details, run this recipe with trainingkit train --set run.steps=3. To skip measuring, pass "
         "--params 7e9 --step 2.5s --link 1gbit --ranks 8.",

@@ -116,7 +116,7 @@ class StepTimer:
             self._run_micro_batch(last=number == self.work.accumulate - 1)
         dist.barrier(group=self.group)
         before = time.perf_counter()
-        self._update()
+        self._clip_and_step_optimizer()
         self._timings.rest_s = time.perf_counter() - before
         return self._timings
 
@@ -128,7 +128,7 @@ class StepTimer:
         return shapes, gradients
 
     def combine_over_ranks(self, steps: Sequence[RankStepTimings]) -> CombinedStepTimings:
-        """Combine timed steps over all ranks. A bucket counts as ready when the last rank has it."""
+        """Combine timed steps over all ranks. A bucket counts as ready once it is ready on every rank."""
         rests_s = [max_over_ranks(self.group, step.rest_s)[0] for step in steps]
         ready_s = [max_over_ranks(self.group, *step.ready_s) for step in steps]
         compute_s = statistics.median(last_s for *_, last_s in ready_s)
@@ -152,7 +152,7 @@ class StepTimer:
             loss = find_loss(call_model(self._ddp, batch))
         loss.backward()
 
-    def _update(self) -> None:
+    def _clip_and_step_optimizer(self) -> None:
         if self.work.clip_norm is not None:
             torch.nn.utils.clip_grad_norm_(self.work.model.parameters(), self.work.clip_norm)
         self.work.optimizer.step()

@@ -58,7 +58,7 @@ def compress(
     Args:
         model: A DistributedDataParallel, or a model after `fully_shard(model, mesh=mesh["shard"])`. It must not have
             run a forward yet.
-        codec: "auto" chooses the bits, the density and, with `optimizer`, the local steps that should reach a loss
+        codec: "auto" chooses the bits, the density and, with `optimizer`, the local steps that reach a given loss
             soonest. It uses plain DDP if that is as fast. Fixed choices include
             "all|int4+embeddings" (about 1/7 of the bytes), "lowrank(48)|int4+embeddings" (1/40 or less) and "none"
             (plain DDP). The flags "+embeddings" and "+normalise" turn on the arguments of those names.
@@ -118,6 +118,6 @@ def compress(
 
 
 def _is_sharded(model: nn.Module) -> bool:
-    """Return whether `fully_shard` was applied to the model or a submodule. If so, the script has imported FSDP."""
+    """Return whether `fully_shard` was applied to the model or a submodule. This does not import FSDP."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     return fsdp is not None and any(isinstance(module, fsdp.FSDPModule) for module in model.modules())

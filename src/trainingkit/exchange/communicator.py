@@ -56,7 +56,7 @@ class Communicator:
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Send row r of `sent` to rank r, and receive its row r into `received`. Both are [world_size, bytes] uint8."""
         work = dist.all_to_all_single(received.view(-1), sent.view(-1), group=self.group, async_op=True)
-        return self._track(work, sent.numel() // self.world_size * (self.world_size - 1))
+        return self._record_transfer(work, sent.numel() // self.world_size * (self.world_size - 1))
 
     def all_to_all_on_gpu(self, received: torch.Tensor, sent: torch.Tensor) -> Event:
         """Launch `all_to_all` for GPU tensors and return its completion event. The current stream does not wait."""
@@ -68,9 +68,9 @@ class Communicator:
     def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Gather each rank's uint8 `sent` [bytes] into the rows of `received` [world_size, bytes]."""
         work = dist.all_gather(list(received.unbind()), sent, group=self.group, async_op=True)
-        return self._track(work, sent.numel() * (self.world_size - 1))
+        return self._record_transfer(work, sent.numel() * (self.world_size - 1))
 
-    def _track(self, work: dist.Work | None, sent_bytes: int) -> dist.Work:
+    def _record_transfer(self, work: dist.Work | None, sent_bytes: int) -> dist.Work:
         assert work is not None
         self.sent_bytes += sent_bytes
         if self._meter is not None:

@@ -53,20 +53,20 @@ class MemoryCommunicator(Communicator):
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """See `Communicator.all_to_all`."""
         self.sent_bytes += sent.numel() // self.world_size * (self.world_size - 1)
-        return self._start(received, sent, lambda rows: rows[self.rank])
+        return self._start_collective(received, sent, lambda rows: rows[self.rank])
 
     def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """See `Communicator.all_gather`."""
         self.sent_bytes += sent.numel() * (self.world_size - 1)
-        return self._start(received, sent, lambda row: row)
+        return self._start_collective(received, sent, lambda row: row)
 
-    def _start(self, received: torch.Tensor, sent: torch.Tensor, pick: Pick) -> Waitable:
+    def _start_collective(self, received: torch.Tensor, sent: torch.Tensor, select_data: Pick) -> Waitable:
         call, self._calls = self._calls, self._calls + 1
         self._memory.post(call, self.rank, sent)
-        return _Delivery(lambda: self._memory.deliver(call, received, pick))
+        return _PendingDelivery(lambda: self._memory.deliver(call, received, select_data))
 
 
-class _Delivery:
+class _PendingDelivery:
     def __init__(self, deliver: Callable[[], None]) -> None:
         self._deliver = deliver
 
@@ -86,7 +86,7 @@ def memory_communicators(exchange: str, islands: Islands) -> list[list[Communica
 
 
 def drive(rounds: Sequence[Round]) -> None:
-    """Run the rounds of all ranks for one step."""
+    """Run one exchange round per simulated rank to completion, advancing all ranks stage by stage."""
     for same_stage in zip(*(each.stages for each in rounds), strict=True):
         for stage in same_stage:
             stage()

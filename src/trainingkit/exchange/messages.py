@@ -52,14 +52,14 @@ def new_messages(parts: Sequence[Part], count: int) -> torch.Tensor:
 
 
 def encode(parts: Sequence[Part], messages: torch.Tensor, *, weight: float) -> None:
-    """Encode this rank's values for every owner, and write the new residuals to the spare buffer.
+    """Encode this rank's values into one message per shard, and store the new residuals as pending.
 
     Args:
         messages: [owners, bytes] uint8, overwritten. Each header's flag covers the values of *all* shards, so that
             every owner learns of a NaN or Inf.
     """
     with _device_buffer(messages, device_of(parts), finite=True, weight=weight) as (packed, non_finite):
-        for part, code in _codes(parts, packed):
+        for part, code in _split_by_part(parts, packed):
             if len(code) == 1:
                 part.encode(code[0], non_finite)
             else:
@@ -105,7 +105,7 @@ def mean(
         out: The output pieces of each part, which total [shard] fp32. Overwritten.
         summed_ranks: Number of ranks already summed in each message. N includes all of them.
     """
-    for (part, codes), pieces in zip(_codes(parts, received.to(device_of(parts))), out, strict=True):
+    for (part, codes), pieces in zip(_split_by_part(parts, received.to(device_of(parts))), out, strict=True):
         with _damage_check(part) as damaged:
             for piece in pieces:
                 piece_codes = codes[:, part.bytes_of(piece)]
@@ -129,13 +129,13 @@ def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *
     sums = [torch.empty(part.shard, dtype=torch.float32, device=part.device) for part in parts]
     mean(parts, received, factors, [[Piece(0, total)] for total in sums], summed_ranks=summed_ranks)
     with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=0.0) as (packed, non_finite):
-        for (part, code), total in zip(_codes(parts, packed), sums, strict=True):
+        for (part, code), total in zip(_split_by_part(parts, packed), sums, strict=True):
             part.codec.encode_async(total, part.residuals.reply, code[0], part.residuals.reply_next, non_finite)
     return factors
 
 
 def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
-    """Decode every owner's reply into the parts' values.
+    """Decode the mean of every shard, as sent by the rank that owns it, into the parts' values.
 
     Args:
         replies: [owners, bytes] uint8.
@@ -143,7 +143,7 @@ def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
     Returns:
         Whether every owner found all values finite.
     """
-    for part, code in _codes(parts, replies.to(device_of(parts))):
+    for part, code in _split_by_part(parts, replies.to(device_of(parts))):
         with _damage_check(part) as damaged:
             part.decode(code.contiguous().view(-1), damaged)
     return all(read_header(reply)[0] for reply in replies.unbind())
@@ -153,7 +153,7 @@ def decode(parts: Sequence[Part], replies: torch.Tensor) -> bool:
 def _device_buffer(
     messages: torch.Tensor, device: torch.device, *, finite: bool, weight: float
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield a buffer and a flag for NaN and Inf on the device, then complete the host's `messages` from them."""
+    """Yield an output buffer and a NaN/Inf flag on `device`. On exit, transfer both into the host's `messages`."""
     packed = messages if messages.device == device else torch.empty_like(messages, device=device)
     non_finite = new_flag(device)
     yield packed, non_finite
@@ -166,14 +166,14 @@ def _device_buffer(
 
 @contextlib.contextmanager
 def _damage_check(part: Part) -> Iterator[torch.Tensor]:
-    """Yield a flag for the part's decoder, and raise StepError if it has been set."""
+    """Yield a flag that the decoder sets for a corrupt message. On exit, raise StepError if it is set."""
     damaged = new_flag(part.device)
     yield damaged
     if damaged.item():
         raise part.codec.damaged_error()
 
 
-def _codes(parts: Sequence[Part], messages: torch.Tensor) -> Iterator[tuple[Part, torch.Tensor]]:
+def _split_by_part(parts: Sequence[Part], messages: torch.Tensor) -> Iterator[tuple[Part, torch.Tensor]]:
     """Pair each part with its uint8 slice of the messages, of shape [messages, part.message_bytes]."""
     start = HEADER_BYTES
     for part in parts:

@@ -48,15 +48,15 @@ class Residuals:
         )
 
     def allocate_pending(self) -> None:
-        """Undo `release_pending`. The buffer is uninitialized until a round has written it."""
+        """Allocate the buffer for the next residual again after `release_pending`. It starts uninitialized."""
         self.own_next = torch.empty_like(self.own)
 
     def release_pending(self) -> None:
-        """Free the spare buffer of `own`. Without it, encoding computes no new residual."""
+        """Free the buffer for this rank's next residual. Without that buffer, encoding computes no residual."""
         self.own_next = self.own.new_empty(0)
 
     def commit(self, *, counted: bool = True) -> None:
-        """Make the new residuals current after a successful round.
+        """Make the new residuals current after a successful exchange round.
 
         Args:
             counted: Whether this rank's messages counted in the mean. If not, its `own` residual is left unchanged.
@@ -84,7 +84,7 @@ class Layout:
 
     @property
     def shard(self) -> int:
-        """Elements per owner."""
+        """The number of elements in each shard."""
         return max(1, -(-self.elements // (self.granule * self.owners))) * self.granule
 
     @property
@@ -138,7 +138,7 @@ class Part:
         self.message_bytes = codec.message_bytes(layout.shard)
 
     def encode(self, code: torch.Tensor, non_finite: torch.Tensor) -> None:
-        """Encode all elements and write the pending residuals. Set the flag if a value is NaN or Inf.
+        """Encode all elements and write the pending residuals. Set `non_finite` if a value is NaN or Inf.
 
         Args:
             code: [owners * message_bytes] uint8, overwritten.
@@ -150,7 +150,7 @@ class Part:
             self.codec.encode_async(piece.tensor, old[elements], code[self.bytes_of(piece)], pending, non_finite)
 
     def decode(self, code: torch.Tensor, damaged: torch.Tensor) -> None:
-        """Decode the code of all shards into the part's values. Set the flag if it is damaged."""
+        """Decode the bytes of all shards into the part's values. Set the flag `damaged` if they are corrupt."""
         for piece in self.values.pieces:
             self.codec.decode_async(code[self.bytes_of(piece)], piece.tensor, damaged)
 
@@ -159,10 +159,10 @@ class Part:
         return torch.empty(self.layout.owners * self.message_bytes, dtype=torch.uint8, device=self.device)
 
     def bytes_of(self, piece: Piece) -> slice:
-        """Locate a piece's bytes within the code of all shards."""
+        """Return the slice that `piece` occupies in the encoded bytes of the whole part."""
         return slice(self.codec.byte_offset(piece.start), self.codec.byte_offset(piece.start + piece.tensor.numel()))
 
 
 def device_of(parts: Sequence[Part]) -> torch.device:
-    """Return the device that the parts of one round share."""
+    """Return the device that the parts of one exchange round share."""
     return parts[0].device if parts else HOST

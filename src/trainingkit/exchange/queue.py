@@ -30,13 +30,13 @@ Done = Callable[[BaseException | None], None]
 
 
 @dataclass(frozen=True)
-class _Item:
+class _QueuedRound:
     stages: Sequence[Stage]
     done: Done
 
 
 class OrderedQueue:
-    """Runs rounds through their stages.
+    """Runs exchange rounds through their stages.
 
     Args:
         name: The prefix of the thread names.
@@ -46,18 +46,18 @@ class OrderedQueue:
 
     def __init__(self, name: str, *, stages: int = STAGES, device: torch.device = HOST) -> None:
         self._stream = SideStream(device, priority=-1)
-        self._inboxes: list[queue.SimpleQueue[_Item | None]] = [queue.SimpleQueue() for _ in range(stages)]
+        self._inboxes: list[queue.SimpleQueue[_QueuedRound | None]] = [queue.SimpleQueue() for _ in range(stages)]
         self._error: BaseException | None = None
         self._closed = False
         self._threads = [
-            threading.Thread(target=self._work, args=(stage,), name=f"{name}-{stage}", daemon=True)
+            threading.Thread(target=self._run_stage_thread, args=(stage,), name=f"{name}-{stage}", daemon=True)
             for stage in range(stages)
         ]
         for thread in self._threads:
             thread.start()
 
     def put(self, stages: Sequence[Stage], done: Done) -> None:
-        """Start a round. `done` is called once on a queue thread, with the exception or None.
+        """Start an exchange round. `done` is called once on a queue thread, with the exception or None.
 
         Raises:
             StepError: If the queue is closed.
@@ -70,16 +70,16 @@ class OrderedQueue:
                 expected="no further training with this wrapper",
                 next_step="Call `detach` instead of `close` to continue with plain DDP, or wrap the model again.",
             )
-        self._inboxes[0].put(_Item(stages, done))
+        self._inboxes[0].put(_QueuedRound(stages, done))
 
     def close(self) -> None:
-        """Finish the queued rounds and stop the threads. Safe to call twice."""
+        """Finish the queued exchange rounds and stop the threads. Safe to call twice."""
         self._closed = True
         self._inboxes[0].put(None)
         for thread in self._threads:
             thread.join()
 
-    def _work(self, stage: int) -> None:
+    def _run_stage_thread(self, stage: int) -> None:
         following = self._inboxes[stage + 1] if stage + 1 < len(self._inboxes) else None
         with self._stream.use():
             while (item := self._inboxes[stage].get()) is not None:
@@ -91,12 +91,12 @@ class OrderedQueue:
                 if following is not None:
                     following.put(item)
                 else:
-                    self._finish(item)
+                    self._call_done_callback(item)
                 del item  # an idle thread must not keep a bucket alive
             if following is not None:
                 following.put(None)
 
-    def _finish(self, item: _Item) -> None:
+    def _call_done_callback(self, item: _QueuedRound) -> None:
         try:
             item.done(self._error)
         except BaseException as error:
@@ -105,7 +105,7 @@ class OrderedQueue:
 
 
 def first_stage(round_: Round, read_input: Stage, drop_input: Stage, device: torch.device) -> Stage:
-    """Return a round's first stage, ordered after the work that this thread has queued on the device so far.
+    """Return an exchange round's first stage, which waits for the GPU work that this thread has queued so far.
 
     NCCL collectives must be launched in the same order on all ranks, which separate threads cannot guarantee. A round
     that begins with one therefore reads its input and launches it here, without blocking.

@@ -88,7 +88,7 @@ class Round:
         self._set_up()
 
     def _set_up(self) -> None:
-        """Create the algorithm's own attributes."""
+        """Initialize the attributes that are specific to the subclass."""
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
@@ -113,7 +113,7 @@ class Round:
 
 @runtime_checkable
 class Replayable(Protocol):
-    """A round whose result can be reconstructed from its messages alone."""
+    """An exchange round whose result can be reconstructed from its messages alone."""
 
     @property
     def result_messages(self) -> torch.Tensor:
@@ -121,7 +121,7 @@ class Replayable(Protocol):
         ...
 
     def decode_result(self, rows: torch.Tensor) -> None:
-        """Decode stored messages into the parts' values, bitwise equal to the original round."""
+        """Decode stored messages into the parts' values, bitwise equal to the original exchange round."""
         ...
 
 

@@ -22,7 +22,7 @@ Interval = tuple[float, float]
 
 
 class StageClock:
-    """Collects time intervals by kind from several threads, until the next `reset`."""
+    """Records how long each kind of exchange work (encode, wire, decode) takes, across threads."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -30,7 +30,7 @@ class StageClock:
 
     @contextlib.contextmanager
     def stage(self, kind: str) -> Iterator[None]:
-        """Time a block."""
+        """Time the body of a `with` statement, and record it under `kind`."""
         begin = time.perf_counter()
         try:
             yield
@@ -43,9 +43,9 @@ class StageClock:
             self._intervals[kind].append((begin_s, end_s))
 
     def split(self, at_s: float) -> tuple[dict[str, float], dict[str, float]]:
-        """Return the seconds per kind before a `time.perf_counter` value (hidden) and after it (exposed).
+        """Return the seconds per kind of work before and after `at_s`, a `time.perf_counter` value.
 
-        Concurrent work of the same kind counts once. Hidden times of different kinds may overlap. Each exposed second
+        Concurrent work of the same kind counts once. Before `at_s`, different kinds may overlap. Each later second
         is assigned to one kind, so their sum never exceeds the step's actual wait.
         """
         with self._lock:
@@ -82,7 +82,7 @@ def _union_length(intervals: Sequence[Interval]) -> float:
 
 
 class Transfer(NamedTuple):
-    """One collective: `time.perf_counter` of its start and its end here, and the bytes that this rank sent."""
+    """The start and end times (`time.perf_counter`) of one collective on this rank, and the bytes that it sent."""
 
     begin_s: float
     end_s: float
@@ -90,7 +90,7 @@ class Transfer(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class _Pending:
+class _PendingTransfer:
     work: dist.Work
     begin_s: float
     sent_bytes: int
@@ -106,14 +106,14 @@ class WireMeter:
     def __init__(self, *, active: bool = True) -> None:
         self._active = active
         self._lock = threading.Lock()
-        self._pending: list[_Pending] = []
+        self._pending: list[_PendingTransfer] = []
         self._transfers: list[Transfer] = []
 
     def watch(self, work: dist.Work, sent_bytes: int) -> None:
         """Record the start of a collective, and its end once it completes."""
         if not self._active:
             return
-        pending = _Pending(work, time.perf_counter(), sent_bytes)
+        pending = _PendingTransfer(work, time.perf_counter(), sent_bytes)
         with self._lock:
             self._pending.append(pending)
         work.get_future().add_done_callback(lambda _future: self._record_end(pending))
@@ -132,7 +132,7 @@ class WireMeter:
             taken, self._transfers = self._transfers, []
         return sorted(taken)
 
-    def _record_end(self, pending: _Pending) -> None:
+    def _record_end(self, pending: _PendingTransfer) -> None:
         now_s = time.perf_counter()
         with self._lock:
             if pending in self._pending:

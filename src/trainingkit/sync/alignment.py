@@ -33,14 +33,14 @@ SMALL_BYTES = 4096
 """Buffers up to this total size are broadcast without a comparison, which would take longer than sending them."""
 
 
-class _Entry(NamedTuple):
+class _TensorSummary(NamedTuple):
     name: str
     layout: str
     digest: str
 
 
 def align_model(model: nn.Module, group: dist.ProcessGroup, *, buffers: bool) -> None:
-    """Align a model's parameters, and optionally its buffers, except those that DDP was told to ignore."""
+    """Copy rank 0's parameters, and optionally buffers, to all ranks, except those that DDP was told to ignore."""
     ignored = ignored_names(model)
     named = itertools.chain(model.named_parameters(), model.named_buffers() if buffers else ())
     align_tensors({name: tensor for name, tensor in named if name not in ignored}, group)
@@ -57,11 +57,11 @@ def align_tensors(named: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -
     if group.size() == 1:
         return set()
     tensors = [(name, plain) for name, tensor in named.items() for plain in _plain_tensors(tensor)]
-    own = [_Entry(name, _layout(named[name]), tensor_digest(plain)) for name, plain in tensors]
+    own = [_TensorSummary(name, _describe_layout(named[name]), tensor_digest(plain)) for name, plain in tensors]
     if _same_on_all_ranks(combined_digest(entry.layout + entry.digest for entry in own), group):
         return set()
-    tables = [[_Entry(*entry) for entry in table] for table in all_gather_json(own, group)]
-    _check_layouts(tables)
+    tables = [[_TensorSummary(*entry) for entry in table] for table in all_gather_json(own, group)]
+    _check_layouts_match(tables)
     by_receivers: dict[tuple[int, ...], list[torch.Tensor]] = defaultdict(list)
     differing = set()
     for (name, tensor), entries in zip(tensors, zip(*tables, strict=True), strict=True):
@@ -83,7 +83,7 @@ def _plain_tensors(tensor: Any) -> Iterator[torch.Tensor]:
         yield from sparse_parts(tensor) if tensor.is_sparse else (tensor,)
 
 
-def _layout(tensor: torch.Tensor) -> str:
+def _describe_layout(tensor: torch.Tensor) -> str:
     frozen = ", frozen" if isinstance(tensor, nn.Parameter) and not tensor.requires_grad else ""
     return f"{list(tensor.shape)} {str(tensor.dtype).removeprefix('torch.')}{frozen}"
 
@@ -95,9 +95,9 @@ def _same_on_all_ranks(digest: str, group: dist.ProcessGroup) -> bool:
     return int(extremes.sum()) == 0
 
 
-def _check_layouts(tables: Sequence[Sequence[_Entry]]) -> None:
+def _check_layouts_match(tables: Sequence[Sequence[_TensorSummary]]) -> None:
     for rank, table in enumerate(tables):
-        for first, other in itertools.zip_longest(tables[0], table, fillvalue=_Entry("", "missing", "")):
+        for first, other in itertools.zip_longest(tables[0], table, fillvalue=_TensorSummary("", "missing", "")):
             if first.layout != other.layout:
                 raise ConfigError(
                     f"The models of rank 0 and rank {rank} differ.",
@@ -122,20 +122,20 @@ class BufferBroadcast:
         self._all_on_gpus: bool | None = None
 
     def __call__(self, buffers: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -> None:
-        """Align the buffers. All ranks of the group must call this."""
+        """Copy rank 0's buffers to the other ranks. All ranks of the group must call this."""
         constant = {name: buffer for name, buffer in buffers.items() if self._times_differed[name] < 2}
-        if _is_small(constant):
+        if _are_buffers_small(constant):
             constant = {}
         elif not (self._all_ranks_use_gpus(constant, group) and _can_copy_on_gpu(constant)):
             self._times_differed.update(align_tensors(constant, group))
         elif self._changed_on_any_rank(constant, group):
             self._times_differed.update(align_tensors(constant, group))
-            self._aligned = {name: _bytes(buffer).clone() for name, buffer in constant.items()}
+            self._aligned = {name: _as_bytes(buffer).clone() for name, buffer in constant.items()}
         if changing := [buffer for name, buffer in buffers.items() if name not in constant]:
             broadcast_coalesced(group, changing, BROADCAST_BYTES, 0)
 
     def _all_ranks_use_gpus(self, buffers: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -> bool:
-        """Ask the group once, because a script may mix CPU and GPU ranks, which must use the same collectives."""
+        """Return whether all ranks keep their buffers on GPUs. Only the first call communicates."""
         if self._all_on_gpus is None:
             on_host = torch.tensor([int(not is_gpu(next(iter(buffers.values())).device))]).to(collective_device(group))
             dist.all_reduce(on_host, group=group)
@@ -145,14 +145,14 @@ class BufferBroadcast:
     def _changed_on_any_rank(self, buffers: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -> bool:
         changed = torch.zeros(1, dtype=torch.int32, device=next(iter(buffers.values())).device)
         for name, buffer in buffers.items():
-            now, before = _bytes(buffer), self._aligned.get(name)
+            now, before = _as_bytes(buffer), self._aligned.get(name)
             changed += 1 if before is None or before.shape != now.shape else (now != before).any()
         changed = changed.to(collective_device(group))
         dist.all_reduce(changed, group=group)
         return bool(changed)
 
 
-def _bytes(tensor: torch.Tensor) -> torch.Tensor:
+def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().contiguous().view(-1).view(torch.uint8)
 
 
@@ -162,7 +162,7 @@ def _can_copy_on_gpu(buffers: Mapping[str, torch.Tensor]) -> bool:
     return is_gpu(device) and dense and sum(buffer.nbytes for buffer in buffers.values()) <= MAX_COPY_BYTES
 
 
-def _is_small(buffers: Mapping[str, torch.Tensor]) -> bool:
+def _are_buffers_small(buffers: Mapping[str, torch.Tensor]) -> bool:
     return sum(buffer.numel() * buffer.element_size() for buffer in buffers.values()) <= SMALL_BYTES
 
 
@@ -172,7 +172,7 @@ def skip_constant_buffers(ddp: DistributedDataParallel, unless: Callable[[], boo
     Args:
         unless: Returns True, on all ranks alike, while DDP should broadcast them anyway.
     """
-    if ddp.broadcast_buffers and not _is_small(ddp.named_module_buffers):
+    if ddp.broadcast_buffers and not _are_buffers_small(ddp.named_module_buffers):
         replace_buffer_broadcast(ddp, _DDPBufferBroadcast(ddp, unless))
 
 

@@ -125,12 +125,12 @@ def build_sync(
         codec = check_adaptive(codec, normalise=normalise) if adaptive else codec
     auto = auto or AutoSettings()
     if _stays_plain(model, codec, auto):
-        _align(model, timeout_s)
+        _align_weights(model, timeout_s)
         return PlainDDP(model)
     if dist.get_world_size(ddp_process_group(model)) == 1:
         return SingleProcess(model)
     _check_gradients_supported(model.module)
-    _align(model, timeout_s)
+    _align_weights(model, timeout_s)
     if _starts_plain(model, codec, auto) and residuals == "auto" and not _has_working_kernels(model_device(model)):
         residuals = "host"
     builder = _CompressionBuilder(
@@ -198,7 +198,7 @@ class _CompressionBuilder:
             auto=self.auto,
             group=lambda: new_group(dist.get_process_group_ranks(group), self.timeout_s),
             prepare=prepare,
-            probe=self._probe,
+            probe=self._probe_network,
             embeddings=self.embeddings,
             local_steps=local_steps,
             on_gpu=is_gpu(model_device(ddp)),
@@ -214,13 +214,13 @@ class _CompressionBuilder:
             expected_code_s = codec_seconds(codecs[START_CODEC], trainable_elements(ddp), device)
         return self._register_hook(policy, codecs, exempt, expected_code_s)
 
-    def _probe(self, control: dist.ProcessGroup) -> Network:
+    def _probe_network(self, control_group: dist.ProcessGroup) -> Network:
         gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(self.ddp))
         with detect_lost_peers():
-            return probe_network(ddp_process_group(self.ddp), control, gradient_bytes, model_device(self.ddp))
+            return probe_network(ddp_process_group(self.ddp), control_group, gradient_bytes, model_device(self.ddp))
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:
-        """Return the distinct codecs that buckets may use at these levels."""
+        """Return the distinct codecs that buckets may use at these compression levels."""
         names = [level.codec for level in levels if level.codec != PLAIN]
         return list(dict.fromkeys([*names, *CANDIDATES] if self.adaptive else names))
 
@@ -263,7 +263,7 @@ class _CompressionBuilder:
 
 
 def _starts_plain(model: nn.Module, codec: str, auto: AutoSettings) -> bool:
-    """Return whether the first steps are uncompressed unless the link is slow, as they are for "auto" on GPUs."""
+    """Return whether training starts uncompressed on a fast link, which is the case for "auto" on GPUs."""
     return is_gpu(model_device(model)) and codec == AUTO_CODEC and auto.replay is None
 
 
@@ -277,7 +277,7 @@ def _stays_plain(model: DistributedDataParallel, codec: str, auto: AutoSettings)
 
 
 def _wrapping_advice(model: nn.Module) -> str:
-    """Return advice for the training framework that an unwrapped model belongs to."""
+    """Return a hint for a model that is not wrapped in DDP, specific to the training framework in use."""
     kinds = {kind.__module__.partition(".")[0] + "." + kind.__name__ for kind in type(model).__mro__}
     if any(name.endswith("FullyShardedDataParallel") for name in kinds):
         return "Shard it with fully_shard (FSDP2) in place of FullyShardedDataParallel, or train it without compress."
@@ -293,7 +293,7 @@ def _wrapping_advice(model: nn.Module) -> str:
     return "Wrap it first: model = DistributedDataParallel(model)."
 
 
-def _align(ddp: DistributedDataParallel, timeout_s: float) -> None:
+def _align_weights(ddp: DistributedDataParallel, timeout_s: float) -> None:
     """Give all ranks the weights of rank 0, so that a script can construct DDP with `init_sync=False`."""
     if isinstance(ddp, VectorsLastDDP):  # `wrap_in_ddp` has aligned that one
         return
@@ -313,7 +313,7 @@ def _align(ddp: DistributedDataParallel, timeout_s: float) -> None:
 
 
 def _can_compress(ddp: DistributedDataParallel) -> bool:
-    """Return whether "auto" can compress a model on an accelerator. If not, it warns instead of refusing."""
+    """Return whether "auto" can compress a model on an accelerator. If not, log a warning."""
     names = sparse_names(ddp.module) + unsupported_names(ddp.module)
     if not is_gpu(model_device(ddp)):
         reason = "codec 'auto' supports only CPU and CUDA devices"
@@ -329,7 +329,7 @@ def _can_compress(ddp: DistributedDataParallel) -> bool:
 
 
 def _has_working_kernels(device: torch.device) -> bool:
-    """Return whether the kernels that "auto" starts with pass their self-check on a GPU, and warn if not."""
+    """Return whether the GPU kernels of the initial "auto" codec pass their self-check, and warn if not."""
     try:
         for name in (START_CODEC, EXEMPT_CODEC):
             Codec(name).warm(None, device)

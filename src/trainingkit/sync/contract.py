@@ -60,15 +60,15 @@ class _FormerNames:
         return self.local_steps
 
     def rhythm(self: Any) -> tuple[int, int]:
-        """Call `sync_period` by its former name."""
+        """Call `sync_period`. This alias exists for backward compatibility."""
         return self.sync_period()
 
     def agreed_weights(self: Any) -> contextlib.AbstractContextManager[None]:
-        """Call `global_weights` by its former name."""
+        """Call `global_weights`. This alias exists for backward compatibility."""
         return self.global_weights()
 
     def goes_on_from(self: Any, state_dict: Mapping[str, Any]) -> bool:
-        """Call `continues` by its former name."""
+        """Call `continues`. This alias exists for backward compatibility."""
         return self.continues(state_dict)
 
 
@@ -241,9 +241,9 @@ def was_detached(state: Mapping[str, Any]) -> bool:
 
 
 def log_detached(state: Mapping[str, Any]) -> None:
-    """Warn that a detached state is resumed with the other kind of synchronizer, which turns compression back on.
+    """Warn that compression is enabled again, although the loaded state was saved after `detach`.
 
-    `detach` persists only for the same kind (local steps or gradients). Choosing the other kind overrides it.
+    This happens when a run switches between local steps and gradient exchange on resume.
     """
     before, now = "gradients", "ranks take local steps"
     if is_local_steps(state):

@@ -123,7 +123,7 @@ class RowExchange:
         self._work = dist.all_gather(list(self._rows.unbind()), self._own, group=self._group, async_op=True)
 
     def finish(self) -> list[list[float]] | None:
-        """Return the rows in rank order, or None if none was started. Raise RuntimeError if a peer is lost."""
+        """Return the rows in rank order, or None if `start` was not called. Raise RuntimeError if a peer is lost."""
         if self._work is None:
             return None
         self._work.wait()

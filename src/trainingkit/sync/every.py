@@ -66,7 +66,7 @@ class Every(Section):
 
     @property
     def lag(self) -> int:
-        """Steps from the start of a round until it is applied."""
+        """Steps from the start of a sync round until it is applied."""
         return self.steps if self.delay else self.tau
 
     @property
@@ -75,7 +75,7 @@ class Every(Section):
         return self.outer_lr == 1.0 and self.outer_momentum == 0.0
 
     def offset(self, fragment: int) -> int:
-        """Return the step count modulo H at which a fragment's rounds start."""
+        """Return the step, modulo the sync period, at which a group of layers starts its sync rounds."""
         return fragment * self.steps // self.fragments
 
     @model_validator(mode="after")

@@ -59,7 +59,7 @@ class SyncedParameters:
 
 @dataclass(frozen=True)
 class SyncFootprint:
-    """Bytes on one rank. Messages are in host memory, and the rest is where `sync.residuals` puts it.
+    """A synchronizer's memory on one rank, in bytes. Messages are on the host, and `sync.residuals` places the rest.
 
     Args:
         state: Held for the whole run.
@@ -79,7 +79,7 @@ class SyncFootprint:
 
     @property
     def peak(self) -> int:
-        """The most bytes during an exchange, on the host and the device together."""
+        """The peak memory during an exchange in bytes, summed over host and device."""
         return self.state + self.working + self.messages
 
 
@@ -99,12 +99,12 @@ def bucket_size_mb(parameters: int, requested: float | None = None) -> float:
 
 
 def recomputes_rounds(every: Every, elements: int) -> bool:
-    """Return whether the rounds of a fragment with this many elements store only their messages."""
+    """Return whether sync rounds over `elements` weights save memory by recomputing results from their messages."""
     return not every.lag and elements >= RECOMPUTE_ELEMENTS
 
 
 def device_bytes_per_parameter(*, owners: int | None, islands: bool, normalise: bool, local_steps: bool) -> float:
-    """Return the bytes per parameter to allow for when the state is placed on a GPU, before the buckets are known.
+    """Estimate the GPU memory per parameter that the synchronizer needs, in bytes, before the buckets are known.
 
     Args:
         owners: The number of shards if this rank owns one, otherwise None.
@@ -135,7 +135,7 @@ def sync_footprint(
     bucket = min(elements, cap + parameters.largest)
     two_buckets = min(elements, bucket + max(2 * cap, min(bucket, parameters.exempt - parameters.largest)))
     if local_steps:
-        return _local_steps(parse_every(codec), parameters, ranks, bucket)
+        return _local_steps_footprint(parse_every(codec), parameters, ranks, bucket)
     if codec == PLAIN or ranks == 1:
         return SyncFootprint()
     exchange = _exchange(codec, parameters, ranks, bucket, gathers=ranks == 2 or is_low_rank(codec))
@@ -169,7 +169,7 @@ def _exchange(
     )
 
 
-def _local_steps(spec: EverySpec, parameters: SyncedParameters, ranks: int, bucket: int) -> SyncFootprint:
+def _local_steps_footprint(spec: EverySpec, parameters: SyncedParameters, ranks: int, bucket: int) -> SyncFootprint:
     every = spec.every
     if ranks == 1 and every.is_mean:
         return SyncFootprint()

@@ -48,8 +48,8 @@ def register_bucket_hook(ddp: DistributedDataParallel, on_bucket: Callable[[Any]
     process groups and their threads. The reducer gets a weak reference, and the model holds the strong one.
     """
     vars(ddp)["gradient_synchroniser"] = _NotCopied(getattr(on_bucket, "__self__", None))
-    ddp.register_comm_hook(_NotCopied(weakref.WeakMethod(on_bucket)), _call_receiver)
+    ddp.register_comm_hook(_NotCopied(weakref.WeakMethod(on_bucket)), _call_bucket_hook)
 
 
-def _call_receiver(receiver, bucket):  # no annotations, because DDP's signature check rejects postponed ones
+def _call_bucket_hook(receiver, bucket):  # no annotations, because DDP's signature check rejects postponed ones
     return receiver.target()(bucket)

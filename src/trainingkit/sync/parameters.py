@@ -39,7 +39,7 @@ def compressed_names(model: nn.Module, *, with_embeddings: bool = False) -> set[
 
 
 def matrix_shapes(model: nn.Module) -> dict[str, tuple[int, int]]:
-    """Return the most square matrix that each multidimensional parameter can be viewed as, in storage order."""
+    """Return, for each multidimensional parameter, the 2-D shape closest to square that it can be viewed as."""
     shapes: dict[str, tuple[int, int]] = {}
     for parameter, name in parameter_names(model).items():
         if parameter.dim() >= 2 and parameter.numel():

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class LoopHooks:
-    """What the trainer's loop and snapshots need beyond a script's calls. `Sync` implements the first three members."""
+    """The synchronizer methods that the trainer needs. `Sync` implements `module`, `state_dict` and `close`."""
 
     @property
     def module(self) -> nn.Module:
@@ -73,7 +73,7 @@ class LoopHooks:
         return dict(zip(gradients, values, strict=True)), math.sqrt(plain_sum(norm * norm for norm in values))
 
     def sync_period(self) -> tuple[int, int]:
-        """Return the steps between exchanges, and the steps left until the fewest rounds are in flight."""
+        """Return the steps between exchanges, and the steps until the next point with the fewest rounds pending."""
         return 1, 0
 
     def rest(self) -> None:
@@ -110,7 +110,7 @@ class LoopHooks:
 
 
 class PolicyHooks:
-    """Compression, and the policy that chooses its level."""
+    """The synchronizer members that expose the policy which chooses the compression level."""
 
     @property
     def compresses(self) -> bool:
@@ -135,26 +135,26 @@ class PolicyHooks:
 
 
 class JournalHooks:
-    """The messages that the journal records and replays."""
+    """The synchronizer members through which the journal records and replays exchanged messages."""
 
     @property
     def gradient_messages(self) -> GradientMessages | None:
-        """The journal's access to compressed gradients, or None if they cannot be recorded."""
+        """The interface for recording and replaying compressed gradients, or None if they cannot be recorded."""
         return None
 
     @property
     def round_messages(self) -> RoundMessages | None:
-        """The journal's access to sync rounds, or None if they cannot be recorded."""
+        """The interface for recording and replaying sync rounds, or None if they cannot be recorded."""
         return None
 
     @property
     def no_messages(self) -> str:
-        """A phrase that names this kind of run in the notice that it cannot be journaled."""
+        """The name for this kind of run in the notice that its messages cannot be recorded in the journal."""
         return "a run that sends no compressed gradients"
 
 
 class _Journaled(Protocol):
-    """What the journal stores beside the messages of either kind."""
+    """The metadata that the journal stores with the messages of gradient exchanges and of sync rounds."""
 
     @property
     def wire_format(self) -> list[Any]:
@@ -215,7 +215,7 @@ class GradientMessages(_Journaled, Protocol):
 
 @dataclass(frozen=True)
 class FragmentMessages:
-    """The messages of one fragment's round.
+    """The messages of one fragment's sync round.
 
     Args:
         fragment: The fragment's index.
@@ -233,7 +233,7 @@ RoundTap = Callable[[FragmentMessages], None]
 
 
 class RoundMessages(_Journaled, Protocol):
-    """A synchronizer whose global model can be reconstructed from recorded rounds.
+    """A synchronizer whose global model can be reconstructed from recorded sync rounds.
 
     `tap` receives each round on the training thread just before it is applied, in the same order on all ranks.
     `replay_round` reproduces the outer step bitwise from the recorded messages.
@@ -241,7 +241,7 @@ class RoundMessages(_Journaled, Protocol):
 
     @property
     def tap(self) -> RoundTap | None:
-        """The callback that receives each round's messages."""
+        """The callback that receives each sync round's messages."""
         ...
 
     @tap.setter
@@ -249,7 +249,7 @@ class RoundMessages(_Journaled, Protocol):
 
     @property
     def fragments(self) -> Sequence[Any]:
-        """The groups of layers (`sync.local_steps.fragment.Fragment`), each with its own schedule of rounds."""
+        """The groups of layers (`sync.local_steps.fragment.Fragment`), each with its own schedule of sync rounds."""
         ...
 
     def global_crc32(self) -> int:
@@ -257,5 +257,5 @@ class RoundMessages(_Journaled, Protocol):
         ...
 
     def replay_round(self, messages: FragmentMessages) -> None:
-        """Replay the outer step of a recorded round."""
+        """Replay the outer step of a recorded sync round."""
         ...

@@ -132,7 +132,7 @@ def set_up_exchange(
     Raises:
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
-    detected = _without_islands(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
+    detected = _require_flat_topology(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
     exchange = pick_exchange(detected.islands.ranks, detected.islands, low_rank=low_rank)
     if len(detected.islands.groups) > 1 and exchange != HIERARCHICAL:
         reason = f"the islands {detected.islands} are of different sizes or of one rank each, so there is one level"
@@ -148,7 +148,7 @@ def set_up_exchange(
     nccl_at = 0 if exchange == HIERARCHICAL and "nccl" in dist.get_backend_config(group) else None
     communicators = [
         Communicator(
-            _own_group(group, grouping, timeout_s, with_nccl=number == nccl_at), meter if number in across else None
+            _new_subgroup(group, grouping, timeout_s, with_nccl=number == nccl_at), meter if number in across else None
         )
         for number, grouping in enumerate(groups)
     ]
@@ -185,7 +185,7 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
         dist.destroy_process_group(measuring)
 
 
-def _without_islands(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:
+def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:
     if choice not in (AUTO_ISLANDS, NO_ISLANDS):
         raise ConfigError(
             "The lowrank codec does not support islands.",
@@ -197,7 +197,7 @@ def _without_islands(group: dist.ProcessGroup, choice: IslandChoice) -> Detected
     return DetectedIslands(Islands.flat(dist.get_world_size(group)), "every rank gathers all low-rank factors")
 
 
-def _own_group(
+def _new_subgroup(
     group: dist.ProcessGroup, grouping: Sequence[Sequence[int]], timeout_s: float, *, with_nccl: bool
 ) -> dist.ProcessGroup:
     """Create the process group for the entry of `grouping` that contains this rank."""
@@ -285,12 +285,12 @@ def check_residuals(setting: str) -> None:
 
 
 def codec_device(model: nn.Module, setting: str) -> torch.device:
-    """Return the device to compile codecs for. If the state turns out not to fit, they are compiled on first use."""
+    """Return the device to compile codecs for. If the residuals do not fit there, CPU codecs compile on first use."""
     return HOST if setting == "host" else model_device(model)
 
 
 class StatePlacement:
-    """Chooses the device for the state of one model's exchange.
+    """Chooses whether a model's residuals and other synchronizer state are kept on the GPU or the host.
 
     Args:
         setting: The value of `sync.residuals`.
@@ -316,7 +316,7 @@ class StatePlacement:
         return notices
 
     def choose(self, *, normalise: bool = False, local_steps: bool = False) -> torch.device:
-        """Return the device for a new state. All ranks must call this, between two exchanges."""
+        """Choose the device that will hold the residuals. All ranks must call this, between two exchanges."""
         device, elements = codec_device(self._model, self._setting), trainable_elements(self._model)
         if not is_gpu(model_device(self._model)):
             return HOST

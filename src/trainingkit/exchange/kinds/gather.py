@@ -21,7 +21,7 @@ from trainingkit.exchange.registry import EXCHANGES, Grouping, Role, Round
 
 @EXCHANGES.register("gather")
 class GatherRound(Round):
-    """One bucket's all-gather exchange. Its parts are laid out with a single owner."""
+    """One bucket's all-gather exchange. The bucket is not split into shards."""
 
     @staticmethod
     def groups(islands: Islands) -> tuple[Grouping, ...]:
@@ -30,7 +30,7 @@ class GatherRound(Round):
 
     @staticmethod
     def role(communicators: Sequence[Communicator]) -> Role:
-        """Return a role without sharding, since no rank re-encodes."""
+        """Return this rank's role, which owns no shard because every rank computes the whole mean."""
         return Role(shards=1, owned=None, copies=communicators[0].world_size - 1, trips=1)
 
     def _set_up(self) -> None:
@@ -39,8 +39,8 @@ class GatherRound(Round):
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
-        """The stages in order."""
-        return self._encode, self._decode
+        """The functions that perform the exchange, in the order in which they run."""
+        return self._encode_and_send, self._receive_and_decode
 
     def release(self) -> None:
         """Free the received messages."""
@@ -58,7 +58,7 @@ class GatherRound(Round):
         pieces = [part.values.pieces for part in self.parts]
         messages.mean(self.parts, rows, factors, pieces, summed_ranks=self._summed_ranks)
 
-    def _encode(self) -> None:
+    def _encode_and_send(self) -> None:
         communicator = self._communicators[0]
         with self._clock.stage("encode"):
             self._received = messages.new_messages(self.parts, communicator.world_size)
@@ -66,7 +66,7 @@ class GatherRound(Round):
             messages.encode(self.parts, own.unsqueeze(0), weight=self._weight())
         self._sending = PendingWork(communicator.all_gather(self._received, own))
 
-    def _decode(self) -> None:
+    def _receive_and_decode(self) -> None:
         assert self._sending is not None
         with self._clock.stage("wire"):
             self._sending.wait()

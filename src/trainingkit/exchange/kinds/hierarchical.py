@@ -87,11 +87,11 @@ class HierarchicalRound(Round):
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
-        """The stages in order."""
+        """The functions that perform the exchange, in the order in which they run."""
         between = self._cross_island.stages[1:-1]
         if is_gpu(self._device):
-            return lambda: None, self._encode, *between, self._gather_messages_in_island, self._decode_messages
-        return self._send, self._encode, *between, self._gather_in_island, self._copy
+            return lambda: None, self._encode_shard, *between, self._gather_messages_in_island, self._decode_messages
+        return self._send_in_island, self._encode_shard, *between, self._gather_in_island, self._receive_means
 
     @property
     def launch(self) -> Callable[[], Event] | None:
@@ -104,7 +104,7 @@ class HierarchicalRound(Round):
 
     @contextlib.contextmanager
     def _bind_shard(self, shard: torch.Tensor) -> Iterator[None]:
-        """Make one row the input or output of the exchange between islands."""
+        """Temporarily use `shard` as the input or output buffer of the exchange between islands."""
         for part, columns in zip(self._cross_island_parts, self._columns, strict=True):
             part.values.pieces = (Piece(0, shard[columns]),)
         yield
@@ -112,7 +112,7 @@ class HierarchicalRound(Round):
             part.values.pieces = ()
 
     def _receive(self) -> torch.Tensor:
-        """Wait for the collective within the island, and hand over its output."""
+        """Wait for the collective within the island, and return the tensor that it received."""
         if self._pending is not None:
             with self._clock.stage("wire"):
                 self._pending.wait()
@@ -121,7 +121,7 @@ class HierarchicalRound(Round):
         self._sent = self._received = self._pending = None
         return received
 
-    def _send(self) -> None:
+    def _send_in_island(self) -> None:
         self._pending = PendingWork(self._communicators[0].all_to_all(*self._fill_rows()))
 
     def _send_on_gpu(self) -> Event:
@@ -134,20 +134,20 @@ class HierarchicalRound(Round):
             self._received = torch.empty_like(rows)
             for part, columns, inherited in zip(self.parts, self._columns, self._inherited, strict=True):
                 block = rows[:, columns]
-                for row, start, values in _by_row(part.values.pieces, block.shape[1]):
+                for row, start, values in _split_by_row(part.values.pieces, block.shape[1]):
                     block[row, start : start + values.numel()] = values
                 inherited.add_to(block)
             rows[:, :HEADER_ELEMENTS].zero_()
             rows[:, WEIGHT_COLUMN].fill_(self._weight())
-        return _bytes(self._received), _bytes(rows)
+        return _as_bytes(self._received), _as_bytes(rows)
 
-    def _encode(self) -> None:
+    def _encode_shard(self) -> None:
         received, shard = self._receive(), self._new_rows(1)[0]
         with self._clock.stage("encode"):
             weights = received[:, WEIGHT_COLUMN].tolist()
             factors = mean_factors(weights)
             self._island_weight = sum(weights)
-            _sum(received[:, HEADER_ELEMENTS:], factors, shard[HEADER_ELEMENTS:])
+            _sum_rows(received[:, HEADER_ELEMENTS:], factors, shard[HEADER_ELEMENTS:])
             for part, cross_part, inherited in zip(self.parts, self._cross_island_parts, self._inherited, strict=True):
                 inherited.settle(counted=factors[self._communicators[0].rank] != 0)
                 _view_range(cross_part.residuals, part.residuals, _span(part, self._communicators[0]))
@@ -162,14 +162,14 @@ class HierarchicalRound(Round):
             self._cross_island.stages[-1]()
         self._cross_island.release()
         self.counted = self._cross_island.counted
-        write_header(_bytes(shard), finite=self._cross_island.finite, weight=0.0)
-        self._pending = PendingWork(island.all_gather(_bytes(self._received), _bytes(shard)))
+        write_header(_as_bytes(shard), finite=self._cross_island.finite, weight=0.0)
+        self._pending = PendingWork(island.all_gather(_as_bytes(self._received), _as_bytes(shard)))
 
-    def _copy(self) -> None:
+    def _receive_means(self) -> None:
         rows = self._receive()
         with self._clock.stage("decode"):
-            self.finite = all(read_header(message)[0] for message in _bytes(rows).unbind())
-            self._read_rows(rows)
+            self.finite = all(read_header(message)[0] for message in _as_bytes(rows).unbind())
+            self._copy_rows_to_parts(rows)
 
     def _gather_messages_in_island(self) -> None:
         with self._bind_shard(self._new_rows(1)[0]):
@@ -190,12 +190,12 @@ class HierarchicalRound(Round):
                 with self._bind_shard(row):
                     self._cross_island.decode_result(messages)
                 self.finite &= self._cross_island.finite
-            self._read_rows(rows)
+            self._copy_rows_to_parts(rows)
 
-    def _read_rows(self, rows: torch.Tensor) -> None:
+    def _copy_rows_to_parts(self, rows: torch.Tensor) -> None:
         for part, columns in zip(self.parts, self._columns, strict=True):
             block = rows[:, columns]
-            for row, start, values in _by_row(part.values.pieces, block.shape[1]):
+            for row, start, values in _split_by_row(part.values.pieces, block.shape[1]):
                 values.copy_(block[row, start : start + values.numel()])
 
 
@@ -216,14 +216,14 @@ class InheritedResiduals:
         self._addresses: set[int] = set()
         if any(bool(each.any()) for each in self._slices_outside_range(residuals.own)):
             self._addresses.add(residuals.own.data_ptr())
-        self._clear(residuals.own_next)
+        self._zero_outside_range(residuals.own_next)
 
     def add_to(self, rows: torch.Tensor) -> None:
-        """Add the residuals to fp32 values of shape [rows, range] before a round."""
+        """Add the inherited residuals to `rows`, the fp32 values that are about to be sent, one row per rank."""
         if self._residuals.kept:
             self._addresses.add(self._residuals.own.data_ptr())
             self._residuals.kept = False
-        if self._has_inherited:
+        if self._has_inherited_residuals:
             own = self._residuals.own.view(rows.shape)
             own_row = self._range.start // rows.shape[1]
             for row in range(len(rows)):
@@ -231,22 +231,22 @@ class InheritedResiduals:
                     rows[row].add_(own[row])
 
     def settle(self, *, counted: bool) -> None:
-        """Zero the pending buffer, or carry the residuals over if this rank was excluded from the mean."""
+        """Drop the inherited residuals at the next commit, unless this rank was excluded from the mean."""
         buffer = self._residuals.own_next
-        if self._has_inherited and not counted:
+        if self._has_inherited_residuals and not counted:
             for new, old in zip(
                 self._slices_outside_range(buffer), self._slices_outside_range(self._residuals.own), strict=True
             ):
                 new.copy_(old)
             self._addresses.add(buffer.data_ptr())
         elif buffer.data_ptr() in self._addresses:
-            self._clear(buffer)
+            self._zero_outside_range(buffer)
 
     @property
-    def _has_inherited(self) -> bool:
+    def _has_inherited_residuals(self) -> bool:
         return self._residuals.own.data_ptr() in self._addresses
 
-    def _clear(self, buffer: torch.Tensor) -> None:
+    def _zero_outside_range(self, buffer: torch.Tensor) -> None:
         for each in self._slices_outside_range(buffer):
             each.zero_()
         self._addresses.discard(buffer.data_ptr())
@@ -260,7 +260,7 @@ def _pick_cross_island_exchange(islands: int) -> type[Round]:
     return EXCHANGES.get(pick_exchange(islands))
 
 
-def _bytes(rows: torch.Tensor) -> torch.Tensor:
+def _as_bytes(rows: torch.Tensor) -> torch.Tensor:
     return rows.view(torch.uint8)
 
 
@@ -274,7 +274,7 @@ def _columns(parts: Sequence[Part], island_size: int) -> list[slice]:
 
 
 def _span(part: Part, local: Communicator) -> slice:
-    """Return the range of a part that this rank sends between islands."""
+    """Return the slice of the part's elements that this rank sends to other islands."""
     length = part.layout.padded // local.world_size
     return slice(local.rank * length, (local.rank + 1) * length)
 
@@ -290,12 +290,12 @@ def _cross_island_part(part: Part, communicators: Sequence[Communicator]) -> Par
 
 
 def _view_range(view: Residuals, whole: Residuals, span: slice) -> None:
-    """Point the view at this rank's range of the current residual buffers."""
+    """Make `view` refer to the slice `span` of the current residual buffers in `whole`."""
     view.own, view.own_next = whole.own[span], whole.own_next[span]
     view.reply, view.reply_next = whole.reply, whole.reply_next
 
 
-def _by_row(pieces: Sequence[Piece], length: int) -> Iterator[tuple[int, int, torch.Tensor]]:
+def _split_by_row(pieces: Sequence[Piece], length: int) -> Iterator[tuple[int, int, torch.Tensor]]:
     """Split pieces at row boundaries into (row, offset, values)."""
     for piece in pieces:
         done = 0
@@ -306,7 +306,7 @@ def _by_row(pieces: Sequence[Piece], length: int) -> Iterator[tuple[int, int, to
             done += count
 
 
-def _sum(rows: torch.Tensor, factors: Sequence[float], out: torch.Tensor) -> None:
+def _sum_rows(rows: torch.Tensor, factors: Sequence[float], out: torch.Tensor) -> None:
     """Write the weighted sum of the rows to `out` in rank order, skipping ranks with weight zero."""
     first = True
     for row, factor in zip(rows.unbind(), factors, strict=True):

@@ -22,7 +22,7 @@ from trainingkit.exchange.registry import EXCHANGES, Grouping, Role, Round
 
 @EXCHANGES.register("sharded")
 class ShardedRound(Round):
-    """One bucket's owner-sharded exchange. Its parts are laid out with one owner per rank."""
+    """Averages one bucket by splitting it into one shard per rank. Each rank reduces the shard that it owns."""
 
     @staticmethod
     def groups(islands: Islands) -> tuple[Grouping, ...]:
@@ -43,8 +43,8 @@ class ShardedRound(Round):
 
     @property
     def stages(self) -> Sequence[Callable[[], None]]:
-        """The stages in order."""
-        return self._encode, self._reduce, self._decode
+        """The functions that perform the exchange, in the order in which they run."""
+        return self._encode_and_send, self._reduce_own_shard, self._decode_replies
 
     def release(self) -> None:
         """Free the received messages."""
@@ -52,21 +52,21 @@ class ShardedRound(Round):
 
     @property
     def result_messages(self) -> torch.Tensor:
-        """The replies of all shard owners."""
+        """The encoded mean of every shard, as sent by the rank that owns it."""
         return self._replies
 
     def decode_result(self, rows: torch.Tensor) -> None:
         """Decode result messages into the parts' values."""
         self.finite = messages.decode(self.parts, rows)
 
-    def _encode(self) -> None:
+    def _encode_and_send(self) -> None:
         ranks = self._communicators[0].world_size
         with self._clock.stage("encode"):
             sent, self._received = messages.new_messages(self.parts, ranks), messages.new_messages(self.parts, ranks)
             messages.encode(self.parts, sent, weight=self._weight())
         self._sending = PendingWork(self._communicators[0].all_to_all(self._received, sent))
 
-    def _reduce(self) -> None:
+    def _reduce_own_shard(self) -> None:
         assert self._sending is not None and self._received is not None
         rank = self._communicators[0].rank
         with self._clock.stage("wire"):
@@ -77,7 +77,7 @@ class ShardedRound(Round):
             self.counted, self._received = factors[rank] != 0, None
         self._replying = PendingWork(self._communicators[1].all_gather(self._replies, self._replies[rank]))
 
-    def _decode(self) -> None:
+    def _decode_replies(self) -> None:
         assert self._replying is not None
         with self._clock.stage("wire"):
             self._replying.wait()

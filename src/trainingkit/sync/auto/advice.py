@@ -80,13 +80,13 @@ class JobProfile:
 
     @property
     def plain(self) -> ExchangeLoad | None:
-        """The traffic of plain DDP, or None if that is not among the levels."""
+        """The traffic of plain DDP, or None if that is not among the compression levels."""
         return next((load for level, load in zip(self.levels, self.loads, strict=True) if level.codec == PLAIN), None)
 
 
 @dataclass(frozen=True)
 class LevelForecast:
-    """The forecast for one level.
+    """The forecast for one compression level.
 
     Args:
         sent_bytes: Bytes that each rank sends per step.
@@ -112,7 +112,7 @@ class LevelForecast:
 
 @dataclass(frozen=True)
 class Advice:
-    """The forecasts for all levels, with a recommendation and its explanation.
+    """The forecasts for all compression levels, with a recommendation and its explanation.
 
     Args:
         best: Index of the level that the controller would choose.
@@ -129,7 +129,7 @@ class Advice:
 
     @property
     def chosen(self) -> LevelForecast:
-        """The forecast for the recommended level."""
+        """The forecast for the recommended compression level."""
         return self.rows[self.best]
 
 
@@ -140,13 +140,13 @@ def advise(
     min_density: float | None = None,
     local_steps_worth: float = LOCAL_STEPS_MARGIN,
 ) -> Advice:
-    """Forecast all levels and recommend one. The keyword arguments are the controller's limits."""
+    """Forecast all compression levels and recommend one. The keyword arguments are the controller's limits."""
     plain = profile.plain
     assert plain is not None and profile.ranks > 1
     plain_s = forecast(profile.window, profile.link, plain).step_s + profile.rest_s
     allowed = partial(within_limits, max_ratio=max_ratio, min_density=min_density)
     rows = [
-        _row(profile, level, load, plain_s, allowed=allowed(level))
+        _forecast_level(profile, level, load, plain_s, allowed=allowed(level))
         for level, load in zip(profile.levels, profile.loads, strict=True)
     ]
     own, offered = profile.own, rows
@@ -162,12 +162,14 @@ def advise(
     if own and keeps_own:
         text = [_advise_keeping_codec(rows[own.index], rows[best])]
     else:
-        text = _sentences(offered, best, profile)
+        text = _explain_advice(offered, best, profile)
     rho = plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
     return Advice(profile, tuple(rows), best, keeps_own, rho, tuple(text))
 
 
-def _row(profile: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool) -> LevelForecast:
+def _forecast_level(
+    profile: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool
+) -> LevelForecast:
     predicted = forecast(profile.window, profile.link, load)
     step_s = predicted.step_s + profile.rest_s
     return LevelForecast(
@@ -184,7 +186,7 @@ def _row(profile: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, 
 
 
 def _pick_best_level(rows: Sequence[LevelForecast], rest_s: float, local_steps_worth: float) -> int:
-    """Return the level that the controller would choose, or plain DDP if the speedup is negligible."""
+    """Return the compression level that the controller would choose, or plain DDP if the speedup is negligible."""
     times = weight_step_times(
         [row.level for row in rows], [row.step_s - rest_s if row.allowed else None for row in rows]
     )
@@ -193,7 +195,7 @@ def _pick_best_level(rows: Sequence[LevelForecast], rest_s: float, local_steps_w
 
 
 def _prefers_recipe_codec(own: LevelForecast, best: LevelForecast, rest_s: float, local_steps_worth: float) -> bool:
-    """Return whether the controller would prefer the recipe's codec to its own best level."""
+    """Return whether the controller would prefer the recipe's codec to its own best compression level."""
     times, local_steps = [row.step_s - rest_s for row in (best, own)], [row.level.local_steps for row in (best, own)]
     gains = own.step_s < best.step_s * (1.0 - MIN_SPEEDUP)
     return gains and (all(local_steps) or pick_level(times, local_steps, slack=SLACK, worth=local_steps_worth) == 1)
@@ -208,7 +210,7 @@ def _advise_keeping_codec(own: LevelForecast, best: LevelForecast) -> str:
     )
 
 
-def _sentences(rows: Sequence[LevelForecast], best: int, profile: JobProfile) -> list[str]:
+def _explain_advice(rows: Sequence[LevelForecast], best: int, profile: JobProfile) -> list[str]:
     chosen = rows[best]
     speed = f"{chosen.kept_share:.0%} of the speed without any exchange"
     if chosen.level.codec == PLAIN:
@@ -224,7 +226,7 @@ def _sentences(rows: Sequence[LevelForecast], best: int, profile: JobProfile) ->
 
 
 def _single_rank_advice(chosen: LevelForecast, profile: JobProfile) -> list[str]:
-    """Point out if a single rank that accumulates all ranks' batches would be faster."""
+    """Return a note for the user if one rank with gradient accumulation would be faster than all ranks together."""
     alone_s = profile.ranks * profile.window.compute_s + profile.rest_s
     if alone_s * (1.0 + MIN_SPEEDUP) >= chosen.step_s * (1.0 + chosen.level.extra_steps):
         return []
@@ -232,7 +234,7 @@ def _single_rank_advice(chosen: LevelForecast, profile: JobProfile) -> list[str]
 
 
 def _further_advice(rows: Sequence[LevelForecast], chosen: LevelForecast, profile: JobProfile) -> list[str]:
-    """Suggest further measures if the best level still waits for the network."""
+    """Return more suggestions if training waits for the network even at the best compression level."""
     if chosen.hides:
         return []
     text = f"It still waits {format_seconds(chosen.exposed_s)} per step for the link. "

@@ -105,7 +105,7 @@ class ValueStats:
         )
 
     def before_encoding(self, codec: str) -> ValueStats:
-        """Estimate the statistics before encoding from those of decoded values. Only `int2` changes the peaks."""
+        """Estimate the original values' statistics from these decoded ones. They differ only for `int2`."""
         if codec not in DECODED_SPREADS or not self.energy > 0:
             return self
         decoded, knots = self.spread / self.energy, DECODED_SPREADS[codec][::-1]
@@ -115,7 +115,7 @@ class ValueStats:
         return replace(self, peaks=self.energy * interpolate(decoded, knots, CRESTS[::-1]), spread=spread)
 
     def down_weight(self, share: float) -> ValueStats:
-        """Return the statistics down-weighted by `share`."""
+        """Return the statistics multiplied by `share`."""
         return ValueStats(self.energy * share, self.peaks * share, self.spread * share, self.count * share)
 
 
@@ -125,7 +125,7 @@ class BucketErrors:
 
     Args:
         energy: The bucket's estimated sum of squares.
-        crest, spread: The statistics defined in the module docstring.
+        crest, spread: The squared peak and squared mean magnitude of a block, relative to the mean square.
         costs: Message size in bytes under each candidate codec.
     """
 
@@ -161,7 +161,7 @@ NO_MATRICES = BucketId("", 0)
 
 
 class BucketFormats:
-    """Chooses each bucket's codec. If `active` is false, all buckets use the level's codec.
+    """Chooses each bucket's codec. If `active` is false, all buckets use the compression level's codec.
 
     Attributes:
         on_choice: Called on every rank when a bucket's format changes.
@@ -169,7 +169,7 @@ class BucketFormats:
 
     def __init__(self, *, active: bool) -> None:
         self.active = active
-        self.on_choice: Callable[[FormatChoice], None] = _log
+        self.on_choice: Callable[[FormatChoice], None] = _log_format_choice
         self._level: Level | None = None
         self._chosen: dict[BucketId, str] = {}
         self._stats: dict[BucketId, ValueStats] = {}
@@ -178,13 +178,13 @@ class BucketFormats:
         self._step_samples: dict[BucketId, ValueStats] = {}
 
     def codec(self, bucket_id: BucketId, level: Level) -> str:
-        """Return a bucket's codec. A bucket that is new since the last choice gets the smallest one in use."""
+        """Return a bucket's codec. A bucket without an assigned codec gets the most compact codec in use."""
         if level != self._level or not self._chosen:
             return level.codec
         return self._chosen.get(bucket_id) or min(self._chosen.values(), key=CANDIDATES.index)
 
     def samples(self, step: int) -> bool:
-        """Return whether the zero-based `step` is sampled."""
+        """Return whether gradient statistics are collected at the zero-based `step`."""
         return self.active and step % SAMPLE_EVERY == 0 and step >= self._start_step + MOMENT_WARMUP_STEPS
 
     def add_sample(self, bucket_id: BucketId, stats: ValueStats) -> None:
@@ -208,8 +208,8 @@ class BucketFormats:
             for bucket_id, stats in self._step_samples.items():
                 self._stats[bucket_id] = self._stats.get(bucket_id, ValueStats()) + stats
         self._step_samples = {}
-        if self._is_due(step, following, costs):
-            self._choose(step, following, costs)
+        if self._is_format_choice_due(step, following, costs):
+            self._choose_new_formats(step, following, costs)
 
     def describe(self) -> dict[str, Any]:
         """Return the number of buckets per codec, or an empty dict if inactive."""
@@ -241,15 +241,15 @@ class BucketFormats:
         self._stats = {BucketId(name, elements): ValueStats(*sums) for name, elements, *sums in state.get("known", [])}
         self._step_samples = {}
 
-    def _is_due(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> bool:
+    def _is_format_choice_due(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> bool:
         if not costs or not supports_bucket_formats(level) or level.normalise != self._normalized:
             return False
         if step < FIRST_STEPS or not self._list_sampled_buckets(costs):
             return False
         return step % RENEW_STEPS == 0 or level != self._level or costs.keys() != self._chosen.keys()
 
-    def _choose(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> None:
-        """Choose new formats. Buckets whose samples were all zero keep the level's codec."""
+    def _choose_new_formats(self, step: int, level: Level, costs: dict[BucketId, dict[str, int]]) -> None:
+        """Choose new formats. Buckets whose samples were all zero keep the compression level's codec."""
         sampled = self._list_sampled_buckets(costs)
         buckets = [
             BucketErrors.from_sample(self._stats[bucket_id], bucket_id.elements, costs[bucket_id])
@@ -306,7 +306,7 @@ def choose_formats(buckets: Sequence[BucketErrors], base: str, before: Sequence[
         before: The current codecs. They are kept if they fit and the gain would be below `MIN_GAIN`.
     """
     budget = total_bytes(buckets, [base] * len(buckets))
-    chosen = _choose_greedily(buckets, budget)
+    chosen = _choose_formats_greedily(buckets, budget)
     current = list(before) if total_bytes(buckets, before) <= budget else [base] * len(buckets)
     improves = total_expected_error(buckets, chosen) < (1.0 - MIN_GAIN) * total_expected_error(buckets, current)
     return chosen if improves else current
@@ -332,9 +332,9 @@ def interpolate(x: float, knots: Sequence[float], values: Sequence[float]) -> fl
     return values[-1]
 
 
-def _choose_greedily(buckets: Sequence[BucketErrors], budget: int) -> list[str]:
+def _choose_formats_greedily(buckets: Sequence[BucketErrors], budget_bytes: int) -> list[str]:
     chosen = [min(each.costs, key=each.costs.__getitem__) for each in buckets]
-    bytes_left = budget - total_bytes(buckets, chosen)
+    bytes_left = budget_bytes - total_bytes(buckets, chosen)
     upgrades = [_find_best_upgrade(i, each, chosen[i], bytes_left) for i, each in enumerate(buckets)]
     heap = [upgrade for upgrade in upgrades if upgrade is not None]
     heapq.heapify(heap)
@@ -354,7 +354,7 @@ _Upgrade = tuple[float, int, int, str]
 
 
 def _find_best_upgrade(index: int, bucket: BucketErrors, current: str, bytes_left: int) -> _Upgrade | None:
-    """Return the affordable upgrade of a bucket that saves the most error per byte."""
+    """Return the larger format, within `bytes_left`, that reduces the bucket's error the most per extra byte."""
     upgrades: list[_Upgrade] = []
     for codec, cost in bucket.costs.items():
         saved, extra_bytes = bucket.error(current) - bucket.error(codec), cost - bucket.costs[current]
@@ -370,7 +370,7 @@ def _explain_choice(buckets: Sequence[BucketErrors], codecs: Sequence[str], base
     return f"{error:.0%} of the expected error of {base} in all buckets, in {size:.1%} of its bytes"
 
 
-def _log(choice: FormatChoice) -> None:
+def _log_format_choice(choice: FormatChoice) -> None:
     LOG.info("Number format now chosen per bucket, from step %d: %s", choice.step + 1, choice.reason)
 
 

@@ -116,8 +116,8 @@ class Controller:
         self.network = network or Network()
         self._final_local_steps = final_local_steps
         self._limits = {"max_ratio": max_ratio, "min_density": min_density}
-        self._start_index = self.index = self._initial_index()
-        self._first_steps = self._begin_first_steps()
+        self._start_index = self.index = self._initial_level_index()
+        self._first_steps = self._begin_startup_phase()
         self._estimates = Estimates(levels, shared=shared, host_rate=HOST_RATE if on_gpu else math.inf)
         self._observations = Observations()
         self._trusted_rate = TrustedRate(self.network.slow_link)
@@ -133,12 +133,12 @@ class Controller:
 
     @property
     def level(self) -> Level:
-        """The current level."""
+        """The current compression level."""
         return self.levels[self.index]
 
     @property
     def loads(self) -> Callable[[], Sequence[ExchangeLoad] | None]:
-        """A function that returns the traffic at each level, or None while the bucket layout is unknown."""
+        """A function that returns the traffic at each compression level, or None while the bucket layout is unknown."""
         return self._estimates.loads
 
     @loads.setter
@@ -151,16 +151,16 @@ class Controller:
         return self._first_steps is not None
 
     def ignore_steps(self, steps: int) -> None:
-        """Ignore this many more measurements, because those steps do not use the new level yet."""
+        """Ignore the measurements of `steps` more steps, which run before a level change takes effect."""
         self._steps_to_ignore += steps
 
     @property
-    def _wanted_samples(self) -> int:
+    def _samples_per_trial(self) -> int:
         return max(MIN_ROUNDS, TRIAL_STEPS // self.level.every) if self.level.local_steps else TRIAL_STEPS
 
     @property
     def settled(self) -> bool:
-        """Whether the search is over."""
+        """Whether the search for the best compression level has finished."""
         return self._observations.settled
 
     def observe(self, step: int, measurement: Measurement) -> LevelChange | None:
@@ -173,18 +173,18 @@ class Controller:
         self._expire_bans(step)
         self._stable_steps = self._stable_steps + 1 if measurement.committed else 0
         if self._first_steps is not None:
-            return self._leave_initial_level(step, self._limit_rate(measurement), self._first_steps)
+            return self._leave_initial_level(step, self._cap_link_rate(measurement), self._first_steps)
         if self._steps_to_ignore > 0:
             self._steps_to_ignore -= 1
             return None
-        return self._check_guards(step, measurement) or self._take_timings(step, self._limit_rate(measurement))
+        return self._check_guards(step, measurement) or self._observe_timings(step, self._cap_link_rate(measurement))
 
-    def _limit_rate(self, measurement: Measurement) -> Measurement:
+    def _cap_link_rate(self, measurement: Measurement) -> Measurement:
         loads = self.loads()
         is_large = loads is not None and loads[self.index].sent_bytes >= TRUSTED_BYTES
         return self._trusted_rate.limit(measurement, trusted=is_large or self.level.codec == PLAIN)
 
-    def _take_timings(self, step: int, measurement: Measurement) -> LevelChange | None:
+    def _observe_timings(self, step: int, measurement: Measurement) -> LevelChange | None:
         if measurement.rate <= 0 or measurement.window_s <= 0:
             return None
         observations = self._observations
@@ -192,18 +192,18 @@ class Controller:
             restarts = observations.has_changed and (observations.is_slower or not self._in_cooldown(step))
             return self._restart_search(step) if restarts else None
         if observations.settled:
-            return self._monitor(step) if len(observations.samples) == RECENT_STEPS else None
-        return self._search(step) if len(observations.samples) >= self._wanted_samples else None
+            return self._recheck_level(step) if len(observations.samples) == RECENT_STEPS else None
+        return self._search_for_level(step) if len(observations.samples) >= self._samples_per_trial else None
 
     def _expire_bans(self, step: int) -> None:
-        """Lift expired bans on levels, and restart the search if there were any."""
+        """Lift expired bans on compression levels, and restart the search if there were any."""
         banned = {index: until for index, until in self._banned_until.items() if until > step}
         if len(banned) < len(self._banned_until):
             self._observations.settled, self._observations.trials = False, 0
         self._banned_until = banned
 
     def _check_guards(self, step: int, measurement: Measurement) -> LevelChange | None:
-        """Leave a level that exceeds the limits, or step back one level if a guard trips."""
+        """Switch to a less lossy level if the current one exceeds the user's limits or destabilizes training."""
         if not (self._limits_lifted or self._is_allowed(self.index)):
             return self._change(step, self._clamp_to_limits(self.index), "the level exceeds the new compression limits")
         if self.level.low_rank:  # each message covers a small subspace by design, and the residual keeps the rest
@@ -217,7 +217,7 @@ class Controller:
     def forbid_local_steps(self, step: int, reason: str) -> LevelChange:
         """Disable local steps for this run, and return a change that replaces the pending switch to them.
 
-        It returns to the previous gradient level, or to a less lossy one if a guard has banned that.
+        The change selects the last level that exchanged gradients or, if that is banned, a less lossy one.
         """
         self._no_local_steps = True
         first_banned = min(self._banned_until, default=len(self.levels))
@@ -228,11 +228,11 @@ class Controller:
         return self._change(step, self._gradient_index if self._gradient_index in usable else less_lossy, reason)
 
     def forecasts(self) -> list[Forecast] | None:
-        """Return the current forecast for each level, or None if there are too few measurements."""
+        """Return the current forecast for each compression level, or None if there are too few measurements."""
         return self._estimates.forecasts(self._observations, self.index)
 
     def seconds_on(self, link: Link) -> list[float] | None:
-        """Forecast each level's step time on a different link. Levels beyond the limits get infinity."""
+        """Forecast each compression level's step time on a different link. Levels beyond the limits get infinity."""
         forecasts = self._estimates.forecasts_on(link, self._observations, self.index)
         if forecasts is None:
             return None
@@ -267,7 +267,7 @@ class Controller:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a state and discard all timings. An empty state returns to the initial level.
+        """Restore a state and discard all timings. An empty state returns to the initial compression level.
 
         Raises:
             CheckpointError: If the saved level is not available.
@@ -292,9 +292,9 @@ class Controller:
         self._estimates.forget()
         self._settled_at = 0
         self._steps_to_ignore = SETTLE_STEPS
-        self._first_steps = None if state else self._begin_first_steps()
+        self._first_steps = None if state else self._begin_startup_phase()
 
-    def _initial_index(self) -> int:
+    def _initial_level_index(self) -> int:
         usual = self.levels.index(initial_level(**self._limits))
         link = self.network.slow_link
         if link is None:
@@ -310,14 +310,14 @@ class Controller:
         ]
         return first_level(self.levels, allowed, link, self.network.plain_bytes)
 
-    def _begin_first_steps(self) -> FirstSteps | None:
+    def _begin_startup_phase(self) -> FirstSteps | None:
         return FirstSteps(self.network.slow_link) if self.network.slow_link is not None else None
 
     def _leave_initial_level(self, step: int, measurement: Measurement, first: FirstSteps) -> LevelChange | None:
-        """Decide on the forecast from a single step, and change the level only for a clear gain."""
+        """Forecast all compression levels from one early step, and switch only if another is clearly faster."""
         sample = first.sample(measurement, self.level)
         self._observations = Observations(samples=[sample] if sample is not None else [])
-        times, target = self._times(step), self.index
+        times, target = self._step_times(step), self.index
         if times is not None:
             best = self.choose(times)
             current_s, best_s = (weight_step_times(self.levels, times)[index] or 0.0 for index in (self.index, best))
@@ -331,7 +331,7 @@ class Controller:
         return None if reason is None else self._change(step, target, reason)
 
     def _may_start_with(self, index: int, first: FirstSteps) -> bool:
-        """Return whether the first steps so far are enough evidence for a change to this level."""
+        """Return whether enough steps have been measured at startup to justify switching to level `index`."""
         loads, level = self.loads(), self.levels[index]
         if self.level.local_steps:
             return level.local_steps
@@ -340,7 +340,7 @@ class Controller:
         return not first.is_cold or (loads is not None and loads[index].step_bytes < loads[self.index].step_bytes)
 
     def _compare_with_one_host(self, times: Sequence[float | None], index: int) -> None:
-        """Set the notice if the largest host alone would train faster than all hosts at level `index`."""
+        """Set `one_host_notice` if the largest host alone would train faster than all hosts at level `index`."""
         network, step_s = self.network, times[index]
         if self.one_host_notice is not None or network.host_ranks == network.ranks or step_s is None:
             return
@@ -354,36 +354,36 @@ class Controller:
                 "sent, with larger batches, gradient accumulation or LoRA."
             )
 
-    def _search(self, step: int) -> LevelChange | None:
+    def _search_for_level(self, step: int) -> LevelChange | None:
         observations = self._observations
         observations.measured[self.index] = observations.step_s()
-        times = self._times(step)
+        times = self._step_times(step)
         if times is None:
             return None
         target = self.choose(times)
         if observations.trials < MAX_TRIALS:
-            target = self._level_to_try(times, target)
+            target = self._pick_trial_level(times, target)
         if target != self.index and (target in observations.measured or observations.trials < MAX_TRIALS):
             observations.trials += target not in observations.measured
             if target in observations.measured:
-                self._settle(step)
+                self._end_search(step)
                 self._compare_with_one_host(times, target)
             return self._change(step, target, self._explain(times, target))
-        self._settle(step)
+        self._end_search(step)
         self._compare_with_one_host(times, self.index)
         return None
 
-    def _level_to_try(self, times: Sequence[float | None], target: int) -> int:
+    def _pick_trial_level(self, times: Sequence[float | None], target: int) -> int:
         known = LevelTimes(self.levels, self.index, weight_step_times(self.levels, times), self._observations.measured)
         chosen, forecasts = level_to_try(known, target, local_steps=self._try_local_steps), self.forecasts()
         if chosen == target and target in known.measured and self._try_local_steps and forecasts is not None:
             return local_steps_to_try(known, target, forecasts)
         return chosen
 
-    def _monitor(self, step: int) -> LevelChange | None:
+    def _recheck_level(self, step: int) -> LevelChange | None:
         observations = self._observations
         now_s = observations.measured[self.index] = observations.step_s()
-        times = self._times(step)
+        times = self._step_times(step)
         plain_s = times[0] if times is not None and self.levels[0].codec == PLAIN else None
         if plain_s is not None and self.index != 0:
             if 0 not in observations.measured and now_s > plain_s * (1.0 + SWITCH_MARGIN):
@@ -400,7 +400,7 @@ class Controller:
             return self._change(step, target, f"{STABLE_STEPS} steady steps: {self._explain(times, target)}")
         return None
 
-    def _times(self, step: int) -> list[float | None] | None:
+    def _step_times(self, step: int) -> list[float | None] | None:
         """Return each level's step time: measured under the current conditions if possible, otherwise forecast."""
         forecasts = self.forecasts()
         if forecasts is None:
@@ -420,7 +420,7 @@ class Controller:
         return times
 
     def _must_stay_local(self) -> bool:
-        """Return whether the link is too slow to merge the optimizer states, which ending local steps requires."""
+        """Return whether local steps must continue because the link is too slow to merge the optimizer states."""
         if not self.level.local_steps:
             return False
         loads, link = self.loads(), self._observations.link()
@@ -435,11 +435,11 @@ class Controller:
         return next((at for at in range(index, -1, -1) if self._is_within_limits(at)), self._start_index)
 
     def _is_within_limits(self, index: int) -> bool:
-        """Return whether a run may use the level before it has proved stable."""
+        """Return whether level `index` is within the compression limits that apply until training is stable."""
         return not self._is_disabled(index) and within_limits(self.levels[index], **self._limits)
 
     def _is_disabled(self, index: int) -> bool:
-        """Return whether the level takes local steps although they have been disabled."""
+        """Return whether level `index` is unavailable because it needs local steps, which are disabled."""
         return self._no_local_steps and self.levels[index].local_steps
 
     def _is_allowed(self, index: int) -> bool:
@@ -449,17 +449,17 @@ class Controller:
         """Return whether the last search ended fewer than `COOLDOWN_STEPS` steps ago."""
         return self._observations.settled and step - self._settled_at < COOLDOWN_STEPS
 
-    def _settle(self, step: int) -> None:
+    def _end_search(self, step: int) -> None:
         self._observations.settled = True
         self._settled_at = step
 
     def _restart_search(self, step: int) -> LevelChange | None:
-        """Restart the search, using the outlier steps as the first samples."""
+        """Search for the best level again after link or compute speed has changed, using the steps since then."""
         cause = self._observations.describe_change()
         self._observations = Observations(
             samples=self._observations.outliers, trials=0 if self._observations.settled else self._observations.trials
         )
-        times = self._times(step)
+        times = self._step_times(step)
         if times is None:
             return None
         target = self.choose(times)
@@ -469,15 +469,15 @@ class Controller:
         if target > self.index and current_s is not None and current_s <= shortest_s * (1.0 + SWITCH_MARGIN):
             target = self.index
         if target == self.index:
-            self._settle(step)
+            self._end_search(step)
             return None
         self._observations.trials += 1
         return self._change(step, target, f"{cause}: {self._explain(times, target)}")
 
     def _step_back(self, step: int, problem: str) -> LevelChange | None:
-        """Ban the current level temporarily and step back one level, staying within the limits if it was.
+        """Ban the current compression level temporarily, and switch to the nearest permitted less lossy level.
 
-        It keeps exchanging gradients or taking local steps if it can, and ends local steps only if the link allows it.
+        The mode (gradient exchange or local steps) is kept if possible. Local steps end only if the link allows it.
         """
         within = within_limits(self.level, **self._limits)
         less_lossy = [i for i in range(self.index) if self._is_within_limits(i) or not (within or self._is_disabled(i))]
@@ -485,7 +485,7 @@ class Controller:
         if not same_mode and self._must_stay_local():
             return None
         self._banned_until[self.index] = step + BAN_STEPS
-        self._settle(step)
+        self._end_search(step)
         return self._change(step, max(same_mode or less_lossy, default=0), f"{problem}: one level back")
 
     def _change(self, step: int, target: int, reason: str) -> LevelChange:

@@ -111,11 +111,11 @@ class Forecast:
 
 
 def forecast(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
-    """Predict the step time for a level's traffic, using the formulas in the module docstring."""
-    return _local_steps(window, link, load) if load.every > 1 else _each_step(window, link, load)
+    """Predict the step time for a compression level's traffic, using the formulas in the module docstring."""
+    return _forecast_local_steps(window, link, load) if load.every > 1 else _forecast_every_step(window, link, load)
 
 
-def _each_step(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
+def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
     last = max(1, len(load.bucket_bytes) - 1)
     rate = link.bytes_per_s / load.stretch
     hidden = min(load.sent_bytes, rate * window.hide_s)
@@ -130,7 +130,7 @@ def _each_step(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecas
     return Forecast(window.compute_s + stolen_s + exposed_s, exposed_s)
 
 
-def _local_steps(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
+def _forecast_local_steps(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
     stolen_s = window.shared * (load.code_s + window.byte_s * load.sent_bytes) + load.apply_s
     spent_s = window.compute_s + stolen_s / load.every
     tail_s = load.code_s / max(1, len(load.bucket_bytes))
@@ -141,7 +141,7 @@ def _local_steps(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forec
 
 @dataclass(frozen=True)
 class LevelTimes:
-    """The measured or forecast step time of each level.
+    """The measured or forecast step time of each compression level.
 
     Args:
         index: Index of the current level.
@@ -156,12 +156,12 @@ class LevelTimes:
 
 
 def weight_step_times(levels: Sequence[Level], step_s: Sequence[float | None]) -> list[float | None]:
-    """Scale each level's step time by the extra steps that it needs, so that the result compares times to a loss."""
+    """Scale each compression level's step time by the extra steps that it needs to reach the same loss as plain DDP."""
     return [None if each is None else each * level.time_factor for level, each in zip(levels, step_s, strict=True)]
 
 
 def level_to_try(known: LevelTimes, target: int, *, local_steps: bool) -> int:
-    """Return the least lossy unmeasured level that may be as fast as `target`, or else `target`.
+    """Return the least lossy unmeasured compression level that may be as fast as `target`, or else `target`.
 
     A candidate must be faster than all less lossy levels. A run never leaves local steps just for a trial.
 
@@ -184,7 +184,7 @@ def level_to_try(known: LevelTimes, target: int, *, local_steps: bool) -> int:
 
 
 def local_steps_to_try(known: LevelTimes, target: int, forecasts: Sequence[Forecast]) -> int:
-    """Return a level with local steps to measure, or else `target`. Used if the user has set `max_every`.
+    """Return the next local-step level to time, or `target` if none is left. Used only with `sync.max_every`.
 
     The first trial is the least lossy such level that is nearly the fastest, provided that it may match `target`. After
     that, every level with a shorter forecast is tried, because forecasts underestimate the cost of traffic.
@@ -205,7 +205,7 @@ def local_steps_to_try(known: LevelTimes, target: int, forecasts: Sequence[Forec
 
 
 def pick_level(step_s: Sequence[float | None], local_steps: Sequence[bool], *, slack: float, worth: float) -> int:
-    """Choose like `pick_least_lossy`, but use local steps only if all others are slower by more than `worth`.
+    """Return the least lossy level that is nearly the fastest. Local steps must win by the fraction `worth`.
 
     Args:
         local_steps: Whether each level takes local steps.

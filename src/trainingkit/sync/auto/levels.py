@@ -76,7 +76,7 @@ class Level:
 
     @property
     def setting(self) -> str:
-        """The value of `sync.codec` that selects this level. Normalization is set with `sync.normalise`."""
+        """The value of `sync.codec` that selects this compression level. Normalization is set with `sync.normalise`."""
         return str(self) if self.local_steps else self.codec
 
     @property
@@ -88,15 +88,15 @@ class Level:
 
     @property
     def time_factor(self) -> float:
-        """The factor on the step time when levels are compared.
+        """The multiplier on this compression level's step time that accounts for the extra training steps it needs.
 
-        It leaves out `LOCAL_STEPS_MARGIN`, which the choice applies separately because the user can lower it.
+        It excludes `LOCAL_STEPS_MARGIN`, which the controller applies separately because the user can lower it.
         """
         return max(1.0, (1.0 + self.extra_steps) / (1.0 + LOCAL_STEPS_MARGIN if self.local_steps else 1.0))
 
     @property
     def is_mild(self) -> bool:
-        """Whether the level may be chosen although plain DDP would wait only briefly for the network."""
+        """Whether this level compresses so little that it may be chosen even on a fast network."""
         return self.ratio <= MILD_RATIO and self.every <= MILD_EVERY
 
     @cached_property
@@ -106,7 +106,7 @@ class Level:
 
     @cached_property
     def ratio(self) -> float:
-        """The compression ratio of a square matrix of `SAMPLE_SIDE` in one exchange, relative to fp32."""
+        """The compression ratio relative to fp32, for one exchange of a square matrix with `SAMPLE_SIDE` rows."""
         if self.codec == PLAIN:
             return 1.0
         return 4.0 * SAMPLE_SIDE**2 / matrix_bytes(parse(self.codec), SAMPLE_SIDE, SAMPLE_SIDE)
@@ -177,13 +177,13 @@ JOURNAL_CODECS = sorted({level.codec for level in _RELEASED_LEVELS} - {PLAIN})
 
 
 def all_levels(max_every: int | None = None) -> tuple[Level, ...]:
-    """Return all levels with at most `max_every` steps between exchanges, least lossy first."""
+    """Return all compression levels with at most `max_every` steps between exchanges, least lossy first."""
     levels = (level for level in (*LEVELS, *LOCAL_STEP_LEVELS) if level.every <= (max_every or MAX_EVERY))
     return tuple(sorted(levels, key=lambda level: level.extra_steps))
 
 
 def within_limits(level: Level, *, max_ratio: float | None = None, min_density: float | None = None) -> bool:
-    """Return whether a run may use the level before it has proved stable. None sets no limit."""
+    """Return whether a compression level satisfies `max_ratio` and `min_density`. None means no limit."""
     return (max_ratio is None or level.ratio <= max_ratio) and (min_density is None or level.density >= min_density)
 
 
@@ -214,7 +214,7 @@ def released_levels(max_every: int | None = None) -> tuple[Level, ...]:
 
 
 def is_released(level: Level) -> bool:
-    """Return whether version 0.1 could choose this level."""
+    """Return whether version 0.1 could choose this compression level."""
     return level in _RELEASED_LEVELS
 
 
@@ -272,7 +272,7 @@ def write_resume(path: Path, step: int) -> None:
 
 
 def has_changes(path: Path) -> bool:
-    """Return whether the decision log has any level, including the initial one."""
+    """Return whether the decision log records any compression level, even just the initial one."""
     return any(row.get("choice") == LEVEL_KEY for row in decisions.read(path))
 
 
@@ -327,15 +327,15 @@ class LevelSchedule:
         self._changes.append((step, level))
 
     def at(self, step: int) -> Level:
-        """Return the level of the zero-based `step`."""
-        index = self._index(step)
+        """Return the compression level of the zero-based `step`."""
+        index = self._change_index_at(step)
         level = self._changes[index][1]
         if level.normalise and step < self._moment_ready_step(index):
             return Level(START_CODEC, normalise=True)
         return level
 
     def learn_steps(self, step: int, level: Level) -> int:
-        """Return how many steps a change to `level` at `step` must wait for the second moment."""
+        """Return how many steps are needed to estimate the second moment before `level` can be used at `step`."""
         if not level.normalise:
             return 0
         before = self._changes[-1][1]
@@ -344,19 +344,19 @@ class LevelSchedule:
         )
 
     def state(self) -> list[list[Any]]:
-        """Return the changes that affect future steps: the last unnormalized one and all later ones."""
+        """Return the level changes to save: the last change to a level without normalization, and all later ones."""
         begin = max((i for i, (_, level) in enumerate(self._changes) if not level.normalise), default=0)
         return [[step, level.codec, level.normalise, level.every, level.tau] for step, level in self._changes[begin:]]
 
     def load(self, rows: Sequence[Sequence[Any]], first: Level) -> None:
-        """Restore the rows from `state`. Without any, restart at the level `first`."""
+        """Restore the schedule from the result of `state()`. If `rows` is empty, restart at the level `first`."""
         self._changes = [(int(row[0]), _parse_level(row)) for row in rows] or [(0, first)]
 
-    def _index(self, step: int) -> int:
+    def _change_index_at(self, step: int) -> int:
         return max((i for i, (begin, _) in enumerate(self._changes) if begin <= step), default=0)
 
     def _moment_ready_step(self, index: int) -> int:
-        """Return the step at which the second moment is ready. Consecutive normalized levels share it."""
+        """Return the step at which the second moment is ready. Consecutive normalized compression levels share it."""
         while index and self._changes[index - 1][1].normalise:
             index -= 1
         return self._changes[index][0] + MOMENT_WARMUP_STEPS

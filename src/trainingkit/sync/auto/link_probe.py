@@ -54,19 +54,19 @@ def probe_network(
         device: The device of the gradients.
     """
     values = RowExchange(control, 1)
-    hosts = Counter(_gather(values, zlib.crc32(host_key().encode())))
+    hosts = Counter(_gather_scalar(values, zlib.crc32(host_key().encode())))
     ranks = hosts.total()
     plain_bytes = ring_bytes(gradient_bytes, ranks)
     if len(hosts) == 1:
         return Network(ranks, ranks, plain_bytes)
     size, seconds, latency_s = measure_growing_all_reduces(
-        group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather(values, own_s))
+        group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather_scalar(values, own_s))
     )
     link = Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2)
     slow = link.bytes_per_s < FAST_RATE and plain_bytes > SLOW_EXCHANGE_S * link.bytes_per_s
     return Network(ranks, max(hosts.values()), plain_bytes, link if slow else None)
 
 
-def _gather(values: RowExchange, value: float) -> list[float]:
-    values.start([value])
-    return [row[0] for row in values.finish() or ()]
+def _gather_scalar(exchange: RowExchange, value: float) -> list[float]:
+    exchange.start([value])
+    return [row[0] for row in exchange.finish() or ()]

@@ -76,7 +76,7 @@ class Measurement:
 
     @staticmethod
     def width() -> int:
-        """Return the length of a row."""
+        """Return the number of values that `row()` returns."""
         return len(fields(Measurement))
 
     @property
@@ -126,18 +126,18 @@ def fit_link(transfers: Sequence[Transfer]) -> Link | None:
     if not busy:
         return None
     latency_s = 0.0
-    rate = _rate(busy, latency_s)
+    rate = _estimate_rate(busy, latency_s)
     for _ in range(2):
         latencies = sorted(
             max(0.0, end - begin - sent / rate) for begin, end, sent in _select_unqueued_transfers(transfers)
         )
         latency_s = latencies[int(LATENCY_QUANTILE * (len(latencies) - 1))]
-        rate = _rate(busy, latency_s)
+        rate = _estimate_rate(busy, latency_s)
     return Link(rate, latency_s)
 
 
 def _select_unqueued_transfers(transfers: Sequence[Transfer]) -> list[Transfer]:
-    """Return the transfers that began on an idle link. The others also waited for earlier ones."""
+    """Return the transfers that began on an idle link, so that their durations include no queueing."""
     unqueued, busy_until_s = list[Transfer](), -math.inf
     for each in sorted(transfers):
         if each.begin_s >= busy_until_s:
@@ -159,7 +159,7 @@ def busy_periods(transfers: Sequence[Transfer]) -> list[Transfer]:
     return [each for each in periods if each.sent_bytes > 0]
 
 
-def _rate(busy: Sequence[Transfer], latency_s: float) -> float:
+def _estimate_rate(busy: Sequence[Transfer], latency_s: float) -> float:
     """Return the byte-weighted `RATE_QUANTILE` quantile of the transfer rates, in bytes per second."""
     rates = sorted(
         (sent / max(end - begin - latency_s, (end - begin) / 4, MIN_TRANSFER_S), sent) for begin, end, sent in busy
@@ -175,7 +175,7 @@ def _rate(busy: Sequence[Transfer], latency_s: float) -> float:
 
 @dataclass
 class _StepMarks:
-    """The clock marks of one step.
+    """The timestamps (events on a GPU) recorded during one step.
 
     Args:
         ready, done: For each bucket, when its gradients were computed and when its exchange finished.
@@ -208,7 +208,7 @@ class StepTimer:
         self._clock = clock
         self._device_clock = device_clock
         self._expected_code_s = expected_code_s
-        self._hook = module.register_forward_pre_hook(ModuleHook(self._forward))
+        self._hook = module.register_forward_pre_hook(ModuleHook(self._on_forward))
         self._next_began: Any = None
         self._unread: deque[_StepMarks] = deque()
         self.reset()
@@ -302,7 +302,7 @@ class StepTimer:
             latency_s=link.latency_s if link else UNKNOWN,
         )
 
-    def _forward(self, _module: nn.Module, _args: Any) -> None:
+    def _on_forward(self, _module: nn.Module, _args: Any) -> None:
         if not torch.is_grad_enabled():
             return
         mark: Any = torch.compiler.disable(self._mark_forward) if torch.compiler.is_compiling() else self._mark_forward
@@ -336,7 +336,7 @@ def compression_fidelity(part: Part) -> tuple[float, float]:
 
 @dataclass
 class _RoundTotals:
-    """Seconds and transfers since the last round began."""
+    """The timings and network transfers accumulated since the last sync round began."""
 
     steps: int = 0
     window_s: float = 0.0
@@ -346,7 +346,7 @@ class _RoundTotals:
 
 
 class RoundTimer:
-    """Accumulates the timings of local steps, and reports their means once per round.
+    """Accumulates the timings of local steps, and reports their means once per sync round.
 
     As in `StepTimer`, a step's window runs from its first forward pass to its last gradient. Time that the training
     thread spends on a round between two steps counts as exposed communication.
@@ -354,9 +354,9 @@ class RoundTimer:
 
     def __init__(self, module: nn.Module) -> None:
         self._clock = device_clock(next(module.parameters()).device)
-        self._handles = [module.register_forward_pre_hook(self._forward)]
+        self._handles = [module.register_forward_pre_hook(self._on_forward)]
         self._handles += [
-            p.register_post_accumulate_grad_hook(self._ready) for p in module.parameters() if p.requires_grad
+            p.register_post_accumulate_grad_hook(self._on_gradient) for p in module.parameters() if p.requires_grad
         ]
         self.restart()
 
@@ -386,7 +386,7 @@ class RoundTimer:
         self._began = None
 
     def measurement(self, *, ends_round: bool, loss: float, committed: bool) -> Measurement:
-        """Return a step's measurement, which includes timings only at the end of a round.
+        """Return a step's measurement, which includes timings only at the end of a sync round.
 
         Step times are means, and codec time is the round's total. The link is unknown until a transfer has finished.
         """
@@ -411,9 +411,9 @@ class RoundTimer:
         for handle in self._handles:
             handle.remove()
 
-    def _forward(self, _module: nn.Module, _args: Any) -> None:
+    def _on_forward(self, _module: nn.Module, _args: Any) -> None:
         if torch.is_grad_enabled() and self._began is None:
             self._began = self._clock.mark()
 
-    def _ready(self, _parameter: torch.Tensor) -> None:
+    def _on_gradient(self, _parameter: torch.Tensor) -> None:
         self._last_gradient = self._clock.mark(self._last_gradient)

@@ -101,7 +101,7 @@ class Observations:
 
     @property
     def has_changed(self) -> bool:
-        """Whether there are enough consecutive outliers to indicate a change."""
+        """Whether enough consecutive steps were outliers to indicate a change in link or compute speed."""
         return len(self.outliers) >= OUTLIER_STEPS
 
     @property
@@ -118,7 +118,7 @@ class Observations:
         return f"compute time went from {window_s:.3g} to {new_s:.3g} s per step"
 
     def step_s(self) -> float:
-        """Return the median step time at the current level."""
+        """Return the median step time at the current compression level."""
         return median(self.samples, _step_s)
 
     def link(self) -> Link | None:
@@ -135,7 +135,7 @@ class Observations:
 
 
 class Estimates:
-    """Forecasts the step time of every level.
+    """Forecasts the step time of every compression level.
 
     Args:
         shared: Fraction of codec time that delays training.
@@ -159,13 +159,13 @@ class Estimates:
         self._last_window: ComputeWindow | None = None
 
     def forecasts(self, observations: Observations, index: int) -> list[Forecast] | None:
-        """Forecast each level from observations of level `index`. Returns None if there are too few."""
+        """Forecast each compression level from observations of level `index`. Returns None if there are too few."""
         link = observations.link()
         return None if link is None else self.forecasts_on(link, observations, index)
 
     def forecasts_on(self, link: Link, observations: Observations, index: int) -> list[Forecast] | None:
         """Forecast each level on the given link, using the last known compute times if there are no samples."""
-        loads, window = self.loads(), self._window(observations, index) or self._last_window
+        loads, window = self.loads(), self._compute_window(observations, index) or self._last_window
         if loads is None or window is None:
             return None
         limit = self._host_rate if self._levels[index].codec == PLAIN else math.inf
@@ -177,7 +177,7 @@ class Estimates:
 
     def leave(self, observations: Observations, index: int) -> None:
         """Save the codec time and overlap measured at level `index`, before switching away from it."""
-        self._last_window = self._window(observations, index) or self._last_window
+        self._last_window = self._compute_window(observations, index) or self._last_window
         if not observations.samples:
             return
         self._code_s[index] = median(observations.samples, _code_s)
@@ -185,7 +185,7 @@ class Estimates:
             self._hide_share = median(observations.samples, lambda sample: sample.hide_s / sample.window_s)
 
     def _load(self, at: int, observations: Observations, index: int, loads: Sequence[ExchangeLoad]) -> ExchangeLoad:
-        """Return the load of level `at`, with its measured codec time or else one scaled from the current level."""
+        """Return the traffic and codec time of level `at`. An unmeasured time is scaled from level `index`."""
         load = loads[at]
         if self._levels[at].codec == PLAIN:
             return replace(load, code_s=0.0)
@@ -195,7 +195,7 @@ class Estimates:
         code_s = self._code_s.get(at) or (median(samples, _code_s) * cost_ratio if has_codec_time else load.code_s)
         return replace(load, code_s=code_s)
 
-    def _window(self, observations: Observations, index: int) -> ComputeWindow | None:
+    def _compute_window(self, observations: Observations, index: int) -> ComputeWindow | None:
         """Return the sampled compute times, excluding delays caused by the codec."""
         level, samples = self._levels[index], observations.samples
         if not samples:
@@ -208,7 +208,7 @@ class Estimates:
 
 
 def first_level(levels: Sequence[Level], allowed: Sequence[bool], link: Link, plain_bytes: float) -> int:
-    """Return the index of the best allowed level, given the bytes of an uncompressed exchange."""
+    """Return the index of the best level for the first step. `plain_bytes` is the size of an uncompressed exchange."""
     times = [
         forecast(ASSUMED_STEP, link, ExchangeLoad((plain_bytes / level.ratio,), 1, 0.0)).step_s if usable else None
         for level, usable in zip(levels, allowed, strict=True)
@@ -218,7 +218,7 @@ def first_level(levels: Sequence[Level], allowed: Sequence[bool], link: Link, pl
 
 @dataclass
 class FirstSteps:
-    """Turns the measurements of the first steps into samples, although warm-up makes these steps too slow.
+    """Estimates steady-state timings from the first training steps, which warm-up makes slower than later ones.
 
     On a slow link, waiting for a full measurement would take minutes. The first step therefore uses the best gradient
     level for the probed link and an assumed step time (`first_level`). Each of the next steps can then move straight to
@@ -236,16 +236,16 @@ class FirstSteps:
 
     @property
     def is_cold(self) -> bool:
-        """Whether only one step has run. Its compute time is an upper bound, which can justify only fewer bytes."""
+        """Whether only the first step has run, whose compute time is inflated by warm-up."""
         return self.steps == 1
 
     @property
     def is_over(self) -> bool:
-        """Whether the regular search should take over."""
+        """Whether the startup phase has ended, so that the regular search for a compression level can begin."""
         return self.steps >= FIRST_STEPS
 
     def sample(self, measurement: Measurement, level: Level) -> Measurement | None:
-        """Count a step, and return its measurement with the best values so far. Return None if it tells nothing."""
+        """Return a step's measurement with the best compute time and link rate seen, or None if it is unusable."""
         self.steps += 1
         if measurement.window_s <= 0 or (
             self.is_cold and measurement.exposed_s < MIN_FIRST_WAIT * measurement.window_s
@@ -265,7 +265,7 @@ class FirstSteps:
 
 
 class TrustedRate:
-    """Limits the rate that a small exchange reports to the median of the latest trusted measurements.
+    """Caps the link rate measured with small messages at the median rate of recent large transfers.
 
     A message that fits into the socket buffers, or into a traffic shaper's burst, appears to arrive instantly. Without
     a limit, the controller would return to plain DDP on a slow link once its messages became small.
@@ -279,7 +279,7 @@ class TrustedRate:
         self._steps = 0
 
     def limit(self, sample: Measurement, *, trusted: bool) -> Measurement:
-        """Record a step's measurement, and return it with a rate that trusted measurements support."""
+        """Return `sample` with its link rate capped. A `trusted` sample updates the cap instead."""
         self._steps += 1
         if trusted and sample.rate > 0:
             self._rates.append(sample.rate)
@@ -306,13 +306,13 @@ class StabilityGuards:
 
     def check_step(self, sample: Measurement) -> str | None:
         """Update the averages, and return a description of the step's problem, or None."""
-        return self._spike(sample) or self._low_similarity(sample)
+        return self._check_loss_spike(sample) or self._check_cosine_similarity(sample)
 
     def state_dict(self) -> dict[str, Any]:
         """Return JSON-serializable state."""
         return asdict(self)
 
-    def _spike(self, sample: Measurement) -> str | None:
+    def _check_loss_spike(self, sample: Measurement) -> str | None:
         if sample.loss == UNKNOWN or not math.isfinite(sample.loss):
             return None
         deviation = math.sqrt(max(0.0, self.square - self.mean * self.mean))
@@ -325,7 +325,7 @@ class StabilityGuards:
         self.steps += 1
         return None
 
-    def _low_similarity(self, sample: Measurement) -> str | None:
+    def _check_cosine_similarity(self, sample: Measurement) -> str | None:
         if sample.cosine == UNKNOWN:
             return None
         self.low = self.low + 1 if sample.cosine < MIN_COSINE else 0

@@ -74,7 +74,7 @@ class Policy:
         return False
 
     def first_change(self, step: int) -> LevelChange:
-        """Return the record of the initial level, for a run that starts after `step` exchanges."""
+        """Return the record of the initial compression level, for a run that starts after `step` exchanges."""
         return LevelChange(step, self.at(0), "the initial level")
 
     def take_notices(self) -> tuple[str, ...]:
@@ -87,7 +87,7 @@ class Policy:
         return (self.at(0),)
 
     def at(self, step: int) -> Level:
-        """Return the level of the zero-based `step`."""
+        """Return the compression level of the zero-based `step`."""
         raise NotImplementedError
 
     def step_done(self, step: int, measurement: Measurement, loads: Sequence[ExchangeLoad] | None) -> None:
@@ -105,7 +105,7 @@ class Policy:
         """Set a check that all ranks run before switching to local steps. It returns a reason to refuse, or ""."""
 
     def settled(self, step: int) -> bool:
-        """Return whether warm-up or the search for a level has finished after `step` steps."""
+        """Return whether warm-up or the search for a compression level has finished after `step` steps."""
         raise NotImplementedError
 
     def describe(self) -> dict[str, Any]:
@@ -133,11 +133,11 @@ class FixedPolicy(Policy):
 
     @property
     def initial_levels(self) -> Sequence[Level]:
-        """The levels that any step uses, since this policy compiles nothing later."""
+        """The compression levels that any step uses, since this policy compiles nothing later."""
         return self.levels if self.warmup_steps else (self.main,)
 
     def at(self, step: int) -> Level:
-        """Return the level of the zero-based `step`."""
+        """Return the compression level of the zero-based `step`."""
         return self.warmup if step < self.warmup_steps else self.main
 
     def settled(self, step: int) -> bool:
@@ -151,9 +151,9 @@ class FixedPolicy(Policy):
 
 
 class AutoPolicy(Policy):
-    """Lets the controller choose. Measurements are exchanged during the next step, so changes lag by two steps.
+    """Chooses compression levels with a `Controller`. Changes lag by two steps, as timings are sent asynchronously.
 
-    The first steps on a slow link wait for the measurements instead.
+    During the first steps on a slow link, ranks wait for the timings so that a change takes effect at once.
 
     Args:
         released: The controller for a state that version 0.1 saved (`released_levels`).
@@ -179,7 +179,7 @@ class AutoPolicy(Policy):
         *,
         embeddings: bool | None = None,
     ) -> None:
-        self.on_change: Callable[[LevelChange], None] = _log if rows_exchange.rank == 0 else lambda change: None
+        self.on_change: Callable[[LevelChange], None] = _log_change if rows_exchange.rank == 0 else lambda change: None
         self._refusal: Callable[[], str] = lambda: ""
         self._controller = self._current_controller = controller
         self._released_controller = released
@@ -196,7 +196,7 @@ class AutoPolicy(Policy):
         if self.slow_link:
             self.on_change(self.changes[0])
         for each in (controller, released):
-            each.loads = partial(self._loads_at, [self.levels.index(level) for level in each.levels])
+            each.loads = partial(self._loads_of_levels, [self.levels.index(level) for level in each.levels])
 
     @property
     def embeddings(self) -> bool:
@@ -205,11 +205,11 @@ class AutoPolicy(Policy):
 
     @property
     def is_starting(self) -> bool:
-        """Whether the controller is choosing its first levels on a slow link."""
+        """Whether the controller is choosing its first compression levels on a slow link."""
         return self._controller.is_starting
 
     def first_change(self, step: int) -> LevelChange:
-        """Return the record of the initial level, which a replay starts from."""
+        """Return the record of the initial compression level, which a replay starts from."""
         network, reason = self._controller.network, "the initial level"
         if network.slow_link is not None:
             rate = network.slow_link.bytes_per_s
@@ -218,7 +218,7 @@ class AutoPolicy(Policy):
         return LevelChange(step, self._schedule.at(0), reason, self.embeddings, self.slow_link)
 
     def take_notices(self) -> tuple[str, ...]:
-        """Return the notice that one host alone would be faster, once."""
+        """Return the notice that a single host would be faster, if there is one and it is new."""
         notice = self._controller.one_host_notice
         if notice is None or self._notice_given:
             return ()
@@ -243,7 +243,7 @@ class AutoPolicy(Policy):
         return self._schedule.at(step)
 
     def step_done(self, step: int, measurement: Measurement, loads: Sequence[ExchangeLoad] | None) -> None:
-        """Feed the previous step's measurements to the controller, and start exchanging this step's.
+        """Pass the previous step's measurements to the controller, and start gathering the current ones.
 
         Raises:
             RuntimeError: If another rank has failed.
@@ -266,28 +266,28 @@ class AutoPolicy(Policy):
         self.changes.append(change)
         self.on_change(change)
 
-    def _loads_at(self, indices: Sequence[int]) -> list[ExchangeLoad] | None:
+    def _loads_of_levels(self, indices: Sequence[int]) -> list[ExchangeLoad] | None:
         return None if self._loads is None else [self._loads[index] for index in indices]
 
     def _substitute_if_refused(self, change: LevelChange) -> LevelChange:
-        """Return the change to local steps, or disable them and return a substitute if the check refuses."""
+        """Return `change`, unless it starts local steps and they are refused. Then return a fallback change."""
         refusal = self._refusal()
         return self._controller.forbid_local_steps(change.step, refusal) if refusal else change
 
     def seconds_on(self, link: Link) -> list[float] | None:
-        """Forecast each level's step time on a different link."""
+        """Forecast each compression level's step time on a different link."""
         return self._controller.seconds_on(link)
 
     def choose(self, times: Sequence[float]) -> int:
-        """Return the index of the level that the controller would choose for these step times."""
+        """Return the index of the compression level that the controller would choose for these step times."""
         return self._controller.choose(times)
 
     def settled(self, step: int) -> bool:
-        """Return whether the search for a level has finished."""
+        """Return whether the search for a compression level has finished."""
         return self._controller.settled
 
     def describe(self) -> dict[str, Any]:
-        """Return the current level."""
+        """Return the current compression level."""
         level = self._controller.level
         return {"name": f"auto: {level}", "normalise": level.normalise}
 
@@ -297,7 +297,7 @@ class AutoPolicy(Policy):
         return {"controller": self._controller.state_dict(), "course": self._schedule.state(), **version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the level and schedule, discarding measurements in flight.
+        """Restore the compression level and schedule, discarding measurements in flight.
 
         Raises:
             CheckpointError: If the saved level is not available.
@@ -344,7 +344,7 @@ class ReplayPolicy(Policy):
         return self._embeddings
 
     def at(self, step: int) -> Level:
-        """Return the recorded level of the zero-based `step`, compiling it on all ranks if it starts here."""
+        """Return the recorded level of the zero-based `step`. After a change, all ranks compile its kernels."""
         for change in self._changes:
             if change.step == step:
                 self._prepare(change.level)
@@ -359,7 +359,7 @@ class ReplayPolicy(Policy):
         return {"name": f"auto, {len(self._changes)} changes repeated", "normalise": False}
 
 
-def _log(change: LevelChange) -> None:
+def _log_change(change: LevelChange) -> None:
     LOG.info("%s from step %d: %s", change.level.description, change.step + 1, change.reason)
 
 
@@ -396,7 +396,7 @@ def build_policy(
     local_steps: bool = False,
     on_gpu: bool = False,
 ) -> Policy:
-    """Build the policy for a codec string.
+    """Build the policy that chooses each step's compression level, given a codec string.
 
     Args:
         group: Creates a dedicated Gloo group for the controller.
@@ -418,15 +418,15 @@ def build_policy(
         # The released levels determine how messages are aligned, whichever of them the run used.
         levels = tuple(dict.fromkeys((*released_levels(1), *(change.level for change in changes))))
         for level in levels:
-            _check_known(level, local_steps=local_steps)
+            _check_replayed_level(level, local_steps=local_steps)
         return ReplayPolicy(changes, levels, prepare, embeddings=embeddings)
     initial_level(max_ratio=auto.max_ratio, min_density=auto.min_density)  # refuses before anything is sent
     control = group()
-    controllers = _controllers(auto, probe(control), local_steps=local_steps, on_gpu=on_gpu)
+    controllers = _build_controllers(auto, probe(control), local_steps=local_steps, on_gpu=on_gpu)
     return AutoPolicy(*controllers, RowExchange(control, Measurement.width()), prepare, embeddings=embeddings)
 
 
-def _controllers(
+def _build_controllers(
     auto: AutoSettings, network: Network, *, local_steps: bool, on_gpu: bool
 ) -> tuple[Controller, Controller]:
     """Build the controller for a new run, and the one for a run that began in version 0.1."""
@@ -449,8 +449,8 @@ def _controllers(
     return current, released
 
 
-def _check_known(level: Level, *, local_steps: bool) -> None:
-    """Raise ConfigError if a replayed level is unknown, or needs local steps that this loop cannot take."""
+def _check_replayed_level(level: Level, *, local_steps: bool) -> None:
+    """Raise ConfigError if a replayed compression level is unknown, or needs local steps that this loop cannot take."""
     if level.local_steps and not local_steps:
         raise ConfigError(
             "The replayed run took local steps, which needs the optimizer and a loop that commits its steps.",

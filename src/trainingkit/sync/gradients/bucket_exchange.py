@@ -42,8 +42,8 @@ from trainingkit.sync.script.drift import rank_and_host
 
 
 @dataclass(frozen=True)
-class _InFlight:
-    """A bucket in flight, with DDP's buffer and the future that DDP waits for."""
+class _InFlightBucket:
+    """A bucket that is being exchanged, with its DDP buffer and the future that DDP waits for."""
 
     shape: BucketShape
     codec: str
@@ -102,9 +102,9 @@ class CompressedBuckets:
         bucket = self._buckets.get_or_create(shape)
         codec = self._formats.codec(bucket.id, self._level)
         round_ = bucket.round(self._level, self._buckets.owner, codec)
-        sent = _InFlight(shape, codec, bucket, round_, buffer, scale, _future(buffer))
+        sent = _InFlightBucket(shape, codec, bucket, round_, buffer, scale, _create_bucket_future(buffer))
         self.open.append(bucket)
-        first = first_stage(round_, partial(self._read, sent), partial(self._after_encode, sent), buffer.device)
+        first = first_stage(round_, partial(self._read_bucket, sent), partial(self._after_encode, sent), buffer.device)
         self._queue.put((first, *round_.stages[1:-1], partial(self._decode, sent)), partial(self._finish, sent))
         # DDP would try to cast an exception from `set_exception` to a tensor. One raised in a callback fails properly.
         return sent.future.then(lambda done: done.wait())
@@ -124,33 +124,33 @@ class CompressedBuckets:
         buckets: Sequence[Bucket] = self.open if self._formats.active else ()
         return {bucket.id: bucket.costs for bucket in buckets if bucket.id != NO_MATRICES}
 
-    def _read(self, sent: _InFlight) -> None:
+    def _read_bucket(self, in_flight: _InFlightBucket) -> None:
         with self._clock.stage("encode"):
-            for part in sent.bucket.parts:
-                part.take(sent.buffer, 1.0 / sent.scale())
+            for part in in_flight.bucket.parts:
+                part.take(in_flight.buffer, 1.0 / in_flight.scale())
 
-    def _after_encode(self, sent: _InFlight) -> None:
-        if self._sample_error and self._step % SAMPLE_EVERY == 0 and sent.bucket is self.open[0]:
-            part = sent.bucket.matrices()
+    def _after_encode(self, in_flight: _InFlightBucket) -> None:
+        if self._sample_error and self._step % SAMPLE_EVERY == 0 and in_flight.bucket is self.open[0]:
+            part = in_flight.bucket.matrices()
             if part is not None:
                 self._timer.sample(part)
-        for part in sent.bucket.parts:
+        for part in in_flight.bucket.parts:
             part.release()
 
-    def _decode(self, sent: _InFlight) -> None:
-        for part in sent.bucket.parts:
-            part.stage(sent.buffer, sent.scale())
-        sent.round.stages[-1]()
+    def _decode(self, in_flight: _InFlightBucket) -> None:
+        for part in in_flight.bucket.parts:
+            part.stage(in_flight.buffer, in_flight.scale())
+        in_flight.round.stages[-1]()
         # Writing back at once frees the staging. Normalization keeps that anyway, so its slower write-back can overlap.
         if not self._level.normalise:
-            self._write_back(sent)
+            self._write_mean_to_bucket(in_flight)
 
-    def _finish(self, sent: _InFlight, error: BaseException | None) -> None:
+    def _finish(self, sent: _InFlightBucket, error: BaseException | None) -> None:
         try:
             if error is None:
                 if self._level.normalise:
-                    self._write_back(sent)
-                self._record(sent)
+                    self._write_mean_to_bucket(sent)
+                self._record_messages(sent)
                 sent.round.release()
         except Exception as failure:
             error = failure
@@ -161,7 +161,7 @@ class CompressedBuckets:
         message = f"The gradient exchange failed on {self._rank_and_host}: {type(error).__name__}: {error}"
         sent.future.set_exception(RuntimeError(message))  # pyright: ignore[reportArgumentType]
 
-    def _write_back(self, sent: _InFlight) -> None:
+    def _write_mean_to_bucket(self, sent: _InFlightBucket) -> None:
         with self._clock.stage("decode"):
             part = sent.bucket.matrices() if self._formats.samples(self._step) else None
             if part is not None:
@@ -174,12 +174,12 @@ class CompressedBuckets:
                 sent.buffer.fill_(float("nan"))
             Event(sent.buffer.device).synchronize()  # `commit` may use or free the buffers in any stream
 
-    def _record(self, sent: _InFlight) -> None:
+    def _record_messages(self, sent: _InFlightBucket) -> None:
         if self.tap is not None and isinstance(sent.round, Replayable):
             self.tap(BucketMessages(sent.shape.key, self._level, sent.codec, sent.scale(), sent.round.result_messages))
 
 
-def _future(buffer: torch.Tensor) -> Future[torch.Tensor]:
+def _create_bucket_future(buffer: torch.Tensor) -> Future[torch.Tensor]:
     """Create the future that DDP waits for. On a GPU it also waits for the kernels that write the result."""
     return Future(devices=[buffer.device]) if buffer.is_cuda else Future()
 
@@ -288,7 +288,7 @@ class PlainBuckets:
         return [float(each) for each in weights]
 
     def _start_correction(self, device: torch.device) -> Future[torch.Tensor]:
-        """Start computing N divided by the sum of all ranks' factors as [1] fp32, or 1 if the sum is zero."""
+        """Start computing the weighted mean's correction: world size / sum of rank factors (1 if that sum is 0)."""
         factors = torch.full((1,), self._factor, dtype=torch.float32, device=device)
         work = dist.all_reduce(factors, group=self._group, async_op=True)
         assert work is not None

@@ -105,7 +105,7 @@ class BucketPart:
         self.layout = Layout(sum(each.elements for each in segments), owners, granule, owners_reply)
         self.residuals = Residuals.zeros(self.layout, device)
         self.values = Values()
-        self.joined = _join(self.segments)
+        self.joined = _merge_adjacent(self.segments)
         whole = [_whole_granules(each, granule) for each in self.joined]
         self._direct = [each for each in whole if each.elements >= direct_elements]
         self.moment: SecondMoment | None = None
@@ -146,7 +146,7 @@ class BucketPart:
         """Point `values` at the bucket where possible, and at uninitialized staging buffers elsewhere."""
         in_place = bucket.dtype == torch.float32 and bucket.device == self._device and scale == 1.0
         direct = self._direct if in_place and self.moment is None else []
-        self.values.pieces = pieces = self._pieces(bucket, direct)
+        self.values.pieces = pieces = self._split_into_pieces(bucket, direct)
         self._staged = []
         for each in _remainder(self.joined, direct):
             piece = pieces[bisect.bisect(pieces, each.in_part, key=lambda piece: piece.start) - 1]
@@ -165,7 +165,7 @@ class BucketPart:
             self.values.pieces[-1].tensor[self.layout.elements - self.layout.padded :].zero_()
 
     def put(self, bucket: torch.Tensor, scale: float) -> None:
-        """Write the staged elements back multiplied by `scale`, propose a second moment, and release them."""
+        """Write the values times `scale` to `bucket`, compute the pending second moment, and free the buffers."""
         for each, copy in self._staged:
             if self.moment is not None:
                 copy.mul_(self.moment.unit[each.part_slice])
@@ -196,7 +196,7 @@ class BucketPart:
         self.commit_moment(rank=rank, unchanged=unchanged)
 
     def commit_moment(self, *, rank: int, unchanged: Container[int] = ()) -> None:
-        """Adopt the second moment proposed by `put`, and convert the residuals to its unit."""
+        """Make the pending second moment from `put` current, and renormalize the residuals to match."""
         if self.moment is None or self._proposed is None:
             return
         first = rank * self.layout.shard
@@ -211,26 +211,26 @@ class BucketPart:
         if residuals.reply is not None and residuals.reply_next is not None and low < high:
             residuals.reply_next[low - first : high - first] = residuals.reply[low - first : high - first]
 
-    def _pieces(self, bucket: torch.Tensor, direct: Sequence[Segment]) -> tuple[Piece, ...]:
+    def _split_into_pieces(self, bucket: torch.Tensor, in_place: Sequence[Segment]) -> tuple[Piece, ...]:
         pieces: list[Piece] = []
         done = 0
-        for each in direct:
+        for each in in_place:
             if each.in_part > done:
-                pieces.append(Piece(done, self._staging(each.in_part - done)))
+                pieces.append(Piece(done, self._get_staging_buffer(each.in_part - done)))
             pieces.append(Piece(each.in_part, bucket[each.bucket_slice]))
             done = each.in_part + each.elements
         if done < self.layout.padded:
-            pieces.append(Piece(done, self._staging(self.layout.padded - done)))
+            pieces.append(Piece(done, self._get_staging_buffer(self.layout.padded - done)))
         return tuple(pieces)
 
-    def _staging(self, elements: int) -> torch.Tensor:
+    def _get_staging_buffer(self, elements: int) -> torch.Tensor:
         if self._proposed is not None:
             return self._proposed
         return torch.empty(elements, dtype=torch.float32, device=self._device)
 
 
 class SecondMoment:
-    """The second moment and normalization unit of one bucket part.
+    """The running second moment of a bucket part's gradients, and the divisor that normalizes them.
 
     Args:
         spans: The position of each parameter in the part.
@@ -263,7 +263,7 @@ class SecondMoment:
         first: int,
         unchanged: Container[int] = (),
     ) -> torch.Tensor:
-        """Adopt the last proposed second moment, and convert the residuals to its unit in place.
+        """Make the second moment from `propose` current, and renormalize the residuals in place to match.
 
         Args:
             proposed: The tensor that `propose` wrote. This object takes ownership of it.
@@ -289,16 +289,16 @@ class SecondMoment:
         return free
 
     def load(self, index: int, square: torch.Tensor) -> None:
-        """Restore one parameter's flat fp32 second moment, and recompute its unit exactly."""
+        """Restore one parameter's flat fp32 second moment, and recompute its normalization divisor exactly."""
         span = self._spans[index]
         self.square[span] = square
         self.unit[span] = normalization_unit(square)
         self._update_floor(index, sum_of_roots(square))
 
     def _update_floor(self, index: int, total: float) -> float:
-        """Return the lower bound of a parameter's unit, and reset its second moment if that is zero or overflowed."""
+        """Return the minimum normalization divisor of a parameter. Reset a zero or overflowed second moment."""
         span = self._spans[index]
-        floor = _floor(total, span.stop - span.start)
+        floor = _unit_lower_bound(total, span.stop - span.start)
         self._update_rates[index] = 1.0 if floor is None else 1.0 - MOMENT_DECAY
         if floor is None:
             self.square[span].zero_()
@@ -306,8 +306,8 @@ class SecondMoment:
 
 
 def normalization_unit(square: torch.Tensor) -> torch.Tensor:
-    """Return the normalization unit for a flat fp32 second moment, or ones if that is all zero or not finite."""
-    floor = _floor(sum_of_roots(square), square.numel())
+    """Return the per-element gradient divisor for a flat fp32 second moment, or ones if it is zero or not finite."""
+    floor = _unit_lower_bound(sum_of_roots(square), square.numel())
     return torch.ones_like(square) if floor is None else exact_sqrt(square).clamp_min_(floor)
 
 
@@ -329,14 +329,14 @@ def split_bucket(
 def separate_parameters(
     segments: Sequence[Segment], names: Container[str]
 ) -> tuple[tuple[Segment, ...], tuple[Segment, ...]]:
-    """Take parameters out of a part. Return their segments, each the start of its own part, and the remaining part."""
+    """Return the segments of the parameters in `names`, each at offset 0, and the other segments, concatenated."""
     alone = tuple(replace(each, in_part=0) for each in segments if each.name in names)
     rest = [each for each in segments if each.name not in names]
     starts = itertools.accumulate((each.elements for each in rest), initial=0)
     return alone, tuple(replace(each, in_part=start) for each, start in zip(rest, starts, strict=False))
 
 
-def _join(segments: Sequence[Segment]) -> list[Segment]:
+def _merge_adjacent(segments: Sequence[Segment]) -> list[Segment]:
     """Merge segments that are adjacent in the bucket."""
     joined: list[Segment] = []
     for segment in segments:
@@ -369,8 +369,8 @@ def _remainder(segments: Sequence[Segment], direct: Sequence[Segment]) -> list[S
     return [each for each in remaining if each.elements]
 
 
-def _floor(total: float, elements: int) -> float | None:
-    """Return the lower bound of the unit for a sum of roots, or None if the sum is zero or not finite."""
+def _unit_lower_bound(total: float, elements: int) -> float | None:
+    """Return the minimum normalization divisor, given the sum of sqrt(v), or None if that is zero or not finite."""
     return UNIT_FLOOR * total / elements if 0.0 < total < math.inf else None
 
 

@@ -95,7 +95,7 @@ class _PartPlan(NamedTuple):
 
 
 class _Scheme(NamedTuple):
-    """How buckets are split and exchanged. A low-rank codec has its own, and all other codecs share one."""
+    """How buckets are split and exchanged. Each low-rank codec has its own scheme, and other codecs share one."""
 
     low_rank: Spec | None
     kind: type[Round]
@@ -145,18 +145,18 @@ class Bucket:
         return self._round
 
     def matrices(self) -> Part | None:
-        """Return the part of the current round that holds the matrices, or None if the bucket has none."""
+        """Return the part of the current exchange round that holds the matrices, or None if the bucket has none."""
         assert self._round is not None
         return next(itertools.compress(self._round.parts, self._is_compressed), None)
 
     def denormalize(self, rank: int) -> None:
-        """Convert the residuals back to gradient units, and discard the current round."""
+        """Convert the residuals back to gradient units, and discard the current exchange round."""
         for part in self.parts:
             part.set_normalise(on=False, rank=rank)
         self._round_settings = self._round = None
 
     def commit(self, rank: int, unapplied: Container[str] = ()) -> None:
-        """Keep the last round's new residuals. Parameters named in `unapplied` retain their old ones."""
+        """Keep the last exchange round's new residuals. Parameters named in `unapplied` retain their old ones."""
         assert self._round is not None
         for part in self.parts:
             part.commit(counted=self._round.counted, rank=rank, unapplied=unapplied)
@@ -202,13 +202,13 @@ class Buckets:
         self._unassigned = ResidualState(own={}, answer={})
 
     def move_to(self, device: torch.device) -> None:
-        """Keep the residuals on `device` from now on. No exchange may be open."""
+        """Keep the residuals on `device` from now on. No exchange may be in progress."""
         if device != self.device:
             self.release()
             self.device = device
 
     def use(self, level: Level) -> None:
-        """Arrange the buckets for a level's codec, keeping their residuals. No exchange may be open."""
+        """Arrange the buckets for a level's codec, keeping their residuals. No exchange may be in progress."""
         scheme = self._scheme_of(level)
         if scheme.low_rank != self._scheme.low_rank:
             self.release()
@@ -234,7 +234,7 @@ class Buckets:
         return self.get_or_create(shape) if unassigned or assigned else None
 
     def drop(self, shape: BucketShape, unapplied: Container[str] = ()) -> bool:
-        """Delete a bucket and its residuals, except those named in `unapplied`. Return whether any remain."""
+        """Delete a bucket, keeping only the residuals named in `unapplied`. Return whether any were kept."""
         bucket = self._buckets.pop(shape.key, None)
         names = {name for name in shape.key if name in unapplied}
         if bucket is None or not names:
@@ -252,7 +252,7 @@ class Buckets:
         self._unassigned = to_gradient_units(self._unassigned)
 
     def loads(self, shapes: Sequence[BucketShape], levels: Sequence[Level], ranks: int) -> list[ExchangeLoad]:
-        """Return the traffic that each level would cause for these buckets. Codec time is left at zero."""
+        """Return the traffic that each compression level would cause for these buckets. Codec time is left at zero."""
         return [self._exchange_load(shapes, level, ranks) for level in levels]
 
     def state(self) -> dict[str, Any]:
@@ -269,10 +269,10 @@ class Buckets:
         check_residual_sizes(state, sizes)
         self._buckets = {}
         self._unassigned = to_gradient_units(state, keep=self._normalized_names)
-        self._log_units(state)
+        self._log_normalise_mismatch(state)
 
     def _scheme_of(self, level: Level | None) -> _Scheme:
-        """Return a level's scheme. Islands cannot exchange factors, so they send whole matrices at every level."""
+        """Return how buckets are split and exchanged at `level`. With islands, matrices are never factorized."""
         name, communicators, low_rank = self._codecs.exchange, self._communicators, None
         if level is not None and level.low_rank and name != HIERARCHICAL:
             name, communicators = pick_exchange(communicators[0].world_size, low_rank=True), communicators[:1]
@@ -293,13 +293,13 @@ class Buckets:
 
     def _message_bytes(self, shape: BucketShape, level: Level, scheme: _Scheme) -> int:
         total = HEADER_BYTES
-        for plan in self._split(shape, scheme):
+        for plan in self._split_into_parts(shape, scheme):
             codec = self._codecs.matrices[level.codec] if plan.compressed else self._codecs.exempt
             layout = Layout(sum(segment.elements for segment in plan.segments), scheme.role.shards, plan.granule)
             total += matrix_codec(codec, plan.matrix).message_bytes(layout.shard)
         return total
 
-    def _split(self, shape: BucketShape, scheme: _Scheme) -> list[_PartPlan]:
+    def _split_into_parts(self, shape: BucketShape, scheme: _Scheme) -> list[_PartPlan]:
         """Divide a bucket into its non-empty parts: each factorized matrix, the other matrices, and the rest."""
         matrices, exempt = split_bucket(shape.key, shape.sizes, self._compressed)
         alone, matrices = separate_parameters(
@@ -319,7 +319,7 @@ class Buckets:
         return shape is not None and scheme.low_rank is not None and is_factorized(scheme.low_rank, *shape)
 
     def _create_bucket(self, shape: BucketShape) -> Bucket:
-        key, plans = shape.key, self._split(shape, self._scheme)
+        key, plans = shape.key, self._split_into_parts(shape, self._scheme)
         parts = [
             BucketPart(
                 plan.segments,
@@ -351,7 +351,7 @@ class Buckets:
             residuals = residual_views(self._buckets.pop(key).parts, self.owner)
             self._unassigned = merge_residuals(self._unassigned, on_host(residuals, copy=False))
 
-    def _log_units(self, state: ResidualState) -> None:
+    def _log_normalise_mismatch(self, state: ResidualState) -> None:
         """Log a `normalise` mismatch between a loaded state and this run."""
         if moments(state).keys() - self._normalized_names:
             LOG.info(
@@ -391,7 +391,7 @@ def decode_mean_gradients(
 
 
 class PolicyReporter:
-    """Reports each step's timings to the policy, with the traffic that every level would cause.
+    """Reports each step's timings to the policy, with the traffic that every compression level would cause.
 
     Attributes:
         shapes: The shapes of the buckets seen so far in this step.
@@ -423,5 +423,5 @@ class PolicyReporter:
             self._policy.step_done(step, measurement, self._loads if predicts else None)
 
     def forget_loads(self) -> None:
-        """Recompute the traffic at the next step, because other parameters are compressed now."""
+        """Discard the cached traffic estimates, after the set of compressed parameters has changed."""
         self._predicted_shapes = []

@@ -162,7 +162,7 @@ class CompressedSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """A phrase for the hierarchical exchange, the only one that cannot be journaled."""
+        """The name for hierarchical runs in the notice that their messages cannot be recorded in the journal."""
         return "the exchange on islands"
 
     @property
@@ -206,7 +206,7 @@ class CompressedSync(Sync):
             self._exchange_check.count_steps_of(model.names())
 
     def begin(self) -> None:
-        """Commit any exchange that is still open, and check that the replicas have not drifted apart."""
+        """Commit any uncommitted exchange, and check that the replicas have not drifted apart."""
         self.commit_open_step()
         self._exchange_check.check_drift()
 
@@ -220,7 +220,7 @@ class CompressedSync(Sync):
         return self._commit_step()
 
     def commit_open_step(self) -> None:
-        """Commit an exchange that the loop left open, except for gradients that it discarded."""
+        """Commit the last exchange if the training loop has not, leaving out gradients that the loop discarded."""
         if self._open_step:
             self._commit_step(self._gradients.find_discarded())
 
@@ -229,13 +229,13 @@ class CompressedSync(Sync):
         return self._close_step()
 
     def detach(self) -> None:
-        """Make the hook, which DDP cannot remove, match plain DDP bitwise. Residuals remain in the state."""
+        """Turn compression off, so that gradients match plain DDP bitwise. Residuals remain in the state dict."""
         self.commit_open_step()
         self.detached = True
 
     def stats(self) -> dict[str, Any]:
         """Return the details from `describe`, plus the steps taken and bytes sent so far."""
-        return {**self.describe(), "steps": self.steps + self._open_step, "sent_bytes": self._total_bytes()}
+        return {**self.describe(), "steps": self.steps + self._open_step, "sent_bytes": self._total_sent_bytes()}
 
     def describe(self) -> dict[str, Any]:
         """Return the codec and exchange in use, and the bytes per step of plain DDP in fp32 and bf16."""
@@ -344,7 +344,7 @@ class CompressedSync(Sync):
 
     def rejoin(self) -> None:
         """Prepare to exchange gradients again after local steps."""
-        self._counted_bytes = self._total_bytes()
+        self._counted_bytes = self._total_sent_bytes()
         self._reset_step()
 
     def close(self) -> None:
@@ -355,7 +355,7 @@ class CompressedSync(Sync):
         self._timer.close()
 
     def salvage(self) -> dict[str, Any]:
-        """Discard the open exchange, if any. See `Sync.salvage`."""
+        """Discard any uncommitted exchange after a rank was lost. See `Sync.salvage`."""
         self.close()
         self._reset_step()
         return self.state_views()
@@ -389,7 +389,7 @@ class CompressedSync(Sync):
         return self._compressed_buckets.send(bucket.buffer(), shape, scale=self._scale)
 
     def _follow_embeddings(self) -> None:
-        """Compress embeddings if the policy does, which depends on the state that it has loaded."""
+        """Apply the policy's choice of whether to compress embeddings, which loading a checkpoint can change."""
         if self.policy.embeddings not in (None, self._embeddings):
             self._embeddings = not self._embeddings
             self._buckets.release()
@@ -428,7 +428,7 @@ class CompressedSync(Sync):
         self._compressed_buckets.begin(self.steps, self.level)
 
     def _read_scale(self) -> float:
-        """Return the loss scale. A GradScaler waits for the GPU, so this is left to an exchange thread if possible."""
+        """Return the loss scale. This can block on the GPU, so call it from an exchange thread if possible."""
         return float(self.scaler.get_scale()) if self.scaler is not None else 1.0
 
     def _after_backward(self) -> None:
@@ -463,7 +463,7 @@ class CompressedSync(Sync):
         self._reset_step()
         self.steps += 1
         self._plain_left = max(0, self._plain_left - 1)
-        total = self._total_bytes()
+        total = self._total_sent_bytes()
         sent, self._counted_bytes = total - self._counted_bytes, total
         if not self.detached:
             self._policy_feed.step_done(self.steps, measurement, layout_is_final=self._plain_left == 0)
@@ -479,5 +479,5 @@ class CompressedSync(Sync):
         self._compressed_buckets.reset()
         self._open_step = False
 
-    def _total_bytes(self) -> int:
+    def _total_sent_bytes(self) -> int:
         return self._plain.sent_bytes + sum(each.sent_bytes for each in self._communicators)

@@ -47,7 +47,7 @@ class PlainDDP(Sync):
         self._unfreeze_watcher = UnfreezeWatcher(ddp, self._step_tracker)
 
     @property
-    def _step_bytes(self) -> int:
+    def _sent_bytes_per_step(self) -> int:
         dense_bytes = sum(p.numel() * p.element_size() for p in self._ddp.parameters() if p.requires_grad)
         return round(ring_bytes(dense_bytes, self.ranks))
 
@@ -66,15 +66,15 @@ class PlainDDP(Sync):
 
     def commit(self) -> SyncStats:
         """Return the bytes that a ring all-reduce sends per step."""
-        return SyncStats(wire_bytes=self._step_bytes)
+        return SyncStats(wire_bytes=self._sent_bytes_per_step)
 
     def abort(self) -> SyncStats:
         """Return the bytes sent for the skipped step. There is no state to restore."""
-        return SyncStats(wire_bytes=self._step_bytes)
+        return SyncStats(wire_bytes=self._sent_bytes_per_step)
 
     def describe(self) -> dict[str, Any]:
         """Return the name and the bytes per step for the report."""
-        return {"name": "plain DDP, fp32 wire", "fp32_bytes": self._step_bytes}
+        return {"name": "plain DDP, fp32 wire", "fp32_bytes": self._sent_bytes_per_step}
 
     def close(self) -> None:
         """Remove the hooks that check the training loop."""
@@ -124,7 +124,9 @@ class SingleProcess(Sync):
         self._pending = own
         for name in own:
             if parameters[name].requires_grad:
-                self._handles[name] = parameters[name].register_post_accumulate_grad_hook(partial(self._add, name))
+                self._handles[name] = parameters[name].register_post_accumulate_grad_hook(
+                    partial(self._add_residual, name)
+                )
         LOG.info("resuming on a single rank: the residuals of %d parameters are added to their next gradient", len(own))
 
     def salvage(self) -> dict[str, Any]:
@@ -133,7 +135,7 @@ class SingleProcess(Sync):
         self.load_state_dict({})
         return state
 
-    def _add(self, name: str, parameter: torch.Tensor) -> None:
+    def _add_residual(self, name: str, parameter: torch.Tensor) -> None:
         """Add a flat residual, which is in storage order, to the gradient at the current loss scale."""
         assert parameter.grad is not None and self._pending is not None
         residual = torch.empty_like(parameter.grad, dtype=torch.float32)

@@ -31,7 +31,7 @@ class ResidualState(TypedDict):
 
 def extract_residuals(state_dict: Mapping[str, Any]) -> ResidualState:
     """Extract the residuals from a synchronizer's state dict. They are empty for plain DDP."""
-    return _state(state_dict.get("own", {}), state_dict.get("answer", {}), state_dict.get("moment", {}))
+    return _new_state(state_dict.get("own", {}), state_dict.get("answer", {}), state_dict.get("moment", {}))
 
 
 def moments(state: ResidualState) -> dict[str, torch.Tensor]:
@@ -52,7 +52,7 @@ def residual_views(parts: Iterable[BucketPart], rank: int) -> ResidualState:
             piece = _answer_piece(part, segment, rank)
             if piece is not None:
                 answer[segment.name] = [piece]
-    return _state(own, answer, moment)
+    return _new_state(own, answer, moment)
 
 
 def on_host(state: Any, *, copy: bool) -> Any:
@@ -85,20 +85,20 @@ def load_residuals(part: BucketPart, rank: int, state: ResidualState) -> int:
     return dropped
 
 
-def merge_residuals(below: ResidualState, above: ResidualState) -> ResidualState:
-    """Combine two states. Entries of `above` take precedence."""
-    own, answer = {**below["own"], **above["own"]}, {**below["answer"], **above["answer"]}
-    return _state(own, answer, {**moments(below), **moments(above)})
+def merge_residuals(base: ResidualState, overrides: ResidualState) -> ResidualState:
+    """Combine two states. Entries of `overrides` take precedence."""
+    own, answer = {**base["own"], **overrides["own"]}, {**base["answer"], **overrides["answer"]}
+    return _new_state(own, answer, {**moments(base), **moments(overrides)})
 
 
 def fold_owner_residuals(state: ResidualState, ranks: int) -> ResidualState:
-    """Fold the `answer` residuals into `own`, scaled by `ranks` because the mean divides `own` by that."""
+    """Add the shard owner's residuals (`answer`) to this rank's (`own`), times `ranks` to offset the averaging."""
     own = dict(state["own"])
     for name in state["answer"].keys() & own.keys():
         own[name] = own[name].clone()
         for start, values in state["answer"][name]:
             own[name][start : start + values.numel()].add_(values, alpha=ranks)
-    return _state(own, {}, moments(state))
+    return _new_state(own, {}, moments(state))
 
 
 def to_gradient_units(state: ResidualState, *, keep: Container[str] = ()) -> ResidualState:
@@ -111,7 +111,7 @@ def to_gradient_units(state: ResidualState, *, keep: Container[str] = ()) -> Res
         else pieces
         for name, pieces in state["answer"].items()
     }
-    return _state(own, answer, {name: square for name, square in moments(state).items() if name in keep})
+    return _new_state(own, answer, {name: square for name, square in moments(state).items() if name in keep})
 
 
 def check_residual_sizes(state: ResidualState, sizes: Mapping[str, int]) -> None:
@@ -136,7 +136,7 @@ def redistribute_residuals(states: Sequence[ResidualState], world_size: int) -> 
         n: (values / normalization_unit(square[n]) if n in square else values).float() for n, values in pending.items()
     }
     return [
-        _state({n: t.clone() for n, t in mean.items()}, {}, {n: t.clone() for n, t in square.items()})
+        _new_state({n: t.clone() for n, t in mean.items()}, {}, {n: t.clone() for n, t in square.items()})
         for _ in range(world_size)
     ]
 
@@ -160,7 +160,9 @@ def sum_pending_error(states: Sequence[ResidualState]) -> dict[str, torch.Tensor
     return pending
 
 
-def _state(own: dict[str, torch.Tensor], answer: dict[str, Pieces], moment: dict[str, torch.Tensor]) -> ResidualState:
+def _new_state(
+    own: dict[str, torch.Tensor], answer: dict[str, Pieces], moment: dict[str, torch.Tensor]
+) -> ResidualState:
     return ResidualState(own=own, answer=answer, moment=moment) if moment else ResidualState(own=own, answer=answer)
 
 
@@ -178,7 +180,7 @@ def _check_end(field: str, end: int, size: int | None, *, whole: bool) -> None:
 
 
 def _answer_piece(part: BucketPart, segment: Segment, rank: int) -> tuple[int, torch.Tensor] | None:
-    """Return the offset in the parameter and the reply residual for the elements of a segment that this rank owns."""
+    """Return (offset in the parameter, shard owner's residual) for the elements of `segment` in this rank's shard."""
     residual = part.residuals.reply
     if residual is None:
         return None

@@ -83,13 +83,13 @@ def wrap_in_ddp(
         )
 
 
-def _is_other_warning(record: logging.LogRecord) -> bool:
+def _should_keep_log_record(record: logging.LogRecord) -> bool:
     return UNUSED_PARAMETERS_WARNING not in record.getMessage()
 
 
 def silence_unused_parameters_warning() -> None:
     """Stop DDP from logging that `find_unused_parameters=True` is unnecessary."""
-    logging.getLogger("torch.nn.parallel.distributed").addFilter(_is_other_warning)
+    logging.getLogger("torch.nn.parallel.distributed").addFilter(_should_keep_log_record)
 
 
 class VectorsLastDDP(CustomReducerDDP):
@@ -132,7 +132,7 @@ class StepDDP(VectorsLastDDP):
         """Accumulate gradients, and exchange them unless under `no_sync`. A constant loss contributes zeros."""
         if not self.require_backward_grad_sync:
             with self._views.accumulating():
-                _backward(loss)
+                _backward_if_requires_grad(loss)
             return
         trainable = self._trainable_now()
         if self._overlaps is None and not _may_be_reentrant(loss):
@@ -140,11 +140,11 @@ class StepDDP(VectorsLastDDP):
         if self._overlaps:
             self._expect(trainable)
             with self._exchange_context(trainable):
-                _backward(loss)
+                _backward_if_requires_grad(loss)
         else:
             self._times_reached.clear()
             with self._views.accumulating():
-                _backward(loss)
+                _backward_if_requires_grad(loss)
             self._overlaps = None if self._overlaps is None and not self._times_reached else self._reached_once
             self._expect(trainable)
         missing = [parameter for parameter in trainable if parameter not in self._times_reached]
@@ -163,7 +163,7 @@ class StepDDP(VectorsLastDDP):
         self._exchange_open = False
 
     def expect(self) -> None:
-        """Start an exchange of gradients that are computed elsewhere and announced with `ready`."""
+        """Make DDP wait for gradients that are computed outside autograd. Call `ready` as they are written."""
         self._expect(self._trainable_now())
 
     def ready(self, written: Mapping[nn.Parameter, Event]) -> None:
@@ -174,7 +174,7 @@ class StepDDP(VectorsLastDDP):
                 only along gradients that it passes itself, and it passes none here.
         """
         # A node's hooks, including DDP's, run in the stream that was current when the node was created.
-        waits = [self._nodes[each].register_prehook(partial(_wait, event, each)) for each, event in written.items()]
+        waits = [self._nodes[each].register_prehook(partial(_wait_for, event, each)) for each, event in written.items()]
         try:
             with self._exchange_context(written):
                 MarkReady.apply(*written).backward()
@@ -222,7 +222,7 @@ class StepDDP(VectorsLastDDP):
             PythonWarnings.apply(partial(expect_gradients, self, output))
 
     def _trainable_now(self) -> list[nn.Parameter]:
-        """Return the trainable parameters. New ones get the values of rank 0 and a place in a rebuilt reducer."""
+        """Return the trainable parameters. If some are new, copy them from rank 0 and rebuild DDP's reducer."""
         trainable = trainable_parameters(self.module)
         new = [parameter for parameter in trainable if parameter not in self._nodes]
         if new:
@@ -288,7 +288,7 @@ class BucketViews:
             for parameter, view in self._views.items():
                 if parameter.grad is None and parameter.requires_grad:
                     node = get_gradient_edge(parameter).node
-                    hooks.enter_context(node.register_hook(partial(_move_in, parameter, view)))
+                    hooks.enter_context(node.register_hook(partial(_move_grad_into_bucket, parameter, view)))
             yield
 
     @contextlib.contextmanager
@@ -298,16 +298,16 @@ class BucketViews:
             for parameter in parameters:
                 if parameter.grad is not None and parameter.grad is self._views.get(parameter):
                     node = get_gradient_edge(parameter).node
-                    hooks.enter_context(node.register_prehook(partial(_move_out, parameter)))
+                    hooks.enter_context(node.register_prehook(partial(_move_grad_out_of_bucket, parameter)))
             yield
 
 
-def _move_in(parameter: nn.Parameter, view: torch.Tensor, *_gradients: object) -> None:
+def _move_grad_into_bucket(parameter: nn.Parameter, view: torch.Tensor, *_gradients: object) -> None:
     if parameter.grad is not None and parameter.grad is not view and not parameter.grad.is_sparse:
         parameter.grad = view.copy_(parameter.grad)
 
 
-def _move_out(parameter: nn.Parameter, _gradients: object) -> None:
+def _move_grad_out_of_bucket(parameter: nn.Parameter, _gradients: object) -> None:
     if parameter.grad is not None:
         parameter.grad = parameter.grad.clone()
 
@@ -354,19 +354,19 @@ class PythonWarnings(torch.autograd.Function):
         call()
 
 
-def _backward(loss: torch.Tensor) -> None:
+def _backward_if_requires_grad(loss: torch.Tensor) -> None:
     if loss.requires_grad:
         loss.backward()
 
 
-def _wait(event: Event, parameter: nn.Parameter, _gradients: object) -> None:
+def _wait_for(event: Event, parameter: nn.Parameter, _gradients: object) -> None:
     event.wait()
     if parameter.grad is not None and not parameter.grad.is_sparse:
         record_stream(parameter.grad)  # DDP frees it after copying it into the bucket
 
 
-def _count_visit(reached: Counter[nn.Parameter], parameter: nn.Parameter, *_gradients: Any) -> None:
-    reached[parameter] += 1
+def _count_visit(visit_counts: Counter[nn.Parameter], parameter: nn.Parameter, *_gradients: Any) -> None:
+    visit_counts[parameter] += 1
 
 
 def _may_be_reentrant(loss: torch.Tensor) -> bool:

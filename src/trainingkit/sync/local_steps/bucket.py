@@ -78,7 +78,7 @@ class ModelBucket:
         self._round: Round | None = None
         self._future: Future[None] | None = None
         if wire is not None:
-            self._round = self._build(wire, weight)
+            self._round = self._build_exchange_round(wire, weight)
         self._recomputes = recomputes and self.is_replayable
         # The hierarchical exchange keeps inherited residuals in both buffers (`InheritedResiduals`).
         self._freeable_residuals = [part.residuals for part in self.parts] if self.is_replayable else []
@@ -112,9 +112,9 @@ class ModelBucket:
                 parameter.copy_(view)
 
     def compute_update(self) -> torch.Tensor:
-        """Compute global - local for the next round. Return its extremes, which are finite only if all of it is."""
+        """Compute the update, global minus local weights. Return its minimum and maximum, to check for NaN and Inf."""
         self._sends_zeros = False
-        delta = self._difference()
+        delta = self._global_minus_local()
         self.delta = None if self._recomputes else delta
         return torch.stack(delta.aminmax()) if delta.numel() else delta
 
@@ -143,11 +143,11 @@ class ModelBucket:
                 future.set_exception(error)
 
         _, *between, last = self._round.stages
-        first = first_stage(self._round, self._read_delta, self._release_values, self.global_weights.device)
+        first = first_stage(self._round, self._stage_update, self._release_values, self.global_weights.device)
         self._wire.queue.put((first, *between, lambda: self._decode(last)), finish)
 
     def receive(self) -> bool:
-        """Wait for the round, and return whether every rank's update and their mean are finite.
+        """Wait for the sync round, and return whether every rank's update and their mean are finite.
 
         Raises:
             RuntimeError: If the exchange failed, for example because another rank exited.
@@ -158,7 +158,7 @@ class ModelBucket:
         return self._round is None or (self._round.finite and self._mean_is_finite)
 
     def commit_residuals(self) -> None:
-        """Commit the round's residuals and apply the decay."""
+        """Commit the sync round's residuals and apply the decay."""
         if self._wire is None or self._round is None:
             return
         if self._recomputes:
@@ -166,21 +166,21 @@ class ModelBucket:
         for part in self.parts:
             part.commit(counted=self._round.counted, rank=self._wire.owner)
             if self._every.decay != 1.0:
-                self._decay(part)
+                self._decay_residuals(part)
         for residuals in self._freeable_residuals:
             residuals.release_pending()
 
     def mean(self) -> torch.Tensor:
-        """Return the mean difference of the round that has been received."""
+        """Return the mean difference of the sync round that has been received."""
         return self.delta if self.delta is not None else self._decode_mean(self.messages)
 
     def allocate_round(self) -> None:
-        """Allocate `delta` and `launched` for a received round that is loaded from a snapshot."""
+        """Allocate `delta` and `launched` for a received sync round that is loaded from a snapshot."""
         self.delta = torch.empty_like(self.global_weights)
         self.launched = torch.empty_like(self.global_weights) if self._every.lag else None
 
     def release(self) -> None:
-        """Free the buffers of a round that has been applied or dropped."""
+        """Free the buffers of a sync round that has been applied or dropped."""
         self.delta = self.launched = None
         for residuals in self._freeable_residuals:
             residuals.release_pending()
@@ -195,7 +195,7 @@ class ModelBucket:
                 part.residuals.reply.zero_()
 
     def adopt_replaced(self, name: str) -> None:
-        """Make a parameter's local value global, and reset its momentum and residuals."""
+        """Copy a parameter's local value into the global model, and reset its momentum and residuals."""
         span = self.spans[name]
         self.global_weights[span] = self.named[name].detach().flatten()
         if self.launched is not None:
@@ -205,7 +205,7 @@ class ModelBucket:
         self._zero_pending_update(name)
 
     def shift_local(self, name: str, moved: torch.Tensor) -> None:
-        """Update a local parameter after another rank's value has shifted the global one by `moved`."""
+        """Adjust a local parameter after another rank has changed its global value by `moved`."""
         parameter = self.named[name]
         with torch.no_grad():
             if not self._every.lag:
@@ -217,7 +217,7 @@ class ModelBucket:
         self._zero_pending_update(name)
 
     def _zero_pending_update(self, name: str) -> None:
-        """Zero a parameter's residuals and its share of the received round."""
+        """Zero a parameter's residuals and its share of the received sync round."""
         span = self.spans[name]
         if self.delta is not None:
             self.delta[span] = 0.0
@@ -227,7 +227,7 @@ class ModelBucket:
             load_residuals(part, self._wire.owner, ResidualState(own={name: zeros}, answer={name: [(0, zeros)]}))
 
     def apply(self) -> None:
-        """Take the outer step and update the local weights, keeping any steps taken since the round started."""
+        """Take the outer step and update the local weights, keeping any steps taken since the sync round started."""
         mean, launched = self.mean(), self.launched
         self.release()
         outer_step(self.global_weights, mean, self.momentum, self._every)
@@ -244,7 +244,7 @@ class ModelBucket:
 
     @property
     def is_replayable(self) -> bool:
-        """Whether a round can be replayed from its messages (`exchange.registry.Replayable`)."""
+        """Whether a sync round can be replayed from its messages (`exchange.registry.Replayable`)."""
         return isinstance(self._round, Replayable)
 
     @property
@@ -256,7 +256,7 @@ class ModelBucket:
         return rows if len(rows) else rows.new_zeros(self._wire.communicators[0].world_size, rows.shape[1])
 
     def replay_round(self, rows: torch.Tensor) -> None:
-        """Replay a recorded round's outer step, leaving the local model and the residuals unchanged.
+        """Replay a recorded sync round's outer step, leaving the local model and the residuals unchanged.
 
         Zero messages stand for the round that the snapshot holds. Other messages take precedence over that round,
         because an earlier replay may have dropped it.
@@ -266,12 +266,12 @@ class ModelBucket:
         outer_step(self.global_weights, mean, self.momentum, self._every)
 
     def reset_to_global(self) -> None:
-        """Reset the local weights to the global ones. A round in flight is later applied on top of them."""
+        """Reset the local weights to the global ones. A sync round in flight is later applied on top of them."""
         self.write(self.global_weights)
         if self.launched is not None:
             self.launched.copy_(self.global_weights)
 
-    def _difference(self) -> torch.Tensor:
+    def _global_minus_local(self) -> torch.Tensor:
         if self._sends_zeros:
             return torch.zeros_like(self.global_weights)
         delta = torch.empty_like(self.global_weights)
@@ -280,10 +280,10 @@ class ModelBucket:
             torch.sub(base, parameter.detach().to(view.device), out=view)
         return delta
 
-    def _read_delta(self) -> None:
+    def _stage_update(self) -> None:
         assert self._wire is not None
         with self._wire.clock.stage("encode"):
-            delta = self.delta if self.delta is not None else self._difference()
+            delta = self.delta if self.delta is not None else self._global_minus_local()
             for part in self.parts:
                 part.take(delta, 1.0)
 
@@ -292,20 +292,20 @@ class ModelBucket:
             part.release()
 
     def _recompute_residuals(self, round_: Round) -> None:
-        """Encode the difference again, this time for its compression error."""
-        delta = self._difference()
+        """Encode the weight update again to recompute its residuals, which were not stored."""
+        delta = self._global_minus_local()
         for part, coded in zip(self.parts, round_.parts, strict=True):
             part.residuals.allocate_pending()
             part.take(delta, 1.0)
             coded.encode(coded.new_code(), new_flag(coded.device))
             part.release()
 
-    def _decode(self, stage: Callable[[], None]) -> None:
+    def _decode(self, last_stage: Callable[[], None]) -> None:
         assert self._wire is not None
         mean = self.delta if self.delta is not None else torch.empty_like(self.global_weights)
         for part in self.parts:
             part.stage(mean, 1.0)
-        stage()
+        last_stage()
         with self._wire.clock.stage("decode"):
             for part in self.parts:
                 part.put(mean, 1.0)
@@ -321,13 +321,13 @@ class ModelBucket:
             part.put(mean, 1.0)
         return mean
 
-    def _decay(self, part: BucketPart) -> None:
+    def _decay_residuals(self, part: BucketPart) -> None:
         for residual in (part.residuals.own, part.residuals.reply):
             if residual is not None:
                 self._decayed += residual.abs().sum().double() * (1.0 - self._every.decay)
                 residual.mul_(self._every.decay)
 
-    def _build(self, wire: RoundTransport, weight: Callable[[], float]) -> Round:
+    def _build_exchange_round(self, wire: RoundTransport, weight: Callable[[], float]) -> Round:
         kind = EXCHANGES.get(wire.exchange)
         role = kind.role(wire.communicators)
         sizes = {name: parameter.numel() for name, parameter in self.named.items()}
@@ -367,7 +367,7 @@ def outer_step(weights: torch.Tensor, mean: torch.Tensor, momentum: torch.Tensor
 
 
 def all_finite(parameters: Iterable[torch.Tensor]) -> bool:
-    """Return whether no tensor contains NaN or Inf. Finite sums prove it, in one pass and one wait for the GPU."""
+    """Return whether no tensor contains NaN or Inf. Their sums are checked first, which needs only one GPU sync."""
     tensors = [parameter.detach() for parameter in parameters]
     sums = [tensor.sum().isfinite().to(tensors[0].device) for tensor in tensors]
     return not sums or bool(torch.stack(sums).all()) or all(bool(tensor.isfinite().all()) for tensor in tensors)

@@ -179,7 +179,7 @@ def _build_transport(
 ) -> RoundTransport:
     matrices, exempt = Codec(spec.codec or DENSE_CODEC), Codec(exempt_codec(spec))
     compile_on_one_rank((matrices, exempt), group, tuner=tuner, device=codec_device(model, residuals))
-    exchange, communicators, network = _communicators(spec.every.exchange, group, timeout_s=timeout_s, islands=islands)
+    exchange, communicators, network = _connect_ranks(spec.every.exchange, group, timeout_s=timeout_s, islands=islands)
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
     placement = StatePlacement(model, residuals, exchange, communicators)
@@ -190,7 +190,7 @@ def _build_transport(
     )
 
 
-def _communicators(
+def _connect_ranks(
     exchange: str, group: dist.ProcessGroup, *, timeout_s: float, islands: IslandChoice
 ) -> tuple[str, list[Communicator], dict[str, Any]]:
     """Return the exchange's name, communicators and network details. Only "auto" takes islands into account."""
@@ -214,7 +214,7 @@ def _communicators(
 def _check_arguments(
     model: nn.Module, optimizer: Optimizer | None, spec: EverySpec, **gradient_settings: object
 ) -> None:
-    """Raise ConfigError for a gradient-exchange setting that is not None, no optimizer, or an unsupported dtype."""
+    """Raise ConfigError if a gradient-only setting is given, the optimizer is missing, or a dtype is unsupported."""
     for name, value in gradient_settings.items():
         if value is not None:
             raise ConfigError(

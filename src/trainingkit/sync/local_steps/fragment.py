@@ -89,26 +89,26 @@ class Fragment:
         return self.all_agree(all_finite(self.parameters()))
 
     def trim_heap(self) -> None:
-        """Return free heap pages to the OS if this fragment is large, because its buffers cannot reuse them."""
+        """Release free heap memory to the OS if this fragment's buffers are too large to reuse that memory."""
         if self._recomputes and any(bucket.global_weights.is_cpu for bucket in self.buckets):
             return_free_pages()
 
     def count(self, tokens: float) -> None:
-        """Record a finished step and its weight."""
+        """Count a finished step, and add `tokens` to this rank's weight in the next sync round."""
         self.tokens += tokens
         self.since += 1
 
     def starts_after(self, steps: int) -> bool:
-        """Return whether a round starts after `steps` steps."""
+        """Return whether a sync round starts after `steps` steps."""
         return steps % self._every.steps == self.offset and self.since > 0
 
     @property
     def is_due(self) -> bool:
-        """Whether the round in flight is to be applied now."""
+        """Whether the sync round in flight is to be applied now."""
         return self.in_flight and self.since >= self._every.lag
 
     def launch(self) -> bool:
-        """Start a round.
+        """Start a sync round.
 
         Returns:
             False if this rank's update had NaN or Inf. The rank is then reset to the global model, with weight zero.
@@ -129,7 +129,7 @@ class Fragment:
         return finite
 
     def receive(self) -> bool:
-        """Wait for the round in flight and commit its residuals. It is safe to call this twice.
+        """Wait for the sync round in flight and commit its residuals. It is safe to call this twice.
 
         Returns:
             Whether the round is valid. If a sum overflowed on any rank, nothing changes and the next round includes
@@ -148,7 +148,7 @@ class Fragment:
         return True
 
     def abandon(self) -> dict[str, Tensor]:
-        """Give up the round in flight, so that the next one includes its steps.
+        """Give up the sync round in flight, so that the next one includes its steps.
 
         Returns:
             The flat local weights by name from when it started, if it was delayed. Otherwise they have not changed.
@@ -163,7 +163,7 @@ class Fragment:
         return launched
 
     def apply(self) -> None:
-        """Apply the received round to the global and local weights."""
+        """Apply the received sync round to the global and local weights."""
         assert self._received
         for bucket in self.buckets:
             bucket.apply()
@@ -171,7 +171,7 @@ class Fragment:
         self.trim_heap()
 
     def reset_to_global(self) -> None:
-        """Reset to the global model, discarding this rank's steps since the last round.
+        """Reset to the global model, discarding this rank's steps since the last sync round.
 
         If the round in flight is dropped later, this rank's contribution to it is discarded too.
         """
@@ -180,7 +180,7 @@ class Fragment:
         self.tokens = self._weight_if_dropped = 0.0
 
     def adopt_replaced(self, names: Collection[str]) -> None:
-        """Make the replaced values of these parameters global. Any round in flight must have been received."""
+        """Copy the local values of these parameters into the global model. Await a pending sync round first."""
         for bucket in self.buckets:
             for name in bucket.named:
                 if name in names:
@@ -188,7 +188,7 @@ class Fragment:
                     self.replaced.add(name)
 
     def restore(self, *, tokens: float, since: int, flying: bool, weight: float) -> None:
-        """Restore the counters. A round in flight is taken to have been received, and must be loaded next."""
+        """Restore the counters. If a sync round was in flight (`flying`), the caller must load its result next."""
         self.tokens, self.since, self.weight = tokens, since, weight
         self.in_flight = self._received = self.loaded = flying
         self._weight_if_dropped = 0.0

@@ -70,7 +70,7 @@ def merge_optimizer_states(optimizer: Optimizer, group: dist.ProcessGroup, devic
 def average(tensors: Sequence[Tensor], group: dist.ProcessGroup, device: torch.device) -> None:
     """Replace each tensor with its mean over ranks, rounded to bf16. The collectives run on `device`."""
     ranks = dist.get_world_size(group)
-    for pieces in _pieces(tensors):
+    for pieces in _batch_tensors(tensors):
         wire = torch.cat([(piece.reshape(-1).float() / ranks).to(device, torch.bfloat16) for piece in pieces])
         dist.all_reduce(wire, group=group)
         for piece, mean in zip(pieces, wire.split([piece.numel() for piece in pieces]), strict=True):
@@ -103,7 +103,7 @@ def _copy_group_options(optimizer: Optimizer, groups: Sequence[Mapping[str, Any]
             LOG.warning("group %d of the optimizer now uses rank 0's %s, %s", index, name, value)
 
 
-def _pieces(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+def _batch_tensors(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     """Yield batches of tensors with at most `PIECE_ELEMENTS` elements. A larger tensor is a batch of its own."""
     pieces: list[Tensor] = []
     filled = 0
@@ -177,7 +177,7 @@ def gather_summaries(optimizer: Optimizer, group: dist.ProcessGroup) -> list[Opt
     mine = OptimizerSummary(
         [_options(each) for each in optimizer.param_groups],
         [tuple(parameter.shape) for parameter in parameters],
-        [{str(name): _entry(value) for name, value in state.items() if value is not None} for state in states],
+        [{str(name): _describe_entry(value) for name, value in state.items() if value is not None} for state in states],
     )
     return [_summary_from_json(*summary) for summary in all_gather_json(mine, group)]
 
@@ -203,24 +203,24 @@ def merged_entries(summaries: Sequence[OptimizerSummary]) -> list[dict[str, Entr
     """
     for rank, theirs in enumerate(summaries):
         if theirs.shapes != summaries[0].shapes or len(theirs.groups) != len(summaries[0].groups):
-            raise _different_parameters(summaries, rank)
+            raise _parameter_mismatch_error(summaries, rank)
     return [
-        _joint_entries([theirs.entries[index] for theirs in summaries], index)
+        _merge_rank_entries([theirs.entries[index] for theirs in summaries], index)
         for index in range(len(summaries[0].shapes))
     ]
 
 
-def _joint_entries(by_rank: Sequence[Mapping[str, StateEntry]], index: int) -> dict[str, EntrySource]:
+def _merge_rank_entries(by_rank: Sequence[Mapping[str, StateEntry]], index: int) -> dict[str, EntrySource]:
     sources: dict[str, EntrySource] = {}
     for rank, entries in enumerate(by_rank):
         for name, entry in entries.items():
             source = sources.setdefault(name, EntrySource(rank, entry))
             if not entry.is_mergeable or not entry.same_kind(source.entry):
-                raise _incompatible_state(name, index, source, EntrySource(rank, entry))
+                raise _state_mismatch_error(name, index, source, EntrySource(rank, entry))
     return dict(sorted(sources.items()))
 
 
-def _entry(value: Any) -> StateEntry:
+def _describe_entry(value: Any) -> StateEntry:
     name = type(value).__name__
     if isinstance(value, Tensor):
         number = float(value) if not value.dim() and not value.is_complex() else None
@@ -241,7 +241,7 @@ def _options(group: Mapping[str, Any]) -> dict[str, Any]:
     return options
 
 
-def _different_parameters(summaries: Sequence[OptimizerSummary], rank: int) -> StepError:
+def _parameter_mismatch_error(summaries: Sequence[OptimizerSummary], rank: int) -> StepError:
     first, theirs = (
         f"{len(each.shapes)} parameters in {len(each.groups)} groups" for each in (summaries[0], summaries[rank])
     )
@@ -254,7 +254,7 @@ def _different_parameters(summaries: Sequence[OptimizerSummary], rank: int) -> S
     )
 
 
-def _incompatible_state(name: str, index: int, *sources: EntrySource) -> StepError:
+def _state_mismatch_error(name: str, index: int, *sources: EntrySource) -> StepError:
     kinds = {
         rank: entry.type if entry.dtype is None else f"{list(entry.shape)} {entry.dtype}" for rank, entry in sources
     }

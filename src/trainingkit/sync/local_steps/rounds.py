@@ -61,7 +61,7 @@ class GroupStatus(NamedTuple):
 
 
 class StatusExchange:
-    """Exchanges one status per round, in the same order on all ranks.
+    """Exchanges one status per sync round, in the same order on all ranks.
 
     Args:
         group: A dedicated Gloo group of the synchronized ranks.
@@ -92,7 +92,7 @@ class StatusExchange:
 
 
 class Rounds:
-    """Starts and applies the rounds of all fragments, on the training thread.
+    """Starts and applies the sync rounds of all fragments, on the training thread.
 
     Args:
         costs: Collects waiting times and messages for the user.
@@ -123,7 +123,7 @@ class Rounds:
         return [bucket for fragment in self.fragments for bucket in fragment.buckets]
 
     def step_done(self, steps: int, tokens: float) -> None:
-        """Apply and start the rounds that are due after a step.
+        """Apply and start the sync rounds that are due after a step.
 
         Args:
             steps: Number of steps finished so far.
@@ -134,7 +134,7 @@ class Rounds:
             if fragment.is_due:
                 self._wait_and_apply(fragment)
             if fragment.starts_after(steps):
-                self._launch(fragment)
+                self._launch_round(fragment)
             if fragment.is_due:
                 self._wait_and_apply(fragment)
 
@@ -146,24 +146,24 @@ class Rounds:
                 self._report_reset(fragment, fragment.since + 1)
 
     def adopt_replaced(self, names: Collection[str]) -> None:
-        """Make the replaced values of these parameters global. Other ranks receive them at the next round."""
+        """Copy parameters that the script overwrote into the global model. The next sync round sends them."""
         self.rest()
         for fragment in self.fragments:
             fragment.adopt_replaced(names)
 
     def align(self) -> None:
-        """Give all ranks the weights that any script has replaced. All ranks must call this."""
+        """Send weights that the script overwrote on any rank to all ranks. All ranks must call this."""
         self.rest()
         for fragment in self.fragments:
-            self._align(fragment)
+            self._align_replaced_weights(fragment)
 
     def rest(self) -> None:
-        """Wait for rounds in flight. They are still applied at their scheduled step."""
+        """Wait for sync rounds in flight. They are still applied at their scheduled step."""
         for fragment in self.fragments:
-            self._wait(fragment)
+            self._wait_for_round(fragment)
 
     def finish(self) -> bool:
-        """Apply rounds in flight, run a final round for later steps, and set the local model to the global one.
+        """Finish pending sync rounds, merge the remaining local steps, and reset the local model to the global one.
 
         A dropped final round is retried once. If that fails too, its steps are lost and a warning is logged.
 
@@ -179,7 +179,7 @@ class Rounds:
         return merged
 
     def salvage(self) -> list[dict[str, Any]]:
-        """Apply the rounds in flight that have arrived. Undo the start of the others, and describe them."""
+        """Apply the sync rounds whose results have arrived. Cancel the others, and return their descriptions."""
         abandoned = []
         for number, fragment in enumerate(self.fragments):
             try:
@@ -190,14 +190,14 @@ class Rounds:
         return abandoned
 
     def drop(self) -> None:
-        """Discard the rounds in flight and the step counters."""
+        """Discard the sync rounds in flight and the step counters."""
         self.rest()
-        self._restart()
+        self._reset_fragments()
 
     def reset_counters(self) -> None:
-        """Reset the counters of all fragments. No round may be in flight."""
+        """Reset the counters of all fragments. No sync round may be in flight."""
         assert not any(fragment.in_flight for fragment in self.fragments)
-        self._restart()
+        self._reset_fragments()
 
     def copy_local_to_global(self) -> None:
         """Copy the local weights into the global model."""
@@ -209,7 +209,7 @@ class Rounds:
         for bucket in self.buckets:
             bucket.write(bucket.global_weights)
 
-    def _restart(self) -> None:
+    def _reset_fragments(self) -> None:
         for fragment in self.fragments:
             fragment.restore(tokens=0.0, since=0, flying=False, weight=0.0)
 
@@ -217,7 +217,7 @@ class Rounds:
         for _ in range(FINAL_ROUND_ATTEMPTS):
             if not fragment.since:
                 return
-            self._launch(fragment)
+            self._launch_round(fragment)
             self._wait_and_apply(fragment)
         if fragment.since:
             self._costs.report(
@@ -226,7 +226,7 @@ class Rounds:
                 "The learning rate may be too high."
             )
 
-    def _launch(self, fragment: Fragment) -> None:
+    def _launch_round(self, fragment: Fragment) -> None:
         covered = (parameter for each in self.fragments for parameter in each.parameters())
         check_all_synchronized(self._optimizer, self._module, covered)
         since = fragment.since
@@ -238,8 +238,8 @@ class Rounds:
             self._report_reset(fragment, since)
 
     def _wait_and_apply(self, fragment: Fragment) -> None:
-        """Wait for the round in flight, if there is one, and apply it."""
-        self._wait(fragment)
+        """Wait for the sync round in flight, if there is one, and apply it."""
+        self._wait_for_round(fragment)
         if not fragment.in_flight:
             return
         if self.tap is not None:
@@ -248,14 +248,14 @@ class Rounds:
         fragment.apply()
         status = self._statuses.pop(fragment, None)
         if status is not None and status().replaced:
-            self._align(fragment)
+            self._align_replaced_weights(fragment)
 
-    def _align(self, fragment: Fragment) -> None:
+    def _align_replaced_weights(self, fragment: Fragment) -> None:
         assert self.status_exchange is not None
         with self._costs.time_network_wait(), detect_lost_peers():
             self.status_exchange.sent_bytes += align_replaced(fragment, self.status_exchange.group)
 
-    def _wait(self, fragment: Fragment) -> None:
+    def _wait_for_round(self, fragment: Fragment) -> None:
         if not fragment.in_flight:
             return
         try:
@@ -330,7 +330,7 @@ class StepCosts:
 
 
 def align_replaced(fragment: Fragment, group: dist.ProcessGroup) -> int:
-    """Give all ranks the weights that any of them replaced, and return the number of bytes that this rank sent.
+    """Send weights that the script overwrote on any rank to all ranks. Return the bytes that this rank sent.
 
     Usually every rank has loaded the same checkpoint, so only digests are sent. Otherwise the lowest rank that replaced
     a parameter sends it once. All ranks must call this, while the fragment has no round in flight.
@@ -389,7 +389,7 @@ def zero_non_finite_state(optimizer: Optimizer, parameters: Iterable[torch.Tenso
 
 
 def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> None:
-    """Zero NaN and Inf residuals, which would make every round fail, and log their number."""
+    """Zero NaN and Inf residuals, which would make every sync round fail, and log their number."""
     n_zeroed = 0
     for residuals in (each.residuals for each in parts):
         for values in (residuals.own, residuals.reply):

@@ -98,13 +98,13 @@ class ScriptLoop:
 
     @cpu_default_device()
     def pause(self) -> None:
-        """Account for skipped steps and replaced weights before the script evaluates or ends."""
+        """Process skipped steps and overwritten weights before the script evaluates the model or exits."""
         self.steps.flush()
         self._before_step()
 
     @cpu_default_device()
     def join_remaining_rounds(self) -> None:
-        """Join the rounds of ranks that are still training, with weight zero, until all have called `settle`.
+        """Join the sync rounds of ranks that are still training, with weight zero, until all have called `settle`.
 
         Raises:
             PeerLost: If another rank has failed.
@@ -196,12 +196,12 @@ class GlobalStateDict:
         self._cache: weakref.WeakValueDictionary[tuple[int, int], torch.Tensor] = weakref.WeakValueDictionary()
         for part in model.module.modules():
             if any(id(parameter) in self._places for parameter in part.parameters(recurse=False)):
-                part.register_state_dict_post_hook(ModuleHook(self._fill))
+                part.register_state_dict_post_hook(ModuleHook(self._insert_global_weights))
 
-    def _fill(self, part: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
+    def _insert_global_weights(self, module: nn.Module, state: dict[str, Any], prefix: str, _metadata: object) -> None:
         if not self.active:
             return
-        for name, parameter in part.named_parameters(recurse=False, remove_duplicate=False):
+        for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
             local = state.get(prefix + name)
             if isinstance(local, torch.Tensor) and local is not parameter and id(parameter) in self._places:
                 state[prefix + name] = self._global_value(parameter, local)
@@ -240,7 +240,7 @@ class ReplacementDetector:
         self._has_stepped = False
 
     def record_weights(self) -> None:
-        """Take the current weights as the reference."""
+        """Record the current weights as the baseline for detecting later changes."""
         self._reference = self._samples()
 
     def after_step(self) -> None:
@@ -274,7 +274,7 @@ class ReplacementDetector:
         return torch.cat([_sample(parameter).float() for parameter in self._named.values()])
 
     def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:
-        """Return each parameter's mean absolute difference from the reference."""
+        """Return each parameter's mean absolute change since its weights were last recorded."""
         total = torch.zeros_like(self._largest_step).index_add_(0, self._owner, (now - self._reference).abs())
         return total / self._counts
 

@@ -50,12 +50,12 @@ GRADIENTS_KEY = "gradients"
 
 
 def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[str, Any]:
-    """Return views of the state. The caller must have waited for all rounds in flight."""
+    """Return views of the state. The caller must have waited for all sync rounds in flight."""
     buckets = [bucket for fragment in fragments for bucket in fragment.buckets]
     in_flight = [bucket for fragment in fragments if fragment.in_flight for bucket in fragment.buckets]
     return {
         "spec": str(spec),
-        "fragments": [_counts(fragment) for fragment in fragments],
+        "fragments": [_fragment_counters(fragment) for fragment in fragments],
         "update": dict(residual_views((part for bucket in buckets for part in bucket.parts), rank)),
         "local": {n: p.detach().flatten() for bucket in buckets for n, p in bucket.named.items()},
         "launched": _by_name((bucket, bucket.launched) for bucket in in_flight),
@@ -68,8 +68,8 @@ def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: in
 
 
 def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> None:
-    """Load a state. If its fragments, period or outer optimizer differ, pending rounds are applied immediately."""
-    same = fragments[0].all_agree(_same_rounds(state, fragments, spec.every))
+    """Load a state. If its fragments, period or outer optimizer differ, pending sync rounds are applied immediately."""
+    same = fragments[0].all_agree(_has_same_schedule(state, fragments, spec.every))
     outer_settings = operator.attrgetter("outer_lr", "outer_momentum", "nesterov")
     if not same or outer_settings(parse_every(state["spec"]).every) != outer_settings(spec.every):
         if any(each["flying"] for each in state["fragments"]):
@@ -81,14 +81,14 @@ def load_fragments(state: Mapping[str, Any], fragments: Sequence[Fragment], spec
     _restore_decay_totals(fragments, [each.get("decayed", []) for each in state["fragments"]])
     for fragment in fragments:
         for bucket in fragment.buckets:
-            _fill_bucket(bucket, state)
+            _load_bucket_state(bucket, state)
     dropped = _fill_residuals(fragments, state, rank)
     if dropped:
         LOG.warning("%d residuals were dropped: another rank sums these values since the buckets changed", dropped)
 
 
 def apply_pending_rounds(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the state with its pending rounds applied, using the settings that started them."""
+    """Return the state with its pending sync rounds applied, using the outer optimizer settings saved in it."""
     every = parse_every(state["spec"]).every
     agreed = {key: dict(tensors) for key, tensors in state["agreed"].items()}
     local = dict(state["local"])
@@ -204,7 +204,7 @@ def _restore_decay_totals(fragments: Sequence[Fragment], decayed: Sequence[Seque
             bucket.decayed = decayed[number][index] if same_buckets else total if (number, index) == (0, 0) else 0.0
 
 
-def _counts(fragment: Fragment) -> dict[str, Any]:
+def _fragment_counters(fragment: Fragment) -> dict[str, Any]:
     return {
         "names": list(fragment.names),
         "tokens": fragment.tokens,
@@ -216,19 +216,19 @@ def _counts(fragment: Fragment) -> dict[str, Any]:
 
 
 def _merge_counters(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return counters for a different split into fragments, as if all had last synchronized in the oldest round."""
+    """Merge the saved counters of all fragments into one set, dated from the least recent sync round."""
     counts = state["fragments"]
     tokens, since = max(each["tokens"] for each in counts), max(each["since"] for each in counts)
     return {"tokens": tokens, "since": since, "flying": False, "weight": 0.0}
 
 
-def _same_rounds(state: Mapping[str, Any], fragments: Sequence[Fragment], every: Every) -> bool:
+def _has_same_schedule(state: Mapping[str, Any], fragments: Sequence[Fragment], every: Every) -> bool:
     saved = parse_every(state["spec"]).every
     names = [each["names"] for each in state["fragments"]]
     return (saved.steps, saved.lag) == (every.steps, every.lag) and names == [list(f.names) for f in fragments]
 
 
-def _fill_bucket(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
+def _load_bucket_state(bucket: ModelBucket, state: Mapping[str, Any]) -> None:
     agreed = state["agreed"]
     for flat, tensors in (
         (bucket.global_weights, agreed["parameters"]),
@@ -266,7 +266,7 @@ def _by_name(pairs: Iterable[tuple[ModelBucket, torch.Tensor | None]]) -> Tensor
 
 
 def _since_last_round(state: SavedState, name: str) -> torch.Tensor:
-    """Return a rank's weights at its last round minus its current weights, as a flat fp32 tensor."""
+    """Return a rank's weights at its last sync round minus its current weights, as a flat fp32 tensor."""
     local = state["local"][name]
     begin = state["launched"].get(name, state["agreed"]["parameters"][name])
     return begin.to(local.dtype).float() - local.float()

@@ -65,7 +65,7 @@ class SwitchingSync(Sync):
         self._optimizer = optimizer
         self._named = trainable_by_name(self._ddp.module)
         gradients.policy.set_local_steps_check(self._refusal_reason)
-        self._follow_policy()
+        self._switch_to_policy_level()
 
     @property
     def local_steps(self) -> bool:
@@ -105,7 +105,7 @@ class SwitchingSync(Sync):
 
     def begin(self) -> None:
         """Start a step, first switching modes if a journal replay has advanced the policy."""
-        self._follow_policy()
+        self._switch_to_policy_level()
         if not self.local_steps:
             self.gradients.begin()
 
@@ -159,7 +159,7 @@ class SwitchingSync(Sync):
         self.gradients.close()
 
     def salvage(self) -> dict[str, Any]:
-        """Salvage the active mode's state, and the gradient residuals. See `Sync.salvage`."""
+        """Recover the state and the gradient residuals after a rank was lost. See `Sync.salvage`."""
         self._stop_timing()
         gradients = self.gradients.salvage()
         return gradients if self.rounds is None else {**self.rounds.salvage(), GRADIENTS_KEY: gradients}
@@ -189,17 +189,17 @@ class SwitchingSync(Sync):
 
     @property
     def gradient_messages(self) -> GradientMessages | None:
-        """The journal's access to the steps that exchange gradients."""
+        """The interface through which the journal records and replays compressed gradients."""
         return self.gradients.gradient_messages
 
     @property
     def no_messages(self) -> str:
-        """A phrase for the hierarchical exchange, the only one that cannot be journaled."""
+        """The name for hierarchical runs in the notice that their messages cannot be recorded in the journal."""
         return self.gradients.no_messages
 
     def continues(self, state_dict: Mapping[str, Any]) -> bool:
-        """Return whether the state has local steps that this policy allows, and was not detached."""
-        texts = {str(_spec(level)) for level in self.gradients.policy.levels if level.local_steps}
+        """Return whether `state_dict` was saved during local steps that this policy allows, before any `detach`."""
+        texts = {str(_local_steps_spec(level)) for level in self.gradients.policy.levels if level.local_steps}
         return is_local_steps(state_dict) and state_dict["spec"] in texts and not was_detached(state_dict)
 
     def state_dict(self) -> dict[str, Any]:
@@ -232,18 +232,18 @@ class SwitchingSync(Sync):
             self.rounds = self._start_local_steps(parse_every(state_dict["spec"]))
             self._on_local_steps_started(self.rounds)
             self.rounds.load_state_dict({name: value for name, value in state_dict.items() if name != GRADIENTS_KEY})
-        self._follow_policy()
+        self._switch_to_policy_level()
 
     def _end_step(self, *, taken: bool) -> SyncStats:
         if self.rounds is None:
             stats = self.gradients.commit() if taken else self.gradients.abort()
         else:
-            stats = self._local_step(self.rounds, taken=taken)
+            stats = self._end_local_step(self.rounds, taken=taken)
         begin = time.perf_counter()
-        self._follow_policy()
+        self._switch_to_policy_level()
         return replace(stats, waited_s=stats.waited_s + time.perf_counter() - begin)
 
-    def _local_step(self, rounds: LocalStepsSync, *, taken: bool) -> SyncStats:
+    def _end_local_step(self, rounds: LocalStepsSync, *, taken: bool) -> SyncStats:
         begin = time.perf_counter()
         stats = rounds.commit() if taken else rounds.abort()
         spent_s = time.perf_counter() - begin
@@ -260,12 +260,12 @@ class SwitchingSync(Sync):
         self.gradients.record_local_step(measurement, [BucketShape(tuple(each), each) for each in reversed(sizes)])
         return replace(stats, events=(*stats.events, *self.policy.take_notices()))
 
-    def _follow_policy(self) -> None:
+    def _switch_to_policy_level(self) -> None:
         if self.gradients.detached:
             return
         level = self.gradients.policy.at(self.gradients.steps)
         if level.local_steps:
-            spec, old = _spec(level), self.rounds
+            spec, old = _local_steps_spec(level), self.rounds
             if old is not None and str(spec) == str(old.spec):
                 return
             if old is None and not self.policy.needs_measurements:  # a replay does not call `_refusal_reason`
@@ -276,7 +276,7 @@ class SwitchingSync(Sync):
             self._end_local_steps(self.rounds)
 
     def _check_mergeable(self) -> None:
-        """Raise StepError on all ranks unless their optimizer states so far could be merged after local steps."""
+        """Raise StepError on all ranks if their optimizer states are incompatible and so cannot be averaged."""
         with detect_lost_peers():
             merged_entries(gather_summaries(self._optimizer, ddp_process_group(self._ddp)))
 
@@ -300,9 +300,9 @@ class SwitchingSync(Sync):
         return rounds
 
     def _change_local_steps(self, old: LocalStepsSync, spec: EverySpec) -> LocalStepsSync:
-        """Continue with new settings and the same residuals. The next round includes the steps since the last one.
+        """Continue with new settings and the same residuals. The next sync round includes the steps since the last one.
 
-        The levels of version 0.1 end with a round of their own instead, as replays of its runs require.
+        Levels from version 0.1 first run a final sync round instead, so that old runs replay exactly.
         """
         every = old.spec.every
         settles = is_released(Level(str(old.spec.codec), every=every.steps, tau=every.tau))
@@ -338,7 +338,7 @@ class SwitchingSync(Sync):
             self._timer = None
 
 
-def _spec(level: Level) -> EverySpec:
+def _local_steps_spec(level: Level) -> EverySpec:
     return parse_every(str(level))
 
 
@@ -361,7 +361,7 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
         gradients.step_tracker.add(self, self._ddp, prepend=True)
 
     def begin(self) -> None:
-        """Commit any exchange that is still open."""
+        """Commit the previous gradient exchange, if it is still uncommitted."""
         (self.rounds or self.gradients).begin()
 
     def commit(self) -> SyncStats:
@@ -405,7 +405,7 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
         super().close()
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Note a step of the model's optimizer."""
+        """Record that the model's optimizer has taken a step."""
         self._stepped |= optimizer is self._optimizer
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
@@ -420,7 +420,7 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
         return type(None), ()
 
     def _on_local_steps_started(self, rounds: LocalStepsSync) -> None:
-        """Let the rounds detect the script's steps. Nothing is timed, because the level is final."""
+        """Make `rounds` detect the script's steps. Timing is not needed, because the level no longer changes."""
         rounds.follow_script(self._status_group)
         if self.scaler is not None:
             rounds.scaler = self.scaler
@@ -438,4 +438,4 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
         if stepped and self.rounds is None and not is_under_join(self._ddp):
             with cpu_default_device():
                 self.gradients.commit_open_step()
-                self._follow_policy()
+                self._switch_to_policy_level()

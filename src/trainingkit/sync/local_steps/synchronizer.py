@@ -96,12 +96,12 @@ class LocalStepsSync(Sync):
 
     @property
     def fragments(self) -> tuple[Fragment, ...]:
-        """The groups of layers, each with its own schedule of rounds."""
+        """The groups of layers, each with its own schedule of sync rounds."""
         return self._rounds.fragments
 
     @property
     def rounds(self) -> int:
-        """The number of rounds started so far, summed over fragments."""
+        """The number of sync rounds started so far, summed over fragments."""
         return self._rounds.started
 
     @property
@@ -111,7 +111,7 @@ class LocalStepsSync(Sync):
 
     @property
     def weighs(self) -> bool:
-        """Always true: each round takes a weighted mean."""
+        """Always true: each sync round takes a weighted mean."""
         return True
 
     @property
@@ -153,7 +153,7 @@ class LocalStepsSync(Sync):
         return self._last_stats if self._loop is not None else self.end_step(taken=True, weight=self.weight)
 
     def abort(self) -> SyncStats:
-        """Finish a step that this rank skipped. It still counts towards the next round."""
+        """Finish a step that this rank skipped. It still counts towards the next sync round."""
         if self._loop is None:
             return self.end_step(taken=False, weight=self.weight)
         self._loop.steps.skip()
@@ -181,13 +181,13 @@ class LocalStepsSync(Sync):
         return merged
 
     def join(self, group: dist.ProcessGroup, device: torch.device) -> None:
-        """Settle, merge the optimizer states and apply the residuals. All ranks must call this.
+        """Merge the ranks' weights and optimizer states, and apply the residuals. All ranks must call this.
 
         Args:
             device: The device for the group's collectives.
 
         Raises:
-            StepError: On every rank, if the optimizer states cannot be merged. The ranks have then settled, and keep
+            StepError: On every rank, if the optimizer states cannot be merged. Ranks then share weights but keep
                 their residuals.
             PeerLost: If another rank has failed.
         """
@@ -197,7 +197,7 @@ class LocalStepsSync(Sync):
             add_residuals(self._rounds.buckets, self.spec.every, self.owner, group, device)
 
     def sync_period(self) -> tuple[int, int]:
-        """Return H, and the steps left until the fewest rounds are in flight."""
+        """Return the steps between sync rounds, and the steps until the next point with the fewest rounds pending."""
         every = self.spec.every
         quietest_offset = min(every.lag, every.steps - 1)
         return every.steps, (quietest_offset - self.steps) % every.steps
@@ -225,7 +225,7 @@ class LocalStepsSync(Sync):
                     parameter.copy_(copy)
 
     def adopt(self) -> None:
-        """Make the local model the global one. It must be equal on all ranks, with no round in flight."""
+        """Copy the local weights into the global model. They must be equal on all ranks, with no sync round pending."""
         self._costs.restart()
         self._rounds.reset_counters()
         self._rounds.copy_local_to_global()
@@ -282,7 +282,7 @@ class LocalStepsSync(Sync):
         }
 
     def stats(self) -> dict[str, Any]:
-        """Return the details from `describe`, plus steps, rounds, bytes sent and the residual lost to decay."""
+        """Return the details from `describe`, plus steps, sync rounds, bytes sent and the residual lost to decay."""
         decayed = sum(bucket.decayed for bucket in self._rounds.buckets)
         sent_bytes = self._costs.sent_bytes + (self._loop.sent_bytes if self._loop is not None else 0)
         totals = {"steps": self.steps, "rounds": self.rounds, "sent_bytes": sent_bytes, "decayed": decayed}
@@ -293,7 +293,7 @@ class LocalStepsSync(Sync):
         return on_host(self.state_views(), copy=True)
 
     def state_views(self) -> dict[str, Any]:
-        """Wait for rounds in flight, and return the full state (see `sync.local_steps.state`).
+        """Wait for sync rounds in flight, and return the full state (see `sync.local_steps.state`).
 
         After `detach`, the current weights are stored as the global model.
         """
@@ -304,12 +304,12 @@ class LocalStepsSync(Sync):
         return {**counts, **collect_state_views(self.fragments, self.spec, self.owner)}
 
     def rest(self) -> None:
-        """Wait for rounds in flight. They are still applied at their scheduled step."""
+        """Wait for sync rounds in flight. They are still applied at their scheduled step."""
         self._rounds.rest()
 
     @property
     def tap(self) -> RoundTap | None:
-        """The callback that records each round before it is applied (see `sync.protocols.RoundMessages`)."""
+        """The callback that records each sync round before it is applied (see `sync.protocols.RoundMessages`)."""
         return self._rounds.tap
 
     @tap.setter
@@ -318,7 +318,7 @@ class LocalStepsSync(Sync):
 
     @property
     def round_messages(self) -> RoundMessages | None:
-        """This object if all ranks decode the same messages. None for one rank or a hierarchical exchange."""
+        """`self` if the journal can record sync rounds, or None for a single rank or a hierarchical exchange."""
         return self if all(bucket.is_replayable for bucket in self._rounds.buckets) else None
 
     @property
@@ -333,7 +333,7 @@ class LocalStepsSync(Sync):
         return [*(self._wire.names if self._wire is not None else ()), str(self.spec), buckets]
 
     def progress(self) -> dict[str, Any]:
-        """Return the step and round counters, which are equal on all ranks."""
+        """Return the step and sync round counters, which are equal on all ranks."""
         return {"steps": self.steps, "rounds": self.rounds}
 
     def global_crc32(self) -> int:
@@ -341,7 +341,7 @@ class LocalStepsSync(Sync):
         return sample_crc32(self._rounds.buckets)
 
     def replay_round(self, messages: FragmentMessages) -> None:
-        """Replay a recorded round's outer step, leaving the local model and the residuals unchanged."""
+        """Replay a recorded sync round's outer step, leaving the local model and the residuals unchanged."""
         fragment = self.fragments[messages.fragment]
         for bucket, rows in zip(fragment.buckets, messages.rows, strict=True):
             bucket.replay_round(rows)
@@ -392,7 +392,7 @@ class LocalStepsSync(Sync):
             self._wire.queue.close()
 
     def salvage(self) -> dict[str, Any]:
-        """Apply the rounds that have arrived, and abandon the others. See `Sync.salvage`."""
+        """After a rank was lost, apply completed sync rounds and cancel the others. See `Sync.salvage`."""
         self.close()
         abandoned = self._rounds.salvage()
         return {**self.state_views(), "landed": self.rounds, "abandoned": abandoned}

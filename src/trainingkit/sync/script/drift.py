@@ -58,10 +58,10 @@ def exceeds_rounding(actual: torch.Tensor, expected: torch.Tensor, weights: torc
     error, expected = actual.double() - expected.double(), expected.double()
     proportional = error.dot(expected).abs() > PROPORTIONAL_COSINE * error.norm() * expected.norm()
     tolerance = SCALE_TOLERANCE if proportional else NOISE_TOLERANCE
-    return _is_noticeable(error, weights) and bool(error.norm() > tolerance * expected.norm())
+    return _exceeds_weight_tolerance(error, weights) and bool(error.norm() > tolerance * expected.norm())
 
 
-def _is_noticeable(error: torch.Tensor, weights: torch.Tensor) -> bool:
+def _exceeds_weight_tolerance(error: torch.Tensor, weights: torch.Tensor) -> bool:
     tolerance = max(WEIGHT_TOLERANCE, 4 * torch.finfo(weights.dtype).eps)
     return bool(error.abs().max() > tolerance * weights.abs().max())
 
@@ -79,24 +79,24 @@ class DriftCheck:
         self._warned = False
 
     def check(self, steps: int) -> None:
-        """Run the stages that are due when all ranks have completed `steps` steps.
+        """Sample or compare the ranks' weights if that is due after `steps` completed steps.
 
         Raises:
             StepError: If the replicas differed two steps ago.
         """
         if steps == 0:
-            self._sample()  # records the initial weights
-        if _is_sampled(steps - 2):
-            self._raise_if_reported(steps - 2)
+            self._sample_weights()  # records the initial weights
+        if _is_sampling_step(steps - 2):
+            self._raise_if_drift_reported(steps - 2)
         if steps - 1 in self._samples:
-            self._compare(steps - 1)
-        if _is_sampled(steps) and self._is_first_rank:
-            values = b"".join(values.float().numpy().tobytes() for values in self._sample().values())
-            _publish(f"{self._key}/{steps}/sample", f"{rank_and_host()}\n{base64.b64encode(values).decode()}")
-        elif _is_sampled(steps):
-            self._samples = {steps: self._sample()}
+            self._compare_with_first_rank(steps - 1)
+        if _is_sampling_step(steps) and self._is_first_rank:
+            values = b"".join(values.float().numpy().tobytes() for values in self._sample_weights().values())
+            _append_to_store(f"{self._key}/{steps}/sample", f"{rank_and_host()}\n{base64.b64encode(values).decode()}")
+        elif _is_sampling_step(steps):
+            self._samples = {steps: self._sample_weights()}
 
-    def _sample(self) -> Sample:
+    def _sample_weights(self) -> Sample:
         names = parameter_names(self._ddp.module)
         sample = {}
         copies = {
@@ -110,7 +110,7 @@ class DriftCheck:
             sample[names[parameter]] = torch.stack([values, change], dim=1)
         return sample
 
-    def _compare(self, step: int) -> None:
+    def _compare_with_first_rank(self, step: int) -> None:
         store, key, own = default_store(), f"{self._key}/{step}", self._samples.pop(step)
         if not own or not store.check([f"{key}/sample"]):
             return
@@ -121,17 +121,17 @@ class DriftCheck:
             return
         for (name, mine), theirs in zip(own.items(), published.split(sizes), strict=True):
             weights = mine[:, 0]
-            if not _is_noticeable(weights - theirs[:, 0], weights):
+            if not _exceeds_weight_tolerance(weights - theirs[:, 0], weights):
                 continue
             finding = f"{name} differs between {first_rank} and {rank_and_host()}"
             if any(exceeds_rounding(mine[:, column], theirs[:, column], weights) for column in range(2)):
-                _publish(f"{key}/report", f"{finding}; ")
+                _append_to_store(f"{key}/report", f"{finding}; ")
                 return
             if not self._warned:
                 self._warned = True
                 LOG.warning("%s by a small amount, which rounding on different hardware can explain", finding)
 
-    def _raise_if_reported(self, step: int) -> None:
+    def _raise_if_drift_reported(self, step: int) -> None:
         store, key = default_store(), f"{self._key}/{step}"
         if self._is_first_rank:
             store.delete_key(f"{key}/sample")
@@ -150,7 +150,7 @@ class DriftCheck:
         )
 
 
-def _is_sampled(step: int) -> bool:
+def _is_sampling_step(step: int) -> bool:
     return step > 0 and (step % CHECK_EVERY == 0 or (step < CHECK_EVERY and step.bit_count() == 1))
 
 
@@ -159,7 +159,7 @@ def _sample_elements(parameter: torch.Tensor) -> torch.Tensor:
     return flat[:: -(-len(flat) // SAMPLE_ELEMENTS)].clone()
 
 
-def _publish(key: str, text: str) -> None:
+def _append_to_store(key: str, text: str) -> None:
     store = default_store()
     store.append(key, text)  # pyright: ignore[reportAttributeAccessIssue] - missing from the stub
     store.check([key])  # writes are not acknowledged, so a read makes sure that this one has arrived

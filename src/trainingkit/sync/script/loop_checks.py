@@ -49,7 +49,7 @@ class ExchangeCheck(StepListener):
         steps.add(self, ddp)
 
     def count_steps_of(self, parameters: Iterable[nn.Parameter]) -> None:
-        """Also count the steps of optimizers that hold these parameters, whose local shards DDP exchanges."""
+        """Also count the steps of optimizers that hold these sharded parameters. DDP sees only their local shards."""
         self._parameters.update(parameters)
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
@@ -72,7 +72,7 @@ class ExchangeCheck(StepListener):
             self._drift_check_off = True
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Count the step if it followed an exchange, and raise StepError if it should have."""
+        """Count an optimizer step. Raise StepError if the gradients should have been exchanged but were not."""
         own = [each for group in optimizer.param_groups for each in group["params"] if each in self._parameters]
         if not own or not can_detect_exchanges(self._ddp) or dist.get_world_size(self._ddp.process_group) == 1:
             return
@@ -91,12 +91,12 @@ class ExchangeCheck(StepListener):
             return  # a second optimizer in the same step
         has_gradient = any(each.grad is not None and bool(each.grad.any()) for each in own)
         if forward and not has_gradient:
-            raise _nothing_exchanged(
+            raise _no_exchange_error(
                 "a loss that does not depend on the model's parameters, while the other ranks wait for this one",
                 "Give a batch without targets a loss of 0 * output.sum(), so that its gradient counts as zero.",
             )
         if now == self._initial_times and has_gradient and not local and not forward:
-            raise _nothing_exchanged(
+            raise _no_exchange_error(
                 "a forward through the bare model, so that each rank trains a model of its own",
                 "Call the DistributedDataParallel object itself, not its .module, for the loss.",
             )
@@ -124,7 +124,7 @@ class UnfreezeWatcher(StepListener):
             steps.add(self, ddp)
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        """Rebuild the reducer if a parameter that it leaves out has become trainable."""
+        """Rebuild DDP's reducer if a parameter has become trainable since the reducer was built."""
         if torch.compiler.is_compiling():
             return
         unfrozen = [parameter for parameter in self._not_exchanged if parameter.requires_grad]
@@ -144,7 +144,7 @@ class UnfreezeWatcher(StepListener):
         return [parameter for name, parameter in named if parameter not in exchanged and name not in ignored]
 
 
-def _nothing_exchanged(found: str, next_step: str) -> StepError:
+def _no_exchange_error(found: str, next_step: str) -> StepError:
     return StepError(
         "No gradient of this rank was exchanged in this step.",
         found=found,

@@ -109,7 +109,7 @@ class StepTracker:
         self._forward_hooks[listener] = entry.register_forward_pre_hook(hook, prepend=prepend)
 
     def remove(self, listener: StepListener) -> None:
-        """Stop reporting to a listener, unless that has happened already."""
+        """Stop reporting to a listener. Do nothing if it is not registered."""
         if listener in self._forward_hooks:
             self._forward_hooks.pop(listener).remove()
 
@@ -208,7 +208,7 @@ class GradientTracker(StepListener):
         """Record the gradients that an exchange has just written."""
         self._applied = {parameter for parameters in self._stepping.values() for parameter in parameters}
         self._cleared, self._reached_again = set(), set()
-        self._exchanged = {p: _Exchanged(_address(p), version(p)) for p in self._names if p.grad is not None}
+        self._exchanged = {p: _Exchanged(_grad_data_ptr(p), version(p)) for p in self._names if p.grad is not None}
         self._passed_through = self._input_has_graph and self._has_own_passes
         self._has_own_passes |= not self._input_has_graph
 
@@ -221,7 +221,7 @@ class GradientTracker(StepListener):
         return any(not self._was_cleared(parameter) for parameter in self._find_unapplied())
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        """Note whether the backward pass will continue into another model."""
+        """Record whether an input has an autograd graph, in which case backward continues into another model."""
         if not torch.compiler.is_compiling():
             self._input_has_graph = any(isinstance(value, torch.Tensor) and not value.is_leaf for value in inputs)
         if self._counter is not None and module.training:
@@ -237,7 +237,7 @@ class GradientTracker(StepListener):
             return
         self._applied.update(given)
         self._ever_applied.update(given)
-        self._script_combines |= any(self._exchanged[p].gradient_address != _address(p) for p in given)
+        self._script_combines |= any(self._exchanged[p].gradient_address != _grad_data_ptr(p) for p in given)
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Report a step of the model's own optimizer to the counter."""
@@ -263,7 +263,7 @@ class GradientTracker(StepListener):
     def _before_gradient(self, parameter: nn.Parameter) -> None:
         if self._counter is not None and self._backward_id != current_backward():
             self._backward_id = current_backward()
-            self._counter.on_backward(cleared=self._all_were_cleared())
+            self._counter.on_backward(cleared=self._were_all_grads_cleared())
             self._last_accumulated = None
         if parameter in self._exchanged and parameter not in self._applied:
             if _are_clear([parameter]):
@@ -274,7 +274,7 @@ class GradientTracker(StepListener):
         if parameter.grad is not None:
             self._last_accumulated = parameter, version(parameter.grad)
 
-    def _all_were_cleared(self) -> bool:
+    def _were_all_grads_cleared(self) -> bool:
         if self._last_accumulated is None:
             return False
         parameter, written = self._last_accumulated
@@ -282,7 +282,7 @@ class GradientTracker(StepListener):
         return not untouched and _are_clear(self._names)
 
 
-def _address(parameter: nn.Parameter) -> int:
+def _grad_data_ptr(parameter: nn.Parameter) -> int:
     return local_tensor(parameter.grad).data_ptr()
 
 
@@ -340,13 +340,13 @@ class StepCounter:
         """Report all skipped steps when the loop pauses or ends. An unfinished step counts as skipped."""
         if (self._backwards and not self._current_reported) or self._loss_was_unused(steps=1):
             self.skip()
-        self._report_skipped()
+        self._report_skipped_steps()
 
     def skip(self) -> None:
         """Report the current step as skipped now, and not again when its gradients are discarded."""
         self._current_reported, self._forwards = self._backwards > 0, 0
         self._skipped += 1
-        self._report_skipped()
+        self._report_skipped_steps()
 
     def close(self) -> None:
         """Remove all hooks."""
@@ -359,7 +359,7 @@ class StepCounter:
         self._forwards += 1
 
     def on_backward(self, *, cleared: bool) -> None:
-        """Count a backward pass, and any step skipped before it. `cleared`: gradients were cleared without a step."""
+        """Count a backward pass and any skipped step before it. `cleared` means that gradients were zeroed unused."""
         if self._backwards and cleared:
             self._skipped += not self._current_reported
             self._backwards, self._current_reported = 0, False
@@ -369,7 +369,7 @@ class StepCounter:
         self._backwards += 1
 
     def on_optimizer_step(self) -> None:
-        """End the step, unless a GradScaler will end it."""
+        """Report the step as taken, unless a GradScaler is set, whose `update()` reports it instead."""
         if self.scaler is None:
             self.set_scaler(_calling_scaler())
         if self.scaler is None:
@@ -380,11 +380,11 @@ class StepCounter:
     def _end_step(self, *, taken: bool) -> None:
         reported, self._current_reported = self._current_reported, False
         self._backwards_per_step, self._backwards = self._backwards, 0
-        self._report_skipped()
+        self._report_skipped_steps()
         if not reported:
             self._on_step_end(taken)
 
-    def _report_skipped(self) -> None:
+    def _report_skipped_steps(self) -> None:
         skipped, self._skipped = self._skipped, 0
         for _ in range(skipped):
             self._on_step_end(False)
