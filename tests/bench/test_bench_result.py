@@ -46,7 +46,7 @@ def test_without_bounds_nothing_holds():
 
 def test_a_check_that_claims_more_than_its_bounds_is_refused():
     values = {"name": "kept_share", "value": 0.97, "low": 0.94, "high": 1.0, "unit": "ratio", "goal": ">= 0.95"}
-    with pytest.raises(ConfigError, match=r"holds = False by goal >= 0\.95 and bounds 0\.94, 1\.0"):
+    with pytest.raises(ConfigError, match=r"holds = False for goal >= 0\.95 and bounds 0\.94, 1\.0"):
         check(Check, {**values, "holds": True}, field="checks")
     with pytest.raises(ConfigError, match="invalid value"):
         check(Check, {**values, "holds": False, "goal": "better"}, field="checks")

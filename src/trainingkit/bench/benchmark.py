@@ -80,7 +80,7 @@ class Settings(Section):
 
 
 def option_name(field: str) -> str:
-    """Return the option of a field, such as `--loss-steps` for `loss_steps` and `--json` for `json_`."""
+    """Return a field's command-line option, such as `--loss-steps` for `loss_steps` and `--json` for `json_`."""
     return "--" + field.rstrip("_").replace("_", "-")
 
 
@@ -90,7 +90,7 @@ def split_names(text: str) -> list[str]:
 
 
 def one_of(choices: Iterable[str]) -> BeforeValidator:
-    """Restrict a string setting to `choices` in any case, as in `Annotated[str, one_of(SCALES)]`."""
+    """Restrict a string setting to `choices`, ignoring case, as in `Annotated[str, one_of(SCALES)]`."""
     names = list(choices)
 
     def validate(value: object, info: ValidationInfo) -> str:
@@ -100,7 +100,7 @@ def one_of(choices: Iterable[str]) -> BeforeValidator:
 
 
 def require_choice(name: str, choices: Iterable[str], option: str) -> str:
-    """Return the choice that `name` spells, or raise a `ConfigError` that suggests the closest one."""
+    """Return the choice that matches `name`, or raise a `ConfigError` that suggests the closest one."""
     names = list(choices)
     if (choice := match_choice(name, names)) is not None:
         return choice
@@ -116,11 +116,11 @@ def require_choice(name: str, choices: Iterable[str], option: str) -> str:
 
 @dataclass(frozen=True)
 class Context:
-    """What a measurement gets from its caller.
+    """The progress display and the command line that the CLI passes to a benchmark's `measure` function.
 
     Attributes:
         show: Displays progress.
-        command: The command line that reproduces the run, without the unrecorded options.
+        command: The command line that reproduces the run, without output options such as `--json`.
     """
 
     show: ShowStatus = ignore_status
@@ -152,7 +152,7 @@ class Benchmark(Generic[SettingsT, MeasuredT]):
     writes_report: bool = False
 
     def run(self, settings: SettingsT, context: Context | None = None) -> Result:
-        """Measure and summarize. The result records the command and the settings, unless it already has a command."""
+        """Measure, summarize, and record the command and settings in the result unless it already has a command."""
         context = context or Context()
         result = self.summarize(settings, self.measure(settings, context))
         if result.command not in ("", context.command):  # It was derived from a stored result.
@@ -179,7 +179,7 @@ def load_benchmark(name: str) -> Benchmark[Any, Any]:
 
 def read_help(name: str) -> str:
     """Return the docstring of a benchmark's module without importing it, so that listing all benchmarks is quick."""
-    docstring = re.search(r'""".*?"""', _source(name).read_text(encoding="utf-8"), re.DOTALL)
+    docstring = re.search(r'""".*?"""', _source_path(name).read_text(encoding="utf-8"), re.DOTALL)
     return ast.literal_eval(docstring[0]).strip() if docstring else ""
 
 
@@ -194,12 +194,12 @@ def find_renderer(result: Result, part: str) -> Callable[..., Any] | None:
         markdown(result, number) -> list[str]         replaces the tables of the `number`th result on a Markdown page
         pictures(result, number) -> dict[str, str]    SVG files for that page, by file name
     """
-    if result.bench not in benchmark_names() or not _source(result.bench).with_name("render.py").exists():
+    if result.bench not in benchmark_names() or not _source_path(result.bench).with_name("render.py").exists():
         return None
     return getattr(importlib.import_module(f"{module_name(result.bench)}.render"), part, None)
 
 
-def _source(name: str) -> Path:
+def _source_path(name: str) -> Path:
     spec = importlib.util.find_spec(module_name(name))
     assert spec is not None and spec.origin is not None
     return Path(spec.origin)

@@ -5,7 +5,7 @@ A contender's name is its method, followed by optional parts after plus signs:
     every(4)|all|int4+muon(ns_steps=4)+fp32   local steps with int4, Muon with four iterations, fp32 compute
     plain+batch(2)                            plain DDP, two samples per step and host
 
-The defaults are AdamW, the benchmark's batch size and the machine's usual precision. "+normalised" is part of the
+The defaults are AdamW, the benchmark's batch size and the machine's default precision. "+normalised" is part of the
 method. To add a method, register its builder in `CONTENDERS`.
 """
 
@@ -143,7 +143,7 @@ class _BatchPart(Section):
 
 
 def parse_name(name: str, *, field: str = "--contenders") -> ContenderName:
-    """Parse a name. Raise ConfigError for an invalid optimizer or batch size, or for several optimizers."""
+    """Parse a contender name. Raise ConfigError for an invalid optimizer or batch size, or several optimizers."""
     method, *others = (part.strip() for part in name.split("+"))
     optimizers, compute, batch = [], None, None
     for part in others:
@@ -224,7 +224,7 @@ def plain_ddp(model: nn.Module, context: BuildContext) -> Contender:
 
 @CONTENDERS.register(BF16)
 def bf16_ddp(model: nn.Module, context: BuildContext) -> Contender:
-    """Wrap the model in DDP that all-reduces in bf16. PyTorch's `bf16_compress_hook` rejects Gloo, which can do it."""
+    """Wrap the model in DDP with a custom bf16 all-reduce hook, since PyTorch's own hook refuses to run on Gloo."""
     ddp = data_parallel(model, context.group)
     ddp.register_comm_hook(context.group, _bf16_hook)
     sent_bytes = dense_ring_bytes(model, context.ranks, element_bytes=2)
@@ -242,8 +242,8 @@ def _bf16_hook(group, bucket):  # not annotated, because DDP rejects string anno
 def powersgd(model: nn.Module, context: BuildContext, *, rank: int, from_first_step: bool = False) -> Contender:
     """Wrap the model in DDP with PyTorch's PowerSGD hook (Vogels et al., 2019), with error feedback and warm start.
 
-    With several buckets the hook aborts on Gloo: each chains three collectives in future callbacks, and their order may
-    differ between ranks. So there is one bucket here, which leaves nothing to overlap with backward.
+    With several buckets the hook aborts on Gloo, because ranks may start the buckets' collectives in different orders.
+    This contender therefore uses one bucket, so its communication cannot overlap with backward.
 
     Args:
         from_first_step: Skip the two uncompressed steps, which take minutes for a large model on a slow link. The hook
@@ -275,7 +275,7 @@ CONTENDERS.register("powersgd-4")(partial(powersgd, rank=4))
 
 
 def local_sgd(model: nn.Module, context: BuildContext, *, period: int, outer_momentum: float = 0.0) -> Contender:
-    """Average the ranks' weight changes every `period` steps, with PyTorch alone. Only then are the models equal.
+    """Wrap the model in local SGD, which averages the ranks' weight changes every `period` steps in plain PyTorch.
 
     PyTorch's `PeriodicModelAverager` sends the weights in fp32. This sends their changes in bf16, which halves the
     bytes, and applies them with `torch.optim.SGD`, which is DiLoCo if it has momentum (Douillard et al., 2023).
@@ -360,7 +360,7 @@ def quiet_step(every: Every) -> int:
     Trials start and end there, so that their traffic does not spill into the next contender's trial.
 
     Raises:
-        ConfigError: If a round is in flight at every step.
+        ConfigError: If a sync round is in flight at every step.
     """
     in_flight = {
         (every.offset(fragment) + late) % every.steps

@@ -1,8 +1,8 @@
-"""The curve engine of `bench headline` and `bench time-to-loss`: train a loss curve, and find where it meets a target.
+"""Record loss curves for `bench headline` and `bench time-to-loss`, and find where they reach a target loss.
 
 A benchmark supplies a worker function that builds a contender and passes it to `record_curve`. `train_on_loopback`
 runs that function for its losses, which do not depend on timing, so other work may run meanwhile. `train_in_lab` runs
-it on shaped links, by the clock.
+it on rate-limited links, and measures wall-clock time.
 
 The steps to a target follow one rule for every contender: interpolate linearly to the first crossing, and round up to
 the next exchange, because there is no global model between exchanges.
@@ -62,7 +62,7 @@ class Run(Section):
 
     @field_validator("losses", mode="before")
     @classmethod
-    def _drop_diverged(cls, losses: Any) -> Any:
+    def _drop_nonfinite_losses(cls, losses: Any) -> Any:
         if not isinstance(losses, list) or not all(isinstance(point, list) for point in losses):
             return losses  # A damaged cache file fails the field's own validation.
         return [[step, loss] for step, loss in losses if isinstance(loss, (int, float)) and math.isfinite(loss)]
@@ -83,7 +83,7 @@ class Run(Section):
         return self.last_loss if self.losses and self.losses[-1][0] == self.steps else None
 
     def steps_to(self, target: float | None, period: int = 1) -> int | None:
-        """Return the steps to the target loss in whole sync rounds of `period` steps, or None if it is missed."""
+        """Return the steps needed to reach `target`, rounded up to a multiple of `period`, or None if not reached."""
         crossing = None if target is None else first_crossing(self.losses, target)
         return None if crossing is None else min(period * max(1, math.ceil((crossing - 1e-9) / period)), self.steps)
 
@@ -104,7 +104,7 @@ def first_crossing(losses: Sequence[Sequence[float]], target: float) -> float | 
 
 
 def record_curve(rank: Rank, replica: Replica, worker: Worker, steps: int, proof_steps: int | None = None) -> Run:
-    """Train for `steps` steps, and save the run so far after each evaluation. Its clock is that of `time.time`.
+    """Train for `steps` steps, and save the loss curve after each evaluation. Timestamps come from `time.time`.
 
     Args:
         proof_steps: Hash the parameters after this step and after the last one.
@@ -137,7 +137,7 @@ def record_curve(rank: Rank, replica: Replica, worker: Worker, steps: int, proof
 def train_on_loopback(
     function: Callable[[JobT, Worker], Run | None], job: JobT, ranks: int, watch: Callable[[Run], None]
 ) -> Run:
-    """Run a worker function on this host, and pass the run so far to `watch` now and then.
+    """Run a worker function on this host, and periodically pass the partial training run to `watch`.
 
     The ranks are forked from a process that has imported torch and transformers, which would otherwise take a third of
     a short curve's CPU time.
@@ -150,7 +150,7 @@ def train_on_loopback(
         address = bound_address(listener)
     with prepare_call(function, job) as call:
         launched_s = time.time()
-        workers: Any = start_processes(_work, (call, job, ranks, address), ranks, False, start_method="forkserver")
+        workers: Any = start_processes(_run_rank, (call, job, ranks, address), ranks, False, start_method="forkserver")
         try:
             while not workers.join(POLL_S):
                 watch(_read_run(call, launched_s))
@@ -177,7 +177,7 @@ def train_in_lab(
     env: Mapping[str, str] | None = None,
     arguments: Callable[[Path], Sequence[str]] | None = None,
 ) -> Run:
-    """Start one fresh process on each host of a new lab. End the run early at the target loss or after `limit_s`.
+    """Train in one new process per emulated host. End the run early at the target loss or after `limit_s`.
 
     Args:
         arguments: Maps a run folder to the interpreter's arguments for `trainingkit train`, which replaces `function`.
@@ -206,7 +206,7 @@ def show_progress(show: ShowStatus, part: str, steps: int, about: str = "") -> C
     )
 
 
-def _work(rank: int, call: Call[Run | None], job: object, ranks: int, address: Address) -> None:
+def _run_rank(rank: int, call: Call[Run | None], job: object, ranks: int, address: Address) -> None:
     os.environ.update(rank_variables(rank, ranks, *address), GLOO_SOCKET_IFNAME="lo")
     with open(os.devnull, "w", encoding="utf-8") as nowhere:
         os.dup2(nowhere.fileno(), 1)
@@ -215,7 +215,7 @@ def _work(rank: int, call: Call[Run | None], job: object, ranks: int, address: A
 
 
 def _read_run(call: Call[Run | None], launched_s: float) -> Run:
-    """Read what rank 0 has saved or, with `trainingkit train`, recorded so far. Count its times from the launch."""
+    """Read the loss curve that rank 0 has written so far, with times relative to `launched_s`."""
     if (run := call.partial()) is not None:
         return run.model_copy(update={"clock_s": [time_s - launched_s for time_s in run.clock_s]})
     records, _ = read_records(RunFolder(call.files.path / RUN_FOLDER).metrics(0))

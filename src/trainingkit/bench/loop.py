@@ -1,6 +1,6 @@
 """The stock-PyTorch training loop, in which the benchmarks train everything that is not `trainingkit train`.
 
-It imports only torch, so that a rival's start-up and step time owe nothing to TrainingKit's trainer.
+It imports only torch, so that TrainingKit's trainer does not affect a baseline's start-up or step time.
 """
 
 from __future__ import annotations

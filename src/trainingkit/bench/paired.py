@@ -1,9 +1,9 @@
 """Time contenders in alternating trials ("turns") in the same processes, so that machine drift affects all equally.
 
-A round has one trial per contender, in shuffled order, and ratios are computed only within a round. The core contenders
-(the reference, its twin for the A/A test, and those being judged) run in every round. Guests, which may be slow, run
-while they are within their share of the time. The schedule depends only on the measured times, so ranks that share
-these need no further communication.
+A timing round has one trial per contender, in shuffled order. Ratios are computed only within a round. Core contenders
+(the reference, its copy for the A/A noise test, and those being checked) run in every round. Optional contenders
+("guests") run until they have used their share of the time. The schedule depends only on the measured times, so ranks
+that have the same times agree on it without communicating.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ class Plan:
         reference: The contender by whose time the others are divided.
         twin: A second copy of the reference, for the A/A test.
         judged: Further contenders that run in every round.
-        guests: Contenders that together get as much time as the core.
-        rounds: The minimum number of rounds. More are added until the A/A test passes.
+        guests: Optional contenders, which together get as much time as those that run in every round.
+        rounds: The minimum number of timing rounds. More are added until the A/A test passes.
         most_rounds, budget_s: Upper limits on the rounds and on the total seconds of the trials.
         guest_turns: The minimum number of trials per guest, regardless of cost.
     """
@@ -43,20 +43,20 @@ class Plan:
 
     @property
     def core(self) -> tuple[str, ...]:
-        """The contenders that run in every round."""
+        """The contenders that run in every timing round."""
         return (self.reference, self.twin, *self.judged)
 
 
 @dataclass
 class Turns:
-    """The duration of each trial by contender and round, and the error of each failed contender."""
+    """The duration of each timing trial by contender and repetition, and the error of each failed contender."""
 
     seconds: dict[str, dict[int, float]] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
     rounds: int = 0
 
     def add(self, name: str, round_number: int, seconds: float) -> None:
-        """Record a trial."""
+        """Record the duration of one timing trial of the contender `name`."""
         self.seconds.setdefault(name, {})[round_number] = seconds
 
     def spent_s(self, name: str) -> float:
@@ -68,7 +68,7 @@ class Turns:
         return sum(self.spent_s(name) for name in self.seconds)
 
     def ratios(self, name: str, reference: str) -> list[float]:
-        """Return the time ratio `name / reference` for each round in which both ran."""
+        """Return the time ratio `name / reference` for each timing round in which both contenders ran."""
         own, other = self.seconds.get(name, {}), self.seconds.get(reference, {})
         return [own[number] / other[number] for number in sorted(own) if number in other]
 
@@ -96,12 +96,12 @@ def measure(
     after_round: Callable[[Turns], None] = lambda turns: None,
     has_time: Callable[[str], bool] = lambda name: True,
 ) -> Turns:
-    """Run trials until the plan is complete or there is no time for another round.
+    """Time the contenders in alternation until the plan is complete or the time runs out.
 
     Args:
         take_turn: Runs one trial of a contender and returns its seconds, which must be equal on all ranks.
         after_round: Called with the results so far, to show progress.
-        has_time: Returns whether a contender may run again, equally on all ranks. The core always runs once.
+        has_time: Returns whether a contender may run again, equally on all ranks. `plan.core` runs at least once.
 
     Returns:
         The completed trials. A contender that raised `ContenderFailed` is listed in `failed`.
@@ -127,7 +127,7 @@ def measure(
 
 
 def next_contenders(plan: Plan, turns: Turns) -> list[str]:
-    """Return the next round's contenders: the core, and the guests that are within their time share."""
+    """Return the contenders to time next: all required ones, and the optional ones that still have time left."""
     core_s = sum(turns.spent_s(name) for name in plan.core)
     share_s = core_s / max(1, len(plan.guests))
     guests = [
@@ -139,14 +139,14 @@ def next_contenders(plan: Plan, turns: Turns) -> list[str]:
 
 
 def shuffle_round(names: list[str], round_number: int, seed: int) -> list[str]:
-    """Shuffle the names, identically on all ranks and differently in each round."""
+    """Shuffle the contender names, identically on all ranks and differently for each `round_number`."""
     shuffled = sorted(names)
     random.Random(f"{seed}/{round_number}").shuffle(shuffled)
     return shuffled
 
 
 def needs_another_round(plan: Plan, turns: Turns) -> bool:
-    """Return whether another round is needed."""
+    """Return whether to time the contenders once more, given the plan's limits and the timing noise so far."""
     if turns.rounds >= plan.most_rounds or {plan.reference, plan.twin} & set(turns.failed):
         return False
     if turns.rounds < plan.rounds and turns.rounds < plan.guest_turns:
@@ -162,5 +162,5 @@ def aa_ratio(plan: Plan, turns: Turns) -> Interval:
 
 
 def is_quiet(interval: Interval) -> bool:
-    """Return whether an A/A interval lies within 1.00 +- 0.02, so that the comparison can be trusted."""
+    """Return whether timing noise is low: the time ratio of two identical contenders lies within 1.00 +- 0.02."""
     return interval.within(1.0 - AA_TOLERANCE, 1.0 + AA_TOLERANCE)

@@ -55,7 +55,7 @@ CPU = torch.device("cpu")
 
 @dataclass(frozen=True)
 class RankSettings:
-    """What all contenders of a rank share. `codec`, `timeout_s` and `max_every` are those of `BuildContext`."""
+    """Settings shared by all contenders on a rank. See `BuildContext` for `codec`, `timeout_s` and `max_every`."""
 
     hosts: int = 4
     scale: str = "full"
@@ -67,7 +67,7 @@ class RankSettings:
 
 
 class Replica(StockLoop):
-    """A contender's model on this rank, which trains in the stock loop with autocast and gradient clipping.
+    """A contender's model on this rank, trained in a plain PyTorch loop with autocast and gradient clipping.
 
     Attributes:
         compute: "bf16" or "fp32".
@@ -105,7 +105,7 @@ class Replica(StockLoop):
 
 @dataclass(frozen=True)
 class TrialTiming:
-    """One trial's step time on the slowest rank, and this rank's counted and reported bytes per step."""
+    """One timing trial's step time on the slowest rank, and this rank's measured and self-reported traffic."""
 
     seconds: float
     wire_bytes: float | None
@@ -117,7 +117,7 @@ class Rank:
 
     Args:
         compute: "bf16" or "fp32".
-        workload: Replaces the scale that `settings` names and the standard library's bytes.
+        workload: The model size and the corpus. Defaults to `settings.scale` and Python's standard library source.
     """
 
     def __init__(
@@ -162,9 +162,9 @@ class Rank:
         compute, batch_size = named.compute or compute or self.compute, named.batch or self.scale.batch_size
         return Replica(name, contender, model, optimizer, compute, batch_size, lr_factor)
 
-    def batch(self, replica: Replica, ahead: int = 0) -> Batch:
+    def batch(self, replica: Replica, steps_ahead: int = 0) -> Batch:
         """Return this rank's batch for an upcoming step. Contenders with equal batch sizes get the same data."""
-        step = replica.steps + ahead
+        step = replica.steps + steps_ahead
         number = step if replica.is_alone else step * self.world_size + self.joined.rank
         return gather(self.corpus.train, self._order.indices(number * replica.batch_size, replica.batch_size))
 
@@ -178,7 +178,7 @@ class Rank:
             ContenderFailed: On all ranks, if the contender fails on any.
         """
         batches = [self.batch(replica, number) for number in range(steps)]
-        start_s = self._common_start()
+        start_s = self._wait_for_common_start()
         before = interface_bytes()
         reported, problem = 0, ""
         try:
@@ -201,7 +201,7 @@ class Rank:
         return TrialTiming(seconds / steps, counted, reported / steps)
 
     def evaluate_if_due(self, replica: Replica, *, even_if_not_due: bool = False) -> bool:
-        """Record the validation loss of the global model if an evaluation is due, and return whether it was."""
+        """Record the global model's validation loss if an evaluation is due. Return whether it evaluated."""
         if not replica.contender.communicates or not (even_if_not_due or replica.steps % self.settings.eval_every == 0):
             return False
         share = eval_batches(
@@ -238,7 +238,7 @@ class Rank:
             "validation_samples": self.scale.eval_samples,
         }
 
-    def _common_start(self) -> float:
+    def _wait_for_common_start(self) -> float:
         """Agree on a start time in the near future, and wait for it."""
         called_s = time.monotonic()
         start_s = max_over_ranks(self.joined.group, called_s + self._lead_s)[0]

@@ -46,9 +46,9 @@ class Check(Section):
     bounds: str = Field(default=INTERVAL, min_length=1, description="how the bounds were computed")
 
     @model_validator(mode="after")
-    def _holds_as_judged(self) -> Check:
+    def _require_consistent_verdict(self) -> Check:
         if self.holds != judge(self.goal, self.low, self.high):
-            raise ValueError(f"holds = {not self.holds} by goal {self.goal} and bounds {self.low}, {self.high}")
+            raise ValueError(f"holds = {not self.holds} for goal {self.goal} and bounds {self.low}, {self.high}")
         return self
 
 
@@ -74,7 +74,7 @@ class Result(Section):
 
     @property
     def holds(self) -> bool:
-        """Whether the noise test and all checks passed."""
+        """Whether the A/A noise test and all checks passed."""
         return self.quiet and all(each.holds for each in self.checks)
 
 
@@ -119,18 +119,18 @@ def make_result(
 
 
 def utc_now() -> str:
-    """Return the current time as a result records it."""
+    """Return the current UTC time, formatted for `Result.date`."""
     return datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC")
 
 
 def describe_aa(interval: Interval, rounds: int, of: str) -> dict[str, Any]:
-    """Build the `aa` field of a result."""
+    """Summarize the A/A noise test, which timed the contender `of` against itself, for `Result.aa`."""
     bounds = interval_columns(interval, "value", "low", "high")
     return {"of": of, **bounds, "rounds": rounds, "goal": "0.98 to 1.02", "holds": is_quiet(interval)}
 
 
 def interval_columns(interval: Interval, value: str, low: str, high: str) -> dict[str, float | None]:
-    """Return an interval's value and bounds under these keys, with None for those that are unknown."""
+    """Return an interval as a dictionary whose keys are `value`, `low` and `high`. NaN and Inf become None."""
     return {
         value: finite_or_none(interval.value),
         low: finite_or_none(interval.low),
@@ -151,7 +151,7 @@ def write(result: Result, path: Path) -> None:
     """
     try:
         text = json.dumps(result.model_dump(), indent=1, allow_nan=False) + "\n"
-        _parse(text, path)
+        _parse_result(text, path)
     except ValueError as error:
         raise ConfigError(
             f"The result cannot be written: {error}",
@@ -181,7 +181,7 @@ def write_output(path: Path, text: str, *, problem: str, option: str) -> None:
 def read(path: Path) -> Result:
     """Load a result. Raise ConfigError if the file is missing or invalid."""
     try:
-        return _parse(path.read_text(encoding="utf-8"), path)
+        return _parse_result(path.read_text(encoding="utf-8"), path)
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError(
             f"This is not a benchmark result: {error}",
@@ -192,12 +192,12 @@ def read(path: Path) -> Result:
         ) from error
 
 
-def _parse(text: str, path: Path) -> Result:
+def _parse_result(text: str, path: Path) -> Result:
     return check(Result, json.loads(text), field=path.name)
 
 
 def hash_settings(settings: object) -> str:
-    """Return the SHA-256 of JSON values, for naming the measurement that they determine."""
+    """Return the SHA-256 of JSON-serializable settings, for use as a cache key."""
     return hashlib.sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
 

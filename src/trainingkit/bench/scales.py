@@ -1,4 +1,4 @@
-"""The model sizes that `--scale` selects in the benchmarks that train a byte-level decoder. It loads no torch."""
+"""The model sizes that `--scale` selects in benchmarks of a byte-level decoder. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Scale:
     eval_samples: int = 0
 
     def recipe_settings(self) -> dict[str, Any]:
-        """Return the settings that give the default recipe this size, by their dotted keys."""
+        """Return the overrides, by dotted key, that set the default recipe to this model and batch size."""
         model = {f"model.{key}": value for key, value in self.model.items() if key != "kind"}
         return model | {"data.seq_len": self.seq_len, "batch.size": self.batch_size}
 

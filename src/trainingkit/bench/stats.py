@@ -38,7 +38,7 @@ class Interval:
 
     @classmethod
     def spanning(cls, values: Sequence[float], center: Callable[[Sequence[float]], float]) -> Interval:
-        """Return the `center` of values that are too few for a confidence interval, with their extremes as bounds."""
+        """Return `center(values)` with the minimum and maximum as bounds, for samples too small to bootstrap."""
         return cls(center(values), min(values), max(values))
 
     def within(self, low: float, high: float) -> bool:
@@ -61,7 +61,7 @@ def figure_interval(
     seed: int = 0,
     statistic: Callable[..., Any] | None = None,
 ) -> Interval:
-    """Return a function of several medians with its bootstrap interval, like `median_interval`.
+    """Apply the function `figure` to the medians of `columns`, and return its value with a bootstrap interval.
 
     Args:
         columns: The samples of each quantity. Samples at the same index are paired and resampled together.
@@ -112,7 +112,7 @@ def prediction_error(predicted_s: float, measured_s: list[float]) -> Interval:
 
 
 def worst_prediction_error(pairs: Iterable[tuple[float, list[float]]]) -> Interval:
-    """Return the worst error over pairs of a prediction and its measurements."""
+    """Return the largest relative error over (prediction, measurements) pairs."""
     return largest_of([prediction_error(*pair) for pair in pairs])
 
 

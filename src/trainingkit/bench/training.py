@@ -140,7 +140,7 @@ def own_records(kit: Kit, kind: type[RecordT]) -> list[RecordT]:
 
 @contextlib.contextmanager
 def quiet_worker() -> Iterator[None]:
-    """Use one thread and hide the runs' progress lines. Ctrl-C exits at once, since partial results are saved."""
+    """Run a worker on one thread without progress output. Ctrl-C exits at once, since partial results are saved."""
     signal.signal(signal.SIGINT, lambda *_: os._exit(INTERRUPTED))
     torch.set_num_threads(1)
     with contextlib.redirect_stdout(io.StringIO()):

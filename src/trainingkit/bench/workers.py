@@ -72,13 +72,13 @@ class Worker:
             self.files.report(part=part, done=done, **figures)
 
     def save(self, value: Any) -> None:
-        """Save rank 0's measurements so far, so that they survive an interruption. They have the return type."""
+        """Save rank 0's partial result in case of an interruption. `value` has the worker function's return type."""
         if self.rank == 0:
             self.files.save_measurements(_to_json(value))
 
     @contextlib.contextmanager
     def joined(self, timeout_s: float = 120.0) -> Iterator[JoinedRanks]:
-        """Create the process group of all ranks, and leave it afterwards. `timeout_s` limits each wait."""
+        """Initialize the process group for the duration of the context. `timeout_s` limits each wait."""
         from trainingkit.cluster.rendezvous import join, leave
 
         joined = join(self._place, join_s=timeout_s, timeout_s=timeout_s)
@@ -128,11 +128,11 @@ class TimeLimit:
         return self._end_s - time.monotonic()
 
     def seconds_until(self, share: float) -> float:
-        """Return the seconds until only the fraction `share` of the limit remains."""
+        """Return the seconds until only the fraction `share` of the time limit remains."""
         return self.left_s - share * 60 * (self._minutes or 0.0)
 
     def has_left(self, share: float) -> bool:
-        """Return whether the fraction `share` of the limit remains. If not, mark the result as incomplete."""
+        """Return whether the fraction `share` of the time limit remains. If not, mark the result as incomplete."""
         enough = self.seconds_until(share) > 0
         self._incomplete |= not enough
         return enough
@@ -167,17 +167,17 @@ class TimeLimit:
         self.partial = error.partial if isinstance(error, Interrupted) else None
         return True
 
-    def _interrupt(self, number: int, frame: object) -> None:
+    def _interrupt(self, signal_number: int, frame: object) -> None:
         self._expired = True
         raise KeyboardInterrupt
 
 
-def _ignore(**_: object) -> None:
+def _ignore_report(**_: object) -> None:
     """Discard a progress report."""
 
 
 def train_arguments(recipe: str, overrides: Iterable[str]) -> list[str]:
-    """Return the interpreter's arguments that run `trainingkit train`."""
+    """Return the Python command-line arguments that run `trainingkit train`."""
     return ["-m", "trainingkit", "train", recipe, *(f"--set={override}" for override in overrides)]
 
 
@@ -187,7 +187,7 @@ def run_records(run: RunFolder, kind: type[RecordT], rank: int = 0) -> list[Reco
 
 
 def run_here(
-    function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int = 1, on_report: OnReport = _ignore
+    function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int = 1, on_report: OnReport = _ignore_report
 ) -> ValueT:
     """Run `function` in `workers` single-threaded processes on this host, and return rank 0's value.
 
@@ -196,20 +196,20 @@ def run_here(
         Interrupted: If a signal stopped the workers.
     """
     with prepare_call(function, job) as call:
-        _launch_here(call, workers, on_report)
+        _launch_local_workers(call, workers, on_report)
         return call.value()
 
 
 def gather_here(
-    function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int, on_report: OnReport = _ignore
+    function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int, on_report: OnReport = _ignore_report
 ) -> list[ValueT]:
     """Run `function` like `run_here`, and return the values of all ranks."""
     with prepare_call(function, job) as call:
-        _launch_here(call, workers, on_report)
+        _launch_local_workers(call, workers, on_report)
         return [call.value(rank) for rank in range(workers)]
 
 
-def _launch_here(call: Call[Any], workers: int, on_report: OnReport) -> None:
+def _launch_local_workers(call: Call[Any], workers: int, on_report: OnReport) -> None:
     from trainingkit.launch.pool import launch
 
     with call.files.followed(on_report):
@@ -233,10 +233,10 @@ def run_in_lab(
     job: JobT,
     *,
     deadline_s: float,
-    on_report: OnReport = _ignore,
+    on_report: OnReport = _ignore_report,
     env: Mapping[str, str] | None = None,
 ) -> ValueT:
-    """Run `function` once on each host of a lab, set the link rates that it requests, and return rank 0's value.
+    """Run `function` on each emulated host of `lab`, and return rank 0's value. The ranks may change link rates.
 
     Raises:
         ClusterError: If a worker failed or the deadline passed.
@@ -264,14 +264,14 @@ def run_in_lab(
 
 @dataclass(frozen=True)
 class Call(Generic[ValueT]):
-    """A call of a worker function whose job is in its folder, for callers that start the processes themselves."""
+    """A worker function and the folder that holds its input, for callers that start the processes themselves."""
 
     function: Callable[[Any, Worker], ValueT]
     files: JobFolder
 
     @property
     def arguments(self) -> tuple[str, ...]:
-        """The interpreter's arguments that run one rank."""
+        """The Python command-line arguments that start one rank."""
         return ("-m", __name__, f"{self.function.__module__}:{self.function.__name__}", str(self.files.path))
 
     def value(self, rank: int = 0) -> ValueT:
@@ -285,7 +285,7 @@ class Call(Generic[ValueT]):
 
 @contextlib.contextmanager
 def prepare_call(function: Callable[[JobT, Worker], ValueT], job: JobT) -> Iterator[Call[ValueT]]:
-    """Write `job` to a temporary folder. In this context, Ctrl-C raises `Interrupted` with the partial value."""
+    """Write `job` to a temporary folder and yield its `Call`. Ctrl-C inside the context raises `Interrupted`."""
     with job_folder(_to_json(job)) as files:
         call = Call(function, files)
         try:

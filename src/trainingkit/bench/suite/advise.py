@@ -73,7 +73,7 @@ class AdviseSettings(Settings):
 
 @dataclass
 class Comparison:
-    """The measurements on one link.
+    """The predicted and measured step times of all compression levels at one link rate.
 
     Attributes:
         facts_json: The inputs of the prediction, from `ForecastInputs.to_json`.
@@ -104,12 +104,12 @@ class Comparison:
 
 
 def level_name(level: Level) -> str:
-    """Return a level's contender name. The name "none" is reserved for the step without communication."""
+    """Return a compression level's name in the results. "none" is reserved for the step without communication."""
     return "plain DDP" if level.codec == PLAIN else str(level)
 
 
 def measure(settings: AdviseSettings, context: Context) -> list[Comparison]:
-    """Measure all links in one lab. Raise `ClusterError` if the lab cannot be created or a rank fails."""
+    """Measure every link rate on emulated hosts. Raise `ClusterError` if they cannot be created or a rank fails."""
     for link in settings.links:
         parse_rate(link, field="--link")
     with Lab(LabSpec(hosts=settings.hosts, link=UNSHAPED)) as lab:
@@ -118,7 +118,7 @@ def measure(settings: AdviseSettings, context: Context) -> list[Comparison]:
 
 
 def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
-    """Predict and time all levels on one rank. Every rank returns the same comparisons.
+    """Predict and time all compression levels on one rank. Every rank returns the same comparisons.
 
     Contenders warm up on unshaped links. For each link, the codecs and the link are then measured as in `advise`. Every
     round times the levels and a step without communication, so that changes in machine speed affect both equally.
@@ -131,7 +131,7 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
         worker.report(part, done, contender=contender)
 
     with open_rank(RankSettings(settings.hosts, settings.scale, settings.seed, timeout_s=TIMEOUT_S)) as rank:
-        replicas, group, comparisons = _warm_up(rank, worker), rank.joined.group, []
+        replicas, group, comparisons = _warm_up_contenders(rank, worker), rank.joined.group, []
         timer = StepTimer(_describe_step(rank), group)
         timer.warm()
         trials, total_trials = 0, len(settings.links) * settings.rounds * len(replicas)
@@ -157,7 +157,7 @@ def compare_links(settings: AdviseSettings, worker: Worker) -> list[Comparison]:
     return comparisons
 
 
-def _warm_up(rank: Rank, worker: Worker) -> dict[str, Replica]:
+def _warm_up_contenders(rank: Rank, worker: Worker) -> dict[str, Replica]:
     builders = {NO_EXCHANGE: None} | {level_name(level): partial(_build_contender, level) for level in TIMED_LEVELS}
     replicas: dict[str, Replica] = {}
     for name, build in builders.items():
@@ -232,24 +232,24 @@ def link_check(comparison: Comparison) -> Check:
     return make_check(f"advise_error@{comparison.link}", largest_of(errors), GOAL)
 
 
-def prediction_error(predicted_s: float, turns: list[float]) -> Interval:
-    """Return |predicted / measured - 1|, with a lower bound of 0 if the prediction is in the median's interval."""
-    median = median_interval(turns)
+def prediction_error(predicted_s: float, measured_s: list[float]) -> Interval:
+    """Return |predicted / measured - 1|. Its lower bound is 0 if the prediction is within the measured interval."""
+    median = median_interval(measured_s)
     ends = [abs(predicted_s / bound - 1.0) for bound in (median.low, median.high)]
     inside = median.low <= predicted_s <= median.high
     return Interval(abs(predicted_s / median.value - 1.0), 0.0 if inside else min(ends), max(ends))
 
 
 def link_rows(comparison: Comparison) -> list[dict[str, Any]]:
-    """Return one row for the step without communication and one per level."""
+    """Return one table row for the step without communication and one per compression level."""
     advice = comparison.advice
     none_s = median_interval(comparison.seconds(NO_EXCHANGE))
     none = {"link": comparison.link, "rung": "no exchange", **_timing_columns(advice.situation.none_s, none_s)}
-    return [none, *(_row(comparison, row) for row in advice.rows)]
+    return [none, *(_level_row(comparison, row) for row in advice.rows)]
 
 
 def _link_facts(comparison: Comparison) -> dict[str, Any]:
-    """Return the link's measurements, the recommended level and the level that was fastest."""
+    """Return the link's measurements, the recommended compression level and the level that was fastest."""
     advice = comparison.advice
     situation = advice.situation
     medians = {level_name(row.level): comparison.turns.median_s(level_name(row.level)) for row in advice.rows}
@@ -266,7 +266,7 @@ def _link_facts(comparison: Comparison) -> dict[str, Any]:
     }
 
 
-def _row(comparison: Comparison, row: LevelForecast) -> dict[str, Any]:
+def _level_row(comparison: Comparison, row: LevelForecast) -> dict[str, Any]:
     name = level_name(row.level)
     return {
         "link": comparison.link,

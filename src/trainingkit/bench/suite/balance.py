@@ -105,12 +105,12 @@ class BalanceSettings(Settings):
 
     @field_validator("speeds")
     @classmethod
-    def _one_speed_for_each_worker(cls, speeds: tuple[str, ...]) -> tuple[str, ...]:
+    def _validate_speeds(cls, speeds: tuple[str, ...]) -> tuple[str, ...]:
         rows = parse_speeds(speeds)
         if min(len(row) for row in rows) < 2 or len({len(row) for row in rows}) > 1:
             raise ValueError("the same number of workers in each scenario, two or more")
         if not all(0 < speed < float("inf") for row in rows for speed in row):
-            raise ValueError("speeds above 0")
+            raise ValueError("worker speeds above 0")
         return speeds
 
     @property
@@ -124,7 +124,7 @@ class BalanceSettings(Settings):
         return self.minutes * (1 - STAGES_SHARE if self.stages else 1)
 
     def caps(self, speeds: Sequence[float], contender: str) -> list[float]:
-        """Return each worker's CPU limit in cores. For a rival, the last worker gets the lowest and is left out."""
+        """Return each worker's CPU limit in cores. If `contender` omits the slowest worker, its limit comes last."""
         caps = [self.cores * speed / sum(speeds) for speed in speeds]
         if contender in WITHOUT_SLOWEST.values():
             caps.append(caps.pop(caps.index(min(caps))))
@@ -163,8 +163,8 @@ class Scenario:
     Attributes:
         alone: Each worker's samples per second while the others are idle. Empty if all speeds are equal.
         apart: The same while all workers train concurrently without communication.
-        rates: Total samples per second, by contender and round.
-        idle: The fraction of a step spent waiting, by contender and round.
+        rates: Total samples per second, by contender and timing trial.
+        idle: The fraction of a step spent waiting, by contender and timing trial.
         first_step: The step of the "auto" contender at which the speeds changed.
         shares: Each later rebalancing, as the step and the per-worker batch sizes.
     """
@@ -193,19 +193,19 @@ class Scenario:
         return ":".join(f"{rate / min(self.alone):.1f}" for rate in self.alone)
 
     def speedup(self, contender: str, rival: str) -> Interval:
-        """Return the median over rounds of a contender's throughput divided by its rival's."""
+        """Return the median ratio of `contender`'s throughput to `rival`'s, over paired timing trials."""
         return median_ratio(self.rates[contender], self.rates[rival])
 
     def steps_to_balance(self) -> int:
-        """Count the steps from the speed change until the split reaches 90 % of its final throughput."""
+        """Count the steps after worker speeds change until the batch split reaches 90 % of its final throughput."""
         if not self.shares:
             return 0
         wanted = 0.9 * self._throughput(self.shares[-1][1])
         return next(step for step, shares in self.shares if self._throughput(shares) >= wanted) - self.first_step
 
-    def _throughput(self, shares: list[int]) -> float:
+    def _throughput(self, batch_sizes: list[int]) -> float:
         """Predict the samples per second for given batch sizes from the workers' individual speeds."""
-        return sum(shares) / max(count / rate for count, rate in zip(shares, self.alone, strict=True))
+        return sum(batch_sizes) / max(count / rate for count, rate in zip(batch_sizes, self.alone, strict=True))
 
 
 @dataclass
@@ -214,7 +214,7 @@ class StageTimes:
 
     Attributes:
         partitions: Both partitions, as the tables of `StagePartition`.
-        equal_s, balanced_s: The step time in each round.
+        equal_s, balanced_s: The step time in each timing trial.
         compute_s: Each worker's compute time per step in the equal partition.
     """
 
@@ -226,7 +226,7 @@ class StageTimes:
 
 @dataclass(frozen=True)
 class Measurements:
-    """Everything that was measured, and whether the time limit or Ctrl-C cut it short."""
+    """The results of `bench balance`, and whether the time limit or Ctrl-C ended it early."""
 
     limit: TimeLimit
     scenarios: list[Scenario]
@@ -247,7 +247,7 @@ def measure(settings: BalanceSettings, context: Context) -> Measurements:
 
 
 def time_scenarios(settings: BalanceSettings, worker: Worker) -> list[Scenario]:
-    """Measure all scenarios in order, in runs that continue while the CPU limits change."""
+    """Measure each ratio of worker speeds in turn. The same training runs continue while the CPU limits change."""
     os.environ["XDG_CACHE_HOME"] = str(worker.folder / "cache")  # Later runs must not take a limit for a host's speed.
     rank, rows = _BalancedRank(settings, worker), parse_speeds(settings.speeds)
     weights = [EVEN_WEIGHT if len(set(speeds)) == 1 else 1.0 for speeds in rows]
@@ -258,7 +258,7 @@ def time_scenarios(settings: BalanceSettings, worker: Worker) -> list[Scenario]:
 
 
 class _BalancedRank:
-    """Holds one rank's runs of all contenders, which share its session."""
+    """Holds one rank's training runs, one per contender. The runs share a session."""
 
     def __init__(self, settings: BalanceSettings, worker: Worker) -> None:
         from trainingkit.trainer.session.session import open_session
@@ -267,10 +267,10 @@ class _BalancedRank:
         self._settings, self._worker = settings, worker
         self._began_s = time.monotonic() - STARTING_S
         self._session = open_session(self._recipe(EQUAL), run=RunFolder(worker.folder / "meeting"))
-        self._trainings = {name: self._training(name, name) for name in (EQUAL, AUTO, LOCAL)}
+        self._trainings = {name: self._make_run(name, name) for name in (EQUAL, AUTO, LOCAL)}
         if worker.rank < settings.ranks - 1:
-            others = self._session_of(settings.ranks - 1)
-            self._trainings |= {name: self._training(name, name, session=others) for name in WITHOUT_SLOWEST.values()}
+            others = self._subset_session(settings.ranks - 1)
+            self._trainings |= {name: self._make_run(name, name, session=others) for name in WITHOUT_SLOWEST.values()}
         for training in self._trainings.values():
             training.train_steps(LOCAL_STEPS)
 
@@ -281,7 +281,7 @@ class _BalancedRank:
         cap.change(1.0)  # Building a run is not measured.
         if len(set(speeds)) == 1:
             folder, batch = f"short-{len(self.scenarios)}", f"batch.size={EVEN_BATCH}"
-            short = {name: self._training(name, f"{folder}/{name}", batch) for name in EVEN_TRIAL_STEPS}
+            short = {name: self._make_run(name, f"{folder}/{name}", batch) for name in EVEN_TRIAL_STEPS}
             for training in short.values():
                 training.train_steps(ADAPTING_STEPS)
             self._run_rounds(scenario, short, EVEN_TRIAL_STEPS, cap, end_s, max_rounds=None)
@@ -300,15 +300,15 @@ class _BalancedRank:
 
         return load_recipe("default", [*self._settings.overrides(contender), f"run.steps={ENDLESS_STEPS}", *overrides])
 
-    def _training(self, contender: str, folder: str, *overrides: str, session: Session | None = None) -> Training:
+    def _make_run(self, contender: str, folder: str, *overrides: str, session: Session | None = None) -> Training:
         from trainingkit.bench.training import Training
 
         run = RunFolder(self._worker.folder / folder)
         run.create()
         return Training(replace(session or self._session, run=run), self._recipe(contender, *overrides))
 
-    def _session_of(self, ranks: int) -> Session:
-        """Return a session of this rank alone, or of the first `ranks` ranks, all of which must then call this."""
+    def _subset_session(self, ranks: int) -> Session:
+        """Return a session for the first `ranks` ranks, which must all call this. With 1, this rank runs alone."""
         from trainingkit.cluster.disks import Disks
         from trainingkit.cluster.groups import new_group
 
@@ -326,7 +326,7 @@ class _BalancedRank:
         rank, ranks, speeds = self._worker.rank, self._settings.ranks, scenario.speeds
         samples = max(1, round(self._trainings[EQUAL].recipe.batch.size * ranks * speeds[rank] / sum(speeds)))
         folder, overrides = f"alone-{len(self.scenarios)}-{rank}", (f"batch.size={samples}", "workers=1")
-        training = self._training(EQUAL, folder, *overrides, session=self._session_of(1))
+        training = self._make_run(EQUAL, folder, *overrides, session=self._subset_session(1))
         # The last of these collects garbage, which takes a throttled worker seconds.
         training.train_steps(STEPS_BEFORE_GC_FREEZE)
         cap.change(self._settings.caps(speeds, EQUAL)[rank])
@@ -339,9 +339,9 @@ class _BalancedRank:
                 steps += 1
             return samples * steps / (time.perf_counter() - began_s)
 
-        self._gather(None)
-        scenario.alone = [self._gather(samples_per_s() if each == rank else None)[each] for each in range(ranks)]
-        scenario.apart = self._gather(samples_per_s())
+        self._all_gather(None)
+        scenario.alone = [self._all_gather(samples_per_s() if each == rank else None)[each] for each in range(ranks)]
+        scenario.apart = self._all_gather(samples_per_s())
 
     def _run_rounds(
         self,
@@ -353,9 +353,9 @@ class _BalancedRank:
         *,
         max_rounds: int | None,
     ) -> None:
-        """Run rounds of trials, reversing the contenders' order every other round, and save each round."""
+        """Time all contenders repeatedly, reversing their order each time, and save the results after each pass."""
         longest_s, rounds = 0.0, 0
-        while rounds != max_rounds and (rounds == 0 or max(self._gather(self._elapsed_s + longest_s)) < end_s):
+        while rounds != max_rounds and (rounds == 0 or max(self._all_gather(self._elapsed_s + longest_s)) < end_s):
             began_s = self._elapsed_s
             self._worker.report(f"timing at {scenario.name}", min(1.0, began_s / end_s))
             for contender in list(steps)[:: -1 if rounds % 2 else 1]:
@@ -364,7 +364,7 @@ class _BalancedRank:
                 scenario.rates.setdefault(contender, []).append(rate)
                 scenario.idle.setdefault(contender, []).append(idle)
             if scenario.alone:
-                scenario.shares = self._shares(scenario.first_step)
+                scenario.shares = self._batch_splits(scenario.first_step)
             self._worker.save(self.scenarios)
             longest_s, rounds = max(longest_s, self._elapsed_s - began_s), rounds + 1
 
@@ -382,15 +382,15 @@ class _BalancedRank:
         began_s = time.perf_counter()
         if training is not None:
             training.train_steps(steps)
-        seconds = max(self._gather(0.0 if training is None else time.perf_counter() - began_s))
+        seconds = max(self._all_gather(0.0 if training is None else time.perf_counter() - began_s))
         own = None
         if training is not None:
             records = own_records(training.kit, StepRecord)[-steps:]
             own = training.recipe.batch.size * steps, sum(each.phases.get("stall", 0.0) for each in records)
-        samples, stalls_s = zip(*filter(None, self._gather(own)), strict=True)
+        samples, stalls_s = zip(*filter(None, self._all_gather(own)), strict=True)
         return sum(samples) / seconds, statistics.fmean(stalls_s) / seconds
 
-    def _shares(self, since: int) -> list[tuple[int, list[int]]]:
+    def _batch_splits(self, since: int) -> list[tuple[int, list[int]]]:
         """Return the batch split of the "auto" contender at step `since`, and each later one."""
         training = self._trainings[AUTO]
         rows = decisions.read(training.run.decisions)
@@ -402,7 +402,7 @@ class _BalancedRank:
     def _elapsed_s(self) -> float:
         return time.monotonic() - self._began_s
 
-    def _gather(self, value: Any) -> list[Any]:
+    def _all_gather(self, value: Any) -> list[Any]:
         """Wait for all ranks, and return their values."""
         from trainingkit.cluster.messages import all_gather_json
 

@@ -78,13 +78,13 @@ class Phase:
 
     @property
     def steps_to_level(self) -> int:
-        """The number of steps until the controller reached the phase's final level."""
+        """The number of steps until the controller reached the final compression level of this phase."""
         return max((step for step, _ in self.moves), default=self.first_step) - self.first_step
 
 
 @dataclass
 class ChangesMeasurements:
-    """The phases, whether all ranks made the same level changes, and whether the replay gave identical parameters."""
+    """The results per link rate, whether all ranks chose the same compression, and whether the replay was exact."""
 
     phases: list[Phase]
     same_decisions: bool
@@ -93,7 +93,7 @@ class ChangesMeasurements:
 
 
 def run_rank(settings: ChangesSettings, worker: Worker) -> ChangesMeasurements:
-    """Work as one rank. The models are freed before their process groups, which could otherwise deadlock."""
+    """Run the benchmark on one rank. Free the models before their process groups, to avoid a deadlock."""
     from trainingkit.bench.rank import RankSettings, open_rank
 
     with open_rank(RankSettings(settings.hosts, settings.scale, settings.seed, codec="auto")) as rank:
@@ -101,7 +101,7 @@ def run_rank(settings: ChangesSettings, worker: Worker) -> ChangesMeasurements:
 
 
 def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> ChangesMeasurements:
-    """Train at each rate, then replay the recorded decisions from the same seed."""
+    """Train at each link rate, then replay the recorded compression decisions from the same seed."""
     from trainingkit.bench.contenders import UNDER_TEST, compressed
     from trainingkit.cluster.messages import all_gather_json
     from trainingkit.sync.auto.levels import write_change
@@ -136,7 +136,7 @@ def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> 
 
 
 def _best_level(policy: AutoPolicy, rate: str, level: str) -> tuple[str, float]:
-    """Return the best predicted level for the true rate, and the predicted slowdown of `level` relative to it."""
+    """Return the best compression level for the link `rate`, and how much slower `level` is predicted to be."""
     from trainingkit.sync.auto.forecast import Link
 
     times = policy.seconds_on(Link((parse_rate(rate, field="--rates") or 1e11) / 8))
@@ -147,7 +147,7 @@ def _best_level(policy: AutoPolicy, rate: str, level: str) -> tuple[str, float]:
 
 
 def measure(settings: ChangesSettings, context: Context) -> ChangesMeasurements:
-    """Run the ranks in a lab. Raise `ClusterError` if it cannot be created or a rank fails."""
+    """Run the ranks on emulated hosts. Raise `ClusterError` if the hosts cannot be created or a rank fails."""
     for rate in settings.rates:
         parse_rate(rate, field="--rates")
     deadline_s = START_S + STEP_S * settings.steps * len(settings.rates)
@@ -157,15 +157,15 @@ def measure(settings: ChangesSettings, context: Context) -> ChangesMeasurements:
 
 def summarize(settings: ChangesSettings, measured: ChangesMeasurements) -> Result:
     """Build the checks and one row for each phase."""
-    checks = [check for phase in measured.phases for check in _checks(phase)]
+    checks = [check for phase in measured.phases for check in _phase_checks(phase)]
     checks.append(make_check("same_decisions", measured.same_decisions, ">= 1"))
     checks.append(make_check("replay_same_bits", measured.same_bits, ">= 1"))
     facts = {"hosts": settings.hosts, "steps_per_rate": settings.steps, **measured.facts}
-    rows = [_row(phase) for phase in measured.phases]
+    rows = [_phase_row(phase) for phase in measured.phases]
     return make_result("changes", checks=checks, rows=rows, facts=facts, notes=[NOTE])
 
 
-def _checks(phase: Phase) -> list[Check]:
+def _phase_checks(phase: Phase) -> list[Check]:
     adapted = phase.first_step + ADAPTING_STEPS
     late_moves = sum(step > adapted for step, _ in phase.moves) / max(1.0, (phase.last_step - adapted) / STABLE_STEPS)
     return [
@@ -175,7 +175,7 @@ def _checks(phase: Phase) -> list[Check]:
     ]
 
 
-def _row(phase: Phase) -> dict[str, Any]:
+def _phase_row(phase: Phase) -> dict[str, Any]:
     return {
         "rate": phase.rate,
         "steps": f"{phase.first_step + 1} to {phase.last_step}",

@@ -68,7 +68,7 @@ class Timings:
     """The measurements of one device.
 
     Attributes:
-        seconds: Each operation's duration in each round.
+        seconds: Each operation's duration in each repetition.
         written: On the CPU, the fraction of each codec's message that encoding overwrites.
         gpu: The name of the GPU, or None on the CPU.
     """
@@ -79,7 +79,7 @@ class Timings:
 
 
 def codecs() -> list[str]:
-    """Return the CPU's codecs: each dense quantizer, each top-k packing in 4 and 2 bits, and `SPARSEST`."""
+    """Return the codecs timed on the CPU: each dense quantizer, each top-k packing in 4 and 2 bits, and `SPARSEST`."""
     dense = [f"all|{name}" for name in QUANTIZERS.names()] + ["all|fp8(format=e5m2)"]
     sparse = [f"topk(0.05)|{quantizer}|{name}" for quantizer in ("int4", "int2") for name in PACKINGS.names()]
     return [str(parse(spec)) for spec in [*dense, *sparse, SPARSEST]]
@@ -91,7 +91,7 @@ def measure(settings: CodecSettings, context: Context) -> Timings:
 
 
 def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
-    """Time all codecs in interleaved rounds on one thread. `kernel` selects their implementation, as for `Codec`."""
+    """Time all codecs in alternation on one thread. `kernel` selects their implementation, as for `Codec`."""
     n = settings.size_bytes // 4
     import torch
 
@@ -107,14 +107,14 @@ def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
             message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8)
             operations["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
             operations["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
-        seconds = _interleave(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.rounds)
+        seconds = _time_interleaved(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.rounds)
     finally:
         torch.set_num_threads(threads)
     return Timings(seconds, {spec: _written_fraction(spec, kernel) for spec in codecs()})
 
 
 def time_on_gpu(settings: CodecSettings, specs: Sequence[str] = GPU_CODECS) -> Timings:
-    """Time codecs in interleaved rounds on the current CUDA device. Raise `ConfigError` if there is none."""
+    """Time codecs in alternation on the current CUDA device. Raise `ConfigError` if there is no such device."""
     n = settings.size_bytes // 4
     import torch
 
@@ -138,14 +138,14 @@ def time_on_gpu(settings: CodecSettings, specs: Sequence[str] = GPU_CODECS) -> T
         message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8, device="cuda")
         operations["encode", spec] = lambda c=codec, m=message: c.encode_async(x, residual, m, new_residual, flag)
         operations["decode", spec] = lambda c=codec, m=message: c.decode_async(m, out)
-    seconds = _interleave(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.rounds)
+    seconds = _time_interleaved(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.rounds)
     return Timings(seconds, gpu=gpu_name(torch.device("cuda")))
 
 
-def _interleave(
+def _time_interleaved(
     operations: Mapping[Key, Operation], seconds_of: Callable[[Operation], float], warm_rounds: int, rounds: int
 ) -> dict[Key, list[float]]:
-    """Time all operations once per round, and return the times after the warm-up rounds."""
+    """Time the operations in alternation, `rounds` times each, after `warm_rounds` warm-up passes."""
     trials = [{key: seconds_of(run) for key, run in operations.items()} for _ in range(warm_rounds + rounds)]
     return {key: [trial[key] for trial in trials[warm_rounds:]] for key in operations}
 
@@ -168,7 +168,7 @@ def _gpu_seconds(operation: Operation) -> float:
 
 
 def _written_fraction(spec: str, kernel: str) -> float:
-    """Encode into a buffer of zeros and one of ones, and return the fraction of their bytes that end up equal."""
+    """Return the fraction of message bytes that encoding overwrites, by comparing two differently prefilled buffers."""
     import torch
 
     x = torch.randn(CHECKED_VALUES, generator=torch.Generator().manual_seed(SEED))

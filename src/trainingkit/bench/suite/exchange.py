@@ -101,7 +101,7 @@ class ExchangeSettings(Settings):
         codec = DEFAULT_CODEC if self.codec is None else self.codec
         if is_low_rank(parse(codec, field="--codec")):
             raise ConfigError(
-                "This benchmark exchanges flat tensors, which lowrank does not factorize.",
+                "This benchmark cannot measure lowrank codecs, because it exchanges flat tensors.",
                 field="--codec",
                 found=codec,
                 expected="a codec that starts with all or topk",
@@ -112,7 +112,7 @@ class ExchangeSettings(Settings):
         return check(Workload, {"codec": codec, "elements": elements, "bucket_elements": bucket_elements})
 
     def island_sizes(self) -> tuple[int, ...]:
-        """Return the hosts per island, or nothing without a lab. Raise ConfigError for an invalid network."""
+        """Return the number of hosts per island, or () with `--no-lab`. Raise ConfigError for invalid options."""
         parse_rate(self.link, field="--link")
         parse_rate(self.between, field="--between")
         sizes = parse_sizes(self.islands) if self.lab else ()
@@ -128,7 +128,7 @@ class ExchangeSettings(Settings):
 
 
 class Workload(Section):
-    """What each rank exchanges in a step."""
+    """The codec, gradient size and bucket size that each rank uses in a step."""
 
     codec: str
     elements: int = Field(ge=1, description="size of the fp32 gradient")
@@ -151,7 +151,7 @@ class Footprint:
 
 @dataclass(frozen=True)
 class IslandJob:
-    """Asks for at least `rounds` trials between `islands` of ranks, within `budget_s` seconds."""
+    """A request to time the exchange between groups of ranks at least `rounds` times, within `budget_s` seconds."""
 
     workload: Workload
     islands: list[list[int]]
@@ -161,7 +161,7 @@ class IslandJob:
 
 @dataclass(frozen=True)
 class IslandTrials:
-    """The trials in a lab, each exchange's bytes per trial, and the islands that the probe detected, and why."""
+    """The times and traffic of each exchange between host groups, and the groups that the network probe detected."""
 
     turns: Turns
     sent_bytes: dict[str, int]
@@ -172,7 +172,7 @@ class IslandTrials:
 
 @dataclass
 class Measurements:
-    """Everything that was measured. `footprints` holds the repeats by `REAL` or `SIMULATED` and rank count."""
+    """The results of `bench exchange`. `footprints` is keyed by (`REAL` or `SIMULATED`, number of ranks)."""
 
     limit: TimeLimit
     footprints: dict[tuple[str, int], list[Footprint]] = field(default_factory=dict)
@@ -180,7 +180,7 @@ class Measurements:
 
 
 def measure(settings: ExchangeSettings, context: Context) -> Measurements:
-    """Measure the footprints and then the islands, as far as the time limit allows."""
+    """Measure traffic and memory per rank, then time the exchange between host groups, until the time limit."""
     workload, sizes = settings.workload(), settings.island_sizes()
     measured = Measurements(TimeLimit(settings.minutes))
     with measured.limit as limit:
@@ -208,14 +208,14 @@ def measure(settings: ExchangeSettings, context: Context) -> Measurements:
 
 
 def _footprint_jobs(repeats: int) -> Iterator[tuple[str, int, str]]:
-    """Yield the kind of ranks, their number and the repeat's label, starting with what the check needs."""
+    """Yield (`REAL` or `SIMULATED`, number of ranks, progress label) for each measurement, required ones first."""
     for number in range(repeats):
         yield from ((SIMULATED, ranks, f", {number + 1} of {repeats}") for ranks in (FEW_RANKS, MANY_RANKS))
     yield from ((how, ranks, "") for how, counts in UNCHECKED_RANKS.items() for ranks in counts)
 
 
 class RankExchange:
-    """One rank's seeded random gradients, and the rounds that exchange them, one per bucket."""
+    """One rank's seeded random gradients, and one sync round per bucket to exchange them."""
 
     def __init__(
         self, kind: str, communicators: Sequence[Communicator], codec: Codec, buckets: Sequence[int], rank: int
@@ -255,7 +255,7 @@ class RankExchange:
         return sum(each.sent_bytes for each in self.communicators)
 
     def allocate(self) -> None:
-        """Create the rounds with their residuals and buffers. Unlike the gradients, they count toward the footprint."""
+        """Allocate each bucket's residuals and buffers. Unlike the gradients, they count toward measured memory."""
         from trainingkit.exchange.parts import Part, Residuals, Values
         from trainingkit.exchange.timing import StageClock
 
@@ -265,7 +265,7 @@ class RankExchange:
             self.rounds.append(self._exchange([part], self.communicators, lambda: 1.0, clock))
 
     def fill(self) -> None:
-        """Draw the next step's gradients."""
+        """Fill the gradients with new random values."""
         for values, size in zip(self._gradients, self._buckets, strict=True):
             values[:size].normal_(generator=self._generator)
 
@@ -277,7 +277,7 @@ class RankExchange:
 
 
 def real_footprint(workload: Workload, worker: Worker) -> Footprint:
-    """Return the largest footprint of any rank."""
+    """Measure traffic and memory on real ranks, and return the maximum over the ranks."""
     from trainingkit.cluster.messages import max_over_ranks
     from trainingkit.exchange import pick_exchange
 
@@ -288,7 +288,7 @@ def real_footprint(workload: Workload, worker: Worker) -> Footprint:
 
 
 def simulated_footprint(job: tuple[Workload, int], worker: Worker) -> Footprint:
-    """Simulate a number of ranks sequentially in this process, and return their mean footprint."""
+    """Simulate several ranks sequentially in this process, and return their mean traffic and memory."""
     from trainingkit.exchange import pick_exchange
     from trainingkit.exchange.in_process import memory_communicators
 
@@ -300,7 +300,7 @@ def simulated_footprint(job: tuple[Workload, int], worker: Worker) -> Footprint:
 
 
 def _mean_footprint(ranks: Sequence[RankExchange]) -> Footprint:
-    """Run a few steps of the ranks that this process holds."""
+    """Run a few exchange steps on these ranks, and return their mean traffic and memory."""
     from trainingkit.cluster.peak_memory import PeakRam
     from trainingkit.exchange.in_process import drive
 
@@ -400,7 +400,7 @@ def summarize(settings: ExchangeSettings, measured: Measurements) -> Result:
 
 
 def footprint_growth(workload: Workload, few: Footprint, many: Footprint) -> float:
-    """Return the growth from `FEW_RANKS` to `MANY_RANKS` of memory or of traffic, whichever is larger.
+    """Return the larger of the growth factors of memory and of traffic per rank, from `FEW_RANKS` to `MANY_RANKS`.
 
     Traffic is relative to a ring all-reduce, because even a ring sends 2 (N-1)/N of the values per rank, which grows
     from 1.5 to 1.97.
@@ -415,18 +415,18 @@ def ratio_to_ring(workload: Workload, ranks: int, sent_bytes: int) -> float:
 
 
 def speedups(turns: Turns) -> list[float]:
-    """Return each round's speedup of the hierarchical exchange over the faster of the two flat trials."""
+    """Return the hierarchical exchange's speedup over the faster of two flat exchanges, for each repetition."""
     flat, twin, hierarchical = (turns.seconds.get(name, {}) for name in (FLAT, TWIN, HIERARCHICAL))
     complete = flat.keys() & twin.keys() & hierarchical.keys()  # The time limit may cut the last round short.
     return [min(flat[number], twin[number]) / hierarchical[number] for number in sorted(complete)]
 
 
-def _footprint_row(workload: Workload, how: str, ranks: int, repeats: Sequence[Footprint]) -> dict[str, Any]:
+def _footprint_row(workload: Workload, rank_kind: str, ranks: int, repeats: Sequence[Footprint]) -> dict[str, Any]:
     sent = statistics.median(each.sent_bytes for each in repeats)
     ram = statistics.median(each.ram_bytes for each in repeats)
     return {
         "ranks": ranks,
-        "how": how,
+        "how": rank_kind,
         "sent_mb": sent / 1e6,
         "of_ring": ratio_to_ring(workload, ranks, round(sent)),
         "ram_mb": ram / 1e6,

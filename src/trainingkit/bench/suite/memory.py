@@ -1,4 +1,4 @@
-"""Measure how well `trainingkit memory` predicts, and whether steps stay within `memory.budget`.
+"""Measure the accuracy of `trainingkit memory`, and whether steps stay within `memory.budget`.
 
 Six small recipes differ in what fills their memory. Each is predicted, trained, and trained under a budget on the CPU,
 in separate processes, because peak memory covers a whole process.
@@ -76,7 +76,7 @@ RECIPES: dict[str, tuple[dict[str, Any] | None, tuple[str, ...]]] = {
 
 
 class WholeRun(NamedTuple):
-    """A run of `PRETRAINED`, with the name of its check and its goal in bytes per parameter."""
+    """A complete fine-tuning run of the pretrained model: its codec, check name and goal in bytes per parameter."""
 
     codec: str
     check: str
@@ -144,7 +144,7 @@ class MemorySettings(Settings):
 
 @dataclass(frozen=True)
 class TrainingJob:
-    """A recipe to train, under a budget in bytes or without one, and the number of timed rounds."""
+    """A recipe to train, an optional memory budget in bytes, and the number of timing trials."""
 
     recipe: str
     budget: int | None = None
@@ -153,13 +153,13 @@ class TrainingJob:
 
 @dataclass
 class Peak:
-    """One process's peak memory in bytes, above its level after the imports.
+    """One process's peak memory in bytes, excluding the memory that its imports use.
 
     Attributes:
         parts: The bytes by category. Only a prediction has them.
         parameters: The size of the model in a whole run.
         checkpointed: The number of blocks with activation checkpointing.
-        slowdowns: Each round's step time under the budget, relative to that without activation checkpointing.
+        slowdowns: Each trial's step time under the budget, relative to that without activation checkpointing.
         refusal: Why the trainer refused the budget, if it did.
     """
 
@@ -223,20 +223,20 @@ def _highest_peak(job: TrainingJob) -> Peak:
 
 
 def predict_each(recipes: list[str], worker: Worker) -> Peak:
-    """Predict the peak of one recipe per worker."""
+    """Predict the peak memory of one recipe per worker."""
     import torch
 
     from trainingkit.trainer.memory.predict import predict
 
     torch.set_num_threads(1)
-    recipe = make_recipe(recipes[worker.rank], _work_alone(worker))
+    recipe = make_recipe(recipes[worker.rank], _isolate_worker(worker))
     prediction = predict(recipe, ranks=recipe.workers, device=torch.device("cpu"))
     return Peak(prediction.peak, dict(prediction.parts))
 
 
 def train_each(recipes: list[str], worker: Worker) -> Peak:
     """Train one recipe per worker. They run concurrently, which does not affect their memory."""
-    return _train(TrainingJob(recipes[worker.rank]), _work_alone(worker))
+    return _train(TrainingJob(recipes[worker.rank]), _isolate_worker(worker))
 
 
 def train_together(job: TrainingJob, worker: Worker) -> Peak:
@@ -244,7 +244,7 @@ def train_together(job: TrainingJob, worker: Worker) -> Peak:
     return _train(job, worker.folder)
 
 
-def _work_alone(worker: Worker) -> Path:
+def _isolate_worker(worker: Worker) -> Path:
     """Hide the other ranks from the trainer, and return a folder for this worker only."""
     for name in ("RANK", "WORLD_SIZE"):
         os.environ.pop(name, None)
@@ -254,7 +254,7 @@ def _work_alone(worker: Worker) -> Path:
 
 
 def _train(job: TrainingJob, folder: Path) -> Peak:
-    """Train and return the peak. Under a budget, then time steps with and without activation checkpointing."""
+    """Train and return the peak memory. If the job has a budget, also time the cost of activation checkpointing."""
     import torch
 
     from trainingkit.bench.training import Training
@@ -281,7 +281,7 @@ def _train(job: TrainingJob, folder: Path) -> Peak:
     peak = lifetime_peak_bytes() - after_imports
     if budget is None:
         return Peak(peak)
-    slowdowns = [_time_round(training, budget, number) for number in range(0 if training.kit.stopped else job.rounds)]
+    slowdowns = [_time_slowdown(training, budget, index) for index in range(0 if training.kit.stopped else job.rounds)]
     return Peak(peak, checkpointed=len(budget.checkpointed), slowdowns=slowdowns)
 
 
@@ -297,10 +297,10 @@ class _ModelRecorder(Callback):
         self.checkpointed = len(budget.checkpointed) if budget else 0
 
 
-def _time_round(training: Training, budget: MemoryBudget, number: int) -> float:
+def _time_slowdown(training: Training, budget: MemoryBudget, trial_index: int) -> float:
     """Return the time of a step with the budget's activation checkpointing, relative to one without it."""
     seconds = {}
-    for keep_all in (False, True) if number % 2 else (True, False):
+    for keep_all in (False, True) if trial_index % 2 else (True, False):
         with budget.without_checkpointing(keep_all):
             began_s = time.perf_counter()
             training.train_steps(1)
@@ -340,7 +340,7 @@ def images() -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
 
 def summarize(settings: MemorySettings, measured: MemoryMeasurements) -> Result:
     """Build the checks and one row per recipe. A budget that was not measured does not count as met."""
-    rows = [_row(name, measured) for name in settings.recipes if name in measured.unconstrained]
+    rows = [_recipe_row(name, measured) for name in settings.recipes if name in measured.unconstrained]
     worst_error = Interval.spanning([abs(row["error"]) for row in rows], max)
     share_met = sum(row.get("kept", 0) for row in rows) / len(settings.recipes)
     checks = []
@@ -359,7 +359,7 @@ def summarize(settings: MemorySettings, measured: MemoryMeasurements) -> Result:
     return measured.limit.annotate(result, "recipes and budgets")
 
 
-def _row(name: str, measured: MemoryMeasurements) -> dict[str, Any]:
+def _recipe_row(name: str, measured: MemoryMeasurements) -> dict[str, Any]:
     predicted, peak = measured.predicted[name], measured.unconstrained[name]
     parts = sorted(predicted.parts.items(), key=lambda part: -part[1])
     row = {

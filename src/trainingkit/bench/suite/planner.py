@@ -60,7 +60,7 @@ class PlannerSettings(Settings):
 
 @dataclass(frozen=True)
 class Scores:
-    """The planner's scores, and the CPU seconds and the number of layouts of a search for GPT-3 175B on 1,024 A100s.
+    """The planner's accuracy, and the CPU time and size of a layout search for GPT-3 175B on 1,024 A100s.
 
     `unseen` covers sources that were not used to set the constants. Their runs count towards coverage, and their errors
     are reported separately.
@@ -73,7 +73,7 @@ class Scores:
 
 
 def measured_runs() -> Path:
-    """Return the repository's table of measured runs, or its expected path in the current folder."""
+    """Return the path of the CSV file of published training runs. The file may not exist."""
     candidates = (root / PUBLISHED_RUNS for root in (Path(), Path(__file__).parents[4]))
     return next((file for file in candidates if file.is_file()), PUBLISHED_RUNS)
 

@@ -79,7 +79,7 @@ class RecoverySettings(Settings):
 
     @field_validator("seeds")
     @classmethod
-    def _seeds_have_a_spread(cls, seeds: int) -> int:
+    def _reject_single_seed(cls, seeds: int) -> int:
         if seeds == 1:
             raise ValueError("0, or at least 2 for a standard deviation")
         return seeds
@@ -93,7 +93,7 @@ class RecoverySettings(Settings):
 
 @dataclass(frozen=True)
 class TrialTimes:
-    """One round's trial times, with one value per training instance. All trials have the same length.
+    """The seconds for a fixed number of steps in three configurations, with one value per copy of the model.
 
     Attributes:
         plain: Without journal or snapshot.
@@ -118,7 +118,7 @@ class TrialTimes:
 
 @dataclass(frozen=True)
 class Round:
-    """The measurements of one round.
+    """The CPU and wall-clock times from timing each journal and snapshot configuration once.
 
     Attributes:
         cpu: CPU time, summed over all ranks and threads.
@@ -170,7 +170,7 @@ class RecoveryMeasurements:
 
 
 def measure(settings: RecoverySettings, context: Context) -> RecoveryMeasurements:
-    """Time the trials and a replay in workers, and then compare the losses of whole runs.
+    """Time the journal, snapshots and a replay, and then compare the losses of resumed and uninterrupted runs.
 
     Raises:
         ClusterError: If a worker failed.
@@ -183,16 +183,16 @@ def measure(settings: RecoverySettings, context: Context) -> RecoveryMeasurement
 
 
 def time_recovery(settings: RecoverySettings, worker: Worker) -> RecoveryMeasurements:
-    """Time one rank. All ranks return the same values, except for wall-clock times."""
+    """Time the journal, snapshots and a replay on this rank. Only wall-clock times differ between ranks."""
     return _RankTimer(settings, worker).run()
 
 
 class _RankTimer:
     """Times the journal, snapshots and a replay on one rank.
 
-    Two training instances alternate short trials without a journal, with one, and with a snapshot as well. Identical
-    instances can differ in speed by 1 to 2 %, so only consecutive trials of the same instance are compared. Finally, a
-    third instance trains from its first snapshot and a fourth replays its journal.
+    Two training runs ("instances") alternate short trials without a journal, with one, and with a snapshot as well.
+    Identical instances can differ in speed by 1 to 2 %, so only consecutive trials of the same instance are compared.
+    Finally, a third trains from its first snapshot and a fourth replays its journal.
     """
 
     def __init__(self, settings: RecoverySettings, worker: Worker) -> None:
@@ -222,7 +222,7 @@ class _RankTimer:
         return load_recipe("default", [*self._settings.overrides(), *run, "snapshot.every=0", *more])
 
     def _create_instance(self, name: str, *, every: int) -> Training:
-        """Create a training instance with a journal and snapshots in its own folder."""
+        """Create a training run with a journal and its own folder. `every` is the snapshot interval in steps."""
         from trainingkit.bench.training import Training
 
         run = RunFolder(self._worker.folder / name)
@@ -298,9 +298,9 @@ def _compare_losses(settings: RecoverySettings, folder: Path, show: ShowStatus) 
     for seed in range(settings.seeds):
         show(Status("losses", seed / settings.seeds, text=f"seed {seed}: undisturbed, then killed and resumed"))
         baseline, killed = RunFolder(folder / f"baseline-{seed}"), RunFolder(folder / f"killed-{seed}")
-        _wait(_start_training(settings, baseline, seed))
+        _wait_for_success(_start_training(settings, baseline, seed))
         last_step = _kill_at_random(_start_training(settings, killed, seed), killed, rng)
-        _wait(_start(["-m", "trainingkit", "resume", str(killed.root)]))
+        _wait_for_success(_start_python(["-m", "trainingkit", "resume", str(killed.root)]))
         plain, recovered = (run_records(run, EvalRecord)[-1].metrics["loss"] for run in (baseline, killed))
         replays = [record.text for record in run_records(killed, EventRecord) if record.event == "replay"]
         replayed = replays[-1].split(" in ")[0] if replays else "nothing"
@@ -312,15 +312,15 @@ def _start_training(settings: RecoverySettings, run: RunFolder, seed: int) -> su
     overrides = [*settings.overrides(LOSS_SCALE.get(settings.scale)), f"run.folder={str(run.root)!r}"]
     overrides += [f"run.seed={seed}", f"run.steps={LOSS_STEPS}"]
     overrides += [f"snapshot.every={SNAPSHOT_EVERY}", "journal.steps=squeezed"]
-    return _start(train_arguments("default", overrides))
+    return _start_python(train_arguments("default", overrides))
 
 
-def _start(arguments: Sequence[str]) -> subprocess.Popen[str]:
+def _start_python(arguments: Sequence[str]) -> subprocess.Popen[str]:
     argv = [sys.executable, *arguments]
     return subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, start_new_session=True)
 
 
-def _wait(process: subprocess.Popen[str]) -> None:
+def _wait_for_success(process: subprocess.Popen[str]) -> None:
     _, stderr = process.communicate(timeout=DEADLINE_S)
     if process.returncode != 0:
         problem = f"A benchmark run exited with code {process.returncode}."
@@ -364,7 +364,7 @@ def summarize(settings: RecoverySettings, measured: RecoveryMeasurements) -> Res
         distance = max(abs(each.loss_after_recovery - statistics.mean(plain)) for each in measured.losses)
         sigmas = distance / statistics.stdev(plain)
         checks.append(make_check("loss_sigmas", sigmas, SIGMA_GOAL, unit="standard deviations"))
-    rows = [_row(measured.rounds, interval_s) for interval_s in settings.intervals]
+    rows = [_overhead_row(measured.rounds, interval_s) for interval_s in settings.intervals]
     rows += map(dataclasses.asdict, measured.losses)
     facts = {
         "ranks": settings.ranks,
@@ -382,13 +382,13 @@ def summarize(settings: RecoverySettings, measured: RecoveryMeasurements) -> Res
 def cpu_overhead(rounds: Sequence[Round], interval_s: float) -> Interval:
     """Return the CPU time of the journal and of a snapshot every `interval_s`, relative to training.
 
-    Each term is a median over rounds. A median of sums would hide the snapshot's cost in noisy rounds.
+    Each term is a median over repeated timings. A median of their sums would hide the snapshot's cost in the noise.
     """
     columns = [[r.cpu.journal_share for r in rounds], [r.cpu.one_snapshot for r in rounds], [r.busy for r in rounds]]
     return figure_interval(columns, lambda journal, snapshot, busy: journal + snapshot / (busy * interval_s))
 
 
-def _row(rounds: Sequence[Round], interval_s: float) -> dict[str, Any]:
+def _overhead_row(rounds: Sequence[Round], interval_s: float) -> dict[str, Any]:
     overhead = cpu_overhead(rounds, interval_s)
     wall = [[each.wall.journal_share for each in rounds], [each.wall.one_snapshot for each in rounds]]
     wall_overhead = figure_interval(wall, lambda journal, snapshot: journal + snapshot / interval_s)

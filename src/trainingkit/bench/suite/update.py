@@ -73,7 +73,7 @@ class UpdateSettings(Settings):
 
 @dataclass(frozen=True)
 class ModelUpdates:
-    """The times of one model's updates, and the memory of its weights plus 8-bit states."""
+    """The optimizer step times of one model, and the memory of its weights plus 8-bit optimizer states."""
 
     turns: Turns
     parameters: int
@@ -82,10 +82,10 @@ class ModelUpdates:
 
 @dataclass(frozen=True)
 class UpdateMeasurements:
-    """The measurements of the three parts.
+    """The measurements of `bench update`.
 
     Attributes:
-        updates: The first part, by model.
+        updates: The optimizer step times, by model.
         steps: The step times of `kit.step` and of a plain loop, with `step_samples` samples per step.
         losses: For each seed, the final loss with each of `STATES`.
     """
@@ -97,7 +97,7 @@ class UpdateMeasurements:
 
 
 def measure(settings: UpdateSettings, context: Context) -> UpdateMeasurements:
-    """Run the three parts in this process."""
+    """Time optimizer steps and `kit.step`, and compare 8-bit with fp32 optimizer states, all in this process."""
     began_s, total_s, pace = time.monotonic(), 60 * settings.minutes, ProgressEstimator(context.show)
     models, updates = [name for name in settings.models if name != NO_MODEL], {}
     for number, name in enumerate(models):
@@ -213,7 +213,7 @@ def _time_steps(folder: Path, *, budget_s: float) -> tuple[Turns, int]:
     session, corpus = open_session(recipe, run=RunFolder(folder / "step")), recipe.data_section().open()
     samples = next(eval_batches(corpus.train, MAX_SAMPLES, limit=MAX_SAMPLES))
     with Kit(session, *build_model(recipe, corpus, session), recipe, data=corpus.info) as kit:
-        steps = {name: _plain_step(*build_model(recipe, corpus, session)) for name in (PLAIN, PLAIN_AGAIN)}
+        steps = {name: _make_plain_step(*build_model(recipe, corpus, session)) for name in (PLAIN, PLAIN_AGAIN)}
         steps[KIT] = lambda batch: kit.step(call_model, batch)
         batch = _slice_for_target_time(steps[PLAIN], samples)
 
@@ -224,7 +224,7 @@ def _time_steps(folder: Path, *, budget_s: float) -> tuple[Turns, int]:
         return paired.measure(plan, trial), len(next(iter(batch.values())))
 
 
-def _plain_step(model: nn.Module, optimizer: Optimizer) -> Callable[[Batch], float]:
+def _make_plain_step(model: nn.Module, optimizer: Optimizer) -> Callable[[Batch], float]:
     from trainingkit.trainer.loss import call_model, find_loss
 
     def step(batch: Batch) -> float:
@@ -258,7 +258,7 @@ def _slice_for_target_time(step: Callable[[Batch], float], batch: Batch) -> Batc
 
 
 def _compare_states(folder: Path, seeds: int, budget_s: float, pace: ProgressEstimator) -> list[dict[str, float]]:
-    """Train on real text with 8-bit and fp32 states. Seeds after the first are skipped if they would exceed the budget.
+    """Compare the losses with 8-bit and fp32 optimizer states. Later seeds are skipped if `budget_s` runs out.
 
     A second fp32 run, whose initial weights are perturbed by one part in a million, gives the noise level. Its loss
     differs by up to 1 %, so a few seeds can reveal only larger gaps.

@@ -1,4 +1,4 @@
-"""Measure what a run loses when hosts are killed, freeze, lose their link, fill their disk or join.
+"""Measure the training time lost when hosts are killed, freeze, disconnect, fill their disk or join.
 
 It runs `trainingkit train --hosts MIN:MAX` and `trainingkit join` on simulated hosts with separate disks, beside a
 torchrun restart and, if it is installed, torchft. It needs Linux, and root or user namespaces.
@@ -35,7 +35,7 @@ NOTES = [
 
 
 def measure(settings: ChaosSettings, context: Context) -> tuple[Findings, TimeLimit]:
-    """Run the chosen parts until Ctrl-C or the time limit.
+    """Run the parts of the benchmark that `--parts` selects, until Ctrl-C or the time limit.
 
     Raises:
         ConfigError: If `--folder` cannot be created.
@@ -78,50 +78,50 @@ def summarize(settings: ChaosSettings, measured: tuple[Findings, TimeLimit]) -> 
         "undisturbed_losses": findings.seed_losses,
     }
     notes = [*(f"A run hung. {hang}" for hang in findings.hangs), *findings.notes, *NOTES]
-    rows = [_row(outcome) for outcome in findings.outcomes]
+    rows = [_fault_row(outcome) for outcome in findings.outcomes]
     facts = settings.facts() | {name: value for name, value in optional.items() if value}
     facts["part_seconds"] = findings.part_seconds
-    result = make_result("chaos", checks=_checks(findings), rows=rows, facts=facts, notes=notes)
+    result = make_result("chaos", checks=_build_checks(findings), rows=rows, facts=facts, notes=notes)
     return limit.annotate(result, "later parts")
 
 
-def _checks(findings: Findings) -> list[Check]:
+def _build_checks(findings: Findings) -> list[Check]:
     ours = [outcome for outcome in findings.outcomes if outcome.series not in RIVALS]
     pauses = {part: [each.pause_s for each in findings.outcomes if each.series == part] for part in PARTS}
     checks = []
     if pauses["kills"]:
         checks.append(make_check("pause_median_s", median_interval(pauses["kills"]), "<= 1.5", unit="s"))
     if pauses["local-kills"]:
-        checks.append(_spread("pause_median_s@local steps", pauses["local-kills"], "<= 1.5", "s"))
+        checks.append(_range_check("pause_median_s@local steps", pauses["local-kills"], "<= 1.5", "s"))
     if ours or findings.hangs:
-        checks.append(_count("steps_lost", sum(outcome.steps_lost for outcome in ours)))
-        checks.append(_count("hangs", len(findings.hangs)))
+        checks.append(_zero_count_check("steps_lost", sum(outcome.steps_lost for outcome in ours)))
+        checks.append(_zero_count_check("hangs", len(findings.hangs)))
     if findings.comparisons:
-        checks.append(_count("unequal_replicas", findings.comparisons.count(False)))
+        checks.append(_zero_count_check("unequal_replicas", findings.comparisons.count(False)))
     if findings.sample_counts:
-        checks.append(_count("wrong_data_positions", findings.sample_counts.count(False)))
+        checks.append(_zero_count_check("wrong_data_positions", findings.sample_counts.count(False)))
     if findings.split_steps is not None:
-        checks.append(_count("steps_of_a_cut_off_host", findings.split_steps))
+        checks.append(_zero_count_check("steps_of_a_cut_off_host", findings.split_steps))
     if named := [outcome.named_s for outcome in ours if outcome.named_s is not None]:
-        checks.append(_spread("named_s", named, "<= 5", "s"))
+        checks.append(_range_check("named_s", named, "<= 5", "s"))
     if findings.goodput:
-        checks.append(_spread("goodput", findings.goodput, ">= 0.9", "ratio"))
+        checks.append(_range_check("goodput", findings.goodput, ">= 0.9", "ratio"))
     if findings.loss is not None and len(set(losses := findings.seed_losses)) > 1:
         gap = abs(findings.loss - losses[0]) / (max(losses) - min(losses))
-        checks.append(_spread("loss_gap", [gap], "<= 1", "ratio"))
+        checks.append(_range_check("loss_gap", [gap], "<= 1", "ratio"))
     return checks
 
 
-def _spread(name: str, values: Sequence[float], goal: str, unit: str) -> Check:
-    """Judge a few values by their worst, since they are too few for a confidence interval."""
+def _range_check(name: str, values: Sequence[float], goal: str, unit: str) -> Check:
+    """Build a check that passes if the worst of `values` meets the goal. They are too few for an interval."""
     return make_check(name, Interval.spanning(values, statistics.median), goal, unit=unit, bounds="range")
 
 
-def _count(name: str, count: int) -> Check:
-    return _spread(name, [count], "<= 0", "count")
+def _zero_count_check(name: str, count: int) -> Check:
+    return _range_check(name, [count], "<= 0", "count")
 
 
-def _row(outcome: Outcome) -> dict[str, Any]:
+def _fault_row(outcome: Outcome) -> dict[str, Any]:
     return {name: round(value, 3) if isinstance(value, float) else value for name, value in vars(outcome).items()}
 
 

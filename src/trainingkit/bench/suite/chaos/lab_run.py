@@ -47,7 +47,7 @@ MEMBERSHIP_EVENTS = ("leave", "join", "regroup")
 
 @dataclass(frozen=True)
 class Step:
-    """A completed step. `time_s` is when the first of the selected hosts completed it."""
+    """A completed training step. `time_s` is the earliest time at which an observed host completed it."""
 
     attempt: int
     number: int
@@ -94,7 +94,7 @@ class History:
         return any(begin_s <= change.time_s <= end_s for change in self._changes.values())
 
     def pause(self, fault_s: float, resumed: Step, hosts: Collection[str]) -> tuple[float, float]:
-        """Return the pause that a fault caused on `hosts`, and the usual step time that was subtracted from it.
+        """Return how long a fault paused training on `hosts` beyond one step, and the median step time afterwards.
 
         Args:
             resumed: The first step after the recovery. Its attempt must have at least one further step.
@@ -110,7 +110,7 @@ class History:
         return max(0.0, max(gaps, default=0.0) - usual_s), usual_s
 
     def steps_lost(self, fault_s: float, resumed: Step, hosts: Collection[str]) -> int:
-        """Count the steps that `hosts` had completed, and that the recovery from a fault discarded."""
+        """Count the completed steps that `hosts` had to repeat after a fault."""
         return sum(
             max(0, before.number + 1 - after.number)
             for before, after in pairwise(self.steps(hosts))
@@ -118,14 +118,14 @@ class History:
         )
 
     def digests_equal(self) -> list[bool]:
-        """Return whether the ranks reported the same state, for each membership change that left several."""
+        """For each membership change that left several ranks, return whether their state hashes were equal."""
         digests: dict[int, dict[int, str]] = {}
         for (attempt, rank, _), change in self._changes.items():
             digests.setdefault(attempt, {})[rank] = change.detail["digest"]
         return [len(set(by_rank.values())) == 1 for by_rank in digests.values() if len(by_rank) > 1]
 
     def samples_counted(self, batch_size: int) -> list[bool]:
-        """Return whether the data position was the sum of the completed steps' batches, for each membership change."""
+        """For each membership change, return whether the data position equaled the samples of all finished steps."""
         steps = sorted(self.steps(), key=lambda step: step.attempt)
         correct = {}
         for (attempt, _, _), change in self._changes.items():
@@ -136,7 +136,7 @@ class History:
 
 
 def usual_step_s(steps: Iterable[Step], disturbed: Collection[tuple[float, float]]) -> dict[int, float]:
-    """Return the median step time by world size, without steps that begin an attempt or end in a `disturbed` period."""
+    """Return the median step time by world size, omitting steps right after a restart or in a `disturbed` period."""
     gaps: dict[int, list[float]] = {}
     for before, after in pairwise(steps):
         if before.attempt == after.attempt and not any(begin < after.time_s <= end for begin, end in disturbed):
@@ -145,9 +145,9 @@ def usual_step_s(steps: Iterable[Step], disturbed: Collection[tuple[float, float
 
 
 def goodput(steps: Iterable[Step], usual_s: Mapping[int, float], begin_s: float, end_s: float) -> tuple[float, float]:
-    """Return the goodput of a period: relative to the hosts that trained, and relative to all hosts.
+    """Return the useful fraction of a time period, relative to the active hosts and relative to all hosts.
 
-    A step is worth the time that it takes undisturbed. Only its last repetition counts.
+    Each step counts with its fault-free duration from `usual_s`. A step that was repeated counts only once.
     """
     steps = list(steps)
     inside = [step for step in steps if begin_s < step.time_s <= end_s]
@@ -166,7 +166,7 @@ class Hang(Exception):
 
 
 class LabRun:
-    """Starts commands on the hosts of a lab and follows their records.
+    """Starts training commands on emulated hosts and reads the metric records that they write.
 
     Attributes:
         alive: The hosts that should be training.
@@ -213,7 +213,7 @@ class LabRun:
             self._processes[host] = self.lab.run(host, argv, stdout=log, stderr=log)
 
     def train(self, *, fewest: int, wraps: Sequence[CommandWrapper] | None = None) -> None:
-        """Start `train` on the first host and `join` on the others, each inside its entry of `wraps`.
+        """Start `train` on the first host and `join` on the others. `wraps` holds each host's command wrapper.
 
         Raises:
             ClusterError: If the hosts do not take their first steps.
@@ -253,8 +253,8 @@ class LabRun:
         history, by_name = self.history, {self.lab.name(host): host for host in self.alive}
         return next(by_name[name] for name in history.members(history.steps()[-1].attempt) if name in by_name)
 
-    def until(self, condition: Callable[[], T], what: str, *, deadline_s: float = HANG_S) -> T:
-        """Return the first true value of `condition`. Raise `Hang` at the deadline, or if all commands have ended."""
+    def until(self, condition: Callable[[], T], description: str, *, deadline_s: float = HANG_S) -> T:
+        """Poll `condition` and return its first truthy value. Raise `Hang` at the deadline or if the run exits."""
         end_s = time.monotonic() + deadline_s
         while True:
             running = self.running
@@ -263,11 +263,11 @@ class LabRun:
             if not running or time.monotonic() > end_s:
                 lines = self.output(min(self.alive)).replace(str(self._folder), "").strip().splitlines()[-3:]
                 why = f"within {deadline_s:.0f} s" if running else "before the commands ended"
-                raise Hang(f"no {what} {why}; last output: {' '.join(lines)}")
+                raise Hang(f"no {description} {why}; last output: {' '.join(lines)}")
             time.sleep(POLL_S)
 
     def steps_together(self, since_s: float) -> list[Step]:
-        """Return the steps after `since_s` of the latest attempt, if it has as many ranks as hosts are alive."""
+        """Return the steps since `since_s` in the current membership, or [] unless it includes all hosts in `alive`."""
         steps = self.history.steps(self.names(self.alive))
         if not steps or steps[-1].world_size != len(self.alive):
             return []
@@ -283,7 +283,7 @@ class LabRun:
         return self.until(steps, f"{count} steps of {len(self.alive)} hosts", deadline_s=deadline_s)[0]
 
     def record(self, fault: str, fault_s: float, resumed: Step, others: Collection[int], **more: float) -> None:
-        """Record the effect of a fault on the hosts `others`."""
+        """Record the pause and the lost steps that a fault caused on the unaffected hosts, `others`."""
         history, names = self.history, self.names(others)
         pause_s, step_s = history.pause(fault_s, resumed, names)
         lost = history.steps_lost(fault_s, resumed, names)
@@ -295,7 +295,7 @@ class LabRun:
         self.until(lambda: not self.running, "end of the run")
 
     def compare_replicas(self, hosts: Collection[int]) -> None:
-        """Check the states and data positions that the ranks reported, and the last snapshots of `hosts`."""
+        """Record whether the ranks' state hashes, data positions and the last snapshots of `hosts` are consistent."""
         self.findings.comparisons += self.history.digests_equal()
         self.findings.sample_counts += self.history.samples_counted(BATCH_SIZE)
         if len(hosts) > 1:
@@ -305,7 +305,7 @@ class LabRun:
 
 @dataclass(frozen=True)
 class Experiment:
-    """What all parts of the benchmark share. Their runs keep logs and records in subfolders of `folder`."""
+    """The state shared by all parts of the chaos benchmark. Each run writes its logs to a subfolder of `folder`."""
 
     settings: ChaosSettings
     findings: Findings
@@ -314,7 +314,7 @@ class Experiment:
 
     @contextlib.contextmanager
     def open_run(self, series: str, recipe: dict[str, Any], *, hosts: int = HOSTS, name: str = "") -> Iterator[LabRun]:
-        """Create a lab whose disks hold the recipe. A `Hang` in the block is recorded, and snapshots are deleted."""
+        """Yield a run on new emulated hosts. On exit, record any `Hang` and delete the run's snapshots."""
         (folder := self.folder / (name or series)).mkdir()
         try:
             with Lab(LabSpec(hosts=hosts, link=self.settings.link, disks=folder / "disks")) as lab:

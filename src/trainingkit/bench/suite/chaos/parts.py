@@ -78,7 +78,7 @@ RENDEZVOUS = "keep_alive_interval=1,last_call_timeout=3"
 
 
 def plan_kills(count: int, rng: random.Random) -> list[list[str]]:
-    """Divide the kills into runs. A full run has each kind once, and no run starts with a kill during a recovery."""
+    """Group `count` host kills into training runs. A full run has each kind once, and never starts with `RECOVERY`."""
     runs = []
     for done in range(0, count, KILLS_PER_RUN):
         kinds = [FIRST, RECOVERY, EXCHANGE, ANY][: count - done]
@@ -88,7 +88,7 @@ def plan_kills(count: int, rng: random.Random) -> list[list[str]]:
 
 
 def measure_kills(experiment: Experiment, *, local: bool) -> None:
-    """Kill hosts one after another at seeded random moments, under a gradient exchange in every step or local steps."""
+    """Kill hosts one by one at random times. `local` selects local steps instead of per-step gradient exchange."""
     settings = experiment.settings
     series, codec = ("local-kills", LOCAL_CODEC) if local else ("kills", CODEC)
     rng, recipe = random.Random(f"{settings.seed}/{series}"), settings.recipe(sync={"codec": codec})
@@ -99,7 +99,7 @@ def measure_kills(experiment: Experiment, *, local: bool) -> None:
             run.train(fewest=1)
             for kind, following in zip(kinds, [*kinds[1:], None], strict=True):
                 if kind != RECOVERY:
-                    _kill(run, rng, kind, twice=following == RECOVERY)
+                    _kill_host(run, rng, kind, twice=following == RECOVERY)
             if len(run.alive) > 1:
                 run.stop()
             run.compare_replicas(run.alive)
@@ -111,8 +111,8 @@ def _sleep_part_of_a_step(run: LabRun, rng: random.Random) -> None:
     time.sleep(rng.random() * (last.time_s - before.time_s))
 
 
-def _kill(run: LabRun, rng: random.Random, kind: str, *, twice: bool) -> None:
-    """Kill a host, and with `twice` another one while the run recovers. Both then count the whole pause."""
+def _kill_host(run: LabRun, rng: random.Random, kind: str, *, twice: bool) -> None:
+    """Kill a host, and if `twice` is set, another during the recovery. Record the whole pause for each kill."""
     first = run.first_host()
     victim = first if kind == FIRST else rng.choice(sorted(run.alive - {first}))
     _sleep_part_of_a_step(run, rng)
@@ -141,9 +141,9 @@ def measure_faults(experiment: Experiment) -> None:
     recipe = experiment.settings.recipe(membership={"grace_s": GRACE_S}, snapshot={"every": FAULTS_SNAPSHOT_EVERY})
     with experiment.open_run("faults", recipe) as run:
         faults = {
-            "freeze": _freeze,
-            "short cut": _brief_outage,
-            "partition": _partition,
+            "freeze": _freeze_host,
+            "short cut": _cut_link_briefly,
+            "partition": _disconnect_first_host,
             "join": _replace_host,
             "disk": _fill_disk,
         }
@@ -156,12 +156,12 @@ def measure_faults(experiment: Experiment) -> None:
         run.compare_replicas(range(HOSTS - 1))  # the last host's file system has ended with its command
 
 
-def _freeze(run: LabRun) -> None:
+def _freeze_host(run: LabRun) -> None:
     send = partial(run.lab.signal_host, 1)
-    _drop_and_return(run, 1, "freeze", partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT))
+    _drop_and_rejoin(run, 1, "freeze", partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT))
 
 
-def _partition(run: LabRun) -> None:
+def _disconnect_first_host(run: LabRun) -> None:
     """Cut off the host with rank 0, which must not continue alone."""
     host = run.first_host()
     connect, name = partial(run.lab.set_connected, host), run.lab.name(host)
@@ -172,11 +172,11 @@ def _partition(run: LabRun) -> None:
         run.findings.split_steps = len(alone)
         connect(True)
 
-    _drop_and_return(run, host, "partition", partial(connect, False), heal)
+    _drop_and_rejoin(run, host, "partition", partial(connect, False), heal)
 
 
-def _drop_and_return(run: LabRun, host: int, fault: str, begin: Callable[[], None], end: Callable[[], None]) -> None:
-    """Silence a host until the others have dropped it, then let it rejoin by itself."""
+def _drop_and_rejoin(run: LabRun, host: int, fault: str, begin: Callable[[], None], end: Callable[[], None]) -> None:
+    """Make a host unresponsive with `begin`. Once the others have dropped it, call `end` and wait for it to rejoin."""
     others = sorted(run.alive - {host})
     printed, fault_s = len(run.output(others[0])), time.time()
     begin()
@@ -185,18 +185,18 @@ def _drop_and_return(run: LabRun, host: int, fault: str, begin: Callable[[], Non
     run.until(lambda: awaited.search(run.output(others[0]), printed), f"message about the {fault}")
     named_s = time.time() - fault_s
     run.record(fault, fault_s, run.wait_for_steps(fault_s), others, named_s=named_s)
-    _bring_back(run, host, f"return after the {fault}", end)
+    _rejoin_host(run, host, f"return after the {fault}", end)
 
 
-def _bring_back(run: LabRun, host: int, fault: str, begin: Callable[[], None]) -> None:
+def _rejoin_host(run: LabRun, host: int, fault: str, start_rejoin: Callable[[], None]) -> None:
     others, began_s = set(run.alive), time.time()
-    begin()
+    start_rejoin()
     run.alive.add(host)
     resumed = run.wait_for_steps(began_s)
     run.record(fault, began_s, resumed, others, rejoin_s=resumed.time_s - began_s)
 
 
-def _brief_outage(run: LabRun) -> None:
+def _cut_link_briefly(run: LabRun) -> None:
     fault_s = time.time()
     run.lab.set_connected(1, False)
     time.sleep(BRIEF_OUTAGE_S)
@@ -215,7 +215,7 @@ def _replace_host(run: LabRun) -> None:
     killed_s = run.kill(host)
     run.record("kill", killed_s, run.wait_for_steps(killed_s), run.alive)
     run.lab.erase_disk(host)
-    _bring_back(run, host, "join of a new host", partial(run.join, host, through=1, wrap=on_small_disk))
+    _rejoin_host(run, host, "join of a new host", partial(run.join, host, through=1, wrap=on_small_disk))
 
 
 def _fill_disk(run: LabRun) -> None:
@@ -261,7 +261,7 @@ def find_periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: 
 def _kill_every_minute(
     experiment: Experiment, run: LabRun, wraps: Sequence[CommandWrapper]
 ) -> tuple[list[float], list[tuple[float, float]]]:
-    """Disturb the run until it ends. Return the times of the kills, and the periods in which a host was joining.
+    """Kill and restart a host every minute. Return the kill times and the periods in which a host was joining.
 
     Such a period includes the step in which the hosts wait for the snapshot that follows the join.
     """
@@ -306,7 +306,7 @@ def _finite_recipe(settings: ChaosSettings, seed: int = 0) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _cpu_limits(findings: Findings) -> Iterator[list[CommandWrapper]]:
-    """Give each host an equal part of the CPU, so that hosts neither slow each other down nor gain from a kill."""
+    """Yield command wrappers that limit each host to an equal CPU share, so that killing one speeds up no other."""
     share = min(1.0, CPU_SHARE * len(os.sched_getaffinity(0)) / HOSTS)
     with contextlib.ExitStack() as stack:
         wraps: list[CommandWrapper] = []
@@ -321,13 +321,13 @@ def _cpu_limits(findings: Findings) -> Iterator[list[CommandWrapper]]:
 
 
 class SeedLosses(Section):
-    """The cached outcome of the undisturbed runs."""
+    """The cached final losses of the fault-free runs, by seed."""
 
     losses: list[float] = Field(description="final validation loss by seed")
 
 
 def measure_seeds(experiment: Experiment) -> None:
-    """Train the undisturbed runs that the final loss is compared with. Raise ClusterError if one fails.
+    """Train the fault-free baselines for the final loss, one per seed. Raise ClusterError if one fails.
 
     Each seed trains in one process with the global batch of all hosts. Timing does not affect them, so they are cached.
     """
@@ -371,8 +371,8 @@ def _train_seeds(experiment: Experiment, recipes: list[str]) -> list[float]:
     return [[each.metrics["loss"] for each in _records(work) if isinstance(each, EvalRecord)][-1] for _, work in runs]
 
 
-def _records(work: Path) -> list[Record]:
-    return read_records(RunFolder(work / RUN_FOLDER).metrics(0))[0]
+def _records(work_dir: Path) -> list[Record]:
+    return read_records(RunFolder(work_dir / RUN_FOLDER).metrics(0))[0]
 
 
 def measure_torchrun(experiment: Experiment) -> None:
@@ -403,7 +403,7 @@ def measure_torchft(experiment: Experiment) -> None:
 def _kill_once(
     experiment: Experiment, series: str, command: Callable[[LabRun, int], list[str]], *, after_steps: int
 ) -> None:
-    """Kill the last host. Neither rival survives the loss of the first, which serves its rendezvous."""
+    """Start a torchrun or torchft job and kill its last host. The first host must survive to serve the rendezvous."""
     experiment.show(Status(series))
     rival, settings = replace(experiment, findings=Findings()), experiment.settings  # A rival's hang fails no check.
     with rival.open_run(series, settings.recipe(snapshot={"every": RIVALS_SNAPSHOT_EVERY})) as run:

@@ -53,7 +53,7 @@ class ChaosSettings(Settings):
 
     @field_validator("link")
     @classmethod
-    def _is_a_rate(cls, link: str) -> str:
+    def _validate_link_rate(cls, link: str) -> str:
         parse_rate(link, field="--link")
         return link
 
@@ -90,9 +90,9 @@ class Outcome:
         series: The part of the benchmark.
         hosts: The number of hosts that trained afterwards.
         pause_s: The longest gap between two steps, minus `step_s`.
-        step_s: The usual step time afterwards.
+        step_s: The median step time afterwards.
         steps_lost: Steps that the remaining hosts had completed and then repeated.
-        named_s: The time until another host's screen named the silent host.
+        named_s: The time until another host's output reported the unresponsive host.
         rejoin_s: The time until a new or returning host had completed a step.
     """
 
@@ -108,7 +108,7 @@ class Outcome:
 
 @dataclass
 class Findings:
-    """Everything that was measured so far.
+    """The measurements of the chaos benchmark so far.
 
     Attributes:
         hangs: A description of each run that stopped making progress.

@@ -1,7 +1,7 @@
 """One torchft replica: `python -m trainingkit.bench.suite.chaos.torchft_worker RECIPE HOST ADDRESS...`.
 
 It trains the recipe's model, all-reduces the gradient in bf16, and writes the records that the benchmark reads. The
-first host serves the lighthouse.
+first host runs torchft's coordination server (the lighthouse).
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def main(recipe_file: str, host: int, addresses: Sequence[str]) -> None:
 def _connect(
     model: torch.nn.Module, optimizer: torch.optim.Optimizer, host: int, addresses: Sequence[str]
 ) -> tuple[Any, list[Any]]:
-    """Return the manager once all hosts are ready, and the servers that must stay alive."""
+    """Wait for all hosts, then return the torchft manager and the servers that the caller must keep alive."""
     # torchft 0.2.0 cannot import its telemetry module with OpenTelemetry 1.46, and the benchmark exports nothing.
     sys.modules["torchft.otel"] = telemetry = types.ModuleType("torchft.otel")
     vars(telemetry)["setup_logger"] = lambda name: None

@@ -87,7 +87,7 @@ class FinetuneSettings(Settings):
 
 @dataclass(frozen=True)
 class Launch:
-    """The measurements of one command.
+    """The measurements of one launch of a fine-tuning command.
 
     Attributes:
         step_s: From the end of one step to the end of the next, for each step but the first.
@@ -166,7 +166,7 @@ def measure(settings: FinetuneSettings, context: Context) -> Measurements:
 
 
 def _earlier_launches(path: Path | None, facts: dict[str, Any]) -> tuple[list[Launch], list[str]]:
-    """Return the launches of an earlier result with the same settings, and a note if they differ."""
+    """Return the launches stored in `path`. If their settings differ from `facts`, return only a note saying so."""
     with contextlib.suppress(ConfigError, KeyError, TypeError):
         if path is not None and (earlier := read(path)).bench == "finetune":
             if changed := [name for name, value in facts.items() if earlier.facts[name] != value]:
@@ -190,12 +190,12 @@ def require_trl() -> None:
 
 
 def _launch(case: Case, name: str, machine: Machine, context: Context, position: str) -> Launch:
-    """Run the contender `name` to its end. Raise ClusterError if it fails. `position` labels the progress."""
+    """Run the contender `name` to completion, or raise ClusterError. `position` is progress text such as "2 of 8"."""
     from trainingkit.launch.pool import describe_exit, reap_children
 
     with tempfile.TemporaryDirectory() as temporary, reap_children():
         run, log = RunFolder(Path(temporary, "run")), Path(temporary, "output.log")
-        words, count, host_bytes = _command(case, name, machine, run), len(case.batches.steps), 0
+        words, count, host_bytes = _contender_command(case, name, machine, run), len(case.batches.steps), 0
         with log.open("wb") as file:
             launched_s = time.time()
             process = subprocess.Popen(words, env=machine.environment, stdout=file, stderr=file, start_new_session=True)
@@ -233,7 +233,7 @@ def _launch(case: Case, name: str, machine: Machine, context: Context, position:
     )
 
 
-def _command(case: Case, name: str, machine: Machine, run: RunFolder) -> list[str]:
+def _contender_command(case: Case, name: str, machine: Machine, run: RunFolder) -> list[str]:
     """Return the contender's command line, which writes its steps to the metrics file of `run`."""
     recipe, on_gpu = case.recipe, machine.on_gpu
     if name == OURS:
@@ -257,7 +257,7 @@ def _command(case: Case, name: str, machine: Machine, run: RunFolder) -> list[st
 
 
 def _trl_settings(name: str, recipe: Recipe, compute: str, *, on_gpu: bool) -> dict[str, Any]:
-    """Return the arguments of `SFTConfig`: the recipe's mathematics, and the contender's way to compute it."""
+    """Return the arguments of `SFTConfig`: the recipe's hyperparameters and the contender's performance options."""
     optimizer, size = recipe.optimizer_section().model_dump(), recipe.batch.size * recipe.step.accumulate
     micro_batch = 1 if name == "trl-unpadded" else size
     model: dict[str, str] = {"dtype": "float32"}
@@ -287,7 +287,7 @@ def _records(run: RunFolder, kind: str) -> list[dict[str, Any]]:
 
 
 def _resident_bytes(pid: int) -> int:
-    """Return the resident memory of a process and its descendants, or the kernel's peak of that process if higher."""
+    """Return the current RSS of a process tree, or the peak RSS of its root process if that is higher."""
     try:
         root = psutil.Process(pid)
         together = sum(each.memory_info().rss for each in (root, *root.children(recursive=True)))
@@ -298,18 +298,18 @@ def _resident_bytes(pid: int) -> int:
 
 
 def summarize(settings: FinetuneSettings, measured: Measurements) -> Result:
-    """Build the result: a row for each case and contender, and the checks whose contenders have run."""
+    """Build the result: a row for each case and contender, and each check for which measurements exist."""
     launches, facts = measured.launches, measured.facts
     rows, checks, remarks = [], [], []
     peak_flops = max(each.peak_flops for each in launches)
     for case in GOALS:
         of_case = [each for each in launches if each.case == case]
         by_contender = {name: own for name in CONTENDERS if (own := [e for e in of_case if e.contender == name])}
-        rows += [_row(own, peak_flops) for own in by_contender.values()]
+        rows += [_contender_row(own, peak_flops) for own in by_contender.values()]
         if OURS in by_contender and len(by_contender) > 1:
             rival_step_s = {name: _mean_step_s(own) for name, own in by_contender.items() if name != OURS}
             best = min(rival_step_s, key=lambda name: rival_step_s[name])
-            checks += _compare(case, by_contender, best)
+            checks += _comparison_checks(case, by_contender, best)
             remarks.append(f"In the case {case}, the fastest TRL contender that ran is {best}.")
     work = "{model} on {data}: {steps} steps of {samples_per_step} samples, with {tokens} real tokens, of which "
     work += "{labeled_tokens} carry a loss. Device {device}, {compute}, threads: {threads}."
@@ -329,7 +329,7 @@ def _mean_step_s(launches: Sequence[Launch]) -> float:
     return statistics.fmean(seconds for each in launches for seconds in each.step_s)
 
 
-def _row(launches: Sequence[Launch], peak_flops: float) -> dict[str, Any]:
+def _contender_row(launches: Sequence[Launch], peak_flops: float) -> dict[str, Any]:
     first = launches[0]
     timed_s = _mean_step_s(launches) * len(first.step_s)
     gpu = {"peak_gpu_gb": max(each.gpu_bytes for each in launches) / 1e9} if first.gpu_bytes else {}
@@ -348,7 +348,7 @@ def _row(launches: Sequence[Launch], peak_flops: float) -> dict[str, Any]:
     }
 
 
-def _compare(case: str, by_contender: dict[str, list[Launch]], best: str) -> list[Check]:
+def _comparison_checks(case: str, by_contender: dict[str, list[Launch]], fastest_rival: str) -> list[Check]:
     import numpy as np
 
     ours = by_contender[OURS]
@@ -373,10 +373,10 @@ def _compare(case: str, by_contender: dict[str, list[Launch]], best: str) -> lis
 
     gaps = [float(np.max(np.abs(np.divide(each.losses, ours[0].losses) - 1))) for each in rivals]
     return [
-        *([speedup("vs_trl_best", best)] if set(by_contender) != {OURS, DEFAULT} else []),
+        *([speedup("vs_trl_best", fastest_rival)] if set(by_contender) != {OURS, DEFAULT} else []),
         *([speedup("vs_trl_default", DEFAULT)] if DEFAULT in by_contender else []),
         at_most("startup_vs_trl", [each.startup_s for each in ours], [each.startup_s for each in rivals]),
-        at_most("memory_vs_trl_best", memory(ours), memory(by_contender[best])),
+        at_most("memory_vs_trl_best", memory(ours), memory(by_contender[fastest_rival])),
         make_check(f"loss_gap[{case}]", Interval.spanning(gaps, max), LOSS_GOAL, bounds=RANGE),
     ]
 

@@ -41,7 +41,7 @@ RANK_VARIABLES = re.compile(r"(LOCAL_)?(RANK|WORLD_SIZE)$|MASTER_|TORCHELASTIC_|
 
 
 def write_default_chats(path: Path) -> None:
-    """Write chats about the standard library's functions, whose answers are as long as those of real chats."""
+    """Write a chat dataset about standard library functions, with realistic answer lengths."""
     pool = sorted(_questions_and_answers(), key=lambda pair: len(pair[1]))
     count = min(CHATS, len(pool))
     wanted = np.interp((np.arange(count) + 0.5) / count, list(ANSWER_TOKENS), list(ANSWER_TOKENS.values()))
@@ -76,7 +76,7 @@ class Batches:
 
     @classmethod
     def of_recipe(cls, recipe: Recipe, steps: int) -> Batches:
-        """Return what one worker trains on in the recipe's first steps. This also caches the tokenized data.
+        """Return one worker's batches for the first `steps` steps of the recipe, and cache the tokenized data.
 
         Raises:
             ConfigError: If the data are not chats for a causal language model.
@@ -98,19 +98,19 @@ class Batches:
 
     @property
     def tokens(self) -> list[int]:
-        """The real tokens of each step, without padding."""
+        """The number of tokens in each step, without padding."""
         return [sum(len(sample["input_ids"]) for sample in step) for step in self.steps]
 
     @property
     def labeled(self) -> list[int]:
-        """The tokens of each step that carry a loss."""
+        """The number of tokens in each step that contribute to the loss."""
         return [sum(label != IGNORED for sample in step for label in sample["labels"][1:]) for step in self.steps]
 
     def useful_flops(self, model_folder: Path, *, lora: bool) -> list[float]:
         """Count each step's matmul FLOPs without padding, recomputation, unlabeled logits or the small adapters.
 
         A weight costs 2 FLOPs per token in the forward pass, 2 for the input's gradient and 2 for its own. Causal
-        attention costs 6 * layers * hidden * length^2 per sample. All experts count, which overstates such models.
+        attention costs 6 * layers * hidden * length^2 per sample. For MoE models, this is an overestimate.
         """
         from transformers import AutoConfig, AutoModelForCausalLM
 
@@ -131,7 +131,7 @@ class Batches:
 
 @dataclass(frozen=True)
 class Case:
-    """LoRA or full fine-tuning: the recipe, the overrides that select it, and the work of its steps."""
+    """A LoRA or full fine-tuning workload, with its recipe, overrides, batches and FLOPs per step."""
 
     name: str
     recipe: Recipe
@@ -160,7 +160,7 @@ def prepare_case(case: str, model: str, data: str, steps: int) -> Case:
 
 @dataclass(frozen=True)
 class Machine:
-    """What all contenders compute with."""
+    """The device, precision, thread count and environment that all contenders use."""
 
     device: torch.device
     on_gpu: bool

@@ -73,7 +73,7 @@ def mean_of(values: list[Tensor]) -> Tensor:
 
 
 class TwoSided:
-    """Quantizes both the workers' messages and the owner's reply.
+    """Quantizes both directions of a sharded all-reduce: the workers' messages and the shard owner's reply.
 
     As in the sharded exchange, a shard's owner averages the decoded messages and re-encodes the mean for all. It also
     uses error feedback, adding the quantization error of its reply to the next mean (Tang et al., "1-bit Adam", 2021).
@@ -89,11 +89,11 @@ class TwoSided:
         self.owed: dict[str, Tensor] = {}
 
     def take_over(self, before: TwoSided) -> None:
-        """Inherit the owner's residuals from the previous coder."""
+        """Copy the shard owner's error-feedback residuals from the coder `before`, which this one replaces."""
         self.owed = before.owed
 
     def bits(self, shape: tuple[int, ...]) -> float:
-        """Return the size of the tensor in this coder's form."""
+        """Return the bits of a tensor of this shape in this coder's number format."""
         return self.form.bits(torch.Size(shape).numel())
 
     def exchange(self, ys: list[Tensor], name: str, step: int) -> Exchanged:
@@ -134,7 +134,7 @@ class Normalised(TwoSided):
         self.moment: dict[str, Tensor] = {}
 
     def take_over(self, before: TwoSided) -> None:
-        """Inherit the previous coder's residuals and, if it has one, its second moment."""
+        """Copy the residuals and any second moment from the coder `before`, which this one replaces."""
         super().take_over(before)
         if isinstance(before, Normalised):
             self.moment = before.moment

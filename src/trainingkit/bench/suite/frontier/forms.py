@@ -51,11 +51,11 @@ class Key:
 
     def own(self, purpose: str) -> torch.Generator:
         """Return a generator that is specific to this sender."""
-        return _generator(f"{self.name}|{self.step}|{self.sender}|{purpose}")
+        return _seeded_generator(f"{self.name}|{self.step}|{self.sender}|{purpose}")
 
     def shared(self, purpose: str) -> torch.Generator:
         """Return a generator that all senders share, so that its numbers need not be sent."""
-        return _generator(f"{self.name}|{self.step}|{purpose}")
+        return _seeded_generator(f"{self.name}|{self.step}|{purpose}")
 
 
 class Form(Protocol):
@@ -117,8 +117,8 @@ def inverse(scale: Tensor) -> Tensor:
     return torch.where(reciprocal.isfinite(), reciprocal, 0.0)
 
 
-def _generator(text: str) -> torch.Generator:
-    seed = int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "little") >> 1
+def _seeded_generator(seed_text: str) -> torch.Generator:
+    seed = int.from_bytes(hashlib.sha256(seed_text.encode()).digest()[:8], "little") >> 1
     return torch.Generator().manual_seed(seed)
 
 
@@ -271,14 +271,14 @@ class FewLevels:
         unit = torch.full_like(rows, kind.levels[0])
         for threshold, below, above in zip(kind.thresholds, kind.levels[:-1], kind.levels[1:], strict=True):
             unit += (above - below) * (size > threshold * statistic)
-        scale = _least_squares(size, unit) if kind.fit else statistic
+        scale = _least_squares_scale(size, unit) if kind.fit else statistic
         return unit.copysign_(rows).mul_(as_bf16(scale))
 
 
-def _least_squares(size: Tensor, unit: Tensor) -> Tensor:
-    """Return the scale s that minimizes sum (size - s * unit)^2 in each row, or 0 if all units are 0."""
-    power = unit.square().sum(-1, keepdim=True)
-    return (size * unit).sum(-1, keepdim=True) / power.clamp_min(torch.finfo(torch.float32).tiny)
+def _least_squares_scale(magnitudes: Tensor, levels: Tensor) -> Tensor:
+    """Return each row's scale s that minimizes sum (magnitudes - s * levels)^2, or 0 if all levels are 0."""
+    power = levels.square().sum(-1, keepdim=True)
+    return (magnitudes * levels).sum(-1, keepdim=True) / power.clamp_min(torch.finfo(torch.float32).tiny)
 
 
 @dataclass(frozen=True)
@@ -356,7 +356,7 @@ def _hadamard_matrix(side: int) -> Tensor:
 
 @functools.cache
 def index_bits(keep: int, chunk: int) -> int:
-    """Return the bits that select `keep` of `chunk` values: by indices, a bitmap, Elias-Fano or enumerative coding."""
+    """Return the fewest bits that encode `keep` positions out of `chunk`, over four index encodings."""
     sizes = [plain_bits(keep, chunk), chunk, elias_fano_bits(keep, chunk)]
     choices = math.comb(chunk, keep)
     if choices <= 2**WORD_BITS:
@@ -383,14 +383,14 @@ def selected_count(density: float, length: int) -> int:
     return max(1, round(density * length))
 
 
-def top_k_mask(size: Tensor, keep: int) -> Tensor:
+def top_k_mask(scores: Tensor, keep: int) -> Tensor:
     """Return a mask of the `keep` largest entries in each row of finite values. Ties go to the lowest index."""
-    length = size.shape[-1]
-    threshold = torch.from_numpy(np.partition(size.numpy(), length - keep, axis=-1)[..., length - keep]).unsqueeze(-1)
-    chosen = size >= threshold
-    if int(chosen.sum()) == keep * (size.numel() // length):
+    length = scores.shape[-1]
+    threshold = torch.from_numpy(np.partition(scores.numpy(), length - keep, axis=-1)[..., length - keep]).unsqueeze(-1)
+    chosen = scores >= threshold
+    if int(chosen.sum()) == keep * (scores.numel() // length):
         return chosen
-    above, equal = size > threshold, size == threshold
+    above, equal = scores > threshold, scores == threshold
     room = keep - above.sum(-1, keepdim=True)
     return above | (equal & (equal.cumsum(-1) <= room))
 
@@ -413,31 +413,31 @@ class TopK:
 
     def bits(self, n: int) -> float:
         """Return the bits of the selected values and their indices."""
-        sent = row_bits(n, self.chunk, self._sent)
+        sent = row_bits(n, self.chunk, self._sent_count)
         return self.form.bits(int(sent)) + row_bits(n, self.chunk, self._index_bits)
 
     def decoded(self, y: Tensor, key: Key) -> Tensor:
         """Quantize the selected values and zero the others."""
-        indices = by_rows(y, self.chunk, self._choose).flatten().nonzero().squeeze(1)
+        indices = by_rows(y, self.chunk, self._selection_mask).flatten().nonzero().squeeze(1)
         values = self.form.decoded(y.flatten()[indices].view(len(y), -1), key)
         return torch.zeros(y.numel()).index_copy_(0, indices, values.flatten()).view(y.shape)
 
-    def _choose(self, rows: Tensor) -> Tensor:
+    def _selection_mask(self, rows: Tensor) -> Tensor:
         """Return the selection mask, with shape [m, rows, length]."""
-        group = self._group(rows.shape[-1])
+        group = self._group_size(rows.shape[-1])
         size = rows.abs() if group == 1 else rows.unflatten(-1, (-1, group)).square().sum(-1)
         chosen = top_k_mask(size, selected_count(self.density, size.shape[-1]))
         return chosen if group == 1 else chosen.repeat_interleave(group, -1)
 
-    def _group(self, length: int) -> int:
+    def _group_size(self, length: int) -> int:
         return self.group if length % self.group == 0 else 1
 
-    def _sent(self, length: int) -> float:
-        group = self._group(length)
+    def _sent_count(self, length: int) -> float:
+        group = self._group_size(length)
         return float(group * selected_count(self.density, length // group))
 
     def _index_bits(self, length: int) -> float:
-        groups = length // self._group(length)
+        groups = length // self._group_size(length)
         return float(index_bits(selected_count(self.density, groups), groups))
 
 

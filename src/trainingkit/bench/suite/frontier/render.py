@@ -114,7 +114,7 @@ def _values_by_seed(row: Row) -> str:
 
 
 def _gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
-    """Plot the gap to dense training against bits per parameter and step, on a logarithmic axis."""
+    """Plot the quality loss relative to uncompressed training against bits per parameter and step (log scale)."""
     shown = [row for row in rows if row["gap"] is not None]
     data = [_marker_trace(side, [row for row in shown if row["side"] == side]) for side in SIDES]
     data = [trace for trace in data if trace["x"]]
@@ -170,7 +170,7 @@ def _frontier_trace(rows: Sequence[Row]) -> dict[str, Any]:
 
 
 def frontier_svg(title: str, rows: Sequence[Row]) -> str:
-    """Render the plot as SVG, without error bars or preset outlines. Rows without a gap are skipped."""
+    """Render the plot of quality loss against bits as a static SVG. Rows of diverged runs are skipped."""
     shown = [row for row in rows if row["gap"] is not None]
     low, high = _gap_range([row["gap"] for row in shown])
     bits = [row["bits"] for row in shown] or [1.0, 32.0]
@@ -187,11 +187,11 @@ def frontier_svg(title: str, rows: Sequence[Row]) -> str:
         f'<svg xmlns="http://www.w3.org/2000/svg" {box}>',
         f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#ffffff"/>',
         _text(LEFT, 20, f"{title}: gap to dense ({unit}) against bits per parameter and step", size=14),
-        *_grid(place, [x for x in TICKS_X if left <= x <= right], low, high, left),
-        _staircase(place, on_frontier(shown)),
-        *(_mark(place, row) for row in shown),
+        *_svg_grid(place, [x for x in TICKS_X if left <= x <= right], low, high, left),
+        _svg_frontier_line(place, on_frontier(shown)),
+        *(_svg_marker(place, row) for row in shown),
         *(_text(LEFT + 16 + 130 * n, HEIGHT - 8, f"{side} is coded") for n, side in enumerate(SIDES)),
-        *(_dot(LEFT + 8 + 130 * n, HEIGHT - 12, color, "") for n, (color, _) in enumerate(SIDES.values())),
+        *(_svg_dot(LEFT + 8 + 130 * n, HEIGHT - 12, color, "") for n, (color, _) in enumerate(SIDES.values())),
         _text(WIDTH - RIGHT, HEIGHT - 8, "dots at the top edge are off the scale: see the table", anchor="end"),
         "</svg>",
     ]
@@ -199,63 +199,63 @@ def frontier_svg(title: str, rows: Sequence[Row]) -> str:
 
 
 def _gap_range(gaps: Sequence[float]) -> tuple[float, float]:
-    """Return the limits of the gap axis."""
+    """Return the limits of the y axis, which shows the quality loss relative to uncompressed training."""
     ordered = sorted(gaps) or [0.0]
     most = max(1.0, MAX_GAP_OVER_MEDIAN * ordered[len(ordered) // 2])
     low, high = min(0.0, ordered[0]), min(max(1.0, ordered[-1]), most)
     return low - 0.05 * (high - low), high + 0.05 * (high - low)
 
 
-def _grid(place: ToPixels, xs: Sequence[float], low: float, high: float, left: float) -> list[str]:
+def _svg_grid(to_pixels: ToPixels, x_ticks: Sequence[float], y_min: float, y_max: float, x_min: float) -> list[str]:
     parts = []
-    for x in xs:
-        across, bottom = place(x, low)
-        parts += [_rule(across, TOP, across, bottom), _text(across, bottom + 16, f"{x:g}", anchor="middle")]
-    step = _round_step((high - low) / TICKS_Y)
-    for number in range(math.ceil(low / step), math.floor(high / step) + 1):
-        _, up = place(left, number * step)
-        parts += [_rule(LEFT, up, WIDTH - RIGHT, up), _text(LEFT - 6, up + 4, f"{number * step:.3g}", anchor="end")]
+    for x in x_ticks:
+        across, bottom = to_pixels(x, y_min)
+        parts += [_svg_line(across, TOP, across, bottom), _text(across, bottom + 16, f"{x:g}", anchor="middle")]
+    step = _round_tick_spacing((y_max - y_min) / TICKS_Y)
+    for number in range(math.ceil(y_min / step), math.floor(y_max / step) + 1):
+        _, up = to_pixels(x_min, number * step)
+        parts += [_svg_line(LEFT, up, WIDTH - RIGHT, up), _text(LEFT - 6, up + 4, f"{number * step:.3g}", anchor="end")]
     return parts
 
 
-def _round_step(step: float) -> float:
+def _round_tick_spacing(step: float) -> float:
     """Round `step` up to 1, 2 or 5 times a power of ten."""
     power = 10.0 ** math.floor(math.log10(step))
     return next(power * factor for factor in (1, 2, 5, 10) if power * factor >= step * (1 - 1e-9))
 
 
-def _staircase(place: ToPixels, rows: Sequence[Row]) -> str:
-    points = [place(row["bits"], row["gap"]) for row in rows]
+def _svg_frontier_line(to_pixels: ToPixels, rows: Sequence[Row]) -> str:
+    points = [to_pixels(row["bits"], row["gap"]) for row in rows]
     steps = [corner for (_, height), (x, y) in pairwise(points) for corner in ((x, height), (x, y))]
     corners = [f"{x:.1f},{y:.1f}" for x, y in (*points[:1], *steps)]
     path = f'points="{" ".join(corners)}" fill="none" stroke="#333333" stroke-width="1.5"'
     return f"<polyline {path}/>" if corners else ""
 
 
-def _mark(place: ToPixels, row: Row) -> str:
-    across, up = place(row["bits"], row["gap"])
+def _svg_marker(to_pixels: ToPixels, row: Row) -> str:
+    across, up = to_pixels(row["bits"], row["gap"])
     text = f"{row['label']}: {row['bits']:.3g} bits, gap {row['gap']:.2f} {row['unit']}"
-    dot = _dot(across, up, SIDES[row["side"]][0], text)
+    dot = _svg_dot(across, up, SIDES[row["side"]][0], text)
     return dot + (_label(across, up - 6, row["label"]) if row["on_frontier"] else "")
 
 
-def _label(across: float, up: float, text: str) -> str:
+def _label(x: float, y: float, text: str) -> str:
     """Place a label to the right of its dot, or to the left if it would be clipped."""
-    ends = across + 7 + LETTER_WIDTH * LABEL_SIZE * len(text)
-    if across > LABEL_FLIP * WIDTH or ends > WIDTH:
-        return _text(across - 7, up, text, anchor="end", size=LABEL_SIZE)
-    return _text(across + 7, up, text, size=LABEL_SIZE)
+    ends = x + 7 + LETTER_WIDTH * LABEL_SIZE * len(text)
+    if x > LABEL_FLIP * WIDTH or ends > WIDTH:
+        return _text(x - 7, y, text, anchor="end", size=LABEL_SIZE)
+    return _text(x + 7, y, text, size=LABEL_SIZE)
 
 
-def _dot(across: float, up: float, color: str, text: str) -> str:
+def _svg_dot(x: float, y: float, color: str, text: str) -> str:
     title = f"<title>{html.escape(text)}</title>" if text else ""
-    return f'<circle cx="{across:.1f}" cy="{up:.1f}" r="4.5" fill="{color}">{title}</circle>'
+    return f'<circle cx="{x:.1f}" cy="{y:.1f}" r="4.5" fill="{color}">{title}</circle>'
 
 
-def _rule(x1: float, y1: float, x2: float, y2: float) -> str:
+def _svg_line(x1: float, y1: float, x2: float, y2: float) -> str:
     return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" stroke="#dddddd"/>'
 
 
-def _text(across: float, up: float, text: str, *, anchor: str = "start", size: int = 12) -> str:
-    place = f'x="{across:.1f}" y="{up:.1f}" text-anchor="{anchor}" font-size="{size}"'
+def _text(x: float, y: float, text: str, *, anchor: str = "start", size: int = 12) -> str:
+    place = f'x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}" font-size="{size}"'
     return f'<text {place} fill="#222222">{html.escape(text)}</text>'

@@ -40,7 +40,7 @@ DGC_DENSITIES = ((0.05, 0.25), (0.1, 0.0625))
 
 @dataclass(frozen=True)
 class Scheme:
-    """A coder together with the way in which training uses it.
+    """A compression method under test: a simulated coder and the training settings with which it runs.
 
     Attributes:
         name: The unique name for `--schemes`.
@@ -93,7 +93,7 @@ def adaptive(name: str, label: str, coder: type[TwoSided], spec: str) -> Scheme:
 
 
 def update(name: str, label: str, form: Form, every: int, *, decay: float = 1.0, **more: Any) -> Scheme:
-    """Return a scheme that quantizes the update of `every` local steps with `form`."""
+    """Return a scheme that quantizes the weight change after each `every` local steps with `form`."""
     coder = partial(TwoSided, form, decay=decay)
     return Scheme(name, f"{label}, update every {every}", "update", coder, every=every, decay=decay, **more)
 

@@ -78,7 +78,7 @@ def simulate(task: Task, job: LoadedTask, scheme: Scheme, *, seed: int, workers:
 
 
 class _Run:
-    """The global model of a simulated run, and the two ways to train it. Both yield each step's loss."""
+    """Trains a simulated run's global model by averaging either gradients or weight updates."""
 
     def __init__(self, task: Task, job: LoadedTask, scheme: Scheme, seed: int, workers: int) -> None:
         self._task, self._job, self._scheme, self._seed, self._workers = task, job, scheme, seed, workers
@@ -109,7 +109,7 @@ class _Run:
             yield sum(losses) / self._workers
 
     def average_updates(self) -> Iterator[float]:
-        """Train one replica per worker. An exchange adds their mean change to the global model, and resets them."""
+        """Train one replica per worker. Each exchange adds their mean change to the global model and copies it back."""
         replicas = [copy.deepcopy(self.model) for _ in range(self._workers)]
         optimizers = [ScheduledOptimizers(model, self.carried, self._task, self._scheme) for model in replicas]
         by_worker = [trainable_parameters(model) for model in replicas]
@@ -259,7 +259,7 @@ class ScheduledOptimizers:
         self._steps = task.steps
 
     def step(self, step: int) -> None:
-        """Update the parameters from their gradients at the rate of that step."""
+        """Update the parameters from their gradients, with the learning rate scheduled for `step`."""
         for matrix, parameter in self._matrix_views:
             matrix.grad = None if parameter.grad is None else parameter.grad.flatten(1)
         for group, peak in self._peak_rates:

@@ -36,7 +36,7 @@ NOTES = [
 
 @dataclass(frozen=True)
 class Claim:
-    """A quality goal for the best scheme of a task that sends at most `max_bits`."""
+    """A goal for model quality, to be met by a task's best compression scheme within a budget of `max_bits`."""
 
     name: str
     task: str
@@ -62,7 +62,7 @@ def summarize_runs(runs: Sequence[CachedRun], schemes: Mapping[str, Scheme], fac
     Raises:
         ConfigError: If a value is invalid, or runs of one task used different data.
     """
-    _check_data(runs)
+    _require_same_data(runs)
     rows = [row for task in dict.fromkeys(run.task for run in runs) for row in _rows(task, runs, schemes)]
     checks, chosen, notes = [], {}, list(NOTES)
     for claim in CLAIMS:
@@ -80,8 +80,8 @@ def summarize_runs(runs: Sequence[CachedRun], schemes: Mapping[str, Scheme], fac
     return make_result("frontier", checks=checks, rows=rows, facts=facts, notes=notes)
 
 
-def _check_data(runs: Sequence[CachedRun]) -> None:
-    """Refuse to compare runs of one task on different data."""
+def _require_same_data(runs: Sequence[CachedRun]) -> None:
+    """Raise ConfigError if the runs of one task used different data."""
     for task in dict.fromkeys(run.task for run in runs):
         digests = {str(run.facts.get("sha256", "none")): run for run in runs if run.task == task}
         if len(digests) > 1:
@@ -112,13 +112,13 @@ def _rows(task: str, runs: Sequence[CachedRun], schemes: Mapping[str, Scheme]) -
     return sorted(rows, key=lambda row: -row["bits"])
 
 
-def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None], scheme: Scheme) -> dict[str, Any]:
+def _row(task: str, runs: Sequence[CachedRun], baseline: Mapping[int, float | None], scheme: Scheme) -> dict[str, Any]:
     metric = find_task(task).metric
-    gaps = [gap(metric, run.value, dense[run.seed]) for run in group]
+    gaps = [gap(metric, run.value, baseline[run.seed]) for run in runs]
     finite = [seed_gap for seed_gap in gaps if seed_gap is not None]
     interval = mean_interval(finite if len(finite) == len(gaps) else [])  # One diverged seed leaves no gap.
-    baselines = [value for run in group if (value := dense[run.seed]) is not None]
-    bits = statistics.fmean(run.bits for run in group)
+    baselines = [value for run in runs if (value := baseline[run.seed]) is not None]
+    bits = statistics.fmean(run.bits for run in runs)
     return {
         "task": task,
         "scheme": scheme.name,
@@ -126,10 +126,10 @@ def _row(task: str, group: Sequence[CachedRun], dense: Mapping[int, float | None
         "side": scheme.side,
         "optimizer": scheme.optimizer,
         "bits": bits,
-        "carried_bits": statistics.fmean(run.carried_bits for run in group),
+        "carried_bits": statistics.fmean(run.carried_bits for run in runs),
         "ratio": FP32_BITS / bits,
         "metric": metric,
-        "values": [run.value for run in group],
+        "values": [run.value for run in runs],
         "gaps": gaps,
         **interval_columns(interval, "gap", "gap_low", "gap_high"),
         "unit": UNITS[metric],

@@ -45,7 +45,7 @@ RELATIVE_MARGIN = 0.2
 
 
 class CachedRun(Outcome):
-    """The outcome of a run, together with what was run."""
+    """The outcome of a simulated run, together with its task, scheme, seed and settings."""
 
     task: str = Field(description="name of the task")
     scheme: str = Field(description="name of the scheme")
@@ -122,7 +122,7 @@ class Point:
 
 
 def frontier(points: Sequence[Point]) -> list[Point]:
-    """Return the points whose gap no point with at most as many bits improves on, sorted by bits.
+    """Return the Pareto-optimal points, sorted by bits. Fewer bits and a smaller quality gap are better.
 
     >>> [p.scheme for p in frontier([Point("a", 1, 5.0), Point("b", 2, 6.0), Point("c", 4, 0.1), Point("d", 4, 0.3)])]
     ['a', 'c']
@@ -135,7 +135,7 @@ def frontier(points: Sequence[Point]) -> list[Point]:
 
 
 def near_frontier(points: Sequence[Point], margin: float) -> set[str]:
-    """Return the names of the schemes within `margin` of the frontier."""
+    """Return the names of the schemes whose quality gap is within `margin` of the Pareto frontier."""
     line = frontier(points)
     best = {point: min(other.gap for other in line if other.bits <= point.bits) for point in points}
     return {p.scheme for p in points if p.gap <= best[p] + margin + RELATIVE_MARGIN * max(0.0, best[p])}
@@ -243,7 +243,7 @@ def _load_or_run(runs: Sequence[RunSpec], jobs: int, part: str, show: ShowStatus
 
 
 def _run_in_pool(runs: Sequence[RunSpec], jobs: int) -> Generator[tuple[RunSpec, CachedRun], None, None]:
-    """Yield runs as a process pool finishes them. An error or interrupt terminates it; finished runs stay cached."""
+    """Yield runs as a process pool finishes them. An error or Ctrl-C stops the pool; finished runs stay cached."""
     others = set(multiprocessing.active_children())
     context = multiprocessing.get_context("spawn")
     pool = ProcessPoolExecutor(max_workers=jobs, mp_context=context, initializer=_init_worker, initargs=(os.getpid(),))
@@ -266,17 +266,17 @@ def _run_in_pool(runs: Sequence[RunSpec], jobs: int) -> Generator[tuple[RunSpec,
         pool.shutdown(cancel_futures=True)
 
 
-def _select_near_frontier(first: Sequence[CachedRun]) -> set[tuple[str, str]]:
-    """Return the pairs whose scheme is a baseline or is near the frontier of any task."""
-    names = {reference_of(find_scheme(run.scheme)).name for run in first}
-    for task in {run.task for run in first}:
-        metric, runs = find_task(task).metric, {run.scheme: run for run in first if run.task == task}
+def _select_near_frontier(first_seed_runs: Sequence[CachedRun]) -> set[tuple[str, str]]:
+    """Return the (task, scheme) pairs whose scheme is a baseline or is near the Pareto frontier of any task."""
+    names = {reference_of(find_scheme(run.scheme)).name for run in first_seed_runs}
+    for task in {run.task for run in first_seed_runs}:
+        metric, runs = find_task(task).metric, {run.scheme: run for run in first_seed_runs if run.task == task}
         points = []
         for name, run in runs.items():
             if (run_gap := gap(metric, run.value, runs[reference_of(find_scheme(name)).name].value)) is not None:
                 points.append(Point(name, run.bits, run_gap))
         names |= near_frontier(points, NEAR_MARGIN)
-    return {(run.task, run.scheme) for run in first if run.scheme in names}
+    return {(run.task, run.scheme) for run in first_seed_runs if run.scheme in names}
 
 
 @functools.cache

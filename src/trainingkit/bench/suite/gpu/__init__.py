@@ -126,7 +126,7 @@ def _launch_check(name: str, gpus: int, quick: bool, limit_s: float) -> CheckRes
 
 
 def run_check(job: CheckJob, worker: Worker) -> CheckResult:
-    """Run one rank of a check with its output captured. Any rank reports an exception."""
+    """Run a GPU check on this rank with its output captured. An exception on any rank is reported."""
     die_with_parent()
     capture_output(worker.folder / f"rank-{worker.rank}.log", keep_stdout=False)
     faulthandler.enable()

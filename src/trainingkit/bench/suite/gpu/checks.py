@@ -96,7 +96,7 @@ def check_devices() -> CheckResult:
 
 
 def check_bits(workload: Workload) -> CheckResult:
-    """Compare each kernel with the CPU reference. Triton may be unavailable, because training then falls back."""
+    """Compare each kernel's output with the CPU reference. A missing Triton is allowed, as training has a fallback."""
     results = check_kernels("cuda", workload.codecs)
     failed = [f"{result.kernel} {result.name}: {result.detail}" for result in results if result.status == "failed"]
     unavailable = sorted({result.detail for result in results if result.status == "unavailable"})
@@ -154,7 +154,7 @@ class CodecReplica:
         return seconds.item()
 
     def describe(self, plain: CodecReplica) -> dict[str, Any]:
-        """Compare the gradients with plain DDP's and the weights with the other rank's, on both ranks."""
+        """Compare the gradients with plain DDP's, and the weights with the other rank's. Both ranks must call this."""
         weights = parameters_to_vector(self._model.parameters()).detach().cpu()
         gathered = [torch.empty_like(weights) for _ in range(dist.get_world_size())]
         dist.all_gather(gathered, weights)
@@ -230,7 +230,7 @@ def check_resume(folder: Path) -> CheckResult:
 
 
 def compare_with_trl(*, quick: bool) -> CheckResult:
-    """Run a short `bench finetune` with LoRA. Only unequal losses fail it; without TRL or the model it is skipped."""
+    """Run a short LoRA `bench finetune`, and fail only if the losses differ. Skip if TRL or the model is missing."""
     if quick:
         return CheckResult(status="skipped", summary="not part of --quick")
     spec = finetune.FinetuneSettings(

@@ -25,7 +25,7 @@ class CheckSpec:
         time_share: Its weight when the remaining time is divided among the remaining checks.
         ranks: The number of workers, if there are that many GPUs.
         min_gpus: With fewer GPUs, the check is skipped.
-        shares_gpu: Whether all its workers also run on a single GPU.
+        shares_gpu: Whether its workers may share one GPU if there are no more.
     """
 
     time_share: int
@@ -116,7 +116,7 @@ class Report(BaseModel):
         )
 
     def write(self, path: Path | None) -> None:
-        """Replace the file atomically, if there is one. Raise `ConfigError` if it cannot be written."""
+        """Write the report to `path` atomically, unless `path` is None. Raise `ConfigError` on failure."""
         if path is not None:
             text = self.model_dump_json(indent=1) + "\n"
             write_output(path, text, problem="The report cannot be written", option="--json FILE")

@@ -103,7 +103,7 @@ def summarize(settings: HeadlineSettings, measured: tuple[Cache, TimeLimit]) -> 
 
 
 def _ratios(cache: Cache, plan: Plan, link: str) -> dict[str, tuple[Interval, Timing, Timing]]:
-    """Return each measured ratio with its numerator and denominator. Missing the target gives a speedup of 0."""
+    """Return each time ratio with its numerator and denominator. A run that misses the target loss has speedup 0."""
     from trainingkit.bench.suite.headline.measurements import fastest
 
     rivals, ours = cache.rival_timings(plan, link), cache.clock_timing(plan.ours, link)
@@ -126,18 +126,18 @@ def _ratios(cache: Cache, plan: Plan, link: str) -> dict[str, tuple[Interval, Ti
     }
 
 
-def _ratio_row(link: str, name: str, ratio: Interval, top: Timing, bottom: Timing) -> dict[str, Any]:
+def _ratio_row(link: str, name: str, ratio: Interval, numerator: Timing, denominator: Timing) -> dict[str, Any]:
     return {
         "kind": "ratio",
-        "case": top.job.case.name,
+        "case": numerator.job.case.name,
         "link": link,
         "name": name,
         "value": ratio.value,
         "low": finite_or_none(ratio.low),
         "high": finite_or_none(ratio.high),
-        "against": LABELS[top.job.trial.method],
-        "composed": {top.source, bottom.source} != {"clock"},
-        "at_least": not top.reached or top.source == "bound",
+        "against": LABELS[numerator.job.trial.method],
+        "composed": {numerator.source, denominator.source} != {"clock"},
+        "at_least": not numerator.reached or numerator.source == "bound",
     }
 
 
@@ -149,7 +149,7 @@ def _time_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
             yield {
                 "kind": "time",
                 "link": link,
-                **_describe(timing.job),
+                **_job_columns(timing.job),
                 "seconds": timing.seconds,
                 "samples_s": list(timing.samples_s),
                 "source": timing.source,
@@ -167,7 +167,7 @@ def _trial_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
         if curve := cache.curve(job):
             yield {
                 "kind": "trial",
-                **_describe(job),
+                **_job_columns(job),
                 "chosen": job.trial in plan.chosen,
                 "steps_to_target": curve.steps_to(plan.case.target, job.trial.period),
                 "sent_bytes": curve.sent_bytes if job.for_curve() == job else None,
@@ -176,7 +176,7 @@ def _trial_rows(cache: Cache, plan: Plan) -> Iterator[dict[str, Any]]:
             }
 
 
-def _describe(job: Job) -> dict[str, Any]:
+def _job_columns(job: Job) -> dict[str, Any]:
     trial = job.trial
     names = {
         "case": job.case.name,

@@ -1,4 +1,4 @@
-"""The workloads (`Case`), the ways to train each (`Trial`), and the recipes that they amount to.
+"""The workloads (`Case`) of the headline benchmark, the ways to train each (`Trial`), and the resulting recipes.
 
 To add a case, write a function that returns its `Plan`, and list it in `PLANS`. The present cases train on the source
 of Python's standard library. One trial of each method is timed, and `--part tune` trains the loss curves of all.
@@ -46,7 +46,7 @@ DECAY_TO_ZERO = {"kind": "wsd", "warmup_share": 0.05, "decay_share": 0.8, "decay
 
 
 class Case(Section):
-    """A workload: what is trained on how many hosts, and to which loss."""
+    """A benchmark workload: the model, the data, the number of hosts and the target loss."""
 
     name: str = Field(min_length=1)
     title: str = Field(description="one line for tables and charts")
@@ -99,14 +99,14 @@ class Trial(Section):
 
 
 class Job(Section):
-    """A trial of a case."""
+    """One training method and its hyperparameters (`Trial`), applied to one workload (`Case`)."""
 
     case: Case
     trial: Trial
 
     @property
     def eval_every(self) -> int:
-        """The steps between two evaluations: whole sync rounds, because there is no global model in between."""
+        """The steps between evaluations. It is a multiple of the sync period, since replicas differ between syncs."""
         period = self.trial.period
         return period * max(1, round(self.trial.steps / self.case.evaluations / period))
 
@@ -115,9 +115,9 @@ class Job(Section):
         return Job(case=self.case, trial=self.trial.with_settings(**changes))
 
     def for_curve(self) -> Job:
-        """Return the job that gives this one's loss curve.
+        """Return an equivalent job that has the same loss curve, so that the curve is trained only once.
 
-        DDP computes what one host does with the global batch, and `compress` what `trainingkit train` does.
+        DDP is equivalent to one host with the global batch, and `compress` is equivalent to `trainingkit train`.
         """
         if self.trial.method == "compressed":
             return self.with_settings(method="ours")
@@ -163,7 +163,7 @@ class Job(Section):
 
 @dataclass(frozen=True)
 class Plan:
-    """A case with its trials.
+    """A benchmark workload, with the training methods and hyperparameters that are tried on it.
 
     Attributes:
         chosen: The trials that are timed. Exactly one is "ours".
@@ -183,7 +183,7 @@ class Plan:
 
     @property
     def auto(self) -> Job:
-        """The same run with `sync.codec = "auto"`."""
+        """The timed run of `trainingkit train`, but with `sync.codec = "auto"`."""
         return self.ours.with_settings(codec="auto")
 
     @property
@@ -209,8 +209,8 @@ def _trial(method: Method, steps: int, batch: int, optimizer: dict[str, Any], **
     return Trial(method=method, steps=steps, batch=batch, optimizer=optimizer, **more)
 
 
-def _distilgpt2(name: str, title: str, lora_rank: int) -> Case:
-    """Return a fine-tuning case. Its target is 95% of one host's best improvement in 12,288 tokens, 3.00 to 2.32."""
+def _distilgpt2_case(name: str, title: str, lora_rank: int) -> Case:
+    """Return a fine-tuning case whose target is 95% of one host's best loss drop (3.00 to 2.32 in 12,288 tokens)."""
     workload = {"model": {"kind": "hf", "path": "distilbert/distilgpt2"}, "data": DATA, "lora": {"rank": lora_rank}}
     return Case(
         name=name,
@@ -224,7 +224,7 @@ def _distilgpt2(name: str, title: str, lora_rank: int) -> Case:
     )
 
 
-def _scratch() -> Plan:
+def _scratch_plan() -> Plan:
     sizes = {"layers": 4, "hidden": 128, "feed_forward": 352, "heads": 4, "kv_heads": 4}
     case = Case(
         name="scratch",
@@ -267,8 +267,8 @@ def _scratch() -> Plan:
     return Plan(case, chosen, others)
 
 
-def _full() -> Plan:
-    """Local SGD has no trial: at 10 Mbit/s one round sends 164 MB, which takes longer than one host's whole run."""
+def _full_finetune_plan() -> Plan:
+    """Plan full fine-tuning. Local SGD is omitted: one 164 MB sync at 10 Mbit/s outlasts a whole single-host run."""
     adamw, low_rank = _adamw(3e-4), "lowrank(16)|int4+embeddings"
     chosen = [
         _trial("ours", 32, 4, adamw, codec="every(8, embeddings=true)|topk(0.05)|int4"),
@@ -289,10 +289,10 @@ def _full() -> Plan:
         _trial("powersgd", 36, 4, adamw, rank=2),
         _trial("powersgd", 28, 4, _adamw(4e-4), rank=4),
     ]
-    return Plan(_distilgpt2("full", "distilgpt2, all weights, 2 hosts", lora_rank=0), chosen, others)
+    return Plan(_distilgpt2_case("full", "distilgpt2, all weights, 2 hosts", lora_rank=0), chosen, others)
 
 
-def _lora() -> Plan:
+def _lora_plan() -> Plan:
     adamw = _adamw(4e-3)
     chosen = [
         _trial("ours", 28, 4, adamw, codec="every(4)|all|int4"),
@@ -310,7 +310,7 @@ def _lora() -> Plan:
         _trial("local-sgd", 24, 4, adamw, every=4),
         _trial("powersgd", 28, 4, adamw, rank=2),
     ]
-    return Plan(_distilgpt2("lora", "distilgpt2 with LoRA, 2 hosts", lora_rank=8), chosen, others)
+    return Plan(_distilgpt2_case("lora", "distilgpt2 with LoRA, 2 hosts", lora_rank=8), chosen, others)
 
 
-PLANS = {plan.case.name: plan for plan in (_scratch(), _full(), _lora())}
+PLANS = {plan.case.name: plan for plan in (_scratch_plan(), _full_finetune_plan(), _lora_plan())}

@@ -1,9 +1,9 @@
 """Take and cache the headline's measurements, and derive each contender's time to the target loss from them.
 
-That time is by the clock if the contender has run whole on the link, and is otherwise composed from its loss curve and
-its step times. Increment `VERSION` to invalidate the cache.
+That time is measured directly if the contender has completed a run on the link, and is otherwise estimated from its
+loss curve and step times. Increment `VERSION` to invalidate the cache.
 
-The rivals train in the stock loop. "one-host" runs as identical copies, one on each host. Each then gets the same share
+Baselines train in a plain PyTorch loop. "one-host" runs as identical copies, one per host, so each gets the same share
 of this machine's CPUs as a host of any other contender, and the same share of the validation samples. The rivals'
 start-up is timed, so this module imports TrainingKit's trainer and `compress` only where they are used.
 """
@@ -66,7 +66,7 @@ NGRAM_ORDERS, DISCOUNT = (3, 4, 5, 6), 0.75
 
 
 class StepTimes(Section):
-    """The times from which a rival's time to the target is composed."""
+    """The start-up, step and evaluation times from which a baseline's time to the target loss is estimated."""
 
     start_s: float = Field(description="from launch until the model is built")
     eval_s: float = Field(description="one evaluation")
@@ -82,23 +82,23 @@ def transfer_s(n_bytes: float, link: str) -> float:
 
 
 def train(job: Job, worker: Worker) -> Run | None:
-    """Train to the end of the schedule. TrainingKit's trainer leaves its curve in the run folder instead."""
+    """Train a job on this rank and return its loss curve, or None if `Trainer` wrote the curve to the run folder."""
     if job.trial.method == "ours":
         from trainingkit.trainer.trainer import Trainer
 
         Trainer(job.recipe(), run=RunFolder(worker.folder / curves.RUN_FOLDER)).fit(capture=True)
         return None
-    rank = _join(job)
-    run = curves.record_curve(rank, _build(rank, job), worker, job.trial.steps)
+    rank = _init_rank(job)
+    run = curves.record_curve(rank, _build_replica(rank, job), worker, job.trial.steps)
     dist.barrier()
     return run
 
 
 def time_steps(request: tuple[list[Job], float], worker: Worker) -> list[StepTimes]:
-    """Time rivals of one case on all links. `request` holds their jobs and the `time.time` of the launch."""
+    """Time the baselines' steps on all links. `request` holds their jobs and the `time.time` of the launch."""
     jobs, launched_s = request
-    rank = _join(jobs[0])
-    first = _build(rank, jobs[0].with_settings(method=ALONE, every=1))
+    rank = _init_rank(jobs[0])
+    first = _build_replica(rank, jobs[0].with_settings(method=ALONE, every=1))
     ready_s = time.time()
     rank.evaluate_if_due(first, even_if_not_due=True)
     shared = {"start_s": ready_s - launched_s, "eval_s": time.time() - ready_s}
@@ -113,8 +113,8 @@ def time_steps(request: tuple[list[Job], float], worker: Worker) -> list[StepTim
     return results
 
 
-def _join(job: Job) -> Rank:
-    """Join the ranks that torchrun's variables describe as a plain script would, and open the data of the case."""
+def _init_rank(job: Job) -> Rank:
+    """Initialize the process group from torchrun's environment variables, and open the job's data."""
     torch.set_num_threads(1)
     keep_freed_memory()
     store, rank, ranks = next(rendezvous("env://"))
@@ -126,7 +126,7 @@ def _join(job: Job) -> Rank:
     return Rank(settings, JoinedRanks(dist.group.WORLD, store, rank), recipe.precision.compute, workload)
 
 
-def _build(rank: Rank, job: Job) -> Replica:
+def _build_replica(rank: Rank, job: Job) -> Replica:
     recipe, trial, is_alone = job.recipe(), job.trial, job.trial.method == ALONE
     seed_all(rank.settings.seed)
     model = recipe.build_model(rank.corpus.info).train()
@@ -138,14 +138,14 @@ def _build(rank: Rank, job: Job) -> Replica:
         "ddp": contenders.bf16_ddp,
         "powersgd": partial(contenders.powersgd, rank=trial.rank, from_first_step=True),
         "local-sgd": partial(contenders.local_sgd, period=trial.every, outer_momentum=trial.outer_momentum),
-        "compressed": _with_compress,
+        "compressed": _wrap_with_compress,
     }
     contender = builders[trial.method](model, BuildContext(rank.joined.group, trial.codec, curves.TIMEOUT_S, optimizer))
     lr_factor = partial(recipe.schedule_section().factor, total=trial.steps)
     return Replica(trial.method, contender, model, optimizer, rank.compute, trial.batch, lr_factor, is_alone)
 
 
-def _with_compress(model: nn.Module, context: BuildContext) -> Contender:
+def _wrap_with_compress(model: nn.Module, context: BuildContext) -> Contender:
     from trainingkit.api import compress
 
     ddp = contenders.data_parallel(model, context.group)
@@ -166,7 +166,7 @@ def _time_job(rank: Rank, job: Job, ring_elements: int, worker: Worker) -> dict[
     bounded = [link for link in LINKS if wire_s[link] > LONGEST_EXCHANGE_S]
     step_s, sent_bytes, extra_bytes = {}, dense_bytes / period, 0.0
     if bounded or method == ALONE:
-        compute_s = _step_s(rank, _build_and_warm_up(rank, job.with_settings(method=ALONE, every=1)))
+        compute_s = _fastest_step_s(rank, _build_and_warm_up(rank, job.with_settings(method=ALONE, every=1)))
         # DDP can overlap its exchange with backward, whereas a round of local SGD follows the steps.
         step_s = {link: compute_s + s / period if period > 1 else max(compute_s, s) for link, s in wire_s.items()}
     if method != ALONE and FAST not in bounded:
@@ -175,7 +175,7 @@ def _time_job(rank: Rank, job: Job, ring_elements: int, worker: Worker) -> dict[
         first_bytes = replica.reported_bytes
         for link in (link for link in reversed(LINKS) if link not in bounded):
             rank.set_links(worker.files, link)
-            step_s[link] = _step_s(rank, replica)
+            step_s[link] = _fastest_step_s(rank, replica)
         sent_bytes = replica.reported_bytes
         extra_bytes = WARM_STEPS * max(0.0, first_bytes - sent_bytes)
         replica.contender.close()
@@ -183,14 +183,14 @@ def _time_job(rank: Rank, job: Job, ring_elements: int, worker: Worker) -> dict[
 
 
 def _build_and_warm_up(rank: Rank, job: Job) -> Replica:
-    replica = _build(rank, job)
+    replica = _build_replica(rank, job)
     if replica.contender.period == 1:
         rank.time_trial(replica, WARM_STEPS)
     return replica
 
 
-def _step_s(rank: Rank, replica: Replica) -> float:
-    """Return the step time of the fastest turn, which favors the rival."""
+def _fastest_step_s(rank: Rank, replica: Replica) -> float:
+    """Return the step time of the fastest timing trial, which favors the baseline."""
     period = replica.contender.period
     turns = [rank.time_trial(replica, period).seconds]
     steps = period * math.ceil(SHORTEST_TURN_S / (period * turns[0]))
@@ -201,7 +201,7 @@ def _step_s(rank: Rank, replica: Replica) -> float:
 
 
 class NgramBaseline(Section):
-    """The validation loss of counting byte n-grams, which a target for training from scratch must beat."""
+    """The validation loss of a byte n-gram model. A target loss for training from scratch must be lower."""
 
     tokens: int = Field(description="bytes that were counted")
     loss_by_order: dict[str, float]
@@ -212,8 +212,8 @@ class Timing:
     """The time from launch to the target loss or, if that was not reached, to the end of the run.
 
     Attributes:
-        samples_s: One value for each repeat by the clock, or the composed value.
-        source: "bound" is composed from a lower bound of the step time.
+        samples_s: The wall-clock time of each repeat, or a single estimate.
+        source: "clock" if measured, "composed" if estimated from step times, "bound" if these are lower bounds.
         start_s: The part before the first step, including the initial evaluation.
         loss: The last validation loss that was measured.
     """
@@ -233,7 +233,7 @@ class Timing:
         return statistics.median(self.samples_s)
 
     def divide_by(self, other: Timing) -> Interval:
-        """Divide this time by another. The bounds are the extremes over repeats, and need at least two of each."""
+        """Return this time divided by `other`, with worst-case bounds if both were measured at least twice."""
         value = self.seconds / other.seconds
         if min(len(self.samples_s), len(other.samples_s)) < 2:
             return Interval(value, math.nan, math.nan)
@@ -249,7 +249,7 @@ def fastest(timings: Sequence[Timing], methods: Sequence[Method] = cases.STOCK) 
 
 @dataclass(frozen=True)
 class Cache:
-    """A folder of measurements, each named by a hash of what determines it. A damaged file counts as missing."""
+    """A folder of measurements, each named by a hash of its settings. A damaged file counts as missing."""
 
     folder: Path
 
@@ -263,7 +263,7 @@ class Cache:
         return self._path("times", job, job.case.workload, job.case.hosts, cpu_name())
 
     def clock_path(self, job: Job, link: str, repeat: int) -> Path:
-        """Return the path of a whole run on a link."""
+        """Return the cache path of a complete, wall-clock-timed run on a link."""
         case = job.case.model_dump(exclude={"title", "ngram_samples"})
         return self._path("clock", job, case, _link_for(job, link), repeat, cpu_name())
 
@@ -281,14 +281,14 @@ class Cache:
         return read_cached(self.curve_path(job), Run)
 
     def whole_runs(self, job: Job, link: str) -> list[Run]:
-        """Read all repeats of a whole run on a link."""
+        """Read all cached repeats of a job's complete run on a link."""
         runs: list[Run] = []
         while (run := read_cached(self.clock_path(job, link, len(runs)), Run)) is not None:
             runs.append(run)
         return runs
 
     def with_target(self, plan: Plan) -> Plan:
-        """Give a case without a target the final loss of its timed one-host trial, rounded up, once that exists."""
+        """Fill in a missing target loss with the single-host run's final loss, rounded up, if that run is cached."""
         alone = next((job for job in plan.rivals if job.trial.method == ALONE), None)
         curve = self.curve(alone) if alone is not None and plan.case.target is None else None
         if curve is None or curve.final_loss is None:
@@ -296,7 +296,7 @@ class Cache:
         return replace(plan, case=plan.case.model_copy(update={"target": math.ceil(100 * curve.final_loss) / 100}))
 
     def clock_timing(self, job: Job, link: str) -> Timing | None:
-        """Return the time of the job's whole runs on a link, or None if there is none."""
+        """Return the wall-clock time of the job's complete runs on a link, or None if none is cached."""
         runs = [run for run in self.whole_runs(job, link) if run.losses]
         if not runs:
             return None
@@ -320,7 +320,7 @@ class Cache:
         return Timing(job, [seconds], source, crossing is not None, steps, start_s, curve.last_loss, times.sent_bytes)
 
     def rival_timings(self, plan: Plan, link: str) -> list[Timing]:
-        """Return the times of the chosen rivals that have one."""
+        """Return the time to the target loss of each baseline for which measurements are cached."""
         timings = (self.clock_timing(job, link) or self.composed_timing(job, link) for job in plan.rivals)
         return [timing for timing in timings if timing is not None]
 
@@ -330,16 +330,16 @@ class Cache:
 
 
 def _link_for(job: Job, link: str) -> str:
-    """Return the link on which a job is run to get its time on `link`. One host alone uses none."""
+    """Return the link on which to run a job: `link`, or an unlimited link for a single host, which sends nothing."""
     return FREE if job.trial.method == ALONE else link
 
 
 def measure_part(part: str, plan: Plan, cache: Cache, show: ShowStatus, *, links: Sequence[str], repeats: int) -> None:
-    """Take those of a part's measurements that are not cached. The whole runs of the contenders alternate.
+    """Take the uncached measurements of one `--part`. Complete runs of the contenders alternate.
 
     Raises:
         ClusterError: If no lab can be created here, or a rank fails.
-        ConfigError: If a whole run is asked for before its target is known.
+        ConfigError: If a complete run is requested before its target loss is known.
     """
     if part in ("tune", "curves"):
         # Our own curve also compiles the codec, so that the first timed run does not.
@@ -351,7 +351,7 @@ def measure_part(part: str, plan: Plan, cache: Cache, show: ShowStatus, *, links
         for repeat in range(repeats):
             for job, link, limit_s in runs:
                 if len(cache.whole_runs(job, link)) <= repeat:
-                    write_cached(cache.clock_path(job, link, repeat), _run_whole(job, link, limit_s, show))
+                    write_cached(cache.clock_path(job, link, repeat), _time_complete_run(job, link, limit_s, show))
 
 
 def _train_curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: ShowStatus) -> None:
@@ -362,7 +362,7 @@ def _train_curves(plan: Plan, jobs: Sequence[Job], cache: Cache, show: ShowStatu
         if cache.curve(job) is None:
             trained = job.for_curve().with_local_model()
             ranks = 1 if trained.trial.method == ALONE else job.case.hosts
-            run = curves.train_on_loopback(train, trained, ranks, _watch(job, "curve", show))
+            run = curves.train_on_loopback(train, trained, ranks, _progress_callback(job, "curve", show))
             write_cached(cache.curve_path(job), run)
 
 
@@ -388,10 +388,10 @@ def _time_rivals(plan: Plan, cache: Cache, show: ShowStatus) -> None:
 
 
 def _list_whole_runs(part: str, plan: Plan, links: Sequence[str], cache: Cache) -> list[tuple[Job, str, float]]:
-    """Return the job, link and time limit of each whole run of a part."""
+    """Return the job, link and time limit of each complete training run that a `--part` needs."""
     if plan.case.target is None:
         raise ConfigError(
-            f"The target loss of {plan.case.name} is not known yet, because it is the final loss of one host.",
+            f"The target loss of {plan.case.name} is not known yet, because it comes from the single-host run.",
             field="--part",
             found=part,
             next_step="Run --part curves first.",
@@ -406,13 +406,13 @@ def _list_whole_runs(part: str, plan: Plan, links: Sequence[str], cache: Cache) 
     return [*((plan.ours, link, DEADLINE_S) for link in links), *rivals]
 
 
-def _run_whole(job: Job, link: str, limit_s: float, show: ShowStatus) -> Run:
+def _time_complete_run(job: Job, link: str, limit_s: float, show: ShowStatus) -> Run:
     job = job.with_local_model()
 
     def command(run_folder: Path) -> list[str]:
         return train_arguments(job.case.recipe, [*job.overrides(), *as_overrides({"run.folder": str(run_folder)})])
 
-    lab, watch = _lab_spec(job.case, link), _watch(job, link, show)
+    lab, watch = _lab_spec(job.case, link), _progress_callback(job, link, show)
     ours = command if job.trial.method == "ours" else None
     return curves.train_in_lab(
         train, job, lab, watch, target=job.case.target, limit_s=limit_s, env=ONE_THREAD, arguments=ours
@@ -423,12 +423,12 @@ def _lab_spec(case: Case, link: str) -> LabSpec:
     return LabSpec(hosts=case.hosts, link=link, delay_s=0.0 if link == FREE else cases.DELAY_S)
 
 
-def _watch(job: Job, what: str, show: ShowStatus) -> Callable[[Run], None]:
-    return curves.show_progress(show, f"{job.case.name}: {cases.LABELS[job.trial.method]}, {what}", job.trial.steps)
+def _progress_callback(job: Job, stage: str, show: ShowStatus) -> Callable[[Run], None]:
+    return curves.show_progress(show, f"{job.case.name}: {cases.LABELS[job.trial.method]}, {stage}", job.trial.steps)
 
 
 def _count_ngrams(job: Job) -> NgramBaseline:
-    """Count the first samples that the contenders train on, and evaluate on their validation samples."""
+    """Fit n-gram models to the first training samples, and evaluate them on the validation samples."""
     corpus = open_data(job.recipe())
     batches = (
         gather(corpus.train, SampleOrder(len(corpus.train), 0).indices(0, job.case.ngram_samples)),
@@ -444,14 +444,14 @@ def ngram_loss(counted: Sequence[bytes], validation: Sequence[bytes], order: int
 
     The counts of all orders are interpolated with absolute discounting (Ney, Essen and Kneser, 1994).
     """
-    counts = Counter(gram for window in counted for grams in _grams(window, order) for gram in grams)
+    counts = Counter(gram for window in counted for grams in _ngrams(window, order) for gram in grams)
     totals: Counter[bytes] = Counter()
     for gram, count in counts.items():
         totals[gram[:-1]] += count
     followers = Counter(gram[:-1] for gram in counts)
     losses = []
     for window in validation:
-        for grams in _grams(window, order):
+        for grams in _ngrams(window, order):
             probability = 1 / 256
             for gram in grams:
                 if total := totals[gram[:-1]]:
@@ -461,7 +461,7 @@ def ngram_loss(counted: Sequence[bytes], validation: Sequence[bytes], order: int
     return sum(losses) / len(losses)
 
 
-def _grams(window: bytes, order: int) -> Iterator[list[bytes]]:
-    """Yield for each predicted byte the n-grams that end in it, shortest first."""
+def _ngrams(window: bytes, order: int) -> Iterator[list[bytes]]:
+    """For each byte of `window` after the first, yield the n-grams that end at that byte, shortest first."""
     for end in range(2, len(window) + 1):
         yield [window[end - length : end] for length in range(1, min(order, end) + 1)]

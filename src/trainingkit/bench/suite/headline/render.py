@@ -89,7 +89,7 @@ def trial_table(result: Result, case: str) -> Table:
 
 
 def seconds_text(row: Row) -> str:
-    """Format a time, marked if it is a lower bound or composed."""
+    """Format a row's time, marking a lower bound with ">" and an estimate with "(c)"."""
     bound = "> " if not row["reached"] or row["source"] == "bound" else ""
     return f"{bound}{row['seconds']:,.0f} s" + ("" if row["source"] == "clock" else " (c)")
 
@@ -108,15 +108,15 @@ def headline_svg(result: Result) -> str:
     """Render one group of bars for each case, with the best trial of each method."""
     delay_ms = 1000 * result.facts["delay_s"]
     title = f"Seconds from launch to the target loss at {LINKS[CHART_LINK]} with {delay_ms:.0f} ms of delay (CPU hosts)"
-    parts, y = [_text(12, 24, title, size=15, weight="bold")], 34
+    parts, y = [_svg_text(12, 24, title, size=15, weight="bold")], 34
     for case, facts in result.facts["cases"].items():
         rows = _best_rows(result, case)
         if not rows:
             continue
         y += ROW_HEIGHT + 6
-        parts.append(_text(12, y - 4, facts["title"], weight="bold"))
+        parts.append(_svg_text(12, y - 4, facts["title"], weight="bold"))
         for row in rows:
-            parts += _bar(row, y + 3, FULL_SCALE * rows[0]["seconds"])
+            parts += _svg_bar(row, y + 3, FULL_SCALE * rows[0]["seconds"])
             y += ROW_HEIGHT
     height = y + 36
     return "\n".join(
@@ -124,7 +124,7 @@ def headline_svg(result: Result) -> str:
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',
             f'<rect width="{WIDTH}" height="{height}" fill="#ffffff"/>',
             *parts,
-            _text(12, height - 10, CHART_LEGEND, size=11),
+            _svg_text(12, height - 10, CHART_LEGEND, size=11),
             "</svg>\n",
         ]
     )
@@ -139,18 +139,18 @@ def _best_rows(result: Result, case: str) -> list[Row]:
     return sorted(best, key=lambda row: row["seconds"])
 
 
-def _bar(row: Row, top: float, full_scale_s: float) -> list[str]:
+def _svg_bar(row: Row, top_y: float, full_scale_s: float) -> list[str]:
     end = LEFT + LONGEST_BAR * min(1.0, row["seconds"] / full_scale_s)
     tip = end + (8 if row["seconds"] > full_scale_s else 0)
-    points = f"{LEFT},{top} {end:.1f},{top} {tip:.1f},{top + 8} {end:.1f},{top + 16} {LEFT},{top + 16}"
+    points = f"{LEFT},{top_y} {end:.1f},{top_y} {tip:.1f},{top_y + 8} {end:.1f},{top_y + 16} {LEFT},{top_y + 16}"
     color, opacity = OUR_COLOR if row["method"] == "ours" else RIVAL_COLOR, 1 if row["source"] == "clock" else 0.4
     return [
-        _text(LEFT - 8, top + 12, row["label"], anchor="end"),
+        _svg_text(LEFT - 8, top_y + 12, row["label"], anchor="end"),
         f'<polygon points="{points}" fill="{color}" fill-opacity="{opacity}"/>',
-        _text(tip + 6, top + 12, seconds_text(row)),
+        _svg_text(tip + 6, top_y + 12, seconds_text(row)),
     ]
 
 
-def _text(x: float, y: float, words: str, *, size: int = 13, weight: str = "normal", anchor: str = "start") -> str:
+def _svg_text(x: float, y: float, words: str, *, size: int = 13, weight: str = "normal", anchor: str = "start") -> str:
     style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}" fill="#222222"'
     return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{html.escape(words)}</text>'

@@ -70,7 +70,7 @@ class NetworkSettings(Settings):
     """Random seed for the weights, the data order and the order of trials."""
 
     def job(self, until_s: float | None = None) -> NetworkJob:
-        """Return the workers' job, in which the options that were left out have their defaults."""
+        """Return the workers' settings, with defaults filled in for omitted options."""
         from trainingkit.bench.suite.network.trials import NetworkJob
 
         given = self.model_dump(exclude={"delay", "contenders", *self.UNRECORDED}, exclude_none=True)
@@ -81,14 +81,14 @@ class NetworkSettings(Settings):
 
 
 def measure(settings: NetworkSettings, context: Context) -> NetworkMeasurements:
-    """Time the contenders. Ctrl-C after the first round gives partial measurements."""
+    """Time the contenders. After each has been timed once, Ctrl-C returns partial measurements."""
     from trainingkit.bench.suite.network.trials import time_contenders
 
     return time_contenders(settings.job(until_s=time.monotonic() + 60 * settings.minutes + GRACE_S), context.show)
 
 
 def summarize(settings: NetworkSettings, measured: NetworkMeasurements) -> Result:
-    """Check the share of the communication-free speed that the codec keeps, and that "auto" matches plain DDP.
+    """Check the codec's speed relative to no communication, and that "auto" is no slower than plain DDP.
 
     The fact `rho` is plain DDP's communication time divided by its compute time, from median step times.
 

@@ -55,18 +55,18 @@ def cards(result: Result) -> list[Card]:
 
 def plots(result: Result) -> list[Figure]:
     """Build all plots."""
-    return [plot(result.rows) for plot in (_kept_shares, _step_times, _sent_bytes, _loss_by_step, _loss_by_time)]
+    return [plot(result.rows) for plot in (_relative_speeds, _step_times, _sent_bytes, _loss_by_step, _loss_by_time)]
 
 
-def _kept_shares(rows: Sequence[Row]) -> Figure:
+def _relative_speeds(rows: Sequence[Row]) -> Figure:
     """Plot each contender's speed relative to no communication, with its 90 % interval."""
     shown = [row for row in rows if row.get("kept_share") is not None]
     above = numbers([0.0 if row["kept_high"] is None else row["kept_high"] - row["kept_share"] for row in shown])
     below = numbers([0.0 if row["kept_low"] is None else row["kept_share"] - row["kept_low"] for row in shown])
     whiskers = {"type": "data", "symmetric": False, "array": above, "arrayminus": below, "thickness": 2}
-    bars = _bars(shown, [row["kept_share"] for row in shown], "relative speed", THROUGHPUT_COLOR, "%{x:.3f}")
+    bars = _bar_trace(shown, [row["kept_share"] for row in shown], "relative speed", THROUGHPUT_COLOR, "%{x:.3f}")
     data = [bars | {"showlegend": False, "error_x": whiskers}] if shown else []
-    layout: dict[str, Any] = _rows_layout("speed relative to no communication")
+    layout: dict[str, Any] = _bar_layout("speed relative to no communication")
     layout["xaxis"] |= {"range": [0, 1.15], "tickformat": ".0%"}
     line = {"color": "#d55e00", "width": 2, "dash": "dash"}
     layout["shapes"] = [
@@ -74,7 +74,7 @@ def _kept_shares(rows: Sequence[Row]) -> Figure:
     ]
     caption = "Longer is better; 100 % is the speed without any communication. The whiskers are the 90 % interval, the"
     caption += f" dashed line is the goal, {GOAL_SHARE:.0%}. A bar without whiskers has too few trials for an interval."
-    return Figure("kept", "How much of the speed is kept", caption, data, layout, height=_height(shown))
+    return Figure("kept", "How much of the speed is kept", caption, data, layout, height=_plot_height(shown))
 
 
 def _step_times(rows: Sequence[Row]) -> Figure:
@@ -85,23 +85,23 @@ def _step_times(rows: Sequence[Row]) -> Figure:
         parts = (("computing", PHASE_COLORS["backward"]), ("communication overhead", PHASE_COLORS["stall"]))
         seconds = [[min(row["step_s"], limit_s) for row in shown], [max(0.0, row["step_s"] - limit_s) for row in shown]]
         for (name, color), values in zip(parts, seconds, strict=True):
-            data.append(_bars(shown, values, name, color, "%{x:.3s}s"))
-    layout = _rows_layout("seconds per step", barmode="stack")
+            data.append(_bar_trace(shown, values, name, color, "%{x:.3s}s"))
+    layout = _bar_layout("seconds per step", barmode="stack")
     caption = "Shorter is better. Each bar shows the step without communication, then the communication overhead."
-    return Figure("step", "Step time breakdown", caption, data, layout, height=_height(shown))
+    return Figure("step", "Step time breakdown", caption, data, layout, height=_plot_height(shown))
 
 
 def _sent_bytes(rows: Sequence[Row]) -> Figure:
-    """Plot the bytes sent per host and step, both as counted by the interface and as reported."""
+    """Plot the bytes sent per host and step, as counted by the network interface and as reported by each contender."""
     shown = [row for row in rows if row.get("said_bytes")]
     data = []
     for name, key, color in (("interface counters", "wire_bytes", BYTES_COLOR), ("said", "said_bytes", "#999999")):
         if any(row.get(key) for row in shown):
-            data.append(_bars(shown, [row.get(key) or 0.0 for row in shown], name, color, "%{x:.3s}B"))
-    layout = _rows_layout("bytes per step", barmode="group")
+            data.append(_bar_trace(shown, [row.get(key) or 0.0 for row in shown], name, color, "%{x:.3s}B"))
+    layout = _bar_layout("bytes per step", barmode="group")
     layout["xaxis"] |= {"type": "log", "tickformat": "~s", "dtick": "D2"}
     caption = "Shorter is better; the axis is logarithmic. Counters include headers and acknowledgements."
-    return Figure("bytes", "Bytes sent per host", caption, data, layout, height=_height(shown) + 20 * len(shown))
+    return Figure("bytes", "Bytes sent per host", caption, data, layout, height=_plot_height(shown) + 20 * len(shown))
 
 
 def _loss_by_step(rows: Sequence[Row]) -> Figure:
@@ -128,7 +128,7 @@ def _loss_by_time(rows: Sequence[Row]) -> Figure:
     return Figure("loss-time", "Loss after equal time", caption, data, layout)
 
 
-def _bars(rows: Sequence[Row], values: Sequence[float], name: str, color: str, hover: str) -> dict[str, Any]:
+def _bar_trace(rows: Sequence[Row], values: Sequence[float], name: str, color: str, hover: str) -> dict[str, Any]:
     wrapped = [textwrap.wrap(str(row["label"]), LABEL_COLUMNS) for row in rows]
     return {
         "type": "bar",
@@ -141,13 +141,13 @@ def _bars(rows: Sequence[Row], values: Sequence[float], name: str, color: str, h
     }
 
 
-def _rows_layout(x: str, **more: Any) -> dict[str, Any]:
-    layout = {**axes(x, ""), "bargap": 0.3, **more}
+def _bar_layout(x_title: str, **more: Any) -> dict[str, Any]:
+    layout = {**axes(x_title, ""), "bargap": 0.3, **more}
     layout["yaxis"] |= {"autorange": "reversed", "type": "category", "dtick": 1}
     return layout
 
 
-def _height(rows: Sequence[Row]) -> int:
+def _plot_height(rows: Sequence[Row]) -> int:
     return FRAME_PX + ROW_PX * max(2, len(rows))
 
 

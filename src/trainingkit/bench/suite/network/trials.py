@@ -1,4 +1,4 @@
-"""Time contenders in paired trials on a lab's shaped links.
+"""Time contenders in paired trials on rate-limited links between emulated hosts.
 
 The ranks go through four phases: warm-up on unshaped links, adaptation of automatic contenders, paired trials on shaped
 links, and further steps on unshaped links so that losses can be compared at equal step counts.
@@ -74,7 +74,7 @@ class NetworkMeasurements(Section):
 
     Attributes:
         labels: Display names.
-        seconds: The step time in each round.
+        seconds: The step time in each timing round.
         failed: The reason why a contender was dropped.
         wire_bytes: Bytes per step that rank 0's interfaces sent in each trial. Empty outside a lab.
         said_bytes: Bytes per step that rank 0 reported in each trial.
@@ -101,13 +101,13 @@ class NetworkMeasurements(Section):
     @property
     def equal_steps(self) -> int | None:
         """The last step at which all evaluated contenders have a loss."""
-        steps = [{int(step) for step, _ in curve} for curve in self._curves().values()]
+        steps = [{int(step) for step, _ in curve} for curve in self._loss_curves().values()]
         return max(set.intersection(*steps), default=None) if steps else None
 
     @property
     def equal_time_s(self) -> float | None:
-        """The earliest time at which a contender reaches its last evaluation, given its median step time."""
-        curves = self._curves().items()
+        """The longest training time that all contenders' loss curves cover, given their median step times."""
+        curves = self._loss_curves().items()
         ends = [curve[-1][0] * self.turns.median_s(name) for name, curve in curves if self.seconds.get(name)]
         return finite_or_none(min(ends)) if ends else None
 
@@ -129,7 +129,7 @@ class NetworkMeasurements(Section):
             "error": self.failed.get(name, ""),
         }
 
-    def _curves(self) -> dict[str, list[list[float]]]:
+    def _loss_curves(self) -> dict[str, list[list[float]]]:
         return {name: curve for name, curve in self.losses.items() if curve and name not in self.failed}
 
 
@@ -182,7 +182,7 @@ def time_contenders(job: NetworkJob, show: ShowStatus) -> NetworkMeasurements:
 
 
 def run_rank(job: NetworkJob, worker: Worker) -> NetworkMeasurements:
-    """Work as one rank."""
+    """Run all phases of the network benchmark on this rank."""
     with open_rank(job) as rank:
         return Phases(job, rank, worker).run()
 
@@ -195,21 +195,21 @@ class Phases:
         self.measured = NetworkMeasurements()
         self.replicas: dict[str, Replica] = {}
         self._end_s = math.inf if job.until_s is None else job.until_s - CLOSING_S
-        self._warm_end_s, self._settle_end_s = self._after_share(WARM_SHARE), self._after_share(SETTLED_SHARE)
+        self._warm_end_s, self._settle_end_s = self._deadline_at(WARM_SHARE), self._deadline_at(SETTLED_SHARE)
         self._trials_share = TRIALS_SHARE if job.loss_steps else 1.0
 
     def run(self) -> NetworkMeasurements:
         """Run all phases and return the measurements on every rank."""
         self.warm_up()
-        self._settle(adaptive=False)
+        self._train_until_stable(adaptive=False)
         self.rank.set_links(self.worker.files, self.job.link)
-        self._settle(adaptive=True)
-        self._time()
+        self._train_until_stable(adaptive=True)
+        self._time_contenders()
         for name, replica in self.replicas.items():
             if replica.contender.final_label is not None:
                 self.measured.labels[name] = replica.contender.final_label()
         self.rank.set_links(self.worker.files, UNSHAPED)
-        self._catch_up()
+        self._equalize_step_counts()
         for replica in self.replicas.values():
             replica.contender.close()
         return self.measured
@@ -235,7 +235,7 @@ class Phases:
         self.measured.facts = self.rank.facts(self.replicas[REFERENCE])
 
     def time_trial(self, name: str) -> float:
-        """Time whole sync periods. If the period has changed, first take untimed steps until a trial can start."""
+        """Return a contender's step time over whole sync periods, after untimed steps up to the start of a period."""
         replica = self.replicas[name]
         self.worker.report("timing", contender=name)
         period = replica.contender.period
@@ -250,8 +250,8 @@ class Phases:
         self.rank.evaluate_if_due(replica)
         return turn.seconds
 
-    def _settle(self, *, adaptive: bool) -> None:
-        """Train the contenders that adapt to the link, or else the others, until their compression is stable."""
+    def _train_until_stable(self, *, adaptive: bool) -> None:
+        """Train contenders until their compression is stable. `adaptive` selects those that adapt to link speed."""
         for name, replica in self.replicas.items():
             contender, taken = replica.contender, 0
             if contender.adapts_to_link != adaptive:
@@ -266,7 +266,7 @@ class Phases:
             if taken and adaptive:
                 self.measured.facts["settled_after"] = ("" if contender.settled() else "not within ") + f"{taken} steps"
 
-    def _time(self) -> None:
+    def _time_contenders(self) -> None:
         job, measured = self.job, self.measured
         if {REFERENCE, TWIN} & set(measured.failed):
             raise ClusterError(
@@ -285,7 +285,7 @@ class Phases:
             guest_turns=job.guest_turns or (MIN_SAMPLES if job.is_auto else paired.Plan.guest_turns),
             seed=job.seed,
         )
-        end_s, rate_bps = self._after_share(self._trials_share), parse_rate(job.link, field="--link")
+        end_s, rate_bps = self._deadline_at(self._trials_share), parse_rate(job.link, field="--link")
 
         def has_time(name: str) -> bool:
             times = measured.seconds.get(name, {})
@@ -301,8 +301,8 @@ class Phases:
 
         measured.failed |= paired.measure(plan, self.time_trial, after_round=after_round, has_time=has_time).failed
 
-    def _catch_up(self) -> None:
-        """Train the contender with the fewest steps, on unshaped links, until all have enough or time runs out."""
+    def _equalize_step_counts(self) -> None:
+        """Train the contenders on unlimited links, fewest steps first, until all reach `loss_steps` or time is up."""
         began_s = time.monotonic()
         allowed_s = max(1e-9, min(60 * self.job.minutes * (1 - self._trials_share), self._end_s - began_s))
         comparable = [replica for replica in self.replicas.values() if replica.contender.communicates]
@@ -322,7 +322,7 @@ class Phases:
         else:
             self.rank.evaluate_if_due(replica)
 
-    def _after_share(self, share: float) -> float:
+    def _deadline_at(self, share: float) -> float:
         """Return the moment at which this fraction of the remaining time will have passed."""
         now_s = time.monotonic()
         return now_s + share * (self._end_s - now_s)

@@ -31,7 +31,7 @@ class ParallelSettings(Settings):
 
 
 def measure(settings: ParallelSettings, context: Context) -> tuple[Any, TimeLimit]:
-    """Measure meshes on this host, or layouts across links, or nothing with `--rescore`."""
+    """Measure device meshes on this host, or parallel layouts across hosts with `--links`. `--rescore` skips both."""
     if settings.rescore is not None:
         return None, TimeLimit(None)
     from trainingkit.bench.suite.parallel.links import measure_links

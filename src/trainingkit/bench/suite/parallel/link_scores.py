@@ -1,4 +1,4 @@
-"""Score the current cost model against the measurements of `links`."""
+"""Score the planner's current cost model against the step times that `bench parallel --links` measured."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class _Case:
 
 
 def score_links(raw: Mapping[str, Any]) -> Result:
-    """Build the result, which keeps the measurements in `facts["raw"]`."""
+    """Compare predicted with measured step times. The result keeps the measurements in `facts["raw"]`."""
     checks: list[Check] = []
     rows: list[dict[str, Any]] = []
     notes = list(NOTES)
@@ -65,7 +65,7 @@ def score_links(raw: Mapping[str, Any]) -> Result:
             worst_prediction_error((case.plan(cluster).step_s, case.measured_s) for case in cases.values())
             for cluster in (calibrated, probed, calibrate(run))
         )
-        regret = max(_regrets(list(cases.values()), calibrated))
+        regret = max(_slowdowns_vs_best(list(cases.values()), calibrated))
         checks += [
             make_check(f"plan_error@{rate}", error, ERROR_GOAL, bounds=WORST_LAYOUT),
             make_check(f"plan_regret@{rate}", regret, REGRET_GOAL, bounds="the value itself"),
@@ -103,7 +103,7 @@ def rescore(path: Path) -> Result:
     return stored.model_copy(update={"checks": new.checks, "rows": new.rows, "notes": [RESCORED, *new.notes]})
 
 
-def _regrets(cases: list[_Case], cluster: Cluster) -> Iterator[float]:
+def _slowdowns_vs_best(cases: list[_Case], cluster: Cluster) -> Iterator[float]:
     full = [case for case in cases if not case.job.lora_rank]
     for choices in (full, [case for case in full if case.layout.codec == "none" and case.layout.devices > 1]):
         first = min(choices, key=lambda case: case.plan(cluster).merit_s)

@@ -51,7 +51,7 @@ START_S = 25.0
 
 
 def measure_links(limit: TimeLimit, show: ShowStatus) -> dict[str, Any]:
-    """Time one host alone and then two in a lab. Return the measurements as the result stores them."""
+    """Time one host alone and then two emulated hosts, and return the raw measurements as a JSON object."""
     raw: dict[str, Any] = {}
     with limit, Lab(LabSpec(hosts=HOSTS, link=UNSHAPED)) as lab:
         show(Status("one host alone"))
@@ -69,7 +69,7 @@ def measure_links(limit: TimeLimit, show: ShowStatus) -> dict[str, Any]:
 def time_alone(steps: int, worker: Worker) -> dict[str, Any]:
     """Time the whole batch in a single process."""
     with quiet_worker():
-        training, measured_s = _start(worker.folder, FASTEST_ALONE, ALONE, SAMPLES), []
+        training, measured_s = _start_run(worker.folder, FASTEST_ALONE, ALONE, SAMPLES), []
         for _ in range(steps):
             begun_s = time.perf_counter()
             training.train_steps()
@@ -81,8 +81,8 @@ def time_rates(budget_s: float, worker: Worker) -> dict[str, Any]:
     """Time all layouts at each link rate, and save the measurements after each rate."""
     with quiet_worker(), worker.joined() as joined:
         group, folder, end_s = joined.group, worker.folder, time.monotonic() + budget_s
-        trainings = {name: _start(folder, name, layout, SAMPLES) for name, layout in LAYOUTS.items()}
-        calibration = {rate: _start(folder, rate, CALIBRATION, HOSTS * CALIBRATION.micro_batch) for rate in RATES}
+        trainings = {name: _start_run(folder, name, layout, SAMPLES) for name, layout in LAYOUTS.items()}
+        calibration = {rate: _start_run(folder, rate, CALIBRATION, HOSTS * CALIBRATION.micro_batch) for rate in RATES}
         raw = {"cases": {name: _case(trainings[name], layout) for name, layout in LAYOUTS.items()}, "rates": {}}
         ready_s = time.monotonic()
         for rate, share in RATES.items():
@@ -114,8 +114,8 @@ def _time_rounds(
     return measured
 
 
-def _start(folder: Path, name: str, layout: Layout, samples: int) -> FixedBatchTraining:
-    """Start a run and warm it up. No sync round stays in flight, so that each trial contains a whole one."""
+def _start_run(folder: Path, name: str, layout: Layout, samples: int) -> FixedBatchTraining:
+    """Start a training run, and warm it up until its first sync round has completed."""
     sync = {"codec": Level(layout.codec, every=layout.every, tau=layout.tau).setting, "islands": "off"}
     plan = {"layout": asdict(layout), "job": {"global_batch": samples}, "sync": sync}
     overrides: dict[str, Any] = dict(text.split("=", 1) for text in as_overrides(recipe_settings(plan)))

@@ -97,7 +97,7 @@ NOTES = [
 
 @dataclass
 class Bubble:
-    """The measurements of a two-stage pipeline by number of micro-batches.
+    """The pipeline bubble (idle time) of a two-stage pipeline, by number of micro-batches.
 
     Attributes:
         own_core: Whether each stage had a core of its own.
@@ -112,7 +112,7 @@ class Bubble:
 
 @dataclass
 class Layouts:
-    """The measurements on four ranks, in the order in which they are taken.
+    """The numerical error, traffic and step times of several parallel layouts on four ranks.
 
     Attributes:
         parity: The largest relative parameter error by mesh.
@@ -138,10 +138,10 @@ class MeshMeasurements:
 
 
 def measure_meshes(limit: TimeLimit, show: ShowStatus) -> MeshMeasurements:
-    """Run the jobs in order. A job is skipped unless the fraction of the limit that later jobs need remains."""
+    """Measure memory, pipeline bubble and layouts in order. Skip any that would leave too little time for the rest."""
 
-    def budget_s(reserved: float) -> float:
-        return min(MAX_TRIALS_S, max(1.0, limit.seconds_until(reserved) - START_S))
+    def budget_s(reserved_share: float) -> float:
+        return min(MAX_TRIALS_S, max(1.0, limit.seconds_until(reserved_share) - START_S))
 
     measured = MeshMeasurements()
     with limit:
@@ -225,7 +225,7 @@ def measure_layouts(budget_s: float, worker: Worker) -> Layouts:
         basis = recipe_of("basis", {"batch.size": SAMPLES // worker.world_size})
         measured = Layouts(parity=_parity_errors(basis.data_section().open().info))
         worker.save(measured)
-        measured.replica_share = _replica_share(FixedBatchTraining(recipe_of("replicas", REPLICAS)))
+        measured.replica_share = _replica_traffic_ratio(FixedBatchTraining(recipe_of("replicas", REPLICAS)))
         worker.save(measured)
         inventory = probe_cluster(worker.rank, group, budget_s=0.0).table()
         cluster, measured.training, trainings = probed_cluster(inventory), inventory["training"], {}
@@ -249,7 +249,7 @@ def _plan_layout(basis: Recipe, cluster: Cluster, fixed: str) -> dict[str, Any]:
     return json.loads(json.dumps(plan_table(plan_recipe(basis, cluster, fix=f"{fixed},recompute=none", top=1).best)))
 
 
-def _replica_share(training: FixedBatchTraining) -> float:
+def _replica_traffic_ratio(training: FixedBatchTraining) -> float:
     training.train_steps(REPLICA_STEPS)
     sent_bytes = max(record.wire_bytes for record in own_records(training.kit, StepRecord))
     return sent_bytes / own_records(training.kit, StartRecord)[-1].sync["fp32_bytes"]
@@ -325,7 +325,7 @@ def summarize_meshes(measured: MeshMeasurements) -> Result:
     facts |= {"training": layouts.training} if layouts.measured_s else {}
     facts |= {"stage_work_s": {str(count): each for count, each in bubble.work_s.items()}} if bubble.work_s else {}
     notes = NOTES if bubble.own_core else [*NOTES, "Both stages shared one core: bubble_error means nothing."]
-    return make_result("parallel", checks=list(_checks(measured)), rows=_rows(measured), facts=facts, notes=notes)
+    return make_result("parallel", checks=list(_build_checks(measured)), rows=_rows(measured), facts=facts, notes=notes)
 
 
 def expected_bubble(micro_batches: int, stages: int = STAGES) -> float:
@@ -333,7 +333,7 @@ def expected_bubble(micro_batches: int, stages: int = STAGES) -> float:
     return (stages - 1) / (micro_batches + stages - 1)
 
 
-def _checks(measured: MeshMeasurements) -> Iterator[Check]:
+def _build_checks(measured: MeshMeasurements) -> Iterator[Check]:
     layouts, exact = measured.layouts, "the value itself"
     if layouts.parity:
         yield make_check("parity", max(layouts.parity.values()), "<= 1e-5", bounds=exact)

@@ -60,7 +60,7 @@ class PrecisionSettings(Settings):
 
 @dataclass(frozen=True)
 class PrecisionMeasurements:
-    """The losses of the pairs of runs, the decoder's memory and step times, and the fp16 run with injected faults."""
+    """The fp32 and mixed-precision losses, the decoder's memory and step times, and the fp16 fault-injection run."""
 
     pairs: list[Pair]
     costs: Costs
@@ -68,7 +68,7 @@ class PrecisionMeasurements:
 
 
 def measure(settings: PrecisionSettings, context: Context) -> PrecisionMeasurements:
-    """Train the pairs on all cores, then measure time and memory alone.
+    """Train the fp32 and mixed-precision runs on all cores, then measure time and memory in a single worker.
 
     Raises:
         ClusterError: If a worker failed, for example because the images are missing and cannot be downloaded.
@@ -107,10 +107,10 @@ def summarize(settings: PrecisionSettings, measured: PrecisionMeasurements) -> R
     else:
         facts["speedup"] = "not on this machine: its CPU has no bf16 matrix instructions"
     notes = [*NOTES, SELECTION_NOTE.format(every=costs.selection.every)]
-    return make_result("precision", checks=checks, rows=list(map(_row, pairs)), facts=facts, notes=notes)
+    return make_result("precision", checks=checks, rows=list(map(_pair_row, pairs)), facts=facts, notes=notes)
 
 
-def _row(pair: Pair) -> dict[str, Any]:
+def _pair_row(pair: Pair) -> dict[str, Any]:
     return {
         "model": pair.model,
         "seed": pair.seed,

@@ -54,7 +54,7 @@ BF16_WEIGHTS = PrecisionSection(compute="bf16", weights="bf16")
 
 @dataclass(frozen=True)
 class PairsJob:
-    """The pairs of runs to train: their models' scale, and each one's model, seed and number of steps."""
+    """The (model, seed, steps) combinations to train in both fp32 and automatic precision, and the model size."""
 
     scale: str
     pairs: list[tuple[str, int, int]]
@@ -87,14 +87,14 @@ class Pair:
 
 @dataclass(frozen=True)
 class SelectionTimes:
-    """The CPU seconds of fp32 steps with and without format selection, in each round.
+    """The CPU seconds of fp32 steps with and without automatic precision selection, per timing trial.
 
     Comparing whole steps captures every effect but is noisy. Timing only the selection code is precise but misses side
     effects such as cache misses. Both use process CPU time, so other programs have little influence.
 
     Attributes:
         plain: Steps without automatic precision.
-        watched, sampled: Steps with it, between samples and while it samples operands.
+        watched, sampled: Steps with automatic precision that do not, and that do, sample the matmul operands.
         inside_watched, inside_sampled: The part of those steps that the selection code took.
         every: One step in this many samples its operands.
     """
@@ -107,12 +107,12 @@ class SelectionTimes:
     every: int = MEASURE_EVERY
 
     def step_cost(self) -> Interval:
-        """Estimate the overhead from ratios within each round, which cancel changes in machine speed."""
+        """Estimate the overhead of precision selection from paired step times, which cancels machine drift."""
         ratios = [np.divide(steps, self.plain).tolist() for steps in (self.watched, self.sampled)]
         return figure_interval(ratios, lambda watched, sampled: watched - 1.0 + (sampled - watched) / self.every)
 
     def inside_cost(self) -> Interval:
-        """Estimate the overhead from the time in the selection code."""
+        """Estimate the overhead of precision selection from the time spent in its own code."""
         return figure_interval(
             [self.plain, self.inside_watched, self.inside_sampled],
             lambda plain, watched, sampled: watched / plain + (sampled - watched) / plain / self.every,
@@ -125,7 +125,7 @@ class Costs:
 
     Attributes:
         memory: Bytes by category, such as "activations", for fp32 and for low precision.
-        bf16_speedups: Each round's step time in fp32 divided by that in bf16. Empty if the CPU has no native bf16.
+        bf16_speedups: Each trial's step time in fp32 divided by that in bf16. Empty if the CPU has no native bf16.
         facts: The description of each model and its data.
     """
 
@@ -136,7 +136,7 @@ class Costs:
 
 
 def train_pairs(job: PairsJob, worker: Worker) -> list[Pair]:
-    """Train this worker's share of the pairs."""
+    """Train this worker's share of the models, each in fp32 and in automatic precision."""
     assigned, models, pairs = job.pairs[worker.rank :: worker.world_size], _open_models(job.scale), []
 
     def report(part: str, steps: int, step: int) -> None:
@@ -158,7 +158,7 @@ def measure_costs(scale: str, worker: Worker) -> Costs:
     if has_fast_bf16():
         worker.report("bf16 against fp32", 0.0)
         steps = {name: Training(job, 0, PrecisionSection(compute=name), ROUNDS).train_step for name in ("fp32", "bf16")}
-        seconds = _alternate(steps, ROUNDS, time.perf_counter)
+        seconds = _time_alternating(steps, ROUNDS, time.perf_counter)
         speedups = np.divide(seconds["fp32"], seconds["bf16"]).tolist()
     return Costs(memory, selection, speedups, {name: model.facts for name, model in models.items()})
 
@@ -348,7 +348,7 @@ class _TimedCompute(ComputePrecision):
             return super().after_step(loss, committed=committed)
 
 
-def _alternate(
+def _time_alternating(
     contenders: Mapping[str, Callable[[int], object]], rounds: int, clock: Callable[[], float]
 ) -> dict[str, list[float]]:
     """Return each contender's trial times, after one warm-up trial."""
@@ -363,7 +363,7 @@ def _alternate(
 
 
 def time_selection(job: LoadedTask, rounds: int) -> SelectionTimes:
-    """Time steps with and without format selection. All compute in fp32 to isolate its overhead."""
+    """Time steps with and without automatic precision selection. All steps compute in fp32, to isolate its overhead."""
     trainings = {name: Training(job, 0, FP32, rounds) for name in ("plain", "watched", "sampled")}
     watches = {name: _enable_selection(trainings[name], always=name == "sampled") for name in ("watched", "sampled")}
 
@@ -372,13 +372,13 @@ def time_selection(job: LoadedTask, rounds: int) -> SelectionTimes:
         if name in watches:
             watches[name].lap()
 
-    seconds = _alternate({name: partial(timed_step, name) for name in trainings}, rounds, time.process_time)
+    seconds = _time_alternating({name: partial(timed_step, name) for name in trainings}, rounds, time.process_time)
     inside = [watch.laps[1:] for watch in watches.values()]
     return SelectionTimes(seconds["plain"], seconds["watched"], seconds["sampled"], inside[0], inside[1])
 
 
 def _enable_selection(training: Training, *, always: bool) -> _Stopwatch:
-    """Enable a format selection that always keeps fp32, and return its stopwatch."""
+    """Enable precision selection with thresholds that always choose fp32, and return the stopwatch that times it."""
     watch = _Stopwatch()
     overrides = {name: FormatOverride(layer, CPU) for name, layer in hidden_linear_layers(training.model).items()}
     options = [FormatOption("fp8", FakeQuantized(FORMATS["fp8"])), FormatOption("fp32")]

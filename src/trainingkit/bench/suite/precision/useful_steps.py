@@ -74,10 +74,10 @@ class UsefulSteps:
 
 
 def useful_steps(steps: int = 200, seed: int = 0) -> UsefulSteps:
-    """Train with both methods on the CPU. Takes about 30 seconds on a slow one."""
+    """Train with TrainingKit and with GradScaler under the same faults. Takes about 30 seconds on a slow CPU."""
     faults = draw_faults(steps, seed)
-    ours, passes, ours_loss = _with_kit(faults, seed)
-    plain, plain_loss = _with_grad_scaler(faults, seed)
+    ours, passes, ours_loss = _train_with_kit(faults, seed)
+    plain, plain_loss = _train_with_grad_scaler(faults, seed)
     return UsefulSteps(steps, dict(ours), dict(plain), passes, ours_loss, plain_loss)
 
 
@@ -135,7 +135,7 @@ class Task:
             return float(self.loss(self.model, self.batch(4096), ""))
 
 
-def _with_kit(faults: list[str], seed: int) -> tuple[Counter[str], int, float]:
+def _train_with_kit(faults: list[str], seed: int) -> tuple[Counter[str], int, float]:
     task, lost = Task(seed), Counter[str]()
     with tempfile.TemporaryDirectory() as folder:
         settings = load_kit_config(
@@ -156,7 +156,7 @@ def _with_kit(faults: list[str], seed: int) -> tuple[Counter[str], int, float]:
     return +lost, passes, task.clean_loss()
 
 
-def _with_grad_scaler(faults: list[str], seed: int) -> tuple[Counter[str], float]:
+def _train_with_grad_scaler(faults: list[str], seed: int) -> tuple[Counter[str], float]:
     task, scaler, lost = Task(seed), torch.amp.GradScaler("cpu"), Counter[str]()
     for fault in faults:
         before = task.model.head.bias.detach().clone()
@@ -172,6 +172,6 @@ def _with_grad_scaler(faults: list[str], seed: int) -> tuple[Counter[str], float
     return +lost, task.clean_loss()
 
 
-def _was_updated(model: Network, before: torch.Tensor) -> bool:
+def _was_updated(model: Network, old_bias: torch.Tensor) -> bool:
     now = model.head.bias.detach()
-    return bool(now.isfinite().all()) and not torch.equal(now, before)
+    return bool(now.isfinite().all()) and not torch.equal(now, old_bias)

@@ -80,7 +80,7 @@ class Trial(Section):
         return int(match[1]) if match else None
 
     def facts(self, seeds: int) -> dict[str, Any]:
-        """Describe what all runs share."""
+        """Return the settings that all runs of the comparison share."""
         return self.model_dump(include={"task", "model", "steps", "ranks"}) | {
             "text": Path(self.text).name if self.text else "the Python reference manual",
             "seeds": seeds,
@@ -165,7 +165,7 @@ def compare(trial: Trial, outcome: Outcome, plain: Outcome) -> dict[str, Any]:
 
 
 def train(trial: Trial, worker: Worker) -> Outcome:
-    """Work as one rank."""
+    """Run one trial on this rank, and return its losses, traffic and CPU time."""
     from transformers.utils import logging
 
     logging.set_verbosity_error()
@@ -182,7 +182,7 @@ def _train_in_group(trial: Trial, group: dist.ProcessGroup, worker: Worker) -> O
     first_loss = _validation_loss(model, validation, group) if trial.contender == NO_CODEC else None
     parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(parameters, lr=LEARNING_RATES[trial.task], fused=True)
-    ddp, sync = _wrap(model, trial, optimizer, group)
+    ddp, sync = _wrap_in_ddp(model, trial, optimizer, group)
     loop = StockLoop(
         ddp,
         optimizer,
@@ -204,7 +204,7 @@ def _train_in_group(trial: Trial, group: dist.ProcessGroup, worker: Worker) -> O
     return Outcome(first_loss=first_loss, loss=loss, start_bytes=start_bytes, later_bytes=later_bytes, cpu_s=cpu_s)
 
 
-def _wrap(
+def _wrap_in_ddp(
     model: nn.Module, trial: Trial, optimizer: Optimizer, group: dist.ProcessGroup
 ) -> tuple[nn.Module, Sync | None]:
     contender, rank = trial.contender, trial.powersgd_rank
@@ -303,14 +303,14 @@ def _load_workload(trial: Trial, rank: int) -> tuple[nn.Module, torch.Tensor, to
     order = torch.randperm(len(training))
     picks = order[torch.arange(trial.steps * trial.ranks * BATCH_ROWS) % len(training)]
     batches = training[picks].view(trial.steps, trial.ranks, BATCH_ROWS, SEQ_LEN)[:, rank]
-    return _model(trial, int(rows.max()) + 1).eval(), batches, validation[rank :: trial.ranks]
+    return _build_model(trial, int(rows.max()) + 1).eval(), batches, validation[rank :: trial.ranks]
 
 
-def _model(trial: Trial, vocabulary: int) -> Any:
+def _build_model(trial: Trial, vocab_size: int) -> Any:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     if trial.task == "scratch":
-        config = AutoConfig.for_model("llama", vocab_size=vocabulary, tie_word_embeddings=False, **SCRATCH_DECODER)
+        config = AutoConfig.for_model("llama", vocab_size=vocab_size, tie_word_embeddings=False, **SCRATCH_DECODER)
         return AutoModelForCausalLM.from_config(config)
     model: Any = AutoModelForCausalLM.from_pretrained(trial.model, dtype=torch.float32)
     if trial.task == "full":

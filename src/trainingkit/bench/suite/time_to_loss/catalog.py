@@ -70,7 +70,7 @@ def label_of(name: str) -> str:
 
 
 def ablation_of(winner: str) -> dict[str, str]:
-    """Return the labels of `winner`'s variants with one feature removed each, if it has every(H) and an optimizer.
+    """Return labels for the variants of `winner` that each omit one feature. It needs every(H) and an optimizer.
 
     >>> list(ablation_of("every(8)|all|int2+muon+batch(2)"))  # doctest: +NORMALIZE_WHITESPACE
     ['every(8)|none+muon+batch(2)', 'all|int2+muon+batch(2)', 'every(8)|all|int2+batch(2)', 'every(8)|all|int2+muon',
@@ -106,7 +106,7 @@ def list_contenders(winner: str) -> list[str]:
 
 
 def kinds_of(winner: str, names: Sequence[str] = ()) -> dict[str, dict[str, str]]:
-    """Return the labels of the contenders for each kind of row, adding `winner` and `names` if they are missing."""
+    """Return the contenders' labels, grouped by table section. `winner` and `names` are added if missing."""
     kinds = {"today": dict(EXISTING), "ours": dict(OURS), "ablation": ablation_of(winner), "limit": LIMITS}
     for name in (winner, *names):
         if name not in LABELS and name not in kinds["ablation"]:
@@ -115,11 +115,11 @@ def kinds_of(winner: str, names: Sequence[str] = ()) -> dict[str, dict[str, str]
 
 
 def members_of(group: str, winner: str) -> tuple[str, ...]:
-    """Return a group's contenders. Ratios are taken within a round, so `winner` joins those it is compared with."""
+    """Return the contenders that are timed together in `group`, including `winner` where it is compared with them."""
     added = {"judged": (winner,), "ablation": (winner, *ablation_of(winner))}
     return tuple(name for name in dict.fromkeys((*GROUPS[group], *added.get(group, ()))) if name != COMPRESSION_ALONE)
 
 
 def groups_on(link: str, groups: Sequence[str]) -> list[str]:
-    """Select the groups that are timed on a link."""
+    """Return those of the contender `groups` that are timed on `link`."""
     return [group for group in groups if ONLY_ON.get(group, link) == link]

@@ -84,12 +84,12 @@ class Times:
         return next((group.turns.median_s(name) for group in self.groups.values() if group.seconds.get(name)), None)
 
     def speed_ratios(self, name: str, reference: str) -> list[float]:
-        """Return the reference's time divided by the contender's, for every round that includes both."""
+        """Return the reference's time divided by the contender's, for every timing round that includes both."""
         pair = catalog.TIMED_AS.get(reference, reference), catalog.TIMED_AS.get(name, name)
         return [ratio for group in self.groups.values() for ratio in group.turns.ratios(*pair)]
 
     def bytes_ratio(self, *pair: str) -> float | None:
-        """Divide one contender's bytes per step by another's: as counted by the kernel, or else as reported."""
+        """Return the ratio of two contenders' bytes per step, from kernel counters if available, else self-reported."""
         groups = self.groups.values()
         for counts in ([group.wire_bytes for group in groups], [group.said_bytes for group in groups]):
             own, other = (next((statistics.median(by[name]) for by in counts if by.get(name)), 0) for name in pair)
@@ -115,13 +115,13 @@ class Cache:
         return self.folder / "curves" / f"{spec.digest()[:20]}.json"
 
     def shaped_path(self, spec: CurveSpec, *, whole: bool) -> Path:
-        """Return the path of a whole run, or of its first steps, on a shaped link. Its time depends on the CPU."""
+        """Return the cache path of a run on a rate-limited link: the complete run if `whole`, else its first steps."""
         digest = hashlib.sha256(f"{spec.digest()} {self.workload.processor}".encode()).hexdigest()
         steps = spec.steps if whole else spec.proof_steps
         return self.folder / "shaped" / f"{CONFIRMED_LINK}-{steps}-{digest[:20]}.json"
 
     def times_path(self, link: str, group: str) -> Path:
-        """Return the path of a group's trials, which depends neither on time limits nor on default settings."""
+        """Return the cache path of a contender group's step times. Time limits and defaults are not in its key."""
         job = TypeAdapter(NetworkJob).dump_python(self._job(link, group), exclude={"minutes"}, exclude_defaults=True)
         digest = digest_of(job | {"compute": self.workload.compute, "processor": self.workload.processor})
         return self.folder / "times" / f"{link}-{group}-{digest[:16]}.json"
@@ -131,18 +131,18 @@ class Cache:
         return Search(self.workload, lambda spec: read_cached(self.curve_path(spec), Curve))
 
     def shaped_run(self, spec: CurveSpec, *, whole: bool) -> Curve | None:
-        """Read a whole run, or its first steps, on a shaped link."""
+        """Read a cached run on a rate-limited link: the complete run if `whole`, else its first steps."""
         return read_cached(self.shaped_path(spec, whole=whole), Curve)
 
     def times(self, link: str) -> Times:
-        """Read the trials of a link."""
+        """Read the cached timing trials of a link."""
         groups = {group: read_cached(self.times_path(link, group), NetworkMeasurements) for group in catalog.GROUPS}
         return Times({group: trials for group, trials in groups.items() if trials and trials.seconds.get(REFERENCE)})
 
     def train_missing(
         self, missing: Callable[[Search], list[CurveSpec]], minutes: float | None, show: ShowStatus
     ) -> None:
-        """Train the curves that `missing` lists until there are none. No run starts after `minutes`."""
+        """Train the loss curves that `missing` returns until it returns none. No run starts after `minutes`."""
         end_s = math.inf if minutes is None else time.monotonic() + 60 * minutes
         while (runs := missing(self.search())) and time.monotonic() < end_s:
             spec = runs[0]
@@ -152,7 +152,7 @@ class Cache:
             write_cached(self.curve_path(spec), _as_curve(run, spec))
 
     def run_shaped(self, names: Sequence[str], show: ShowStatus, *, whole: bool) -> None:
-        """Repeat the named contenders' curves on a shaped link: whole, or up to where the parameters are compared."""
+        """Retrain contenders on a rate-limited link: to the end if `whole`, else until their weights are hashed."""
         search, lab = self.search(), LabSpec(hosts=self.workload.hosts, link=CONFIRMED_LINK)
         for spec in [result.curve.spec for name in names if (result := search.reach(name, 0))]:
             if self.shaped_run(spec, whole=whole) is None:
@@ -162,7 +162,7 @@ class Cache:
                 write_cached(self.shaped_path(spec, whole=whole), _as_curve(run, spec))
 
     def time_group(self, link: str, group: str, limit: TimeLimit, show: ShowStatus, *, again: bool) -> None:
-        """Time a group on a link, if its cached trials are incomplete or `again` is set, and if there is time."""
+        """Time a group of contenders on a link if time allows. Complete cached timings are kept unless `again`."""
         was_complete = _is_complete(self.times(link).groups.get(group))
         if (was_complete and not again) or not limit.has_left(CURVES_SHARE):
             return
@@ -195,7 +195,7 @@ def _as_curve(run: Run, spec: CurveSpec) -> Curve:
 
 
 def train(request: tuple[CurveSpec, int], worker: Worker) -> Run:
-    """Work as one rank. `request` holds a run's settings and the number of its steps to take."""
+    """Train a loss curve on this rank. `request` holds the run's settings and the number of steps to take."""
     spec, steps = request
     with open_rank(RankSettings(spec.hosts, spec.scale, spec.seed, spec.eval_every, timeout_s=TIMEOUT_S)) as rank:
         return train_on_rank(rank, spec, steps, worker)
@@ -228,11 +228,11 @@ class Summary:
         """Build the checks, rows, facts and notes."""
         speedups, bits = list(self.speedup_checks()), self.same_bits()
         checks = [*speedups, *bits_checks(bits, claims=bool(speedups)), *self.every30_checks()]
-        rows, notes = [*self.rows(), *self.every30_rows()], [*self._notes_on_runs(bits), *self._notes_on_gaps()]
+        rows, notes = [*self.rows(), *self.every30_rows()], [*self._notes_on_runs(bits), *self._notes_on_missing()]
         return make_result("time-to-loss", checks=checks, rows=rows, aa=self._aa(), facts=self._facts(), notes=notes)
 
     def speedup(self, link: str, name: str, reference: str) -> Interval | None:
-        """Return the speedup, which has no bounds while a curve is missing, or None without a usable seed or round."""
+        """Return the speedup in time to the target, or None without data. It has no bounds while curves are missing."""
         steps = self.search.step_ratios(name, reference)
         seconds = median_interval(self.times[link].speed_ratios(name, reference))
         if not steps or not math.isfinite(seconds.value):
@@ -253,7 +253,7 @@ class Summary:
                     yield make_check(f"{key}@{link}", speedup, f">= {goal:g}", bounds=BOUNDS)
 
     def same_bits(self) -> dict[str, bool | None]:
-        """Return whether a shaped link gave identical parameters, or None if untested, for each contender in use."""
+        """Return for each contender whether a rate-limited link gave identical parameters, or None if untested."""
         bits: dict[str, bool | None] = {}
         for name in (*self.search.workload.compared, *filter(self.search.reaches, self.names)):
             result = self.search.reach(name, 0)
@@ -281,7 +281,7 @@ class Summary:
         ]
 
     def every30_checks(self) -> Iterator[Check]:
-        """Check the bytes of `EVERY30` relative to plain DDP, and its exchange's share of the step, with encoding."""
+        """Check the traffic of `EVERY30` relative to plain DDP, and the fraction of its step time spent syncing."""
         link = catalog.ONLY_ON["every30"]
         times = self.times.get(link, Times({}))
         if (share := times.bytes_ratio(EVERY30, BASELINE)) is not None:
@@ -341,7 +341,7 @@ class Summary:
         return describe_aa(*max(tests, key=lambda test: abs(test[0].value - 1.0))) if tests else {}
 
     def _notes_on_runs(self, bits: Mapping[str, bool | None]) -> Iterator[str]:
-        """Report whole runs on a shaped link, missed targets, rates at the edge of their sweep, and unequal bits."""
+        """Yield notes on confirmation runs, missed targets, learning rates at a sweep's edge, and unequal weights."""
         search, winner, link = self.search, self.search.workload.winner, CONFIRMED_LINK
         for name in dict.fromkeys((BASELINE, winner)):
             if (result := search.reach(name, 0)) and (run := self.cache.shaped_run(result.curve.spec, whole=True)):
@@ -369,7 +369,7 @@ class Summary:
         if untested := [name for name, same in bits.items() if same is None]:
             yield f"Bitwise equality was not verified at {link}: {', '.join(untested)}."
 
-    def _notes_on_gaps(self) -> Iterator[str]:
+    def _notes_on_missing(self) -> Iterator[str]:
         """Report the missing curves and times, and the contenders that failed while they were timed."""
         every30 = self.search.missing_every30_runs() if "every30" in self.groups else []
         for run in (*self.search.missing_runs(self.names), *every30):

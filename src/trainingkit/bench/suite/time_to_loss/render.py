@@ -33,16 +33,16 @@ def tables(result: Result) -> list[Table]:
         "contender": lambda row: f"{row['label']} (judged)" if row["judged"] else str(row["label"]),
         "run": cell("length", "{} steps".format),
         "final loss": cell("last_loss", "{:.4f}".format),
-        "steps to target": _at_least("steps_to_loss", "{:.0f}".format),
+        "steps to target": _lower_bound_cell("steps_to_loss", "{:.0f}".format),
         "step": cell("step_s", format_seconds),
-        "minutes": _at_least("minutes", "{:.1f}".format),
+        "minutes": _lower_bound_cell("minutes", "{:.1f}".format),
         "speedup": cell("speedup", "{:.1f}".format),
         "bounds": bounds_cell("speedup", 1),
         "over bf16 wire": cell("speedup_vs_bf16", "{:.1f}".format),
     }
     compared = {"what": columns["contender"], **{key: columns[key] for key in ("steps to target", "step", "minutes")}}
     compared |= {
-        "time vs. winner": _at_least("times_judged", "{:.2f}".format),
+        "time vs. winner": _lower_bound_cell("times_judged", "{:.2f}".format),
         "bounds": bounds_cell("times_judged", 2),
     }
     built = []
@@ -72,7 +72,7 @@ def _rows_by_link(result: Result) -> dict[str, list[Row]]:
     return {link: [row for row in rows if row["link"] == link] for link in dict.fromkeys(row["link"] for row in rows)}
 
 
-def _at_least(key: str, show: Callable[[Any], str]) -> Cell:
+def _lower_bound_cell(key: str, show: Callable[[Any], str]) -> Cell:
     """Format a value, prefixed with '>' if the target was not reached."""
     return lambda row: cell(key, show if row.get("reached") else lambda value: f"> {show(value)}")(row)
 

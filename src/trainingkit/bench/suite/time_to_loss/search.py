@@ -1,4 +1,4 @@
-"""Decide from the curves that exist which ones to train next, and how many steps each contender needs.
+"""Decide which loss curves to train next, given the cached ones, and how many steps each contender needs.
 
 Learning rates come first. Each optimizer's peak rate is chosen by a single-seed sweep of short, uncompressed runs,
 unless a contender names its own. AdamW contenders train longer, which can change the best rate, so their two best rates
@@ -101,7 +101,7 @@ class Workload:
         return check(CurveSpec, run | {"hosts": self.hosts, "scale": self.scale, "compute": self.compute})
 
     def deciding_steps(self, optimizer: str) -> int:
-        """Return the length of an optimizer's final sweep runs. For AdamW it is the baseline's."""
+        """Return the steps per run in an optimizer's final learning-rate sweep. AdamW uses the baseline's steps."""
         return self.steps if optimizer == "adamw" else self.sweep_steps
 
     def seeds_of(self, name: str) -> range:
@@ -137,7 +137,7 @@ class StepsToTarget:
 
 
 class Search:
-    """The state of the search, given a function that reads a curve. It is valid until a curve is added.
+    """The search for each contender's learning rate and run length. Create a new one after a curve is added.
 
     Attributes:
         curves: The outcome of every lookup so far.
@@ -156,7 +156,7 @@ class Search:
         return self.curves[spec]
 
     def sweep(self, optimizer: str) -> list[CurveSpec]:
-        """Return the runs of an optimizer's sweep, as far as the existing results determine them."""
+        """Return the runs of an optimizer's learning-rate sweep that are known so far. Results may add more."""
         if optimizer not in self._sweeps:
             short_steps, final_steps = self.workload.sweep_steps, self.workload.deciding_steps(optimizer)
             runs = self._widen_sweep(optimizer, RATES[optimizer], short_steps)
@@ -166,7 +166,7 @@ class Search:
         return self._sweeps[optimizer]
 
     def swept_rate(self, optimizer: str) -> float | None:
-        """Return the rate with the lowest loss at the final length, or None if the sweep is incomplete."""
+        """Return the learning rate with the lowest final loss, or None if the optimizer's sweep is incomplete."""
         return next(iter(self._rank_rates(self._final_runs(optimizer))), None)
 
     def describe_sweep(self, optimizer: str) -> dict[str, Any]:
@@ -180,7 +180,7 @@ class Search:
         }
 
     def rate_for(self, name: str) -> float | None:
-        """Return the rate in a contender's name, or else its optimizer's swept rate."""
+        """Return the learning rate that a contender's name specifies, or else the best one of its optimizer's sweep."""
         optimizer = optimizer_of(name)
         given = parse_name(name).optimizer.get(RATE_SETTING[optimizer])
         return self.swept_rate(optimizer) if given is None else float(given)
@@ -215,7 +215,7 @@ class Search:
         return run if run is not None and self.find(run) is None else None
 
     def missing_runs(self, names: Sequence[str]) -> list[CurveSpec]:
-        """Return the next run for each contender and seed, the compared ones first. These may lead to further runs."""
+        """Return the next run of each contender and seed, starting with the contenders that the checks compare."""
         ordered = (*(name for name in self.workload.compared if name in names), *names)
         runs = (self.next_run(name, seed) for name in ordered for seed in self.workload.seeds_of(name))
         return list(dict.fromkeys(run for run in runs if run is not None))
@@ -225,7 +225,7 @@ class Search:
         return self.target is not None and not self.missing_runs([catalog.TRAINED_AS.get(name, name)])
 
     def reach(self, name: str, seed: int) -> StepsToTarget | None:
-        """Return the steps to the target at the shortest length that reaches it, or else at the longest one tried.
+        """Return the steps to the target loss in the shortest run that reaches it, or else the longest run's steps.
 
         A baseline seed that ends above the target counts as reaching it at its last step, which favors the baseline.
         The result is None if a curve is missing.
@@ -253,9 +253,9 @@ class Search:
         return [other.steps / own.steps if own.reached else 0.0 for own, other in pairs if own and other]
 
     def every30_runs(self) -> tuple[list[CurveSpec], list[CurveSpec]]:
-        """Return a sweep at the small scale and, once it is complete, the runs of the baseline and of `EVERY30`.
+        """Return the runs of a small learning-rate sweep and, once it is done, those of the baseline and `EVERY30`.
 
-        At that scale, 100 sync rounds take minutes. The rate is tuned for uncompressed training at the same scale and
+        At small scale, 100 sync rounds take minutes. The rate is tuned for uncompressed training at the same scale and
         length, so the comparison does not favor local steps.
         """
         small = Search(replace(self.workload, scale="tiny", steps=EVERY30_STEPS, sweep_steps=300), self.find)
@@ -268,7 +268,7 @@ class Search:
         return [run for runs in self.every30_runs() for run in runs if self.find(run) is None]
 
     def _tried_lengths(self, name: str) -> dict[int, bool]:
-        """Return, for each length run with the first seed, whether all seeds so far reach the known target."""
+        """Map each run length tried with the first seed to whether all finished seeds reached the target loss."""
         return {
             steps: all(curve.steps_to(self.target) for curve in self.curves_at(name, steps))
             for steps in self.workload.lengths(name)
@@ -279,7 +279,7 @@ class Search:
         return [run for run in self.sweep(optimizer) if run.steps == self.workload.deciding_steps(optimizer)]
 
     def _widen_sweep(self, optimizer: str, rates: Sequence[float], steps: int) -> list[CurveSpec]:
-        """Return the runs for these rates, extended by half and double the best one."""
+        """Return the runs for these learning rates, plus runs at half and at double the best rate."""
         runs = [
             self.workload.curve_spec(BASELINE + (catalog.MUON if optimizer == "muon" else ""), r, steps) for r in rates
         ]
@@ -291,7 +291,7 @@ class Search:
         )
 
     def _rank_rates(self, runs: Sequence[CurveSpec]) -> list[float]:
-        """Sort the runs' rates by final loss, or return none if a run is missing."""
+        """Return the runs' learning rates sorted by final loss, or an empty list if a run is missing."""
         curves = sorted(self._by_rate(runs), key=lambda curve: curve.last_loss)
         return [curve.spec.rate for curve in curves] if len(curves) == len(runs) else []
 
@@ -300,7 +300,7 @@ class Search:
 
 
 def next_length(lengths: Sequence[int], tried: Mapping[int, bool]) -> int | None:
-    """Bisect the ascending `lengths`, given whether those tried so far reached the target. Return None when done."""
+    """Return the next run length to try by bisection, or None when done. `tried` maps lengths to their success."""
     low = max((steps for steps, reaches in tried.items() if not reaches), default=0)
     high = min((steps for steps, reaches in tried.items() if reaches), default=math.inf)
     between = [steps for steps in lengths if low < steps < high]

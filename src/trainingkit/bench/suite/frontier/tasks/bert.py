@@ -40,7 +40,7 @@ EVAL_BATCH = 100
 
 @dataclass(frozen=True)
 class Gloss:
-    """A definition and the number of its lexicographer file."""
+    """A WordNet definition and its class label, which is the number of its WordNet lexicographer file."""
 
     text: str
     label: int
@@ -54,17 +54,17 @@ def read_glosses(folder: Path) -> list[Gloss]:
     """
     labels: dict[str, set[int]] = {}
     for part in PARTS:
-        for gloss in _lines(folder / part):
+        for gloss in _parse_glosses(folder / part):
             labels.setdefault(gloss.text, set()).add(gloss.label)
     single = [Gloss(text, next(iter(classes))) for text, classes in labels.items() if len(classes) == 1]
     return sorted(single, key=lambda gloss: hashlib.sha256(gloss.text.encode()).digest())
 
 
-def _lines(path: Path) -> Iterator[Gloss]:
+def _parse_glosses(path: Path) -> Iterator[Gloss]:
     try:
         lines = path.read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        raise _not_wordnet(path, str(error)) from error
+        raise _invalid_file_error(path, str(error)) from error
     for number, line in enumerate(lines, start=1):
         if line.startswith("  "):
             continue
@@ -72,17 +72,17 @@ def _lines(path: Path) -> Iterator[Gloss]:
         fields = head.split()
         label = int(fields[1]) if bar and len(fields) > 2 and fields[1].isdecimal() else CLASSES
         if label >= CLASSES:
-            raise _not_wordnet(path, f"line {number}: {line[:60]!r}")
+            raise _invalid_file_error(path, f"line {number}: {line[:60]!r}")
         text = gloss.split('; "')[0].strip()
         if text:
             yield Gloss(text, label)
 
 
-def _not_wordnet(path: Path, what: str) -> DataError:
+def _invalid_file_error(path: Path, reason: str) -> DataError:
     return DataError(
         "This is not a WordNet data file.",
         field="--tasks",
-        found=f"{path}: {what}",
+        found=f"{path}: {reason}",
         expected="lines of the form 'offset file type words pointers | gloss'",
         next_step="Remove the folder, so that the package is unpacked again.",
     )
@@ -139,7 +139,7 @@ class LoadedBert:
         """Return int64 `ids` and `mask` of shape [batch_size, <= seq_len], and `labels` of shape [batch_size]."""
         size = self._task.batch_size
         rows = SampleOrder(len(self._train), seed).indices(number * size, size)
-        return self._gather([self._train[row] for row in rows])
+        return self._collate([self._train[row] for row in rows])
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Return the cross-entropy."""
@@ -151,11 +151,11 @@ class LoadedBert:
         ordered = sorted(self._held_out, key=lambda gloss: len(gloss.text))
         correct = 0
         for start in range(0, len(ordered), EVAL_BATCH):
-            batch = self._gather(ordered[start : start + EVAL_BATCH])
+            batch = self._collate(ordered[start : start + EVAL_BATCH])
             correct += int((model(batch["ids"], batch["mask"]).argmax(dim=1) == batch["labels"]).sum())
         return 100.0 * correct / len(ordered)
 
-    def _gather(self, glosses: list[Gloss]) -> Batch:
+    def _collate(self, glosses: list[Gloss]) -> Batch:
         coded = self._tokens.encode_batch([gloss.text for gloss in glosses])
         arrays = {
             "ids": np.array([one.ids for one in coded], dtype=np.int64),

@@ -77,7 +77,7 @@ class LoadedResnet:
         """Return fp32 `pixels` of shape [batch_size, 1, 28, 28] and int64 `labels` of shape [batch_size]."""
         size = self._task.batch_size
         rows = SampleOrder(len(self._train[1]), seed).indices(number * size, size)
-        return _rows(self._train, rows)
+        return _make_batch(self._train, rows)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Return the cross-entropy."""
@@ -85,14 +85,14 @@ class LoadedResnet:
 
     def held_out(self, rows: np.ndarray) -> Batch:
         """Return the test images at the given indices."""
-        return _rows(self._test, rows)
+        return _make_batch(self._test, rows)
 
     @torch.no_grad()
     def evaluate(self, model: nn.Module) -> float:
         """Return the test accuracy in percent."""
         correct = 0
         for rows in np.array_split(np.arange(len(self._test[1])), -(-len(self._test[1]) // EVAL_BATCH)):
-            batch = _rows(self._test, rows)
+            batch = _make_batch(self._test, rows)
             correct += int((model(batch["pixels"]).argmax(dim=1) == batch["labels"]).sum())
         return 100.0 * correct / len(self._test[1])
 
@@ -141,7 +141,7 @@ def _load_split(folder: Path, part: str) -> Split:
     return images, labels
 
 
-def _rows(split: Split, rows: np.ndarray) -> Batch:
+def _make_batch(split: Split, indices: np.ndarray) -> Batch:
     images, labels = split
-    pixels = torch.from_numpy(images[rows]).unsqueeze(1).float().div_(255).sub_(MEAN).div_(STD)
-    return {"pixels": pixels, "labels": torch.from_numpy(labels[rows].astype(np.int64))}
+    pixels = torch.from_numpy(images[indices]).unsqueeze(1).float().div_(255).sub_(MEAN).div_(STD)
+    return {"pixels": pixels, "labels": torch.from_numpy(labels[indices].astype(np.int64))}
