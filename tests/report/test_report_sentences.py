@@ -152,7 +152,7 @@ def test_a_rank_of_an_earlier_attempt_is_left_out_by_name(tmp_path):
     rows: dict[int, list[Record]] = {r: [runs.start(r, 2), runs.step(1)] for r in range(2)}
     rows[0] += [runs.start(0, 1, attempt=2), runs.step(2, attempt=2)]
     comparison = summary.compare(read_run(runs.make_run(tmp_path, rows)))
-    assert [r.rank for r in comparison.ranks] == [0] and comparison.earlier_ranks == (1,)
+    assert [r.rank for r in comparison.ranks] == [0] and comparison.left_out == (1,)
 
 
 def ended(run) -> str:

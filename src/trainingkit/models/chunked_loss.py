@@ -84,8 +84,8 @@ class ChunkedHead:
         self._reported = False
         self._generation = 0
         wrap_forward(head, Slot.CHUNKED_LOSS, self)
-        model.register_forward_pre_hook(self._before_model_forward, with_kwargs=True)
-        model.register_forward_hook(self._after_model_forward, always_call=True)
+        model.register_forward_pre_hook(self._begin, with_kwargs=True)  # A pickled model names both hooks.
+        model.register_forward_hook(self._end, always_call=True)
 
     def __call__(self, forward: Forward, hidden: torch.Tensor) -> Any:
         """Return the head's logits, lazily if possible."""
@@ -118,10 +118,10 @@ class ChunkedHead:
         self._reported = True
         return _full_logits_notice(f"the model needs them for `{self._needed_by.strip('_')}`")
 
-    def _before_model_forward(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
+    def _begin(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
         self._calls = None if kwargs.get("labels") is None else []
 
-    def _after_model_forward(self, _model: nn.Module, _args: Any, _output: Any) -> None:
+    def _end(self, _model: nn.Module, _args: Any, _output: Any) -> None:
         for call in self._calls or ():
             self._needed_by = self._needed_by or call.needed_by
         self._calls = None

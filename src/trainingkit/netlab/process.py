@@ -33,7 +33,7 @@ class HostProcess:
             them.
     """
 
-    def __init__(self, host: int, pid: int, status: int, send_signal: SendSignal, pipes: dict[str, IO[bytes]]) -> None:
+    def __init__(self, host: int, pid: int, status: int, signaller: SendSignal, pipes: dict[str, IO[bytes]]) -> None:
         self.host = host
         self.pid = pid
         self.returncode: int | None = None
@@ -41,7 +41,7 @@ class HostProcess:
         self.stdout = pipes.get("stdout")
         self.stderr = pipes.get("stderr")
         self._status: int | None = status
-        self._send = send_signal
+        self._send = signaller
 
     def fileno(self) -> int:
         """Return a descriptor that becomes readable when the program exits. `poll` closes it after the exit."""

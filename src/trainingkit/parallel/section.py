@@ -151,12 +151,12 @@ class ParallelSection(Section):
                 _experts_fit,
             )
         trained = trained_schedules()[self.schedule].trained if self.pipeline > 1 else None
-        if trained and (lacking := trained.unmet_requirement(self.pipeline, self.micro_batches)):
+        if trained and (needed := trained.lacking(self.pipeline, self.micro_batches)):
             raise ConfigError(
                 f"The schedule {self.schedule!r} does not support this number of micro-batches.",
                 field="parallel.micro_batches",
                 found=self.micro_batches,
-                expected=lacking,
+                expected=needed,
                 next_step=f"Set it, for example, to {2 * self.pipeline}.",
             )
         return requested

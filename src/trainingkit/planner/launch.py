@@ -77,7 +77,7 @@ def _unsupported_pipeline_reasons(layout: Mapping[str, Any], samples: int | None
         fix = f"--fix virtual={schedule.chunks}"
         yield f"the trainer's {schedule.name!r} schedule has {schedule.chunks} chunks of layers per stage; use {fix}"
     count = max(1, round(samples / (layout["dp"] * layout["micro_batch"]))) if samples else layout["pp"]
-    if needed := schedule.unmet_requirement(layout["pp"], count):
+    if needed := schedule.lacking(layout["pp"], count):
         fix = "a larger --global-batch"
         yield f"the {schedule.name!r} schedule gets {count} micro-batches but needs {needed}; use {fix}"
 

@@ -253,12 +253,12 @@ class TrainingJob:
         return 4 if self.software.fp32_grads or self.width == 4 else 2
 
     @property
-    def stored_grad_bytes(self) -> int:
+    def kept_grad_bytes(self) -> int:
         """Bytes per gradient element in memory, including any separate 16-bit copy."""
         return self.grad_bytes + (2 if self.software.double_grads and self.software.fp32_grads else 0)
 
     @property
-    def has_dropout(self) -> bool:
+    def drops(self) -> bool:
         """Whether the cost model includes dropout: true for older models on frameworks without fused attention."""
         return isinstance(self.model, Transformer) and self.model.dropout and not self.software.flash
 

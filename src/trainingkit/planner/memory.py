@@ -100,7 +100,7 @@ def stage_memory(job: TrainingJob, cluster: Cluster, layout: Layout, stage: int)
     resident = owned if layout.shard >= 3 else params
     trained = job.trained_share
     weights = resident * (trained * job.width + (1 - trained) * job.frozen_bytes)
-    grads = trained * (owned if layout.shard >= 2 else params) * job.stored_grad_bytes
+    grads = trained * (owned if layout.shard >= 2 else params) * job.kept_grad_bytes
     fp32_gradient_bytes = 4 if job.grad_bytes < 4 else 0
     states = trained * owned * (job.state_bytes + fp32_gradient_bytes)
     saved, working = _activation_bytes(job, layout, stage)
@@ -173,7 +173,7 @@ def _activation_bytes(job: TrainingJob, layout: Layout, stage: int) -> tuple[flo
     if dense:
         saved += in_flight * dense * (layer_bytes(job, layout, dense=True).saved - layer.saved)
     if stage == 0:
-        saved += in_flight * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.has_dropout else 0)
+        saved += in_flight * layout.micro_batch * job.seq / layout.cp * model.hidden * (1 if job.drops else 0)
     return saved, layer.working
 
 
@@ -215,7 +215,7 @@ def layer_bytes(job: TrainingJob, layout: Layout, *, dense: bool = False) -> Lay
 
 def _replicated_bytes(job: TrainingJob, model: Transformer) -> float:
     """Return the activation bytes per token that tensor parallelism replicates: sublayer inputs and dropout masks."""
-    return model.hidden * (4 * job.width + (2 if job.has_dropout else 0))
+    return model.hidden * (4 * job.width + (2 if job.drops else 0))
 
 
 def _fp32_norm_bytes(job: TrainingJob, model: Transformer) -> float:

@@ -104,7 +104,7 @@ class Comparison:
         ratio: The slowest rank's time divided by the median of the others.
         spread: The slowest rank's time divided by the fastest rank's, minus 1.
         others_stall_s: The other ranks' mean stall per step.
-        earlier_ranks: The ranks that ran only in earlier attempts, and are not compared.
+        left_out: The ranks that ran only in earlier attempts, and are not compared.
     """
 
     ranks: tuple[RankMeans, ...]
@@ -112,7 +112,7 @@ class Comparison:
     ratio: float
     spread: float
     others_stall_s: float
-    earlier_ranks: tuple[int, ...]
+    left_out: tuple[int, ...]
 
 
 @dataclass(frozen=True)
@@ -193,11 +193,11 @@ def compare(run: RunData) -> Comparison:
     """Compare the ranks of the latest attempt over the steps that all of them ran."""
     start = run.last_start
     chosen = [r for r in run.ranks if r.steps and (start is None or r.rank < start.world_size)]
-    earlier_ranks = tuple(r.rank for r in run.ranks if r.steps and r not in chosen)
+    left_out = tuple(r.rank for r in run.ranks if r.steps and r not in chosen)
     shared = set.intersection(*({s.step for s in r.steps} for r in chosen)) if chosen else set()
     ranks = tuple(_rank_means(r, shared or {s.step for s in r.steps}) for r in chosen)
     if len(ranks) < 2:
-        return Comparison(ranks, None, 1.0, 0.0, 0.0, earlier_ranks)
+        return Comparison(ranks, None, 1.0, 0.0, 0.0, left_out)
     slowest = max(ranks, key=lambda r: r.own_s)
     others = [r for r in ranks if r is not slowest]
     typical_s, fastest_s = statistics.median(r.own_s for r in others), min(r.own_s for r in others)
@@ -208,7 +208,7 @@ def compare(run: RunData) -> Comparison:
         ratio=slowest.own_s / typical_s if typical_s > 0 else 1.0,
         spread=spread,
         others_stall_s=statistics.fmean(r.stall_s for r in others),
-        earlier_ranks=earlier_ranks,
+        left_out=left_out,
     )
 
 

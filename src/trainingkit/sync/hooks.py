@@ -1,7 +1,7 @@
 """Module hooks and DDP's communication hook, in forms that are safe to copy and do not leak the model.
 
 `copy.deepcopy`, `AveragedModel` and `torch.save(model)` keep working on a hooked model. Files written by
-`torch.save(model)` refer to `ModuleHook` and `nothing` by import path, so neither may be moved or renamed.
+`torch.save(model)` refer to this module's hooks by import path, so a renamed one needs a row in `core/aliases.txt`.
 """
 
 from __future__ import annotations

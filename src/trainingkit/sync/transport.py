@@ -188,7 +188,7 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
 def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:
     if choice not in (AUTO_ISLANDS, NO_ISLANDS):
         raise ConfigError(
-            "The lowrank codec does not support islands.",
+            "The lowrank codec does not support islands, which are groups of ranks with fast links between them.",
             field=ISLANDS_FIELD,
             found=str(choice),
             expected=f"{AUTO_ISLANDS!r} or {NO_ISLANDS!r}",

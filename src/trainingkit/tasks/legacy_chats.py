@@ -131,7 +131,7 @@ class LegacyRenderer:
 
 @dataclass(frozen=True)
 class LegacyEncoder:
-    """Tokenizes chats. With `detect`, each row may have its own format, and `default` applies to the rest."""
+    """Tokenizes chats in the format `default` or, with `detect`, in the format that each row is recognized to have."""
 
     tokenizer: Any
     renderer: LegacyRenderer

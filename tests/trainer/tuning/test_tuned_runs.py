@@ -89,7 +89,7 @@ class OneRankOnly:
     def is_worth_benchmarking(self, run_s: float) -> bool:
         return self.first.session.rank == 0
 
-    def pays(self, winner: Winner, run_s: float) -> bool:
+    def repays_startup(self, winner: Winner, run_s: float) -> bool:
         return self.first.session.rank == 0
 
     def take(self, name: str) -> str:
@@ -173,8 +173,8 @@ def test_the_first_batch_leaves_nothing_behind(tmp_path: Path) -> None:
 def test_compiled_blocks_pay_only_in_long_runs(tmp_path: Path) -> None:
     kind = compiled_blocks.CompiledBlocks(first_batch(tmp_path))
     winner = Winner("torch.compile", compiled_blocks.COMPILED, speedup=1.25, first_s=60.0)
-    assert [kind.pays(winner, run_s) for run_s in (100.0, 290.0, 310.0)] == [False, False, True]
-    assert not kind.pays(dataclasses.replace(winner, first_s=0.0), 170.0)
+    assert [kind.repays_startup(winner, run_s) for run_s in (100.0, 290.0, 310.0)] == [False, False, True]
+    assert not kind.repays_startup(dataclasses.replace(winner, first_s=0.0), 170.0)
     assert not kind.is_worth_benchmarking(600.0)
 
 

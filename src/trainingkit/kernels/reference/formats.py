@@ -1,7 +1,7 @@
 """Reference number formats, which encode the selected values as bytes.
 
-`fp32` and `bf16` store each value on its own. The other formats split a row into blocks that share a scale, of which
-the last may be shorter. The blocks are stored consecutively, each as its scale followed by its codes. Bytes are
+`fp32` and `bf16` store each value on its own. The other formats split a row into blocks, each with its own scale. The
+last may be shorter. The blocks are stored consecutively, each as its scale followed by its codes. Bytes are
 little-endian, and codes are packed least significant bit first. Each class states its arithmetic and its error.
 """
 

@@ -80,7 +80,7 @@ class CatalogEntry:
     clouds: tuple[str, ...]
 
     def distance(self, parsed: ParsedName) -> float | None:
-        """Return the relative difference from the memory size in `parsed`, or None if the GPU model differs."""
+        """Return by what fraction this GPU's memory differs from that in `parsed`, or None for another GPU model."""
         plain = parsed.family in self.families and parsed.arch in ("", self.arch)
         if not plain and parsed.family + parsed.arch not in self.families:
             return None

@@ -39,7 +39,7 @@ SCALAR_SHARE = 0.45
 
 
 class Fp8Cost(NamedTuple):
-    """The cast memory traffic and matmul throughput of an fp8 scaling recipe, both relative to delayed scaling."""
+    """What an fp8 recipe costs, relative to delayed scaling: the bytes that its casts move, and its matmul speed."""
 
     cast_traffic: float
     matmul_share: float

@@ -155,7 +155,7 @@ def _attention_seconds(job: TrainingJob, model: Transformer, layout: LayerSettin
     scores = gemm_seconds(chip, rows, seq, size, b * heads)
     weighted_sum = gemm_seconds(chip, rows, size, seq, b * heads)
     score_bytes = b * heads * rows * float(seq)
-    softmax = stream_seconds(chip, score_bytes * (9.0 if job.has_dropout else 4.0) * _unfused_factor(job), 2)
+    softmax = stream_seconds(chip, score_bytes * (9.0 if job.drops else 4.0) * _unfused_factor(job), 2)
     backward_matmuls = 2 * (scores + weighted_sum)
     return scores + weighted_sum + softmax, backward_matmuls + softmax * 1.3
 
@@ -171,7 +171,7 @@ def _elementwise_seconds(
     hidden_values = model.hidden * tokens / (layout.tp if layout.sequence_parallel else 1)
     split_tokens = tokens / layout.tp
     width = job.width
-    n_bytes = hidden_values * (10 * width + (2 if job.has_dropout else 0))
+    n_bytes = hidden_values * (10 * width + (2 if job.drops else 0))
     matrices = 3 if model.gated else 2
     active_experts = model.experts_per_token if model.experts and not dense else 1
     ffn = model.dense_ffn if dense and model.dense_ffn else model.ffn * active_experts + model.shared_ffn

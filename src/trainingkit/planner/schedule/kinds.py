@@ -47,7 +47,7 @@ class OneForwardOneBackward(_SingleChunk):
     of p-i micro-batches.
     """
 
-    trained = TrainerSchedule("1f1b", "Schedule1F1B", unmet_requirement=_require_full_pipeline)
+    trained = TrainerSchedule("1f1b", "Schedule1F1B", lacking=_require_full_pipeline)
 
     def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, steady state and cool-down."""
@@ -77,9 +77,7 @@ class Interleaved:
     splits = False
     folded = False
     needs_chunks = True
-    trained = TrainerSchedule(
-        "interleaved", "ScheduleInterleaved1F1B", chunks=2, unmet_requirement=_require_equal_groups
-    )
+    trained = TrainerSchedule("interleaved", "ScheduleInterleaved1F1B", chunks=2, lacking=_require_equal_groups)
 
     def order(self, shape: PipeShape, stage: int) -> list[Work]:
         """Return a stage's passes: warm-up, alternating forward and backward, then cool-down."""

@@ -34,13 +34,13 @@ class TrainerSchedule:
         name: The schedule's name in recipes.
         pytorch: The class name in `torch.distributed.pipelining.schedules`.
         chunks: The number of stages per rank.
-        unmet_requirement: Given the stage and micro-batch counts, returns what PyTorch needs instead, or None.
+        lacking: Given the stage and micro-batch counts, returns what PyTorch needs instead, or None.
     """
 
     name: str
     pytorch: str
     chunks: int = 1
-    unmet_requirement: Callable[[int, int], str | None] = lambda _stages, _micros: None
+    lacking: Callable[[int, int], str | None] = lambda _stages, _micros: None
 
 
 class Schedule(Protocol):

@@ -90,8 +90,8 @@ def phases_per_rank(comparison: Comparison) -> Figure:
     caption += " less time by itself waits (stall) for the slowest."
     if comparison.slowest is not None:
         caption += f" Slowest: rank {comparison.slowest.rank}, marked with an arrow."
-    if comparison.earlier_ranks:
-        earlier = ", ".join(map(str, comparison.earlier_ranks))
+    if comparison.left_out:
+        earlier = ", ".join(map(str, comparison.left_out))
         caption += f" Not shown, because they ran only in earlier attempts: rank {earlier}."
     height = FRAME_PX + ROW_PX * max(2, len(ranks))
     return Figure("ranks", "Ranks side by side", caption, data, layout, height=height)

@@ -309,6 +309,8 @@ class CompressedSync(Sync):
         sizes = {name: parameter.numel() for parameter, name in self._names.items()}
         return decode_mean_gradients(self._buckets, messages, sizes, rank=self._buckets.owner)
 
+    mean_again = replay_gradients  # the released name
+
     def lend_transport(self, codec: str) -> RoundTransport:
         """Lend the communicators, threads and clock to sync rounds that use `codec`, one of the policy's codecs."""
         matrices = next(each for each in self._codecs.matrices.values() if str(each.spec) == codec)
@@ -327,6 +329,8 @@ class CompressedSync(Sync):
             device,
             self._placement.take_notices(),
         )
+
+    wire = lend_transport  # the released name
 
     def take_transfers(self) -> list[Transfer]:
         """Return the transfers measured since the last call. Use this only during local steps."""

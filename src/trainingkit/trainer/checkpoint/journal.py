@@ -294,7 +294,7 @@ class GradientCollector:
         self.listen(True)
 
     def take(self, result: StepResult) -> StepMessages:
-        """See `MessageCollector`."""
+        """Return the messages since the previous call, with what a replay of this step needs."""
         pending, self._pending = self._pending, []
         rows = enumerate(rows for _, rows in pending)
         blobs = {row_name(index, row): data for index, each in rows for row, data in each.items()}
@@ -312,11 +312,11 @@ class GradientCollector:
         )
 
     def forget(self) -> None:
-        """See `MessageCollector`."""
+        """Discard the collected messages."""
         self._pending = []
 
     def listen(self, on: bool) -> None:
-        """See `MessageCollector`."""
+        """Start or stop collecting messages."""
         self._sync.tap = self._collect if on else None
 
     def _collect(self, agreed: BucketMessages) -> None:
@@ -355,7 +355,7 @@ class RoundCollector:
         self.listen(True)
 
     def take(self, result: StepResult) -> StepMessages:
-        """See `MessageCollector`."""
+        """Return the messages since the previous call, with what a replay of this step needs."""
         pending, self._pending = self._pending, []
         agreed = {"agreed": self._sync.global_crc32()} if pending else {}
         ages = [age for _, _, age in pending if age is not None]
@@ -373,11 +373,11 @@ class RoundCollector:
         )
 
     def forget(self) -> None:
-        """See `MessageCollector`."""
+        """Discard the collected messages."""
         self._pending = []
 
     def listen(self, on: bool) -> None:
-        """See `MessageCollector`."""
+        """Start or stop collecting messages."""
         self._sync.tap = self._collect if on else None
 
     def _collect(self, landed: FragmentMessages) -> None:

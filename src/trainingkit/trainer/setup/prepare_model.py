@@ -280,7 +280,7 @@ def _announce_quantization(model: nn.Module, layers: list[str], session: Session
 
 
 def _apply_compile_setting(model: nn.Module, recipe: Recipe, session: Session) -> Session:
-    """Apply `run.compile = "on"`, and add a note about obstacles that the compatibility rules do not report."""
+    """Apply `run.compile = "on"`. Tell the user if a missing compiler or the model's structure prevents compiling."""
     run = recipe.run
     if run.compile == "on" and compile_obstacle(recipe, session, model) is None:
         compile_blocks(model)

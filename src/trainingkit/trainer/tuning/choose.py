@@ -55,7 +55,7 @@ class RunChoice(Protocol):
         """Return whether a run of `run_s` seconds justifies benchmarking."""
         ...
 
-    def pays(self, winner: Winner, run_s: float) -> bool:
+    def repays_startup(self, winner: Winner, run_s: float) -> bool:
         """Return whether the fastest candidate saves more than its startup time in a run of `run_s` seconds."""
         ...
 
@@ -118,7 +118,7 @@ class _RunTuner:
             self._apply(kind, choice, self._benchmark(choice))
             return
         untuned_run_s = self.first.micro_batches * self.first.repeats * winner.seconds * winner.speedup
-        if self._all_agree(self._ahead or kind.pays(winner, untuned_run_s)):
+        if self._all_agree(self._ahead or kind.repays_startup(winner, untuned_run_s)):
             begin_s = time.perf_counter()
             self._apply(kind, choice, winner)
             took_s = time.perf_counter() - begin_s  # the startup time drops once the compiler's own cache is warm

@@ -72,6 +72,12 @@ def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bi
     write_cached(RunSpec(task, scheme, seed, cache).path, kept(task, scheme, seed, value, bits))
 
 
+def test_the_keys_of_the_catalog_are_those_of_the_released_cache():
+    """They hold the names of classes, functions and attributes, so a renaming would repeat hours of runs."""
+    paths = (cache_path(Path(), "decoder", find_task("decoder"), scheme, 0, 4) for scheme in CATALOG.values())
+    assert hashlib.sha256(" ".join(sorted(path.name for path in paths)).encode()).hexdigest()[:16] == "a9b9cabba227b838"
+
+
 def test_the_key_depends_on_every_setting_that_counts_and_on_no_other(tmp_path):
     def path(scheme: Scheme = PLAIN, **task) -> Path:
         steps = task.get("steps")

@@ -220,7 +220,7 @@ def test_a_rate_in_the_name_counts_and_asks_for_no_sweep():
     find, kept = run_all(SPEC, [BASELINE, name])
     assert {curve.spec.rate for curve in kept.values() if curve.spec.name == name} == {0.04}
     assert not [curve for curve in kept.values() if curve.spec.name == "plain+muon"]
-    assert Search(SPEC, find).rate_for(name) == 0.04
+    assert Search(SPEC, find).learning_rate_for(name) == 0.04
 
 
 @pytest.mark.long

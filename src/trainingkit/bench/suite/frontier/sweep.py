@@ -37,6 +37,9 @@ VERSION = 1
 """Increase it when a change affects all runs. A change to one scheme increases only that scheme's `revision`."""
 NOT_SETTINGS = ("label", "preset", "in_package", "spec", "tasks")
 """Fields of a scheme that do not change what it computes."""
+FORMER_NAMES = {"_stats": "_known", "_normalized": "_normalised", "_start_step": "_since", "_step_samples": "_fresh"}
+FORMER_NAMES |= {"_log_format_choice": "_log"}
+"""Attributes and functions of `BucketFormats` enter cache keys under their first names, so cached runs stay valid."""
 UNITS: dict[Metric, str] = {"loss": "%", "accuracy": "points"}
 NEAR_MARGIN = 0.5
 """The largest distance from the frontier that counts as near, in percent of loss or points of accuracy."""
@@ -85,11 +88,11 @@ def settings_to_json(setting: Any) -> Any:
     if setting is None or isinstance(setting, (bool, int, float, str)):
         return setting
     if isinstance(setting, dict):
-        return {str(key): settings_to_json(value) for key, value in setting.items()}
+        return {FORMER_NAMES.get(key, str(key)): settings_to_json(value) for key, value in setting.items()}
     if isinstance(setting, (list, tuple, set, frozenset)):
         return [settings_to_json(value) for value in setting]
     if isinstance(setting, FunctionType):
-        return {"type": "function", "name": setting.__qualname__}
+        return {"type": "function", "name": FORMER_NAMES.get(setting.__qualname__, setting.__qualname__)}
     if isinstance(setting, Scheme):
         values = {field.name: getattr(setting, field.name) for field in dataclasses.fields(setting)}
         values["coder"] = setting.coder()

@@ -179,7 +179,7 @@ class Search:
             "half_and_double_worse": rate is not None and {rate / 2, 2 * rate} <= {run.rate for run in runs},
         }
 
-    def rate_for(self, name: str) -> float | None:
+    def learning_rate_for(self, name: str) -> float | None:
         """Return the learning rate that a contender's name specifies, or else the best one of its optimizer's sweep."""
         optimizer = optimizer_of(name)
         given = parse_name(name).optimizer.get(RATE_SETTING[optimizer])
@@ -187,7 +187,7 @@ class Search:
 
     def curve_at(self, name: str, steps: int, seed: int) -> Curve | None:
         """Return a contender's curve for a length and seed, at its chosen learning rate."""
-        rate = self.rate_for(name)
+        rate = self.learning_rate_for(name)
         return None if rate is None else self.find(self.workload.curve_spec(name, rate, steps, seed))
 
     def curves_at(self, name: str, steps: int) -> list[Curve]:
@@ -202,7 +202,7 @@ class Search:
 
     def next_run(self, name: str, seed: int) -> CurveSpec | None:
         """Return the next run that a contender needs, or None if it needs none or depends on missing results."""
-        if (rate := self.rate_for(name)) is None:
+        if (rate := self.learning_rate_for(name)) is None:
             return next(run for run in self.sweep(optimizer_of(name)) if self.find(run) is None)
         lengths, tried = self.workload.lengths(name), self._tried_lengths(name)
         if len(lengths) == 1:

@@ -61,7 +61,7 @@ class CompiledBlocks:
         """Return whether the run is long enough to try compiling."""
         return run_s >= MIN_TRIAL_RUN_S
 
-    def pays(self, winner: Winner, run_s: float) -> bool:
+    def repays_startup(self, winner: Winner, run_s: float) -> bool:
         """Return whether the time saved exceeds the compile time."""
         return winner.taken == PLAIN or (
             run_s >= MIN_RUN_S and run_s * (1.0 - 1.0 / max(1.0, winner.speedup)) > winner.first_s

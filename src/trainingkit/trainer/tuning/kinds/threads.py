@@ -56,7 +56,7 @@ class Threads:
         trial = TRIAL_PASSES * len(self._thread_counts) / max(1, self._first.micro_batches)
         return run_s >= MIN_RUN_S and trial <= TRIAL_SHARE
 
-    def pays(self, winner: Winner, run_s: float) -> bool:
+    def repays_startup(self, winner: Winner, run_s: float) -> bool:
         """Return True, because changing the thread count has no startup cost."""
         return True
 
