@@ -252,8 +252,8 @@ def _forget_scripts_groups(place: Place) -> None:
 def _serve_on_master_addr(place: Place) -> None:
     """Bind the store to MASTER_ADDR if that is an IP address of this host. Otherwise PyTorch binds all addresses.
 
-    A host name is not resolved, because it can mean loopback here and a routable address on the other hosts. For the
-    same reason, loopback is bound only if nothing suggests that there are other hosts.
+    Other hosts must be able to reach the store. A host name is therefore not used, because it can resolve to loopback
+    here, and a loopback address is used only for a job on one host.
     """
     spans_hosts = place.local_world_size < place.world_size if place.hosts_known else GLOO_VARIABLE in os.environ
     with contextlib.suppress(ValueError, OSError):

@@ -77,7 +77,7 @@ class LoopHooks:
         return 1, 0
 
     def rest(self) -> None:
-        """Wait for sync rounds in flight. They are still applied at their scheduled step."""
+        """Wait until the messages of all started sync rounds have arrived, without applying them early."""
 
     def state_views(self) -> dict[str, Any]:
         """Return the contents of `state_dict` without copying its tensors.

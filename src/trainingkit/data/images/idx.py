@@ -181,7 +181,7 @@ def _require_idx(folder: Path, stem: str) -> Path:
 def _check_splits(folder: Path, train: ImageArray, validation: ImageArray) -> None:
     if not len(train) or not len(validation) or train.images.shape[1:] != validation.images.shape[1:]:
         raise DataError(
-            "The training and validation split cannot be used together.",
+            "The training or validation split is empty, or their image sizes differ.",
             field="data.path",
             found=f"{len(train)} images of {train.images.shape[1:]} and {len(validation)} of "
             f"{validation.images.shape[1:]} in {folder}",

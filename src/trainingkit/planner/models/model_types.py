@@ -244,7 +244,7 @@ def deepseek_v3(name: str, c: Config) -> Transformer:
 def _with_experts_after_dense(
     shape: Transformer, c: Config, *, first: int, experts: int, used: int, ffn: int, shared: int, bias: bool = False
 ) -> Transformer:
-    """Add experts to all layers after the first dense ones. The numeric arguments are defaults for missing keys.
+    """Add experts to every layer but the `first` few. The numeric arguments apply where the config has no value.
 
     `bias` says that dense MLPs have a bias, which `shape` already counts.
     """

@@ -119,7 +119,7 @@ class Rounds:
 
     @property
     def buckets(self) -> list[ModelBucket]:
-        """The buckets of all fragments."""
+        """The weight buckets of the whole model, in the order of their layer groups (fragments)."""
         return [bucket for fragment in self.fragments for bucket in fragment.buckets]
 
     def step_done(self, steps: int, tokens: float) -> None:

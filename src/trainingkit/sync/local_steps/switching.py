@@ -85,7 +85,7 @@ class SwitchingSync(Sync):
 
     @property
     def weighs(self) -> bool:
-        """Always true: both modes use a weighted mean."""
+        """Always true, because gradient exchange and local steps both weight the mean over ranks."""
         return True
 
     @property

@@ -52,7 +52,7 @@ def make_balance(
     elif not isinstance(setting, str) and len(setting) != ranks:
         if session.attempt == 1:
             raise ConfigError(
-                "The shares of `balance` cannot be used.",
+                "`balance` must list one batch share per rank.",
                 field="balance",
                 found=f"{len(setting)} shares for {ranks} ranks",
                 expected=f"{ranks} numbers",

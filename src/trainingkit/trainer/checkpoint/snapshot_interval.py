@@ -96,7 +96,7 @@ class SnapshotCost:
     usual_s: float | None = None
 
     def after_step(self, step_s: float, *, writing: bool) -> None:
-        """Add the step's slowdown to the cost if it overlapped with a write. Otherwise update the average."""
+        """Charge a step's slowdown to the snapshot being written, or update the mean step time if none is."""
         if not writing:
             self.usual_s = (
                 step_s if self.usual_s is None else STEP_TIME_DECAY * self.usual_s + (1.0 - STEP_TIME_DECAY) * step_s

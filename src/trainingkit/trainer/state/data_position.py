@@ -301,7 +301,7 @@ class ResumableLoader:
         return iterator
 
     def _check_order(self, saved_checksum: int | None, checksum: int | None, unsaved: list[str]) -> None:
-        """Warn if the rest of the pass may differ from that of an uninterrupted run."""
+        """Warn if the rest of the epoch may differ from that of an uninterrupted run."""
         self._checksum = checksum
         if unsaved:
             reason = (

@@ -99,7 +99,7 @@ def update(name: str, label: str, form: Form, every: int, *, decay: float = 1.0,
 
 
 def package(name: str, label: str, spec: str, **more: Any) -> Scheme:
-    """Return a scheme that compresses gradients with a real TrainingKit codec."""
+    """Return a scheme that compresses gradients with one of TrainingKit's own codecs, not a simulation."""
     return gradient(name, label, forms.PackageForm(spec), in_package=True, spec=spec, **more)
 
 

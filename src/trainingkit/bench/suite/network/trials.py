@@ -270,7 +270,7 @@ class Phases:
         job, measured = self.job, self.measured
         if {REFERENCE, TWIN} & set(measured.failed):
             raise ClusterError(
-                f"The reference cannot take a step: {measured.failed}",
+                f"The contender without communication, which all others are compared with, failed: {measured.failed}",
                 field="bench network",
                 next_step="The reference does not communicate, so the cause is local. A smaller --scale needs "
                 "less memory.",
@@ -287,7 +287,7 @@ class Phases:
         )
         end_s, rate_bps = self._deadline_at(self._trials_share), parse_rate(job.link, field="--link")
 
-        def has_time(name: str) -> bool:
+        def fits_before_deadline(name: str) -> bool:
             times = measured.seconds.get(name, {})
             wire_s = 8 * self.replicas[name].reported_bytes / (rate_bps or math.inf)
             return self._is_before(end_s - max(times[max(times)] if times else 0.0, wire_s) * job.steps_per_turn)
@@ -299,7 +299,9 @@ class Phases:
             kept_share = f"{turns.kept_share(UNDER_TEST, REFERENCE).value:.3f}"
             self.worker.report("timing", done, contender="", rounds=turns.rounds, kept_share=kept_share)
 
-        measured.failed |= paired.measure(plan, self.time_trial, after_round=after_round, has_time=has_time).failed
+        measured.failed |= paired.measure(
+            plan, self.time_trial, after_round=after_round, fits_before_deadline=fits_before_deadline
+        ).failed
 
     def _equalize_step_counts(self) -> None:
         """Train the contenders on unlimited links, fewest steps first, until all reach `loss_steps` or time is up."""

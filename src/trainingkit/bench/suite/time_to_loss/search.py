@@ -156,7 +156,7 @@ class Search:
         return self.curves[spec]
 
     def sweep(self, optimizer: str) -> list[CurveSpec]:
-        """Return the runs of an optimizer's learning-rate sweep that are known so far. Results may add more."""
+        """Return the runs of an optimizer's learning-rate sweep. The list can grow as their results arrive."""
         if optimizer not in self._sweeps:
             short_steps, final_steps = self.workload.sweep_steps, self.workload.deciding_steps(optimizer)
             runs = self._widen_sweep(optimizer, RATES[optimizer], short_steps)
