@@ -7,6 +7,7 @@ source, which is divided among the ranks.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -15,6 +16,17 @@ from trainingkit.core.errors import DataError, TrainingKitError
 from trainingkit.data.contract import Padding, Source
 
 Batch = dict[str, torch.Tensor]
+
+
+@dataclass(frozen=True)
+class RankBatch:
+    """One rank's part of a global batch (`batch.global`). `Kit.step` runs it as one whole optimizer step.
+
+    Attributes:
+        micro_batches: At least one batch. A rank without samples has a single empty dict.
+    """
+
+    micro_batches: Sequence[Batch]
 
 
 def collate(samples: Sequence[dict[str, np.ndarray]], padding: Padding | None = None) -> Batch:

@@ -134,6 +134,10 @@ class StepWeights:
             self._scale_gradients(1 / self._rescaled_by)
         self._rescaled_by = 1.0
 
+    def resize(self, accumulate: int) -> None:
+        """Set the number of micro-batches, before the first one of a step."""
+        self._accumulate = accumulate
+
     def add(self, weight: float) -> None:
         """Record the weight of the next micro-batch."""
         self.total += weight

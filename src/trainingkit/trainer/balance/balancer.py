@@ -138,6 +138,11 @@ class LoadBalancer:
         return 0 if self._policy is None else self._ranks * VALUES_PER_RANK
 
     @property
+    def adapts(self) -> bool:
+        """Whether the loop must report each step and each out-of-memory error."""
+        return self.width > 0
+
+    @property
     def is_idle(self) -> bool:
         """Whether this rank's current batch is empty, so that it skips forward and backward."""
         return self._loader is not None and self._loader.counts[self._rank] == 0

@@ -100,7 +100,7 @@ def make_guards(
         guards.append(SpikeGuard(state.spikes, collectives))
     if is_gpu(session.device):
         guards.append(DenominatorGuard(collectives))
-    if state.balance.width:
+    if state.balance.adapts:
         guards.append(OutOfMemoryGuard(state.balance, session, events))
     if state.compute.uses_low_precision:
         guards.append(Fp32Retry(state, collectives, events))

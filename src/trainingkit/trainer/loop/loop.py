@@ -315,7 +315,7 @@ class Loop:
     def _adapt_for_next_step(self, attempt: Attempt, result: StepResult, metrics: StepMetrics) -> None:
         """Adjust batch shares, learning rate, number formats and activation checkpointing for the next step."""
         state = self.state
-        if state.balance.width:
+        if state.balance.adapts:
             ran_out, speeds = attempt.out_of_memory and attempt.is_local, result.control.speeds
             change = state.balance.record_step(
                 state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out

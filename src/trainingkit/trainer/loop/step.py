@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import torch
 
 from trainingkit.cluster.default_device import script_default_device
+from trainingkit.data.batch import RankBatch
 from trainingkit.device import is_gpu, keep_host_values
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
@@ -55,7 +56,7 @@ class FinishedStep(NamedTuple):
 
 
 class StepEngine:
-    """Accumulates `step.accumulate` micro-batches, then applies or discards their gradient.
+    """Accumulates `step.accumulate` micro-batches, or those of a `RankBatch`, then applies or discards their gradient.
 
     Args:
         stop, checkpointer: Their requests to stop and to save are sent with the control all-reduce.
@@ -102,11 +103,11 @@ class StepEngine:
         self._chunked_heads = chunked_heads(state.model)
         self._probed = (), dict[str, int]
         self._clock = state.clock
-        self._accumulate = state.config.step.accumulate
+        self._accumulate = state.config.step.accumulate  # micro-batches in the current step
+        self._loader_batches = self._accumulate  # batches that the current step takes from the loader
         self._channel = ControlChannel(session.control_group, speeds=state.balance.width, loss_group=session.loss_group)
         self._control = self._channel.wait()
         self._reduces_loss = not self._channel.single_process or state.spikes is not None
-        self._infers_weights = self._reduces_loss or self._accumulate > 1
         self._on_gpu = is_gpu(session.device)
         self._has_peers = session.world_size > 1
         self._predictor = DenominatorPredictor(notify)
@@ -121,7 +122,7 @@ class StepEngine:
         self._reset_step()
 
     def run(self, loss_fn: LossFn, batch: Any, weight: float | None) -> FinishedStep | None:
-        """Process one micro-batch. Return the step that it completes, or None if that needs further batches.
+        """Process a micro-batch or a `RankBatch`. Return the step that it completes, or None if that needs more.
 
         Args:
             weight: The denominator of the mean loss. If None, it is inferred from the loss and the batch.
@@ -132,7 +133,7 @@ class StepEngine:
         """
         try:
             with self._session.watched():
-                if not self._run_micro_batch(loss_fn, batch, weight):
+                if not self._run_batch(loss_fn, batch, weight):
                     return None
                 step = self._check_and_update()
                 while step is not None and isinstance(step.verdict, Retry):
@@ -144,6 +145,20 @@ class StepEngine:
         finally:
             for head in self._chunked_heads:
                 head.expire()
+
+    def _run_batch(self, loss_fn: LossFn, batch: Any, weight: float | None) -> bool:
+        """Run the micro-batches of one batch from the loader, and return whether they complete the step."""
+        if not isinstance(batch, RankBatch):
+            return self._run_micro_batch(loss_fn, batch, weight)
+        self._accumulate, self._loader_batches = len(batch.micro_batches), 1
+        self._weighting.resize(self._accumulate)
+        for micro_batch in batch.micro_batches:
+            for head in self._chunked_heads:
+                head.expire()
+            with self._clock.phase("input"):
+                on_device = self.load_batch(micro_batch)
+            self._run_micro_batch(loss_fn, on_device, weight)
+        return True
 
     def _run_micro_batch(self, loss_fn: LossFn, batch: Any, weight: float | None, *, is_retry: bool = False) -> bool:
         """Run forward and backward, and return whether this was the step's last micro-batch."""
@@ -314,7 +329,7 @@ class StepEngine:
         if self._backlog is not None:
             self._backlog.discard_step()
         if not retry.micro_batches:
-            self._state.position.rewind(self._accumulate)
+            self._state.position.rewind(self._loader_batches)
             self._clock.restart()
             return None
         if not retry.is_final:  # the repetition must be rounded like a first attempt
@@ -330,6 +345,10 @@ class StepEngine:
         return not self._losses
 
     @property
+    def _infers_weights(self) -> bool:
+        return self._reduces_loss or self._accumulate > 1
+
+    @property
     def previous_weight(self) -> float:
         """The per-rank loss weight of the previous step, which affects how the next gradient is rounded."""
         return self._weighting.previous_total
@@ -340,6 +359,8 @@ class StepEngine:
 
     def load_batch(self, batch: Any) -> Any:
         """Return the next micro-batch on the device, without waiting for the copy."""
+        if isinstance(batch, RankBatch):  # `run` loads its micro-batches one at a time
+            return batch
         on_device = to_device(batch, self._session.device)
         if self._on_gpu and isinstance(batch, dict) and is_token_batch(batch):  # Packing reads it on the host.
             for name, tensor in batch.items():

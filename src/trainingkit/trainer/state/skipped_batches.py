@@ -16,6 +16,7 @@ from typing import Any
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.batch import RankBatch
 
 Span = tuple[int, int]
 
@@ -102,7 +103,7 @@ class BatchSkipper:
 
     Args:
         spans: A result of `read_skips`.
-        accumulate: The number of batches per step.
+        accumulate: The number of batches per step. A `RankBatch` is always a whole step.
         notify: Called with (event, text) when batches are dropped.
     """
 
@@ -120,19 +121,21 @@ class BatchSkipper:
     def filter(self, batches: Iterator[Any], next_step: Callable[[], int | None]) -> Iterator[Any]:
         """Yield the batches to keep. `next_step` returns the step that the next batch starts, or None."""
         while True:
-            for _ in range(self._count_due_batches(next_step()) if self._spans else 0):
-                next(batches, None)
+            for _ in range(self._count_due_steps(next_step()) if self._spans else 0):
+                if not isinstance(next(batches, None), RankBatch):
+                    for _ in range(self._accumulate - 1):
+                        next(batches, None)
             try:
                 batch = next(batches)
             except StopIteration:
                 return
             yield batch
 
-    def _count_due_batches(self, step: int | None) -> int:
+    def _count_due_steps(self, step: int | None) -> int:
         due = [span for span in self._spans if span[0] == step]
         for first, last in due:
             self._spans.remove((first, last))
             steps = last - first + 1
             many = f"{steps} steps" if steps > 1 else "a step"
             self._notify("skip", f"Skipping the batches of {many}, as decided when the run was rolled back.")
-        return sum(last - first + 1 for first, last in due) * self._accumulate
+        return sum(last - first + 1 for first, last in due)
