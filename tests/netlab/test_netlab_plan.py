@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.netlab import LabSpec, network, spec_from_texts
+from trainingkit.netlab import LabSpec, PortMapping, network, spec_from_texts
 from trainingkit.netlab.spec import host_address, plan_links, plan_switches, spec_from_json
 
 MOST_NAME_BYTES = 15
@@ -31,6 +31,9 @@ def specs(draw: st.DrawFn) -> LabSpec:
         delay_s=draw(st.sampled_from([0.0, 0.02])),
         between_delay_s=0.05 if islands else 0.0,
         loss=draw(st.sampled_from([0.0, 0.01])),
+        uploads=("1mbit",) * hosts if draw(st.booleans()) else (),
+        nat=(0, 1),
+        ports=(PortMapping(1, 40123, 29400),) if draw(st.booleans()) else (),
     )
 
 
@@ -67,6 +70,11 @@ def test_a_spec_survives_json(spec: LabSpec):
         ({"delay_s": -0.1}, "delay_s", "0 to 10"),
         ({"delay_s": float("nan")}, "delay_s", "nan"),
         ({"loss": 1.5}, "loss", "0 to 0.99"),
+        ({"uploads": ("1mbit",)}, "uploads", "1 rates for 2 hosts"),
+        ({"nat": (2,)}, "nat", "0 to 1"),
+        ({"nat": (0,), "ports": ((1, 80, 80),)}, "ports", "Add host 1 to `nat`"),
+        ({"nat": (0,), "ports": ((0, 80, 80), (0, 80, 81))}, "ports", "mapped twice"),
+        ({"nat": (0,), "ports": ((0, 65536, 80),)}, "ports", "1 to 65535"),
     ],
 )
 def test_specs_that_contradict_themselves_are_refused(values: dict[str, Any], field: str, words: str):
@@ -84,6 +92,10 @@ def test_what_a_person_types():
     assert spec == LabSpec(4, "1gbit", (), (2, 2), "20mbit", 0.02, 0.1, 0.01)
     assert spec_from_texts(links="100mbit, 20mbit,1gbit").link_bps == (100_000_000, 20_000_000, 1_000_000_000)
     assert spec_from_texts(loss="0.25").loss == 0.25
+    spec = spec_from_texts(uploads="1mbit,2mbit,unshaped", nat="0, 2", ports="2:40123:29400")
+    assert (spec.upload_bps, spec.nat, spec.ports) == ((10**6, 2 * 10**6, None), (0, 2), ((2, 40123, 29400),))
+    with pytest.raises(ConfigError, match="HOST:PUBLIC:PRIVATE"):
+        spec_from_texts(nat="0", ports="0:80")
     with pytest.raises(ConfigError, match="sizes such as 2"):
         spec_from_texts(islands="2,2")
     with pytest.raises(ConfigError, match="for example '1%'"):

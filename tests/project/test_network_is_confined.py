@@ -12,6 +12,7 @@ SOURCE = Path(__file__).parents[2] / "src" / "trainingkit"
 NETWORK = "cluster/network.py"
 EXEMPT = {
     "cluster/interface.py": "it connects a UDP socket only to look up a route, which sends no packet",
+    "netlab/capture.py": "its packet socket only reads the frames of a lab",
     "report/live.py": "it serves a page to the user's browser, not to other hosts of a run",
     "bench/suite/headline": "a stock rival connects as plain PyTorch does",
     "bench/suite/chaos": "the rival torchft connects as its own documentation shows",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import DONE
 
 if TYPE_CHECKING:
@@ -31,6 +32,10 @@ def netlab(
     between_delay: str | None = None,
     loss: str | None = None,
     disks: str | None = None,
+    uploads: str | None = None,
+    nat: str | None = None,
+    ports: str | None = None,
+    user: str | None = None,
 ) -> int:
     """Run a command on each host of an emulated network, as one job. Without a command, measure the network.
 
@@ -42,6 +47,8 @@ def netlab(
       trainingkit netlab --hosts 4 --link 100mbit --delay 20ms -- python train.py
       trainingkit netlab --links 100mbit,100mbit,20mbit,100mbit -- trainingkit train
       trainingkit netlab --hosts 2 --link 10mbit --disks lab -- trainingkit train
+      trainingkit netlab --link 100mbit --uploads 100mbit,10mbit
+      trainingkit netlab --nat 0,1 --ports 0:40123:29400 --user nobody -- sh host.sh
       trainingkit netlab --islands 2 --between 20mbit
       trainingkit netlab --islands 2+2 --link 1gbit --between 20mbit --between-delay 30ms -- python train.py
 
@@ -70,6 +77,14 @@ def netlab(
     disks
         Give each host its own disk, home folder and /dev/shm. Host N runs the command in DISKS/hN/work and cannot see
         the other hosts' folders. The files are kept afterwards.
+    uploads
+        One rate for each host's outgoing traffic, separated by commas. --link then limits only the incoming traffic.
+    nat
+        The hosts that are each behind their own NAT router, such as 0,1. Needs nftables.
+    ports
+        TCP ports that the routers forward, as HOST:PUBLIC:PRIVATE, separated by commas.
+    user
+        Run the command as this user, who becomes the owner of the hosts' disks. Needs root.
     """
     from trainingkit.netlab import Lab, spec_from_texts
 
@@ -83,22 +98,31 @@ def netlab(
         between_delay=between_delay,
         loss=loss,
         disks=disks,
+        uploads=uploads,
+        nat=nat,
+        ports=ports,
     )
+    if not command and (nat or user):
+        raise ConfigError(
+            "This option needs a command, because the measurement connects all pairs of hosts as the current user.",
+            field="--nat" if nat else "--user",
+            next_step='Add a command after "--", or leave out the option.',
+        )
     with Lab(spec) as lab:
         for note in lab.notes:
             sys.stderr.write(f"Note: {note}\n")
         if command:
-            return _run_on_all_hosts(lab, command)
+            return _run_on_all_hosts(lab, command, user)
         return _measure_network(lab)
 
 
-def _run_on_all_hosts(lab: Lab, command: tuple[str, ...]) -> int:
+def _run_on_all_hosts(lab: Lab, command: tuple[str, ...], user: str | None) -> int:
     def show(rank: int, stream: str, line: str) -> None:
         target = sys.stderr if stream == "stderr" else sys.stdout
         target.write(f"{lab.name(rank)} | {line}\n")
         target.flush()
 
-    failed = lab.launch(command, on_line=show, check=False).first_failed
+    failed = lab.launch(command, on_line=show, check=False, user=user).first_failed
     if failed is None:
         return DONE
     how = f"was ended by signal {-failed.code}" if failed.code < 0 else f"ended with exit code {failed.code}"

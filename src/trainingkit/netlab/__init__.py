@@ -3,15 +3,17 @@
 `with Lab(LabSpec(hosts=4, link="100mbit")) as lab: lab.launch([sys.executable, "train.py"])`. Linux only.
 """
 
+from trainingkit.netlab.capture import Capture, TcpStream
 from trainingkit.netlab.disks import HostDisk
 from trainingkit.netlab.job import JobResult, RankEnd
 from trainingkit.netlab.lab import Counters, Lab
 from trainingkit.netlab.measure import PairRate, RateMatrix, measure_pair, measure_rates
 from trainingkit.netlab.process import HostProcess
 from trainingkit.netlab.relay import RelayCounters
-from trainingkit.netlab.spec import LabSpec, format_rate, parse_rate, spec_from_texts
+from trainingkit.netlab.spec import LabSpec, PortMapping, format_rate, parse_rate, spec_from_texts
 
 __all__ = [
+    "Capture",
     "Counters",
     "HostDisk",
     "HostProcess",
@@ -19,9 +21,11 @@ __all__ = [
     "Lab",
     "LabSpec",
     "PairRate",
+    "PortMapping",
     "RankEnd",
     "RateMatrix",
     "RelayCounters",
+    "TcpStream",
     "format_rate",
     "measure_pair",
     "measure_rates",

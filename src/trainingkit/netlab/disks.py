@@ -62,6 +62,7 @@ class HostDisk:
         os.close(handle)
         memory = SHARED_MEMORY / self.root.name
         memory.mkdir(exist_ok=True)
+        memory.chmod(0o1777)
         linux.mount(str(memory), str(SHARED_MEMORY), flags=linux.MS_BIND)
         os.chdir(cwd)  # the old working folder still refers to the mount that is now hidden
 

@@ -1,7 +1,7 @@
 """The process that owns a lab's namespaces: `python -m trainingkit.netlab.holder SOCKET CREATOR`.
 
 It creates PID, mount, network, UTS and IPC namespaces, inside a user namespace unless it is root, and forks. The child
-builds the network and serves the requests of `Lab`: start and signal programs, change rates, and read counters.
+builds the network and serves the requests of `Lab`: start and signal programs, change rates, and observe links.
 
 The child is PID 1, so when it exits the kernel kills all programs in the lab and removes the interfaces. It exits when
 its socket closes or the process that created the lab dies, even by SIGKILL.
@@ -28,9 +28,11 @@ from typing import Any
 
 from trainingkit.core.errors import ClusterError
 from trainingkit.netlab import linux, wire
+from trainingkit.netlab.capture import open_packet_socket
 from trainingkit.netlab.network import Network, build_network, connect_link, enter_host, shape_link
 from trainingkit.netlab.relay import load_counters
 from trainingkit.netlab.spec import DEVICE, LabSpec, host_name, spec_from_json
+from trainingkit.netlab.users import switch_user
 
 NAMESPACE_FLAGS = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
 
@@ -137,6 +139,7 @@ class Server:
             "rate": self._set_link_rate,
             "counters": self._read_host_counters,
             "relay": self._read_relay_counters,
+            "capture": self._open_capture,
         }
 
     def run(self) -> None:
@@ -171,8 +174,11 @@ class Server:
         finally:
             for file in files:
                 os.close(file)
+        returned = answer.pop("files", [])
         with contextlib.suppress(BrokenPipeError):
-            wire.send(self._socket, answer)
+            wire.send(self._socket, answer, returned)
+        for file in returned:
+            os.close(file)
         return True
 
     def _start_program(self, request: dict[str, Any], files: list[int]) -> dict[str, Any]:
@@ -185,7 +191,7 @@ class Server:
                 stdin=stdin,
                 stdout=stdout,
                 stderr=stderr,
-                preexec_fn=partial(enter_host, self._network, request["host"]),  # noqa: PLW1509 - one thread only
+                preexec_fn=partial(self._prepare_child, request),  # noqa: PLW1509 - one thread only
                 start_new_session=True,
             )
         except (OSError, ValueError, subprocess.SubprocessError) as error:
@@ -198,6 +204,22 @@ class Server:
             ) from error
         self._running[process.pid] = (process, os.dup(status))
         return {"pid": process.pid}
+
+    def _prepare_child(self, request: dict[str, Any]) -> None:
+        enter_host(self._network, request["host"])
+        if "user" in request:
+            switch_user(**request["user"])
+
+    def _open_capture(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
+        try:
+            return {"files": [open_packet_socket(self._network.links[request["host"]].far).detach()]}
+        except OSError as error:
+            raise ClusterError(
+                "The kernel refused to capture a link.",
+                field="capture",
+                found=error.strerror,
+                next_step="Load the module af_packet; in a container, add CAP_NET_RAW.",
+            ) from error
 
     def _signal_program(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         pid = request["pid"]
@@ -227,7 +249,7 @@ class Server:
 
     def _set_link_rate(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:
         for index in request["links"]:
-            shape_link(self._network, self._network.links[index], request["rate_bps"])
+            shape_link(self._network, self._network.links[index], request["rate_bps"], request["upload_bps"])
         return {}
 
     def _read_host_counters(self, request: dict[str, Any], _files: list[int]) -> dict[str, Any]:

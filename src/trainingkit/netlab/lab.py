@@ -6,6 +6,7 @@ import dataclasses
 import errno
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -17,11 +18,21 @@ from typing import IO, Any, Self
 
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.netlab import wire
+from trainingkit.netlab.capture import Capture
 from trainingkit.netlab.disks import HostDisk
 from trainingkit.netlab.job import JobResult, LineSink, rank_variables, run_job
 from trainingkit.netlab.process import HostProcess, open_streams
 from trainingkit.netlab.relay import RELAY_BPS, RELAY_LOSSY_BPS, RelayCounters
-from trainingkit.netlab.spec import LabSpec, format_rate, host_address, host_name, parse_rate, plan_links
+from trainingkit.netlab.spec import (
+    PRIVATE_ADDRESS,
+    LabSpec,
+    format_rate,
+    host_address,
+    host_name,
+    parse_rate,
+    plan_links,
+)
+from trainingkit.netlab.users import change_owner, find_user
 
 CLOSE_TIMEOUT_S = 10.0
 FIRST_PORT = 29500
@@ -115,8 +126,12 @@ class Lab:
         return host_name(self._validate_host(host))
 
     def address(self, host: int) -> str:
-        """Return a host's IPv4 address."""
+        """Return the IPv4 address at which the others see a host. Behind NAT, it is the router's."""
         return host_address(self._validate_host(host))
+
+    def private_address(self, host: int) -> str:
+        """Return the address of a host's own interface, which differs from `address` only behind NAT."""
+        return PRIVATE_ADDRESS if host in self.spec.nat else self.address(host)
 
     def disk(self, host: int) -> HostDisk:
         """Return the host's disk, whose files the caller can read and write directly."""
@@ -143,6 +158,8 @@ class Lab:
         stdin: int | IO[Any] | None = None,
         stdout: int | IO[Any] | None = None,
         stderr: int | IO[Any] | None = None,
+        user: str | None = None,
+        visible: Iterable[str | Path] = (),
     ) -> HostProcess:
         """Start a program on a host. With separate disks, `cwd` is relative to that host's working folder.
 
@@ -150,6 +167,9 @@ class Lab:
             env: The program's complete environment. Defaults to that of this process.
             stdin, stdout, stderr: As for `subprocess.Popen`: a file, a descriptor, PIPE, DEVNULL or, for stderr,
                 STDOUT. By default, stdin is /dev/null, and stdout and stderr are inherited.
+            user: The account that runs the program and becomes the owner of the host's disk. This requires root.
+            visible: Folders that `user` can reach even if their parents are closed to it. The host's disk and this
+                Python installation always can be reached.
 
         Raises:
             ClusterError: If the program cannot be started, or the lab has shut down.
@@ -157,13 +177,20 @@ class Lab:
         env = os.environ if env is None else env
         if self.spec.disks is not None:
             env, cwd = self.disk(host).environment(env), self.disk(host).work / (cwd or "")
-        request = {
+        request: dict[str, Any] = {
             "do": "run",
             "host": self._validate_host(host),
             "argv": list(argv),
             "env": dict(env),
             "cwd": str(cwd or Path.cwd()),
         }
+        if user is not None:
+            account, folders = find_user(user), [sys.base_prefix, sys.prefix, *map(os.path.abspath, visible)]
+            if self.spec.disks is not None:
+                change_owner(self.disk(host).root, account)
+                folders.append(str(self.disk(host).root))
+            request["env"].update(USER=user, LOGNAME=user)
+            request["user"] = {"uid": account.pw_uid, "gid": account.pw_gid, "visible": folders}
         with open_streams(stdin, stdout, stderr) as streams:
             answer = self._request(request, streams.theirs)
             status, pipes = streams.keep()
@@ -185,6 +212,7 @@ class Lab:
         grace_s: float = 5.0,
         on_line: LineSink | None = None,
         check: bool = True,
+        user: str | None = None,
     ) -> JobResult:
         """Run a program as a distributed job, with rank r on host r and torchrun's environment.
 
@@ -199,6 +227,7 @@ class Lab:
             grace_s: Seconds between SIGTERM and SIGKILL for the remaining ranks after one has failed.
             on_line: Called with (rank, "stdout" or "stderr", line) for each line of output.
             check: Whether to raise if the job fails. Otherwise, the failure is only reported in the result.
+            user: The account that runs the ranks, as for `run`.
 
         Raises:
             ClusterError: If a rank fails or the deadline passes. It includes the stderr of the first rank that failed.
@@ -219,7 +248,8 @@ class Lab:
         def start(rank: int) -> HostProcess:
             own = rank_variables(rank, ranks, self.address(0), port, given=os.environ)
             variables = {**os.environ, **own, **(env or {})}
-            return self.run(rank, argv, env=variables, cwd=cwd, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+            pipe = subprocess.PIPE
+            return self.run(rank, argv, env=variables, cwd=cwd, stdout=pipe, stderr=pipe, user=user)
 
         result = run_job(map(start, range(ranks)), deadline_s, grace_s, on_line)
         if check:
@@ -230,20 +260,26 @@ class Lab:
         """Read the traffic counters of a host's interface."""
         return Counters(**self._request({"do": "counters", "host": self._validate_host(host)}))
 
+    def capture(self, host: int) -> Capture:
+        """Return a context manager that records both directions of a host's link, outside its NAT router."""
+        (packets,) = self._request({"do": "capture", "host": self._validate_host(host)})["files"]
+        os.set_inheritable(packets, False)
+        return Capture(socket.socket(fileno=packets))
+
     def relay_counters(self) -> dict[str, RelayCounters]:
         """Return the statistics of each delay relay, keyed by its link's switch-side device. Empty without relays."""
         links = plan_links(self.spec)
         answer = self._request({"do": "relay"})
         return {links[int(index)].far: RelayCounters(**values) for index, values in answer.items()}
 
-    def set_rate(self, host: int, rate: str) -> None:
-        """Change the rate of a host's link in both directions. Queues are emptied if the burst size changes."""
-        self._set_rate([self._validate_host(host)], parse_rate(rate, field="rate"))
+    def set_rate(self, host: int, rate: str, *, upload: str | None = None) -> None:
+        """Change the rate of a host's link. `upload` defaults to `rate`. A new burst size empties the queues."""
+        self._set_rate([self._validate_host(host)], rate, upload or rate)
 
     def set_between(self, rate: str) -> None:
         """Change the rate of every island's uplink."""
         uplinks = [index for index, link in enumerate(plan_links(self.spec)) if link.host is None]
-        self._set_rate(uplinks, parse_rate(rate, field="rate"))
+        self._set_rate(uplinks, rate, rate)
 
     def set_connected(self, host: int, connected: bool) -> None:
         """Cut or restore a host's link. A cut link drops all packets, but the host's interface stays up."""
@@ -253,8 +289,9 @@ class Lab:
         """Signal every process on a host. SIGKILL simulates a crash of all its programs, and SIGSTOP a freeze."""
         self._request({"do": "signal_host", "host": self._validate_host(host), "signal": int(number)})
 
-    def _set_rate(self, links: list[int], rate_bps: int | None) -> None:
-        self._request({"do": "rate", "links": links, "rate_bps": rate_bps})
+    def _set_rate(self, links: list[int], rate: str, upload: str) -> None:
+        rates = {"rate_bps": parse_rate(rate, field="rate"), "upload_bps": parse_rate(upload, field="upload")}
+        self._request({"do": "rate", "links": links, **rates})
 
     def _signal(self, pid: int, number: int, group: bool) -> None:
         self._request({"do": "signal", "pid": pid, "signal": int(number), "group": group})
@@ -279,7 +316,8 @@ class Lab:
                 raise _request_error(error) from error
         if received is None:
             raise _request_error(None)
-        return wire.unpack(received[0])
+        answer, returned = received
+        return wire.unpack({**answer, "files": returned} if returned else answer)
 
 
 def _start_holder(end: int) -> subprocess.Popen[bytes]:

@@ -12,6 +12,9 @@ besides the rate:
   sees back-pressure instead of loss.
 
 The bucket counts Ethernet frames (1514 bytes for 1448 of payload), so TCP reaches 0.956 of the stated rate.
+
+A NAT router is one more network namespace, which holds its nftables rules. The shaped link lies between the host and
+its router, so that rates, delay and queues are the same with and without NAT.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ import random
 import signal
 import subprocess
 import traceback
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,6 +37,8 @@ from trainingkit.netlab.relay import FRAME_BYTES, MEMORY_BYTES, SEGMENT_BYTES, T
 from trainingkit.netlab.spec import (
     DEVICE,
     PREFIX_LENGTH,
+    PRIVATE_ADDRESS,
+    ROUTER_ADDRESS,
     LabSpec,
     Link,
     host_address,
@@ -52,6 +57,9 @@ NETEM_FRAMES = 100_000
 """The length of netem's queue, large enough that it never overflows."""
 NETEM_PARENT = "parent 1:1"
 """The parent of the token bucket when netem is the root."""
+
+PUBLIC_DEVICE = "wan"
+"""A NAT router's device toward the switch."""
 
 RELAY_NICE = -15
 """Relays get a high priority if permitted, because scheduling latency adds to their delay."""
@@ -84,6 +92,7 @@ class Network:
 
     Args:
         netem: Whether the kernel adds delay and loss. Otherwise `relays`, keyed by link index, do.
+        routers: The NAT routers, keyed by their hosts.
     """
 
     spec: LabSpec
@@ -91,6 +100,7 @@ class Network:
     hosts: tuple[HostNamespaces, ...]
     netem: bool
     relays: dict[int, RelayProcess]
+    routers: dict[int, HostNamespaces]
 
     def round_trip_s(self) -> float:
         """Return the longest emulated round-trip delay between two hosts."""
@@ -102,38 +112,44 @@ def build_network(spec: LabSpec) -> Network:
     if spec.disks is not None:
         mount_lab_memory()
     links = plan_links(spec)
-    hosts = tuple(_make_host(host) for host in range(spec.hosts))
+    hosts = tuple(_make_namespaces(host_name(host)) for host in range(spec.hosts))
+    routers = {host: _make_namespaces(f"router{host}") for host in set(spec.nat)}
     netem = any(not link.is_unimpaired for link in links) and has_netem()
-    taps = {index: _open_taps(link, hosts) for index, link in enumerate(links) if not (link.is_unimpaired or netem)}
-    for index, link in enumerate(links):
-        if link.host is not None:
-            _run_batch("ip", _host_commands(link, has_tap=index in taps), hosts[link.host])
+    relayed = [index for index, link in enumerate(links) if not (link.is_unimpaired or netem)]
+    taps = {index: _open_taps(links[index], hosts, routers) for index in relayed}
+    for host, link in enumerate(links[: spec.hosts]):
+        _run_batch("ip", _host_commands(link, routers.get(host), has_tap=host in taps), hosts[host])
+        if host in routers:
+            _set_up_router(spec, link, routers[host])
     _run_batch("ip", _parent_commands(spec, links, taps=taps), None)
-    network = Network(spec, links, hosts, netem, {})
+    network = Network(spec, links, hosts, netem, {}, routers)
     for link in links:
-        shape_link(network, link, link.rate_bps, first=True)
+        shape_link(network, link, link.rate_bps, link.upload_bps, first=True)
     for index, files in taps.items():
         network.relays[index] = _start_relay(links[index], files, seed=spec.seed + index)
     return network
 
 
-def shape_link(network: Network, link: Link, rate_bps: int | None, *, first: bool = False) -> None:
-    """Set the rate of both directions of a link. Pass `first` if its devices have no queueing discipline yet."""
+def shape_link(
+    network: Network, link: Link, rate_bps: int | None, upload_bps: int | None, *, first: bool = False
+) -> None:
+    """Set the rates of both directions of a link. Pass `first` if its devices have no queueing discipline yet."""
     namespaces = None if link.host is None else network.hosts[link.host]
     netem = network.netem and not link.is_unimpaired
     near = impair_commands(link.near, delay_s=link.delay_s, loss=link.loss) if netem and first else []
     parent = NETEM_PARENT if netem else "root"
-    if rate_bps is not None:
+    trip_s = network.round_trip_s()
+    if upload_bps is not None:
         frames = SWITCH_FRAMES if link.host is None else HOST_FRAMES
-        trip_s = network.round_trip_s()
-        near += shape_commands(link.near, rate_bps, round_trip_s=trip_s, frames=frames, parent=parent)
+        near += shape_commands(link.near, upload_bps, round_trip_s=trip_s, frames=frames, parent=parent)
+    elif not first:
+        near = unshape_commands(link.near, parent=parent)
+    if rate_bps is not None:
         far = shape_commands(link.far, rate_bps, round_trip_s=trip_s, frames=SWITCH_FRAMES)
-    elif first:
-        far = []
     else:
-        near, far = unshape_commands(link.near, parent=parent), unshape_commands(link.far)
+        far = [] if first else unshape_commands(link.far)
     _run_batch("tc", near, namespaces)
-    _run_batch("tc", far, None)
+    _run_batch("tc", far, None if link.host is None else network.routers.get(link.host))
 
 
 def connect_link(link: Link, *, connected: bool) -> None:
@@ -172,11 +188,11 @@ def write_hosts_file(spec: LabSpec, own: int) -> None:
     linux.unmount("/tmp", linux.MNT_DETACH)
 
 
-def _make_host(host: int) -> HostNamespaces:
+def _make_namespaces(name: str) -> HostNamespaces:
     home_net, home_uts = linux.open_namespace("net"), linux.open_namespace("uts")
     try:
         linux.unshare(linux.CLONE_NEWNET | linux.CLONE_NEWUTS)
-        linux.set_host_name(host_name(host))
+        linux.set_host_name(name)
         return HostNamespaces(linux.open_namespace("net"), linux.open_namespace("uts"))
     finally:
         linux.setns(home_net)
@@ -185,18 +201,60 @@ def _make_host(host: int) -> HostNamespaces:
         os.close(home_uts)
 
 
-def _host_commands(link: Link, *, has_tap: bool) -> list[str]:
+def _host_commands(link: Link, router: HostNamespaces | None, *, has_tap: bool) -> list[str]:
     """Return the `ip` commands for a host's end of its link. With loss, netem must see individual frames."""
     assert link.host is not None
-    veth = [] if has_tap else [f"link add {DEVICE} type veth peer name {link.far} netns {os.getpid()}"]
+    far_namespace = os.getpid() if router is None else f"/proc/{os.getpid()}/fd/{router.net}"
+    veth = [] if has_tap else [f"link add {DEVICE} type veth peer name {link.far} netns {far_namespace}"]
     if link.loss and not has_tap:
         veth.append(f"link set {DEVICE} gso_max_segs 1")
+    address = host_address(link.host) if router is None else PRIVATE_ADDRESS
     return [
         "link set lo up",
         *veth,
         *_link_up_commands(DEVICE),
-        f"address add {host_address(link.host)}/{PREFIX_LENGTH} dev {DEVICE}",
+        f"address add {address}/{PREFIX_LENGTH} dev {DEVICE}",
+        *([] if router is None else [f"route add default via {ROUTER_ADDRESS}"]),
     ]
+
+
+def _set_up_router(spec: LabSpec, link: Link, router: HostNamespaces) -> None:
+    """Connect a host's router to the parent namespace, and load its NAT rules."""
+    assert link.host is not None
+    commands = [
+        f"link add {PUBLIC_DEVICE} type veth peer name {link.far} netns {os.getpid()}",
+        *_link_up_commands(PUBLIC_DEVICE),
+        *_link_up_commands(link.far),
+        f"address add {host_address(link.host)}/{PREFIX_LENGTH} dev {PUBLIC_DEVICE}",
+        f"address add {ROUTER_ADDRESS}/{PREFIX_LENGTH} dev {link.far}",
+    ]
+    _run_batch("ip", commands, router)
+    _run_batch("nft", nat_rules(spec, link.host), router)
+    with linux.inside(router.net):
+        Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+
+
+def nat_rules(spec: LabSpec, host: int) -> list[str]:
+    """Return the nftables rules of a router that picks random public ports and drops unsolicited packets."""
+    incoming = f'iifname "{PUBLIC_DEVICE}"'
+    chains = {
+        "outgoing": ("nat hook postrouting priority 100", [f'oifname "{PUBLIC_DEVICE}" masquerade fully-random']),
+        "mapped": (
+            "nat hook prerouting priority -100",
+            [
+                f"{incoming} tcp dport {public} dnat to {PRIVATE_ADDRESS}:{private}"
+                for owner, public, private in spec.ports
+                if owner == host
+            ],
+        ),
+        "to_router": ("filter hook input priority 0", [f"{incoming} drop"]),
+        "to_host": ("filter hook forward priority 0", ["ct status dnat accept", f"{incoming} ct state new drop"]),
+    }
+    lines = ["add table ip netlab"]
+    for name, (kind, rules) in chains.items():
+        lines.append(f"add chain ip netlab {name} {{ type {kind}; }}")
+        lines += [f"add rule ip netlab {name} {rule}" for rule in rules]
+    return lines
 
 
 def _parent_commands(spec: LabSpec, links: Sequence[Link], *, taps: dict[int, tuple[int, int]]) -> list[str]:
@@ -255,21 +313,23 @@ def _run_batch(program: str, lines: Sequence[str], namespaces: HostNamespaces | 
         return
     done = _try_batch(program, lines, namespaces)
     if done.returncode != 0:
+        modules = "nf_tables nft_chain_nat nft_nat nft_masq nft_ct" if program == "nft" else "veth bridge sch_tbf"
         raise ClusterError(
             f"The kernel or `{program}` refused a part of the network lab.",
             field=program,
             found=done.stderr.decode(errors="replace").strip(),
-            expected="a kernel with veth, bridge and the tbf queueing discipline",
-            next_step="Load these modules, for example: modprobe -a veth bridge sch_tbf ; in a container, on its host.",
+            expected=f"a kernel with the modules {modules}",
+            next_step=f"Load these modules, for example: modprobe -a {modules} ; in a container, on its host.",
         )
 
 
 def _try_batch(
     program: str, lines: Sequence[str], namespaces: HostNamespaces | None
 ) -> subprocess.CompletedProcess[bytes]:
+    package, option = ("nftables", "-f") if program == "nft" else ("iproute2", "-batch")
     try:
         return subprocess.run(
-            [program, "-batch", "-"],
+            [program, option, "-"],
             input=("\n".join(lines) + "\n").encode(),
             capture_output=True,
             check=False,
@@ -280,19 +340,20 @@ def _try_batch(
             f"A network lab needs the program `{program}`.",
             field="PATH",
             found="no such program",
-            expected="iproute2",
-            next_step="Install it, for example: apt install iproute2",
+            expected=package,
+            next_step=f"Install it, for example: apt install {package}",
         ) from error
 
 
-def _open_taps(link: Link, hosts: Sequence[HostNamespaces]) -> tuple[int, int]:
+def _open_taps(link: Link, hosts: Sequence[HostNamespaces], routers: Mapping[int, HostNamespaces]) -> tuple[int, int]:
     segments = link.loss == 0
     try:
         if link.host is None:
             return open_tap(link.near, segments=segments), open_tap(link.far, segments=segments)
         with linux.inside(hosts[link.host].net):
             near = open_tap(link.near, segments=segments)
-        return near, open_tap(link.far, segments=segments)
+        with linux.inside(routers[link.host].net) if link.host in routers else contextlib.nullcontext():
+            return near, open_tap(link.far, segments=segments)
     except OSError as error:
         raise ClusterError(
             "This kernel lacks netem, and the relay that replaces it cannot open a TAP device.",

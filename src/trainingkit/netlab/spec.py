@@ -6,6 +6,9 @@ Rates are wire rates in decimal units (1 Mbit/s = 1e6 bit/s), written as "100mbi
 Each host has one device, `eth0`. Its peer (`h0`, `h1`, ...) is in the parent namespace, attached to the bridge of the
 host's island (`sw0`, `sw1`, ...). Each island has an uplink (`up0` to `core0`) to the bridge `core`, so traffic between
 islands crosses two uplinks.
+
+For a host behind NAT, the peer is in a router's namespace instead. The router has the host's public address, and an
+unshaped link of its own to the bridge.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from trainingkit.core import units
 from trainingkit.core.errors import ConfigError
@@ -29,11 +32,22 @@ MAX_DELAY_S = 10.0
 DEVICE = "eth0"
 CORE = "core"
 PREFIX_LENGTH = 24
+ROUTER_ADDRESS = "192.168.1.1"
+PRIVATE_ADDRESS = "192.168.1.2"
+"""The address of every host behind NAT. Real containers and home machines often have equal addresses too."""
+
+
+class PortMapping(NamedTuple):
+    """A TCP port of a host's NAT router that leads to a port of the host."""
+
+    host: int
+    public: int
+    private: int
 
 
 @dataclass(frozen=True)
 class LabSpec:
-    """The settings of one lab. Rates are strings in the format of `parse_rate`, and apply in both directions.
+    """The settings of one lab. Rates are strings in the format of `parse_rate`, and by default apply both ways.
 
     Args:
         hosts: The number of hosts.
@@ -48,6 +62,9 @@ class LabSpec:
         seed: The seed that selects the dropped frames when the relay is used instead of netem.
         disks: Folder in which each host gets its own disk and home folder; it also gets its own /dev/shm.
             By default the hosts share all storage.
+        uploads: One rate per host for its outgoing traffic. `link` or `links` then limits only the incoming traffic.
+        nat: The hosts that are each behind their own NAT router. They can open connections, but accept none.
+        ports: The ports at which hosts behind NAT do accept connections.
 
     Raises:
         ConfigError: If a value is invalid.
@@ -63,6 +80,9 @@ class LabSpec:
     loss: float = 0.0
     seed: int = 0
     disks: str | Path | None = None
+    uploads: tuple[str, ...] = ()
+    nat: tuple[int, ...] = ()
+    ports: tuple[PortMapping, ...] = ()
 
     def __post_init__(self) -> None:
         _check_range("hosts", self.hosts, 1, MAX_HOSTS)
@@ -73,12 +93,19 @@ class LabSpec:
         parse_rate(self.between, field="between")
         self._check_links()
         self._check_islands()
+        self._check_nat()
 
     @property
     def link_bps(self) -> tuple[int | None, ...]:
         """Bits per second of each host's link; None where it is not shaped."""
         texts = self.links or (self.link,) * self.hosts
         return tuple(parse_rate(text, field=f"links[{host}]") for host, text in enumerate(texts))
+
+    @property
+    def upload_bps(self) -> tuple[int | None, ...]:
+        """Bits per second of each host's outgoing traffic; None where it is not shaped."""
+        rates = tuple(parse_rate(text, field=f"uploads[{host}]") for host, text in enumerate(self.uploads))
+        return rates or self.link_bps
 
     @property
     def between_bps(self) -> int | None:
@@ -92,14 +119,15 @@ class LabSpec:
         return tuple(island for island, size in enumerate(sizes) for _ in range(size))
 
     def _check_links(self) -> None:
-        if self.links and len(self.links) != self.hosts:
-            raise ConfigError(
-                "There must be one rate for each host.",
-                field="links",
-                found=f"{len(self.links)} rates for {self.hosts} hosts",
-                expected=f"{self.hosts} rates, separated by commas",
-                next_step="Give one for each, or leave out the number of hosts.",
-            )
+        for field, rates in (("links", self.links), ("uploads", self.uploads)):
+            if rates and len(rates) != self.hosts:
+                raise ConfigError(
+                    "There must be one rate for each host.",
+                    field=field,
+                    found=f"{len(rates)} rates for {self.hosts} hosts",
+                    expected=f"{self.hosts} rates, separated by commas",
+                    next_step="Give one for each, or leave out the number of hosts.",
+                )
         if self.links and self.link != UNSHAPED:
             raise ConfigError(
                 "`link` and `links` are mutually exclusive.",
@@ -108,7 +136,23 @@ class LabSpec:
                 expected="one of the two",
                 next_step="Remove one of them.",
             )
-        _ = self.link_bps
+        _ = self.link_bps, self.upload_bps
+
+    def _check_nat(self) -> None:
+        for host in self.nat:
+            _check_range("nat", host, 0, self.hosts - 1)
+        public_ports = [(host, public) for host, public, _ in self.ports]
+        for host, public, private in self.ports:
+            _check_range("ports", public, 1, 65535)
+            _check_range("ports", private, 1, 65535)
+            if host not in self.nat or public_ports.count((host, public)) > 1:
+                raise ConfigError(
+                    "A public port is mapped twice." if host in self.nat else "Only a host behind NAT can map a port.",
+                    field="ports",
+                    found=f"{host}:{public}:{private}",
+                    expected="one mapping for each public port, on a host that `nat` lists",
+                    next_step="Remove the mapping." if host in self.nat else f"Add host {host} to `nat`.",
+                )
 
     def _check_islands(self) -> None:
         if self.islands and (sum(self.islands) != self.hosts or min(self.islands) < 1 or len(self.islands) < 2):
@@ -140,16 +184,19 @@ def spec_from_texts(
     between_delay: str | None = None,
     loss: str | None = None,
     disks: str | Path | None = None,
+    uploads: str | None = None,
+    nat: str | None = None,
+    ports: str | None = None,
 ) -> LabSpec:
-    """Build a spec from command-line values. `hosts` defaults to what `links` or `islands` imply.
+    """Build a spec from command-line values. `hosts` defaults to what `links`, `uploads` or `islands` imply.
 
     Raises:
         ConfigError: If a value cannot be parsed, or the values contradict each other.
     """
-    rates = tuple(part.strip() for part in links.split(",")) if links else ()
+    rates, upload_rates = _split(links), _split(uploads)
     sizes = parse_sizes(islands, hosts=hosts) if islands else ()
     return LabSpec(
-        hosts=hosts if hosts is not None else len(rates) or sum(sizes) or 2,
+        hosts=hosts if hosts is not None else len(rates) or sum(sizes) or len(upload_rates) or 2,
         link=link or UNSHAPED,
         links=rates,
         islands=sizes,
@@ -158,12 +205,36 @@ def spec_from_texts(
         between_delay_s=parse_seconds(between_delay, field="--between-delay") if between_delay else 0.0,
         loss=parse_share(loss, field="--loss") if loss else 0.0,
         disks=disks,
+        uploads=upload_rates,
+        nat=tuple(_parse_numbers(part, "HOST", field="--nat")[0] for part in _split(nat)),
+        ports=tuple(
+            PortMapping(*_parse_numbers(part, "HOST:PUBLIC:PRIVATE", field="--ports")) for part in _split(ports)
+        ),
     )
+
+
+def _split(text: str | None) -> tuple[str, ...]:
+    return tuple(part.strip() for part in text.split(",")) if text else ()
+
+
+def _parse_numbers(text: str, form: str, *, field: str) -> list[int]:
+    """Parse as many numbers between colons as `form` has names."""
+    parts = text.split(":")
+    if len(parts) != len(form.split(":")) or not all(part.isdecimal() and len(part) < 10 for part in parts):
+        raise ConfigError(
+            "An entry of the list cannot be parsed.",
+            field=field,
+            found=repr(text),
+            expected=f"{form}, in whole numbers",
+            next_step="Number the hosts from 0, and separate the entries with commas.",
+        )
+    return [int(part) for part in parts]
 
 
 def spec_from_json(values: Mapping[str, Any]) -> LabSpec:
     """Rebuild a spec from the JSON form of `dataclasses.asdict`."""
     tuples: dict[str, Any] = {key: tuple(value) for key, value in values.items() if isinstance(value, list)}
+    tuples["ports"] = tuple(PortMapping(*mapping) for mapping in values.get("ports", ()))
     return LabSpec(**{**values, **tuples})
 
 
@@ -238,8 +309,9 @@ class Link:
         near, far: The names of the two devices.
         near_switch: For an uplink, the bridge to which `near` is attached.
         far_switch: The bridge to which `far` is attached.
-        rate_bps: Bits per second in each direction, or None if the link is not shaped.
+        rate_bps: Bits per second from `far` to `near`, or None if that direction is not shaped.
         delay_s, loss: Applied from `near` to `far` only.
+        upload_bps: Bits per second from `near` to `far`, or None.
     """
 
     host: int | None
@@ -250,6 +322,7 @@ class Link:
     rate_bps: int | None
     delay_s: float
     loss: float
+    upload_bps: int | None = None
 
     @property
     def is_unimpaired(self) -> bool:
@@ -259,13 +332,13 @@ class Link:
 
 def plan_links(spec: LabSpec) -> tuple[Link, ...]:
     """Return one link per host, followed by one per island."""
-    rates = spec.link_bps
+    rates, uploads, between = spec.link_bps, spec.upload_bps, spec.between_bps
     hosts = [
-        Link(host, DEVICE, f"h{host}", None, f"sw{island}", rates[host], spec.delay_s, spec.loss)
+        Link(host, DEVICE, f"h{host}", None, f"sw{island}", rates[host], spec.delay_s, spec.loss, uploads[host])
         for host, island in enumerate(spec.island_of)
     ]
     uplinks = [
-        Link(None, f"up{island}", f"core{island}", f"sw{island}", CORE, spec.between_bps, spec.between_delay_s, 0.0)
+        Link(None, f"up{island}", f"core{island}", f"sw{island}", CORE, between, spec.between_delay_s, 0.0, between)
         for island in range(len(spec.islands))
     ]
     return (*hosts, *uplinks)
@@ -283,5 +356,5 @@ def host_name(host: int) -> str:
 
 
 def host_address(host: int) -> str:
-    """Return a host's IPv4 address inside the lab."""
+    """Return the IPv4 address at which the others see a host. Behind NAT, it is the router's."""
     return f"10.77.0.{host + 1}"
