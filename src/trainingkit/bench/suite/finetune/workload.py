@@ -143,7 +143,7 @@ class Case:
 
 def prepare_case(case: str, model: str, data: str, steps: int) -> Case:
     """Download the model, tokenize the data and bring the weights into the page cache."""
-    settings = [f"run.steps={steps}", *(["lora.rank=0"] if case == "full" else [])]
+    settings = [f"run.steps={steps}", "batch.size=4", *(["lora.rank=0"] if case == "full" else [])]
     section = load_recipe("finetune", source_overrides("finetune", model=model, data=data)).model_section()
     section.download()
     folder = section.pretrained_folder()

@@ -300,7 +300,7 @@ class Phases:
             self.worker.report("timing", done, contender="", rounds=turns.rounds, kept_share=kept_share)
 
         measured.failed |= paired.measure(
-            plan, self.time_trial, after_round=after_round, fits_before_deadline=fits_before_deadline
+            plan, self.time_trial, after_round=after_round, has_time=fits_before_deadline
         ).failed
 
     def _equalize_step_counts(self) -> None:
