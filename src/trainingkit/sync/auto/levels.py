@@ -54,6 +54,7 @@ class Level:
         tau: Steps between starting and applying a round.
         extra_steps: The estimated fraction of additional steps that it needs to reach the same loss as plain DDP.
         code_cost: The time to encode and decode relative to int4, which is assumed until the level is measured.
+        hidden: Exchange the gradients during the next step.
     """
 
     codec: str
@@ -62,12 +63,13 @@ class Level:
     tau: int = 0
     extra_steps: float = field(default=0.0, compare=False)
     code_cost: float = field(default=1.0, compare=False)
+    hidden: bool = False
 
     def __str__(self) -> str:
         if self.local_steps:
             delay = f", tau={self.tau}" if self.tau else ""
             return f"every({self.every}{delay})|{self.codec}"
-        return f"{self.codec}, normalised" if self.normalise else self.codec
+        return f"{self.setting}, normalised" if self.normalise else self.setting
 
     @property
     def local_steps(self) -> bool:
@@ -77,7 +79,9 @@ class Level:
     @property
     def setting(self) -> str:
         """The value of `sync.codec` that selects this compression level. Normalization is set with `sync.normalise`."""
-        return str(self) if self.local_steps else self.codec
+        if self.local_steps:
+            return str(self)
+        return f"hidden|{self.codec}" if self.hidden else self.codec
 
     @property
     def description(self) -> str:
@@ -257,7 +261,8 @@ def write_change(path: Path, change: LevelChange) -> None:
     level = change.level
     local_steps = {"every": level.every, "tau": level.tau} if level.local_steps else {}
     flags = {name: True for name in ("embeddings", "slow_link") if getattr(change, name)}
-    value = {"codec": level.codec, "normalise": level.normalise, **local_steps, **flags}
+    hidden = {"hidden": True} if level.hidden else {}
+    value = {"codec": level.codec, "normalise": level.normalise, **local_steps, **hidden, **flags}
     decisions.record(path, step=change.step, choice=LEVEL_KEY, value=value, reason=change.reason)
 
 
@@ -303,7 +308,7 @@ def _parse_change(row: dict[str, Any], path: Path) -> LevelChange:
     try:
         value = row["value"]
         every, tau = int(value.get("every", 1)), int(value.get("tau", 0))
-        level = Level(str(value["codec"]), bool(value["normalise"]), every, tau)
+        level = Level(str(value["codec"]), bool(value["normalise"]), every, tau, hidden=bool(value.get("hidden")))
         embeddings, slow_link = bool(value.get("embeddings")), bool(value.get("slow_link"))
         return LevelChange(int(row["step"]), level, str(row.get("reason", "")), embeddings, slow_link)
     except (KeyError, TypeError, ValueError) as error:
@@ -331,7 +336,7 @@ class LevelSchedule:
         index = self._change_index_at(step)
         level = self._changes[index][1]
         if level.normalise and step < self._moment_ready_step(index):
-            return Level(START_CODEC, normalise=True)
+            return Level(START_CODEC, normalise=True, hidden=level.hidden)
         return level
 
     def learn_steps(self, step: int, level: Level) -> int:
@@ -346,7 +351,10 @@ class LevelSchedule:
     def state(self) -> list[list[Any]]:
         """Return the level changes to save: the last change to a level without normalization, and all later ones."""
         begin = max((i for i, (_, level) in enumerate(self._changes) if not level.normalise), default=0)
-        return [[step, level.codec, level.normalise, level.every, level.tau] for step, level in self._changes[begin:]]
+        return [
+            [step, level.codec, level.normalise, level.every, level.tau, level.hidden]
+            for step, level in self._changes[begin:]
+        ]
 
     def load(self, rows: Sequence[Sequence[Any]], first: Level) -> None:
         """Restore the schedule from the result of `state()`. If `rows` is empty, restart at the level `first`."""
@@ -363,6 +371,6 @@ class LevelSchedule:
 
 
 def _parse_level(row: Sequence[Any]) -> Level:
-    """Parse a row from `LevelSchedule.state`. Older rows lack the settings for local steps."""
+    """Parse a row from `LevelSchedule.state`. Older rows lack the settings for local steps and hiding."""
     every, tau = row[3:5] or (1, 0)
-    return Level(str(row[1]), bool(row[2]), int(every), int(tau))
+    return Level(str(row[1]), bool(row[2]), int(every), int(tau), hidden=any(row[5:6]))

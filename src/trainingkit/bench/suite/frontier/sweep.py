@@ -32,6 +32,7 @@ from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.core.errors import StepError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.status import ShowStatus, Status, ignore_status
+from trainingkit.sync.auto.levels import Level
 
 VERSION = 1
 """Increase it when a change affects all runs. A change to one scheme increases only that scheme's `revision`."""
@@ -93,15 +94,16 @@ def settings_to_json(setting: Any) -> Any:
         return [settings_to_json(value) for value in setting]
     if isinstance(setting, FunctionType):
         return {"type": "function", "name": FORMER_NAMES.get(setting.__qualname__, setting.__qualname__)}
-    if isinstance(setting, Scheme):
+    if isinstance(setting, Level):  # the released keys hold these attributes, and no others
+        released = {"every": 1, "tau": 0, "extra_steps": 0.0, "code_cost": 1.0}
+        values = {"type": "Level", "codec": setting.codec, "normalise": setting.normalise, **released}
+    elif isinstance(setting, Scheme):
         values = {field.name: getattr(setting, field.name) for field in dataclasses.fields(setting)}
         values["coder"] = setting.coder()
         values["warmup"] = [(share, make()) for share, make in setting.warmup]
-        return settings_to_json(values)
-    return {
-        "type": type(setting).__qualname__,
-        **settings_to_json(getattr(setting, "__dict__", {"text": repr(setting)})),
-    }
+    else:
+        values = {"type": type(setting).__qualname__, **getattr(setting, "__dict__", {"text": repr(setting)})}
+    return settings_to_json(values)
 
 
 def gap(metric: Metric, value: float | None, dense: float | None) -> float | None:
