@@ -87,6 +87,17 @@ def test_all_ranks_choose_alike(
     assert [each[: len(start)] for each, start in zip(found, expected, strict=True)] == expected
 
 
+def choose_on_own_host(context: Context, cards: list[str], broken: str) -> str:
+    with mock.patch.object(devices, "host_key", lambda: f"host{context.rank} boot"):
+        return choose(context, cards, "auto", OWN, broken)
+
+
+@pytest.mark.parametrize(("cards", "broken"), [(["a", ""], "none"), (["a", "b"], "b")])
+def test_a_host_without_a_gpu_is_named_instead_of_moving_the_others(pool: Any, cards: list[str], broken: str) -> None:
+    for refusal in pool.run(choose_on_own_host, 2, cards, broken):
+        assert refusal.startswith("Not every worker has a usable CUDA device. 'auto'; rank 1 of 2 on host1: ")
+
+
 @pytest.mark.parametrize(
     ("cards", "asked", "workers"),
     [("", [], 2), ("a", [], 1), ("abc", [], 2), ("a", ["workers=2"], 2), ("a", ["run.device=cpu"], 2)],

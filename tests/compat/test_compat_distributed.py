@@ -40,6 +40,23 @@ def test_the_public_timeout_setter_is_preferred(monkeypatch: pytest.MonkeyPatch)
     assert calls == [(datetime.timedelta(seconds=7), group)]
 
 
+def sum_in_pairs(context: Context) -> list[float]:
+    """Each rank stands for another version of PyTorch, and the pairs overlap."""
+    sums = []
+    with mock.patch.object(distributed_c10d, "_hash_ranks_to_str", lambda ranks: f"version{context.rank}"):
+        for pair in ([0, 1], [1, 2], [0, 1], [0, 1, 2]):
+            if context.rank in pair:
+                total, group = torch.tensor([float(context.rank)]), new_group(pair, 20.0)
+                dist.all_reduce(total, group=group)
+                dist.destroy_process_group(group)
+                sums.append(total.item())
+    return sums
+
+
+def test_groups_meet_however_pytorch_would_name_them(pool: Pool) -> None:
+    assert pool.run(sum_in_pairs, 3) == [[1, 1, 3], [1, 3, 1, 3], [3, 3]]
+
+
 def wait_for_an_absent_rank(context: Context) -> str:
     group, message = new_group(range(2), 600.0), ""
     with warnings.catch_warnings(action="error"):

@@ -5,8 +5,8 @@ PyTorch has no kernels, and a device that another process holds exclusively.
 
     all ranks have a device    CUDA is used.
     no rank has one            The CPU is used, and the reason is reported.
-    only some have one         Under an external launcher, the job is refused and the first such rank is named.
-                               Under TrainingKit's own launcher, all ranks use the CPU.
+    only some have one         The job is refused, and the first rank without one is named. Only the workers that
+                               TrainingKit's own launcher started on a single host all use the CPU instead.
 """
 
 from __future__ import annotations
@@ -54,8 +54,10 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
     collect = rendezvous.collect if rendezvous else lambda _key, value: [value]
     place = rendezvous.place if rendezvous else ALONE
     settings = collect("device/setting", wanted)
+    keys = collect("device/host", host_key())
+    names = [key.partition(" ")[0] for key in keys]
     if "cpu" in settings:
-        reason = f"run.device is 'cpu' on rank {settings.index('cpu')}"
+        reason = f"run.device is 'cpu' on rank {settings.index('cpu')} ({names[settings.index('cpu')]})"
         if "cuda" in settings:
             raise ConfigError(
                 "All ranks must use the same type of device.",
@@ -68,15 +70,15 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
     identities = collect("cuda/seen", _visible_devices_key(cuda.count, place.local_world_size))
     index = first_index + identities[:rank].count(identities[rank])
     problem = _device_problem(cuda, index, ranks=identities.count(identities[rank]))
-    answers = collect("cuda/tried", json.dumps([host_key().split()[0], problem]))
-    problems = {at: (host, text) for at, (host, text) in enumerate(map(json.loads, answers)) if text is not None}
+    answers = collect("cuda/tried", json.dumps(problem))
+    problems = {at: (names[at], text) for at, text in enumerate(map(json.loads, answers)) if text is not None}
     if not problems:
         device = torch.device("cuda", index)
         set_current_device(device)
         return DeviceChoice(device)
     reasons = {at: (host, text) for at, (host, text) in problems.items() if text}
-    own_launch = rendezvous is None or place.launcher == "trainingkit"
-    if wanted == "cuda" or not (own_launch or len(problems) == len(answers)):
+    is_local_launch = rendezvous is None or (place.launcher == "trainingkit" and len(set(keys)) == 1)
+    if "cuda" in settings or not (is_local_launch or len(problems) == len(answers)):
         raise _no_device_error(wanted, reasons or problems, len(answers))
     return DeviceChoice(CPU, f"Training on the CPU: {next(iter(reasons.values()))[1]}." if reasons else "")
 
@@ -122,5 +124,5 @@ def _no_device_error(wanted: str, problems: dict[int, tuple[str, str]], ranks: i
         field="run.device",
         found=f"{wanted!r}; rank {rank} of {ranks} on {host}: {text or 'no CUDA device is there'}",
         expected="one device per worker",
-        next_step="Use as many workers as devices, repair that host, or set run.device = 'cpu'.",
+        next_step="Use as many workers as devices, repair or leave out that host, or set run.device = 'cpu'.",
     )

@@ -11,13 +11,17 @@ a group or a store client is being created.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import socket
 import stat
 import threading
+import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -25,6 +29,7 @@ import torch.distributed as dist
 from trainingkit.cluster.network import connect_default_group, connect_group
 from trainingkit.compat.distributed import (
     Store,
+    naming_group,
     nccl_backends,
     nccl_group_call,
     reset_group_names,
@@ -33,6 +38,8 @@ from trainingkit.compat.distributed import (
 
 _TRACKED: list[dist.ProcessGroup] = []
 _CONNECT_S: list[float] = []
+_CREATED: weakref.WeakKeyDictionary[Any, Counter[str]] = weakref.WeakKeyDictionary()
+"""For each default group, how many groups of each set of its ranks have been created."""
 _Socket = tuple[int, int]
 """A file descriptor, and the inode that tells whether its number has been reused."""
 
@@ -90,7 +97,11 @@ def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backe
 
 def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
     """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this."""
-    return _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s)
+    members = hashlib.sha256(str(sorted(ranks)).encode()).hexdigest()[:16]
+    created = _CREATED.setdefault(dist.group.WORLD, Counter())
+    created[members] += 1
+    with naming_group(f"trainingkit_{members}_{created[members]}"):
+        return _create_tracked_group(partial(connect_group, ranks, backend=backend), timeout_s)
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ import re
 import socket
 import threading
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
 from trainingkit.core.errors import ConfigError
@@ -189,14 +189,20 @@ def connect_group(ranks: Sequence[int], *, backend: str, timeout_s: float) -> Pr
     return group
 
 
-def connect_mesh(device_type: str, sizes: tuple[int, ...], axes: tuple[str, ...], *, timeout_s: float) -> DeviceMesh:
-    """Create a device mesh over all ranks, with one process group per axis. All ranks must call this."""
+def connect_mesh(
+    device_type: str, sizes: tuple[int, ...], axes: tuple[str, ...], *, timeout_s: float, backends: Any = None
+) -> DeviceMesh:
+    """Create a device mesh over all ranks, with one process group per axis. All ranks must call this.
+
+    Args:
+        backends: A dictionary with the backend of each axis, if they differ from the default group's.
+    """
     from torch.distributed.device_mesh import init_device_mesh
 
     from trainingkit.compat.distributed import default_store, master_address, set_group_timeout
 
     with reachable_interface(master_address(default_store())):
-        mesh = init_device_mesh(device_type, sizes, mesh_dim_names=axes)
+        mesh = init_device_mesh(device_type, sizes, mesh_dim_names=axes, backend_override=backends)
     for group in mesh.get_all_groups():
         set_group_timeout(group, timeout_s)
     return mesh

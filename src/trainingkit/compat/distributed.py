@@ -88,6 +88,24 @@ def reset_group_names() -> None:
     _world.group_count = 0
 
 
+@contextlib.contextmanager
+def naming_group(name: str) -> Iterator[None]:
+    """Give this name to the process group that `new_group` creates in the context.
+
+    A group's members find each other in the store under its name. PyTorch derives the name from this process's other
+    groups, in a way that changed in 2.14, so members with different versions would wait for each other.
+    """
+    from torch.distributed import distributed_c10d
+
+    names: Any = vars(distributed_c10d)
+    original = names["_process_group_name"]
+    names["_process_group_name"] = lambda *_, **__: name
+    try:
+        yield
+    finally:
+        names["_process_group_name"] = original
+
+
 def nccl_backends(device: torch.device) -> list[Any]:
     """Return the NCCL backends of all process groups in this process, newest first."""
     from torch.distributed.distributed_c10d import _world

@@ -54,6 +54,13 @@ def gpu_name(device: torch.device) -> str:
     return torch.cuda.get_device_name(device)
 
 
+def nccl_version() -> str:
+    """Return the name and version of the GPUs' collective library, such as "NCCL 2.29.3", without starting it."""
+    from torch.cuda import nccl
+
+    return f"{'RCCL' if torch.version.hip else 'NCCL'} {'.'.join(map(str, nccl.version()[:3]))}"
+
+
 def gpu_uuid(index: int) -> str:
     """Return an identifier of the GPU that does not depend on CUDA_VISIBLE_DEVICES."""
     return str(torch.cuda.get_device_properties(index).uuid)

@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
+from trainingkit.cluster.backends import GLOO, backends_in_use
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.network import connect_mesh
 from trainingkit.compat.distributed import forget_meshes
@@ -23,6 +24,9 @@ class Mesh:
         degrees: The axis sizes, whose product is the world size.
         device_type: "cpu" or "cuda".
         timeout_s: The timeout for collectives.
+
+    Raises:
+        ConfigError: If the job's hosts cannot form this mesh (see `cluster.backends`).
     """
 
     def __init__(self, degrees: Degrees, device_type: str, *, timeout_s: float = 300.0) -> None:
@@ -31,11 +35,11 @@ class Mesh:
         self._timeout_s = timeout_s
         self._backend = "nccl" if device_type == "cuda" else "gloo"
         sizes = tuple(getattr(degrees, axis) for axis in AXES)
-        self.devices = self._expert_mesh = connect_mesh(device_type, sizes, AXES, timeout_s=timeout_s)
+        self.devices = self._expert_mesh = self._connect(device_type, sizes, AXES)
         if degrees.expert > 1:
             expert_shards = degrees.shard * degrees.tensor // degrees.expert
             sizes = (degrees.replicate, degrees.pipeline, expert_shards, degrees.expert)
-            self._expert_mesh = connect_mesh(device_type, sizes, EXPERT_AXES, timeout_s=timeout_s)
+            self._expert_mesh = self._connect(device_type, sizes, EXPERT_AXES)
         gpu_axes = [axis for axis in AXES if device_type == "cuda" and getattr(degrees, axis) > 1]
         self._host_groups = {axis: new_group(self._ranks_along(axis), timeout_s) for axis in gpu_axes}
 
@@ -75,7 +79,9 @@ class Mesh:
         All of these ranks must call this.
         """
         ranks = self._ranks_along("replicate", "shard")
-        return new_group(ranks, self._timeout_s, backend=self._backend) if len(ranks) > 1 else None
+        job = backends_in_use()
+        backend = GLOO if job is not None and job.of_group(ranks) == GLOO else self._backend
+        return new_group(ranks, self._timeout_s, backend=backend) if len(ranks) > 1 else None
 
     def new_stage_group(self, positions: tuple[int, ...]) -> dist.ProcessGroup | None:
         """Create a group of the ranks at these pipeline positions, which must all call this. Others get None."""
@@ -94,6 +100,11 @@ class Mesh:
     def sum_number(self, value: float, *axes: str) -> float:
         """Sum a Python number over the ranks along these axes."""
         return float(self.sum_over(torch.tensor(value, dtype=torch.float64, device="cpu"), *axes))
+
+    def _connect(self, device_type: str, sizes: tuple[int, ...], axes: tuple[str, ...]) -> DeviceMesh:
+        job = backends_in_use()
+        backends = None if job is None else job.of_mesh(dict(zip(axes, sizes, strict=True)))
+        return connect_mesh(device_type, sizes, axes, timeout_s=self._timeout_s, backends=backends)
 
     def _ranks_along(self, *axes: str) -> list[int]:
         """Return the ranks whose position differs from this rank's only along these axes."""

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from trainingkit.cluster.backends import GLOO, WITH_NCCL, backends_in_use
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands
 from trainingkit.cluster.probe.collectives import probe_islands
@@ -145,10 +146,11 @@ def set_up_exchange(
         LOG.info("the exchange has one level: %s", detected.reason)
     groups = EXCHANGES.get(exchange).groups(detected.islands)
     across = range(1, len(groups) - 1) if exchange == HIERARCHICAL else range(len(groups))
-    nccl_at = 0 if exchange == HIERARCHICAL and "nccl" in dist.get_backend_config(group) else None
+    on_device = 0 if exchange == HIERARCHICAL else None
     communicators = [
         Communicator(
-            _new_subgroup(group, grouping, timeout_s, with_nccl=number == nccl_at), meter if number in across else None
+            _new_subgroup(group, grouping, timeout_s, on_device=number == on_device),
+            meter if number in across else None,
         )
         for number, grouping in enumerate(groups)
     ]
@@ -198,12 +200,18 @@ def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> De
 
 
 def _new_subgroup(
-    group: dist.ProcessGroup, grouping: Sequence[Sequence[int]], timeout_s: float, *, with_nccl: bool
+    group: dist.ProcessGroup, grouping: Sequence[Sequence[int]], timeout_s: float, *, on_device: bool
 ) -> dist.ProcessGroup:
-    """Create the process group for the entry of `grouping` that contains this rank."""
+    """Create the process group for the entry of `grouping` that contains this rank.
+
+    Args:
+        on_device: Whether the group carries tensors of the model's device. It then has NCCL where that is allowed.
+    """
     members = dist.get_process_group_ranks(group)
-    own = next(ranks for ranks in grouping if dist.get_rank(group) in ranks)
-    return new_group([members[rank] for rank in own], timeout_s, backend="cpu:gloo,cuda:nccl" if with_nccl else "gloo")
+    own = [members[rank] for rank in next(ranks for ranks in grouping if dist.get_rank(group) in ranks)]
+    job = backends_in_use()
+    has_nccl = "nccl" in dist.get_backend_config(group) or (job is not None and job.of_group(own) == WITH_NCCL)
+    return new_group(own, timeout_s, backend=WITH_NCCL if on_device and has_nccl else GLOO)
 
 
 def compile_on_one_rank(

@@ -194,9 +194,12 @@ def probe_islands(group: dist.ProcessGroup) -> DetectedIslands:
         return DetectedIslands(Islands.flat(ranks), "all ranks run on one host")
     links = measure_quickly(group, budget_s=ISLAND_BUDGET_S)
     if links is None:
-        return DetectedIslands(
-            Islands.flat(ranks), f"the links are too slow to be measured within {ISLAND_BUDGET_S:g} s"
-        )
+        keys = [int(host) for host in hosts]
+        by_host = Islands.from_groups([rank for rank in range(ranks) if keys[rank] == key] for key in set(keys))
+        reason = f"the links are too slow to be measured within {ISLAND_BUDGET_S:g} s"
+        if by_host.size in (None, 1):
+            return DetectedIslands(Islands.flat(ranks), reason)
+        return DetectedIslands(by_host, f"each host is an island, because {reason}")
     return find_islands(cost_matrix(links, ranks))
 
 

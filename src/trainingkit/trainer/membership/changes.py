@@ -354,7 +354,8 @@ class MembershipChanges:
             gc.collect()  # elsewhere the old buckets are freed a few steps later, which keeps the pause short
         groups.discard_groups()
         with groups.connecting_within(CONNECT_S):
-            session = loop.session = reopen_session(loop.session, self._membership, timeout_s=self._timeout_s)
+            codec, timeout_s = state.config.sync.codec, self._timeout_s
+            session = loop.session = reopen_session(loop.session, self._membership, codec=codec, timeout_s=timeout_s)
             assert session.control_group is not None
             was_current = self._progress.is_current
             merged = merge(replica, self._progress, self.backlog, session.control_group, self._extras, is_new=is_new)

@@ -26,6 +26,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.backends import required_versions
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.machine import available_memory
 from trainingkit.cluster.membership.membership import Membership, own_store
@@ -262,6 +263,7 @@ def _fingerprint(state: TrainState, session: Session) -> dict[str, Any]:
         fingerprint |= inputs_fingerprint(config, state.data)
         if config.run.epochs is not None:
             fingerprint.pop("run.steps", None)  # it follows the number of workers
+    fingerprint |= required_versions(session.device, config.sync.codec)
     layouts = (f"{name}{list(p.shape)}{p.dtype}{p.requires_grad}" for name, p in state.model.named_parameters())
     return fingerprint | {
         "device": session.device.type,

@@ -25,6 +25,7 @@ import torch
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster import groups
+from trainingkit.cluster.backends import agree_backends
 from trainingkit.cluster.disks import detect_disks
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.membership.membership import Membership, describe_members, host_names
@@ -48,7 +49,7 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
 from trainingkit.trainer.loop.runtime import Handover
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, state_digest
-from trainingkit.trainer.session.session import Session, backend_for, clear_outcomes
+from trainingkit.trainer.session.session import Session, clear_outcomes
 from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.state.rng import random_state
 from trainingkit.trainer.state.train_state import PLAIN, TENSORS
@@ -58,15 +59,18 @@ CONNECT_S = 10.0
 COPY_LABEL = "Copying the training state"
 
 
-def reopen_session(old: Session, membership: Membership, *, timeout_s: float) -> Session:
+def reopen_session(old: Session, membership: Membership, *, codec: str, timeout_s: float) -> Session:
     """Open a session for the newly agreed set of workers, with a new attempt number. All of them must call this."""
     roster, own = membership.roster, membership.member
     first, rank, ranks = roster.members[0], roster.members.index(own), len(roster.members)
     with GROUP_SOCKETS.recording():
         client = connect_store(Address(first.ip, first.store_port), timeout_s=CONNECT_S)
-    client.set_timeout(datetime.timedelta(seconds=timeout_s))
     store = PrefixStore(f"roster/{first.id}/{roster.generation}", client)
-    group = groups.open_default(store, rank, ranks, timeout_s, backend=backend_for(old.device))
+    backends = agree_backends(store, rank, ranks, old.device, codec) if is_gpu(old.device) else None
+    client.set_timeout(datetime.timedelta(seconds=timeout_s))
+    group = groups.open_default(store, rank, ranks, timeout_s, backend=backends.default if backends else "gloo")
+    if backends is not None:
+        backends.use()
     attempt = 1 + max(all_gather_json(0 if old.joins else old.attempt, group))
     membership.confirm()
     run = old.joins or old.run

@@ -43,6 +43,7 @@ _MODEL_CONFIG_METADATA = ("_name_or_path", "transformers_version", "dtype", "tor
 _OPTIMIZER_IMPLEMENTATION = ("params", "param_names", "foreach", "fused", "capturable")
 _ADVICE = {
     "version": "Install the same version of TrainingKit on all hosts.",
+    "torch": "Install the same build of PyTorch on all hosts, because NCCL connects them.",
     "data": "Copy the same data to all hosts. To train on different data on each, add --set data.per_host=true.",
     "run ID": "The run folders hold different runs. Join with --folder PATH, naming the right folder or a new one.",
     "tokenizer": "Use the same tokenizer and chat template on all hosts.",

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
+from trainingkit.cluster.backends import agree_backends, keep_survivors_alive
 from trainingkit.cluster.devices import DeviceChoice, agree_device
 from trainingkit.cluster.disks import Disks, detect_disks
 from trainingkit.cluster.groups import GROUP_SOCKETS, close_groups, new_group
@@ -26,7 +27,7 @@ from trainingkit.cluster.membership.liveness import PeerWatch
 from trainingkit.cluster.membership.membership import Elastic, Membership
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.rank import ALONE, Place, find_place
-from trainingkit.cluster.rendezvous import JoinedRanks, find_ranks
+from trainingkit.cluster.rendezvous import JoinedRanks, Rendezvous, find_ranks
 from trainingkit.compat.distributed import default_store, master_address
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions, outcome, records
@@ -209,6 +210,8 @@ def open_session(
     elastic = find_elastic(config)
     if config.run.deterministic:
         prepare_deterministic_matmuls()
+    if elastic is not None:
+        keep_survivors_alive()
     if elastic is not None and elastic.join and place is None:
         return _open_joining(config, elastic, run, capture=capture)
     GROUP_SOCKETS.reset(enabled=elastic is not None)
@@ -216,8 +219,9 @@ def open_session(
         rendezvous = find_ranks(place or find_place(), join_s=config.sync.join_s)
     place = rendezvous.place if rendezvous else ALONE
     chosen = agree_device(config.run.device, rendezvous)
-    backend = backend_for(chosen.device)
-    joined = rendezvous.open(timeout_s=config.sync.timeout_s, backend=backend) if rendezvous else None
+    joined, backend_note = _connect(config, rendezvous, chosen.device) if rendezvous else (None, "")
+    if backend_note:
+        chosen = dataclasses.replace(chosen, note=backend_note)  # a rank on a GPU has no other note
     number = next(_OPENED)
     if joined is not None:
         _check_settings(config, optimizer, joined)
@@ -240,9 +244,14 @@ def open_session(
         return dataclasses.replace(session, peers=peers, membership=membership, on_close=closing.pop_all().close)
 
 
-def backend_for(device: torch.device) -> str:
-    """Return the backend of the model's process group."""
-    return "gloo" if device.type == "cpu" else "cpu:gloo,cuda:nccl"
+def _connect(config: KitConfig, rendezvous: Rendezvous, device: torch.device) -> tuple[JoinedRanks, str]:
+    """Create the model's process group, and return it with a note about its backend."""
+    place = rendezvous.place
+    codec = rendezvous.collect("codec", config.sync.codec)[0]  # ranks that differ are refused once they are connected
+    backends = agree_backends(rendezvous.store, place.rank, place.world_size, device, codec)
+    joined = rendezvous.open(timeout_s=config.sync.timeout_s, backend=backends.default)
+    backends.use()
+    return joined, backends.note
 
 
 def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *, capture: bool) -> Session:
