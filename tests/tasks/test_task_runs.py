@@ -11,8 +11,8 @@ from trainingkit.trainer.trainer import Trainer
 
 COMMON = ["run.steps=3", "run.device=cpu", "run.threads=1", "precision.compute=fp32", "lora.rank=0", "sync.codec=none"]
 LAYOUTS = {
-    "replicas": ["batch.size=1", "step.accumulate=2"],
-    "shards": ["batch.size=2", "parallel.shard=2"],
+    "replicas": ["batch.size=4", "step.accumulate=2"],
+    "shards": ["parallel.shard=2"],
     "pipeline": ["parallel.pipeline=2", "parallel.micro_batches=4"],
 }
 
@@ -46,7 +46,7 @@ def test_a_dry_run_shows_the_rows_and_the_loss_tokens(models, tmp_path) -> None:
     options = ["--model", str(models["decoder"]), "--data", str(write_chats(tmp_path / "chats.jsonl")), "--dry-run"]
     result = run_cli(["train", "finetune", *options], cwd=tmp_path, deadline_s=180)
     assert result.code == 0, result.stderr
-    for shown in ("columns used: 'messages'; ignored: 'id'", "24 read", "[[It is on shelf", "18 steps"):
+    for shown in ("columns used: 'messages'; ignored: 'id'", "24 read", "[[It is on shelf", "5 steps"):
         assert shown in result.stdout
 
 

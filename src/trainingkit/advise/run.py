@@ -82,6 +82,7 @@ def measure_recipe(recipe: Recipe, place: Place, request: MeasurementRequest, re
         ClusterError: If some ranks do not join.
     """
     _require_cpu_device(recipe)
+    recipe = recipe.with_equal_batches(request.ranks or place.world_size)
     threads = threads_per_worker(place.local_world_size, wanted=recipe.run.threads)
     torch.set_num_threads(threads)
     keep_freed_memory()

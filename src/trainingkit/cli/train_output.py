@@ -118,7 +118,7 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> 
     info = check_start(recipe, run, hosts=hosts, resuming=resuming)
     parameters = recipe.model_section().parameter_count(info)
     degrees = recipe.degrees(world_size)
-    samples = recipe.batch.size * recipe.step.accumulate * degrees.data_ranks
+    samples = recipe.samples_per_step(degrees.data_ranks)
     steps = recipe.total_steps(info, degrees.data_ranks)
     lines = [
         resolved_text(recipe).rstrip(),

@@ -73,6 +73,7 @@ REPORTED = {
     "step.rollbacks": "consecutive loss spikes may be handled differently",
     "step.max_aborts": "consecutive aborted steps may end training at another step",
     "batch.size": "the global batch size changes",
+    "batch.global": "the global batch size changes",
     "schedule": "the learning rate follows another schedule from here on",
     "eval.every": "eval.patience counts evaluations, so training may end at another step",
     "eval.first_step": "eval.patience counts evaluations, so training may end at another step",
@@ -105,6 +106,12 @@ LOCKED = {
 NEUTRAL_REASON = "results stay the same"
 SCRIPT_REASONS = {"run.steps": "the script's learning-rate scheduler keeps its own settings"}
 """Explanations that replace the usual ones when a custom script resumes."""
+GLOBAL_BATCH_REASONS = {
+    "workers": "the samples are dealt differently, and error-feedback residuals are redistributed",
+    "batch.size": "micro-batches change, so sums are rounded differently",
+    "step.accumulate": "micro-batches change, so sums are rounded differently",
+}
+"""Explanations that replace the usual ones in a run that has `batch.global` before and after the change."""
 FOLDER_SETTINGS = ("name", "run.folder")
 """Settings that are not compared for scripts, because the same folder can be spelled in several ways."""
 
@@ -197,7 +204,9 @@ def _check_changes(
     differing = [
         name for name in differing if after.get(name) is not None or before.get(name) != released_limits.get(name)
     ]
-    return [_check_change(name, before.get(name), after.get(name), new_run_advice(name)) for name in differing]
+    changes = [_check_change(name, before.get(name), after.get(name), new_run_advice(name)) for name in differing]
+    reasons = GLOBAL_BATCH_REASONS if "batch.global" in before and "batch.global" in after else {}
+    return [replace(each, reason=reasons.get(each.setting, each.reason)) for each in changes]
 
 
 def _check_change(setting: str, old: Any, new: Any, new_run_advice: str) -> SettingChange:

@@ -157,6 +157,8 @@ def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
         Feature.MUON: recipe.optimizer.get("kind") == "muon",
         Feature.PER_HOST_DATA: recipe.data_section().per_host,
         Feature.PACKING: recipe.batch.packing != "off",
+        Feature.GLOBAL_BATCH: recipe.batch.global_size is not None,
+        Feature.ACCUMULATE: recipe.step.accumulate > 1,
         Feature.LORA: recipe.lora.rank > 0,
         Feature.QUANTIZED: recipe.quantization is not None,
     }

@@ -24,7 +24,7 @@ With `attach`, the script builds the model and the optimizer, so `[parallel]`, `
 `compress` takes only a codec, and prints its notices on rank 0.
 """
 ROWS = (
-    *(F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.JOURNAL, F.AUTO_BALANCE, F.FIXED_BALANCE),
+    *(F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.JOURNAL, F.AUTO_BALANCE, F.FIXED_BALANCE, F.GLOBAL_BATCH),
     *(F.BF16, F.FP16, F.FP8, F.BF16_WEIGHTS, F.SMALL_STATES, F.MUON, F.LORA, F.QUANTIZED),
     *(F.RECOMPUTE, F.BUDGET, F.TUNE, F.COMPILE, F.SPIKES, F.RESTARTS, F.MIN_WORKERS, F.SIDE_LOSS),
 )

@@ -176,8 +176,36 @@ class Recipe(KitConfig):
 
     def degrees(self, ranks: int) -> Degrees:
         """Return the mesh dimensions for `ranks` ranks. Raises ConfigError if no mesh fits."""
-        self.parallel.check_batch(self.batch.size)
+        if self.batch.global_size is None:
+            self.parallel.check_batch(self.batch.size)
         return self.parallel.degrees(ranks)
+
+    def samples_per_step(self, replicas: int) -> int:
+        """Return the global batch size on this many data-parallel ranks.
+
+        It is `batch.global` if that is set, rounded where all ranks need the same number of samples.
+        """
+        wanted = self.batch.global_size
+        if wanted is None:
+            return self.batch.size * self.step.accumulate * replicas
+        if self.parallel.spreads or (wanted % replicas and self.data_section().per_host):
+            return self.with_equal_batches(replicas).samples_per_step(replicas)
+        return wanted
+
+    def with_equal_batches(self, replicas: int) -> Recipe:
+        """Replace `batch.global` with the nearest `batch.size` and `step.accumulate` for `replicas` ranks."""
+        if self.batch.global_size is None:
+            return self
+        unit = self.parallel.micro_batches if self.parallel.pipeline > 1 else 1  # A pipeline divides each batch.
+        units = max(1, round(self.batch.global_size / (replicas * unit)))
+        most = max(1, min(self.batch.micro_size // unit, units // self.step.accumulate))
+        size = next(each for each in range(most, 0, -1) if units % each == 0)
+        return self.with_batch_size(size * unit, accumulate=units // size)
+
+    def with_batch_size(self, size: int, *, accumulate: int) -> Recipe:
+        """Return the recipe with these micro-batches per rank, and without `batch.global`."""
+        batch = self.batch.model_copy(update={"global": None, "size": size})
+        return self.model_copy(update={"batch": batch, "step": self.step.model_copy(update={"accumulate": accumulate})})
 
     @property
     def frees_gradients_early(self) -> bool:
@@ -219,7 +247,7 @@ class Recipe(KitConfig):
             assert self.run.steps is not None
             return self.run.steps
         samples = max(1, round(self.run.epochs * info.train_samples))
-        return math.ceil(samples / (self.batch.size * self.step.accumulate * replicas))
+        return math.ceil(samples / self.samples_per_step(replicas))
 
     def model_section(self) -> ModelSection:
         """Return the validated `[model]` table."""
@@ -282,7 +310,20 @@ def load_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
     Raises:
         ConfigError: If the file or a setting is invalid.
     """
-    return resolve_recipe(with_stored_defaults(read_recipe(name, overrides), None))
+    overrides = list(overrides)
+    inherits = inherits_global_batch(name, overrides)
+    return resolve_recipe(with_stored_defaults(read_recipe(name, overrides), None, inherits_global=inherits))
+
+
+def inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
+    """Return whether a recipe has a `batch.global` that is only the default of a bundled recipe."""
+    path, bundled = find_recipe(name), bundled_recipes()
+    table = toml.apply_overrides(toml.load(path, named=bundled), overrides)
+    if not isinstance(batch := table.get("batch"), dict) or "global" not in batch:
+        return False
+    own = toml.apply_overrides({} if path in bundled.values() else toml.read(path), overrides)
+    defaults = [toml.read(each).get("batch", {}).get("global") for each in bundled.values()]
+    return "global" not in own.get("batch", {}) and batch["global"] in defaults
 
 
 def read_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
@@ -384,10 +425,13 @@ def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     return settings
 
 
-def with_stored_defaults(recipe: Recipe, run: RunFolder | None) -> Recipe:
+def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherits_global: bool = False) -> Recipe:
     """Return `recipe` with some unset keys filled in from the run that it resumes.
 
     These are the keys whose defaults differ between releases. A resumed run must keep its original values.
+
+    Args:
+        inherits_global: The result of `inherits_global_batch`. A run that began with `batch.size` then keeps it.
     """
     run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
@@ -396,6 +440,9 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None) -> Recipe:
         stored = toml.load(run.recipe)
     except ConfigError:  # Resuming reports a damaged recipe.
         return recipe
+    batch = stored.get("batch", {})
+    if inherits_global and recipe.batch.global_size is not None and "size" in batch and "global" not in batch:
+        recipe = recipe.with_batch_size(batch["size"], accumulate=recipe.step.accumulate)
     for name, values in _versioned_settings(stored).items():
         given = getattr(recipe, name)
         if isinstance(given, Section):

@@ -47,6 +47,8 @@ class Feature(enum.Enum):
     COMPILE = "run.compile = 'on'"
     AUTO_COMPILE = "run.compile = 'auto'"
     PACKING = "batch.packing"
+    GLOBAL_BATCH = "batch.global"
+    ACCUMULATE = "step.accumulate"
     FUSED = "run.fused_kernels"
     RESTARTS = "run.restarts"
     MIN_WORKERS = "run.min_workers"
@@ -409,6 +411,29 @@ RULES: tuple[Rule, ...] = (
         (F.QUANTIZED,),
         "4-bit layers do not compute in fp8.",
         "Set precision.compute = 'bf16'.",
+    ),
+    Rule(
+        Status.DEGRADED,
+        F.GLOBAL_BATCH,
+        (*MESH, F.PER_HOST_DATA),
+        "All ranks take the same number of samples, and the global batch is rounded to allow that.",
+        "Make batch.global a multiple of the number of data-parallel ranks.",
+        at_run_time=True,
+    ),
+    Rule(
+        Status.DEGRADED,
+        F.ACCUMULATE,
+        (F.GLOBAL_BATCH,),
+        "Accumulation divides a step into smaller micro-batches, and does not add samples to it.",
+        "For a larger batch, raise batch.global, or replace it with batch.size.",
+    ),
+    Rule(
+        Status.DEGRADED,
+        F.GLOBAL_BATCH,
+        (F.ATTACH,),
+        "The script's own loader determines the batches.",
+        "Set the batch size in that loader.",
+        at_run_time=True,
     ),
 )
 

@@ -8,9 +8,16 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
-from pydantic import Field, NonNegativeInt, field_validator
+from pydantic import (
+    Field,
+    NonNegativeInt,
+    SerializerFunctionWrapHandler,
+    create_model,
+    field_validator,
+    model_serializer,
+)
 
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
@@ -120,12 +127,32 @@ class MemorySection(Section):
         return None if self.budget is None else parse_bytes(self.budget, field=BUDGET)
 
 
-class BatchSection(Section):
+MAX_GLOBAL_BATCH = 1 << 20
+DEFAULT_MICRO_BATCH = 4
+"""Samples per micro-batch under `batch.global` without `batch.size`, wherever micro-batches must have one size."""
+_GLOBAL_FIELD: dict[str, Any] = {
+    "global": (
+        int | None,
+        Field(
+            default=None,
+            ge=1,
+            le=MAX_GLOBAL_BATCH,
+            description="samples per optimizer step on any number of workers; they are dealt by predicted time, and "
+            "each worker forms micro-batches that fit its memory",
+        ),
+    )
+}
+_WithGlobal = create_model("_WithGlobal", __base__=Section, **_GLOBAL_FIELD)  # A class body cannot name a keyword.
+
+
+class BatchSection(_WithGlobal):
     """The `[batch]` table: batch size, packing and prefetching."""
 
     OLDER_DEFAULTS: ClassVar = {"packing": "off"}
 
-    size: int = Field(default=8, ge=1, description="samples per worker and micro-batch")
+    size: int = Field(
+        default=8, ge=1, description="samples per worker and micro-batch; set together with `global`, their upper limit"
+    )
     packing: Literal["auto", "sort", "off"] = Field(
         default="auto",
         description="how to avoid computing padding: 'auto' packs a micro-batch into one row if that is exact for the "
@@ -133,6 +160,25 @@ class BatchSection(Section):
     )
     threads: int = Field(default=1, ge=1, description="background threads that read samples")
     depth: int = Field(default=4, ge=1, description="batches read ahead")
+
+    @property
+    def global_size(self) -> int | None:
+        """The value of `global`, which Python reserves as a keyword."""
+        return getattr(self, "global")
+
+    @property
+    def has_size(self) -> bool:
+        """Whether `size` applies. Under `global`, its default does not."""
+        return self.global_size is None or "size" in self.model_fields_set
+
+    @property
+    def micro_size(self) -> int:
+        """The samples in a micro-batch of fixed size, such as that of a trial or of `trainingkit evaluate`."""
+        return self.size if self.has_size else DEFAULT_MICRO_BATCH
+
+    @model_serializer(mode="wrap")
+    def _omit_unused_size(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {key: value for key, value in dump(self).items() if key != "size" or self.has_size}
 
 
 class EvalSection(Section):

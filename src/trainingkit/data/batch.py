@@ -13,9 +13,11 @@ import numpy as np
 import torch
 
 from trainingkit.core.errors import DataError, TrainingKitError
-from trainingkit.data.contract import Padding, Source
+from trainingkit.data.contract import Padding, Sample, Source
 
 Batch = dict[str, torch.Tensor]
+VALUES_PER_TOKEN, MIN_SAMPLE_LENGTH = 768, 8
+"""Other data than text is measured in patches of 16 x 16 RGB pixels, so that one limit on tokens serves all kinds."""
 
 
 @dataclass(frozen=True)
@@ -51,9 +53,26 @@ def collate(samples: Sequence[dict[str, np.ndarray]], padding: Padding | None = 
 
 def gather(source: Source, indices: np.ndarray, position: int = 0) -> Batch:
     """Read and collate samples. `position`, the number of samples already consumed, determines their epoch."""
-    size, padding = len(source), getattr(source, "padding", None)
-    samples = [_read_sample(source, int(index), (position + offset) // size) for offset, index in enumerate(indices)]
+    return collate_for(source, read_samples(source, indices, range(position, position + len(indices))))
+
+
+def read_samples(source: Source, indices: np.ndarray, positions: Sequence[int]) -> list[Sample]:
+    """Read samples. A sample's position in the run's sample order determines its epoch."""
+    size = len(source)
+    return [_read_sample(source, int(index), at // size) for index, at in zip(indices, positions, strict=True)]
+
+
+def collate_for(source: Source, samples: Sequence[Sample]) -> Batch:
+    """Collate samples with the padding that their source asks for."""
+    padding = getattr(source, "padding", None)
     return collate(samples, padding if isinstance(padding, Padding) else None)
+
+
+def sample_length(sample: Sample) -> int:
+    """Return the number of tokens in a sample, or its size in image patches if it is not text."""
+    if "input_ids" in sample:
+        return max(sample["input_ids"].size, sample["labels"].size if "labels" in sample else 0, 1)
+    return max(MIN_SAMPLE_LENGTH, sum(value.size for value in sample.values()) // VALUES_PER_TOKEN)
 
 
 def eval_batches(

@@ -27,7 +27,8 @@ class Source(Protocol):
     """A map-style dataset. `sample` must be thread-safe and deterministic.
 
     A source may also have a `padding` attribute (see `Padding`), and a method `sample_in_epoch(index, epoch)`, which
-    the training loader then calls instead of `sample`.
+    the training loader then calls instead of `sample`. If its samples differ in length, a cheap and deterministic
+    `sample_size(index)` that returns (tokens, labeled tokens) lets `batch.global` deal them by length.
     """
 
     def __len__(self) -> int:

@@ -16,7 +16,15 @@ from pathlib import Path
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, resumed_recipe
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
-from trainingkit.config.recipe import Recipe, bundled_recipes, find_recipe, load_recipe, read_recipe, save_recipe
+from trainingkit.config.recipe import (
+    Recipe,
+    bundled_recipes,
+    find_recipe,
+    inherits_global_batch,
+    load_recipe,
+    read_recipe,
+    save_recipe,
+)
 from trainingkit.core import exitcodes, outcome, toml
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
@@ -73,7 +81,9 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     given = check(Recipe, table, options=True)
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
     if has_snapshots(run) and run.recipe.is_file():
-        planned = ("parallel", "batch.size", "step.accumulate") if given.parallel.auto else ()
+        planned = ("parallel", "batch.size", "batch.global", "step.accumulate") if given.parallel.auto else ()
+        if inherits_global_batch(name, overrides) and "global" not in toml.load(run.recipe).get("batch", {}):
+            planned += ("batch.global",)  # A run that began with batch.size keeps it.
         unchanged = (
             "name",
             "run.folder",

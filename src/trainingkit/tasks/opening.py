@@ -189,6 +189,11 @@ class PaddedSource:
         """Return the sample unchanged."""
         return self.source.sample(index)
 
+    @property
+    def sample_size(self) -> object:
+        """The source's method of this name, or None."""
+        return getattr(self.source, "sample_size", None)
+
 
 def _open_user_samples(
     section: DataSection, model: Pretrained | None, *, pretrained: bool, fixed_length: bool

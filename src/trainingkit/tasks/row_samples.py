@@ -45,6 +45,16 @@ class RowSamples:
         sample.setdefault("attention_mask", np.ones_like(sample["input_ids"]))
         return sample
 
+    def sample_size(self, index: int) -> tuple[int, int]:
+        """Return the number of tokens in a sample, and how many of them have a label."""
+        cache, row = self.selection.cache, int(self.selection.rows[index])
+        tokens = len(cache.sequence("input_ids", row))
+        if "labels" not in cache.stats.totals:
+            return tokens, 1
+        labels = cache.sequence("labels", row)
+        decoded = len(labels) if len(labels) != tokens else 0  # An encoder-decoder model also reads its labels.
+        return tokens + decoded, int(np.count_nonzero(labels != IGNORED))
+
 
 def task_corpus(
     data: TaskInput,

@@ -79,7 +79,7 @@ def eval_limit(recipe: Recipe, info: DataInfo, model: nn.Module) -> int | None:
         return recipe.eval.samples or None
     steps = recipe.total_steps(info, 1)
     evaluations = 2 + (steps // recipe.eval.every if recipe.eval.every else 0)
-    affordable = int(AUTO_SHARE * steps * recipe.batch.size * recipe.step.accumulate / (FORWARD_COST * evaluations))
+    affordable = int(AUTO_SHARE * steps * recipe.samples_per_step(1) / (FORWARD_COST * evaluations))
     sample_flops = 2 * describe_model(model)["parameters"] * (info.seq_len or 256)
     return min(max(affordable, NEGLIGIBLE_FLOPS // max(1, sample_flops), 1), AUTO_MAX_SAMPLES)
 

@@ -10,13 +10,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from torch import nn
 
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.garbage_collection import resume_full_collections
 from trainingkit.cluster.rank import Place
-from trainingkit.config.recipe import Recipe, read_recipe, resolve_recipe, with_stored_defaults
+from trainingkit.config.recipe import Recipe, inherits_global_batch, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.logging import LOG
@@ -26,6 +27,8 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.models.parameters import describe_model
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
+from trainingkit.trainer.balance.dealer import Dealer
+from trainingkit.trainer.balance.global_loader import GlobalLoader
 from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.evaluate import eval_limit
@@ -37,6 +40,7 @@ from trainingkit.trainer.session.agreement import check_ranks_agree, inputs_fing
 from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
 from trainingkit.trainer.setup.auto_parallel import choose_layout
 from trainingkit.trainer.setup.epochs import with_total_steps
+from trainingkit.trainer.setup.global_batch import ModelCosts, describe_global_batch, make_global_loader
 from trainingkit.trainer.setup.open_data import open_data, save_preprocessing
 from trainingkit.trainer.setup.prepare_model import build_initial_model, ineffective_settings, prepare_model
 from trainingkit.trainer.state.control import StopRequest
@@ -82,11 +86,14 @@ class Trainer:
         run: RunFolder | None = None,
         callbacks: Iterable[Callback] = (),
     ) -> None:
+        overrides = list(overrides)
         given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides)
-        self.recipe = resolve_recipe(with_stored_defaults(given, run))
+        inherits = not isinstance(recipe, Recipe) and inherits_global_batch(str(recipe), overrides)
+        self.recipe = resolve_recipe(with_stored_defaults(given, run, inherits_global=inherits))
         self._run = run
         self._place: Place | None = None
         self._eval_samples: int | None = None
+        self._global_loader: GlobalLoader | None = None
         self._callbacks = check_callbacks(callbacks)
 
     def fit(self, *, capture: bool = False, joins: bool = False) -> FitResult:
@@ -115,7 +122,8 @@ class Trainer:
         kit, corpus = self.begin(capture=capture, joins=joins, stop=stop, callbacks=[early_stopping])
         kit.may_begin_anew(time.monotonic() - began_s)
         with kit:
-            metrics = _train(kit, corpus, self.recipe, early_stopping, self._eval_samples)
+            loader = self._global_loader or _loader(kit, corpus)
+            metrics = _train(kit, corpus, loader, early_stopping, self._eval_samples)
         if kit.begins_anew:
             self._run = kit.session.run
             self._place = kit.session.place if kit.session.is_elastic else None
@@ -180,6 +188,7 @@ class Trainer:
         model = _build_model(recipe, corpus, session.run)
         finetuning, ineffective = _describe_finetuning(recipe, model), ineffective_settings(recipe, model)
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
+        costs = None if recipe.batch.global_size is None else ModelCosts.of_model(model, recipe)
         prepared = prepare_model(model, recipe, session, corpus)
         model, parallel, session = prepared.module, prepared.parallel, prepared.session
         optimizer = recipe.optimizer_section().build(model)
@@ -195,7 +204,7 @@ class Trainer:
             session,
             model,
             optimizer,
-            recipe,
+            recipe if parallel is None else recipe.with_equal_batches(session.data_ranks),
             rate=rate,
             data=corpus.info,
             placed=parallel,
@@ -206,6 +215,10 @@ class Trainer:
             save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
             kit.event("finetuning", finetuning)
+        if costs is not None:
+            if parallel is None:
+                self._global_loader = make_global_loader(recipe, corpus, kit.session, costs, model)
+            kit.event("batch", describe_global_batch(recipe, corpus, kit.session, self._global_loader))
         for note in ineffective:
             kit.event("compatibility", note)
         tuned = summarize_tuning(session.tuner) if session.rank == 0 else None
@@ -244,11 +257,19 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
         return recipe.build_model(corpus.info, weights=False, deferred=True)
 
 
-def _train(kit: Kit, corpus: Corpus, recipe: Recipe, results: EarlyStopping, samples: int | None) -> dict[str, float]:
+def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, samples: int | None) -> dict[str, float]:
     """Train, evaluating at `eval.first_step`, every `eval.every` steps and at the end. Return the last metrics."""
+    recipe = kit.config
+    assert isinstance(recipe, Recipe)
+
+    def validation_batches() -> Iterable[Any]:
+        (index, count), balance = kit.session.data_shard, kit.parts()[1].state.balance
+        if isinstance(loader, GlobalLoader) and isinstance(balance, Dealer):  # With data.per_host, speeds are equal.
+            return loader.eval_batches(corpus.validation, index, balance.speeds[:count], samples)
+        return eval_batches(corpus.validation, recipe.batch.size, index, count, samples)
 
     def evaluate() -> None:
-        kit.evaluate(lambda: eval_batches(corpus.validation, recipe.batch.size, *kit.session.data_shard, samples))
+        kit.evaluate(validation_batches)
 
     def evaluation_due() -> bool:
         step, every = kit.step_number, recipe.eval.every
@@ -259,7 +280,7 @@ def _train(kit: Kit, corpus: Corpus, recipe: Recipe, results: EarlyStopping, sam
     # A stop may have preempted the evaluation of its step.
     if kit.step_number == recipe.eval.first_step == 0 or evaluation_due():
         evaluate()
-    with contextlib.closing(_loader(kit, corpus, recipe)) as loader:
+    with contextlib.closing(loader):
         for batch in kit.batches(loader):
             kit.step(call_model, batch)
             if evaluation_due():
@@ -269,7 +290,9 @@ def _train(kit: Kit, corpus: Corpus, recipe: Recipe, results: EarlyStopping, sam
     return results.metrics
 
 
-def _loader(kit: Kit, corpus: Corpus, recipe: Recipe) -> Loader:
+def _loader(kit: Kit, corpus: Corpus) -> Loader:
+    recipe = kit.config
+    assert isinstance(recipe, Recipe)
     index, count = kit.session.data_shard
     make = partial(HostLoader, local_rank=index, local_world_size=count) if kit.session.data_per_host else Loader
     return make(

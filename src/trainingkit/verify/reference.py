@@ -95,13 +95,14 @@ class Reference:
 
     def batches(self, step: int, *, split: bool = False) -> list[Batch]:
         """Return a step's global batch: whole, or in the run's micro-batches if `split` or the model requires it."""
-        recipe = self.recipe
-        size = total = recipe.batch.size * recipe.step.accumulate * recipe.degrees(recipe.workers).data_ranks
+        recipe, replicas = self.recipe, self.recipe.degrees(self.recipe.workers).data_ranks
+        size = total = recipe.samples_per_step(replicas)
         if split or self.batch_statistic:
-            size = recipe.batch.size // (recipe.parallel.micro_batches if recipe.parallel.pipeline > 1 else 1)
+            size = recipe.with_equal_batches(replicas).batch.size
+            size //= recipe.parallel.micro_batches if recipe.parallel.pipeline > 1 else 1
         order = SampleOrder(len(self._source), recipe.run.seed)
         starts = range((step - 1) * total, step * total, size)
-        return [gather(self._source, order.indices(start, size), start) for start in starts]
+        return [gather(self._source, order.indices(start, min(size, step * total - start)), start) for start in starts]
 
     def loss(self, batch: Batch) -> torch.Tensor:
         """Run the forward pass on a copy of the batch, which the model may modify."""

@@ -63,8 +63,12 @@ def short_recipe(recipe: Recipe, steps: int) -> tuple[Recipe, list[str]]:
     wanted: dict[str, Any] = {"run.tune": False, "step.accumulate": min(recipe.step.accumulate, MAX_ACCUMULATE)}
     if isinstance(recipe.balance, str):
         wanted["balance"] = "off"
+    notes, most = ["the learning rate stays at its peak"], recipe.batch.micro_size * recipe.workers
+    if (recipe.batch.global_size or 0) > most:  # The reference computes a whole step at once.
+        table["batch"]["global"] = most
+        notes.append(f"batch.global = {most} instead of {recipe.batch.global_size}")
     short, changes = _override_settings(table, wanted)
-    return short, ["the learning rate stays at its peak", *changes]
+    return short, [*notes, *changes]
 
 
 def exact_recipe(recipe: Recipe, *, equal_batches: bool) -> tuple[Recipe, list[str]]:
@@ -73,6 +77,8 @@ def exact_recipe(recipe: Recipe, *, equal_batches: bool) -> tuple[Recipe, list[s
     Args:
         equal_batches: Whether the reference relies on all ranks having the same batch size.
     """
+    if equal_batches:
+        recipe = recipe.with_equal_batches(recipe.degrees(recipe.workers).data_ranks)
     table = tomllib.loads(resolved_text(recipe))
     wanted = _EXACT | ({"balance": "off"} if equal_batches else {})
     for section, key in (("sync", "replay"), ("sync", "warmup_steps"), ("precision", "policy")):

@@ -135,7 +135,7 @@ def test_automatic_evaluation_takes_at_most_a_twentieth_of_the_run(samples, epoc
     info = DataInfo("chats", "language", "", "", samples, samples, seq_len=700)
     limit = eval_limit(recipe, info, torch.nn.Linear(10_000, 13_500, device="meta"))
     assert eval_limit(recipe, info, torch.nn.Linear(100, 100)) == 128
-    evaluations = 2 + samples * epochs // 4 // 50
+    evaluations = 2 + samples * epochs // 16 // 50
     assert 0.03 < limit * evaluations / 2 / (samples * epochs) <= 0.05
 
 

@@ -60,6 +60,7 @@ class MaskedSamples:
         from transformers import DataCollatorForLanguageModeling
 
         self.padding: Padding = getattr(source, "padding", Padding())
+        self.sample_size = getattr(source, "sample_size", None)
         self._source = source
         self._special_ids = np.array(tokenizer.all_special_ids)
         self._collator: Any = DataCollatorForLanguageModeling(tokenizer, return_tensors="np")

@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from functools import partial
 
 from torch import nn
 
@@ -15,13 +16,12 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
+from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.known_speeds import SpeedCache, gather_rank_hardware, known_speeds, name_workers
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.balance.stages import StageBalancer
 from trainingkit.trainer.session.session import Session
 
-SPLIT_CHOICE = "balance"
-"""Key in `decisions.jsonl` of the per-rank micro-batch sizes."""
 PARTITION_CHOICE = "blocks by stage"
 
 
@@ -60,6 +60,9 @@ def make_balance(
             )
         notify("balance", f"`balance` has {len(setting)} shares for {ranks} ranks, so batches are split equally.")
         setting = NO_BALANCE
+    deals = isinstance(config, Recipe) and config.batch.global_size is not None and session.mesh is None
+    if deals and (not is_adaptive_split(setting) or ranks == 1):
+        return Dealer(setting, rank=session.rank, ranks=ranks, may_idle=may_idle, notify=notify)
     if not is_adaptive_split(setting) or ranks == 1:
         return LoadBalancer(setting, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
     places = gather_rank_hardware(session)
@@ -71,12 +74,11 @@ def make_balance(
     known = known_speeds(session, setting, hosts, speed_cache)
     if known is not None and budget is not None and setting != AUTO_BALANCE:
         known = replace(known, fitting_sizes=(0.0,) * ranks)  # A cluster file has no memory measurements.
-    return LoadBalancer(
+    make = Dealer if deals else partial(LoadBalancer, accumulate=config.step.accumulate, memory=memory)
+    return make(
         setting,
         rank=session.rank,
         ranks=ranks,
-        accumulate=config.step.accumulate,
-        memory=memory,
         known=known,
         speed_cache=speed_cache if session.rank == 0 else None,
         may_idle=may_idle,
@@ -135,7 +137,9 @@ def explain_partition(partition: StagePartition, setting: str | Sequence[float])
 
 def record_split(session: Session, change: SplitChange, step: int) -> str:
     """Record a new split in the decision log and return a message that describes it."""
-    session.record_decision(step, SPLIT_CHOICE, list(change.counts), change.reason)
+    session.record_decision(step, change.choice, list(change.counts), change.reason)
+    if change.message is not None:
+        return change.message
     smallest, largest = min(change.counts), max(change.counts)
     shares = ", ".join(map(str, change.counts)) if len(change.counts) <= 16 else f"{smallest} to {largest} each"
     return f"New batch sizes per rank: {shares}. {change.reason[0].upper()}{change.reason[1:]}."

@@ -32,6 +32,8 @@ from trainingkit.trainer.balance.batch_split import (
 )
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds
 
+SPLIT_CHOICE = "balance"
+"""Key in `decisions.jsonl` of the per-rank micro-batch sizes."""
 TRIAL_BUDGET = 0.02
 """The fraction of the training time that trials of a rank that is still slow may cost."""
 TRIAL_STEPS = MIN_STEPS + 1
@@ -65,12 +67,16 @@ class SplitChange:
     """A change of the batch split.
 
     Args:
-        counts: The new micro-batch size of each rank.
+        counts: The new micro-batch size of each rank. Under `batch.global`, it is a share in percent or a limit.
         reason: An explanation with the measurements behind the change.
+        choice: The key in `decisions.jsonl`.
+        message: The text for the user, unless it is the usual one about batch sizes.
     """
 
     counts: tuple[int, ...]
     reason: str
+    choice: str = SPLIT_CHOICE
+    message: str | None = None
 
 
 class BatchSplitPolicy:
@@ -118,7 +124,7 @@ class BatchSplitPolicy:
         if self._seen % math.ceil(DECISION_INTERVAL_S * len(timings) / max(step_now_s, 1e-3)):
             return None
         self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
-        return self._try_idle_ranks(counts) or self._better_split(counts, _window_length(step_now_s), left, limits)
+        return self._try_idle_ranks(counts) or self._better_split(counts, window_length(step_now_s), left, limits)
 
     def _try_idle_ranks(self, counts: tuple[int, ...]) -> SplitChange | None:
         """Give one sample to each idle rank whose speed is due to be measured again, and discard its old timings."""
@@ -270,7 +276,7 @@ class IdleRank:
         )
 
 
-def _window_length(seconds: float) -> int:
+def window_length(seconds: float) -> int:
     """Return a window length whose median ignores slowdowns shorter than `MIN_SLOWDOWN_S`."""
     wanted = 2 * math.ceil(MIN_SLOWDOWN_S / max(seconds, 1e-3)) - 1
     return min(max(wanted, MIN_WINDOW), MAX_WINDOW)

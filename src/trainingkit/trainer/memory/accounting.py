@@ -207,8 +207,9 @@ def format_remedies(remedies: Sequence[Remedy]) -> str:
 def _model_parallel_remedies(parts: Mapping[str, int], recipe: Recipe, ranks: int, blocks: int) -> Iterator[Remedy]:
     """Yield the remedies that work with model parallelism, cheapest first."""
     parallel, degrees = recipe.parallel, recipe.parallel.degrees(ranks)
-    if degrees.pipeline == 1 or recipe.batch.size // 2 % parallel.micro_batches == 0:
-        yield from _halve_batch_remedy(parts, recipe)
+    equal = recipe.with_equal_batches(degrees.data_ranks)
+    if degrees.pipeline == 1 or equal.batch.size // 2 % parallel.micro_batches == 0:
+        yield from _halve_batch_remedy(parts, equal)
     if blocks > 1 and parallel.recompute != "full" and recipe.memory.budget is None:
         saved = round(parts.get(ACTIVATIONS, 0) * (1 - 1 / blocks))
         costs = "activation checkpointing, about a third more time per step"
@@ -260,9 +261,11 @@ def _replicated_remedies(
 
 
 def _halve_batch_remedy(parts: Mapping[str, int], recipe: Recipe) -> Iterator[Remedy]:
-    size, half = recipe.batch.size, recipe.batch.size // 2
-    if half:
+    size = recipe.batch.size if recipe.batch.has_size else 2  # Automatic micro-batches have no known size to halve.
+    if half := size // 2:
         settings = (f"batch.size={half}", f"step.accumulate={-(-size * recipe.step.accumulate // half)}")
+        if recipe.batch.global_size is not None:
+            settings = (f"batch.global={recipe.batch.global_size}", f"batch.size={half}")
         saved = round((parts.get(ACTIVATIONS, 0) + parts.get(BATCHES, 0)) * (1 - half / size))
         yield Remedy(settings, saved, "smaller micro-batches, the same number of samples per step")
 

@@ -30,7 +30,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ModelError, TrainingKitError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes
-from trainingkit.data.batch import eval_batches
+from trainingkit.data.batch import eval_batches, sample_length
 from trainingkit.data.contract import Corpus
 from trainingkit.optim.small_states import SmallStates
 from trainingkit.sync.auto.levels import PLAIN
@@ -42,6 +42,7 @@ from trainingkit.trainer.memory.allocations import AllocationTracer, worker_heap
 from trainingkit.trainer.memory.budget import retains_freed_memory
 from trainingkit.trainer.memory.footprint import Footprint, Phases, build_on_meta, footprints, initial_codec
 from trainingkit.trainer.memory.traced_run import TracedRun
+from trainingkit.trainer.setup.global_batch import ModelCosts, micro_batch_limit
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction, has_large_compact_base, predicted_compute
 from trainingkit.trainer.worker_memory import require_free_memory
@@ -117,6 +118,7 @@ def predict(
     before = _resident_bytes()
     corpus: Corpus = open_data(recipe, fixed_length=True)
     measured[DATA] = max(0, _resident_bytes() - before)
+    recipe = _with_largest_micro_batch(recipe, corpus, degrees.data_ranks, device)
     tracing = _RecipeTracer(recipe, corpus, device, "full" if checkpointed else checkpointing_mode(recipe))
     count = partial(footprints, recipe=recipe, info=corpus.info, degrees=degrees, on_gpu=on_gpu, hosts=hosts)
     try:
@@ -138,6 +140,22 @@ def predict(
     host = {phase: parts + measured for phase, parts in host.items()}
     blocks = max(len(each.share.blocks) for each in shares)
     return Prediction(phases, host, 0, how, blocks) if on_gpu else Prediction(host, {}, process, how, blocks)
+
+
+def _with_largest_micro_batch(recipe: Recipe, corpus: Corpus, replicas: int, device: torch.device) -> Recipe:
+    """Replace `batch.global` with the micro-batches that a rank forms from the longest samples."""
+    if recipe.batch.global_size is None or recipe.parallel.spreads:
+        return recipe.with_equal_batches(replicas)
+    try:
+        model = build_on_meta(lambda: recipe.build_model(corpus.info, weights=False))
+    except Exception:  # The prediction reports this failure, or works around it.
+        return recipe.with_equal_batches(replicas)
+    costs = ModelCosts.of_model(model, recipe)
+    cast_for_prediction(model, recipe, on_gpu=device.type != "cpu")
+    limit, share = micro_batch_limit(recipe, costs, model, device), -(-recipe.batch.global_size // replicas)
+    sample = next(eval_batches(corpus.train, 1, limit=1))
+    groups = limit.group([sample_length({name: value[0].numpy() for name, value in sample.items()})] * share)
+    return recipe.with_batch_size(max(map(len, groups)), accumulate=len(groups))
 
 
 def _combine(counted: Phases, traced: Phases) -> Phases:

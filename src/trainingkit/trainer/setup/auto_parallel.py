@@ -68,11 +68,13 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
     layout = {"boundary": recipe.parallel.boundary, **settings.get("parallel", {})}
     if recipe.parallel.recompute != "none" and layout.get("recompute") != "full":
         layout["recompute"] = recipe.parallel.recompute
+    # Under `batch.global`, the plan's batch size limits the micro-batches, and their number follows from that.
+    step = settings.get("step", {}) if recipe.batch.global_size is None else {}
     chosen = recipe.model_copy(
         update={
             "parallel": check(ParallelSection, layout, field="parallel"),
             "batch": recipe.batch.model_copy(update=settings.get("batch", {})),
-            "step": recipe.step.model_copy(update=settings.get("step", {})),
+            "step": recipe.step.model_copy(update=step),
         }
     )
     mesh = chosen.degrees(session.world_size)
@@ -101,7 +103,8 @@ def _previous_layout(session: Session) -> list[Any] | None:
         return None
     if saved.parallel.auto:
         return None
-    settings = {"parallel": saved.parallel.model_dump(exclude_none=True), "batch": {"size": saved.batch.size}}
+    batch = {"size": saved.batch.size} if saved.batch.has_size else {}
+    settings = {"parallel": saved.parallel.model_dump(exclude_none=True), "batch": batch}
     return [{**settings, "step": {"accumulate": saved.step.accumulate}}, "chosen when the run started"]
 
 

@@ -43,7 +43,7 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     resume_step, history, _ = max(gathered)
     samples = max(1, round(recipe.run.epochs * max(count for _, _, count in gathered)))
 
-    batch = recipe.batch.size * recipe.step.accumulate * session.data_ranks
+    batch = recipe.samples_per_step(session.data_ranks)
     history = [entry for entry in history if entry[0] < resume_step] or [[0, batch]]
     if history[-1][1] != batch:
         history.append([resume_step, batch])

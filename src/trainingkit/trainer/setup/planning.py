@@ -82,7 +82,7 @@ def plan_recipe(
         model,
         where,
         seq=seq or corpus.info.seq_len or None,
-        global_batch=global_batch or recipe.batch.size * recipe.step.accumulate * where.devices,
+        global_batch=global_batch or recipe.with_equal_batches(where.devices).samples_per_step(where.devices),
         precision=precision or (compute if compute in ("fp32", "fp16", "fp8") else "bf16"),
         space=replace(trainer_space(space), accepts=_layout_filter(recipe, model)),
         stack=trainer_stack(recipe, stack),
@@ -170,7 +170,7 @@ def _mean_length_fraction(recipe: Recipe, corpus: Corpus) -> float:
     """Return the mean padded length of some batches, as a fraction of the longest sample."""
     if not corpus.info.variable_length or not corpus.info.seq_len:
         return 1.0
-    batches = eval_batches(corpus.train, recipe.batch.size, limit=SAMPLED_BATCHES * recipe.batch.size)
+    batches = eval_batches(corpus.train, recipe.batch.micro_size, limit=SAMPLED_BATCHES * recipe.batch.micro_size)
     return min(1.0, fmean(batch["input_ids"].shape[1] for batch in batches) / corpus.info.seq_len)
 
 
@@ -207,8 +207,9 @@ def observe_run(run: RunFolder, stack: Stack | None = None) -> ObservedRun:
     ranks = _read_ranks(run)
     start = ranks[min(ranks)][0]
     level, numbers = _steady_steps(run, recipe, start, set.intersection(*(set(steps) for _, steps in ranks.values())))
+    recipe = recipe.with_equal_batches(recipe.degrees(start.world_size).data_ranks)
     layout = _layout_from_recipe(recipe, start.world_size, level)
-    samples = recipe.batch.size * recipe.step.accumulate * layout.dp
+    samples = recipe.samples_per_step(layout.dp)
     precision = "fp8" if recipe.precision.compute == "fp8" else start.machine.get("compute", "fp32")
     job = recipe_job(recipe, samples, precision, stack)
     complete = len(ranks) == start.world_size

@@ -284,7 +284,8 @@ def _apply_compile_setting(model: nn.Module, recipe: Recipe, session: Session) -
     run = recipe.run
     if run.compile == "on" and compile_obstacle(recipe, session, model) is None:
         compile_blocks(model)
-    is_tuned = run.compile == "auto" and run.tune and (run.steps or 0) * recipe.step.accumulate >= MIN_MICRO_BATCHES
+    micro_batches = (run.steps or 0) * recipe.with_equal_batches(session.data_ranks).step.accumulate
+    is_tuned = run.compile == "auto" and run.tune and micro_batches >= MIN_MICRO_BATCHES
     reason = missing_compiler(session.device) if run.compile == "on" or is_tuned else None
     if is_tuned and outline_model(model) is None:
         reason = f"it does not support {Feature.NO_BLOCKS.value}"

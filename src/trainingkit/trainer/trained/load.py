@@ -119,7 +119,7 @@ def evaluate_run(
 
 
 def _evaluate_trained(trained: TrainedModel, samples: int | None, show: ShowStatus) -> dict[str, Any]:
-    corpus, batch_size = open_data(trained.recipe), trained.recipe.batch.size
+    corpus, batch_size = open_data(trained.recipe), trained.recipe.batch.micro_size
     apply_packing(trained.model, trained.recipe, corpus, trained.device)
     total, report = min(samples or math.inf, len(corpus.validation)), ProgressEstimator(show)
 

@@ -78,7 +78,7 @@ def choose_for_run(
     if session.mesh is not None and (NO_TUNING.matches(used) or outline_model(model) is None):
         return session
     model.train()
-    batch = next(eval_batches(corpus.train, recipe.batch.size, limit=recipe.batch.size))
+    batch = next(eval_batches(corpus.train, recipe.batch.micro_size, limit=recipe.batch.micro_size))
     first = (FirstBatch if session.mesh is None else FirstBlock)(recipe, session, model, batch)
     run_tuner = _RunTuner(first, session.tuner, ahead=ahead)
     for name in RUN_CHOICES.names():

@@ -58,7 +58,9 @@ class FirstBatch:
 
     @property
     def batch_size_may_change(self) -> bool:
-        """Whether load balancing may change this rank's batch size later."""
+        """Whether load balancing or `batch.global` may change this rank's batch size later."""
+        if self.recipe.batch.global_size is not None:
+            return True
         return self.session.world_size > 1 and self.recipe.balance != NO_BALANCE
 
     @property
@@ -69,7 +71,7 @@ class FirstBatch:
     @property
     def micro_batches(self) -> int:
         """The total number of micro-batches in the run."""
-        return (self.recipe.run.steps or 0) * self.recipe.step.accumulate
+        return (self.recipe.run.steps or 0) * self.recipe.with_equal_batches(self.session.data_ranks).step.accumulate
 
     @property
     def blocks(self) -> list[nn.Module]:

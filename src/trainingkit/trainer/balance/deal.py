@@ -1,0 +1,168 @@
+"""Deal the samples of a global batch to ranks by predicted time, and group a rank's samples into micro-batches.
+
+Samples go to the rank that would finish them first, most expensive first (longest processing time, Graham 1969). The
+slowest rank then gives away or swaps samples for as long as that shortens the step. The arithmetic is deterministic, so
+ranks with the same costs and speeds reach the same deal without communicating.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from torch import nn
+
+from trainingkit.models.parameters import embeddings, head, parameter_ids
+from trainingkit.trainer.balance.batch_split import Speed
+
+MAX_REFINED_SHARE = 64
+"""With more samples per rank, the greedy deal is within about 1% of the best, and is not refined."""
+REFINEMENTS_PER_RANK = 4
+
+
+@dataclass(frozen=True)
+class CostModel:
+    """Predicts the work of training on one sample, in any unit. It must be the same on all ranks.
+
+    Args:
+        token: The cost of each token.
+        label: The additional cost of each token that has a label.
+        attention: The cost of each pair of tokens.
+    """
+
+    token: float = 1.0
+    label: float = 0.0
+    attention: float = 0.0
+
+    @classmethod
+    def of_model(cls, model: nn.Module, *, head_skips_unlabeled: bool) -> CostModel:
+        """Count matmul FLOPs: a weight costs 4 per token if it is frozen, and 6 if it is trained."""
+
+        def flops(parameters: Sequence[nn.Parameter]) -> int:
+            return sum(each.numel() * (6 if each.requires_grad else 4) for each in parameters)
+
+        body = flops(body_matrices(model))
+        output = flops([each for module in head(model) for each in module.parameters()])
+        config = getattr(model, "config", None)
+        config = config.get_text_config() if config is not None and hasattr(config, "get_text_config") else config
+        layers, hidden = (getattr(config, name, None) for name in ("num_hidden_layers", "hidden_size"))
+        attention = 6 * layers * hidden if isinstance(layers, int) and isinstance(hidden, int) else 0
+        if head_skips_unlabeled:
+            return cls(max(1, body), output, attention)
+        return cls(max(1, body + output), 0, attention)
+
+    def cost(self, tokens: int, labels: int) -> float:
+        """Return the work for a sample of `tokens` tokens, of which `labels` have a label."""
+        return self.token * tokens + self.label * labels + self.attention * tokens * tokens
+
+
+def body_matrices(model: nn.Module) -> list[nn.Parameter]:
+    """Return the weight matrices that every token passes through, which excludes the embeddings and the head."""
+    outside = parameter_ids([*embeddings(model), *head(model)])
+    return [each for each in model.parameters() if each.dim() > 1 and id(each) not in outside]
+
+
+def deal(costs: Sequence[float], speeds: Sequence[Speed], required: Collection[int] = ()) -> list[list[int]]:
+    """Return the increasing sample numbers of each rank, chosen so that the slowest rank finishes early.
+
+    Args:
+        costs: The work for each sample, in the unit of `Speed.sample_s`.
+        required: Ranks that get a sample even if that delays the step, as long as there are enough samples.
+
+    >>> deal([3, 3, 2, 2, 2], [Speed(1.0), Speed(1.0)])
+    [[2, 3, 4], [0, 1]]
+    """
+    ranks = range(len(speeds))
+    shares: list[list[int]] = [[] for _ in ranks]
+    ends = [speed.fixed_s for speed in speeds]
+    for sample in sorted(range(len(costs)), key=lambda each: -costs[each]):
+        end, rank = min((ends[each] + speeds[each].sample_s * costs[sample], each) for each in ranks)
+        shares[rank].append(sample)
+        ends[rank] = end
+    if len(speeds) > 1 and len(set(costs)) > 1 and len(costs) <= MAX_REFINED_SHARE * len(speeds):
+        for _ in range(REFINEMENTS_PER_RANK * len(speeds)):
+            if not _relieve_slowest(shares, ends, costs, speeds):
+                break
+    for rank in sorted(required):
+        spare = [(costs[each], each, r) for r in ranks if len(shares[r]) > (r in required) for each in shares[r]]
+        if spare and not shares[rank]:
+            _, sample, donor = min(spare)
+            shares[donor].remove(sample)
+            shares[rank].append(sample)
+    return [sorted(share) for share in shares]
+
+
+def deal_seconds(shares: Sequence[Sequence[int]], costs: Sequence[float], speeds: Sequence[Speed]) -> float:
+    """Return the predicted time until the slowest rank has finished its share."""
+    return max(
+        speed.fixed_s + speed.sample_s * math.fsum(costs[each] for each in share)
+        for share, speed in zip(shares, speeds, strict=True)
+    )
+
+
+def _relieve_slowest(
+    shares: list[list[int]], ends: list[float], costs: Sequence[float], speeds: Sequence[Speed]
+) -> bool:
+    """Make the best move or swap of one sample of the slowest rank. Return False if none finishes sooner."""
+    slowest = max(range(len(shares)), key=lambda rank: ends[rank] if shares[rank] else 0.0)
+    own = np.array([costs[each] for each in shares[slowest]], np.float64)
+    best_s, best = ends[slowest] * (1 - 1e-9), None
+    for other in (rank for rank in range(len(shares)) if rank != slowest):
+        # The last column swaps for nothing, which moves the sample.
+        moved = own[:, None] - np.array([*(costs[each] for each in shares[other]), 0.0], np.float64)
+        after = np.maximum(
+            ends[slowest] - speeds[slowest].sample_s * moved, ends[other] + speeds[other].sample_s * moved
+        )
+        given, taken = divmod(int(after.argmin()), after.shape[1])
+        if after[given, taken] < best_s:
+            best_s, best = float(after[given, taken]), (other, given, taken, float(moved[given, taken]))
+    if best is None:
+        return False
+    other, given, taken, work = best
+    if taken < len(shares[other]):
+        shares[slowest].append(shares[other].pop(taken))
+    shares[other].append(shares[slowest].pop(given))
+    ends[slowest] -= speeds[slowest].sample_s * work
+    ends[other] += speeds[other].sample_s * work
+    return True
+
+
+@dataclass(frozen=True)
+class MicroBatchLimit:
+    """The bounds on one rank's micro-batches. A single sample is always allowed.
+
+    Args:
+        tokens: The most tokens in a micro-batch, including padding.
+        samples: The most samples in a micro-batch.
+        fewest: The number of micro-batches into which a rank divides its samples at least, if it has that many.
+    """
+
+    tokens: float = math.inf
+    samples: float = math.inf
+    fewest: int = 1
+
+    def rows(self, length: int) -> float:
+        """Return how many samples of this length fit in a micro-batch."""
+        return max(1, min(self.samples, self.tokens // max(1, length) if self.tokens < math.inf else math.inf))
+
+    def group(self, lengths: Sequence[int]) -> list[list[int]]:
+        """Group the numbers of one or more samples into micro-batches of similar length.
+
+        The longest samples come last, because the gradient exchange overlaps with the last backward pass.
+
+        >>> MicroBatchLimit(tokens=100).group([50, 10, 120, 45, 20])
+        [[4, 1], [0, 3], [2]]
+        """
+        most = max(1, len(lengths) // self.fewest)
+        if len(set(lengths)) == 1:  # Even sizes avoid a remainder of one sample, which BatchNorm may refuse.
+            count = math.ceil(len(lengths) / min(most, self.rows(lengths[0])))
+            return [each.tolist() for each in np.array_split(np.arange(len(lengths)), count)]
+        remaining = sorted(range(len(lengths)), key=lambda each: -lengths[each])
+        groups: list[list[int]] = []
+        while remaining:
+            size = int(min(most, self.rows(lengths[remaining[0]])))
+            groups.append(remaining[:size])
+            del remaining[:size]
+        return groups[::-1]

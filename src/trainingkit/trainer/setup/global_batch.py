@@ -1,0 +1,126 @@
+"""Set up `batch.global`: choose the size of this rank's micro-batches, build the loader, and tell the user.
+
+The size follows from the model's shapes and the device's total memory, not from what is free, so that a run repeats
+exactly. The estimate is rough. If a step runs out of memory, `trainer/balance/dealer.py` halves the size.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import nn
+
+from trainingkit.config.recipe import Recipe
+from trainingkit.data.contract import Corpus
+from trainingkit.device import is_gpu, total_bytes
+from trainingkit.models.chunked_loss import LARGE_VOCABULARY
+from trainingkit.models.parameters import head, parameter_ids
+from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, body_matrices
+from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.setup.packing_and_fusion import wants_fused_kernels
+from trainingkit.trainer.worker_memory import PROCESS_BYTES
+
+CPU_ACTIVATION_BYTES = 2 << 30
+MIN_CPU_TOKENS, MAX_CPU_TOKENS, MAX_GPU_TOKENS = 512, 2048, 16384
+"""A CPU's matmuls are memory-bound below the first size. Micro-batches beyond the other two are no faster."""
+ACTIVATION_SHARE = 0.6
+"""The share of the memory beside the model's state that activations may fill. The rest is for temporaries."""
+STATE_BYTES = 20
+"""Bytes per trained parameter for its gradient, two moments, a residual and the exchange's buffers."""
+CHECKPOINTED_SHARE = 0.25
+
+
+@dataclass(frozen=True)
+class ModelCosts:
+    """What a token costs in time and memory. It is counted before quantization and fusion change the layers.
+
+    Args:
+        token_bytes: The activations of one token in fp32: the inputs and outputs of all matmuls, and its logits.
+    """
+
+    time: CostModel
+    token_bytes: int
+
+    @classmethod
+    def of_model(cls, model: nn.Module, recipe: Recipe) -> ModelCosts:
+        """Count the costs from the shapes of the parameters."""
+        adapters = parameter_ids([module for name, module in model.named_modules() if "lora_" in name])
+        values = sum(sum(sorted(each.shape)[-2:]) for each in body_matrices(model) if id(each) not in adapters)
+        if recipe.parallel.recompute == "full" and recipe.memory.budget is None:
+            values = int(CHECKPOINTED_SHARE * values)
+        classes = max((each.shape[0] for module in head(model) for each in module.parameters()), default=0)
+        is_chunked = recipe.memory.chunked_loss == "on" or (
+            recipe.memory.chunked_loss == "auto" and classes >= LARGE_VOCABULARY
+        )
+        time = CostModel.of_model(model, head_skips_unlabeled=is_chunked and wants_fused_kernels(recipe))
+        return cls(time, 4 * max(1, values + (0 if is_chunked else 3 * classes)))
+
+
+def micro_batch_limit(recipe: Recipe, costs: ModelCosts, model: nn.Module, device: torch.device) -> MicroBatchLimit:
+    """Return the bounds on the micro-batches of `model`, which has the dtypes that it trains in."""
+    if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
+        return MicroBatchLimit()  # Its forward communicates, so all ranks need the same number of micro-batches.
+    if recipe.batch.has_size:
+        return MicroBatchLimit(samples=recipe.batch.size, fewest=recipe.step.accumulate)
+    state = sum(each.nbytes + STATE_BYTES * each.numel() * each.requires_grad for each in model.parameters())
+    state += sum(each.nbytes for each in model.buffers())
+    memory = recipe.memory.budget_bytes or math.inf
+    if is_gpu(device):
+        most, memory = MAX_GPU_TOKENS, min(memory, total_bytes(device))
+    else:
+        most = min(MAX_CPU_TOKENS, max(MIN_CPU_TOKENS, CPU_ACTIVATION_BYTES // costs.token_bytes))
+        memory -= PROCESS_BYTES
+    tokens = min(most, ACTIVATION_SHARE * (memory - state) / costs.token_bytes)
+    return MicroBatchLimit(tokens=max(1, int(tokens)), fewest=recipe.step.accumulate)
+
+
+def make_global_loader(
+    recipe: Recipe, corpus: Corpus, session: Session, costs: ModelCosts, model: nn.Module
+) -> GlobalLoader:
+    """Build the loader of a recipe that has `batch.global` and no model parallelism."""
+    assert recipe.batch.global_size is not None
+    index, count = session.data_shard
+    per_host = partial(HostGlobalLoader, local_rank=index, local_world_size=count)
+    return (per_host if session.data_per_host else GlobalLoader)(
+        corpus.train,
+        samples=recipe.batch.global_size,
+        cost_model=costs.time,
+        limit=micro_batch_limit(recipe, costs, model, session.device),
+        seed=recipe.run.seed,
+        rank=session.rank,
+        world_size=session.world_size,
+        threads=recipe.batch.threads,
+        depth=recipe.batch.depth,
+    )
+
+
+def describe_global_batch(recipe: Recipe, corpus: Corpus, session: Session, loader: GlobalLoader | None) -> str:
+    """Say how many samples a step has and how they are divided. `loader` is None with model parallelism."""
+    ranks, wanted = session.data_ranks, recipe.batch.global_size
+    samples = recipe.samples_per_step(ranks)
+    text = f"Each step trains on {samples:,} sample{'s' * (samples > 1)}"
+    text += " (batch.global)" if samples == wanted else f", as batch.global = {wanted} cannot be divided equally"
+    if loader is None:
+        equal = recipe.with_equal_batches(ranks)
+        text += f": {equal.step.accumulate} x {equal.batch.size} per data-parallel rank"
+    elif ranks > 1 and not session.data_per_host:
+        by = "length" if getattr(corpus.train, "sample_size", None) is not None else "count"
+        text += f", dealt to {ranks} workers by {by}"
+    if loader is not None and loader.limit.samples < math.inf:
+        text += f", in micro-batches of at most {loader.limit.samples:,} (batch.size)"
+    elif loader is not None and loader.limit.tokens == math.inf:
+        text += ", in one micro-batch per worker, as SyncBatchNorm requires"
+    elif loader is not None and loader.limit.tokens == 1:
+        text += ", one at a time, because memory is short"
+    elif loader is not None and corpus.info.task == "language":
+        text += f", in micro-batches of up to {loader.limit.tokens:,} tokens"
+    text += "."
+    if samples < ranks:
+        text += f" {ranks - samples} of the workers get no sample; raise batch.global to use them."
+    if samples > len(corpus.train) and not session.data_per_host:
+        text += f" The data has only {len(corpus.train)}, so a step repeats some; lower batch.global for more steps."
+    return text

@@ -1,0 +1,98 @@
+"""The deal of a global batch, the micro-batches of a rank, and the settings that select them."""
+
+from __future__ import annotations
+
+import itertools
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+from trainingkit.config.changed_settings import resumed_recipe
+from trainingkit.config.compatibility import check_compatibility
+from trainingkit.config.recipe import load_recipe, read_recipe, resolved_text, save_recipe
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.trainer.balance.batch_split import Speed
+from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, deal, deal_seconds
+
+
+@given(
+    st.lists(st.floats(0.01, 100), min_size=1, max_size=6),
+    st.lists(st.builds(Speed, st.floats(0.1, 10)), min_size=1, max_size=3),
+    st.sets(st.integers(0, 2)),
+)
+def test_a_deal_covers_each_sample_once_and_is_near_the_best(costs, speeds, required) -> None:
+    required = {rank for rank in required if rank < len(speeds)}
+    shares = deal(costs, speeds, required)
+    assert sorted(itertools.chain(*shares)) == list(range(len(costs)))
+    assert len(required) > len(costs) or all(shares[rank] for rank in required)
+    best_s = min(
+        max(speed.sample_s * np.dot(costs, np.equal(owners, rank)) for rank, speed in enumerate(speeds))
+        for owners in itertools.product(range(len(speeds)), repeat=len(costs))
+    )
+    assert deal_seconds(deal(costs, speeds), costs, speeds) <= 1.4 * best_s
+
+
+@pytest.mark.parametrize(("samples", "rates"), [(16, [1, 1]), (16, [1, 3]), (16, [1, 1, 1, 1]), (64, [1, 2] * 4)])
+def test_the_slowest_rank_takes_two_percent_longer_than_the_mean(samples: int, rates: list[int]) -> None:
+    speeds, ratios = [Speed(rate) for rate in rates], []
+    for costs in np.random.default_rng(0).lognormal(0, 0.5, (40, samples)).tolist():
+        ratios.append(deal_seconds(deal(costs, speeds), costs, speeds) / sum(costs) * sum(1 / r for r in rates))
+    assert np.mean(ratios) < 1.02
+
+
+def test_equal_samples_are_dealt_by_speed_and_a_very_slow_rank_gets_none() -> None:
+    speeds = [Speed(1.0), Speed(3.0), Speed(50.0)]
+    assert [len(share) for share in deal([1.0] * 16, speeds)] == [12, 4, 0]
+    assert len(deal([1.0] * 16, speeds, required={2})[2]) == 1
+
+
+def test_the_cost_counts_frozen_and_trained_weights_and_the_head() -> None:
+    model = nn.Sequential(nn.Embedding(50, 4), nn.Linear(4, 8), nn.Linear(8, 4), nn.Linear(4, 50, bias=False))
+    model[1].requires_grad_(False)
+    assert CostModel.of_model(model, head_skips_unlabeled=True).cost(10, 3) == 10 * (4 * 32 + 6 * 32) + 3 * 6 * 200
+    assert CostModel.of_model(model, head_skips_unlabeled=False).cost(10, 3) == 10 * (4 * 32 + 6 * 32 + 6 * 200)
+
+
+@given(st.lists(st.integers(1, 5), min_size=1, max_size=20), st.integers(1, 30), st.integers(1, 9), st.integers(1, 4))
+def test_micro_batches_keep_their_limits(lengths: list[int], tokens: int, samples: int, fewest: int) -> None:
+    groups = MicroBatchLimit(tokens, samples, fewest).group(lengths)
+    assert sorted(itertools.chain(*groups)) == list(range(len(lengths)))
+    assert len(groups) >= min(fewest, len(lengths))
+    for group in groups:
+        assert len(group) == 1 or (len(group) <= samples and len(group) * max(lengths[n] for n in group) <= tokens)
+
+
+@pytest.mark.parametrize(
+    ("settings", "samples"),
+    [
+        ("", 16),
+        ("batch.size=2", 6),
+        ("batch.size=2 step.accumulate=4", 24),
+        ("step.accumulate=4", 16),
+        ("batch.global=1k batch.size=2", 1000),
+        ("data.per_host=true", 15),
+        ("parallel.shard=3", 15),
+        ("parallel.pipeline=2 parallel.micro_batches=3", 18),
+    ],
+)
+def test_the_samples_per_step_of_finetune_on_three_ranks(settings: str, samples: int, tmp_path: Path) -> None:
+    assert read_recipe("finetune", [f"data.path={tmp_path}", *settings.split()]).samples_per_step(3) == samples
+
+
+def test_the_setting_is_stored_checked_and_explained(tmp_path: Path) -> None:
+    recipe = load_recipe("default", ["batch.global=12", "step.accumulate=2"])
+    assert "size" not in tomllib.loads(resolved_text(recipe))["batch"]
+    assert any("does not add samples" in notice for notice in check_compatibility(recipe, world_size=1))
+    (run := RunFolder(tmp_path / "run")).create()
+    save_recipe(run, recipe)
+    resumed, (change,) = resumed_recipe(run, ["workers=3"])
+    assert resumed.samples_per_step(3) == 12 and not resumed.batch.has_size and "dealt" in change.reason
+    for value in (0, 10**9, "many"):
+        with pytest.raises(ConfigError, match=r"batch\.global"):
+            load_recipe("default", [f"batch.global={value}"])

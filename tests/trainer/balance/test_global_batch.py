@@ -1,0 +1,223 @@
+"""With `batch.global`, any number of workers trains the model that a plain PyTorch loop trains."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import transformers
+from test_balance import loss_of
+from test_local_step_shares import small_model
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import trainingkit
+from ranks import Context, Pool
+from ranks.cli import run_cli
+from support.clocks import shifted_step_clock
+from support.pretrained import tiny_chat_model, write_chats
+from support.small_runs import events, losses, open_rank
+from trainingkit.config.recipe import load_recipe
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.order import SampleOrder
+from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit
+from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader
+from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.state.skipped_batches import write_skips
+
+STEPS, SAMPLES, LR = 4, 7, 0.05
+SAMPLE_S = 100.0
+"""Seconds on a shifted clock, against which the load of the test machine is negligible."""
+
+
+def plain_loss(logits_of: Any, samples: list[dict[str, np.ndarray]], *, shift: int) -> torch.Tensor:
+    """Return the mean loss over all labeled tokens, computing one sample at a time without padding."""
+    logits = [logits_of(torch.tensor(each["input_ids"])[None])[0, : len(each["labels"]) - shift] for each in samples]
+    return cross_entropy(torch.cat(logits), torch.cat([torch.tensor(each["labels"][shift:]) for each in samples]))
+
+
+def plain_training(model: nn.Module, logits_of: Any, source: Any, batches: Any, *, shift: int) -> list[float]:
+    """Train with SGD on the global batches that have these numbers, and return the losses."""
+    optimizer, order, seen = torch.optim.SGD(model.parameters(), lr=LR), SampleOrder(len(source), 0), []
+    for number in batches:
+        samples = [source.sample(int(index)) for index in order.indices(number * SAMPLES, SAMPLES)]
+        loss = plain_loss(logits_of, samples, shift=shift)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        seen.append(loss.item())
+    return seen
+
+
+@pytest.fixture(scope="module")
+def chats(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], list[float], float]:
+    """The settings of a run on chats of varied lengths, and plain PyTorch's training and validation losses."""
+    folder = tmp_path_factory.mktemp("chats")
+    path, data = tiny_chat_model(folder / "model"), write_chats(folder / "chats.jsonl")
+    settings = [f"model.path={path}", f"data.path={data}", "data.validation_share=0.2", f"batch.global={SAMPLES}"]
+    settings += [f"run.steps={STEPS}", "run.device=cpu", "run.threads=1", "precision.compute=fp32", "lora.rank=0"]
+    settings += ["optimizer.kind=sgd", f"optimizer.lr={LR}", "optimizer.momentum=0", "optimizer.weight_decay=0"]
+    settings += ["step.clip_norm=0", "schedule.kind=constant", "schedule.warmup_steps=0", "sync.codec=none"]
+    corpus, model = open_data(load_recipe("finetune", settings)), transformers.LlamaForCausalLM.from_pretrained(path)
+    assert len({corpus.train.sample_size(index) for index in range(len(corpus.train))}) > 3  # type: ignore[attr-defined]
+    expected = plain_training(model, lambda ids: model(ids).logits, corpus.train, range(STEPS), shift=1)
+    held_out = [corpus.validation.sample(index) for index in range(len(corpus.validation))]
+    return settings, expected, plain_loss(lambda ids: model(ids).logits, held_out, shift=1).item()
+
+
+def finetune(_context: Context, settings: list[str]) -> float:
+    return trainingkit.Trainer("finetune", settings).fit().metrics["loss"]
+
+
+@pytest.mark.parametrize(
+    ("workers", "more"), [(1, []), (2, ["batch.size=3", "balance=[3,1]"]), (3, []), (3, ["balance=[1,30,30]"])]
+)
+def test_any_number_of_workers_has_the_losses_of_plain_pytorch(pool: Pool, chats, tmp_path, workers, more) -> None:
+    settings, expected, validation = chats
+    results = pool.run(finetune, workers, [*settings, *more, f"run.folder={tmp_path / 'run'}"])
+    assert list(losses(tmp_path / "run").values()) == pytest.approx(expected, rel=2e-5)
+    assert results == pytest.approx([validation] * workers, rel=2e-5)
+
+
+def test_a_run_resumes_on_other_workers_with_the_same_samples(pool: Pool, chats, tmp_path: Path) -> None:
+    settings, expected, _ = chats
+    for workers, steps in ((3, 1), (1, 2), (2, STEPS)):
+        pool.run(finetune, workers, [*settings, f"run.steps={steps}", f"run.folder={tmp_path / 'run'}"])
+    assert list(losses(tmp_path / "run").values()) == pytest.approx(expected, rel=2e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["parallel.tensor=2", "parallel.pipeline=2 parallel.micro_batches=7"])
+def test_a_model_parallel_run_takes_the_same_samples(pool: Pool, chats, tmp_path: Path, layout: str) -> None:
+    settings, expected, _ = chats
+    pool.run(finetune, 2, [*settings, *layout.split(), f"run.folder={tmp_path / 'run'}"])
+    assert list(losses(tmp_path / "run").values()) == pytest.approx(expected, rel=2e-5)
+
+
+def test_a_run_that_began_with_a_batch_size_keeps_it(chats, tmp_path: Path) -> None:
+    settings = [each for each in chats[0] if "batch." not in each] + [f"run.folder={tmp_path / 'run'}"]
+    trainingkit.Trainer("finetune", [*settings, "batch.size=4", "run.steps=1"]).fit()
+    assert trainingkit.Trainer("finetune", [*settings, "batch.global=16"]).recipe.samples_per_step(2) == 16
+    assert trainingkit.Trainer("finetune", settings).recipe.samples_per_step(2) == 8
+    done = run_cli(["train", "finetune", "--resume", *(f"--set={each}" for each in settings)], cwd=tmp_path)
+    assert done.code == 0, done.stderr
+    assert "global" not in (tmp_path / "run" / "recipe.toml").read_text() and len(losses(tmp_path / "run")) == STEPS
+
+
+class Sentences:
+    """Samples of 2 to 12 words. Some have no label at all."""
+
+    def __len__(self) -> int:
+        return 100
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        tokens, labels = self.sample_size(index)
+        words = np.random.default_rng(index).integers(16, size=tokens)
+        return {"input_ids": words, "labels": np.where(np.arange(tokens) < labels, words[::-1], -100)}
+
+    def sample_size(self, index: int) -> tuple[int, int]:
+        return 2 + index % 11, min(2 + index % 11, index % 9)
+
+
+def train(context: Context, folder: str, steps: int, options: dict[str, Any]) -> dict[str, Any]:
+    """Train on `Sentences`. The last rank may be slow for some steps, or may fit only a few tokens in memory."""
+    model, offset_s, seen = small_model(), [0.0], {}
+    is_last = context.rank == context.world_size - 1
+
+    def loss_fn(module: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+        if is_last and len(batch["labels"]) > 1 and batch["labels"].numel() > options.get("fits", 10**9):
+            raise torch.OutOfMemoryError
+        return loss_of(module, batch)
+
+    def work(tokens: float) -> None:
+        is_slow = is_last and kit.step_number < options.get("until", steps)
+        offset_s[0] += tokens * SAMPLE_S * (options.get("slowdown", 1) if is_slow else 1)
+
+    def timed_loss(module: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+        work(batch["labels"].numel())  # Timed runs have one sample per micro-batch, and so no padding.
+        seen[kit.step_number] = seen.get(kit.step_number, 0) + batch["labels"].numel()
+        return loss_fn(module, batch)
+
+    settings = [f"batch.global={SAMPLES}", f"run.steps={steps}", "step.clip_norm=0", "precision.compute=fp32"]
+    settings += ["balance=auto", "sync.islands=off", f"sync.codec={options.get('codec', 'none')}"]
+    optimizer, info = torch.optim.SGD(model.parameters(), lr=LR), DataInfo("words", "custom", "0", "", 100, 0)
+    optimizer.register_step_pre_hook(lambda *_: work(0.1))
+    limit = MicroBatchLimit(samples=1) if "slowdown" in options else MicroBatchLimit()
+    place = {"seed": 0, "rank": context.rank, "world_size": context.world_size}
+    loader = GlobalLoader(Sentences(), samples=SAMPLES, cost_model=CostModel(), limit=limit, **place)
+    with (
+        shifted_step_clock(lambda: offset_s[0]),
+        contextlib.closing(loader),
+        Kit(open_rank(context, Path(folder)), model, optimizer, load_recipe("default", settings), data=info) as kit,
+    ):
+        for batch in kit.batches(loader):
+            kit.step(timed_loss, batch)
+    weights = nn.utils.parameters_to_vector(model.parameters()).detach()
+    return {"tokens": [seen.get(step, 0) for step in range(steps)], "weights": weights, "limit": loader.limit.tokens}
+
+
+def assert_plain_weights(results: list[dict[str, Any]], batches: Any) -> None:
+    model = small_model()
+    plain_training(model, model, Sentences(), batches, shift=0)
+    for each in results:
+        torch.testing.assert_close(each["weights"], nn.utils.parameters_to_vector(model.parameters()).detach())
+
+
+def test_a_slow_rank_gets_its_share_and_a_resumed_run_keeps_the_deal(pool: Pool, tmp_path: Path) -> None:
+    whole = pool.run(train, 2, str(tmp_path / "whole"), 20, {"slowdown": 3})
+    fast, slow = (sum(each["tokens"][10:]) for each in whole)
+    assert fast / slow == pytest.approx(3, rel=0.15)
+    assert_plain_weights(whole, range(20))
+    for steps in (12, 20):
+        resumed = pool.run(train, 2, str(tmp_path / "resumed"), steps, {"slowdown": 3})
+    assert resumed[1]["tokens"][12:] == pytest.approx(whole[1]["tokens"][12:], abs=4)
+    assert_plain_weights(resumed, range(20))
+
+
+def test_a_very_slow_rank_gets_no_samples_until_it_recovers(pool: Pool, tmp_path: Path) -> None:
+    results = pool.run(train, 2, str(tmp_path / "run"), 45, {"slowdown": 60, "until": 18})
+    assert not any(results[1]["tokens"][10:18]) and sum(results[1]["tokens"][-5:]) > 0.7 * sum(
+        results[0]["tokens"][-5:]
+    )
+    assert_plain_weights(results, range(45))
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_rank_that_runs_out_of_memory_repeats_the_step_in_smaller_parts(pool: Pool, tmp_path, ranks: int) -> None:
+    results = pool.run(train, ranks, str(tmp_path / "run"), 6, {"fits": 14})
+    assert results[-1]["limit"] < 28 and (ranks == 1 or results[0]["limit"] == np.inf)
+    assert any("micro-batches are halved" in text for _, _, text in events(tmp_path / "run"))
+    assert_plain_weights(results, range(6))
+
+
+def test_a_rollback_skips_whole_global_batches(pool: Pool, tmp_path: Path) -> None:
+    (run := RunFolder(tmp_path / "run")).create()
+    write_skips(run, [(2, 3)])
+    assert_plain_weights(pool.run(train, 2, str(run.root), 4, {}), [0, 3, 4, 5])
+
+
+@pytest.mark.parametrize("codec", ["all|int4(block=64)", "every(2)"])
+def test_compressed_and_local_steps_keep_the_replicas_equal(pool: Pool, tmp_path: Path, codec: str) -> None:
+    first, second = pool.run(train, 2, str(tmp_path / "run"), 14, {"codec": codec, "slowdown": 60})
+    assert torch.equal(first["weights"], second["weights"]) and first["weights"].isfinite().all()
+    assert second["tokens"][-1] == 0 < first["tokens"][-1]
+
+
+def test_the_ranks_of_a_host_divide_its_own_data() -> None:
+    def loader(rank: int) -> HostGlobalLoader:
+        place = {"seed": 0, "rank": rank, "world_size": 3, "local_rank": rank, "local_world_size": 2, "threads": 0}
+        return HostGlobalLoader(
+            Sentences(), samples=7, cost_model=CostModel(), limit=MicroBatchLimit(samples=1), **place
+        )
+
+    loaders, order = [loader(0), loader(1)], SampleOrder(100, 0)
+    for step in range(3):
+        rows = [batch["input_ids"][0].tolist() for each in loaders for batch in next(each).micro_batches]
+        expected = [Sentences().sample(int(index))["input_ids"].tolist() for index in order.indices(4 * step, 4)]
+        assert sorted(rows) == sorted(expected)
