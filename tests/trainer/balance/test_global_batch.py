@@ -71,8 +71,18 @@ def chats(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], list[flo
     return settings, expected, plain_loss(lambda ids: model(ids).logits, held_out, shift=1).item()
 
 
-def finetune(_context: Context, settings: list[str]) -> float:
-    return trainingkit.Trainer("finetune", settings).fit().metrics["loss"]
+class Losses(trainingkit.Callback):
+    def __init__(self) -> None:
+        self.seen: list[float] = []
+
+    def on_step_end(self, kit: Any, metrics: Any) -> None:
+        self.seen.append(metrics.loss)
+
+
+def finetune(_context: Context, settings: list[str]) -> list[float]:
+    """Return the loss of each step, followed by the final validation loss."""
+    result = trainingkit.Trainer("finetune", settings, callbacks=[steps := Losses()]).fit()
+    return [*steps.seen, result.metrics["loss"]]
 
 
 @pytest.mark.parametrize(
@@ -81,15 +91,14 @@ def finetune(_context: Context, settings: list[str]) -> float:
 def test_any_number_of_workers_has_the_losses_of_plain_pytorch(pool: Pool, chats, tmp_path, workers, more) -> None:
     settings, expected, validation = chats
     results = pool.run(finetune, workers, [*settings, *more, f"run.folder={tmp_path / 'run'}"])
-    assert list(losses(tmp_path / "run").values()) == pytest.approx(expected, rel=2e-5)
-    assert results == pytest.approx([validation] * workers, rel=2e-5)
+    assert results == [pytest.approx([*expected, validation], rel=2e-5)] * workers
 
 
 def test_a_run_resumes_on_other_workers_with_the_same_samples(pool: Pool, chats, tmp_path: Path) -> None:
-    settings, expected, _ = chats
+    (settings, expected, _), seen = chats, []
     for workers, steps in ((3, 1), (1, 2), (2, STEPS)):
-        pool.run(finetune, workers, [*settings, f"run.steps={steps}", f"run.folder={tmp_path / 'run'}"])
-    assert list(losses(tmp_path / "run").values()) == pytest.approx(expected, rel=2e-5)
+        seen += pool.run(finetune, workers, [*settings, f"run.steps={steps}", f"run.folder={tmp_path / 'run'}"])[0][:-1]
+    assert seen == pytest.approx(expected, rel=2e-5)
 
 
 @pytest.mark.slow
