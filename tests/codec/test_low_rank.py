@@ -3,9 +3,11 @@
 import pytest
 import torch
 
-from trainingkit.codec import Codec, parse
+from trainingkit.codec import Codec, low_rank, parse
 from trainingkit.codec.low_rank import FACTORS, ROWS, LowRankCodec, matrix_codec
 from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.kernels import low_rank as cpu_kernels
+from trainingkit.kernels import new_flag
 from trainingkit.sync.every import parse_every
 from trainingkit.sync.parameters import matrix_shapes
 
@@ -136,3 +138,85 @@ def test_unsupported_combinations_are_refused():
         parse("lowrank(4)|int4")
     with pytest.raises(ConfigError, match="Local steps do not support lowrank"):
         parse_every("every(4)|lowrank(16)|int4")
+
+
+def encode_random(spec: str, shape: tuple[int, int], senders: int) -> tuple[Codec, torch.Tensor]:
+    codec = LowRankCodec(Codec(spec), shape)
+    messages = torch.empty(senders, codec.message_bytes(shape[0] * shape[1]), dtype=torch.uint8)
+    for message in messages:
+        matrix = torch.randn(shape) * torch.logspace(-8, 3, shape[0])[:, None]
+        matrix[3], matrix[:, 5] = 0, 0
+        assert codec.encode(matrix.flatten(), None, message, None)
+    return codec, messages
+
+
+def product_in_fp64(message: torch.Tensor, shape: tuple[int, int], bits: int) -> torch.Tensor:
+    """Decode factors as docs/wire-format.md specifies."""
+    blocks = message[1:].view(sum(shape), -1)
+    fields = ((blocks[:, 2:, None] >> torch.arange(8)) & 1).view(len(blocks), -1, bits)
+    levels = (fields << torch.arange(bits)).sum(2) - 2 ** (bits - 1)
+    factors = blocks[:, :2].contiguous().view(torch.bfloat16).double() * levels
+    return (factors[: shape[0]] @ factors[shape[0] :].T + 0.0).float().flatten()
+
+
+@pytest.mark.parametrize("max_threads", [0, 1024], ids=["matmul", "integers"])
+@pytest.mark.parametrize(
+    ("rank", "bits", "shape"), [(8, 4, (64, 96)), (16, 4, (203, 150)), (24, 3, (401, 283)), (256, 4, (1001, 990))]
+)
+def test_both_decoders_give_the_exact_weighted_sum(monkeypatch, max_threads, rank, bits, shape):
+    monkeypatch.setattr(cpu_kernels, "MAX_THREADS", max_threads)
+    codec, messages = encode_random(f"lowrank({rank})|int{bits}", shape, 3)
+    blocks = messages[2, 1:].view(sum(shape), -1)
+    blocks[[0, -1], 2:], blocks[[1, -2], 2:] = 0xFF, 0  # the largest dot products
+    weights, padding = [0.3, 1.0, 1.7], 5
+    out = torch.full((shape[0] * shape[1] + padding,), torch.nan)
+    codec.decode_sum_async(messages, out, new_flag("cpu"), weights=weights, scale=1 / 3)
+    one, two, three = (product_in_fp64(m, shape, bits) * w for m, w in zip(messages, weights, strict=True))
+    assert torch.equal(out, torch.cat([(one + two + three) * (1 / 3), torch.zeros(padding)]))
+
+
+def test_a_sum_may_mix_factors_and_rows():
+    sparse = torch.zeros(200, 150)
+    sparse[7] = 1.0
+    (codec, _, first, one, _), (_, _, second, two, _) = round_trip(torch.randn(200, 150)), round_trip(sparse)
+    out = torch.empty(200 * 150)
+    codec.decode_sum_async(torch.stack([first, second]), out, new_flag("cpu"), weights=[1.0, 1.0], scale=0.5)
+    assert (first[0], second[0]) == (FACTORS, ROWS) and torch.equal(out, (one + two).flatten() * 0.5)
+
+
+@pytest.mark.parametrize("kind", ["full", "steep", "rank one", "every 16th row", "rows that cancel"])
+@pytest.mark.parametrize("scale", [1e-14, 1.0, 1e14])
+def test_cholesky_qr_keeps_as_much_as_householder_qr(monkeypatch, kind, scale):
+    matrix = with_spectrum(640, 200, {"steep": 0.4, "rank one": 0.0}.get(kind, 0.9))
+    if kind == "every 16th row":
+        matrix[torch.arange(640) % 16 > 0] = 0
+    if kind == "rows that cancel":
+        matrix = torch.cat([matrix[:16], -matrix[:16], torch.zeros(608, 200)])
+
+    def error() -> float:
+        factors = low_rank.factorize(scale * matrix, 16).double()
+        return float((factors[:640] @ factors[640:].T / scale - matrix).norm() / matrix.norm())
+
+    cholesky = error()
+    monkeypatch.setattr(low_rank, "LARGE_MATRIX", matrix.numel() + 1)
+    assert cholesky < 1.1 * error() + 3e-3  # Quantizing the factors adds about 0.1.
+
+
+def test_a_large_matrix_adds_its_residual_and_keeps_zeros():
+    matrix, residual = with_spectrum(403, 150, 0.5), with_spectrum(403, 150, 0.5)
+    for each in (matrix, residual):
+        each[:5], each[:, 7] = 0, 0
+    _, finite, _, decoded, error = round_trip(matrix, residual.flatten())
+    assert finite and torch.equal(error, matrix + residual - decoded)
+    assert error.norm() < 0.15 * (matrix + residual).norm()
+    assert not decoded[:5].any() and not decoded[:, 7].any()
+    _, finite, _, decoded, _ = round_trip(matrix, -matrix.flatten())
+    assert finite and not decoded.any()
+
+
+@pytest.mark.parametrize("value", [float("nan"), float("inf"), 1e37])
+def test_a_large_matrix_reports_values_that_it_cannot_encode(value):
+    matrix = torch.randn(403, 150)
+    matrix[401, 77] = value
+    _, finite, _, decoded, _ = round_trip(matrix, torch.zeros(403 * 150))
+    assert not finite and decoded.isfinite().all()

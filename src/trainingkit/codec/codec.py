@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from trainingkit.codec import size
-from trainingkit.codec.kernel_checks import fastest_kernel
+from trainingkit.codec.kernel_checks import cached_kernel, fastest_kernel
 from trainingkit.codec.size import Run, row_plan, runs
 from trainingkit.codec.spec import Spec, parse
 from trainingkit.core.errors import ConfigError, StepError
-from trainingkit.kernels import Kernel, RowPlan, new_flag, pick, warm
+from trainingkit.kernels import KERNELS, Kernel, RowPlan, new_flag, pick, warm
+from trainingkit.kernels.self_check import REFERENCE
 
 if TYPE_CHECKING:
     import torch
@@ -39,7 +40,8 @@ class Codec:
         self.granule = size.granule(self.spec)
         self._sample = row_plan(self.spec, self.spec.selection.rows(self.granule)[0])
         self._kernel_name = kernel
-        pick(kernel, self._sample)
+        if kernel != "auto" or not KERNELS.get(REFERENCE).supports(self._sample):
+            pick(kernel, self._sample)  # Otherwise nothing can fail, and a run on a GPU need not import Numba.
         self._kernels: dict[str, type[Kernel]] = {}
 
     def message_bytes(self, n: int) -> int:
@@ -133,6 +135,14 @@ class Codec:
             code = message[run.first_byte : run.end_byte]
             kernel.decode_async(run.plan, code, out[run.start : run.stop], weight, accumulate, flag)
 
+    def decode_sum_async(
+        self, messages: Tensor, out: Tensor, flag: Tensor, *, weights: Sequence[float], scale: float
+    ) -> None:
+        """Decode the rows of [senders, bytes] `messages` in order, as `out = scale * sum(weight * values)`."""
+        for sender, (message, weight) in enumerate(zip(messages.unbind(), weights, strict=True)):
+            self.decode_async(message, out, flag, weight=weight, accumulate=sender > 0)
+        out.mul_(scale)
+
     def damaged_error(self, found: str = "invalid indices") -> StepError:
         """Return the error to raise when `decode_async` has set its flag."""
         return StepError(
@@ -144,7 +154,7 @@ class Codec:
         )
 
     def warm(self, tuner: Tuner | None = None, device: torch.device | str = "cpu") -> None:
-        """Compile the kernels in advance. Rank 0 goes first, so that other ranks load them from the disk cache.
+        """Compile the kernels in advance, or load them from the disk cache.
 
         On a GPU, this also compares them with the reference, which otherwise synchronizes at their first use.
 
@@ -155,6 +165,21 @@ class Codec:
         warm(self._kernel_name, self._sample, None if on_cpu else str(device))
         if on_cpu and tuner is not None and self._kernel_name == "auto":
             self._kernels["cpu"] = fastest_kernel(self.spec, pick("auto", self._sample), "cpu", tuner)
+        if size.is_low_rank(self.spec):
+            from trainingkit.kernels import low_rank
+
+            Codec(size.factor_spec(self.spec)).warm(None, device)
+            if low_rank.are_preferred(device):
+                low_rank.warm()
+
+    def use_cached_choice(self, tuner: Tuner) -> bool:
+        """Select the CPU kernel that `tuner` has timed before, without loading it. Return whether there is one."""
+        if self._kernel_name != "auto":
+            return True
+        kernel = cached_kernel(self.spec, "cpu", tuner)
+        if kernel is not None:
+            self._kernels["cpu"] = kernel
+        return kernel is not None
 
     def _kernel_for_tensor(self, tensor: Tensor) -> type[Kernel]:
         device = str(tensor.device)

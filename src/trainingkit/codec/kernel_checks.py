@@ -51,12 +51,23 @@ def fastest_kernel(spec: Spec, default: type[Kernel], device: str, tuner: Tuner)
     return KERNELS.get(chosen)
 
 
+def cached_kernel(spec: Spec, device: str, tuner: Tuner) -> type[Kernel] | None:
+    """Return the result of an earlier `fastest_kernel`, or None. Unlike that function, this imports no compiler."""
+    winner = tuner.find(_choice_among(KERNELS.names(), spec, KERNELS.get(REFERENCE), device))
+    if winner is None or KERNELS.get(winner.taken).missing():
+        return None
+    tuner.take(winner)
+    return KERNELS.get(winner.taken)
+
+
 def kernel_choice(spec: Spec, default: type[Kernel], device: str) -> Choice:
     """Build the autotuner's `Choice` among a codec's kernels, each timed on `TIMED_VALUES` values."""
+    return _choice_among(usable_kernels(runs(spec, TIMED_VALUES)[0].plan, device), spec, default, device)
+
+
+def _choice_among(names: Sequence[str], spec: Spec, default: type[Kernel], device: str) -> Choice:
     from trainingkit.tuning import Choice
 
-    plan = runs(spec, TIMED_VALUES)[0].plan
-    names = usable_kernels(plan, device)
     return Choice(
         f"codec {spec}",
         {name: functools.partial(_round_trip, spec, KERNELS.get(name), device) for name in names},

@@ -2,7 +2,8 @@
 
 PowerSGD (Vogels et al., NeurIPS 2019) averages fp32 factors in two all-reduces. Here each rank factorizes its own
 matrix without state, by one step of subspace iteration (Halko et al., SIAM Review 2011), and sends 4-bit factors once.
-Encoding costs three matmuls of 2 * rows * columns * rank FLOP, and decoding costs one.
+Factorizing costs two matmuls of 2 * rows * columns * rank FLOP. Decoding costs one, for the new residual and for each
+rank's message. On a CPU with AVX2, decoding multiplies the integer codes instead (`kernels.low_rank`).
 
 All ranks must decode the same bits, although matmuls sum in different orders. Each row of a factor is therefore one
 scale of 5 significant bits times integers of at most 3 bits. These values are exact in bf16 and TF32, and every partial
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -23,6 +24,7 @@ from torch import Tensor
 from trainingkit.codec.codec import Codec
 from trainingkit.codec.selections import LowRank
 from trainingkit.codec.size import factor_spec, is_factorized, matrix_bytes
+from trainingkit.kernels import low_rank as cpu_kernels
 from trainingkit.kernels import new_flag
 
 FACTORS, ROWS = 0, 1
@@ -33,6 +35,13 @@ MIN_SCALE, MAX_SCALE = (127 - 55) << 7, (127 + 50) << 7
 """The bf16 bits of 2**-55 and 2**50. Products of scales within this range neither underflow nor overflow."""
 CPU_TILE, GPU_TILE = 1 << 17, 1 << 24
 """Elements of the product that are computed at once. On a CPU they stay in the cache."""
+LARGE_MATRIX = 1 << 15
+"""From this many elements on, a matrix takes one Cholesky QR instead of two Householder QRs, which are far slower."""
+CHOLESKY_SHIFT = 1e-12
+"""The shift as a fraction of the Gram matrix's trace. It is well above the rounding errors of fp64."""
+DITHER = 1e-3
+"""The fraction of its largest value that is added to a sketch's diagonal, so that no row of the sketch is zero."""
+TINY = 1e-30
 
 
 def matrix_codec(codec: Codec, shape: tuple[int, int] | None) -> Codec:
@@ -58,6 +67,7 @@ class LowRankCodec(Codec):
         self._rows, self._columns = shape
         self._rank = self.spec.selection.rank
         self._bytes = matrix_bytes(self.spec, *shape)
+        self._sum_products = functools.partial(cpu_kernels.sum_products, bits=self.spec.quantiser.bits, rank=self._rank)
         self._row_capacity = (self._bytes - 1) // (INDEX_BYTES + dense.message_bytes(self._columns))
 
     def message_bytes(self, n: int) -> int:
@@ -83,11 +93,12 @@ class LowRankCodec(Codec):
     ) -> None:
         """See `Codec.encode_async`. This synchronizes with the stream to choose between factors and rows."""
         y = torch.empty_like(x) if new_residual is None else new_residual
-        y = self._view_as_matrix(y.copy_(x) if residual is None else torch.add(x, residual, out=y))
+        sketch = self._add_residual(x, residual, y)
+        y = self._view_as_matrix(y)
         with torch.autocast(x.device.type, enabled=False):
             touched = self._nonzero_row_mask(self._view_as_matrix(x))
             if touched is None:
-                self._encode_factors(y, message, flag)
+                self._encode_factors(factorize(y, self._rank, sketch), message, flag)
             else:
                 self._encode_rows(y, touched, message, flag)
         if new_residual is not None:
@@ -106,8 +117,28 @@ class LowRankCodec(Codec):
         elif not (form == ROWS and self._add_rows(message, self._view_as_matrix(out), weight)) and flag is not None:
             flag.fill_(1)
 
+    def decode_sum_async(
+        self, messages: Tensor, out: Tensor, flag: Tensor, *, weights: Sequence[float], scale: float
+    ) -> None:
+        """See `Codec.decode_sum_async`. On a CPU, the factors of all senders are summed in one pass over `out`."""
+        if not cpu_kernels.are_preferred(out.device) or set(messages[:, 0].tolist()) != {FACTORS}:
+            super().decode_sum_async(messages, out, flag, weights=weights, scale=scale)
+            return
+        out[self._rows * self._columns :].zero_()
+        self._sum_products(messages[:, 1:], weights, self._view_as_matrix(out), scale=scale, accumulate=False)
+
     def _view_as_matrix(self, flat: Tensor) -> Tensor:
         return flat[: self._rows * self._columns].view(self._rows, self._columns)
+
+    def _add_residual(self, x: Tensor, residual: Tensor | None, y: Tensor) -> Tensor | None:
+        """Compute y = x + residual. Return the sketch of y if the same pass can compute it."""
+        if residual is None:
+            y.copy_(x)
+        elif len(y) == self._rows * self._columns >= LARGE_MATRIX and cpu_kernels.are_preferred(y.device):
+            return cpu_kernels.add_and_sketch(x, residual, y, self._rank, self._columns)
+        else:
+            torch.add(x, residual, out=y)
+        return None
 
     def _nonzero_row_mask(self, gradient: Tensor) -> Tensor | None:
         """Return a [rows] mask of the nonzero rows if they fit into a message, and otherwise None."""
@@ -140,12 +171,15 @@ class LowRankCodec(Codec):
         start = 1 + INDEX_BYTES * self._row_capacity
         return message[1:start], message[start : start + self._dense.message_bytes(self._row_capacity * self._columns)]
 
-    def _encode_factors(self, y: Tensor, message: Tensor, nonfinite_flag: Tensor) -> None:
+    def _encode_factors(self, factors: Tensor, message: Tensor, nonfinite_flag: Tensor) -> None:
         message[:1].fill_(FACTORS)
-        self._factors.encode_async(factorize(y, self._rank).view(-1), None, message[1:], None, nonfinite_flag)
+        self._factors.encode_async(factors.view(-1), None, message[1:], None, nonfinite_flag)
         _round_scales(message[1:].view(self._rows + self._columns, -1), nonfinite_flag)
 
     def _decode_factors(self, message: Tensor, out: Tensor, weight: float, accumulate: bool) -> None:
+        if cpu_kernels.are_preferred(out.device):
+            self._sum_products(message[None, 1:], [weight], out, scale=1.0, accumulate=accumulate)
+            return
         factors = out.new_empty(self._rows + self._columns, self._rank)
         self._factors.decode_async(message[1:], factors.view(-1))
         left, right = factors[: self._rows], factors[self._rows :].T.contiguous()
@@ -162,22 +196,47 @@ class LowRankCodec(Codec):
         return (slice(start, start + height) for start in range(0, self._rows, height))
 
 
-def factorize(matrix: Tensor, rank: int) -> Tensor:
+def factorize(matrix: Tensor, rank: int, sketch: Tensor | None = None) -> Tensor:
     """Return P stacked on Q, [rows + columns, rank], such that P Q^T approximates the matrix.
 
     Zero rows and columns stay exactly zero, because Adam would amplify any noise in them.
+
+    Args:
+        sketch: [rank, columns], if it is already known. Row i is the sum of the rows i, i + rank, ... It is modified.
     """
     rows, columns = matrix.shape
-    whole = rows // rank * rank
-    sketch = matrix[:whole].view(-1, rank, columns).sum(0)
-    sketch[: rows - whole] += matrix[whole:]
-    projected = matrix @ torch.linalg.qr(sketch.T).Q
-    left = torch.linalg.qr(projected).Q * (projected != 0).any(1, keepdim=True)
+    if sketch is None:
+        whole = rows // rank * rank
+        sketch = matrix[:whole].view(-1, rank, columns).sum(0)
+        sketch[: rows - whole] += matrix[whole:]
+    if matrix.numel() < LARGE_MATRIX:
+        projected = matrix @ torch.linalg.qr(sketch.T).Q
+        left = torch.linalg.qr(projected).Q * (projected != 0).any(1, keepdim=True)
+    else:
+        # Orthonormalizing the sketch first would only recover directions far weaker than the quantization error.
+        sketch.div_(sketch.abs().amax().clamp_min_(TINY)).diagonal().add_(DITHER)
+        left = _orthonormalize(matrix @ sketch.T)
     right = (left.T @ matrix).T
     # The values in a row share one scale. Splitting the singular values evenly and mixing the columns makes them alike.
     roots = torch.linalg.vector_norm(right, dim=0).sqrt_().clamp_min_(1e-15)
     rotation = _dct(rank).to(matrix.device)
-    return torch.cat([left @ (rotation * roots[:, None]), right @ (rotation / roots[:, None])])
+    factors = matrix.new_empty(rows + columns, rank)
+    torch.mm(left, rotation * roots[:, None], out=factors[:rows])
+    torch.mm(right, rotation / roots[:, None], out=factors[rows:])
+    return factors
+
+
+def _orthonormalize(columns: Tensor) -> Tensor:
+    """Return an orthonormal basis of [n, rank] columns, by shifted Cholesky QR (Fukaya et al., SISC 2020).
+
+    The shift shortens the basis vectors of directions that are only rounding noise, so dependent columns are safe.
+    Cholesky QR squares the condition number, so it runs in fp64, which TF32 and bf16 matmul settings do not affect.
+    """
+    precise = columns.double()
+    gram = precise.T @ precise
+    gram.diagonal().add_(gram.trace().clamp_min_(TINY**2), alpha=CHOLESKY_SHIFT)
+    triangle = torch.linalg.cholesky_ex(gram).L.T
+    return torch.linalg.solve_triangular(triangle, precise, upper=True, left=False).float()
 
 
 @functools.cache
@@ -189,8 +248,8 @@ def _dct(size: int) -> Tensor:
 
 def _round_scales(blocks: Tensor, nonfinite_flag: Tensor) -> None:
     """Round the bf16 scale at the start of each row of `blocks` to 5 significant bits, in place."""
-    bits = blocks[:, 0].int() | blocks[:, 1].int() << 8
-    bits = (bits + (1 << DROPPED_BITS - 1)) >> DROPPED_BITS << DROPPED_BITS
-    nonfinite_flag.bitwise_or_((bits > MAX_SCALE).any().int())
-    bits.masked_fill_((bits < MIN_SCALE) | (bits > MAX_SCALE), 0)
-    blocks[:, 0], blocks[:, 1] = bits & 0xFF, bits >> 8
+    bits = blocks[:, :2].contiguous().view(torch.int16)
+    bits.add_(1 << DROPPED_BITS - 1).bitwise_and_(-1 << DROPPED_BITS)
+    too_large = bits > MAX_SCALE
+    nonfinite_flag.bitwise_or_(too_large.any())
+    blocks[:, :2] = bits.masked_fill_(too_large.logical_or_(bits < MIN_SCALE), 0).view(torch.uint8)

@@ -105,13 +105,12 @@ def mean(
         out: The output pieces of each part, which total [shard] fp32. Overwritten.
         summed_ranks: Number of ranks already summed in each message. N includes all of them.
     """
+    scale = 1.0 / (summed_ranks * len(factors))
     for (part, codes), pieces in zip(_split_by_part(parts, received.to(device_of(parts))), out, strict=True):
         with _damage_check(part) as damaged:
             for piece in pieces:
                 piece_codes = codes[:, part.bytes_of(piece)]
-                for rank, (code, factor) in enumerate(zip(piece_codes.unbind(), factors, strict=True)):
-                    part.codec.decode_async(code, piece.tensor, damaged, weight=factor, accumulate=rank > 0)
-                piece.tensor.mul_(1.0 / (summed_ranks * len(factors)))
+                part.codec.decode_sum_async(piece_codes, piece.tensor, damaged, weights=factors, scale=scale)
 
 
 def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *, summed_ranks: int = 1) -> list[float]:

@@ -2,8 +2,8 @@
 
 An island is a group of ranks that share a fast network. All ranks must call the functions that take a group.
 
-The first rank compiles the codecs, and the others load the result from the disk cache. They wait on the job's store,
-because compiling can outlast a collective's timeout.
+One rank per host compiles the codecs, and the others load the result from the disk cache. Ranks wait on the job's
+store, because compiling can outlast a collective's timeout.
 
 The codec runs where the residuals and the other state are kept. On the host it needs no GPU memory, but full gradients
 cross the bus twice. The host and the GPU give the same bits, so ranks may differ, except within an island.
@@ -25,7 +25,7 @@ from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands
 from trainingkit.cluster.probe.collectives import probe_islands
 from trainingkit.codec import Codec
-from trainingkit.codec.size import factor_spec, is_low_rank
+from trainingkit.codec.loading import load_kernels
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
@@ -37,7 +37,6 @@ from trainingkit.exchange.parts import HOST, Layout, Part, Residuals, Values
 from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, pick_exchange
 from trainingkit.exchange.timing import StageClock, WireMeter
-from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.sync.control import max_over_ranks, next_group_key
 from trainingkit.sync.footprint import device_bytes_per_parameter
 from trainingkit.sync.parameters import trainable_elements
@@ -222,23 +221,19 @@ def compile_on_one_rank(
     tuner: Tuner | None = None,
     device: torch.device = HOST,
 ) -> None:
-    """Compile codecs on the first rank and then on the others. All ranks of the group must call this.
+    """Compile codecs on one rank of each host, and load them on the others. All ranks of the group must call this.
+
+    If they are already in the disk cache, this returns while they load in the background (`codec.loading`).
 
     Args:
         moments: Also compile the kernels for normalization.
-        tuner: Times the kernels on the first rank. Other ranks on that host reuse its choices.
+        tuner: Times the kernels on one rank. Other ranks on that host reuse its choices.
         device: Where the codecs will run. GPU kernels are also compared with the reference there.
     """
-
-    def compile_all() -> None:
-        for codec in codecs:
-            codec.warm(tuner, device)
-            if is_low_rank(codec.spec):
-                Codec(factor_spec(codec.spec)).warm(None, device)
-        if moments:
-            warm_moments(device)
-
-    first_rank_first(group, compile_all)
+    ranks = dist.get_process_group_ranks(group)
+    key = next_group_key("compiled", ranks)
+    load_kernels(codecs, moments=moments, tuner=tuner, device=device)
+    _wait_for_compilers(key, ranks)
 
 
 def first_rank_first(group: dist.ProcessGroup, task: Callable[[], object]) -> None:
@@ -246,12 +241,17 @@ def first_rank_first(group: dist.ProcessGroup, task: Callable[[], object]) -> No
 
     All ranks must call this. It returns when every rank has finished.
     """
-    ranks, rank, store = dist.get_process_group_ranks(group), dist.get_rank(), default_store()
+    ranks = dist.get_process_group_ranks(group)
     key = next_group_key("compiled", ranks)
-    if rank != ranks[0]:
-        store.wait([f"{key}/{ranks[0]}"], COMPILE_TIMEOUT)
+    if dist.get_rank() != ranks[0]:
+        default_store().wait([f"{key}/{ranks[0]}"], COMPILE_TIMEOUT)
     task()
-    store.set(f"{key}/{rank}", "")
+    _wait_for_compilers(key, ranks)
+
+
+def _wait_for_compilers(key: str, ranks: Sequence[int]) -> None:
+    store = default_store()
+    store.set(f"{key}/{dist.get_rank()}", "")
     store.wait([f"{key}/{each}" for each in ranks], COMPILE_TIMEOUT)
 
 

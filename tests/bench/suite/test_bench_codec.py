@@ -7,6 +7,7 @@ from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite import codec as bench
 from trainingkit.codec.packings import PACKINGS
 from trainingkit.codec.quantizers import QUANTIZERS
+from trainingkit.core.errors import ConfigError
 
 SPECS = bench.codecs()
 
@@ -51,3 +52,21 @@ def test_bench_restores_the_thread_count():
     before = torch.get_num_threads()
     run("16KiB", 1)
     assert torch.get_num_threads() == before
+
+
+def test_whole_steps_are_timed_for_each_codec_and_rank_count(monkeypatch):
+    monkeypatch.setitem(bench.MATRICES, "smollm2-135m", [(700, 576), (9, 50)])
+    monkeypatch.setattr(bench, "PEAK_SIZE", 128)
+    options = {"model": "smollm2-135m", "codecs": "lowrank(48)|int4,all|int4", "ranks": "2,3", "rounds": 2}
+    result = bench.BENCHMARK.run(bench.CodecSettings.from_options(options))
+    cases = [(codec, ranks) for codec in ("lowrank(48)|int4", "all|int4") for ranks in (2, 3)]
+    assert [(row["codec"], row["ranks"]) for row in result.rows] == cases
+    assert all(row["step_s"] == pytest.approx(row["encode_s"] + row["decode_s"]) for row in result.rows)
+    assert result.rows[0]["predicted_s"] < result.rows[1]["predicted_s"]
+    assert [check.value for check in result.checks] == [result.rows[0]["at_100_gflops_s"]]
+
+
+@pytest.mark.parametrize("options", [{"ranks": "2"}, {"model": "distilgpt2", "device": "cuda"}])
+def test_an_option_without_effect_is_refused(options):
+    with pytest.raises(ConfigError, match="has no effect"):
+        bench.BENCHMARK.run(bench.CodecSettings.from_options(options))

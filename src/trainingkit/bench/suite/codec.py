@@ -7,7 +7,13 @@ also checks that every byte of a message is written and that the sparsest codec 
 On a GPU, it compares memory throughput. Times include the kernel launch, which dominates for small tensors, so the
 tensor should be several times the device's cache. This part has not yet been run on a GPU.
 
+With --model, it instead reports the CPU seconds that one rank spends on a codec in each step, for all matrices of that
+model and its embeddings. That covers error feedback, encoding, and averaging the messages of all ranks, on random
+gradients. It downloads nothing, and takes about 40 seconds and 2 GB of memory.
+
 Examples:
+  trainingkit bench codec --model smollm2-135m
+  trainingkit bench codec --model distilgpt2 --codecs "lowrank(16)|int4,all|int4" --ranks 2,8
   trainingkit bench codec --json codec.json
   trainingkit bench codec --size 8MiB --rounds 5
   trainingkit bench codec --device cuda --size 1GiB
@@ -15,22 +21,32 @@ Examples:
 
 from __future__ import annotations
 
+import collections
+import itertools
 import random
 import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
+
+from pydantic import Field, PositiveInt
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import CONFIDENCE, RESAMPLES, Interval, median_ratio
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.codec import Codec, message_bytes, parse
+from trainingkit.codec.cost import REFERENCE_FLOPS, cpu_seconds
 from trainingkit.codec.packings import PACKINGS
 from trainingkit.codec.quantizers import QUANTIZERS
+from trainingkit.codec.size import is_low_rank
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.status import Status
 from trainingkit.core.units import parse_bytes
+
+if TYPE_CHECKING:
+    import torch
 
 GOALS = {"encode_vs_copy": ">= 0.4", "decode_vs_copy": ">= 0.7", "bytes_written": ">= 1.0", "bits_per_value": "<= 0.16"}
 SPARSEST = "topk(density=0.015625, chunk=4096)|int2(block=64)|elias_fano"
@@ -42,6 +58,16 @@ CPU_WARM_ROUNDS, GPU_WARM_ROUNDS = 2, 3
 SEED = 0
 COPY = ("copy", "")
 
+MATRICES = {
+    "smollm2-135m": [(49152, 576), *30 * [(576, 576), (192, 576), (1536, 576)] * 2, *30 * [(576, 1536)]],
+    "distilgpt2": [(50257, 768), (1024, 768), *6 * [(768, 2304), (768, 768), (768, 3072), (3072, 768)]],
+}
+STEP_CODEC, STEP_RANKS = "lowrank(48)|int4", (2, 4)
+TENSOR_ROUNDS, STEP_ROUNDS = 15, 5
+STEP_GOAL_CASE, STEP_GOAL = ("smollm2-135m", STEP_CODEC, 2), "<= 1.0"
+"""The goal is in seconds on a core whose matmuls reach `REFERENCE_FLOPS`."""
+PEAK_SIZE, PEAK_TRIALS = 1024, 3
+
 Key = tuple[str, str]
 """An operation ("copy", "encode" or "decode") and its codec."""
 Operation = Callable[[], object]
@@ -52,15 +78,26 @@ class CodecSettings(Settings):
 
     size: str = "64MiB"
     """Size of the fp32 tensor."""
-    rounds: int = 15
-    """Trials per contender."""
+    rounds: int | None = Field(default=None, ge=1)
+    """Trials per contender. Default: 15, or 5 with --model."""
     device: Literal["cpu", "cuda"] = "cpu"
     """"cpu" reports CPU time relative to a copy; "cuda" reports the fraction of the GPU's copy bandwidth."""
+    model: Literal["smollm2-135m", "distilgpt2"] | None = None
+    """Time whole steps on the CPU for the matrices of this model, instead of one flat tensor."""
+    codecs: tuple[str, ...] | None = None
+    """The codecs to time with --model. Default: lowrank(48)|int4."""
+    ranks: tuple[PositiveInt, ...] | None = None
+    """The numbers of ranks to time with --model. Default: 2,4."""
 
     @property
     def size_bytes(self) -> int:
         """The size of the tensor in bytes."""
         return parse_bytes(self.size, field="--size")
+
+    @property
+    def trials(self) -> int:
+        """The number of trials per contender."""
+        return self.rounds or (STEP_ROUNDS if self.model else TENSOR_ROUNDS)
 
 
 @dataclass(frozen=True)
@@ -78,6 +115,19 @@ class Timings:
     gpu: str | None = None
 
 
+@dataclass(frozen=True)
+class StepTimings:
+    """The measurements of whole steps.
+
+    Attributes:
+        seconds: For each codec and number of ranks, the CPU seconds of encoding and of decoding in each trial.
+        flops_per_s: The speed of a large fp32 matmul on the same thread, timed between the trials.
+    """
+
+    seconds: dict[tuple[str, int], list[tuple[float, float]]]
+    flops_per_s: float
+
+
 def codecs() -> list[str]:
     """Return the codecs timed on the CPU: each dense quantizer, each top-k packing in 4 and 2 bits, and `SPARSEST`."""
     dense = [f"all|{name}" for name in QUANTIZERS.names()] + ["all|fp8(format=e5m2)"]
@@ -85,9 +135,73 @@ def codecs() -> list[str]:
     return [str(parse(spec)) for spec in [*dense, *sparse, SPARSEST]]
 
 
-def measure(settings: CodecSettings, context: Context) -> Timings:
-    """Time all codecs on the chosen device."""
+def measure(settings: CodecSettings, context: Context) -> Timings | StepTimings:
+    """Time whole steps of a model, or all codecs on the chosen device."""
+    _check_options(settings)
+    if settings.model:
+        return time_steps(settings, MATRICES[settings.model], context)
     return time_on_gpu(settings) if settings.device == "cuda" else time_on_cpu(settings)
+
+
+def _check_options(settings: CodecSettings) -> None:
+    """Raise ConfigError for an option that would have no effect."""
+    defaults, names = CodecSettings(), ("size", "device") if settings.model else ("codecs", "ranks")
+    for name in names:
+        if getattr(settings, name) != getattr(defaults, name):
+            raise ConfigError(
+                f"--{name} has no effect {'with' if settings.model else 'without'} --model.",
+                field=f"--{name}",
+                found=str(getattr(settings, name)),
+                expected="--codecs and --ranks with --model, and --size and --device without it",
+                next_step=f"Remove --{name}, or {'remove' if settings.model else 'add'} --model.",
+            )
+
+
+def time_steps(settings: CodecSettings, shapes: Sequence[tuple[int, int]], context: Context) -> StepTimings:
+    """Time the codec's share of a step on one thread. A rank's own messages stand in for those of the others."""
+    specs = {name: parse(name, field="--codecs") for name in settings.codecs or [STEP_CODEC]}
+    import torch
+
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        generator = torch.Generator().manual_seed(SEED)
+        noise = torch.randn(max(rows * columns for rows, columns in shapes), generator=generator)
+        square = torch.randn(PEAK_SIZE, PEAK_SIZE, generator=generator)
+        seconds, matmul_s = collections.defaultdict(list), []
+        for (name, spec), ranks in itertools.product(specs.items(), settings.ranks or STEP_RANKS):
+            context.show(Status(f"{name} on {ranks} ranks"))
+            for trial in itertools.islice(_repeat_exchange(Codec(spec), shapes, ranks, noise), 1, 1 + settings.trials):
+                seconds[name, ranks].append(trial)
+                matmul_s += [_thread_seconds(lambda: square @ square) for _ in range(PEAK_TRIALS)]
+    finally:
+        torch.set_num_threads(threads)
+    return StepTimings(dict(seconds), 2 * PEAK_SIZE**3 / statistics.median(matmul_s))
+
+
+def _repeat_exchange(
+    codec: Codec, shapes: Sequence[tuple[int, int]], ranks: int, noise: torch.Tensor
+) -> Iterator[tuple[float, float]]:
+    """Run the exchange that training uses again and again, and yield the seconds before and in its last stage."""
+    from trainingkit.advise.codec_time import Loopback
+    from trainingkit.codec.low_rank import matrix_codec
+    from trainingkit.exchange.parts import Layout, Part, Residuals, Values
+    from trainingkit.exchange.registry import EXCHANGES, pick_exchange
+    from trainingkit.exchange.timing import StageClock
+
+    kind, links = EXCHANGES.get(pick_exchange(ranks, low_rank=is_low_rank(codec.spec))), [Loopback(ranks)] * 2
+    parts = []
+    for shape in shapes:
+        layout = Layout(shape[0] * shape[1], kind.role(links).shards, codec.granule)
+        values = Values.from_tensor(noise.new_zeros(layout.padded))
+        parts.append(Part(matrix_codec(codec, shape), layout, values, Residuals.zeros(layout)))
+    *sending, receiving = kind(parts, links, lambda: 1.0, StageClock()).stages
+    while True:
+        for part in parts:
+            part.values.pieces[0].tensor[: part.layout.elements] = noise[: part.layout.elements]
+        yield sum(map(_thread_seconds, sending)), _thread_seconds(receiving)
+        for part in parts:
+            part.residuals.commit()
 
 
 def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
@@ -107,7 +221,7 @@ def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
             message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8)
             operations["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
             operations["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
-        seconds = _time_interleaved(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.rounds)
+        seconds = _time_interleaved(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.trials)
     finally:
         torch.set_num_threads(threads)
     return Timings(seconds, {spec: _written_fraction(spec, kernel) for spec in codecs()})
@@ -138,7 +252,7 @@ def time_on_gpu(settings: CodecSettings, specs: Sequence[str] = GPU_CODECS) -> T
         message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8, device="cuda")
         operations["encode", spec] = lambda c=codec, m=message: c.encode_async(x, residual, m, new_residual, flag)
         operations["decode", spec] = lambda c=codec, m=message: c.decode_async(m, out)
-    seconds = _time_interleaved(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.rounds)
+    seconds = _time_interleaved(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.trials)
     return Timings(seconds, gpu=gpu_name(torch.device("cuda")))
 
 
@@ -180,15 +294,34 @@ def _written_fraction(spec: str, kernel: str) -> float:
     return (messages[0] == messages[1]).double().mean().item()
 
 
-def summarize(settings: CodecSettings, timings: Timings) -> Result:
+def summarize(settings: CodecSettings, timings: Timings | StepTimings) -> Result:
     """Build one check and one row per codec and operation."""
-    facts = {"size_bytes": settings.size_bytes, "rounds": settings.rounds}
+    if isinstance(timings, StepTimings):
+        return _summarize_steps(settings, timings)
+    facts = {"size_bytes": settings.size_bytes, "rounds": settings.trials}
     if timings.gpu is not None:
         checks, rows = _summarize_gpu(timings.seconds, settings.size_bytes // 4)
         return make_result("codec", checks=checks, rows=rows, facts={"device": timings.gpu, **facts})
     checks, rows = _summarize_cpu(timings, settings.size_bytes)
     versions = describe_versions((*NUMERIC_PACKAGES, "numba"))
     return make_result("codec", checks=checks, rows=rows, facts={"threads": 1, **facts}, versions=versions)
+
+
+def _summarize_steps(settings: CodecSettings, timings: StepTimings) -> Result:
+    assert settings.model is not None
+    checks, rows = [], []
+    for (spec, ranks), trials in timings.seconds.items():
+        encode_s, decode_s = map(statistics.median, zip(*trials, strict=True))
+        scaled = [sum(trial) * timings.flops_per_s / REFERENCE_FLOPS for trial in trials]
+        if (settings.model, spec, ranks) == STEP_GOAL_CASE:
+            checks.append(make_check(f"step_s_at_100_gflops {spec}", bootstrap_median(scaled), STEP_GOAL, unit="s"))
+        row = {"codec": spec, "ranks": ranks, "encode_s": encode_s, "decode_s": decode_s}
+        row |= {"step_s": statistics.median(map(sum, trials)), "at_100_gflops_s": statistics.median(scaled)}
+        rows.append(row | {"predicted_s": cpu_seconds(spec, MATRICES[settings.model], ranks, timings.flops_per_s)})
+    facts = {"model": settings.model, "threads": 1, "rounds": settings.trials}
+    facts["matmul_gflops"] = round(timings.flops_per_s / 1e9, 1)
+    versions = describe_versions((*NUMERIC_PACKAGES, "numba"))
+    return make_result("codec", checks=checks, rows=rows, facts=facts, versions=versions)
 
 
 def _summarize_cpu(timings: Timings, size_bytes: int) -> tuple[list[Check], list[dict[str, Any]]]:
