@@ -15,13 +15,13 @@ from trainingkit.codec.spec import Spec, parse
 
 REFERENCE_FLOPS = 100e9
 
-ENCODE, DECODE = 70.0, 30.0
+ENCODE, DECODE = 120.0, 50.0
 """The cost per element of quantizing with error feedback, and of adding one message to a sum."""
-FACTORIZE, FACTORIZE_PER_RANK = 60.0, 4.4
+FACTORIZE, FACTORIZE_PER_RANK = 160.0, 4.1
 """The cost per element of adding the residual, and of the two matmuls for each column of the factors."""
-PRODUCT, PRODUCT_PER_RANK = 15.0, 0.7
+PRODUCT, PRODUCT_PER_RANK = 22.0, 0.65
 """The same for decoding one message of factors."""
-FACTOR_VALUE = 900.0
+FACTOR_VALUE = 2100.0
 """The cost per value of the factors of orthonormalizing and quantizing them."""
 
 

@@ -227,7 +227,7 @@ def factorize(matrix: Tensor, rank: int, sketch: Tensor | None = None) -> Tensor
 
 
 def _orthonormalize(columns: Tensor) -> Tensor:
-    """Return an orthonormal basis of [n, rank] columns, by shifted Cholesky QR (Fukaya et al., SISC 2020).
+    """Replace [n, rank] columns with an orthonormal basis, by shifted Cholesky QR (Fukaya et al., SISC 2020).
 
     The shift shortens the basis vectors of directions that are only rounding noise, so dependent columns are safe.
     Cholesky QR squares the condition number, so it runs in fp64, which TF32 and bf16 matmul settings do not affect.
@@ -235,8 +235,9 @@ def _orthonormalize(columns: Tensor) -> Tensor:
     precise = columns.double()
     gram = precise.T @ precise
     gram.diagonal().add_(gram.trace().clamp_min_(TINY**2), alpha=CHOLESKY_SHIFT)
-    triangle = torch.linalg.cholesky_ex(gram).L.T
-    return torch.linalg.solve_triangular(triangle, precise, upper=True, left=False).float()
+    identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
+    inverse = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, identity, upper=False)
+    return columns.copy_(precise @ inverse.T)
 
 
 @functools.cache
