@@ -55,6 +55,7 @@ class Run(Section):
 
     losses: list[list[float]] = Field(description="[steps taken, validation loss], where it is finite")
     sent_bytes: float = Field(description="mean bytes per step that rank 0 reports sending")
+    tokens: float = Field(default=0.0, description="mean tokens with a loss per step on rank 0, if the trainer ran")
     clock_s: list[float] = Field(default=[], description="by steps taken, the seconds from launch, with evaluations")
     seconds: float = Field(default=0.0, description="time spent in steps, possibly on a busy machine")
     proof: str = Field(default="", description="SHA-256 of all ranks' parameters at an early step, if requested")
@@ -222,9 +223,10 @@ def _read_run(call: Call[Run | None], launched_s: float) -> Run:
     timed = [record for record in records if isinstance(record, (StepRecord, EvalRecord))]
     ends = {record.step: record.time_s - launched_s for record in timed}
     losses = {record.step: record.metrics["loss"] for record in timed if isinstance(record, EvalRecord)}
-    sent = [record.wire_bytes for record in timed if isinstance(record, StepRecord)]
+    steps = [record for record in timed if isinstance(record, StepRecord)]
     return Run(
         losses=[[float(step), loss] for step, loss in losses.items()],
-        sent_bytes=sum(sent) / max(1, len(sent)),
+        sent_bytes=sum(record.wire_bytes for record in steps) / max(1, len(steps)),
+        tokens=sum(record.tokens for record in steps) / max(1, len(steps)),
         clock_s=[ends[step] for step in sorted(ends)],
     )

@@ -99,6 +99,13 @@ def mean_interval(samples: Sequence[float]) -> Interval:
     return Interval(value, value - half, value + half)
 
 
+def total_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> Interval:
+    """Return the ratio of the totals of a few paired samples, with Student's interval of the linearized ratio."""
+    ratio, scale = sum(numerators) / sum(denominators), statistics.fmean(denominators)
+    pairs = zip(numerators, denominators, strict=True)
+    return mean_interval([ratio + (one - ratio * other) / scale for one, other in pairs])
+
+
 def median_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> Interval:
     """Return the median ratio of paired samples with its bootstrap interval."""
     return median_interval([one / other for one, other in zip(numerators, denominators, strict=True)])

@@ -235,30 +235,44 @@ def _launch(case: Case, name: str, machine: Machine, context: Context, position:
 
 def _contender_command(case: Case, name: str, machine: Machine, run: RunFolder) -> list[str]:
     """Return the contender's command line, which writes its steps to the metrics file of `run`."""
-    recipe, on_gpu = case.recipe, machine.on_gpu
     if name == OURS:
         settings = [*case.overrides, *as_overrides({"run.folder": str(run.root), "run.threads": machine.threads})]
-        start = ["-c", REPORT_GPU_PEAK] if on_gpu else ["-m", "trainingkit"]
+        start = ["-c", REPORT_GPU_PEAK] if machine.on_gpu else ["-m", "trainingkit"]
         return [sys.executable, *start, "train", "finetune", *(word for each in settings for word in ("--set", each))]
-    steps, rank = len(case.batches.steps), recipe.lora.rank
+    return trl_command(case, name, machine, run)
+
+
+def trl_command(
+    case: Case, name: str, machine: Machine, run: RunFolder, exchange: dict[str, Any] | None = None
+) -> list[str]:
+    """Write the job of the TRL contender `name` into `run`, and return its command line.
+
+    Args:
+        exchange: On several hosts, the settings of `trl_worker.Exchange`. The hosts take the chats of a step in turn.
+    """
+    host, hosts = (exchange["group"]["rank"], exchange["group"]["world_size"]) if exchange else (0, 1)
+    recipe, batches = case.recipe, [step[host::hosts] for step in case.batches.steps]
+    steps, rank = len(batches), recipe.lora.rank
+    settings = _trl_settings(name, recipe, len(batches[0]), machine.compute, on_gpu=machine.on_gpu)
     lora = {"r": rank, "lora_alpha": recipe.lora.alpha or 2 * rank, "target_modules": "all-linear"}
     description = {
         "model": str(case.model_folder),
-        "samples": [sample for step in case.batches.steps for sample in step],
-        "settings": {"output_dir": str(run.root), **_trl_settings(name, recipe, machine.compute, on_gpu=on_gpu)},
+        "samples": [sample for step in batches for sample in step],
+        "settings": {"output_dir": str(run.root), **settings},
         "checkpointing": None if name == DEFAULT else False,
         "lr_factors": [recipe.schedule_section().factor(update, steps) for update in range(steps)],
         "lora": lora if rank else None,
-        "metrics": str(run.metrics(0)),
+        "metrics": str(run.metrics(host)),
+        "exchange": exchange,
     }
     run.metrics(0).parent.mkdir(parents=True)
     (run.root / "job.json").write_text(json.dumps(description), encoding="utf-8")
     return [sys.executable, "-P", str(Path(__file__).with_name("trl_worker.py")), str(run.root / "job.json")]
 
 
-def _trl_settings(name: str, recipe: Recipe, compute: str, *, on_gpu: bool) -> dict[str, Any]:
+def _trl_settings(name: str, recipe: Recipe, size: int, compute: str, *, on_gpu: bool) -> dict[str, Any]:
     """Return the arguments of `SFTConfig`: the recipe's hyperparameters and the contender's performance options."""
-    optimizer, size = recipe.optimizer_section().model_dump(), recipe.batch.size * recipe.step.accumulate
+    optimizer = recipe.optimizer_section().model_dump()
     micro_batch = 1 if name == "trl-unpadded" else size
     model: dict[str, str] = {"dtype": "float32"}
     settings = {

@@ -10,7 +10,7 @@ import random
 import re
 import sysconfig
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -81,7 +81,7 @@ class Batches:
         Raises:
             ConfigError: If the data are not chats for a causal language model.
         """
-        corpus, size = open_data(recipe), recipe.batch.size * recipe.step.accumulate
+        corpus, size = open_data(recipe), recipe.samples_per_step(1)
         task = " ".join(corpus.info.overview[:1])
         if "sft" not in task.split():
             raise ConfigError(
@@ -141,9 +141,9 @@ class Case:
     flops: list[float]
 
 
-def prepare_case(case: str, model: str, data: str, steps: int) -> Case:
-    """Download the model, tokenize the data and bring the weights into the page cache."""
-    settings = [f"run.steps={steps}", "batch.size=4", *(["lora.rank=0"] if case == "full" else [])]
+def prepare_case(case: str, model: str, data: str, steps: int, *, settings: Sequence[str] = ("batch.size=4",)) -> Case:
+    """Download the model, tokenize the data and bring the weights into the page cache. `settings` are overrides."""
+    settings = [f"run.steps={steps}", *settings, *(["lora.rank=0"] if case == "full" else [])]
     section = load_recipe("finetune", source_overrides("finetune", model=model, data=data)).model_section()
     section.download()
     folder = section.pretrained_folder()

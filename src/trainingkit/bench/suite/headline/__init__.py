@@ -1,10 +1,18 @@
-"""Time `trainingkit train` against stock PyTorch, from launch to a target loss on slow links.
+"""Time `trainingkit train` on several hosts and slow links against one host and against stock PyTorch.
 
-The rivals are one host alone, DDP, PowerSGD and local SGD. It takes about an hour on two cores and
-downloads distilgpt2. All measurements are cached, so parts can be run separately and interrupted. The parts that
-measure time need an idle machine and the right to create network namespaces.
+The chat cases fine-tune with the bundled recipe, and measure start-up and throughput against TRL on one host and with
+bf16 DDP, PowerSGD and local SGD. Together they take about 45 minutes on two cores, and need TRL. The --json file is
+rewritten after each launch, and a later command runs only the launches that it lacks.
+
+The cases scratch, full and lora measure the time from launch to a target loss, with hand-picked codecs. They take about
+an hour, and cache their measurements.
+
+Both kinds download models, and need an idle machine and the right to create network namespaces.
 
 Examples:
+  trainingkit bench headline --cases chat-lora,chat-full,chat-lora-4 --json chats.json
+  trainingkit bench headline --cases chat-lora --data chats.jsonl --links 2.5mbit --json chats.json
+  trainingkit bench headline --cases chat-lora --contenders trainingkit --again --json chats.json
   trainingkit bench headline --json headline.json
   trainingkit bench headline --cases lora --links 10mbit --repeats 3
   trainingkit bench headline --part tune
@@ -17,16 +25,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
-from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
+from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of, option_name
 from trainingkit.bench.result import Result, finite_or_none, make_check, make_result, require_writable
 from trainingkit.bench.stats import Interval
+from trainingkit.bench.suite.headline import chats
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE, LABELS, LINKS, PLANS, SLOW, STOCK, Job, Plan
+from trainingkit.bench.suite.headline.chats import CHAT_CASES, CHAT_LINKS, CONTENDERS, SLOWEST, ChatResults
 from trainingkit.bench.workers import TimeLimit
-from trainingkit.core.files import cache_folder
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import cache_folder, check_json_path
 
 if TYPE_CHECKING:
     from trainingkit.bench.suite.headline.measurements import Cache, Timing
@@ -36,27 +47,75 @@ AUTO = "auto_vs_recipe"
 GOALS = {"vs_best_stock": ">= 3", "vs_one_host": ">= 1.5", "of_free_network": ">= 0.85", AUTO: "<= 1.15"}
 CASE_GOALS = {"vs_best_stock@lora": ">= 1"}
 BOUNDS = "range over repeats"
+CHAT_OPTIONS = ("model", "data", "steps", "contenders", "again", "side_by_side")
+TARGET_OPTIONS = ("part", "repeats", "cache")
 
 
 class HeadlineSettings(Settings):
     """The options of `bench headline`."""
 
-    cases: tuple[Annotated[str, one_of(PLANS)], ...] = Field(default=("scratch", "full", "lora"), min_length=1)
-    """Workloads, separated by commas: scratch (a small decoder on 4 hosts), full and lora (distilgpt2 on 2 hosts)."""
+    cases: tuple[Annotated[str, one_of([*CHAT_CASES, *PLANS])], ...] = Field(default=tuple(PLANS), min_length=1)
+    """Workloads of one kind, separated by commas. Chat cases: chat-lora (SmolLM2-135M on 2 hosts), chat-full
+    (distilgpt2 on 2 hosts) and chat-lora-4 (4 hosts). Cases with a target loss: scratch (a small decoder on 4 hosts),
+    full and lora (distilgpt2 on 2 hosts)."""
+    model: str | None = None
+    """Chat cases: a causal language model on the Hub or in a folder, in place of each case's own."""
+    data: str | None = None
+    """Chat cases: a file of chats. By default, chats of realistic lengths are built from Python's standard library."""
+    steps: int = Field(default=chats.DEFAULT_STEPS, ge=2, le=10_000)
+    """Chat cases: steps per launch. Those after the first step with the final codec are timed, and an interval needs
+    two of them."""
+    contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] | None = Field(default=None, min_length=1)
+    """Chat cases: what to launch, separated by commas: trainingkit-one-host, trl-one-host, trainingkit, local-sgd,
+    powersgd, ddp. Default: all. A rival is skipped if its lower bound shows that it cannot be the fastest."""
+    again: Flag = False
+    """Chat cases: repeat the launches that the --json file already holds."""
+    side_by_side: bool = True
+    """Chat cases: run the two one-host contenders at once, on neighboring hosts."""
     part: tuple[Annotated[str, one_of(PARTS)], ...] = PARTS[1:]
     """Parts, separated by commas: curves (loss curves), times (the rivals' step times), clock (whole runs of
     trainingkit train and the best rival), free (the former on an unshaped link), auto (the former with
-    sync.codec = "auto", after clock), and tune (the loss curves of all tuning trials)."""
-    links: tuple[Annotated[str, one_of(LINKS)], ...] = LINKS
-    """The links of the parts clock and auto, separated by commas. Both have a delay of 20 ms."""
+    sync.codec = "auto"), and tune (the loss curves of all tuning trials)."""
+    links: tuple[Annotated[str, one_of((SLOWEST, *LINKS))], ...] = LINKS
+    """The links of the parts clock and auto, separated by commas. All have a delay of 20 ms. The chat cases default to
+    2.5mbit,100mbit instead."""
     repeats: int = Field(default=1, ge=1)
     """How often each whole run is timed. A check needs at least two repeats to have bounds and pass."""
     minutes: float | None = Field(default=None, gt=0)
     """Total time limit. Measurements that do not fit are skipped. Default: no limit."""
     no_run: Flag = False
-    """Build the result from cached measurements only, and list what is missing."""
+    """Build the result from cached measurements or the --json file only, and list what is missing."""
     cache: Path | None = None
     """Where measurements are kept. Default: the user's cache folder."""
+
+    @model_validator(mode="after")
+    def _refuse_options_without_effect(self) -> Self:
+        if len({name in CHAT_CASES for name in self.cases}) > 1:
+            raise ConfigError(
+                "Chat cases and cases with a target loss cannot share a result.",
+                field="--cases",
+                found=",".join(self.cases),
+                next_step="Run the two kinds separately, each with its own --json file.",
+            )
+        unused = [name for name in (TARGET_OPTIONS if self.is_chat else CHAT_OPTIONS) if name in self.model_fields_set]
+        if unused or (SLOWEST in self.links and not self.is_chat):
+            option = option_name(unused[0] if unused else "links")
+            raise ConfigError(
+                f"{option if unused else SLOWEST} does not apply to the case {self.cases[0]}.",
+                field=option,
+                next_step="Remove it, or choose other --cases.",
+            )
+        return self
+
+    @property
+    def is_chat(self) -> bool:
+        """Whether the selected cases are chat cases."""
+        return self.cases[0] in CHAT_CASES
+
+    @property
+    def chat_links(self) -> tuple[str, ...]:
+        """The links of the chat cases."""
+        return self.links if "links" in self.model_fields_set else CHAT_LINKS
 
     @property
     def plans(self) -> list[Plan]:
@@ -64,8 +123,15 @@ class HeadlineSettings(Settings):
         return [PLANS[name] for name in dict.fromkeys(self.cases)]
 
 
-def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache, TimeLimit]:
-    """Add the missing measurements of the selected parts to the cache."""
+def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatResults, TimeLimit]:
+    """Take the measurements that the cache or, for chat cases, the `--json` file lacks."""
+    if settings.is_chat:
+        check_json_path(settings.json_)
+        results = ChatResults.read(settings.json_)
+        with TimeLimit(settings.minutes) as limit:
+            if not settings.no_run:
+                chats.measure(settings, context, results)
+        return results, limit
     from trainingkit.bench.suite.headline.measurements import Cache, measure_part
 
     cache = Cache(settings.cache or cache_folder("headline"))
@@ -79,9 +145,11 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache, TimeLi
     return cache, limit
 
 
-def summarize(settings: HeadlineSettings, measured: tuple[Cache, TimeLimit]) -> Result:
-    """Build the result from the cache. Whatever has not been measured is named in the notes."""
+def summarize(settings: HeadlineSettings, measured: tuple[Cache | ChatResults, TimeLimit]) -> Result:
+    """Build the result from the measurements. Whatever has not been measured is named in the notes."""
     cache, limit = measured
+    if isinstance(cache, ChatResults):
+        return limit.annotate(chats.summarize(cache), "launches")
     checks, rows, notes, cases = [], [], [], {}
     for plan in map(cache.with_target, settings.plans):
         case, ngram = plan.case, cache.ngram(plan.case)

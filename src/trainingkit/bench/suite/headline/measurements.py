@@ -60,7 +60,7 @@ LONGEST_EXCHANGE_S = 3.0
 WARM_STEPS, TURNS, SHORTEST_TURN_S = 2, 2, 0.7
 DEADLINE_S = 3600.0
 AUTO_LIMIT = 2.0
-"""A run of "auto" is ended when it has taken this many times as long as the recipe's own codec."""
+"""A run of "auto" is ended when it has taken this many times as long as the hand-picked codec, if that has run."""
 ONE_THREAD = {"OMP_NUM_THREADS": "1"}
 NGRAM_ORDERS, DISCOUNT = (3, 4, 5, 6), 0.75
 
@@ -400,7 +400,7 @@ def _list_whole_runs(part: str, plan: Plan, links: Sequence[str], cache: Cache) 
         return [(plan.ours, FREE, DEADLINE_S)]
     if part == "auto":
         recipes = {link: cache.clock_timing(plan.ours, link) for link in links}
-        return [(plan.auto, link, AUTO_LIMIT * ours.seconds) for link, ours in recipes.items() if ours is not None]
+        return [(plan.auto, link, AUTO_LIMIT * ours.seconds if ours else DEADLINE_S) for link, ours in recipes.items()]
     best = fastest(cache.rival_timings(plan, SLOW)) if SLOW in links else None
     rivals = [] if best is None else [(best.job, _link_for(best.job, SLOW), DEADLINE_S)]
     return [*((plan.ours, link, DEADLINE_S) for link in links), *rivals]

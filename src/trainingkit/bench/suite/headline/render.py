@@ -4,12 +4,25 @@ from __future__ import annotations
 
 import html
 
-from trainingkit.bench.render import Cell, Row, cell, make_table
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table
 from trainingkit.bench.result import Result
 from trainingkit.core.units import format_bytes
 from trainingkit.report.tables import Table
 
 LINKS = {"10mbit": "10 Mbit/s", "100mbit": "100 Mbit/s", "unshaped": "unshaped"}
+CHAT_LINKS = LINKS | {"2.5mbit": "2.5 Mbit/s", "unshaped": "-"}
+CHAT_LABELS = {
+    "trainingkit": "TrainingKit",
+    "trainingkit-one-host": "TrainingKit, one host",
+    "trl-one-host": "TRL, one host",
+    "local-sgd": "TRL, local SGD",
+    "powersgd": "TRL, PowerSGD",
+    "ddp": "TRL, bf16 DDP",
+}
+CHAT_LEGEND = (
+    ">: against the lower bound of a rival that did not run. Launch to exit compares with the first to exit among those "
+    "that ran. We estimate that 2.5 Mbit/s loads these CPUs about as 100 Mbit/s loads an RTX 4090."
+)
 RATIOS = {
     "vs_best_stock": "Speedup over the best stock PyTorch",
     "vs_best_distributed": "Speedup over the best distributed stock PyTorch",
@@ -38,9 +51,52 @@ def rows_of(result: Result, kind: str, **values: object) -> list[Row]:
 
 
 def tables(result: Result) -> list[Table]:
-    """Build the table of ratios, and each case's tables of times and trials."""
+    """Build the table of ratios, and each case's tables of times and trials, or of launches."""
+    if "chats" in result.facts:
+        return [chat_ratio_table(result), *(launch_table(result, case) for case in result.facts["chats"])]
     cases = result.facts["cases"]
     return [ratio_table(result), *(table(result, case) for table in (time_table, trial_table) for case in cases)]
+
+
+def chat_ratio_table(result: Result) -> Table:
+    """Build the table of the chat cases' speedups, in throughput and from launch to exit."""
+    columns: dict[str, Cell] = {
+        "case": cell("case"),
+        "link": cell("link", CHAT_LINKS.__getitem__),
+        "against": cell("against", CHAT_LABELS.__getitem__),
+        "throughput": lambda row: f"{'> ' if row['at_least'] else ''}{row['value']:.2f}",
+        "90 % interval": bounds_cell("value", 2),
+        "launch to exit": lambda row: (
+            f"{row['launch_to_exit']:.2f}"
+            + ("" if (first := row["launch_to_exit_against"]) == row["against"] else f" ({CHAT_LABELS[first]})")
+        ),
+    }
+    return make_table("Speedups", columns, rows_of(result, "chat-ratio"), CHAT_LEGEND)
+
+
+def launch_table(result: Result, case: str) -> Table:
+    """Build the table of a chat case's launches, and of the bounds of the rivals that did not run."""
+    seconds, facts, rows = "{:.1f} s".format, result.facts["chats"][case], rows_of(result, "chat-launch", case=case)
+    columns: dict[str, Cell] = {
+        "contender": cell("contender", CHAT_LABELS.__getitem__),
+        "link": cell("link", CHAT_LINKS.__getitem__),
+        "tokens per s": lambda row: "< " * row["is_bound"] + cell("tokens_per_s", "{:.1f}".format)(row),
+        "step": lambda row: "> " * row["is_bound"] + cell("step_s", seconds)(row),
+        "timed steps": lambda row: "not run" if row["is_bound"] else str(row["timed_steps"]),
+        "start-up": cell("startup_s", seconds),
+        "last exchange": cell("last_exchange_s", seconds),
+        "launch to exit": cell("total_s", seconds),
+        "sent per step": cell("sent_bytes", format_bytes),
+        "first loss": cell("first_loss", "{:.3f}".format),
+        "last loss": cell("last_loss", "{:.3f}".format),
+    }
+    note = "{model} on {data}: {steps} steps of {samples_per_step} chats, {tokens:,} tokens in all, in {compute}. Each of "
+    note = (note + "the {hosts} hosts, and a single host, has {cores_per_host:.0%} of a core.").format(**facts)
+    if alone := [row["side_by_side"] for row in rows if row["link"] == "unshaped"]:
+        note += f" The one-host contenders ran {'side by side' if all(alone) else 'separately'}."
+    for row in (row for row in rows if row.get("codec")):
+        note += f' At {CHAT_LINKS[row["link"]]}, "auto" chose `{row["codec"]}`.'
+    return make_table(case, columns, rows, note)
 
 
 def ratio_table(result: Result) -> Table:

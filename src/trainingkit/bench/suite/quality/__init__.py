@@ -3,12 +3,14 @@
 Each measurement is a full run of `trainingkit train`; the default takes a quarter of an hour on two cores. The seed
 fixes the initial weights and the data order, so paired runs differ only in the codec.
 
+With --ranks, the recipe runs on that many ranks and is compared with one worker that takes the same global batches.
 With --task, a language model is trained in a plain DDP loop instead. That also counts the bytes, and compares with
-PyTorch's PowerSGD hook. Finished runs are cached, so you can interrupt it or add seeds and codecs later.
+PyTorch's PowerSGD hook. Both cache finished runs, so you can interrupt them or add seeds and codecs later.
 
 Examples:
   trainingkit bench quality --json quality.json
   trainingkit bench quality --codec 'all|int8' --seeds 1 --set run.steps=50
+  trainingkit bench quality --recipe finetune --model ./base --data chats.jsonl --ranks 2 --codec 'hidden|all|int8'
   trainingkit bench quality --task full --seeds 1
   trainingkit bench quality --task lora --model gpt2 --text book.txt --codec 'all|int2+normalise' --codec powersgd-1
 """
@@ -63,7 +65,8 @@ class QualitySettings(Settings):
     """A TOML file, or the name of a bundled recipe."""
     codec: list[str] | None = None
     """A codec that must stay within 1 % of plain DDP's loss. May be repeated. Default: the default codec, plus the top
-    5 % in int4 for comparison only. With --task: a codec or powersgd-RANK; default: the recommended codecs."""
+    5 % in int4 for comparison only. With --task: a codec or powersgd-RANK; default: the recommended codecs.
+    With --ranks: a codec that must keep 99 % of one worker's loss improvement."""
     seeds: int = Field(default=3, ge=1)
     """Number of seeds, starting at seed 0."""
     set_: list[str] | None = None
@@ -73,21 +76,32 @@ class QualitySettings(Settings):
     task: Literal["full", "lora", "scratch"] | None = None
     """Fine-tune all weights of --model (full) or adapters (lora), or train a small untied decoder (scratch)."""
     model: str | None = None
-    """With --task: a causal language model on the Hub or in a folder. Default: distilbert/distilgpt2."""
+    """With --task or --ranks: a causal language model on the Hub or in a folder. Default: distilbert/distilgpt2, or
+    the recipe's."""
+    data: str | None = None
+    """With --ranks and without --task: the training data, as for `trainingkit train`."""
     text: Path | None = None
     """With --task: a UTF-8 text file. Default: the Python reference manual."""
     steps: int | None = None
-    """With --task: steps per run. Default: 100."""
-    ranks: int | None = None
-    """With --task: number of processes. Default: 2."""
+    """With --task or --ranks: steps per run. Default: 100, or the recipe's."""
+    ranks: int | None = Field(default=None, ge=1, le=64)
+    """Number of processes. Without --task, 1 trains only the baselines of a recipe that sets batch.global. Default with
+    --task: 2."""
     cache: Path | None = None
-    """With --task: where finished runs are kept. Default: ~/.cache/trainingkit/quality."""
+    """With --task or --ranks: where finished runs are kept. Default: ~/.cache/trainingkit/quality."""
 
     @model_validator(mode="after")
     def _refuse_options_without_effect(self) -> Self:
-        for name in ("recipe", "set_", "folder") if self.task else ("model", "text", "steps", "ranks", "cache"):
+        if self.task:
+            unused = dict.fromkeys(("recipe", "set_", "folder", "data"), "has no effect with --task")
+        elif self.ranks:
+            unused = {"text": "needs --task", "folder": "has no effect with --ranks"}
+        else:
+            unused = dict.fromkeys(("model", "steps", "cache"), "needs --task or --ranks")
+            unused |= {"text": "needs --task", "data": "needs --ranks"}
+        for name, reason in unused.items():
             if getattr(self, name) != type(self).model_fields[name].default:
-                option, reason = option_name(name), "has no effect with --task" if self.task else "needs --task"
+                option = option_name(name)
                 raise ConfigError(f"{option} {reason}.", field=option, next_step="Remove it.")
         return self
 
@@ -103,6 +117,15 @@ class QualitySettings(Settings):
 
 def measure(settings: QualitySettings, context: Context) -> Rows:
     """Train with plain DDP and with each codec for each seed, and return one row per run."""
+    cache = settings.cache or cache_folder("quality")
+    if settings.task is None and settings.ranks:
+        from trainingkit.bench.suite.quality import one_host
+        from trainingkit.config.recipe import source_overrides
+
+        overrides = source_overrides(settings.recipe, model=settings.model, data=settings.data)
+        overrides += [*([f"run.steps={settings.steps}"] if settings.steps is not None else []), *(settings.set_ or ())]
+        codecs = settings.codec or [DEFAULT_CODEC]
+        return one_host.measure(settings.recipe, overrides, codecs, settings.ranks, settings.seeds, cache, context.show)
     if settings.task is None:
         return _measure_recipe(settings, context.show)
     from trainingkit.bench.suite.quality import trials
@@ -110,7 +133,6 @@ def measure(settings: QualitySettings, context: Context) -> Rows:
     runs = settings.trials()
     for trial in (trial for trial in runs if trial.powersgd_rank is None):
         check(SyncSection, {"codec": trial.contender})
-    cache = settings.cache or cache_folder("quality")
     outcomes = dict(zip(runs, trials.measure(runs, cache, context.show), strict=True))
     plain = {trial.seed: outcome for trial, outcome in outcomes.items() if trial.contender == NO_CODEC}
     return [trials.compare(trial, outcome, plain[trial.seed]) for trial, outcome in outcomes.items()]
@@ -147,6 +169,13 @@ def _train_recipe(settings: QualitySettings, folder: Path, codec: str, seed: int
 
 def summarize(settings: QualitySettings, rows: Rows) -> Result:
     """Build the result. A check's bounds are the smallest and largest value over the seeds."""
+    if settings.task is None and settings.ranks:
+        from trainingkit.bench.suite.quality import one_host
+
+        codecs = dict.fromkeys(row["codec"] for row in rows if row["codec"] != one_host.ONE_HOST)
+        checks = [_check(f"kept[{codec}]", _column(rows, codec, "kept"), f">= {PER_STEP_GOALS[1]}") for codec in codecs]
+        facts = {"recipe": settings.recipe, "hosts": settings.ranks}
+        return make_result("quality", checks=checks, rows=rows, facts=facts, notes=one_host.NOTES)
     if settings.task is None:
         checks = [
             _check(f"loss_vs_plain[{codec}]", _column(rows, codec, "loss_vs_plain"), "<= 1.01", bounds=INTERVAL)

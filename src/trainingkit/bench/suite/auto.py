@@ -1,0 +1,203 @@
+"""Compare the throughput of sync.codec = "auto" with hand-picked codecs, and with plain DDP on an unshaped link.
+
+Two emulated hosts fine-tune on chats with the bundled recipe. Short runs of all contenders alternate in the same
+processes, on the same batches. It takes about 7 minutes on two idle cores, and needs root or user namespaces.
+
+Examples:
+  trainingkit bench auto --json auto.json
+  trainingkit bench auto --data chats.jsonl --links 2.5mbit --rounds 4 --json auto.json
+  trainingkit bench auto --case full --links 10mbit --codec 'hidden|lowrank(8)|int4+embeddings'
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import statistics
+import tempfile
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import Field
+
+from trainingkit.bench.benchmark import Benchmark, Context, Settings
+from trainingkit.bench.paired import shuffle_round
+from trainingkit.bench.result import Result, interval_columns, make_check, make_result, read, write
+from trainingkit.bench.throughput import PAIRED, STEADY, StepTimes, read_step_times, speedup
+from trainingkit.bench.workers import TimeLimit, Worker, run_in_lab
+from trainingkit.config.local_settings import as_overrides
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import check_json_path
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.section import check
+from trainingkit.core.status import ProgressEstimator, Status
+from trainingkit.netlab import Lab, LabSpec
+from trainingkit.netlab.spec import UNSHAPED
+from trainingkit.sync.section import AUTO_CODEC, NO_CODEC, SyncSection
+
+HOSTS, DELAY_S, DEADLINE_S = 2, 0.02, 7200.0
+LOW_RANK = "lowrank({})|int4+embeddings"
+HAND_PICKED = {
+    "lora": (NO_CODEC, "all|int4", "hidden|all|int8"),
+    "full": (LOW_RANK.format(16), f"hidden|{LOW_RANK.format(16)}", f"hidden|{LOW_RANK.format(4)}"),
+}
+
+
+class AutoSettings(Settings):
+    """The options of `bench auto`."""
+
+    model: str = "EleutherAI/pythia-14m"
+    """A causal language model on the Hub or in a folder."""
+    data: str | None = None
+    """A file of chats. By default, chats of realistic lengths are built from Python's standard library."""
+    case: Literal["lora", "full"] = "lora"
+    """Whether adapters or all weights are trained."""
+    links: tuple[str, ...] = Field(default=("2.5mbit", "10mbit", "100mbit", UNSHAPED), min_length=1)
+    """Rates, separated by commas. All but unshaped have a delay of 20 ms."""
+    codec: list[str] | None = None
+    """A hand-picked codec for the shaped links, without local steps. May be repeated. Default: three for each case."""
+    steps: int = Field(default=8, ge=2, le=10_000)
+    """Steps per run. Those after the first step with the final codec are timed."""
+    rounds: int = Field(default=2, ge=1, le=100)
+    """Runs of each contender on each link."""
+    json_: Path | None = None
+    """Write the result to this JSON file after each link. The other links of a result with the same work are kept."""
+
+
+@dataclass(frozen=True)
+class LinkRuns:
+    """Each contender's runs on one link, and the command that measured them."""
+
+    command: str
+    runs: dict[str, list[StepTimes]]
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """The work that all runs share, the runs by link, and whether the benchmark was interrupted."""
+
+    work: dict[str, Any]
+    links: dict[str, LinkRuns]
+    limit: TimeLimit
+
+
+def measure(settings: AutoSettings, context: Context) -> Measurements:
+    """Time the contenders in one launch per link. After Ctrl-C, return the links that have finished."""
+    check_json_path(settings.json_)
+    specs = [LabSpec(HOSTS, link, delay_s=0.0 if link == UNSHAPED else DELAY_S) for link in settings.links]
+    hand_picked = _hand_picked_codecs(settings)
+    context.show(Status("preparing the model and the batches"))
+    from trainingkit.bench.suite.finetune import workload
+
+    with tempfile.TemporaryDirectory() as temporary:
+        data = Path(settings.data or Path(temporary, "chats.jsonl")).absolute()
+        if settings.data is None:
+            workload.write_default_chats(data)
+        fixed = as_overrides(STEADY | {"run.threads": 1, "run.device": "cpu"})
+        case = workload.prepare_case(settings.case, settings.model, str(data), settings.steps, settings=fixed)
+        machine = workload.measure_machine(case.recipe, 1, on_gpu=False)
+        work = {"case": settings.case, **workload.describe_work(settings.model, settings.data, case, machine)}
+        measured = Measurements(work, _earlier_links(settings.json_, work), TimeLimit(None))
+        with measured.limit:
+            for spec in specs:
+                codecs = [AUTO_CODEC, *([NO_CODEC] if spec.link == UNSHAPED else hand_picked)]
+                order = shuffle_round(codecs, 0, 0)
+                # Reversing the order in every other round cancels a steady drift of the machine's speed.
+                plan = [codec for number in range(settings.rounds) for codec in order[:: -1 if number % 2 else 1]]
+                with Lab(spec) as lab:
+                    job, pace = (case.overrides, plan, spec.link), ProgressEstimator(context.show)
+                    runs = run_in_lab(lab, train_in_turn, job, deadline_s=DEADLINE_S, on_report=pace)
+                measured.links[spec.link] = LinkRuns(context.command, {codec: runs[codec] for codec in codecs})
+                if settings.json_ is not None:
+                    write(summarize(settings, measured), settings.json_)
+    return measured
+
+
+def _hand_picked_codecs(settings: AutoSettings) -> list[str]:
+    from trainingkit.sync.every import takes_local_steps
+
+    codecs = list(dict.fromkeys(settings.codec or HAND_PICKED[settings.case]))
+    for codec in codecs:
+        if codec == AUTO_CODEC or takes_local_steps(check(SyncSection, {"codec": codec}).codec):
+            raise ConfigError(
+                "A hand-picked codec must be fixed, and exchange gradients in every step.",
+                field="--codec",
+                found=codec,
+                next_step="Choose another. `bench network` times local steps.",
+            )
+    return codecs
+
+
+def _earlier_links(path: Path | None, work: dict[str, Any]) -> dict[str, LinkRuns]:
+    with contextlib.suppress(ConfigError, KeyError, TypeError):
+        if path is not None and (facts := read(path).facts)["work"] == work:
+            return {
+                link: LinkRuns(
+                    stored["command"],
+                    {codec: [check(StepTimes, run) for run in runs] for codec, runs in stored["runs"].items()},
+                )
+                for link, stored in facts["links"].items()
+            }
+    return {}
+
+
+def train_in_turn(job: tuple[list[str], list[str], str], worker: Worker) -> dict[str, list[StepTimes]]:
+    """Train once with each codec of a plan, on one core. `job` holds the recipe's overrides, the plan and the link."""
+    from trainingkit.trainer.trainer import Trainer
+
+    overrides, plan, link = job
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[worker.rank % len(cores)]})
+    runs: dict[str, list[StepTimes]] = {}
+    for number, codec in enumerate(plan):
+        worker.report(link, number / len(plan), contender=codec)
+        folder = RunFolder(worker.folder / f"run-{number}")
+        Trainer("finetune", [*overrides, *as_overrides({"sync.codec": codec})], run=folder).fit()
+        runs.setdefault(codec, []).append(read_step_times([folder]))
+    return runs
+
+
+def summarize(settings: AutoSettings, measured: Measurements) -> Result:
+    """Compare "auto" with each contender on each link, and check it against the fastest."""
+    checks, rows, notes = [], [], []
+    for link, of_link in measured.links.items():
+        step_s = {
+            codec: {f"{number}/{step}": s for number, run in enumerate(runs) for step, s in run.step_s.items()}
+            for codec, runs in of_link.runs.items()
+        }
+        auto_s = step_s[AUTO_CODEC]
+        ratios = {codec: r for codec, own in step_s.items() if codec != AUTO_CODEC and (r := speedup(own, auto_s))}
+        for codec, runs in of_link.runs.items():
+            chosen = ", ".join(dict.fromkeys(run.codec for run in runs if run.codec))
+            row = {"link": link, "codec": f"auto: {chosen}" if chosen else codec, "timed_steps": len(step_s[codec])}
+            row["step_s"] = statistics.fmean(step_s[codec].values()) if step_s[codec] else None
+            rows.append(row | (interval_columns(ratios[codec], "speed_of_auto", "low", "high") if codec in ratios else {}))
+        name, goal = ("vs_plain", ">= 0.98") if link == UNSHAPED else ("vs_best_hand_picked", ">= 0.95")
+        if ratios:
+            checks.append(make_check(f"{name}@{link}", min(ratios.values(), key=lambda r: r.value), goal, bounds=PAIRED))
+        else:
+            notes.append(f'Not measured: {name}@{link}. "auto" chose local steps, or decided too late for --steps.')
+    about = "{model} ({case}) on {data}: runs of {steps} steps of {samples_per_step} chats, with {tokens:,} tokens."
+    links = {
+        link: {"command": each.command, "runs": {c: [run.model_dump() for run in runs] for c, runs in each.runs.items()}}
+        for link, each in measured.links.items()
+    }
+    result = make_result(
+        "auto",
+        command="; ".join(dict.fromkeys(each.command for each in measured.links.values())),
+        checks=checks,
+        rows=rows,
+        facts={"hosts": HOSTS, "work": measured.work, "links": links},
+        notes=[about.format(**measured.work), *notes],
+    )
+    return measured.limit.annotate(result, "links")
+
+
+BENCHMARK = Benchmark(
+    AutoSettings,
+    measure,
+    summarize,
+    smallest="--links unshaped --steps 4 --rounds 1",
+    passed=lambda result: result.holds and len(result.checks) == len(result.facts["links"]),
+)

@@ -1,0 +1,283 @@
+"""The chat cases of the headline: which launches they need, and the ratios that follow from them.
+
+Every figure comes from a whole launch (`chat_launches.py`). A distributed rival that has not run is represented by a
+lower bound on its step time, so a speedup over the best rival is never overstated, whichever launches are missing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import tempfile
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import Field
+
+from trainingkit.bench.benchmark import Context
+from trainingkit.bench.result import Result, interval_columns, make_check, make_result, read, write
+from trainingkit.bench.stats import Interval
+from trainingkit.bench.suite.headline.cases import DELAY_S, FAST, FREE, SLOW
+from trainingkit.bench.throughput import PAIRED, StepTimes, speedup
+from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.section import Section, check
+from trainingkit.core.status import Status
+from trainingkit.core.units import parse_rate
+
+if TYPE_CHECKING:
+    from trainingkit.bench.suite.headline import HeadlineSettings
+
+OURS, OURS_ALONE, TRL_ALONE = "trainingkit", "trainingkit-one-host", "trl-one-host"
+ALONE = (OURS_ALONE, TRL_ALONE)
+DISTRIBUTED_RIVALS = ("local-sgd", "powersgd", "ddp")
+CONTENDERS = (*ALONE, OURS, *DISTRIBUTED_RIVALS)
+SLOWEST = "2.5mbit"
+CHAT_LINKS = (SLOWEST, FAST)
+DEFAULT_STEPS = 4
+SMOL_LM = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+@dataclass(frozen=True)
+class ChatCase:
+    """A fine-tune on chats with the bundled recipe.
+
+    Attributes:
+        trained: "lora" or "full", as in `bench finetune`.
+        goal: The speedup over one host that is required on the slowest link.
+        powersgd_rank: The lowest rank that reached the target loss in the matching case of `cases.py`.
+    """
+
+    name: str
+    model: str
+    trained: str
+    hosts: int
+    goal: float
+    powersgd_rank: int
+
+
+CHAT_CASES = {
+    case.name: case
+    for case in (
+        ChatCase("chat-lora", SMOL_LM, "lora", hosts=2, goal=1.8, powersgd_rank=1),
+        ChatCase("chat-full", "distilbert/distilgpt2", "full", hosts=2, goal=1.6, powersgd_rank=4),
+        ChatCase("chat-lora-4", SMOL_LM, "lora", hosts=4, goal=3.2, powersgd_rank=1),
+    )
+}
+
+
+class Launch(Section):
+    """One contender's run, from its launch to the exit of its last host."""
+
+    case: str
+    contender: str
+    link: str
+    command: str = Field(description="the benchmark command that launched it")
+    side_by_side: bool = Field(description="whether the other one-host contender ran on a neighboring host")
+    startup_s: float = Field(description="until the first step began")
+    total_s: float
+    sent_bytes: float = Field(description="what the first host's interface sent, divided by the steps")
+    times: StepTimes
+
+
+@dataclass
+class ChatResults:
+    """The launches so far, and for each case the facts that its launches share."""
+
+    cases: dict[str, dict[str, Any]] = field(default_factory=dict)
+    launches: list[Launch] = field(default_factory=list)
+
+    @classmethod
+    def read(cls, path: Path | None) -> ChatResults:
+        """Return what a result file holds. Raise ConfigError if it is another kind of result, which would be lost."""
+        if path is None or not path.exists():
+            return cls()
+        with contextlib.suppress(ConfigError, KeyError, TypeError):
+            if (stored := read(path)).bench == "headline":
+                return cls(stored.facts["chats"], [check(Launch, each) for each in stored.facts["launches"]])
+        raise ConfigError(
+            "The file exists, and holds no result of the chat cases.",
+            field="--json",
+            found=str(path),
+            next_step="Choose another file, or delete this one.",
+        )
+
+    def begin_case(self, case: str, facts: dict[str, Any]) -> None:
+        """Record a case's facts. Raise ConfigError if it has launches that cannot be compared with new ones."""
+        changed = [name for name, value in facts.items() if self.cases.get(case, facts).get(name) != value]
+        if changed and any(each.case == case for each in self.launches):
+            raise ConfigError(
+                f"The file holds launches of {case} with other settings.",
+                field="--json",
+                found=f"differences in: {', '.join(changed)}",
+                next_step="Repeat the earlier --model, --data and --steps on the same machine, or choose another file.",
+            )
+        self.cases[case] = facts
+
+    def find(self, case: str, contender: str, link: str) -> Launch | None:
+        """Return a contender's launch on a link. The launch of one host serves all links."""
+        key = case, contender, FREE if contender in ALONE else link
+        return next((each for each in self.launches if (each.case, each.contender, each.link) == key), None)
+
+    def add(self, launch: Launch) -> None:
+        """Add a launch, in place of an earlier one of the same contender."""
+        earlier = self.find(launch.case, launch.contender, launch.link)
+        self.launches = [*(each for each in self.launches if each is not earlier), launch]
+
+    def step_s(self, case: str, contender: str, link: str) -> dict[str, float]:
+        """Return the seconds of each timed step: measured, or a lower bound for a distributed rival that has not run."""
+        facts, launch = self.cases[case], self.find(case, contender, link)
+        if launch is None:
+            return self._lower_bound(case, contender, link) if contender in DISTRIBUTED_RIVALS else {}
+        if contender != "local-sgd":
+            return launch.times.step_s
+        # The timed steps are one period. Its time is spread over them, so that any of them carry their share.
+        tokens = {step: facts["step_tokens"][int(step) - 1] for step in launch.times.step_s}
+        token_s = sum(launch.times.step_s.values()) / sum(tokens.values())
+        return {step: count * token_s for step, count in tokens.items()}
+
+    def _lower_bound(self, case: str, rival: str, link: str) -> dict[str, float]:
+        """Return the wire time of a rival's bytes, plus a perfectly even share of TRL's time on one host, if known."""
+        facts, alone = self.cases[case], self.step_s(case, TRL_ALONE, link)
+        wire_s, bounds = 8 * facts["rival_bytes"][rival] / parse_rate(link, field="--links"), {}
+        for index in range(1, facts["steps"]):
+            alone_s = alone.get(str(index + 1), 0.0)
+            # Only DDP overlaps its exchange, and only with the last micro-batch, which is one chat.
+            overlap_s = alone_s * facts["last_chat_tokens"][index] / facts["step_tokens"][index] * (rival == "ddp")
+            bounds[str(index + 1)] = max(wire_s, alone_s / facts["hosts"] + max(0.0, wire_s - overlap_s))
+        return bounds
+
+    def is_hopeless(self, case: str, rival: str, link: str) -> bool:
+        """Return whether a rival's lower bound is slower than a rival that has run, so that it cannot be the best."""
+        measured = [name for name in (TRL_ALONE, *DISTRIBUTED_RIVALS) if self.find(case, name, link)]
+        bound_s = sum(self._lower_bound(case, rival, link).values())
+        return any(bound_s > sum(self.step_s(case, name, link).values()) for name in measured if name != rival)
+
+
+def measure(settings: HeadlineSettings, context: Context, results: ChatResults) -> None:
+    """Add the wanted launches to `results`, and write the `--json` file after each."""
+    context.show(Status("preparing the model and the batches"))
+    from trainingkit.bench.suite.finetune import require_trl, workload
+    from trainingkit.bench.suite.headline.chat_launches import launch, prepare
+
+    require_trl()
+    with tempfile.TemporaryDirectory() as temporary:
+        default_chats = Path(temporary, "chats.jsonl")
+        if settings.data is None:
+            workload.write_default_chats(default_chats)
+        for case in (CHAT_CASES[name] for name in dict.fromkeys(settings.cases)):
+            work = prepare(case, settings.model or case.model, settings.data, default_chats, settings.steps)
+            results.begin_case(case.name, work.facts)
+            for names, link in plan_launches(settings, case.name, results):
+                for finished in launch(work, names, link, context):
+                    results.add(finished)
+                    if settings.json_ is not None:
+                        write(summarize(results), settings.json_)
+
+
+def plan_launches(settings: HeadlineSettings, case: str, results: ChatResults) -> Iterator[tuple[list[str], str]]:
+    """Yield the contenders and the link of each launch. It reads `results` as they grow, to skip hopeless rivals."""
+
+    def is_wanted(name: str, link: str) -> bool:
+        is_due = settings.again or results.find(case, name, link) is None
+        return is_due and name in (settings.contenders or CONTENDERS)
+
+    alone = [name for name in ALONE if is_wanted(name, FREE)]
+    groups = [alone] if settings.side_by_side else [[name] for name in alone]
+    yield from ((names, FREE) for names in groups if names)
+    for link in settings.chat_links:
+        if is_wanted(OURS, link):
+            yield [OURS], link
+        for rival in sorted(DISTRIBUTED_RIVALS, key=lambda name: sum(results.step_s(case, name, link).values())):
+            if is_wanted(rival, link) and not results.is_hopeless(case, rival, link):
+                yield [rival], link
+
+
+def summarize(results: ChatResults) -> Result:
+    """Build the result of all cases that have facts. The notes name the checks that could not be computed."""
+    checks, rows, notes = [], [], []
+    for case in (name for name in CHAT_CASES if name in results.cases):
+        goals = {
+            (SLOWEST, "vs_one_host"): CHAT_CASES[case].goal,
+            (SLOWEST, "vs_best_stock"): 2,
+            (FAST, "vs_best_stock"): 1,
+        }
+        links = [link for link in (SLOWEST, SLOW, FAST) if link in CHAT_LINKS or results.find(case, OURS, link)]
+        ratios = {(link, name): found for link in links for name, found in _ratios(results, case, link).items()}
+        for (link, name), goal in goals.items():
+            title = f"{name}@{case}" + ("" if link == SLOWEST else f",{link}")
+            if (link, name) in ratios:
+                checks.append(make_check(title, ratios[link, name][0], f">= {goal:g}", bounds=PAIRED))
+            else:
+                notes.append(f"Not measured: {title}.")
+        rows += [_ratio_row(results, case, link, name, *found) for (link, name), found in ratios.items()]
+        rows += [_launch_row(results, case, name, FREE) for name in ALONE if results.find(case, name, FREE)]
+        for link in links:
+            names = [*([OURS] if results.find(case, OURS, link) else []), *DISTRIBUTED_RIVALS]
+            rows += [_launch_row(results, case, name, link) for name in names]
+    for each in (each for each in results.launches if not each.times.step_s):
+        why = f"it chose {each.times.codec} too late, or local steps, whose rounds a short run does not complete"
+        notes.append(f'No step of {each.case} was timed at {each.link}, because "auto" has no steady state: {why}.')
+    return make_result(
+        "headline",
+        command="; ".join(dict.fromkeys(each.command for each in results.launches)),
+        checks=checks,
+        rows=rows,
+        facts={"delay_s": DELAY_S, "chats": results.cases, "launches": [e.model_dump() for e in results.launches]},
+        notes=notes if results.cases else ["Nothing was measured."],
+        versions=describe_versions((*NUMERIC_PACKAGES, "trl", "peft")),
+    )
+
+
+def _ratios(results: ChatResults, case: str, link: str) -> dict[str, tuple[Interval, str]]:
+    """Return each speedup in throughput, with the contender that it is taken against."""
+    ours, ratios = results.step_s(case, OURS, link), {}
+    over = {name: ratio for name in CONTENDERS if (ratio := speedup(results.step_s(case, name, link), ours))}
+    if OURS_ALONE in over:
+        ratios["vs_one_host"] = over[OURS_ALONE], OURS_ALONE
+    if TRL_ALONE in over:
+        best = min((TRL_ALONE, *DISTRIBUTED_RIVALS), key=lambda name: over[name].value)
+        ratios["vs_best_stock"] = over[best], best
+    return ratios
+
+
+def _ratio_row(results: ChatResults, case: str, link: str, name: str, ratio: Interval, against: str) -> dict[str, Any]:
+    ours, rivals = results.find(case, OURS, link), [OURS_ALONE] if against == OURS_ALONE else [TRL_ALONE]
+    rivals += () if against == OURS_ALONE else DISTRIBUTED_RIVALS
+    totals_s = {rival: launch.total_s for rival in rivals if (launch := results.find(case, rival, link))}
+    first_to_exit = min(totals_s, key=lambda rival: totals_s[rival])
+    assert ours is not None
+    return {
+        **{"kind": "chat-ratio", "case": case, "link": link, "name": name, "against": against},
+        **interval_columns(ratio, "value", "value_low", "value_high"),
+        "at_least": results.find(case, against, link) is None,
+        "launch_to_exit": totals_s[first_to_exit] / ours.total_s,
+        "launch_to_exit_against": first_to_exit,
+    }
+
+
+def _launch_row(results: ChatResults, case: str, name: str, link: str) -> dict[str, Any]:
+    facts, launch, step_s = results.cases[case], results.find(case, name, link), results.step_s(case, name, link)
+    row = {"kind": "chat-launch", "case": case, "link": link, "contender": name, "is_bound": launch is None}
+    row |= _throughput(step_s, facts)
+    if launch is None:
+        return row | {"sent_bytes": facts["rival_bytes"][name]}
+    return row | {
+        **launch.model_dump(include={"startup_s", "total_s", "side_by_side"}),
+        **launch.times.model_dump(include={"codec", "reason"}),
+        "sent_bytes": None if name in ALONE else launch.sent_bytes,
+        "last_exchange_s": None if name in ALONE else launch.times.last_exchange_s,
+        "first_loss": launch.times.losses[0],
+        "last_loss": launch.times.losses[-1],
+    }
+
+
+def _throughput(step_s: Mapping[str, float], facts: Mapping[str, Any]) -> dict[str, Any]:
+    tokens = sum(facts["step_tokens"][int(step) - 1] for step in step_s)
+    return {
+        "timed_steps": len(step_s),
+        "step_s": statistics.fmean(step_s.values()) if step_s else None,
+        "tokens_per_s": tokens / sum(step_s.values()) if step_s else None,
+    }

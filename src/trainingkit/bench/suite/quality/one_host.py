@@ -1,0 +1,91 @@
+"""The runs of `bench quality --ranks`: the trainer on several ranks against one worker, on the same global batches.
+
+The runs are not timed, so other work may run meanwhile. Each is cached under a hash of its recipe and data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from trainingkit.bench import curves
+from trainingkit.bench.curves import Run
+from trainingkit.bench.result import hash_settings, read_cached, require_writable, write_cached
+from trainingkit.bench.throughput import STEADY
+from trainingkit.bench.workers import Worker
+from trainingkit.cluster.machine import describe_versions
+from trainingkit.config.local_settings import as_overrides
+from trainingkit.config.recipe import load_recipe
+from trainingkit.core.errors import StepError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.status import ShowStatus
+from trainingkit.sync.section import NO_CODEC
+from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.trainer import Trainer
+
+ONE_HOST = "one host"
+FIXED = STEADY | {"run.threads": 1, "run.device": "cpu", "snapshot.every": 0, "snapshot.keep_best": False}
+FIXED |= {"eval.samples": 128, "run.tune": False}
+NOTES = ["Kept is the fall of the validation loss divided by its fall on one host, with the same seed and batches."]
+
+
+def measure(
+    name: str, overrides: Sequence[str], codecs: Sequence[str], ranks: int, seeds: int, cache: Path, show: ShowStatus
+) -> list[dict[str, Any]]:
+    """Return a row for each seed's run of the recipe `name` on one worker and, with several ranks, for each codec.
+
+    Raises:
+        ConfigError, DataError, ModelError: If a setting or an input cannot be used.
+        StepError: If one worker did not lower the loss, or a run diverged.
+    """
+    require_writable(cache)
+    shared = [*as_overrides(FIXED), *overrides]
+    recipe = load_recipe(name, shared)
+    recipe.model_section().download()
+    info = open_data(recipe).info
+    alone = {"sync.codec": NO_CODEC} | ({} if recipe.batch.global_size else {"batch.size": recipe.batch.size * ranks})
+    contenders = {ONE_HOST: (1, alone)} | {codec: (ranks, {"sync.codec": codec}) for codec in codecs if ranks > 1}
+    jobs = {
+        (label, seed): (workers, [*shared, *as_overrides(settings | {"run.seed": seed})])
+        for seed in range(seeds)
+        for label, (workers, settings) in contenders.items()
+    }
+    recipes = {key: load_recipe(name, own) for key, (_, own) in jobs.items()}  # refuses a wrong codec before any run
+    runs: dict[tuple[str, int], Run] = {}
+    for (label, seed), (workers, own) in jobs.items():
+        identity = [recipes[label, seed].model_dump(mode="json"), workers, info.summary(), describe_versions()]
+        path = cache / f"{recipe.name}-seed{seed}-{hash_settings(identity)[:16]}.json"
+        if (run := read_cached(path, Run)) is None:
+            watch = curves.show_progress(show, f"seed {seed}, {label}", recipe.total_steps(info, ranks))
+            run = curves.train_on_loopback(train, (name, own), workers, watch)
+            write_cached(path, run)
+        runs[label, seed] = run
+    return [_compare(label, seed, run, runs[ONE_HOST, seed]) for (label, seed), run in runs.items()]
+
+
+def train(job: tuple[str, list[str]], worker: Worker) -> Run | None:
+    """Train a recipe with overrides on this rank. The trainer writes the loss curve to the run folder."""
+    Trainer(*job, run=RunFolder(worker.folder / curves.RUN_FOLDER)).fit(capture=True)
+
+
+def _compare(label: str, seed: int, run: Run, alone: Run) -> dict[str, Any]:
+    first_loss = alone.losses[0][1]
+    if run.final_loss is None or alone.final_loss is None or alone.final_loss >= first_loss:
+        raise StepError(
+            "A run diverged, or one host did not lower the validation loss.",
+            field="--codec",
+            found=f"{first_loss:.4f} before and {run.final_loss} after training, for {label} with seed {seed}",
+            next_step="Change the learning rate or --steps, or leave out this codec. The other runs are cached.",
+        )
+    return {
+        "codec": label,
+        "seed": seed,
+        "steps": run.steps,
+        "labels_per_step": round(alone.tokens),
+        "first_loss": first_loss,
+        "loss": run.final_loss,
+        "loss_vs_one_host": run.final_loss / alone.final_loss,
+        "kept": (first_loss - run.final_loss) / (first_loss - alone.final_loss),
+        "sent_bytes": round(run.sent_bytes),
+    }
