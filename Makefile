@@ -135,7 +135,11 @@ bench-%: $(VENV)/.runtime ## run a benchmark and store its result; `.venv/bin/tr
 	@$(BIN)/trainingkit bench $(BENCH) $(JSON) $(ARGS)
 
 MEMORY_CASES ?= --pretrained --minutes 30
-bench-finetune: $(VENV)/.dev
+bench-finetune bench-headline: $(VENV)/.dev
+bench-headline: BENCH = headline --cases chat-lora,chat-full,chat-lora-4
+bench-headline: JSON = --json $(RESULTS)/headline-chats.json
+bench-headline-targets: BENCH = headline
+bench-headline-targets: JSON = --json $(RESULTS)/headline.json
 bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
 bench-frontier: BENCH = frontier --only near-frontier --page $(RESULTS)/frontier.html
 bench-balance: BENCH = balance --minutes 17
@@ -152,11 +156,11 @@ bench-chaos-joins: BENCH = chaos --parts goodput,loss,faults,torchft
 bench-network-auto-%: BENCH = network --codec auto --link $(*:network-auto-%=%) --contenders plain --rounds 8 --minutes 3 --loss-steps 0
 
 # A benchmark in parts runs all of them, one at a time, and fails if any part does.
-.PHONY: bench-parallel bench-chaos bench-auto
+.PHONY: bench-parallel bench-chaos bench-network-auto
 bench-parallel: PARTS = parallel-layouts parallel-links
 bench-chaos: PARTS = chaos-kills chaos-joins
-bench-auto: PARTS = $(addprefix network-auto-,100mbit 25mbit 10mbit 1gbit unshaped)
-bench-parallel bench-chaos bench-auto:
+bench-network-auto: PARTS = $(addprefix network-auto-,100mbit 25mbit 10mbit 1gbit unshaped)
+bench-parallel bench-chaos bench-network-auto:
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(addprefix bench-,$(PARTS))
 
 clean: ## remove .venv, build output and caches, but not your runs

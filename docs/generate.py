@@ -20,6 +20,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "results": results.full,
     "results-if-stored": results.if_stored,
     "headline": results.headline,
+    "headline-times": results.headline_times,
     "network-codecs": results.network_codecs,
     "network-auto": results.network_auto,
     "recovery-losses": results.recovery_losses,

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from generators.tables import table
-from trainingkit.bench.render import pictures, render_markdown
+from trainingkit.bench.render import markdown_table, pictures, render_markdown
 from trainingkit.bench.result import Result, read
-from trainingkit.bench.suite.headline.render import headline_svg
+from trainingkit.bench.suite.headline.render import headline_svg, rows_of, time_table
 from trainingkit.core.units import format_bytes
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
@@ -54,6 +54,15 @@ def plots() -> dict[str, str]:
 def headline() -> str:
     """Render the headline result with its chart."""
     return f"![Seconds from launch to the target loss](headline.svg)\n\n{full('headline')}"
+
+
+def headline_times(name: str) -> str:
+    """Render only the times of a partial headline result, if it is stored."""
+    if not (RESULTS / f"{name}.json").exists():
+        return if_stored(name)
+    result = load(name)
+    tables = [time_table(result, case) for case in result.facts["cases"] if rows_of(result, "time", case=case)]
+    return "\n\n".join([*(f"**{each.title}**\n\n{markdown_table(each)}" for each in tables), _sources([result])])
 
 
 def network_codecs(*names: str) -> str:

@@ -27,7 +27,7 @@ from trainingkit.device import find_cuda
 NAMES = benchmark_names()
 NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
-NEEDS |= {"changes": "can_lab", "network": "can_lab"}
+NEEDS |= {"auto": "tiny_default_model_and_lab", "changes": "can_lab", "network": "can_lab"}
 NEEDS |= {"headline": "cached_scratch_curve"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
@@ -150,6 +150,12 @@ def can_limit_cpu() -> None:
 def tiny_default_model(tmp_path: Path) -> None:
     """Put a tiny model into the folder that is named like the default model, so that nothing is downloaded."""
     (folder := tmp_path / load_benchmark("finetune").settings().model).parent.mkdir()
+    tiny_chat_model(tmp_path / "tiny").rename(folder)
+
+
+@pytest.fixture
+def tiny_default_model_and_lab(tmp_path: Path, can_lab: None) -> None:
+    (folder := tmp_path / load_benchmark("auto").settings().model).parent.mkdir()
     tiny_chat_model(tmp_path / "tiny").rename(folder)
 
 

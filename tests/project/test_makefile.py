@@ -48,12 +48,12 @@ def test_each_released_benchmark_target_calls_a_benchmark_with_the_users_argumen
     assert done.returncode == 0, done.stderr
     assert {(call[0], call[-1]) for call in calls} == {("bench", "--extra")}
     listed = run_cli(["bench", "--help"], cwd=tmp_path, deadline_s=60).stdout.split()
-    assert {call[1] for call in calls} == set(RELEASED.split()) - {"auto", "rivals"} <= set(listed)
+    assert {call[1] for call in calls} == set(RELEASED.split()) - {"rivals"} <= set(listed)
     results = [call[call.index("--json") + 1] for call in calls if "--json" in call]
     assert len(results) == len(set(results))
 
 
-@pytest.mark.parametrize(("target", "parts"), [("codec", 1), ("parallel", 2), ("chaos", 2), ("auto", 5)])
+@pytest.mark.parametrize(("target", "parts"), [("codec", 1), ("parallel", 2), ("chaos", 2), ("network-auto", 5)])
 def test_a_failing_part_fails_the_target_after_all_parts_have_run(make, target, parts):
     done, calls = make(f"bench-{target}", "FAILING_CALL=1")
     assert done.returncode != 0

@@ -15,7 +15,6 @@ from collections.abc import Mapping, Sequence
 from pydantic import Field
 
 from trainingkit.bench.stats import Interval, total_ratio
-from trainingkit.core import decisions
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
@@ -25,7 +24,7 @@ STEADY = {"eval.first_step": 0, "eval.every": 0}
 """Recipe settings that keep evaluations out of the timed steps, where they would give an exchange time to finish."""
 
 
-class StepTimes(Section):
+class RunTimes(Section):
     """The timing of one run."""
 
     began_s: float = Field(description="the Unix time at which the last rank began the first step")
@@ -36,7 +35,7 @@ class StepTimes(Section):
     reason: str = Field(description="why it chose that codec")
 
 
-def read_step_times(folders: Sequence[RunFolder]) -> StepTimes:
+def read_step_times(folders: Sequence[RunFolder]) -> RunTimes:
     """Read a run from the folders of its hosts. Local steps leave no timed step, since rounds may be incomplete."""
     from trainingkit.sync.every import takes_local_steps
 
@@ -54,7 +53,7 @@ def read_step_times(folders: Sequence[RunFolder]) -> StepTimes:
     timed = () if codec and takes_local_steps(codec) else range(first_step + 1, last + 1)
     final = next((record for record in evaluations if record.step == last), None)
     losses = [_mean_loss(list(by_step[step].values())) for step in ends_s]
-    return StepTimes(
+    return RunTimes(
         began_s=max(record.time_s - record.step_s for record in by_step[1].values()),
         step_s={str(step): ends_s[step] - ends_s[step - 1] for step in timed},
         last_exchange_s=None if final is None else max(0.0, final.time_s - final.seconds - ends_s[last]),
@@ -66,10 +65,14 @@ def read_step_times(folders: Sequence[RunFolder]) -> StepTimes:
 
 def _final_choice(folder: RunFolder) -> tuple[str, str, int]:
     """Return the last codec that "auto" chose, its reason, and the first step that used it."""
+    from trainingkit.sync.auto.levels import has_changes, read_changes
+
     codec, reason, first_step = "", "", 1
-    for row in decisions.read(folder.decisions):
-        if row["choice"] == "compression" and row["value"] != codec:
-            codec, reason, first_step = row["value"], row["reason"], row["step"] + 1
+    for change in read_changes(folder.decisions) if has_changes(folder.decisions) else ():
+        setting = change.level.setting + "+normalise" * change.level.normalise
+        if setting != codec:
+            codec, first_step = setting, change.step + 1
+        reason = change.reason
     return codec, reason, first_step
 
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from ranks.cli import run_cli
-from support.pretrained import tiny_chat_model
+from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.bench.suite.quality import BENCHMARK, QualitySettings, trials
 from trainingkit.bench.suite.quality.trials import Outcome
 from trainingkit.core.errors import ConfigError
@@ -44,6 +44,8 @@ def test_checks_use_the_worst_seed(monkeypatch, tmp_path):
         ({"task": "full", "recipe": "x"}, "--recipe has no effect with --task"),
         ({"task": "full", "steps": 4}, "greater than 4"),
         ({"task": "full", "codec": ["powersgd"]}, "codec"),
+        ({"data": "chats.jsonl"}, "--data needs --ranks"),
+        ({"ranks": 2, "folder": "x"}, "--folder has no effect with --ranks"),
         ({"seeds": 0}, "--seeds"),
     ],
 )
@@ -69,3 +71,17 @@ def test_a_real_run_counts_the_bytes_and_is_cached(tmp_path):
     assert plain["bytes"] == pytest.approx(4 * adapters, rel=0.1)
     assert powersgd["ratio"] > 4 and powersgd["kept"] > 0
     assert results[0] == results[1]
+
+
+@pytest.mark.slow
+def test_uncompressed_ranks_keep_the_improvement_of_one_host_whose_run_is_cached(tmp_path):
+    model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl", 200)
+    arguments = ["bench", "quality", "--recipe", "finetune", "--model", str(model), "--data", str(data), "--steps", "6"]
+    arguments += ["--seeds", "1", "--codec", "none", "--cache", "cache", "--json", "result.json"]
+    for ranks in (1, 2):
+        done = run_cli([*arguments, "--ranks", str(ranks)], cwd=tmp_path, deadline_s=600)
+        assert done.code == 0, done.stderr
+        assert len(list((tmp_path / "cache").iterdir())) == ranks
+    alone, together = json.loads((tmp_path / "result.json").read_text())["rows"]
+    assert (alone["steps"], alone["sent_bytes"]) == (6, 0) and together["sent_bytes"] > 0
+    assert together["kept"] == pytest.approx(1, abs=0.01)

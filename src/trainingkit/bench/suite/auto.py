@@ -15,7 +15,7 @@ import contextlib
 import os
 import statistics
 import tempfile
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
@@ -24,7 +24,7 @@ from pydantic import Field
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.paired import shuffle_round
 from trainingkit.bench.result import Result, interval_columns, make_check, make_result, read, write
-from trainingkit.bench.throughput import PAIRED, STEADY, StepTimes, read_step_times, speedup
+from trainingkit.bench.throughput import PAIRED, STEADY, RunTimes, read_step_times, speedup
 from trainingkit.bench.workers import TimeLimit, Worker, run_in_lab
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.core.errors import ConfigError
@@ -70,7 +70,7 @@ class LinkRuns:
     """Each contender's runs on one link, and the command that measured them."""
 
     command: str
-    runs: dict[str, list[StepTimes]]
+    runs: dict[str, list[RunTimes]]
 
 
 @dataclass(frozen=True)
@@ -135,21 +135,21 @@ def _earlier_links(path: Path | None, work: dict[str, Any]) -> dict[str, LinkRun
             return {
                 link: LinkRuns(
                     stored["command"],
-                    {codec: [check(StepTimes, run) for run in runs] for codec, runs in stored["runs"].items()},
+                    {codec: [check(RunTimes, run) for run in runs] for codec, runs in stored["runs"].items()},
                 )
                 for link, stored in facts["links"].items()
             }
     return {}
 
 
-def train_in_turn(job: tuple[list[str], list[str], str], worker: Worker) -> dict[str, list[StepTimes]]:
+def train_in_turn(job: tuple[list[str], list[str], str], worker: Worker) -> dict[str, list[RunTimes]]:
     """Train once with each codec of a plan, on one core. `job` holds the recipe's overrides, the plan and the link."""
     from trainingkit.trainer.trainer import Trainer
 
     overrides, plan, link = job
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, {cores[worker.rank % len(cores)]})
-    runs: dict[str, list[StepTimes]] = {}
+    runs: dict[str, list[RunTimes]] = {}
     for number, codec in enumerate(plan):
         worker.report(link, number / len(plan), contender=codec)
         folder = RunFolder(worker.folder / f"run-{number}")
@@ -172,15 +172,22 @@ def summarize(settings: AutoSettings, measured: Measurements) -> Result:
             chosen = ", ".join(dict.fromkeys(run.codec for run in runs if run.codec))
             row = {"link": link, "codec": f"auto: {chosen}" if chosen else codec, "timed_steps": len(step_s[codec])}
             row["step_s"] = statistics.fmean(step_s[codec].values()) if step_s[codec] else None
-            rows.append(row | (interval_columns(ratios[codec], "speed_of_auto", "low", "high") if codec in ratios else {}))
+            rows.append(
+                row | (interval_columns(ratios[codec], "speed_of_auto", "low", "high") if codec in ratios else {})
+            )
         name, goal = ("vs_plain", ">= 0.98") if link == UNSHAPED else ("vs_best_hand_picked", ">= 0.95")
         if ratios:
-            checks.append(make_check(f"{name}@{link}", min(ratios.values(), key=lambda r: r.value), goal, bounds=PAIRED))
+            checks.append(
+                make_check(f"{name}@{link}", min(ratios.values(), key=lambda r: r.value), goal, bounds=PAIRED)
+            )
         else:
             notes.append(f'Not measured: {name}@{link}. "auto" chose local steps, or decided too late for --steps.')
     about = "{model} ({case}) on {data}: runs of {steps} steps of {samples_per_step} chats, with {tokens:,} tokens."
     links = {
-        link: {"command": each.command, "runs": {c: [run.model_dump() for run in runs] for c, runs in each.runs.items()}}
+        link: {
+            "command": each.command,
+            "runs": {c: [run.model_dump() for run in runs] for c, runs in each.runs.items()},
+        }
         for link, each in measured.links.items()
     }
     result = make_result(

@@ -170,7 +170,9 @@ def _command(work: Work, name: str, lab: Lab, host: int) -> list[str]:
         "rounds": [work.facts["steps"]],
         "mean_labels": [labels / case.hosts for labels in work.prepared.batches.labeled],
     }
-    return trl_command(work.prepared, "trl-unpadded", work.machine, run, exchange if name in DISTRIBUTED_RIVALS else None)
+    return trl_command(
+        work.prepared, "trl-unpadded", work.machine, run, exchange if name in DISTRIBUTED_RIVALS else None
+    )
 
 
 def _start(work: Work, lab: Lab, host: int, words: Sequence[str]) -> HostProcess:

@@ -20,7 +20,7 @@ from trainingkit.bench.benchmark import Context
 from trainingkit.bench.result import Result, interval_columns, make_check, make_result, read, write
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite.headline.cases import DELAY_S, FAST, FREE, SLOW
-from trainingkit.bench.throughput import PAIRED, StepTimes, speedup
+from trainingkit.bench.throughput import PAIRED, RunTimes, speedup
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section, check
@@ -79,7 +79,7 @@ class Launch(Section):
     startup_s: float = Field(description="until the first step began")
     total_s: float
     sent_bytes: float = Field(description="what the first host's interface sent, divided by the steps")
-    times: StepTimes
+    times: RunTimes
 
 
 @dataclass
@@ -127,7 +127,7 @@ class ChatResults:
         self.launches = [*(each for each in self.launches if each is not earlier), launch]
 
     def step_s(self, case: str, contender: str, link: str) -> dict[str, float]:
-        """Return the seconds of each timed step: measured, or a lower bound for a distributed rival that has not run."""
+        """Return the seconds of each timed step: measured, or a lower bound for a rival that has not run."""
         facts, launch = self.cases[case], self.find(case, contender, link)
         if launch is None:
             return self._lower_bound(case, contender, link) if contender in DISTRIBUTED_RIVALS else {}

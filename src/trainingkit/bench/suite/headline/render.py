@@ -20,8 +20,8 @@ CHAT_LABELS = {
     "ddp": "TRL, bf16 DDP",
 }
 CHAT_LEGEND = (
-    ">: against the lower bound of a rival that did not run. Launch to exit compares with the first to exit among those "
-    "that ran. We estimate that 2.5 Mbit/s loads these CPUs about as 100 Mbit/s loads an RTX 4090."
+    ">: against the lower bound of a rival that did not run. Launch to exit compares with the first to exit among "
+    "those that ran. We estimate that 2.5 Mbit/s loads these CPUs about as 100 Mbit/s loads an RTX 4090."
 )
 RATIOS = {
     "vs_best_stock": "Speedup over the best stock PyTorch",
@@ -90,7 +90,9 @@ def launch_table(result: Result, case: str) -> Table:
         "first loss": cell("first_loss", "{:.3f}".format),
         "last loss": cell("last_loss", "{:.3f}".format),
     }
-    note = "{model} on {data}: {steps} steps of {samples_per_step} chats, {tokens:,} tokens in all, in {compute}. Each of "
+    note = (
+        "{model} on {data}: {steps} steps of {samples_per_step} chats, {tokens:,} tokens in all, in {compute}. Each of "
+    )
     note = (note + "the {hosts} hosts, and a single host, has {cores_per_host:.0%} of a core.").format(**facts)
     if alone := [row["side_by_side"] for row in rows if row["link"] == "unshaped"]:
         note += f" The one-host contenders ran {'side by side' if all(alone) else 'separately'}."

@@ -1,0 +1,161 @@
+"""The headline's chat cases: their arithmetic on made-up launches, and real launches with a tiny model."""
+
+from __future__ import annotations
+
+import json
+import statistics
+
+import pytest
+
+from ranks.cli import run_cli
+from support.pretrained import tiny_chat_model, write_chats
+from trainingkit.bench.render import render_bench
+from trainingkit.bench.result import read, write
+from trainingkit.bench.stats import total_ratio
+from trainingkit.bench.suite.headline import HeadlineSettings
+from trainingkit.bench.suite.headline.chats import ALONE, ChatResults, Launch, plan_launches, summarize
+from trainingkit.bench.suite.headline.render import chat_ratio_table, rows_of
+from trainingkit.bench.throughput import RunTimes, read_step_times
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.records import EvalRecord, RecordWriter, StepRecord
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.sync.auto.levels import Level, LevelChange, write_change
+
+CASE, SLOW = "chat-lora", "2.5mbit"
+BYTES_PER_S = 2.5e6 / 8
+FACTS = {"model": "m", "data": "d", "steps": 4, "samples_per_step": 16, "tokens": 700, "compute": "fp32", "hosts": 2}
+FACTS |= {"cores_per_host": 1.0, "step_tokens": [100, 100, 200, 300], "last_chat_tokens": [10, 10, 20, 30]}
+FACTS["rival_bytes"] = {"ddp": 30 * BYTES_PER_S, "powersgd": 2 * BYTES_PER_S, "local-sgd": 10 * BYTES_PER_S}
+
+
+def launch(contender, step_s, link=SLOW, total_s=100.0):
+    numbered = {str(step): seconds for step, seconds in zip(range(5 - len(step_s), 5), step_s, strict=True)}
+    times = RunTimes(began_s=0, step_s=numbered, last_exchange_s=None, losses=[2.0] * 4, codec="", reason="")
+    names = {"case": CASE, "contender": contender, "link": "unshaped" if contender in ALONE else link, "command": "c"}
+    return Launch(**names, side_by_side=True, startup_s=9, total_s=total_s, sent_bytes=1, times=times)
+
+
+@pytest.fixture
+def results():
+    alone = [
+        launch("trainingkit-one-host", [19, 38, 57], total_s=150),
+        launch("trl-one-host", [30, 60, 90], total_s=250),
+    ]
+    return ChatResults({CASE: FACTS}, [*alone, launch("trainingkit", [10, 20, 30])])
+
+
+def checks_of(results):
+    return {check.name: (check.value, check.holds) for check in summarize(results).checks}
+
+
+def test_a_rival_that_has_not_run_counts_with_its_lower_bound(results):
+    assert checks_of(results) == {
+        "vs_one_host@chat-lora": (pytest.approx(1.9), True),
+        "vs_best_stock@chat-lora": (pytest.approx((90 + 3 * 2) / 60), False),
+    }
+    assert chat_ratio_table(summarize(results)).rows[1][2:4] == ("TRL, PowerSGD", "> 1.60")
+    assert results.step_s(CASE, "ddp", SLOW) == pytest.approx({"2": 42, "3": 54, "4": 66})
+    assert summarize(results).notes == ["Not measured: vs_best_stock@chat-lora,100mbit."]
+    assert "side by side" in render_bench(summarize(results))
+
+
+def test_local_sgd_carries_its_share_of_a_round_in_a_shorter_window(results):
+    results.add(launch("trainingkit", [20, 30]))
+    results.add(launch("powersgd", [25, 50, 75], total_s=180))
+    results.add(launch("local-sgd", [15, 30, 81], total_s=160))
+    assert checks_of(results)["vs_best_stock@chat-lora"] == (pytest.approx(126 / 60), True)
+    (row,) = rows_of(summarize(results), "chat-ratio", name="vs_best_stock")
+    assert (row["against"], row["at_least"], row["launch_to_exit"]) == ("local-sgd", False, 1.6)
+
+
+def test_a_run_without_a_steady_step_is_not_judged(results):
+    results.add(launch("trainingkit", []))
+    assert checks_of(results) == {}
+    assert "no steady state" in summarize(results).notes[-1]
+
+
+def test_finished_launches_and_hopeless_rivals_are_skipped(results):
+    planned = []
+    for names, link in plan_launches(HeadlineSettings(cases=(CASE,), links=(SLOW,)), CASE, results):
+        planned += names
+        results.add(launch(names[0], [25, 50, 75], link))
+    assert planned == ["powersgd", "local-sgd"]
+    again = HeadlineSettings(cases=(CASE,), contenders=(*ALONE, "trainingkit"), again=True)
+    expected = [(list(ALONE), "unshaped"), (["trainingkit"], SLOW), (["trainingkit"], "100mbit")]
+    assert list(plan_launches(again, CASE, results)) == expected
+
+
+def test_stored_launches_are_kept_and_never_mixed_with_other_work(results, tmp_path):
+    write(summarize(results), path := tmp_path / "result.json")
+    assert ChatResults.read(path) == results
+    with pytest.raises(ConfigError, match="differences in: steps"):
+        results.begin_case(CASE, FACTS | {"steps": 5})
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"facts": {}}))
+    with pytest.raises(ConfigError, match="no result of the chat cases"):
+        ChatResults.read(path)
+
+
+@pytest.mark.parametrize(
+    ("options", "field"),
+    [
+        ({"cases": "chat-lora,lora"}, "--cases"),
+        ({"cases": "chat-lora", "repeats": 2}, "--repeats"),
+        ({"steps": 3}, "--steps"),
+        ({"links": "2.5mbit"}, "--links"),
+    ],
+)
+def test_options_of_the_other_kind_of_case_are_refused(options, field):
+    with pytest.raises(ConfigError) as caught:
+        HeadlineSettings.from_options(options)
+    assert caught.value.field == field
+
+
+def test_the_interval_of_equal_denominators_is_students():
+    found = total_ratio([3.0, 5.0, 4.6], [2.0] * 3)
+    half = 2.920 * statistics.stdev([1.5, 2.5, 2.3]) / 3**0.5
+    assert (found.value, found.low, found.high) == pytest.approx((2.1, 2.1 - half, 2.1 + half))
+
+
+@pytest.mark.parametrize(
+    ("decided", "timed"),
+    [
+        (Level("all|int8"), {"2": 11, "3": 9, "4": 11}),
+        (Level("all|int8", hidden=True), {"3": 9, "4": 11}),
+        (Level("all|int8", every=8), {}),
+    ],
+)
+def test_timing_starts_after_the_first_step_with_the_final_codec(tmp_path, decided, timed):
+    folders = [RunFolder(tmp_path / name) for name in "ab"]
+    for rank, (folder, ends_s) in enumerate(zip(folders, ([10, 21, 30, 40], [9, 20, 30, 41]), strict=True)):
+        folder.create()
+        writer = RecordWriter(folder.metrics(rank))
+        for step, end_s in enumerate(ends_s, start=1):
+            writer.write(StepRecord(1, step, end_s, 1.0 + 4 * rank, 3 - 2 * rank, 8.0, {}, 0, 0.0))
+        writer.write(EvalRecord(1, 4, 47.0, {"loss": 1.0}, 1, 2.0))
+        writer.close()
+    for step, level in enumerate((Level("all|int8"), decided)):
+        write_change(folders[0].decisions, LevelChange(step, level, "a reason"))
+    times = read_step_times(folders)
+    assert (times.step_s, times.began_s, times.last_exchange_s, times.losses) == (timed, 2, 4, [2.0] * 4)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("rival", ["ddp", "powersgd", "local-sgd"])
+def test_hosts_train_on_the_same_global_batches_as_one_host(rival, tmp_path, can_lab):
+    model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl", 200)
+    command = ["bench", "headline", "--cases", "chat-full", "--model", str(model), "--data", str(data)]
+    for contenders in (rival, "trainingkit-one-host,trainingkit") if rival == "ddp" else (rival,):
+        words = [*command, "--links", "100mbit", "--contenders", contenders, "--json", "result.json"]
+        done = run_cli(words, cwd=tmp_path, deadline_s=600)
+        assert "Result: result.json" in done.stdout, done.stderr
+    result = read(tmp_path / "result.json")
+    theirs, *ours = rows_of(result, "chat-launch", is_bound=False)[::-1]
+    assert theirs["contender"] == rival and theirs["last_loss"] < theirs["first_loss"] + 0.5
+    assert theirs["sent_bytes"] > 0.7 * result.facts["chats"]["chat-full"]["rival_bytes"][rival]
+    assert len(ours) == 2 * (rival == "ddp")
+    for row in ours:
+        assert (row["first_loss"], row["last_loss"]) == pytest.approx(
+            (theirs["first_loss"], theirs["last_loss"]), rel=0.02
+        )
+        assert 0 < row["startup_s"] < row["total_s"] - row["step_s"] * row["timed_steps"]

@@ -1,0 +1,36 @@
+"""`bench auto`: its arithmetic and its refusals. The contract test runs it."""
+
+import pytest
+
+from trainingkit.bench.suite.auto import BENCHMARK, AutoSettings, LinkRuns, Measurements, summarize
+from trainingkit.bench.throughput import RunTimes
+from trainingkit.bench.workers import TimeLimit
+from trainingkit.core.errors import ConfigError
+
+WORK = {"model": "m", "case": "lora", "data": "d", "steps": 4, "samples_per_step": 16, "tokens": 1}
+
+
+def runs(scale, steps=(2, 3, 4)):
+    step_s = {str(step): scale * step for step in steps}
+    return [RunTimes(began_s=0, step_s=step_s, last_exchange_s=0, losses=[], codec="", reason="")] * 2
+
+
+def test_auto_is_checked_against_the_fastest_contender_on_the_steps_that_both_timed():
+    links = {
+        "10mbit": {"auto": runs(1.0, steps=(3, 4)), "none": runs(2.0), "all|int4": runs(0.9)},
+        "unshaped": {"auto": runs(1.0), "none": runs(0.99)},
+        "2.5mbit": {"auto": runs(1.0, steps=()), "none": runs(9.0)},
+    }
+    measured = Measurements(WORK, {link: LinkRuns("c", each) for link, each in links.items()}, TimeLimit(None))
+    result = summarize(AutoSettings(), measured)
+    assert {check.name: (check.value, check.holds) for check in result.checks} == {
+        "vs_best_hand_picked@10mbit": (pytest.approx(0.9), False),
+        "vs_plain@unshaped": (pytest.approx(0.99), True),
+    }
+    assert result.notes[-1].startswith("Not measured: vs_best_hand_picked@2.5mbit.")
+
+
+@pytest.mark.parametrize("options", [{"codec": ["every(4)|all|int4"]}, {"codec": ["all|int5x"]}, {"links": "fast"}])
+def test_wrong_options_are_refused_before_any_run(options):
+    with pytest.raises(ConfigError):
+        BENCHMARK.run(AutoSettings.from_options(options))
