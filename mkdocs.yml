@@ -46,6 +46,7 @@ nav:
       - Data: data.md
       - Using compress: compress.md
       - Choosing compression: choosing-compression.md
+      - Hiding the exchange: hidden-exchange.md
       - Trainer, TRL, Lightning, Accelerate: integrations.md
       - Clusters and launchers: clusters.md
       - Hosts that leave and join: elastic.md

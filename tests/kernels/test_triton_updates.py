@@ -14,6 +14,7 @@ from trainingkit.kernels.choice import codec_check
 from trainingkit.kernels.codec_kernels import TritonKernel
 from trainingkit.kernels.moments import MOMENT_KERNELS, moments_check
 from trainingkit.kernels.reference.adamw import encoded_bytes
+from trainingkit.kernels.trial_adamw import probe_trial, with_torch, with_triton
 
 
 @pytest.fixture(scope="module")
@@ -52,6 +53,16 @@ def adamw_steps(kernel, count, dtype, scale):
 def test_adamw_matches_the_reference(triton, count, dtype, scale):
     found = triton.submit(adamw_steps, TritonAdamW, count, dtype, scale).result()
     assert found == adamw_steps(TorchAdamW, count, dtype, scale)
+
+
+@pytest.mark.long
+def test_the_trial_step_matches_plain_pytorch(triton):
+    found = triton.submit(trial_weights).result()
+    torch.testing.assert_close(torch.tensor(found), probe_trial(with_torch, "cpu"))
+
+
+def trial_weights():
+    return probe_trial(with_triton, TritonKernel.devices()[0]).tolist()
 
 
 def moment_step(name, count):

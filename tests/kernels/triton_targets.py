@@ -23,6 +23,7 @@ from trainingkit.kernels import new_flag
 from trainingkit.kernels.adamw import Coefficients, TritonAdamW, probe_adamw
 from trainingkit.kernels.codec_kernels import TritonKernel
 from trainingkit.kernels.moments import TritonMoments, probe_moments
+from trainingkit.kernels.trial_adamw import probe_trial, with_triton
 
 TARGETS = {f"sm_{number}": GPUTarget("cuda", number, 32) for number in (75, 80, 90, 120)}
 TARGETS["gfx942"] = GPUTarget("hip", "gfx942", 64)
@@ -71,6 +72,7 @@ def compile_for(target: str, workload: str) -> list[Compiled]:
 def _launch(workload: str) -> None:
     if workload == "adamw":
         probe_adamw(Coefficients.at(1, 0.01, (0.9, 0.95), 1e-8, 0.1), TritonAdamW, "cpu")
+        probe_trial(with_triton, "cpu")
     elif workload == "moments":
         probe_moments(TritonMoments, "cpu")
     else:

@@ -67,7 +67,7 @@ def test_texts_of_gradients_are_left_to_others(text: str) -> None:
         ("every(4, exchange=gathr)", ["Did you mean 'gather'?", "sync.codec.every.exchange"]),
         ("every(4, decay=1.5)", ["field:     sync.codec.every.decay", "less than or equal to 1"]),
         ("every(4)|all|int5", ["no quantizer called 'int5'", "Did you mean 'int"]),
-        ("every(4|none", ["cannot be read", "missing parenthesis"]),
+        ("every(4|none", ["invalid syntax", "missing parenthesis"]),
         ("diloco|all|int4", ["The preset 'diloco' does not accept", "found:     'diloco|all|int4'", "every(500, "]),
         ("every(4)|all", ["not a valid codec string", "'all'"]),
         ("diloco(50)", ["The preset 'diloco' does not accept", "Edit its full form instead:"]),

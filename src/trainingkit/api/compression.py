@@ -18,7 +18,7 @@ from trainingkit.optim.check_optimizer import unwrap_optimizer
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync, unused_codec_notice
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.every import takes_local_steps
+from trainingkit.sync.every import split_hidden, takes_local_steps
 from trainingkit.sync.local_steps.build import build_for_script
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.sync.transport import check_residuals
@@ -61,15 +61,17 @@ def compress(
         codec: "auto" chooses the bits, the density and, with `optimizer`, the local steps that reach a given loss
             soonest. It uses plain DDP if that is as fast. Fixed choices include
             "all|int4+embeddings" (about 1/7 of the bytes), "lowrank(48)|int4+embeddings" (1/40 or less) and "none"
-            (plain DDP). The flags "+embeddings" and "+normalise" turn on the arguments of those names.
+            (plain DDP). The flags "+embeddings" and "+normalise" turn on the arguments of those names. The prefix
+            "hidden|" exchanges the gradients during the next step.
         warmup_steps: The number of initial steps sent in 8 bits. The default is 40 for a sparsifying codec, 10 for a
             normalized codec of at most 3 bits, and otherwise 0.
         timeout_s: The timeout of one collective, in seconds.
         normalise: Whether to divide matrices by the square root of a shared second moment before encoding. This makes
             coarse codecs more accurate and costs 12 bytes per parameter.
-        optimizer: The model's optimizer, required for local steps. With "every(4)|all|int4", each rank trains
-            independently, and every fourth `optimizer.step()` exchanges the parameter changes. With "auto", passing it
-            allows local steps on a slow link. In both cases, call `sync.settle()` on all ranks after the last step.
+        optimizer: The model's optimizer, required for "hidden|" and for local steps. With "every(4)|all|int4", each
+            rank trains independently, and every fourth `optimizer.step()` exchanges the parameter changes. With "auto",
+            passing it allows local steps on a slow link. In all these cases, call `sync.settle()` on all ranks after
+            the last step.
         replicas: For FSDP2, the ranks that hold the same shard as this one, as a process group or a 1-D mesh. The
             default is the mesh dimension over which the model is not sharded.
         embeddings: Whether to compress embeddings and the output head too. By default only "auto" does. Otherwise they
@@ -99,6 +101,8 @@ def compress(
         "residuals": residuals,
     }
     sharded = _is_sharded(model)
+    if split_hidden(codec)[1]:
+        check_features({Feature.HIDDEN, *[Feature.SHARD] * sharded, *[Feature.NO_OPTIMIZER] * (optimizer is None)})
     if sharded:
         from trainingkit.parallel.sharded_script import compress_sharded
 

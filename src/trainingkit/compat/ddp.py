@@ -59,6 +59,14 @@ def list_exchanged_parameters(ddp: DistributedDataParallel) -> list[nn.Parameter
     return ddp._build_params_for_reducer()[0]
 
 
+def assign_buckets(ddp: DistributedDataParallel) -> list[list[nn.Parameter]]:
+    """Divide the exchanged parameters into buckets, in the order of a reducer that never rebuilds them."""
+    parameters = list_exchanged_parameters(ddp)
+    assign: Any = _distributed_c10d._compute_bucket_assignment_by_size
+    indices, _ = assign(parameters, [int(ddp.bucket_bytes_cap)])
+    return [[parameters[index] for index in bucket] for bucket in reversed(indices)]
+
+
 def is_under_join(ddp: DistributedDataParallel) -> bool:
     """Return whether the model has entered a `Join` context, which records that only in a private attribute."""
     return ddp._join_config.enable

@@ -98,6 +98,11 @@ def has_step_hooks(optimizer: object) -> bool:
     return "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})
 
 
+def mark_stepped(optimizer: Optimizer) -> None:
+    """Keep a scheduler from warning that it is stepped before the optimizer. It reads a private flag for that."""
+    vars(optimizer)["_opt_called"] = True
+
+
 def step_without_hooks(optimizer: Optimizer) -> Callable[[], Any]:
     """Return the optimizer's `step` without the wrapper that calls its hooks."""
     step: Any = type(optimizer).step

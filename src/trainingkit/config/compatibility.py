@@ -34,6 +34,8 @@ def features_of(config: KitConfig, world_size: int) -> set[Feature]:
         Feature.CODEC: replicas > 1 and codec not in ("auto", "none") and not takes_local_steps(codec),
         Feature.AUTO_CODEC: replicas > 1 and codec == "auto",
         Feature.LOCAL_STEPS: replicas > 1 and takes_local_steps(codec),
+        Feature.HIDDEN: replicas > 1 and config.sync.hidden,
+        Feature.ADAPTIVE_FORMATS: replicas > 1 and config.sync.adaptive,
         Feature.JOURNAL: config.journal.steps != "off",
         Feature.AUTO_BALANCE: data_ranks > 1 and is_adaptive_split(config.balance),
         Feature.FIXED_BALANCE: not isinstance(config.balance, str),

@@ -24,7 +24,7 @@ With `attach`, the script builds the model and the optimizer, so `[parallel]`, `
 `compress` takes only a codec, and prints its notices on rank 0.
 """
 ROWS = (
-    *(F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.JOURNAL, F.AUTO_BALANCE, F.FIXED_BALANCE, F.GLOBAL_BATCH),
+    *(F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.HIDDEN, F.JOURNAL, F.AUTO_BALANCE, F.FIXED_BALANCE, F.GLOBAL_BATCH),
     *(F.BF16, F.FP16, F.FP8, F.BF16_WEIGHTS, F.SMALL_STATES, F.MUON, F.LORA, F.QUANTIZED),
     *(F.RECOMPUTE, F.BUDGET, F.TUNE, F.COMPILE, F.SPIKES, F.RESTARTS, F.MIN_WORKERS, F.SIDE_LOSS),
 )
@@ -36,13 +36,14 @@ Two features do not occur together if they are values of one setting, or if the 
 IMPLIED = {F.ZBV: (F.PIPELINE,), F.SELECTIVE: (F.RECOMPUTE,), F.AUTO_COMPILE: (F.TUNE,), F.QUANTIZED: (F.LORA,)}
 EXCLUSIVE = (
     {F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS},
+    {F.HIDDEN, F.AUTO_CODEC, F.LOCAL_STEPS},
     {F.AUTO_BALANCE, F.FIXED_BALANCE},
     {F.BF16, F.FP16, F.FP8},
     {F.BF16, F.CHANGING_FORMATS},
     {F.COMPILE, F.AUTO_COMPILE},
 )
 RECIPE_ONLY = ("parallel.", "optimizer.", "model.", "lora.", "data.")
-IN_COMPRESS = {F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.ISLANDS}
+IN_COMPRESS = {F.CODEC, F.AUTO_CODEC, F.LOCAL_STEPS, F.HIDDEN, F.ISLANDS}
 
 
 def render() -> str:

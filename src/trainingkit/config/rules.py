@@ -30,6 +30,8 @@ class Feature(enum.Enum):
     CODEC = "a fixed sync.codec"
     AUTO_CODEC = "sync.codec = 'auto'"
     LOCAL_STEPS = "sync.codec = 'every(H)'"
+    HIDDEN = "sync.codec starting with 'hidden'"
+    ADAPTIVE_FORMATS = "sync.adaptive"
     JOURNAL = "journal.steps"
     AUTO_BALANCE = "balance = 'auto'"
     FIXED_BALANCE = "balance = [...]"
@@ -249,6 +251,27 @@ RULES: tuple[Rule, ...] = (
         "The model has fewer blocks than the pipeline has stages.",
         "Put the model's layers in an nn.ModuleList or nn.Sequential, or use parallel.shard.",
     ),
+    Rule(
+        Status.REFUSED,
+        F.HIDDEN,
+        MESH,
+        "The hidden exchange needs the whole model on every rank.",
+        "Remove the prefix 'hidden' from the codec, or use whole replicas.",
+    ),
+    Rule(
+        Status.REFUSED,
+        F.HIDDEN,
+        (F.NO_OPTIMIZER,),
+        "The hidden exchange needs the optimizer for its trial steps.",
+        "Pass optimizer= to compress.",
+    ),
+    Rule(
+        Status.REFUSED,
+        F.HIDDEN,
+        (F.ADAPTIVE_FORMATS,),
+        "Number formats cannot be chosen per bucket while an exchange is in flight.",
+        "Remove sync.adaptive.",
+    ),
     BUDGET_OVERRIDES_RECOMPUTE,
     SELECTIVE_BECOMES_FULL,
     Rule(
@@ -295,7 +318,7 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.FP16,
-        (*MESH, F.LOCAL_STEPS),
+        (*MESH, F.LOCAL_STEPS, F.HIDDEN),
         "A batch whose gradients overflow is skipped instead of being recomputed in fp32.",
         "Set precision.compute = 'bf16' if the device supports it.",
     ),
@@ -324,7 +347,7 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.JOURNAL,
-        (*MESH, F.ISLANDS),
+        (*MESH, F.ISLANDS, F.HIDDEN),
         "No journal is written, so a failed run resumes from its newest snapshot.",
         "Lower snapshot.every to lose fewer steps.",
         at_run_time=True,
@@ -340,7 +363,7 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.SPIKES,
-        (F.LOCAL_STEPS, F.ATTACH),
+        (F.LOCAL_STEPS, F.HIDDEN, F.ATTACH),
         "Spikes are skipped, but repeated spikes do not trigger a rollback.",
         "Roll back with `trainingkit recover`.",
         at_run_time=True,

@@ -6,8 +6,9 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -34,10 +35,13 @@ from trainingkit.sync.auto.link_probe import Network, probe_network
 from trainingkit.sync.auto.policy import AutoSettings, Policy, build_policy, check_auto_settings
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.every import split_hidden
 from trainingkit.sync.gradients.buckets import Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
+from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding
+from trainingkit.sync.gradients.hidden_script import ScriptHiddenSync
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
-from trainingkit.sync.gradients.step_ddp import VectorsLastDDP
+from trainingkit.sync.gradients.step_ddp import StepDDP, VectorsLastDDP
 from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, SwitchingSync
 from trainingkit.sync.parameters import (
     MIN_COMPRESSED_ELEMENTS,
@@ -100,8 +104,8 @@ def build_sync(
             four ranks on several hosts.
         auto: Limits for the codec "auto".
         adaptive: Let each bucket use its own number format within the codec's total bytes. Requires `normalise`.
-        optimizer: Allows "auto" to switch to local steps. The loop must then call `commit` or `abort` at every step,
-            unless `auto.for_script` is set.
+        optimizer: Required for the prefix "hidden|". It also allows "auto" to switch to local steps, and the loop must
+            then call `commit` or `abort` at every step, unless `auto.for_script` is set.
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Also compress embeddings and the output head. By default, only "auto" does.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
@@ -118,6 +122,9 @@ def build_sync(
             expected="torch.nn.parallel.DistributedDataParallel",
             next_step=_wrapping_advice(model),
         )
+    codec, hidden = split_hidden(codec)
+    if hidden:
+        check_hiding(optimizer, adaptive=adaptive)
     if codec != NO_CODEC:
         check_auto_settings(codec, warmup_steps, normalise=normalise, auto=auto)
     if codec not in (NO_CODEC, AUTO_CODEC):
@@ -133,8 +140,13 @@ def build_sync(
     _align_weights(model, timeout_s)
     if _starts_plain(model, codec, auto) and residuals == "auto" and not _has_working_kernels(model_device(model)):
         residuals = "host"
+    make: Callable[..., CompressedSync] = CompressedSync
+    if hidden or (codec == AUTO_CODEC and can_hide(model, optimizer)):
+        group = new_group(dist.get_process_group_ranks(ddp_process_group(model)), timeout_s)
+        kind = HiddenSync if isinstance(model, StepDDP) else ScriptHiddenSync
+        make = partial(kind, optimizer=optimizer, group=group, always=hidden)
     builder = _CompressionBuilder(
-        model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner
+        model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner, make
     )
     compressed = builder.build(local_steps=optimizer is not None)
     if optimizer is None or not any(level.local_steps for level in compressed.policy.levels):
@@ -180,6 +192,7 @@ class _CompressionBuilder:
     embeddings: bool | None
     residuals: str
     tuner: Tuner | None
+    make: Callable[..., CompressedSync]
 
     def build(self, *, local_steps: bool) -> CompressedSync:
         """Build the policy, compile the codecs of its first steps, and register the communication hook."""
@@ -235,7 +248,7 @@ class _CompressionBuilder:
         )
         reorders_buckets = bool(ddp.static_graph) or not ddp.find_unused_parameters  # after the first backward pass
         try:
-            compressed = CompressedSync(
+            compressed = self.make(
                 ddp,
                 Codecs(codecs, exempt, setup.exchange),
                 setup.communicators,

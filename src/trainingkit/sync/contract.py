@@ -50,6 +50,12 @@ class SyncStats:
 NOTHING_SENT = SyncStats()
 NULL_CONTEXT = contextlib.nullcontext()
 
+# Keys in the state of the hidden exchange (`sync.gradients.hidden`).
+AHEAD = "ahead"
+"""One rank's trial weights. The state is complete without them."""
+UNFINISHED, UNSENT = "unfinished", "unsent"
+"""A step whose exchange a lost rank has interrupted, and one rank's gradients in that step."""
+
 
 class _FormerNames:
     """The names that earlier releases used for members of `Sync`."""
@@ -75,8 +81,8 @@ class _FormerNames:
 class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
     """Synchronizes the replicas of one model.
 
-    After a step's last backward pass, `.grad` holds the mean over ranks, bitwise equal on every rank. The exception is
-    `local_steps`, where each rank keeps its own gradients.
+    After a step's last backward pass, `.grad` holds the mean over ranks, bitwise equal on every rank. The exceptions
+    are `local_steps`, where each rank keeps its own gradients, and the hidden exchange (`sync.gradients.hidden`).
 
     Args:
         module: The module to call for a forward pass.

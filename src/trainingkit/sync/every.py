@@ -4,6 +4,8 @@
 
 `every(H)` without a codec uses 4 bits. The presets are published configurations. Each names its paper and says how this
 implementation differs. Parsing needs no torch, and `sync.local_steps` implements the algorithm.
+
+The other prefix of a codec string is `hidden|`, which `sync.gradients.hidden` implements.
 """
 
 from __future__ import annotations
@@ -24,13 +26,15 @@ from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section, check
 from trainingkit.exchange import EXCHANGES
 
-__all__ = ["Every", "EverySpec", "parse_every", "takes_local_steps"]
+__all__ = ["Every", "EverySpec", "parse_every", "split_hidden", "takes_local_steps"]
 
 PRESETS: Registry[Callable[[], str]] = Registry("preset", "trainingkit.sync.every")
 """Maps a preset's name to a function that returns its codec string."""
 
 NAME = "every"
+HIDDEN = "hidden"
 DENSE = "none"
+FP32_CODEC = "all|fp32"
 DEFAULT_CODEC = "all|int4"
 BOOLEANS = {"true": True, "false": False}
 AUTO_EXCHANGE = "auto"
@@ -115,6 +119,30 @@ class EverySpec:
         return f"{NAME}({', '.join(settings)})|{self.codec if self.codec is not None else DENSE}"
 
 
+def split_hidden(text: str, *, field: str = "codec") -> tuple[str, bool]:
+    """Return a codec string without the prefix `hidden|`, and whether it had that prefix.
+
+    >>> split_hidden("hidden|all|int8"), split_hidden("hidden"), split_hidden("hidden|none"), split_hidden("none")
+    (('all|int8', True), ('all|int4', True), ('all|fp32', True), ('none', False))
+
+    Raises:
+        ConfigError: If the prefix has settings, or is not followed by a codec that is sent at every step.
+    """
+    head, _, rest = (part.strip() for part in text.partition("|"))
+    if head.partition("(")[0].strip() != HIDDEN:
+        return text, False
+    name = rest.partition("|")[0].partition("(")[0].strip()
+    if head != HIDDEN or name in (HIDDEN, NAME, "auto", *PRESETS.names()):
+        raise ConfigError(
+            "The prefix 'hidden' takes no settings, and must be followed by a codec that is sent at every step.",
+            field=field,
+            found=repr(text),
+            expected="for example 'hidden|all|int4' or 'hidden|lowrank(32)|int4'",
+            next_step="Name such a codec, or use 'auto' alone, which hides the exchange when that is faster.",
+        )
+    return FP32_CODEC if rest == DENSE else rest or DEFAULT_CODEC, True
+
+
 def takes_local_steps(text: str, *, field: str = "codec") -> bool:
     """Return whether a codec string is `every(...)` or a preset.
 
@@ -122,6 +150,8 @@ def takes_local_steps(text: str, *, field: str = "codec") -> bool:
         ConfigError: If it looks like a misspelling of one, or adds settings to a preset.
     """
     name = text.partition("|")[0].partition("(")[0].strip()
+    if name == HIDDEN:
+        return False
     if name == NAME or text.strip() in PRESETS.names():
         return True
     if name in PRESETS.names():
@@ -133,14 +163,14 @@ def takes_local_steps(text: str, *, field: str = "codec") -> bool:
             next_step=f"Edit its full form instead: {PRESETS.get(name)()!r}",
         )
     known = [*SELECTIONS.names(), *([] if "|" in text else [DENSE, "auto"])]
-    suggestion = nearest(name, [NAME, *PRESETS.names(), *known])
+    suggestion = nearest(name, [NAME, HIDDEN, *PRESETS.names(), *known])
     if name in known or suggestion is None or suggestion in known:
         return False
     raise ConfigError(
         f"There is no codec or preset called {name!r}.",
         field=field,
         found=repr(text),
-        expected="a codec, every(H)|codec, or one of " + ", ".join(PRESETS.names()),
+        expected="a codec, hidden|codec, every(H)|codec, or one of " + ", ".join(PRESETS.names()),
         next_step=f"Did you mean {suggestion!r}?",
     )
 

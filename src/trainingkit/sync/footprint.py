@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from trainingkit.codec import Spec
 from trainingkit.codec.size import is_low_rank, message_bytes
 from trainingkit.sync.auto.levels import PLAIN
-from trainingkit.sync.every import Every, EverySpec, parse_every, takes_local_steps
+from trainingkit.sync.every import Every, EverySpec, parse_every, split_hidden, takes_local_steps
 
 MIN_BUCKET_MB = 2.0
 MAX_BUCKET_MB = 25.0
@@ -68,6 +68,7 @@ class SyncFootprint:
         evaluation: Added while the global weights of `every(H)` are evaluated.
         saved: The largest size of the tensors in `Sync.state_views`.
         overlaps: Whether an exchange runs while activations exist. If not, it follows the optimizer step.
+        beside_model: Held for the whole run on the model's device, wherever the residuals are.
     """
 
     state: int = 0
@@ -76,11 +77,12 @@ class SyncFootprint:
     evaluation: int = 0
     saved: int = 0
     overlaps: bool = True
+    beside_model: int = 0
 
     @property
     def peak(self) -> int:
         """The peak memory during an exchange in bytes, summed over host and device."""
-        return self.state + self.working + self.messages
+        return self.state + self.beside_model + self.working + self.messages
 
 
 def bucket_size_mb(parameters: int, requested: float | None = None) -> float:
@@ -126,10 +128,11 @@ def sync_footprint(
     """Return the memory of a synchronizer without islands.
 
     Args:
-        codec: "none", a codec, `every(...)` or a preset. For "auto", pass the `setting` of one of its levels.
+        codec: A value of `sync.codec`. For "auto", pass the `setting` of one of its levels.
         ranks: Number of replicas.
         staged: Whether gradients have a loss scale, or are on another device than the residuals.
     """
+    codec, hidden = split_hidden(codec)
     elements, local_steps = parameters.elements, takes_local_steps(codec)
     cap = round(bucket_size_mb(elements, bucket_mb) * 2**20) // (4 if local_steps else parameters.element_bytes)
     bucket = min(elements, cap + parameters.largest)
@@ -141,11 +144,13 @@ def sync_footprint(
     exchange = _exchange(codec, parameters, ranks, bucket, gathers=ranks == 2 or is_low_rank(codec))
     normalized = parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
+    weights = parameters.element_bytes * elements if hidden else 0  # the trial weights, and the gradients in flight
     return replace(
         exchange,
         state=exchange.state + RESIDUAL_BYTES * elements + MOMENT_BYTES * normalized,
+        beside_model=2 * weights,
         working=exchange.working + staging,
-        saved=exchange.saved + 4 * normalized,
+        saved=exchange.saved + 4 * normalized + weights,
     )
 
 

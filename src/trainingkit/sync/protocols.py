@@ -28,6 +28,35 @@ if TYPE_CHECKING:
     from trainingkit.sync.auto.policy import Policy
 
 
+class HiddenExchange(Protocol):
+    """The members through which the trainer drives `sync.gradients.hidden.HiddenSync`, where they are explained."""
+
+    @property
+    def hides(self) -> bool:
+        """Whether the next step's exchange is hidden."""
+        ...
+
+    def set_update(self, update: Callable[[], object], trial_step: Callable[[], object] | None = None) -> None:
+        """Set the functions that step the optimizer."""
+        ...
+
+    def mark_computed(self) -> None:
+        """Record that this rank's gradients are complete."""
+        ...
+
+    def wait(self) -> None:
+        """Block until the exchange in flight has finished."""
+        ...
+
+    def end_backward(self) -> None:
+        """Apply the previous step, and copy this rank's gradients for sending."""
+        ...
+
+    def stop_hiding(self) -> None:
+        """Apply the previous step, and free the memory that only hidden steps need."""
+        ...
+
+
 class LoopHooks:
     """The synchronizer methods that the trainer needs. `Sync` implements `module`, `state_dict` and `close`."""
 
@@ -75,6 +104,18 @@ class LoopHooks:
     def sync_period(self) -> tuple[int, int]:
         """Return the steps between exchanges, and the steps until the next point with the fewest rounds pending."""
         return 1, 0
+
+    @property
+    def hidden(self) -> HiddenExchange | None:
+        """The interface for hidden steps, or None if this synchronizer never hides its exchange."""
+        return None
+
+    def finish_update(self) -> bool:
+        """Apply the last hidden step now, and return whether it was still pending.
+
+        This does not change the course of the run and starts no collective, so a single rank may call it.
+        """
+        return False
 
     def rest(self) -> None:
         """Wait until the messages of all started sync rounds have arrived, without applying them early."""

@@ -13,7 +13,7 @@ from trainingkit.codec.spec import split_flags
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
-from trainingkit.sync.every import parse_every, takes_local_steps
+from trainingkit.sync.every import HIDDEN, parse_every, split_hidden, takes_local_steps
 
 DEFAULT_CODEC = "all|int4(block=64)"
 
@@ -93,6 +93,16 @@ class SyncSection(Section):
     join_s: float = Field(default=120.0, gt=0, description="how long to wait for all ranks at the start")
 
     @property
+    def hidden(self) -> bool:
+        """Whether the codec has the prefix `hidden|`."""
+        return split_hidden(self.codec)[1]
+
+    @property
+    def message_codec(self) -> str:
+        """The codec without the prefix `hidden|`."""
+        return split_hidden(self.codec)[0]
+
+    @property
     def compresses_embeddings(self) -> bool:
         """Whether a new run compresses embeddings and the output head."""
         if takes_local_steps(self.codec) and parse_every(self.codec).every.embeddings:
@@ -128,7 +138,8 @@ class SyncSection(Section):
         try:
             if takes_local_steps(codec, field="sync.codec"):
                 return str(parse_every(codec, field="sync.codec"))
-            return str(parse(codec, field="sync.codec"))
+            codec, hidden = split_hidden(codec, field="sync.codec")
+            return (f"{HIDDEN}|" if hidden else "") + str(parse(codec, field="sync.codec"))
         except ConfigError as error:
             raise ValueError(f"a codec: {error}") from error
 

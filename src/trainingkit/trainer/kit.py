@@ -405,7 +405,7 @@ class Kit:
 
     @cpu_default_device()
     def settle(self) -> bool:
-        """Merge the replicas after local steps, as the end of a run does. All ranks call it.
+        """Merge local steps or apply the last hidden step, as the end of a run does. All ranks call it.
 
         Returns:
             Whether the model changed.

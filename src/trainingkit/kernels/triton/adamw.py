@@ -139,3 +139,39 @@ def update(weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scala
     keys = [as_int32(adamw.block_key(0, step, square=is_square)) for is_square in (False, True)]
     arguments = (*floats, mean, square, len(weight), *keys, *scalars)
     launch(adamw_tile, (-(-len(weight) // TILE),), TILE, *arguments, per_thread=4, BLOCKS=TILE // adamw.BLOCK)
+
+
+@jit
+def trial_tile(
+    outs,
+    weights,
+    gradients,
+    means,
+    squares,
+    count,
+    beta1,
+    one_minus_beta1,
+    beta2,
+    one_minus_beta2,
+    root_correction,
+    eps,
+    step_size,
+    decay,
+    WIDTH: tl.constexpr,
+):
+    """See `trainingkit.kernels.trial_adamw`, for one tile."""
+    at = tl.program_id(0).to(tl.int64) * WIDTH + tl.arange(0, WIDTH)
+    valid = at < count
+    gradient = load_floats(gradients + at, valid)
+    first = load_floats(means + at, valid) * beta1 + gradient * one_minus_beta1
+    root = tl.sqrt_rn(load_floats(squares + at, valid) * beta2 + gradient * gradient * one_minus_beta2)
+    change = tl.div_rn(first * step_size, root * root_correction + eps)
+    store_floats(outs + at, load_floats(weights + at, valid) * decay - change, valid)
+
+
+def trial(
+    out: Tensor, weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, scalars: Sequence[float]
+) -> None:
+    """Write the weights after one step with fp32 moments to `out`, and change nothing else."""
+    arguments = (out, weight, gradient, mean, square, len(out), *scalars)
+    launch(trial_tile, (-(-len(out) // TILE),), TILE, *arguments, per_thread=4, WIDTH=TILE)

@@ -102,7 +102,7 @@ class CompressedBuckets:
         bucket = self._buckets.get_or_create(shape)
         codec = self._formats.codec(bucket.id, self._level)
         round_ = bucket.round(self._level, self._buckets.owner, codec)
-        sent = _InFlightBucket(shape, codec, bucket, round_, buffer, scale, _create_bucket_future(buffer))
+        sent = _InFlightBucket(shape, codec, bucket, round_, buffer, scale, create_bucket_future(buffer))
         self.open.append(bucket)
         first = first_stage(round_, partial(self._read_bucket, sent), partial(self._after_encode, sent), buffer.device)
         self._queue.put((first, *round_.stages[1:-1], partial(self._decode, sent)), partial(self._finish, sent))
@@ -179,7 +179,7 @@ class CompressedBuckets:
             self.tap(BucketMessages(sent.shape.key, self._level, sent.codec, sent.scale(), sent.round.result_messages))
 
 
-def _create_bucket_future(buffer: torch.Tensor) -> Future[torch.Tensor]:
+def create_bucket_future(buffer: torch.Tensor) -> Future[torch.Tensor]:
     """Create the future that DDP waits for. On a GPU it also waits for the kernels that write the result."""
     return Future(devices=[buffer.device]) if buffer.is_cuda else Future()
 

@@ -120,6 +120,7 @@ class CompressedSync(Sync):
         self._timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)), expected_code_s)
         self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
         self._device_chosen = False
+        self._sent_weight = 1.0
         self._scale: Callable[[], float] = self._read_scale
         normalise = any(level.normalise for level in policy.levels)
         self._shapes = matrix_shapes(ddp.module)
@@ -128,7 +129,7 @@ class CompressedSync(Sync):
             communicators,
             compressed,
             clock=self._clock,
-            weight=lambda: self.weight,
+            weight=lambda: self._sent_weight,
             normalise=normalise,
             shapes=self._shapes,
         )
@@ -416,6 +417,7 @@ class CompressedSync(Sync):
         self.commit_open_step()
         self._open_step = True
         check_weight(self.weight)
+        self._sent_weight = self.weight
         self._policy_feed.shapes = []
         previous, self.level = self.level, self.policy.at(self.steps)
         if self.level != previous:
@@ -425,11 +427,16 @@ class CompressedSync(Sync):
         if self._is_plain:
             gather_weights = self._adds_residuals or self._plain_left > 0
             self._plain.begin(None if self.detached else self.weight, device, gather_weights=gather_weights)
-        elif not self._device_chosen:  # as late as possible, when most is known about the free memory
+        else:
+            self._choose_device()
+        self._compressed_buckets.begin(self.steps, self.level)
+
+    def _choose_device(self) -> None:
+        """Place the residuals just before the first compressed exchange, when most is known about the free memory."""
+        if not self._device_chosen:
             self._device_chosen = True
             normalise = any(level.normalise for level in self.policy.levels)
             self._buckets.move_to(self._placement.choose(normalise=normalise))
-        self._compressed_buckets.begin(self.steps, self.level)
 
     def _read_scale(self) -> float:
         """Return the loss scale. This can block on the GPU, so call it from an exchange thread if possible."""

@@ -40,7 +40,7 @@ from trainingkit.sync.local_steps.merge_optimizers import gather_summaries, merg
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.local_steps.synchronizer import LocalStepsSync, enable_gradient_sync
 from trainingkit.sync.parameters import trainable_by_name
-from trainingkit.sync.protocols import GradientMessages
+from trainingkit.sync.protocols import GradientMessages, HiddenExchange
 from trainingkit.sync.script.steps import StepListener
 
 NO_LOCAL_STEPS = "no local steps in this run, because "
@@ -123,12 +123,21 @@ class SwitchingSync(Sync):
         return self._end_step(taken=False)
 
     def settle(self) -> bool:
-        """Merge outstanding local steps, and return whether there were any."""
-        return self.rounds.settle() if self.rounds is not None else False
+        """Merge outstanding local steps or apply the last hidden step, and return whether the model changed."""
+        return (self.rounds or self.gradients).settle()
 
     def global_weights(self) -> contextlib.AbstractContextManager[None]:
-        """Temporarily use the global model's weights, if local steps are active."""
-        return self.rounds.global_weights() if self.rounds is not None else contextlib.nullcontext()
+        """Temporarily use the global model's weights."""
+        return (self.rounds or self.gradients).global_weights()
+
+    @property
+    def hidden(self) -> HiddenExchange | None:
+        """The gradient synchronizer's interface for hidden steps."""
+        return self.gradients.hidden
+
+    def finish_update(self) -> bool:
+        """Apply the last hidden step, if it is still pending."""
+        return self.gradients.finish_update()
 
     def sync_period(self) -> tuple[int, int]:
         """Return the sync period of the active mode."""
@@ -136,8 +145,7 @@ class SwitchingSync(Sync):
 
     def rest(self) -> None:
         """Wait for sync rounds in flight. They are still applied at their scheduled step."""
-        if self.rounds is not None:
-            self.rounds.rest()
+        (self.rounds or self.gradients).rest()
 
     def detach(self) -> None:
         """Switch permanently to plain DDP. All ranks must call this."""
@@ -291,6 +299,8 @@ class SwitchingSync(Sync):
 
     def _start_local_steps(self, spec: EverySpec) -> LocalStepsSync:
         """Start local steps from the next step, for the parameters that were trainable at construction."""
+        if self.hidden is not None:
+            self.hidden.stop_hiding()
         wire, bucket_bytes = self.gradients.lend_transport(str(spec.codec)), int(self._ddp.bucket_bytes_cap)
         rounds = assemble_sync(
             self._ddp, self._named, self._optimizer, spec, wire, ranks=self.ranks, bucket_bytes=bucket_bytes

@@ -10,9 +10,10 @@ The other listeners are the checks in `loop_checks`, and the switch to local ste
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -93,6 +94,7 @@ class StepTracker:
 
     def __init__(self) -> None:
         self._forward_hooks: dict[StepListener, RemovableHandle] = {}
+        self._is_paused = False
         self._step_hooks = [
             register_optimizer_step_pre_hook(_weak_hook(self._before_step)),
             register_optimizer_step_post_hook(_weak_hook(self._after_step)),
@@ -113,6 +115,15 @@ class StepTracker:
         if listener in self._forward_hooks:
             self._forward_hooks.pop(listener).remove()
 
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Report no optimizer steps within a block, because the synchronizer takes them and not the script."""
+        was_paused, self._is_paused = self._is_paused, True
+        try:
+            yield
+        finally:
+            self._is_paused = was_paused
+
     def close(self) -> None:
         """Remove all listeners and hooks."""
         for handle in (*self._forward_hooks.values(), *self._step_hooks):
@@ -124,11 +135,11 @@ class StepTracker:
             listener.before_forward(module, inputs)
 
     def _before_step(self, optimizer: Optimizer) -> None:
-        for listener in list(self._forward_hooks):
+        for listener in () if self._is_paused else list(self._forward_hooks):
             listener.before_step(optimizer)
 
     def _after_step(self, optimizer: Optimizer) -> None:
-        for listener in list(self._forward_hooks):
+        for listener in () if self._is_paused else list(self._forward_hooks):
             listener.after_step(optimizer)
 
 
@@ -371,7 +382,7 @@ class StepCounter:
     def on_optimizer_step(self) -> None:
         """Report the step as taken, unless a GradScaler is set, whose `update()` reports it instead."""
         if self.scaler is None:
-            self.set_scaler(_calling_scaler())
+            self.set_scaler(calling_scaler())
         if self.scaler is None:
             self._end_step(taken=True)
         else:
@@ -395,7 +406,7 @@ class StepCounter:
         return 0 < expected == self._forwards and not self._backwards and self._backwards_per_step == 1
 
 
-def _calling_scaler() -> GradScaler | None:
+def calling_scaler() -> GradScaler | None:
     """Return the GradScaler that is calling the optimizer, for scripts that did not set `sync.scaler`.
 
     Only the scaler's own frame is inspected. Before Python 3.13, reading `f_locals` keeps a frame's values alive, which

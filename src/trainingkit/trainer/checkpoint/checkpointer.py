@@ -156,6 +156,10 @@ class Checkpointer:
         self._improvements.insert(0, (step, loss))
         return True
 
+    def finish_update(self) -> None:
+        """Apply the last hidden step, so that a snapshot includes the update of the step that it is named after."""
+        self._sync.finish_update()
+
     def save(self, step: int, extra: dict[str, Any], *, wait: bool = False, in_memory: bool = False) -> None:
         """Take a snapshot after `step`. The model's buffers must already be equal on all ranks.
 

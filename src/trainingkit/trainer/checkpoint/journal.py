@@ -20,7 +20,7 @@ import json
 import uuid
 import zlib
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 import torch
@@ -53,7 +53,8 @@ def open_journal(
     """Open the journal, or return None if it is off or unsupported by the sync method. All ranks must call this."""
     if state.config.journal.steps == OFF:
         return None
-    why = unsupported_feature(sync)
+    is_hidden = state.config.sync.hidden and session.world_size > 1
+    why = "the hidden exchange" if is_hidden else unsupported_feature(sync)
     if why is not None:
         notify(
             "journal", f"The journal does not cover {why}: after a failure this run resumes from its newest snapshot."
@@ -296,6 +297,8 @@ class GradientCollector:
     def take(self, result: StepResult) -> StepMessages:
         """Return the messages since the previous call, with what a replay of this step needs."""
         pending, self._pending = self._pending, []
+        if result.is_hidden:  # Other ranks may not have skipped it, and a replay would lack the trial weights.
+            pending, result = [], replace(result, committed=True)
         rows = enumerate(rows for _, rows in pending)
         blobs = {row_name(index, row): data for index, each in rows for row, data in each.items()}
         return StepMessages(
@@ -416,6 +419,8 @@ def _clipping_factors(result: StepResult) -> dict[str, Any]:
 
 def _why_not_replayable(result: StepResult, *, has_compressed_gradients: bool) -> str | None:
     unrecorded = find_unencoded_setting(result.groups)
+    if result.is_hidden:
+        return "hid its exchange behind the next step, which the journal does not cover"
     if result.committed and not has_compressed_gradients:
         return "sent no compressed gradients, and the journal keeps only those"
     if result.committed and unrecorded is not None:

@@ -29,7 +29,7 @@ from trainingkit.parallel.sharded_state import ShardedState
 from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.reading import read_state
-from trainingkit.sync.contract import is_local_steps
+from trainingkit.sync.contract import AHEAD, is_local_steps
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, moments, redistribute_residuals
 from trainingkit.sync.local_steps.state import final_model, gradient_state, redistribute
 from trainingkit.sync.protocols import LoopHooks
@@ -150,6 +150,7 @@ def resize_sync_state(read_rank_state: RankStateReader, old: int) -> dict[str, A
     for rank in range(old):
         tensors, state = read_rank_state(rank)
         states.append(attach_tensors(state["sync"], tensors))
+        states[-1].pop(AHEAD, None)  # all new ranks start from the shared weights
     if not any(extract_residuals(each)["own"] or extract_residuals(each)["answer"] for each in states):
         return {name: value for name, value in states[0].items() if name != PER_WORLD_SIZE_KEY}
     residual = _mean_residuals([extract_residuals(each) for each in states])

@@ -192,7 +192,7 @@ def apply_recorded(state: TrainState, step: Step, ranks: int, decode: Decode) ->
         _set_gradients(state.model, step, decode(_recorded_messages(step, ranks)))
         _verify_norm_and_clip(state.model, step)
         for group, lr in zip(state.optimizer.param_groups, step.numbers["lrs"], strict=True):
-            _set_learning_rate(group, float.fromhex(lr))
+            set_learning_rate(group, float.fromhex(lr))
         other = set_hyperparameters(state.optimizer, list(step.shared["groups"].values()))
         if other is not None:
             raise _changed_setting_error(step.step, other)
@@ -272,7 +272,8 @@ def _verify_norm_and_clip(model: nn.Module, step: Step) -> None:
     )
 
 
-def _set_learning_rate(group: dict[str, Any], lr: float) -> None:
+def set_learning_rate(group: dict[str, Any], lr: float) -> None:
+    """Set the learning rate of a parameter group. A tensor is filled in place."""
     if isinstance(group["lr"], torch.Tensor):
         group["lr"].fill_(lr)
     else:

@@ -159,5 +159,6 @@ class SaveCoordinator:
         self._events.snapshot(step, time.perf_counter() - began, durable=wait)
 
     def _snapshot_state(self) -> dict[str, Any]:
+        self._checkpointer.finish_update()
         state = self._loop_state() | {TENSORS: self._state.kept.tensors()} | data_digest(self._state.data)
         return state | ({} if self._journal is None else {MARK: self._journal.mark})

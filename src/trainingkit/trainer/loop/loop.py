@@ -133,7 +133,7 @@ class Loop:
         self._handle_control_requests(attempt, verdict, result)
         metrics = self._collect_step_metrics(attempt, result)
         runtime.engine.unreported = None
-        if runtime.backlog is not None:
+        if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
             runtime.backlog.add(state.step, result)
         events.step_end(metrics)
         if result.reason is not None:

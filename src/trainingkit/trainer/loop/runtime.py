@@ -23,6 +23,7 @@ from trainingkit.trainer.checkpoint.resume import RollbackPlanner, StartPoint, b
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
 from trainingkit.trainer.loop.build import make_replica_sync
 from trainingkit.trainer.loop.guards import make_guards
+from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.step import StepEngine
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
@@ -88,6 +89,7 @@ class Runtime:
             )
             on_error.callback(self.saving.close)
             self.rollback = RollbackPlanner(session, state, self.checkpointer, events.notify)
+            self._late_update = LateUpdate(state, self.sync, self.journal, backlog, partial(events.defer, "abort"))
             self.engine = StepEngine(
                 state,
                 session,
@@ -99,6 +101,7 @@ class Runtime:
                 checkpointer=self.checkpointer,
                 journal=self.journal,
                 backlog=backlog,
+                late_update=self._late_update,
                 notify=partial(events.notify, "device"),
             )
             on_error.callback(self.engine.close)
@@ -116,11 +119,12 @@ class Runtime:
             self.engine.restore_previous_weight(
                 self.collectives.gather(start.state.get(USUAL_WEIGHT_KEY, 0.0), doing="resuming")[0]
             )
-            self._broadcast_step_history()
+            if not self.engine.next_is_local:
+                state.history.broadcast(self.collectives)
         return start
 
     def settle(self) -> bool:
-        """Merge the replicas after local steps, and return whether the model changed. All ranks call it."""
+        """Merge local steps or apply the last hidden one, and return whether the model changed. All ranks call it."""
         sent_before = int(self.sync.stats().get("sent_bytes", 0))
         with detect_lost_peers():
             changed = self.sync.settle()
@@ -179,13 +183,11 @@ class Runtime:
         self.sync.load_state_dict(handover.sync)
         self.engine.restore_previous_weight(handover.usual_weight)
         self.checkpointer.load_state_dict(handover.checkpointer)
-        self._broadcast_step_history()
+        if not self.sync.local_steps:
+            self._state.history.broadcast(self.collectives)
+        self._late_update.finish_alone(handover.sync)
         set_random_state(handover.random)
 
     def _loop_state(self) -> dict[str, Any]:
         usual = self.engine.previous_weight
         return self._state.state_dict() | ({USUAL_WEIGHT_KEY: usual} if usual else {})
-
-    def _broadcast_step_history(self) -> None:
-        if not self.sync.local_steps:
-            self._state.history.broadcast(self.collectives)

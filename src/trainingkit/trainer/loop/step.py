@@ -6,6 +6,9 @@
 3. The guards (`guards.py`) turn the reduced values into one verdict for all ranks: commit, skip, retry or rollback.
 4. `_commit_or_abort` steps the optimizer (`trainer/state/update.py`), or restores the state from before the step.
 
+In a hidden step (`sync/gradients/hidden.py`), backward exchanges nothing. Each rank applies the previous step's mean
+(`late_update.py`), and then clips and judges its own gradient as in a local step. `commit` starts the exchange.
+
 On a GPU, the training thread waits once per step, for the gradient norm. Everything else that the host needs is copied
 ahead of the norm (`StepReadback`) or counted before the batch leaves the host (`denominators.py`).
 """
@@ -23,7 +26,7 @@ from trainingkit.data.batch import RankBatch
 from trainingkit.device import is_gpu, keep_host_values
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
-from trainingkit.sync.contract import Sync, SyncStats
+from trainingkit.sync.contract import NULL_CONTEXT, Sync, SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 from trainingkit.sync.script.loop_checks import check_weight
@@ -34,6 +37,7 @@ from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, start_probe
 from trainingkit.trainer.loop.denominators import DenominatorPredictor
 from trainingkit.trainer.loop.guards import COMMIT, OutOfMemoryCatcher, Retry, StepGuard, Verdict, poison_gradients
+from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loss import LossFn, StepWeights, detached_loss_error, find_loss, loss_weight, mean_loss
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
@@ -61,10 +65,11 @@ class StepEngine:
     Args:
         stop, checkpointer: Their requests to stop and to save are sent with the control all-reduce.
         journal, backlog: They collect the step's messages, and need checksums of the state before the update.
+        late_update: Applies the mean gradients of hidden steps.
         notify: Receives notices for the user.
 
     Attributes:
-        is_local_step: Whether the current or latest step is a local one, on which each rank decides alone.
+        is_local_step: Whether the current or latest step is local or hidden, so that each rank decides alone.
         keeps_inputs: Whether micro-batches are kept for a retry.
         unreported: The attempt whose update has been applied, until the caller has reported its step.
     """
@@ -82,9 +87,11 @@ class StepEngine:
         checkpointer: Checkpointer,
         journal: JournalRecorder | None,
         backlog: Backlog | None,
+        late_update: LateUpdate,
         notify: Callable[[str], object],
     ) -> None:
-        self.is_local_step = False
+        self.is_local_step = self._is_hidden = False
+        self._late_update = late_update
         self.unreported: Attempt | None = None
         # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
         self.keeps_inputs = (state.compute.uses_low_precision or is_gpu(session.device)) and state.parallel is None
@@ -240,8 +247,15 @@ class StepEngine:
             with self._clock.phase("stall"):
                 total = self._channel.wait(with_loss=False).weight
             self._weighting.set_total(total)
+        hidden = self._sync.hidden if self._is_hidden else None
+        if hidden is not None:
+            hidden.mark_computed()
+            with self._clock.phase("stall"):
+                hidden.wait()
         self._update_began = self._clock.mark()
-        if self._journal is not None or self._backlog_probes:
+        if hidden is not None:
+            hidden.end_backward()
+        elif self._journal is not None or self._backlog_probes:
             self._record_optimizer_state()
         readback = StepReadback(self._losses, self._denominators, self._tokens) if self._on_gpu else None
         norm = state.clipper.clip(self._sync, state.scaler.get_scale() if state.scaler is not None else 1.0)
@@ -277,17 +291,22 @@ class StepEngine:
         state, clock, tokens = self._state, self._clock, int(self._tokens)
         lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
-        stats = self._commit(attempt) if skip_reason is None else self._abort()
+        if self._is_hidden:
+            stats = self._end_hidden_step(attempt, is_skipped=skip_reason is not None)
+        else:
+            stats = self._commit(attempt) if skip_reason is None else self._abort()
         clock.add(("update",), self._update_began, clock.mark())
         if stats.waited_s:
             clock.move("update", "stall", stats.waited_s)
         for phase, seconds in stats.exposed.items():
             clock.move("stall", phase, seconds)
         self._reset_step()
-        if not (self.is_local_step and self._sync.local_steps):
+        if not (self.is_local_step and self.next_is_local):
             self._control = self.wait_for_control()
             if not self._control.has_gradient:
                 raise detached_loss_error("every rank")
+        elif self._is_hidden and self._control.weight and not self._control.has_gradient:
+            raise detached_loss_error("every rank")
         if skip_reason is not None and stats.alone:
             skip_reason += " on this rank; the others continue"
         return StepResult(
@@ -302,6 +321,7 @@ class StepEngine:
             probe=read_probe(),
             control=self._control,
             factors=state.clipper.factors,
+            is_hidden=self._is_hidden,
         )
 
     def _commit(self, attempt: Attempt) -> SyncStats:
@@ -322,6 +342,15 @@ class StepEngine:
             self._state.rate.step()  # the other ranks have advanced their schedules
         return stats
 
+    def _end_hidden_step(self, attempt: Attempt, *, is_skipped: bool) -> SyncStats:
+        """Start the step's exchange. The schedule advances even if this rank skips, because the others may not."""
+        if is_skipped:
+            self._buffers.restore()
+        self._buffers.discard_backup()
+        self._late_update.advance_schedule()
+        self.unreported = attempt
+        return self._sync.abort() if is_skipped else self._sync.commit()
+
     def _retry(self, retry: Retry) -> FinishedStep | None:
         """Compute a discarded step again. Return None if the loader has to deliver its samples again first."""
         if self._journal is not None:
@@ -338,6 +367,12 @@ class StepEngine:
             for micro_batch in retry.micro_batches:
                 self._run_micro_batch(*micro_batch, is_retry=retry.is_final)
             return self._check_and_update()
+
+    @property
+    def next_is_local(self) -> bool:
+        """Whether each rank decides alone on the next step. All ranks must read this together."""
+        hidden = self._sync.hidden
+        return self._sync.local_steps or (hidden is not None and hidden.hides)
 
     @property
     def between_steps(self) -> bool:
@@ -403,13 +438,16 @@ class StepEngine:
         if self._gradient_clock is not None:
             self._gradient_clock.hook_new_parameters()
         self._buffers.back_up()
-        if self._buffers.shared:
+        was_hidden, hidden = self._is_hidden, self._sync.hidden
+        self._is_hidden = hidden is not None and hidden.hides
+        if self._buffers.shared and not self._is_hidden:  # the broadcast would queue behind the messages in flight
             with self._clock.phase("stall"):
                 self._buffers.align()
         clear_gradients(self._state.optimizer)
         self._out_of_memory.reset()
-        self._sync.begin()
-        was_local, self.is_local_step = self.is_local_step, self._sync.local_steps
+        with self._clock.phase("stall") if was_hidden else NULL_CONTEXT:
+            self._sync.begin()
+        was_local, self.is_local_step = self.is_local_step, self._sync.local_steps or self._is_hidden
         if was_local and not self.is_local_step:
             self._state.history.broadcast(self._collectives)
 
@@ -467,7 +505,7 @@ class StepEngine:
 
     def _abort_if_peer_lost(self) -> None:
         """Abort backward if a lost rank will make the gradient exchange fail. Local steps and user passes continue."""
-        if self._in_backward and not self.is_local_step:
+        if self._in_backward and not self._sync.local_steps:
             self._session.raise_if_interrupted()
 
     def _keep_for_retry(self, micro_batch: MicroBatch) -> None:

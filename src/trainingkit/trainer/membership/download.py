@@ -226,7 +226,7 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     )
     check_pretrained(pretrained_digests(state.model), hello[PRETRAINED])
     section = state.config.sync
-    codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.codec
+    codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.message_codec
     if codec not in (None, NO_CODEC, PLAIN):
         device = codec_device(state.model, section.residuals)
         for name in (START_CODEC if codec == AUTO_CODEC else codec, EXEMPT_CODEC):

@@ -169,7 +169,9 @@ def merge(
             entries = send_value(entries, group, source=source, receivers=[receiver], label=COPY_LABEL)
             if rank == receiver and entries and catch_up(replica, entries) and state.step == leader_progress["step"]:
                 progress.follow(state, leader_progress)  # the source may be lost before the rest is compared
-    if not own.is_current or (own.step != leader_progress["step"] and not own.takes_local_steps):
+    # A worker that is one hidden step behind may still have the same shared state, to which its residuals apply.
+    is_behind = own.step != leader_progress["step"] and list(own.cursor) != list(members[source].cursor)
+    if not own.is_current or (is_behind and not own.takes_local_steps):
         replica.forget_own_work()
     digest = _copy_differences(replica, group, source)
     progress.follow(state, leader_progress)
@@ -207,7 +209,8 @@ def _choose_leader_and_source(members: Sequence[_MemberProgress]) -> tuple[int, 
     leader = max(current, key=lambda rank: (current[rank].step, current[rank].operations))
     if all(each.takes_local_steps for each in current.values()):
         return leader, max(current, key=lambda rank: (current[rank].landed, current[rank].step))
-    return leader, max(current, key=lambda rank: (current[rank].step, not current[rank].takes_local_steps))
+    newest = {rank: (each.step, not each.takes_local_steps, each.landed) for rank, each in current.items()}
+    return leader, max(newest, key=newest.__getitem__)
 
 
 def _copy_differences(replica: Replica, group: ProcessGroup, source: int) -> str:

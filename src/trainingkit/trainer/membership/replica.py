@@ -3,7 +3,7 @@
 A replica is split into what all members share and what is its own:
 
     shared   the model, the optimizer, the second moments and the synchronizer's counters
-    own      the error-feedback residuals
+    own      the error-feedback residuals, and the gradients of a hidden step whose exchange was interrupted
 
 Under local steps, the global model and the outer momentum are shared, and the model holds the global weights for now.
 The optimizer and the local weights are then the worker's own.
@@ -40,7 +40,7 @@ from trainingkit.recovery.journal import Step, cover, scan, slots
 from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
-from trainingkit.sync.contract import is_local_steps
+from trainingkit.sync.contract import AHEAD, UNFINISHED, UNSENT, is_local_steps
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.replay import GradientDecoder, apply_round
@@ -52,10 +52,10 @@ from trainingkit.trainer.checkpoint.optimizer_settings import (
     set_hyperparameters,
 )
 from trainingkit.trainer.checkpoint.rank_state import AGREED, OPTIMIZER, RestoredState, restore_rank_state
-from trainingkit.trainer.checkpoint.replay import apply_recorded, journal_base
+from trainingkit.trainer.checkpoint.replay import apply_recorded, journal_base, set_learning_rate
 from trainingkit.trainer.state.train_state import TrainState
 
-_OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed")
+_OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed", AHEAD, UNSENT)
 
 
 @dataclass
@@ -84,6 +84,7 @@ class LoopProgress:
             "precision": state.compute.state_dict(),
             "rate": state.rate.state_dict() if state.rate else None,
             "groups": list(get_hyperparameters(state.optimizer)),
+            "lrs": [float(group["lr"]) for group in state.optimizer.param_groups],
             "kept": state.kept.plain(),
             "ending": [state.stop_text, state.finished_early, state.rollback_step],
         }
@@ -101,6 +102,8 @@ class LoopProgress:
         if state.rate is not None and state.rate.state_dict() != leader_progress["rate"]:
             state.rate.load_state_dict(leader_progress["rate"])
         set_hyperparameters(state.optimizer, leader_progress["groups"])
+        for group, lr in zip(state.optimizer.param_groups, leader_progress["lrs"], strict=True):
+            set_learning_rate(group, lr)
 
 
 @dataclass(frozen=True)
@@ -152,7 +155,8 @@ class Replica:
         has_optimizer: Whether the optimizer's state is that of this run.
 
     Attributes:
-        landed: Under local steps, the number of rounds in the global model.
+        landed: Under local steps, the number of rounds in the global model. It is -1 if the last step was hidden and
+            could not be applied.
         received_bytes, replayed_steps: What bringing it up to date has taken so far.
     """
 
@@ -169,6 +173,7 @@ class Replica:
         self._shared = _shared_part(sync_state)
         self._residuals = extract_residuals(sync_state.get(GRADIENTS_KEY, sync_state))
         self._update = extract_residuals(sync_state.get("update", {}))
+        self._unsent = sync_state.get(UNSENT)
         self._local: dict[str, Tensor] = local
         self._tokens: list[float] = [each["tokens"] for each in sync_state.get("fragments", ())]
         self._abandoned: dict[int, dict[str, Any]] = {
@@ -193,7 +198,7 @@ class Replica:
         """Return the position of this replica's state in the backlog of recent messages, for `Backlog.since`."""
         if self.takes_local_steps:
             return global_cursor(self._shared[AGREED]["parameters"])
-        return self.state.step, probe(self.state.optimizer).get(PARAMETERS)
+        return self.state.step - (UNFINISHED in self._shared), probe(self.state.optimizer).get(PARAMETERS)
 
     def use_global_weights(self) -> None:
         """Under local steps, load the global weights into the model, so that it is equal on all members."""
@@ -204,7 +209,7 @@ class Replica:
     def forget_own_work(self) -> None:
         """Discard this worker's residuals and unsynchronized local steps, because the others trained on without it."""
         self._residuals = self._update = ResidualState(own={}, answer={})
-        self._local, self._tokens, self._abandoned = {}, [], {}
+        self._local, self._tokens, self._abandoned, self._unsent = {}, [], {}, None
 
     def replay(self, entries: Iterable[Entry | Step]) -> None:
         """Apply entries of a backlog, or steps of the journal."""
@@ -220,6 +225,7 @@ class Replica:
                     self.forget_own_work()  # the residuals were sent with the step, and the new ones are lost
                     apply_recorded(self.state, each, wire[1], decoder)
                     self._shared["moment"], self.state.step = decoder.moment, each.step
+                    self._shared.pop(UNFINISHED, None)
                 else:
                     apply_round(model, self._shared[AGREED], each["wire"], each["fragment"], each["rows"])
                     self._finish_abandoned_rounds({each["fragment"]})
@@ -260,7 +266,7 @@ class Replica:
         shared = self._shared
         gradients = {**shared.get(GRADIENTS_KEY, shared), **_fold_residuals(self._residuals, ranks)}
         if not self.takes_local_steps:
-            return gradients
+            return gradients | ({UNSENT: self._unsent} if UNFINISHED in shared else {})
         update = _fold_residuals(self._update, ranks)
         agreed: dict[str, torch.Tensor] = shared[AGREED]["parameters"]
         local = {name: self._local.get(name, flat) for name, flat in agreed.items()}

@@ -150,7 +150,12 @@ def initial_codec(section: SyncSection, *, on_gpu: bool) -> Level:
         return Level(PLAIN)
     if section.codec == AUTO_CODEC:
         return initial_level(max_ratio=section.max_ratio, min_density=section.min_density)
-    return Level(section.codec, section.normalise)
+    return Level(section.message_codec, section.normalise, hidden=section.hidden)
+
+
+def _has_fused_trial_step(recipe: Recipe) -> bool:
+    is_fp32 = recipe.optimizer.get("states") != "8bit" and recipe.precision.weights != "bf16"
+    return recipe.optimizer.get("kind") == "adamw" and is_fp32
 
 
 class _FootprintCounter:
@@ -173,6 +178,7 @@ class _FootprintCounter:
         for phase in (STEP, EVALUATION, SNAPSHOT):
             device[phase].update({PARAMETERS: weights, GRADIENTS: gradients, STATES: sum(states.values())})
             residuals[phase][EXCHANGE] += sync.state
+            device[phase][EXCHANGE] += sync.beside_model
         residuals[EVALUATION][EXCHANGE] += sync.evaluation
         exchanges_late = degrees.tensor * degrees.pipeline > 1 or (degrees.shard > 1 and recipe.step.accumulate > 1)
         if degrees.replicate > 1 and exchanges_late and not takes_local_steps(recipe.sync.codec):
@@ -183,6 +189,8 @@ class _FootprintCounter:
                 after_backward += size
             else:
                 place[STEP][IN_FLIGHT] += size
+        if sync.beside_model and not _has_fused_trial_step(recipe):  # the trial step copies the optimizer's state
+            after_backward += sum(states.values())
         self._add_loading_memory(weights)
         saved = (gradients if recipe.model_section().is_pretrained() else weights) + sum(states.values())
         self._add_staging_memory(saved // max(1, degrees.replicate // self._hosts) + sync.saved)
@@ -214,7 +222,7 @@ class _FootprintCounter:
         compressed = sum(trainable.get(name, 0) for name in names)
         width = min(self._parameters[name].element_size() for name in trainable)
         return sync_footprint(
-            level.codec,
+            level.setting,
             SyncedParameters(compressed, sum(trainable.values()) - compressed, max(trainable.values()), width),
             self._share.degrees.replicate,
             normalise=level.normalise,

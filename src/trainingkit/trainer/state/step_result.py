@@ -27,7 +27,7 @@ class Attempt:
         step: The step number, starting at 1.
         loss: The mean loss on this rank.
         grad_norm: The unscaled norm before clipping. It is bitwise equal on all ranks, except in a local step.
-        is_local: Whether this is a local step, on which each rank decides without collectives.
+        is_local: Whether this is a local or hidden step, on which each rank decides without collectives.
         is_retry: Whether a guard asked to recompute these micro-batches a final time.
         out_of_memory: Whether this rank ran out of memory. If so, `grad_norm` is NaN.
         micro_batches: The inputs, or nothing if the engine did not keep them for a retry.
@@ -66,6 +66,7 @@ class StepResult:
         control: The sums of the control all-reduce. After a local step they are those of the previous step, so that
             no rank has to wait.
         factors: The clipping factor of each tensor, with adaptive clipping.
+        is_hidden: Whether the exchange is still in flight. The norm and the verdict are then this rank's own.
     """
 
     loss: float
@@ -79,3 +80,4 @@ class StepResult:
     probe: dict[str, int]
     control: Control
     factors: Mapping[str, float]
+    is_hidden: bool = False

@@ -1,0 +1,378 @@
+"""Hide each gradient exchange behind the next step (the codecs `hidden|...`).
+
+S is the weights and the optimizer state, which are bitwise equal on all ranks. `Step(S, g, t)` clips g and applies the
+optimizer with the hyperparameters of step t. In step t, while exchange t-1 is in flight, a rank computes:
+
+    g[t] = the gradient at y                                  `micro_batch`
+    S    = Step(S, the mean of exchange t-1, t-1)             `end_backward`, which waits for that exchange
+    start exchange t, with g[t] and error feedback            `commit`
+    y    = the weights of Step(S, g[t], t)                    `commit`; a trial step, which leaves S unchanged
+
+The ranks' y average to about the next S, so the mean gradient is almost fresh. Outside `micro_batch` the model holds S.
+The next gradient depends only on y, so any rank may apply the mean earlier (`finish_update`) without changing the run.
+Snapshots and evaluations do that. See docs/decisions/0041-hidden-exchange.md.
+
+One exchange is in flight at a time, and it does not involve DDP's hook. The cost is two copies of the trainable
+weights: y, and the buffers that hold this rank's gradients until the mean overwrites them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from trainingkit.compat.ddp import assign_buckets
+from trainingkit.core.errors import ConfigError, PeerLost
+from trainingkit.optim.check_optimizer import describe_missing_parameters
+from trainingkit.optim.trial_step import Settings, TrialWeights, read_settings, using_gradients, using_settings
+from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.contract import AHEAD, UNFINISHED, UNSENT, SyncStats
+from trainingkit.sync.control import ControlSum, detect_lost_peers
+from trainingkit.sync.every import FP32_CODEC, HIDDEN
+from trainingkit.sync.gradients.buckets import BucketShape, Codecs
+from trainingkit.sync.gradients.compressed import CompressedSync
+from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.parameters import trainable_parameters
+from trainingkit.sync.protocols import GradientMessages
+from trainingkit.sync.script.loop_checks import check_weight
+
+
+def can_hide(ddp: DistributedDataParallel, optimizer: Optimizer | None) -> bool:
+    """Return whether "auto" may hide the exchange, which requires the trainer's loop and a single optimizer."""
+    return isinstance(ddp, StepDDP) and optimizer is not None and not describe_missing_parameters(ddp.module, optimizer)
+
+
+def check_hiding(optimizer: Optimizer | None, *, adaptive: bool) -> None:
+    """Raise ConfigError unless a codec with the prefix `hidden|` can work with these settings."""
+    if optimizer is None or isinstance(optimizer, torch.optim.LBFGS) or adaptive:
+        raise ConfigError(
+            "The hidden exchange needs an optimizer that takes one gradient per step, and fixed number formats.",
+            field="sync.adaptive" if adaptive else "optimizer",
+            found=True if adaptive else type(optimizer).__name__,
+            expected="an optimizer such as AdamW, without sync.adaptive",
+            next_step="Pass such an optimizer, or remove the prefix 'hidden' from the codec.",
+        )
+
+
+@dataclass
+class PendingUpdate:
+    """A step whose mean gradient has not been applied yet.
+
+    Attributes:
+        settings: The optimizer's hyperparameters in that step.
+        present: The parameters for which this rank has a gradient.
+        weight: This rank's weight in the mean.
+        means: The mean gradients of the parameters that any rank used, or None until they have arrived.
+    """
+
+    settings: Settings
+    present: set[Tensor]
+    weight: float = 0.0
+    futures: list[Future[Tensor]] = field(default_factory=list)
+    means: dict[Tensor, Tensor] | None = None
+
+
+class GradientBuffers:
+    """Flat buffers for the gradients of a model, divided like the buckets of the trainer's DDP.
+
+    Attributes:
+        buckets: The shape and the buffer of each bucket.
+        views: Each parameter's part of its buffer, with the parameter's strides.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, names: Mapping[nn.Parameter, str]) -> None:
+        self.trainable = set(trainable_parameters(ddp.module))
+        self.buckets: list[tuple[BucketShape, Tensor]] = []
+        self.views: dict[Tensor, Tensor] = {}
+        for parameters in assign_buckets(ddp):
+            sizes = {names[parameter]: parameter.numel() for parameter in parameters}
+            flat = parameters[0].detach().new_zeros(sum(sizes.values()))
+            self.buckets.append((BucketShape(tuple(sizes), sizes, flat.element_size()), flat))
+            for parameter, piece in zip(parameters, flat.split(list(sizes.values())), strict=True):
+                strides = torch.empty_like(parameter, device="meta").stride()
+                self.views[parameter] = piece.as_strided(parameter.shape, strides)
+
+
+class HiddenSync(CompressedSync):
+    """A `CompressedSync` that exchanges the gradients of hidden steps during the following step.
+
+    In a hidden step, the loop calls `end_backward`, clips its own gradients, and calls `commit` or `abort`. It does not
+    step the optimizer: the function given to `set_update` does that, one step later.
+
+    Args:
+        group: A dedicated Gloo group, on which ranks say which parameters they have used.
+        always: Hide every step, not only those at a hidden compression level.
+    """
+
+    def __init__(
+        self,
+        ddp: DistributedDataParallel,
+        codecs: Codecs,
+        *args: Any,
+        optimizer: Optimizer,
+        group: dist.ProcessGroup,
+        always: bool,
+        **settings: Any,
+    ) -> None:
+        self._is_lossless = always and FP32_CODEC in codecs.matrices
+        if self._is_lossless:
+            codecs = replace(codecs, exempt=codecs.matrices[FP32_CODEC])
+        super().__init__(ddp, codecs, *args, **settings)
+        self._optimizer = optimizer
+        self._group = group
+        self._always = always
+        self._update: Callable[[], object] = optimizer.step
+        self._trial = TrialWeights(optimizer)
+        self._buffers: GradientBuffers | None = None
+        self._usage = ControlSum(None, width=0)
+        self._staged: PendingUpdate | None = None
+        self._pending: PendingUpdate | None = None
+        self._in_hidden_step = False
+
+    def set_update(self, update: Callable[[], object], trial_step: Callable[[], object] | None = None) -> None:
+        """Set the function that clips and applies `.grad`, and what a trial step calls instead of the optimizer."""
+        self._update, self._trial = update, TrialWeights(self._optimizer, trial_step)
+
+    @property
+    def hidden(self) -> HiddenSync:
+        """This object."""
+        return self
+
+    @property
+    def hides(self) -> bool:
+        """Whether the step after the latest `commit` or `abort` is hidden. All ranks must read this together."""
+        return not self.detached and (self._always or self.policy.at(self.steps).hidden)
+
+    @property
+    def gradient_messages(self) -> GradientMessages | None:
+        """This object, or None if vectors are sent in fp32, which a replay could not decode."""
+        return None if self._is_lossless else super().gradient_messages
+
+    # A step
+
+    def begin(self) -> None:
+        """Start a step. Without trial weights, or if it is not hidden, first apply the previous step."""
+        self._in_hidden_step = self.hides
+        if not self._in_hidden_step:
+            self.stop_hiding()
+        elif not self._trial.weights:
+            self.finish_update()
+        super().begin()
+
+    @contextlib.contextmanager
+    def micro_batch(self, *, last: bool) -> Iterator[None]:
+        """Run a forward and backward pass. In a hidden step it uses the trial weights and exchanges nothing."""
+        with super().micro_batch(last=last and not self._in_hidden_step), self._trial.loaded():
+            yield
+
+    def wait(self) -> None:
+        """Block until the exchange in flight has finished, and keep its residuals.
+
+        Raises:
+            PeerLost: If another rank has failed.
+        """
+        pending = self._pending
+        if pending is None or pending.means is not None:
+            return
+        assert self._buffers is not None
+        with detect_lost_peers():
+            for future in pending.futures:
+                future.wait()
+        views = self._buffers.views.items()
+        pending.means = {p: view for (p, view), users in zip(views, self._usage.finish(), strict=True) if users}
+        if self._compressed_buckets.finite:
+            self._compressed_buckets.commit({name for p, name in self._names.items() if p not in pending.means})
+        self._compressed_buckets.reset()
+
+    def mark_computed(self) -> None:
+        """Record that this rank's gradients are complete, so that any later time counts as waiting."""
+        self._timer.bucket_ready()
+
+    def end_backward(self) -> None:
+        """Apply the previous step, and copy this rank's gradients for sending before the loop clips them."""
+        self.finish_update()
+        self._stage(self._own_gradients(), self._read_scale())
+
+    def commit(self) -> SyncStats:
+        """Finish a step. If it is hidden, start its exchange and take the trial step on the clipped gradients."""
+        if not self._in_hidden_step:
+            return super().commit()
+        stats = self._send(self.weight)
+        self._look_ahead(self._own_gradients() if self.weight else {})
+        return stats
+
+    def abort(self) -> SyncStats:
+        """Finish a skipped step. If it is hidden, only this rank's gradients are left out of the mean."""
+        if not self._in_hidden_step:
+            return super().abort()
+        self._trial.discard()
+        return self._send(None)
+
+    def finish_update(self) -> bool:
+        """Wait for the exchange in flight and apply its mean. See `LoopHooks.finish_update`."""
+        self.wait()
+        pending, self._pending = self._pending, None
+        if pending is None:
+            return False
+        with (
+            using_gradients(self._optimizer, pending.means or {}, list(self._names)),
+            using_settings(self._optimizer, pending.settings),
+            self.step_tracker.paused(),
+        ):
+            self._update()
+        return True
+
+    def stop_hiding(self) -> None:
+        """Apply the previous step, and free the memory that only hidden steps need."""
+        self.finish_update()
+        self._trial.discard(free=True)
+        self._buffers = None
+
+    def settle(self) -> bool:
+        """Apply the last step, and return whether it was still pending."""
+        return self.finish_update()
+
+    def rest(self) -> None:
+        """Apply the last step."""
+        self.finish_update()
+
+    @contextlib.contextmanager
+    def global_weights(self) -> Iterator[None]:
+        """Use the shared weights, including the last step's update."""
+        self.finish_update()
+        yield
+
+    def detach(self) -> None:
+        """Apply the last step, and switch permanently to plain DDP."""
+        self.stop_hiding()
+        super().detach()
+
+    # State
+
+    def describe(self) -> dict[str, Any]:
+        """Return the details of `CompressedSync.describe`, with the prefix in the name of a fixed codec."""
+        facts = super().describe()
+        return {**facts, "name": f"{HIDDEN}|{facts['name']}", "hidden": True} if self._always else facts
+
+    def state_views(self) -> dict[str, Any]:
+        """Apply the last step, and return the residuals and this rank's trial weights."""
+        self.finish_update()
+        return self._state_with_trial_weights()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a state. One from `salvage` may restart an exchange, so all ranks must call this."""
+        self.wait()
+        self._pending = None
+        self._trial.discard()
+        super().load_state_dict(state_dict)
+        self._trial.weights = {p: self._trial.buffer(p).copy_(y) for p, y in self._by_parameter(state_dict, AHEAD)}
+        if UNFINISHED in state_dict:
+            self._resend(state_dict[UNFINISHED], state_dict.get(UNSENT) or {})
+
+    def salvage(self) -> dict[str, Any]:
+        """Apply the last step if its exchange succeeded. Otherwise return what is needed to repeat that exchange.
+
+        A bucket that did arrive is sent again as the mean, which is as good an estimate as this rank's gradient.
+        """
+        self.close()
+        pending, unfinished = self._pending, {}
+        if pending is not None and pending.futures:  # without them, the exchange could not even start
+            with contextlib.suppress(PeerLost, RuntimeError):
+                self.wait()
+        if pending is not None and pending.means is None:
+            assert self._buffers is not None
+            gradients = {self._names[p]: self._buffers.views[p] for p in self._names if p in pending.present}
+            level = {"codec": self.level.codec, "normalise": self.level.normalise}
+            unfinished = {
+                UNFINISHED: {"settings": pending.settings, **level},
+                UNSENT: {"gradients": gradients, "weight": pending.weight},
+                "landed": -1,
+            }
+            self._pending = None
+        self.stop_hiding()
+        return super().salvage() | unfinished
+
+    def _state_with_trial_weights(self) -> dict[str, Any]:
+        ahead = {self._names[p]: self._trial.weights[p] for p in self._names if p in self._trial.weights}
+        return super().state_views() | ({AHEAD: ahead} if ahead else {})
+
+    def _by_parameter(self, state: Mapping[str, Any], key: str) -> Sequence[tuple[Tensor, Tensor]]:
+        stored = state.get(key, {})
+        return [(p, stored[name]) for p, name in self._names.items() if name in stored and p.requires_grad]
+
+    # The exchange
+
+    def _own_gradients(self) -> dict[Tensor, Tensor]:
+        return {parameter: parameter.grad for parameter in self._names if parameter.grad is not None}
+
+    def _look_ahead(self, gradients: Mapping[Tensor, Tensor]) -> None:
+        """Take the trial step, with the hyperparameters of the step in flight."""
+        assert self._pending is not None
+        with using_settings(self._optimizer, self._pending.settings), self.step_tracker.paused():
+            self._trial.compute(gradients)
+
+    @torch.no_grad()
+    def _stage(self, gradients: Mapping[Tensor, Tensor], scale: float = 1.0) -> PendingUpdate:
+        """Copy gradients into the buffers, without their loss scale. No exchange may be in flight."""
+        if self._buffers is None or self._buffers.trainable != set(trainable_parameters(self.ddp.module)):
+            self._register_new_parameters()
+            self._buffers = GradientBuffers(self.ddp, self._names)
+            self._usage = ControlSum(self._group, width=len(self._buffers.views))
+        for parameter, view in self._buffers.views.items():
+            if parameter not in gradients:
+                view.zero_()
+            elif scale == 1.0:
+                view.copy_(gradients[parameter])
+            else:
+                torch.mul(gradients[parameter], 1.0 / scale, out=view)
+        self._staged = PendingUpdate(read_settings(self._optimizer), gradients.keys() & self._buffers.views.keys())
+        return self._staged
+
+    def _send(self, weight: float | None) -> SyncStats:
+        """Count the staged step and start its exchange. Return the cost of the previous exchange.
+
+        Args:
+            weight: This rank's weight in the mean, or None if it skips the step.
+        """
+        self._make_pending(self.policy.at(self.steps), weight or 0.0)
+        self._open_step = True
+        stats = self._close_step(committed=weight is not None)  # the policy's messages go ahead of the gradients
+        self._start_exchange()
+        return replace(stats, alone=weight is None)
+
+    def _resend(self, unfinished: Mapping[str, Any], unsent: Mapping[str, Any]) -> None:
+        """Repeat an interrupted exchange among the current ranks. Those without that step's gradient send zeros."""
+        self._stage(dict(self._by_parameter(unsent, "gradients"))).settings = unfinished["settings"]
+        codecs = self._codecs.matrices
+        codec = unfinished["codec"] if unfinished["codec"] in codecs else next(iter(codecs))
+        self._make_pending(Level(codec, unfinished["normalise"]), unsent.get("weight", 0.0))
+        self._start_exchange()
+
+    def _make_pending(self, level: Level, weight: float) -> None:
+        check_weight(weight)
+        assert self._staged is not None and self._buffers is not None and self._pending is None
+        self._pending, self._staged, self.level = self._staged, None, level
+        self._pending.weight = self._sent_weight = weight
+        self._policy_feed.shapes = [shape for shape, _ in self._buffers.buckets]
+        if not weight:
+            self._pending.present = set()
+            for _, flat in self._buffers.buckets:
+                flat.zero_()
+
+    def _start_exchange(self) -> None:
+        pending, buffers, send = self._pending, self._buffers, self._compressed_buckets.send
+        assert pending is not None and buffers is not None
+        self._has_residuals = True
+        self._choose_device()
+        self._usage.start([parameter in pending.present for parameter in buffers.views])
+        self._compressed_buckets.begin(self.steps - 1, self.level)
+        pending.futures = [send(flat, shape, scale=lambda: 1.0) for shape, flat in buffers.buckets]

@@ -1,0 +1,264 @@
+"""Hide the gradient exchange in a script's own loop, without calls from that loop (see `sync.gradients.hidden`).
+
+    forward            loads the trial weights
+    end of backward    restores the shared weights, starts this step's exchange, and puts the PREVIOUS mean in `.grad`
+    the script         unscales, clips and checks that mean, which is equal on all ranks, as it is with plain DDP
+    optimizer.step()   applies it with the previous step's hyperparameters, then takes the trial step
+
+The trial step and the last update do not pass through the script. They are clipped to the norm to which the script last
+reduced a mean gradient.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.futures import Future
+from torch.optim import Optimizer
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.compat.ddp import GradBucket, after_backward, is_under_join
+from trainingkit.compat.tensors import multiply
+from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.core.logging import LOG
+from trainingkit.optim.trial_step import TrialWeights, read_settings, using_gradients, using_settings
+from trainingkit.sync.contract import SyncStats
+from trainingkit.sync.gradients.bucket_exchange import create_bucket_future
+from trainingkit.sync.gradients.hidden import HiddenSync, PendingUpdate
+from trainingkit.sync.script.steps import ScriptModel, StepListener, calling_scaler
+
+CLIPPED_RATIO = 0.999
+"""The script has clipped a gradient if its norm has fallen below this fraction, which rounding cannot explain."""
+FIRST_STEP_NOTICE = (
+    "Gradients are exchanged during the next step, so the model is one update behind. After the last step, call "
+    "sync.settle() on all ranks to apply the last update."
+)
+
+
+class ScriptHiddenSync(HiddenSync, StepListener):
+    """The synchronizer of `compress(model, "hidden|...", optimizer=optimizer)`."""
+
+    def __init__(self, *args: Any, **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self._update = self._clip_and_step
+        self._limit: float | None = None
+        self._stats = SyncStats()
+        # These describe the time from the end of backward to the end of `optimizer.step()`.
+        self._own: dict[Tensor, Tensor] | None = None
+        self._previous: PendingUpdate | None = None
+        self._previous_norm = math.nan
+        self._accumulates = False
+        self._during_step = contextlib.ExitStack()
+        parameters = [parameter for parameter in self._names if parameter.requires_grad]
+        self._handles = [
+            *ScriptModel(self.ddp.module).hook_gradients(parameters, self._before_gradient),
+            self._optimizer.register_step_pre_hook(self._before_optimizer_step),
+            self._optimizer.register_step_post_hook(self._after_optimizer_step),
+        ]
+        self.step_tracker.add(self, self.ddp)
+
+    def begin(self) -> None:
+        """Do nothing, because steps are detected."""
+
+    def micro_batch(self, *, last: bool) -> Any:
+        """Accumulate gradients locally (DDP's `no_sync`) unless this is the step's last micro-batch."""
+        return contextlib.nullcontext() if last else self.ddp.no_sync()
+
+    def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
+        """Clip the gradients like `Sync.clip`, and use the same limit for the trial step."""
+        self._limit = norm
+        return super().clip(norm, scale=scale)
+
+    def commit(self) -> SyncStats:
+        """Return the cost of the latest finished exchange. A script does not need to call this."""
+        return super().commit() if self.detached else self._stats
+
+    def abort(self) -> SyncStats:
+        """Return the cost of the latest finished exchange. A step is skipped by not calling the optimizer."""
+        return super().abort() if self.detached else self._stats
+
+    def settle(self) -> bool:
+        """Apply the last step, and return whether it was still pending. All ranks must call this."""
+        self._trial.discard()
+        self._own = self._previous = None
+        return self.finish_update()
+
+    def rest(self) -> None:
+        """Wait for the exchange in flight, without applying it."""
+        self.wait()
+
+    def detach(self) -> None:
+        """Apply the last step, and switch permanently to plain DDP."""
+        self.settle()
+        super().detach()
+
+    @contextlib.contextmanager
+    def global_weights(self) -> Iterator[None]:
+        """Temporarily include the last step's update in the weights. A single rank may do this."""
+        self.wait()
+        self._trial.unload()
+        preview, pending = TrialWeights(self._optimizer), self._pending
+        if pending is not None and pending.means:
+            means = {parameter: mean.clone() for parameter, mean in pending.means.items()}
+            with using_settings(self._optimizer, pending.settings), self.step_tracker.paused():
+                preview.compute(means if self._clip_like_script(means.values()) else {})
+        trial, self._trial = self._trial, preview
+        try:
+            with preview.loaded():
+                yield
+        finally:
+            self._trial = trial
+
+    def state_views(self) -> dict[str, Any]:
+        """Return the residuals, the trial weights and the mean gradient that the next step applies."""
+        self.wait()
+        self._trial.unload()
+        state, pending = self._state_with_trial_weights() | {"limit": self._limit}, self._pending
+        if pending is not None and pending.means is not None:
+            means = {name: pending.means[p] for p, name in self._names.items() if p in pending.means}
+            state["pending"] = {"means": means, "settings": pending.settings}
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore a state from `state_dict`."""
+        super().load_state_dict(state_dict)
+        self._own, self._previous, self._limit = None, None, state_dict.get("limit")
+        if "pending" in state_dict:
+            pending = self._pending = self._stage(dict(self._by_parameter(state_dict["pending"], "means")))
+            assert self._buffers is not None
+            pending.settings = state_dict["pending"]["settings"]
+            pending.means = {p: view for p, view in self._buffers.views.items() if p in pending.present}
+
+    def close(self) -> None:
+        """Restore the shared weights, remove the hooks and stop the exchange threads."""
+        self._trial.discard(free=True)
+        for handle in self._handles:
+            handle.remove()
+        super().close()
+
+    def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
+        """Load the trial weights for a forward pass with gradients."""
+        compiling = torch.compiler.is_compiling()
+        load: Any = torch.compiler.disable(self._load_trial_weights) if compiling else self._load_trial_weights
+        load()
+
+    def _load_trial_weights(self) -> None:
+        if is_under_join(self.ddp) and not self.detached:
+            raise StepError(
+                "The hidden exchange does not support DDP's join.",
+                expected="the same number of steps on all ranks",
+                next_step="Give all ranks the same number of batches, or remove 'hidden|' from the codec.",
+            )
+        self._trial.load()
+
+    def _before_gradient(self, parameter: nn.Parameter) -> None:
+        """Detect a backward pass that adds to a mean which the script has neither applied nor cleared."""
+        if self._own is not None and parameter.grad is not None and bool(parameter.grad.any()):
+            self._accumulates = True
+        self._own = self._previous = None
+
+    def _on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
+        if self.detached:
+            return super()._on_bucket(bucket)
+        if bucket.is_last():
+            after_backward(self._swap_gradients)
+        unchanged = create_bucket_future(bucket.buffer())
+        unchanged.set_result(bucket.buffer())
+        return unchanged
+
+    @cpu_default_device()
+    @torch.no_grad()
+    def _swap_gradients(self) -> None:
+        """Send this rank's gradients, and replace them with the previous step's mean, or with zeros at first."""
+        self._trial.discard()
+        if self._accumulates:
+            raise StepError(
+                "The hidden exchange needs no_sync() for gradient accumulation.",
+                found="two backward passes that exchange gradients, without optimizer.step() or zero_grad() between",
+                expected="one in each step",
+                next_step="Run all micro-batches of a step except the last under `with model.no_sync():`.",
+            )
+        if not self.steps and dist.get_rank(self._group) == 0:
+            LOG.warning(FIRST_STEP_NOTICE)
+        self.mark_computed()
+        self.wait()
+        previous, self._pending, scale = self._pending, None, self._read_scale()
+        means = (previous.means if previous is not None else None) or {}
+        own = {p: torch.mul(grad, 1.0 / scale, out=self._trial.buffer(p)) for p, grad in self._own_gradients().items()}
+        for parameter in self._names:
+            if parameter in means:
+                gradient = torch.empty_like(parameter) if parameter.grad is None else parameter.grad
+                parameter.grad = torch.mul(means[parameter], scale, out=gradient)
+            elif parameter.grad is not None:
+                parameter.grad = None if means else parameter.grad.zero_()
+        self._previous_norm = _total_norm(means.values()) if means else math.nan
+        self._own, self._previous = own, previous
+        self._stage(own)
+        self._stats = self._send(self.weight)
+
+    def _before_optimizer_step(self, _optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            return self._prepare_step()
+
+        def closure_then_prepare() -> Any:
+            loss = closure()
+            self._prepare_step()
+            return loss
+
+        return args[:1], {**kwargs, "closure": closure_then_prepare}
+
+    @cpu_default_device()
+    def _prepare_step(self) -> None:
+        """Make the optimizer apply the mean with its own step's hyperparameters, or not at all if it is NaN or Inf."""
+        if self._own is None or self._pending is None:
+            return
+        if self.scaler is None and calling_scaler() is not None:
+            raise ConfigError(
+                "The hidden exchange must know the loop's GradScaler.",
+                field="sync.scaler",
+                found=None,
+                expected="the GradScaler that steps the optimizer",
+                next_step="Set sync.scaler = scaler after calling compress.",
+            )
+        self._pending.settings = read_settings(self._optimizer)
+        before = self._previous_norm
+        if self._previous is None or not math.isfinite(before):
+            self._during_step.enter_context(using_gradients(self._optimizer, {}))
+            return
+        grad_scale = getattr(self._optimizer, "grad_scale", None)  # a fused optimizer unscales the gradients itself
+        after = _total_norm(self._own_gradients().values()) / (1.0 if grad_scale is None else float(grad_scale))
+        if 0.0 < after < CLIPPED_RATIO * before:
+            self._limit = after * (before + 1e-6) / before  # the inverse of `clip_grad_norm_`
+        self._during_step.enter_context(using_settings(self._optimizer, self._previous.settings))
+
+    @cpu_default_device()
+    def _after_optimizer_step(self, *_: object) -> None:
+        self._during_step.close()
+        own, self._own, self._previous = self._own, None, None
+        if own is not None and self._pending is not None and self._pending.weight:
+            self._look_ahead(own if self._clip_like_script(own.values()) else {})
+
+    def _clip_and_step(self) -> None:
+        gradients = self._own_gradients()
+        if gradients and self._clip_like_script(gradients.values()):
+            self._optimizer.step()
+
+    def _clip_like_script(self, gradients: Iterable[Tensor]) -> bool:
+        """Clip gradients in place to the script's limit, if that is known. Return whether they are finite."""
+        tensors = list(gradients)
+        norm = _total_norm(tensors)
+        if self._limit is not None and self._limit < norm < math.inf:
+            multiply(tensors, [self._limit / (norm + 1e-6)] * len(tensors))
+        return math.isfinite(norm)
+
+
+def _total_norm(tensors: Iterable[Tensor]) -> float:
+    norms = [torch.linalg.vector_norm(tensor, dtype=torch.float32) for tensor in tensors]
+    return math.hypot(*torch.stack([norm.to(norms[0].device) for norm in norms]).tolist()) if norms else 0.0

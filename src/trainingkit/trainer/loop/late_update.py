@@ -1,0 +1,94 @@
+"""Clip and apply the mean gradient of a hidden step, which arrives during the next one (`sync.gradients.hidden`).
+
+The guards have already judged each rank's own gradient, and the learning-rate schedule has already advanced.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from trainingkit.cluster.default_device import script_default_device
+from trainingkit.compat.modules import mark_stepped
+from trainingkit.optim.trial_step import using_gradients, using_settings
+from trainingkit.precision.updates import StochasticRoundingUpdates
+from trainingkit.sync.contract import NOTHING_SENT, UNFINISHED, UNSENT, Sync
+from trainingkit.sync.parameters import parameter_names
+from trainingkit.trainer.checkpoint.backlog import Backlog
+from trainingkit.trainer.checkpoint.journal import JournalRecorder
+from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, probe
+from trainingkit.trainer.state.control import Control
+from trainingkit.trainer.state.step_result import StepResult
+from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.update import apply_update
+
+
+class LateUpdate:
+    """Updates the shared weights for a synchronizer that hides its exchange. It runs no collectives.
+
+    Args:
+        journal: Has collected the messages, but cannot replay hidden steps.
+        backlog: Keeps the messages for workers that join.
+        notify: Receives notices for the user.
+    """
+
+    def __init__(
+        self,
+        state: TrainState,
+        sync: Sync,
+        journal: JournalRecorder | None,
+        backlog: Backlog | None,
+        notify: Callable[[str], object],
+    ) -> None:
+        self._state, self._sync, self._journal, self._backlog, self._notify = state, sync, journal, backlog, notify
+        if sync.hidden is not None:
+            is_rounded = isinstance(state.bf16_updates, StochasticRoundingUpdates)
+            sync.hidden.set_update(self._apply, self._take_rounded_trial_step if is_rounded else None)
+
+    def advance_schedule(self) -> None:
+        """Step the learning-rate schedule at the end of a hidden step, although the optimizer has not stepped yet."""
+        if self._state.rate is not None:
+            mark_stepped(self._state.optimizer)
+            with script_default_device():
+                self._state.rate.step()
+
+    def finish_alone(self, sync_state: Mapping[str, Any]) -> None:
+        """Apply this rank's own gradient, if the loss of all other workers has interrupted its exchange."""
+        if UNFINISHED not in sync_state or self._sync.hidden is not None:
+            return
+        state, unsent = self._state, (sync_state.get(UNSENT) or {}).get("gradients", {})
+        names = parameter_names(state.model)
+        gradients: Any = {p: unsent[name].to(p.device) for p, name in names.items() if name in unsent}
+        with (
+            using_gradients(state.optimizer, gradients, list(names)),
+            using_settings(state.optimizer, sync_state[UNFINISHED]["settings"]),
+        ):
+            self._apply()
+
+    def _apply(self) -> None:
+        """Clip and apply `.grad`, unless no rank has contributed to it or it is not finite."""
+        state, optimizer = self._state, self._state.optimizer
+        lrs = [float(group["lr"]) for group in optimizer.param_groups]
+        before = (get_hyperparameters(optimizer), probe(optimizer)) if self._backlog is not None else ((), {})
+        has_gradient = bool(self._sync.named_gradients())
+        norm = state.clipper.clip(self._sync, 1.0) if has_gradient else math.nan
+        if committed := math.isfinite(norm):
+            apply_update(optimizer, state.bf16_updates, None)
+            state.clipper.commit()
+        elif has_gradient:
+            self._notify(f"The update of step {state.step} was skipped, because the mean gradient is not finite.")
+        if self._journal is not None:
+            self._journal.discard_step()
+        if self._backlog is not None:
+            factors = state.clipper.factors
+            result = StepResult(math.nan, 0, norm, committed, None, NOTHING_SENT, lrs, *before, Control(), factors)
+            self._backlog.add(state.step, result)
+
+    def _take_rounded_trial_step(self) -> None:
+        """Step with stochastic rounding, without advancing the counter that seeds it."""
+        updates = self._state.bf16_updates
+        assert updates is not None
+        before = updates.state_dict()
+        updates.step()
+        updates.load_state_dict(before)

@@ -1,0 +1,135 @@
+"""`compress` hides the exchange in an ordinary training loop."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import trainingkit
+from ranks import Context
+from support import hidden_runs as runs
+from support.gpu_sync_runs import device_of
+from support.hidden_runs import CLIP, STEPS, distance, flat_weights, follow_rule
+from trainingkit.core.errors import ConfigError, StepError
+
+
+class Script:
+    """A loop with accumulation, clipping, a scheduler and a GradScaler whose scale changes in every step."""
+
+    def __init__(self, context: Context, codec: str, device: str = "cpu", **adamw: Any) -> None:
+        self.rank, self.device = context.rank, device_of(context, device)
+        self.model = runs.make_model().to(self.device)
+        self.ddp = DistributedDataParallel(self.model)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01, weight_decay=0.1, eps=1e-6, **adamw)
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, runs.lr_factor)
+        self.scaler = torch.amp.GradScaler(device, init_scale=4.0, growth_interval=1)
+        self.sync = trainingkit.compress(self.ddp, codec, optimizer=self.optimizer, embeddings=True)
+        self.sync.scaler = self.scaler
+
+    def step(self, step: int, *, nans: Any = (), no_sync: bool = True) -> None:
+        inputs, labels = (each.to(self.device) for each in runs.make_batch(step, self.rank, nans))
+        self.sync.weight = len(labels)
+        self.optimizer.zero_grad(set_to_none=step % 2 == 0)
+        for index, half in enumerate(zip(inputs.chunk(2), labels.chunk(2), strict=True)):
+            with self.ddp.no_sync() if no_sync and index == 0 else contextlib.nullcontext():
+                self.scaler.scale(runs.loss_fn(self.ddp, half) / 2).backward()
+        self.scaler.unscale_(self.optimizer)
+        nn.utils.clip_grad_norm_(self.model.parameters(), CLIP)
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+        self.scheduler.step()
+
+    def parts(self) -> list[Any]:
+        return [self.model, self.optimizer, self.scheduler, self.scaler, self.sync]
+
+
+def train(context: Context, codec: str, options: dict[str, Any], resume_at: int | None = None, nans: Any = ()) -> Any:
+    script, previews = Script(context, codec, **options), {}
+    for step in range(STEPS):
+        if step == resume_at:
+            file = io.BytesIO()
+            torch.save([part.state_dict() for part in script.parts()], file)
+            script.sync.close()
+            script = Script(context, codec, **options)
+            for part, state in zip(script.parts(), torch.load(io.BytesIO(file.getvalue())), strict=True):
+                part.load_state_dict(state)
+        script.step(step, nans=nans)
+        if context.rank == 0 and step == 3:
+            previews["late"] = flat_weights(script.model)
+            with script.sync.global_weights():
+                previews["current"] = flat_weights(script.model)
+    script.sync.settle()
+    script.sync.close()
+    return flat_weights(script.model), previews
+
+
+def check_rule(pool: Any, ranks: int, options: dict[str, Any]) -> None:
+    (weights, previews), *others = pool.run(train, ranks, "hidden|none", options, deadline_s=180)
+    expected = follow_rule("adamw", ranks, clips_first_trial=False)  # the script has not clipped a mean by then
+    assert all(torch.equal(weights, other) for other, _ in others)
+    assert distance(weights, expected[-1]) < 1e-4
+    assert distance(previews["late"], expected[2]) < 1e-4 and distance(previews["current"], expected[3]) < 1e-4
+
+
+@pytest.mark.parametrize(("ranks", "options"), [(2, {}), (3, {"fused": True})])
+def test_an_ordinary_loop_follows_the_update_rule(pool, ranks, options):
+    check_rule(pool, ranks, options)
+
+
+@pytest.mark.gpu(2)
+def test_a_loop_on_gpus_follows_the_update_rule(pool):
+    check_rule(pool, 2, {"device": "cuda"})
+
+
+def test_a_checkpoint_resumes_exactly_and_a_nan_step_is_skipped_on_all_ranks(pool):
+    straight, resumed = (pool.run(train, 2, "hidden|all|int4", {}, at, {(4, 1)}, deadline_s=180) for at in (None, 3))
+    assert straight[0][0].isfinite().all()
+    assert all(torch.equal(weights, straight[0][0]) for weights, _ in (*straight, *resumed))
+
+
+def train_with_closures(context: Context) -> torch.Tensor:
+    ddp = DistributedDataParallel(runs.make_model(), gradient_as_bucket_view=True)
+    optimizer = runs.OPTIMIZERS["sgd"](ddp.parameters())
+    sync = trainingkit.compress(ddp, "hidden|none", optimizer=optimizer)
+    for step in range(STEPS):
+        batch = runs.make_batch(step, context.rank)
+        sync.weight, optimizer.param_groups[0]["lr"] = len(batch[1]), 0.5 * runs.lr_factor(step)
+
+        def closure(batch: Any = batch) -> Any:
+            optimizer.zero_grad()
+            runs.loss_fn(ddp, batch).backward()
+            sync.clip(CLIP)
+
+        optimizer.step(closure)
+    sync.detach()
+    sync.close()
+    return flat_weights(ddp)
+
+
+def test_closures_and_the_synchronizers_own_clipping(pool):
+    assert distance(pool.run(train_with_closures, 2)[0], follow_rule("sgd", 2)[-1]) < 1e-4
+
+
+def make_mistakes(context: Context) -> None:
+    with pytest.raises(ConfigError, match="Pass optimizer= to compress"):
+        trainingkit.compress(DistributedDataParallel(runs.make_model()), "hidden|all|int4")
+    script = Script(context, "hidden|none")
+    script.sync.scaler = None
+    with pytest.raises(ConfigError, match=r"Set sync\.scaler"):
+        script.step(0)
+    script.sync.close()
+    script = Script(context, "hidden|none")
+    with pytest.raises(StepError, match="no_sync"):
+        for step in range(2):
+            script.step(step, no_sync=False)
+    script.sync.close()
+
+
+def test_loops_that_cannot_work_are_refused(pool):
+    pool.run(make_mistakes, 2)

@@ -1,0 +1,159 @@
+"""The hidden exchange in the trainer's loop follows its update rule, through snapshots and changes of the codec."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import trainingkit
+from ranks import Context, Pool
+from support import hidden_runs as runs
+from support.gpu_sync_runs import device_of
+from support.hidden_runs import CLIP, STEPS, TOPK, distance, flat_weights, follow_rule
+from support.small_runs import config, events, open_rank
+from trainingkit.sync.auto.levels import Level, LevelChange, write_change
+from trainingkit.sync.section import SyncSection
+from trainingkit.trainer.kit import Kit
+
+INT4 = "all|int4(block=64)"
+OPTIMIZERS = runs.OPTIMIZERS | {
+    "8bit": lambda parameters: trainingkit.small_states(runs.OPTIMIZERS["adamw"](parameters)),
+    "muon": lambda parameters: torch.optim.Muon(parameters, lr=0.02),
+}
+
+
+def train(context: Context, folder: Path, options: dict[str, Any]) -> dict[str, Any]:
+    """Train, and return the final weights and those that evaluations saw."""
+    device = device_of(context, options.get("device", "cpu"))
+    model = runs.make_model().to(device, options.get("dtype", torch.float32))
+    optimizer = OPTIMIZERS[options.get("optimizer", "adamw")](model.parameters())
+    rate = torch.optim.lr_scheduler.LambdaLR(optimizer, runs.lr_factor)
+    sync = {"codec": options["codec"], "warmup_steps": 0, "embeddings": True, "bucket_mb": 0.01}
+    settings = {"run": {"steps": STEPS}, "step": {"clip_norm": CLIP}, "balance": "off"} | options.get("settings", {})
+    session = dataclasses.replace(open_rank(context, folder), device=device)
+    evaluated = {}
+
+    def record_weights(model: Any, batch: Any) -> torch.Tensor:
+        evaluated[kit.step_number] = flat_weights(model)
+        return runs.loss_fn(model, batch)
+
+    with Kit(session, model, optimizer, config(sync=sync | options.get("sync", {}), **settings), rate=rate) as kit:
+        for batch in kit.batches([runs.make_batch(step, kit.rank, options.get("nans", ())) for step in range(STEPS)]):
+            if kit.step_number + 1 == options.get("stop_in") and kit.rank == 0:
+                os.kill(os.getpid(), signal.SIGTERM)
+            kit.step(runs.loss_fn, batch)
+            if kit.step_number in options.get("evaluate", ()):
+                kit.evaluate([runs.make_batch(0, 0)], record_weights)
+    return {"weights": flat_weights(model), "evaluated": evaluated, "step": kit.step_number}
+
+
+def run(pool: Pool, ranks: int, folder: Path, **options: Any) -> dict[str, Any]:
+    results = pool.run(train, ranks, folder, options, deadline_s=180)
+    assert all(torch.equal(each["weights"], results[0]["weights"]) for each in results)
+    return results[0]
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "ranks", "codec", "tolerance"), [("adamw", 3, "none", 1e-4), ("sgd", 2, TOPK, 3e-3)]
+)
+def test_several_ranks_follow_the_update_rule(pool, tmp_path, optimizer, ranks, codec, tolerance):
+    result = run(pool, ranks, tmp_path, codec=f"hidden|{codec}", optimizer=optimizer, evaluate=(1, 4))
+    expected = follow_rule(optimizer, ranks, sparse=codec == TOPK)
+    assert distance(result["weights"], expected[-1]) < tolerance
+    assert all(distance(result["evaluated"][step], expected[step - 1]) < tolerance for step in (1, 4))
+    synchronous = follow_rule(optimizer, ranks, sparse=codec == TOPK, hides=lambda step: False)
+    assert distance(result["weights"], synchronous[-1]) > 5 * tolerance
+
+
+def test_one_rank_is_plain_training(pool, tmp_path):
+    hidden, plain = (run(pool, 1, tmp_path / name, codec=name) for name in ("hidden", "none"))
+    assert torch.equal(hidden["weights"], plain["weights"])
+
+
+def test_a_rank_with_a_nan_gradient_is_left_out_of_the_step(pool, tmp_path):
+    nans = {(0, 1), (2, 0), (4, 0), (4, 1)}
+    result = run(pool, 2, tmp_path, codec="hidden|none", nans=nans)
+    assert distance(result["weights"], follow_rule("adamw", 2, nans=nans)[-1]) < 1e-4
+    assert [step for step, event, _ in events(tmp_path, 1) if event == "abort"] == [1, 5]
+
+
+CASES = {
+    "int4": (2, {"codec": f"hidden|{INT4}", "nans": {(3, 1)}}),
+    "low rank, Muon": (3, {"codec": "hidden|lowrank(8)|int4", "optimizer": "muon"}),
+    "normalized, 8-bit states": (3, {"codec": f"hidden|{INT4}+normalise", "optimizer": "8bit"}),
+    "islands": (4, {"codec": f"hidden|{INT4}", "sync": {"islands": [[0, 1], [2, 3]]}}),
+    "bf16 weights": (2, {"codec": "hidden", "dtype": torch.bfloat16, "settings": {"precision": {"weights": "bf16"}}}),
+    "adaptive clipping": (2, {"codec": "hidden", "settings": {"step": {"clip": "adaptive", "accumulate": 2}}}),
+}
+
+
+@pytest.mark.long_variants
+@pytest.mark.parametrize("case", CASES)
+def test_snapshots_and_a_resume_change_no_bit(pool, tmp_path, case):
+    ranks, options = CASES[case]
+    straight = run(pool, ranks, tmp_path / "straight", **options)
+    assert not torch.equal(straight["weights"], flat_weights(runs.make_model()))
+    saving = options | {"settings": options.get("settings", {}) | {"snapshot": {"every": 1}}}
+    assert run(pool, ranks, tmp_path / "resumed", **saving, stop_in=3)["step"] == 4
+    assert torch.equal(run(pool, ranks, tmp_path / "resumed", **options)["weights"], straight["weights"])
+
+
+@pytest.mark.parametrize(("ranks", "codec"), [(2, "none"), (1, "hidden")])
+def test_another_run_resumes_with_all_updates(pool, tmp_path, ranks, codec):
+    run(pool, 2, tmp_path, codec="hidden|none", settings={"run": {"steps": 4}})
+    resumed = run(pool, ranks, tmp_path, codec=codec, settings={"run": {"steps": 4}})
+    assert distance(resumed["weights"], follow_rule("adamw", 2)[3]) < 1e-4
+    final = run(pool, ranks, tmp_path, codec=codec)
+    assert final["step"] == STEPS
+    if ranks == 2:
+        assert distance(final["weights"], follow_rule("adamw", 2, hides=lambda step: step < 4)[-1]) < 1e-4
+
+
+def replay(path: Path, levels: dict[int, Level]) -> dict[str, Any]:
+    for step, level in levels.items():
+        write_change(path, LevelChange(step, level, "a test"))
+    return {"codec": "auto", "sync": {"replay": str(path), "warmup_steps": None}}
+
+
+def test_a_policy_turns_hiding_on_and_off(pool, tmp_path):
+    hidden, plain = Level("all|fp32", hidden=True), Level("none")
+    options = replay(tmp_path / "decisions.jsonl", {0: plain, 1: hidden, 4: plain, 5: hidden})
+    result = run(pool, 2, tmp_path / "run", **options, settings={"journal": {"steps": "squeezed"}})
+    assert distance(result["weights"], follow_rule("adamw", 2, hides=lambda step: step not in (0, 4))[-1]) < 1e-4
+
+
+@pytest.mark.long
+def test_the_codec_changes_while_an_exchange_is_in_flight(pool, tmp_path):
+    low_rank = Level("lowrank(rank=8)|int4(block=64)", hidden=True)
+    levels = {0: Level(INT4, hidden=True), 2: low_rank, 3: Level(INT4, every=2), 5: low_rank}
+    options = replay(tmp_path / "decisions.jsonl", levels)
+    straight = run(pool, 3, tmp_path / "straight", **options)
+    saving = run(pool, 3, tmp_path / "saving", **options, settings={"snapshot": {"every": 1}})
+    assert torch.equal(straight["weights"], saving["weights"])
+    assert distance(straight["weights"], follow_rule("adamw", 3)[-1]) < 1.0
+
+
+@pytest.mark.gpu(2)
+@pytest.mark.parametrize("residuals", ["device", "host"])
+def test_gpus_follow_the_update_rule(pool, tmp_path, residuals):
+    options = {"codec": "hidden|none", "device": "cuda", "sync": {"residuals": residuals}, "nans": {(3, 1)}}
+    run(pool, 2, tmp_path, **options, stop_in=2)
+    result = run(pool, 2, tmp_path, **options)
+    assert distance(result["weights"], follow_rule("adamw", 2, nans={(3, 1)})[-1]) < 1e-4
+
+
+def test_codec_strings():
+    assert SyncSection(codec="Hidden").codec == SyncSection(codec="hidden | all|int4").codec == f"hidden|{INT4}"
+    section = SyncSection(codec="hidden|lowrank(32)|int4+embeddings")
+    assert section.hidden and section.embeddings and section.message_codec == "lowrank(rank=32)|int4(block=64)"
+    for codec in ("hidden|auto", "hidden|every(4)", "hidden|diloco", "hidden(2)|all|int4", "hidden|hidden"):
+        with pytest.raises(ValueError, match="sent at every step"):
+            SyncSection(codec=codec)
+    with pytest.raises(ValueError, match="Did you mean 'hidden'"):
+        SyncSection(codec="hiden|all|int4")

@@ -1,0 +1,38 @@
+"""Hosts leave and join a run whose exchange is always in flight."""
+
+import signal
+
+import pytest
+import torch
+
+from support.elastic_runs import ENDLESS, INT4, LR, check_replicas
+
+
+def check_no_step_is_lost(runs, momentum=0.0):
+    """The gradient of `seen` sums to one in every update, whichever ranks contributed to it."""
+    steps, weights = check_replicas(runs)
+    expected = -LR * sum((1 - momentum**step) / (1 - momentum) for step in range(1, steps + 1))
+    torch.testing.assert_close(float(weights["seen"].sum()), expected, rtol=0, atol=LR / 4)
+    return steps
+
+
+@pytest.mark.long
+def test_survivors_repeat_an_interrupted_exchange_and_a_host_joins(hosts):
+    # The fifth update applies step 5, so this host dies before it sends step 6.
+    overrides = f"sync.codec=hidden|{INT4}+embeddings", "optimizer.momentum=0.5"
+    hosts.train("1:3", *ENDLESS, *overrides, strikes={2: "update:5:SIGKILL"})
+    hosts.finish(1, 2)
+    hosts.join(2, via=0)
+    hosts.expect(2, r"(?s)has joined\. (?!.*has joined).*(\nstep \d+/.*){3}")
+    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.finish(75, 0, 1, 2)
+    check_no_step_is_lost([hosts.run(host) for host in range(3)], momentum=0.5)
+    assert not any("could not be replayed" in log.read_text() for log in hosts.run(2).root.glob("logs/*.log"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strike", ["update:6:SIGKILL", "forward:7:SIGKILL", "update:11:SIGKILL"])
+def test_a_lone_survivor_applies_its_own_gradient(hosts, strike):
+    hosts.train("1:2", f"sync.codec=hidden|{INT4}", "run.log_every=100", strikes={1: strike})
+    hosts.finish(0, 0)
+    assert check_no_step_is_lost([hosts.run(0)]) == 12
