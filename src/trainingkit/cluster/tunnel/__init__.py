@@ -1,0 +1,13 @@
+"""Carry a run's connections through one port, in mutual TLS 1.3 (docs/decisions/0043-tunnel.md).
+
+Each host has a loopback address, on which its launcher and workers listen, and an agent process that forwards
+connections to the addresses of other hosts. The hub is the agent whose port all others can reach. A relay is a hub
+without workers. No module here imports torch.
+
+invitation                 the hub's address and the run's secret
+tunnel                     start and stop this host's agent
+local                      ask that agent for connections, as `cluster.network` does
+agent, links, streams      the agent process, its links to other agents, and its sockets
+fan_out                    an all-gather in which the hub copies each message
+protocol                   the messages between all of these
+"""

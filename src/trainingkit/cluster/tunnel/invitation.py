@@ -1,0 +1,98 @@
+"""The invitation to a run: where its hub listens, and the secret that authenticates every host.
+
+    tk1://HOST:PORT/CODE
+
+CODE is base32 of the secret, one byte that marks a relay, and a CRC-16. It comes last, so that any truncation damages
+it. The checksum does not cover the address, which a user may have to change. No error quotes any part of the text.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from dataclasses import dataclass, field
+
+from trainingkit.cluster.network import Address, parse_address
+from trainingkit.core.errors import ConfigError
+
+INVITATION_VARIABLE = "TRAININGKIT_INVITE"
+"""The environment variable that can hold an invitation."""
+MAX_INVITATION_CHARS = 1024
+PREFIX = "tk1://"
+SECRET_BYTES = 32
+CODE_CHARS = 56
+_CODE = re.compile(r"[a-z2-7]*")
+_PART_OF_INVITATION = re.compile(r"^\W*tk[0-9]+:/|[a-z2-7]{40}")
+
+
+@dataclass(frozen=True)
+class Invitation:
+    """Everything that a host needs to join a run. Only `reveal` includes the secret in its result.
+
+    Args:
+        address: Where other hosts reach the hub.
+        is_relay: Whether the hub has no workers, so that the run's first host also joins it.
+    """
+
+    address: Address
+    secret: bytes = field(repr=False)
+    is_relay: bool = False
+
+    def __post_init__(self) -> None:
+        assert len(self.secret) == SECRET_BYTES
+
+    def __str__(self) -> str:
+        return f"{PREFIX}{self.address}/..."
+
+    def reveal(self) -> str:
+        """Return the text that `parse` reads, including the secret."""
+        payload = self.secret + bytes([self.is_relay])
+        return f"{PREFIX}{self.address}/{base64.b32encode(payload + _checksum(payload)).decode().lower()}"
+
+    @staticmethod
+    def parse(text: str, *, field: str = "INVITE") -> Invitation:
+        """Read an invitation, ignoring whitespace such as the line breaks that a terminal inserts.
+
+        Raises:
+            ConfigError: If the text is too long, truncated, damaged or not an invitation.
+        """
+        if len(text) > MAX_INVITATION_CHARS:
+            raise _invalid("is too long", f"more than {MAX_INVITATION_CHARS} characters", field)
+        text = "".join(text.split())
+        if not text.startswith(PREFIX):
+            if PREFIX.startswith(text):
+                raise _invalid("is truncated" if text else "is empty", "no address and no secret", field)
+            raise _invalid("is not valid", f"text that does not start with {PREFIX}", field)
+        where, _, code = text.removeprefix(PREFIX).partition("/")
+        if len(code) < CODE_CHARS:
+            raise _invalid("is truncated", f"{len(code)} of the secret's {CODE_CHARS} characters", field)
+        if len(code) > CODE_CHARS or not _CODE.fullmatch(code):
+            raise _invalid("is damaged", "characters that do not belong to the secret", field)
+        data = base64.b32decode(code.upper())
+        payload, is_relay = data[: SECRET_BYTES + 1], data[SECRET_BYTES]
+        if data != payload + _checksum(payload) or is_relay > 1:
+            raise _invalid("is damaged", "a secret that does not match its checksum", field)
+        try:
+            return Invitation(parse_address(where, field=field), data[:SECRET_BYTES], bool(is_relay))
+        except ConfigError:
+            raise _invalid("is damaged", "an address that is not valid", field) from None
+
+
+def is_invitation(text: str) -> bool:
+    """Return whether the text is an invitation or a damaged one, and must therefore not be printed or looked up."""
+    return _PART_OF_INVITATION.search(text[:MAX_INVITATION_CHARS]) is not None
+
+
+def _checksum(payload: bytes) -> bytes:
+    return binascii.crc_hqx(payload, 0xFFFF).to_bytes(2)
+
+
+def _invalid(problem: str, found: str, field: str) -> ConfigError:
+    return ConfigError(
+        f"The invitation {problem}.",
+        field=field,
+        found=found,
+        expected=f"{PREFIX}HOST:PORT/ followed by {CODE_CHARS} letters and digits",
+        next_step="Copy the whole invitation again from the output of the first host or the relay.",
+    )

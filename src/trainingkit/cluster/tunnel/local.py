@@ -1,0 +1,215 @@
+"""How a launcher or a worker uses its host's agent. It needs only the host's address, and never the secret.
+
+Each request is one connection to the agent's Unix socket. A failure of the agent itself is reported as an unreachable
+host, never as a refusal, which would mean that a peer has ended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from trainingkit.cluster.tunnel.protocol import (
+    MAX_MESSAGE_BYTES,
+    OK,
+    UNREACHABLE,
+    Host,
+    agent_socket_name,
+    connection_error,
+    decode,
+    encode,
+    is_same_user,
+)
+from trainingkit.cluster.tunnel.protocol import is_tunnel_address as is_tunnel_address
+from trainingkit.core.errors import ClusterError
+from trainingkit.core.exitcodes import FAILED
+
+TUNNEL_VARIABLE = "TRAININGKIT_TUNNEL"
+"""The environment variable that holds this host's address while a tunnel is active."""
+REQUEST_S = 30.0
+_ATTACHMENTS: dict[tuple[int, str], socket.socket] = {}
+"""The connections that tie this process to its agent, by process ID (which a fork changes) and address."""
+
+
+@dataclass(frozen=True)
+class AgentState:
+    """What an agent knows about the tunnel.
+
+    Args:
+        hub_ip, fan_out_port: The hub's address in the tunnel, and the port there that serves `fan_out`.
+        steady_s: For how long the hub has been heard without a gap. It is 0 while the hub is silent or lost.
+        times_reported_ended: How often the hub has told the other hosts that this one had ended.
+        hosts: The connected hosts as of the last contact with the hub, the hub first and then by age.
+        direct: The hosts that this one reaches without passing through a third.
+        ended_hubs: The addresses of former hubs that have certainly ended.
+    """
+
+    hub_ip: str
+    fan_out_port: int
+    steady_s: float
+    times_reported_ended: int
+    hosts: list[Host]
+    direct: list[str]
+    ended_hubs: list[str]
+
+
+class LocalAgent:
+    """The client of the agent that has the address `ip` on this machine."""
+
+    def __init__(self, ip: str) -> None:
+        self.ip = ip
+
+    def connect(self, ip: str, port: int, *, timeout_s: float) -> socket.socket:
+        """Connect to a port of any host. Both ends see the hosts' addresses in the tunnel.
+
+        Raises:
+            ConnectionRefusedError: If the listener has certainly ended.
+            OSError: If it cannot be reached.
+        """
+        if ip == self.ip:
+            return socket.create_connection((ip, port), timeout_s, source_address=(self.ip, 0))
+        local_port = self.dial(ip, port, timeout_s=timeout_s)
+        with _agent_errors():
+            return socket.create_connection((ip, local_port), timeout_s, source_address=(self.ip, 0))
+
+    async def connect_async(self, ip: str, port: int) -> socket.socket:
+        """Connect like `connect`, from an event loop, and return a non-blocking socket."""
+        import asyncio
+
+        loop, connection = asyncio.get_running_loop(), socket.socket()
+        try:
+            connection.setblocking(False)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.bind((self.ip, 0))
+            if ip == self.ip:
+                await loop.sock_connect(connection, (ip, port))
+                return connection
+            with _agent_errors(), self._send_request(0.0, "dial", ip, port) as request:
+                reply = decode(await loop.sock_recv(request, MAX_MESSAGE_BYTES), "result")
+            local_port = _port_of(reply)
+            with _agent_errors():
+                await loop.sock_connect(connection, (ip, local_port))
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def dial(self, ip: str, port: int, *, timeout_s: float) -> int:
+        """Open a connection to another host, and return the port at `ip` at which one client can pick it up."""
+        return _port_of(self._request(timeout_s, "dial", ip, port))
+
+    def mirror(self, ip: str, port: int) -> None:
+        """Make another host's port connectable here, under the same address, for a few minutes.
+
+        A mirror accepts every connection, so unlike `connect` it does not show whether the listener exists.
+        """
+        _port_of(self._request(REQUEST_S, "mirror", ip, port))
+
+    def state(self, *, timeout_s: float = REQUEST_S) -> AgentState:
+        """Return what the agent knows. Raise OSError if it does not answer."""
+        _, hub_ip, port, steady_ms, times, hosts, direct, ended = self._request(timeout_s, "query")
+        return AgentState(hub_ip, port, steady_ms / 1000, times, [Host(*each) for each in hosts], direct, ended)
+
+    def announce(self, port: int) -> None:
+        """Tell all hosts, now and later, that this one admits hosts to the run at `port`. Port 0 withdraws that."""
+        _port_of(self._request(REQUEST_S, "announce", port))
+
+    def lobbies(self) -> list[tuple[str, int]]:
+        """Return the addresses that the other connected hosts have announced, in the order of `AgentState.hosts`."""
+        return [(host.ip, host.lobby_port) for host in self.state().hosts if host.lobby_port and host.ip != self.ip]
+
+    def real_address(self, ip: str) -> str:
+        """Return the address from which a host reaches the hub, for messages. An unknown `ip` is returned unchanged."""
+        with contextlib.suppress(OSError):
+            return next((host.real_address for host in self.state().hosts if host.ip == ip), "") or ip
+        return ip
+
+    def attach(self) -> None:
+        """Keep the agent running while this process lives, and end this process if the agent is killed.
+
+        The other hosts are told that a killed agent's workers have ended, so they must not continue.
+
+        Raises:
+            ClusterError: If the agent is not running.
+        """
+        key = (os.getpid(), self.ip)
+        if key in _ATTACHMENTS:
+            return
+        try:
+            with contextlib.ExitStack() as stack:
+                connection = stack.enter_context(self._send_request(REQUEST_S, "attach"))
+                decode(connection.recv(MAX_MESSAGE_BYTES), "result")
+                stack.pop_all()
+        except OSError as error:
+            raise ClusterError(
+                "The process that connects this host to the others is not running.",
+                field=TUNNEL_VARIABLE,
+                found=self.ip,
+                next_step=f"Start this host's command again. Do not set {TUNNEL_VARIABLE} yourself.",
+            ) from error
+        connection.settimeout(None)
+        _ATTACHMENTS[key] = connection
+        threading.Thread(target=_exit_with_agent, args=(key, connection), name="trainingkit-agent", daemon=True).start()
+
+    def detach(self) -> None:
+        """Undo `attach`, if this process has called it."""
+        if connection := _ATTACHMENTS.pop((os.getpid(), self.ip), None):
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def _request(self, timeout_s: float, kind: str, *fields: Any) -> list[Any]:
+        with _agent_errors(), self._send_request(timeout_s, kind, *fields) as request, request.makefile("rb") as file:
+            return decode(file.readline(MAX_MESSAGE_BYTES), "state" if kind == "query" else "result")
+
+    def _send_request(self, timeout_s: float, kind: str, *fields: Any) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        try:
+            connection.settimeout(timeout_s)
+            connection.connect(agent_socket_name(self.ip))
+            if not is_same_user(connection):
+                raise PermissionError("the agent belongs to another user")
+            connection.sendall(encode(kind, *fields))
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
+def active_agent() -> LocalAgent | None:
+    """Return this host's agent if this process belongs to a run that uses a tunnel, and otherwise None."""
+    ip = os.environ.get(TUNNEL_VARIABLE, "")
+    return LocalAgent(ip) if is_tunnel_address(ip) else None
+
+
+def agent_for(host: str) -> LocalAgent | None:
+    """Return the active agent if `host` is an address in its tunnel, and otherwise None."""
+    return active_agent() if is_tunnel_address(host) else None
+
+
+@contextlib.contextmanager
+def _agent_errors() -> Iterator[None]:
+    try:
+        yield
+    except ConnectionError as error:
+        raise connection_error(UNREACHABLE) from error
+
+
+def _port_of(reply: list[Any]) -> int:
+    _, result, port = reply
+    if result != OK:
+        raise connection_error(result)
+    return port
+
+
+def _exit_with_agent(key: tuple[int, str], connection: socket.socket) -> None:
+    with connection, contextlib.suppress(OSError):
+        connection.recv(1)
+    if _ATTACHMENTS.get(key) is connection:
+        with contextlib.suppress(OSError):
+            os.write(2, b"The process that connects this host to the others was killed, so this worker exits.\n")
+        os._exit(FAILED)

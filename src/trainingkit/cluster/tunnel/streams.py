@@ -1,0 +1,310 @@
+"""The sockets of an agent: TLS from the run's secret, the public port, and connections that can be spliced.
+
+The secret is an Ed25519 private key. Every host derives the same self-signed certificate from it, presents it, and
+trusts no other. OpenSSL does everything else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import datetime
+import errno
+import os
+import socket
+import ssl
+from collections.abc import Callable, Coroutine
+from typing import Any, ClassVar
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from trainingkit.cluster.tunnel.protocol import MAX_MESSAGE_BYTES, REFUSED, connection_error, decode, encode
+
+HANDSHAKE_S = 10.0
+MAX_HANDSHAKES = 256
+"""The limit on connections that have not been authenticated yet."""
+MAX_CONNECTIONS = 16384
+FLUSH_S = 120.0
+"""How long a closed connection may take to deliver its remaining data."""
+UNUSED_IP = "127.63.255.254"
+"""A loopback address outside the tunnel's range, on which nothing is expected to listen."""
+_VALIDITY = datetime.datetime(1950, 1, 1), datetime.datetime(9999, 12, 31)
+"""The widest range that a certificate can have, so that a wrong clock does no harm."""
+_KEEPALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 60}
+"""Refreshes the NAT entries of idle connections, and gives up after 15 minutes, as TCP does for busy ones."""
+_TASKS: set[asyncio.Task[None]] = set()
+
+
+class Stream(asyncio.Protocol):
+    """A connection that is read message by message, until `splice` joins it to another.
+
+    Args:
+        serve: Handles an accepted connection. If it raises OSError, the connection is closed.
+
+    Attributes:
+        carries_data: Whether it transports the run's data, which an agent delivers before it exits.
+        closed: Set once the socket is closed.
+    """
+
+    OPEN: ClassVar[set[Stream]] = set()
+    """All connections of this process. The event loop keeps no reference to those that are paused."""
+
+    def __init__(self, serve: Callable[[Stream], Coroutine[Any, Any, None]] | None = None) -> None:
+        self.carries_data = False
+        self.closed = asyncio.Event()
+        self._serve = serve
+        self._transport: Any = None
+        self._error: Exception | None = None
+        self._buffer = bytearray()
+        self._sink: Stream | None = None
+        self._readable = asyncio.Event()
+        self._writable = asyncio.Event()
+        self._writable.set()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the connection has been made, and neither side has closed it."""
+        return self._transport is not None
+
+    def extra_info(self, name: str) -> Any:
+        """Return the transport's "socket" or "peername". Raise OSError if the connection has ended."""
+        if not self.is_open or (value := self._transport.get_extra_info(name)) is None:
+            raise ConnectionResetError
+        return value
+
+    def send(self, kind: str, *fields: Any) -> None:
+        """Send a message, unless the connection has ended."""
+        self.write(encode(kind, *fields))
+
+    def write(self, data: bytes) -> None:
+        """Send bytes, unless the connection has ended."""
+        if self.is_open and not self._transport.is_closing():
+            self._transport.write(data)
+
+    async def drain(self) -> None:
+        """Wait until there is room for more data, or the connection has ended."""
+        await self._writable.wait()
+
+    async def receive(self, *kinds: str, timeout_s: float | None = None) -> list[Any]:
+        """Return the next message, which must be one of `kinds`.
+
+        Raises:
+            ConnectionResetError: If the other side has closed or reset the connection.
+            OSError: If it has failed in another way, or timed out.
+        """
+        async with asyncio.timeout(timeout_s):
+            while not (end := self._buffer.find(b"\n") + 1) and len(self._buffer) <= MAX_MESSAGE_BYTES:
+                if not await self._wait_for_data():
+                    is_failure = isinstance(self._error, OSError) and not isinstance(self._error, ConnectionError)
+                    raise OSError(str(self._error)) if is_failure else ConnectionResetError("the connection was closed")
+        return decode(self._take(end or len(self._buffer)), *kinds)
+
+    async def read(self) -> bytes:
+        """Return the bytes that have arrived, waiting for at least one. Return none once the connection has ended."""
+        while not self._buffer and await self._wait_for_data():
+            pass
+        return self._take(len(self._buffer))
+
+    def splice(self, other: Stream) -> None:
+        """Forward the data of both connections to each other, and close each when the other has ended."""
+        self._sink, other._sink = other, self
+        for source, sink in ((self, other), (other, self)):
+            source.carries_data = True
+            sink.write(source._take(len(source._buffer)))
+        for source, sink in ((self, other), (other, self)):
+            if not source.is_open:
+                sink.close()
+
+    def close(self) -> None:
+        """Close the connection after the data that has been written. Safe to call twice."""
+        transport, self._transport = self._transport, None
+        if transport is not None and not transport.is_closing():
+            transport.resume_reading()  # TLS must read the other side's confirmation
+            transport.close()
+        self._readable.set()
+        self._writable.set()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start serving the connection."""
+        self._transport = transport
+        Stream.OPEN.add(self)
+        if (connection := transport.get_extra_info("socket")).family != socket.AF_UNIX:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in _KEEPALIVE.items():
+                connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        if self._serve is not None:
+            spawn(self._close_on_error(self._serve(self)))
+
+    def data_received(self, data: bytes) -> None:
+        """Forward or buffer the data."""
+        if self._sink is not None:
+            self._sink.write(data)
+            return
+        self._buffer += data
+        self._readable.set()
+        if len(self._buffer) > MAX_MESSAGE_BYTES:
+            self._set_reading(False)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Wake the waiting tasks, and close the spliced connection."""
+        self._transport, self._error = None, exc
+        self.close()
+        self.closed.set()
+        Stream.OPEN.discard(self)
+        if self._sink is not None:
+            self._sink.close()
+
+    def pause_writing(self) -> None:
+        """Stop reading from the spliced connection, so that TCP slows down the sender."""
+        if self.is_open:
+            self._writable.clear()
+        if self._sink is not None:
+            self._sink._set_reading(False)
+
+    def resume_writing(self) -> None:
+        """Read from the spliced connection again."""
+        self._writable.set()
+        if self._sink is not None:
+            self._sink._set_reading(True)
+
+    def _set_reading(self, is_reading: bool) -> None:
+        if self.is_open and not self._transport.is_closing():
+            (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+
+    def _take(self, count: int) -> bytes:
+        data = bytes(self._buffer[:count])
+        del self._buffer[:count]
+        if len(self._buffer) <= MAX_MESSAGE_BYTES:
+            self._set_reading(True)
+        return data
+
+    async def _wait_for_data(self) -> bool:
+        if not self.is_open:
+            return False
+        self._readable.clear()
+        await self._readable.wait()
+        return True
+
+    async def _close_on_error(self, work: Coroutine[Any, Any, None]) -> None:
+        try:
+            await work
+        except OSError:
+            self.close()
+
+
+def spawn(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Run a coroutine in the background. The event loop itself keeps only a weak reference to a task."""
+    task = asyncio.create_task(work)
+    _TASKS.add(task)
+    task.add_done_callback(_TASKS.discard)
+    return task
+
+
+def tls_context(secret: bytes, *, is_server: bool) -> ssl.SSLContext:
+    """Return a TLS 1.3 context that proves knowledge of the secret, and demands the same of the other side."""
+    key = Ed25519PrivateKey.from_private_bytes(secret)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "host")])
+    builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
+    builder = builder.serial_number(1).not_valid_before(_VALIDITY[0]).not_valid_after(_VALIDITY[1])
+    certificate = builder.sign(key, None).public_bytes(Encoding.PEM)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
+    context.load_verify_locations(cadata=certificate.decode())
+    if is_server:
+        context.num_tickets = 0
+    with open(os.memfd_create("key"), "wb", buffering=0) as file:  # ssl reads keys only from paths
+        file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate)
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    return context
+
+
+async def connect_tls(host: str, port: int, context: ssl.SSLContext) -> Stream:
+    """Open an authenticated connection to another agent. Raise OSError if that fails."""
+    try:
+        async with asyncio.timeout(HANDSHAKE_S):
+            _, stream = await asyncio.get_running_loop().create_connection(
+                Stream, host, port, ssl=context, server_hostname="", ssl_shutdown_timeout=FLUSH_S
+            )
+    except UnicodeError:
+        raise socket.gaierror(socket.EAI_NONAME, "The host name is not valid") from None
+    return stream
+
+
+async def accept_tls(
+    listener: socket.socket, context: ssl.SSLContext, serve: Callable[[Stream], Coroutine[Any, Any, None]]
+) -> None:
+    """Accept connections forever, and serve those whose peer has proved that it knows the secret.
+
+    At `MAX_HANDSHAKES`, a new connection displaces the oldest one of the address that has the most. Idle connections
+    therefore cannot lock out a host, whose handshake takes one round trip.
+    """
+    loop, pending = asyncio.get_running_loop(), dict[socket.socket, str]()
+    listener.setblocking(False)
+
+    async def authenticate(connection: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            await loop.connect_accepted_socket(
+                lambda: Stream(serve),
+                connection,
+                ssl=context,
+                ssl_handshake_timeout=HANDSHAKE_S,
+                ssl_shutdown_timeout=FLUSH_S,
+            )
+        pending.pop(connection, None)
+
+    while True:
+        await asyncio.sleep(0)  # `sock_accept` does not yield while connections are queued
+        try:
+            connection, peer = await loop.sock_accept(listener)
+        except OSError:  # for example, no file descriptor is left
+            await asyncio.sleep(0.1)
+            continue
+        if len(Stream.OPEN) >= MAX_CONNECTIONS:
+            connection.close()
+            continue
+        if len(pending) >= MAX_HANDSHAKES:
+            ((busiest, _),) = collections.Counter(pending.values()).most_common(1)
+            oldest = next(each for each, ip in pending.items() if ip == busiest)
+            del pending[oldest]
+            with contextlib.suppress(OSError):
+                oldest.shutdown(socket.SHUT_RDWR)
+        pending[connection] = peer[0]
+        spawn(authenticate(connection))
+
+
+async def connect_local(source: str, ip: str, port: int) -> Stream:
+    """Connect to a listener that is bound to exactly `ip`, which sees the connection come from `source`.
+
+    A service on all addresses, such as Jupyter or sshd, would answer at `ip` too, and is treated as absent.
+    """
+    if not port or has_wildcard_listener(port):
+        raise connection_error(REFUSED)
+    loop, connection = asyncio.get_running_loop(), socket.socket()
+    try:
+        connection.setblocking(False)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a mirror may need this port later
+        connection.bind((source, 0))
+        await loop.sock_connect(connection, (ip, port))
+    except BaseException:
+        connection.close()
+        raise
+    return (await loop.create_connection(Stream, sock=connection))[1]
+
+
+def has_wildcard_listener(port: int) -> bool:
+    """Return whether a service listens on this port of all addresses, which prevents binding it on any one of them."""
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((UNUSED_IP, port))
+        except OSError as error:
+            if error.errno not in (errno.EADDRINUSE, errno.EACCES):  # a privileged port is not this user's either
+                raise
+            return True
+    return False

@@ -1,0 +1,288 @@
+"""Start this host's agent, as a hub or as a host that joins one, and stop it again."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import math
+import os
+import queue
+import secrets
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from typing import NamedTuple, Self
+
+from trainingkit.cluster import network
+from trainingkit.cluster.interface import LOOPBACK, host_addresses
+from trainingkit.cluster.network import Address
+from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, SECRET_BYTES, Invitation
+from trainingkit.cluster.tunnel.local import TUNNEL_VARIABLE, AgentState, LocalAgent
+from trainingkit.cluster.tunnel.protocol import MAX_MESSAGE_BYTES, decode, encode
+from trainingkit.core.errors import ClusterError, ConfigError, TrainingKitError
+
+AGENT_MODULE = "trainingkit.cluster.tunnel.agent"
+CLOSE_S = 6.0
+"""How long `close` waits for the agent, which stays for as long as a worker is attached to it."""
+_COPY_AGAIN = "Copy the current invitation from the output of the first host or the relay."
+_FAILURES = {
+    "wrong_secret": ("The invitation does not belong to the run at {}.", _COPY_AGAIN),
+    "not_a_hub": ("The program at {} does not accept invitations.", f"{_COPY_AGAIN} Check the port mapping there."),
+    "unknown_name": ("The host name in the invitation's address {} cannot be resolved.", _COPY_AGAIN),
+    "rejected": (
+        "The run at {} does not accept this host.",
+        "Install the same version of TrainingKit on all hosts and on the relay, then join again.",
+    ),
+}
+"""The problem and the next step for each event with which an agent gives up."""
+
+
+class TunnelEvent(NamedTuple):
+    """Something that the user may want to know.
+
+    Args:
+        kind: "waiting", "hub_lost", "hub_back", "hub_ended", "direct" or "agent_ended". A hub also reports
+            "host_joined" and "host_left".
+        text: A sentence that describes it.
+    """
+
+    kind: str
+    text: str
+
+
+OnEvent = Callable[[TunnelEvent], None]
+
+
+def _ignore(_event: TunnelEvent) -> None:
+    pass
+
+
+class Tunnel:
+    """This host's part of a tunnel. Create it with `host` or `join`. As a context manager, it is active until it closes.
+
+    Attributes:
+        ip: This host's address in the tunnel. Other hosts can reach every listener that is bound to it.
+        address: Where this host's TLS port is bound, or None if it only dials out.
+        pid: The agent's process ID.
+    """
+
+    def __init__(
+        self,
+        invitation: Invitation,
+        listener: socket.socket | None,
+        *,
+        is_hub: bool,
+        direct: Address | None = None,
+        timeout_s: float = math.inf,
+        on_event: OnEvent = _ignore,
+    ) -> None:
+        self.invitation = invitation
+        self.address = network.bound_address(listener) if listener else None
+        self.ip = ""
+        self._on_event = on_event
+        self._is_closed = False
+        self._startup: queue.SimpleQueue[TunnelEvent] = queue.SimpleQueue()
+        self._connection, agent_end = socket.socketpair()
+        self._connection.settimeout(None)
+        with agent_end:
+            self._process = _start_agent(agent_end, listener, invitation)
+        self.pid = self._process.pid
+        self._reader = threading.Thread(target=self._read_events, name="trainingkit-tunnel", daemon=True)
+        self._reader.start()
+        try:
+            hub, descriptor = ("", 0) if is_hub else invitation.address, listener.fileno() if listener else 0
+            settings = (invitation.secret.hex(), invitation.is_relay, descriptor, *hub, *(direct or ("", 0)))
+            with contextlib.suppress(OSError):  # the reader reports an agent that has ended
+                self._connection.sendall(encode("start", *settings))
+            self.ip = self._wait_until_ready(timeout_s)
+        except BaseException:
+            self.close()
+            raise
+        self._agent = LocalAgent(self.ip)
+
+    @staticmethod
+    def host(
+        listen: Address,
+        public: Address | None = None,
+        secret: bytes | None = None,
+        *,
+        relay: bool = False,
+        on_event: OnEvent = _ignore,
+    ) -> Tunnel:
+        """Start a hub, which other hosts can join with its `invitation`.
+
+        Args:
+            listen: An empty host means all addresses, and port 0 a free port.
+            public: Where other hosts reach that port, if a port mapping or NAT is in between.
+            secret: The secret of an earlier invitation. Hosts that still have it reconnect by themselves.
+            relay: Whether this host has no workers.
+            on_event: Called from a background thread.
+
+        Raises:
+            ConfigError: If the address cannot be used.
+        """
+        with _listen(listen) as listener:
+            address = public or _reachable_address(listener)
+            invitation = Invitation(address, secret or secrets.token_bytes(SECRET_BYTES), relay)
+            return Tunnel(invitation, listener, is_hub=True, on_event=on_event)
+
+    @staticmethod
+    def join(
+        invitation: Invitation,
+        listen: Address | None = None,
+        public: Address | None = None,
+        *,
+        timeout_s: float = math.inf,
+        on_event: OnEvent = _ignore,
+    ) -> Tunnel:
+        """Connect to a hub, retrying until it answers.
+
+        Args:
+            listen, public: As for `host`. With `listen`, the hosts that can reach this port bypass the hub.
+
+        Raises:
+            ConfigError: If what answers lacks the secret or rejects this host, or `listen` cannot be used.
+            ClusterError: If nothing answers within `timeout_s`.
+        """
+        with _listen(listen) if listen else contextlib.nullcontext() as listener:
+            direct = (public or _reachable_address(listener)) if listener else None
+            return Tunnel(invitation, listener, is_hub=False, direct=direct, timeout_s=timeout_s, on_event=on_event)
+
+    def __enter__(self) -> Self:
+        self.activate()
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def activate(self) -> None:
+        """Make `cluster.network` use this tunnel, in this process and in those that it starts."""
+        os.environ.update(self.environment())
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment variables that make a process on this host use the tunnel. They are not secret."""
+        return {TUNNEL_VARIABLE: self.ip}
+
+    def announce(self, port: int) -> None:
+        """Tell all hosts, now and later, that this one admits hosts to the run at `port`. Port 0 withdraws that."""
+        with contextlib.suppress(OSError):  # an agent that has ended is reported as an event
+            self._agent.announce(port)
+
+    def lobbies(self) -> list[Address]:
+        """Return what the other connected hosts have announced, starting with the host that has been there longest."""
+        return [Address(host.ip, host.lobby_port) for host in self.state().hosts if host.lobby_port and host.ip != self.ip]
+
+    def hosts(self) -> list[str]:
+        """Return the addresses of the other connected hosts, including the hub."""
+        return [host.ip for host in self.state().hosts if host.ip != self.ip]
+
+    def is_connected(self) -> bool:
+        """Return whether the hub is answering now."""
+        return self.state().steady_s > 0
+
+    def state(self) -> AgentState:
+        """Return what the agent knows. Raise ClusterError if it has ended."""
+        try:
+            return self._agent.state()
+        except OSError as error:
+            raise _agent_ended(error.strerror or str(error)) from error
+
+    def real_address(self, ip: str) -> str:
+        """Return the address from which a host reaches the hub, for messages. An unknown `ip` is returned unchanged."""
+        return self._agent.real_address(ip)
+
+    def wait(self) -> None:
+        """Block until the agent has ended."""
+        self._reader.join()
+
+    def close(self) -> None:
+        """Deactivate the tunnel, and let the agent end once this host's workers have. Safe to call twice."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        if os.environ.get(TUNNEL_VARIABLE) == self.ip:
+            del os.environ[TUNNEL_VARIABLE]
+        LocalAgent(self.ip).detach()
+        with contextlib.suppress(OSError):
+            self._connection.sendall(encode("close"))
+        self._reader.join(CLOSE_S)
+
+    def _wait_until_ready(self, timeout_s: float) -> str:
+        address = self.invitation.address
+        try:
+            kind, text = self._startup.get(timeout=None if math.isinf(timeout_s) else timeout_s)
+        except queue.Empty:
+            raise ClusterError(
+                f"Cannot connect to {address}.",
+                found=f"no answer within {timeout_s:g} s",
+                next_step="Check that the command there is running, and that its port is open or mapped (--public).",
+            ) from None
+        if kind == "ready":
+            return text
+        if kind not in _FAILURES:
+            raise _agent_ended(text)
+        problem, next_step = _FAILURES[kind]
+        raise ConfigError(problem.format(address), field="INVITE", found=text, next_step=next_step)
+
+    def _read_events(self) -> None:
+        with self._connection, self._connection.makefile("rb") as file:
+            while True:
+                try:
+                    event = TunnelEvent(*decode(file.readline(MAX_MESSAGE_BYTES), "event")[1:])
+                except OSError:
+                    break
+                if event.kind == "ready" or event.kind in _FAILURES:
+                    self._startup.put(event)
+                elif not self._is_closed:
+                    with contextlib.suppress(OSError):  # a closed terminal must not end the agent
+                        self._on_event(event)
+        self._startup.put(TunnelEvent("agent_ended", f"exit code {self._process.wait()}"))
+        if self.ip and not self._is_closed:
+            self._on_event(TunnelEvent("agent_ended", "The process that connects this host to the others has ended."))
+
+
+def _start_agent(owner: socket.socket, listener: socket.socket | None, invitation: Invitation) -> subprocess.Popen[bytes]:
+    code = invitation.reveal().rpartition("/")[2]
+    environment = {name: value for name, value in os.environ.items() if name != INVITATION_VARIABLE and code not in value}
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", AGENT_MODULE],
+        stdin=owner,
+        stdout=subprocess.DEVNULL,
+        env=environment,
+        pass_fds=[listener.fileno()] if listener else [],
+        start_new_session=True,
+    )
+
+
+def _listen(address: Address) -> socket.socket:
+    address = address._replace(host=address.host or "0.0.0.0")
+    try:
+        return network.listen(address, backlog=socket.SOMAXCONN)
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(
+            f"Cannot listen on {address}.",
+            field="--listen",
+            found=str(error),
+            expected="a free port, on all addresses or on one of this host's own",
+            next_step="Choose another port with --listen :PORT. Give an address outside of a port mapping to --public.",
+        ) from error
+
+
+def _reachable_address(listener: socket.socket) -> Address:
+    """Return a listener's address, with the default route's address in place of a wildcard."""
+    address = network.bound_address(listener)
+    if not ipaddress.ip_address(address.host).is_unspecified:
+        return address
+    is_ipv6 = ":" in address.host
+    own = [each for each in host_addresses() if (":" in each) == is_ipv6]
+    return address._replace(host=own[0] if own else "::1" if is_ipv6 else LOOPBACK)
+
+
+def _agent_ended(reason: str) -> TrainingKitError:
+    return ClusterError(
+        "The process that connects this host to the others has ended.",
+        found=reason,
+        next_step="See its error above, if there is one, and start this command again.",
+    )
