@@ -11,6 +11,7 @@ import pytest
 SOURCE = Path(__file__).parents[2] / "src" / "trainingkit"
 NETWORK = "cluster/network.py"
 EXEMPT = {
+    "cluster/tunnel/": "it is the transport to which the network module redirects connections",
     "cluster/interface.py": "it connects a UDP socket only to look up a route, which sends no packet",
     "netlab/capture.py": "its packet socket only reads the frames of a lab",
     "report/live.py": "it serves a page to the user's browser, not to other hosts of a run",

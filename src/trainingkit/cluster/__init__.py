@@ -2,6 +2,7 @@
 
 rank, rendezvous, devices, disks     find the other ranks, and agree on devices and shared disks
 network, interface, groups           create every socket, store and process group; track the groups
+tunnel/                              carry all of them through one port, authenticated and encrypted
 channel, messages, transfer          send JSON between launchers, and small values or large tensors between ranks
 membership/                          notice lost workers, and agree on the members of an elastic run
 machine, islands, probe/             describe and measure hosts and links

@@ -3,6 +3,8 @@
 By default Gloo resolves the host's own name, which Debian and Ubuntu map to 127.0.1.1, an address that other hosts
 cannot reach. NCCL picks an interface by its name, which may be the wrong one on a host with a VPN or two networks.
 A GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME set by the user takes precedence.
+
+While a tunnel is active, this host's address is its loopback address in the tunnel, whatever those variables say.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
+
+from trainingkit.cluster.tunnel.local import active_agent, agent_for
 
 GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
 NCCL_VARIABLE = "NCCL_SOCKET_IFNAME"
@@ -54,6 +58,8 @@ def find_interface(master_addr: str) -> str | None:
     """
     if master_addr in LOCAL_ADDRESSES:
         return None
+    if agent_for(master_addr):
+        return interface_variables(LOOPBACK).get(GLOO_VARIABLE)
     source = source_address(master_addr)
     if source is None:
         return None
@@ -65,6 +71,8 @@ def find_interface(master_addr: str) -> str | None:
 
 def own_address(master_addr: str) -> str:
     """Return this host's address on the interface that Gloo uses."""
+    if agent := active_agent():
+        return agent.ip
     name = os.environ.get(GLOO_VARIABLE, "").partition(",")[0] or find_interface(master_addr)
     addresses = _interfaces().get(name, []) if name else []
     return addresses[0] if addresses else "127.0.0.1"
@@ -95,6 +103,8 @@ def interface_address(name: str) -> str | None:
 
 def source_address(host: str) -> str | None:
     """Return the local address that routes to `host`. Connecting a UDP socket sends no packets."""
+    if agent := agent_for(host):
+        return agent.ip
     with contextlib.suppress(OSError):
         for family, kind, protocol, _, address in socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM):
             with contextlib.suppress(OSError), socket.socket(family, kind, protocol) as probe:

@@ -3,6 +3,9 @@
 No other module listens or connects by itself (tests/project/test_network_is_confined.py), so this is the one place in
 which traffic between hosts can be redirected. `interface` decides which of this host's addresses is used.
 
+While a tunnel is active (see `cluster.tunnel`), hosts have loopback addresses, and this host's agent carries every
+connection to another host's. Listeners need nothing special.
+
 Launchers open sockets before they configure PyTorch's logging, so this module loads without torch.
 """
 
@@ -10,13 +13,18 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import json
 import re
 import socket
 import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import psutil
+
 from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
+from trainingkit.cluster.tunnel.local import LocalAgent, active_agent, agent_for
 from trainingkit.core.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -29,6 +37,7 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 29400
 ACCEPT_POLL_S = 0.05
+STORE_RETRY_S = 0.2
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[0-9a-fA-F:.]+)\]|(?P<host>[\w.-]*))(?::(?P<port>[0-9]{1,5}))?")
 
 
@@ -126,6 +135,8 @@ def connect(address: Address, *, timeout_s: float) -> socket.socket:
         ConnectionRefusedError: If nothing listens there. Callers take this as proof that a process has ended.
         OSError: If the connection fails for another reason.
     """
+    if agent := agent_for(address.host):
+        return agent.connect(*address, timeout_s=timeout_s)
     return socket.create_connection(address, timeout=timeout_s)
 
 
@@ -133,6 +144,8 @@ async def connect_stream(address: Address, *, max_line_bytes: int) -> tuple[asyn
     """Open a TCP connection from an event loop. It fails in the same ways as `connect`."""
     import asyncio
 
+    if agent := agent_for(address.host):
+        return await asyncio.open_connection(sock=await agent.connect_async(*address), limit=max_line_bytes)
     return await asyncio.open_connection(address.host, address.port, limit=max_line_bytes)
 
 
@@ -155,12 +168,21 @@ def connect_store(address: Address, *, timeout_s: float, serve: bool = False) ->
 
     Args:
         serve: Also serve the store, on all addresses of this host, unless `serve_store` already has that port.
+            In a tunnel, it is served only on `address`.
 
     Raises:
         RuntimeError: If the store cannot be reached, or its port is in use.
     """
     from trainingkit.compat.distributed import TCPStore
 
+    servers: list[TCPStore] = []  # keeps a new server alive until the store below shares it
+    if agent := agent_for(address.host):
+        use_tunnel()
+        if address.host != agent.ip:
+            address, serve = address._replace(port=_dial_store(agent, address, timeout_s)), False
+        elif serve:
+            with contextlib.suppress(OSError):  # this process serves it already, or `TCPStore` reports the conflict
+                servers.append(serve_store(*address))
     timeout = datetime.timedelta(seconds=timeout_s)
     return TCPStore(*address, is_master=serve, timeout=timeout, wait_for_workers=False, multi_tenant=True)
 
@@ -201,6 +223,7 @@ def connect_mesh(
 
     from trainingkit.compat.distributed import default_store, master_address, set_group_timeout
 
+    use_tunnel()
     with reachable_interface(master_address(default_store())):
         mesh = init_device_mesh(device_type, sizes, mesh_dim_names=axes, backend_override=backends)
     for group in mesh.get_all_groups():
@@ -212,13 +235,67 @@ def connect_detached_group(store: Store, rank: int, ranks: int, *, connect_s: fl
     """Create a Gloo group that is independent of the default group, and can include processes outside of it."""
     from trainingkit.compat.distributed import ProcessGroupGloo, gloo_as_group
 
+    use_tunnel()
     return gloo_as_group(ProcessGroupGloo(store, rank, ranks, datetime.timedelta(seconds=connect_s)), timeout_s)
+
+
+def use_tunnel() -> None:
+    """If a tunnel is active, tie this worker to its agent, and route all Gloo groups that it creates from now on.
+
+    That includes the groups that a script creates itself. The functions that create stores and groups call this.
+    """
+    if agent := active_agent():
+        from trainingkit.compat.distributed import choose_gloo_devices
+
+        agent.attach()
+        choose_gloo_devices(_tunneled_gloo_device)
+
+
+def _dial_store(agent: LocalAgent, address: Address, timeout_s: float) -> int:
+    """Wait until another host's store can be reached, and return the local port that leads to it."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            return agent.dial(*address, timeout_s=max(STORE_RETRY_S, deadline - time.monotonic()))
+        except OSError as error:
+            if time.monotonic() >= deadline:
+                raise RuntimeError(f"Failed to connect to the store of another host: {error}") from error
+        time.sleep(STORE_RETRY_S)
+
+
+def _tunneled_gloo_device(store: Store, rank: int, ranks: int, timeout: datetime.timedelta) -> Any:
+    """Return a Gloo device on this host's address, after mirroring the ports of the group's other devices here.
+
+    Gloo exchanges its addresses in a private format, and does not tell its port. It is found as the new listener.
+    """
+    from trainingkit.compat.distributed import gloo_device
+
+    if (agent := active_agent()) is None:
+        return None
+    before = _listening_ports(agent.ip)
+    device = gloo_device(agent.ip)
+    store.set(f"tunnel/{rank}", json.dumps([agent.ip, sorted(_listening_ports(agent.ip) - before)]))
+    keys = [f"tunnel/{each}" for each in range(ranks)]
+    store.wait(keys, timeout)
+    for ip, ports in map(json.loads, store.multi_get(keys)):
+        for port in ports if ip != agent.ip else ():
+            try:
+                agent.mirror(ip, port)
+            except OSError as error:
+                raise RuntimeError(f"Failed to forward port {port} of another host: {error}") from error
+    return device
+
+
+def _listening_ports(ip: str) -> set[int]:
+    connections = psutil.Process().net_connections("tcp4")
+    return {each.laddr.port for each in connections if each.status == psutil.CONN_LISTEN and each.laddr.ip == ip}
 
 
 def _interface_to(store: Store, backend: str) -> contextlib.AbstractContextManager[None]:
     """Return a context in which new groups use the interface that routes to the store's host."""
     from trainingkit.compat.distributed import master_address
 
+    use_tunnel()
     if "nccl" in backend:
         select_nccl_interface(master_address(store))
     return reachable_interface(master_address(store))

@@ -81,6 +81,46 @@ def gloo_as_group(backend: ProcessGroupGloo, timeout_s: float) -> ProcessGroup:
     return group
 
 
+def group_timeout_s(group: ProcessGroup) -> float:
+    """Return the timeout of a group's collectives on the CPU."""
+    backend: Any = group._get_backend(torch.device("cpu"))
+    return getattr(backend, "wrapped_pg", backend).options._timeout.total_seconds()
+
+
+def gloo_device(ip: str) -> Any:
+    """Create a Gloo device that listens on `ip`, and whose group connects all pairs in its constructor."""
+    return ProcessGroupGloo.create_device(hostname=ip, lazy_init=False)
+
+
+@functools.cache
+def choose_gloo_devices(choose: Callable[[Store, int, int, datetime.timedelta], Any]) -> None:
+    """Make every later Gloo backend use the device `choose(store, rank, ranks, timeout)`, unless that is None.
+
+    `init_process_group` and `new_group` ignore `pg_options` for Gloo, and its variable can name an interface but not
+    an address. The constructor is therefore wrapped. It takes either `_Options`, or a timeout and, from PyTorch 2.14,
+    keywords that are also attributes of `_Options`.
+    """
+    gloo: Any = ProcessGroupGloo
+    construct = gloo.__init__
+
+    def construct_on_device(self: Any, store: Store, rank: int, size: int, *arguments: Any, **keywords: Any) -> None:
+        settings = dict(keywords)
+        options: Any = arguments[0] if arguments else settings.pop("options", None) or settings.pop("timeout", None)
+        if not isinstance(options, gloo._Options):
+            timeout, options = options, gloo._Options()
+            options._timeout = timeout or options._timeout
+        if (device := choose(store, rank, size, options._timeout)) is None:
+            construct(self, store, rank, size, *arguments, **keywords)
+            return
+        options._devices = [device]
+        for name, value in settings.items():
+            if value:
+                setattr(options, name, value)
+        construct(self, store, rank, size, options)
+
+    gloo.__init__ = construct_on_device
+
+
 def reset_group_names() -> None:
     """Reset the counter that names process groups, which even a failed `init_process_group` increments."""
     from torch.distributed.distributed_c10d import _world

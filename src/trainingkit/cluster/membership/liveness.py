@@ -14,6 +14,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import errno
 import json
 import math
 import os
@@ -48,6 +49,7 @@ CONNECT_S = 20.0
 HELLO_S = 2.0
 EXIT_DELAY_S = 0.5
 """The time that an exiting process may need to close all its sockets."""
+EXIT_PROBES = 6
 STORE_KEY = "peerwatch"
 """The store key of rank 0's address and the job's token."""
 TOKEN_BYTES = 16
@@ -448,7 +450,7 @@ def _has_exited(address: Address) -> bool:
 
     This blocks on purpose: the event loop's timeouts also expire while another thread holds the GIL.
     """
-    for _ in range(3):
+    for _ in range(EXIT_PROBES):
         try:
             with connect(address, timeout_s=CONNECT_S) as probe:
                 probe.settimeout(EXIT_DELAY_S)
@@ -457,6 +459,7 @@ def _has_exited(address: Address) -> bool:
             return True
         except TimeoutError:
             return False
-        except OSError:
-            continue
+        except OSError as error:
+            if error.errno == errno.EHOSTUNREACH:  # a tunnel waits for a second before it reports a host as ended
+                time.sleep(EXIT_DELAY_S)
     return False

@@ -15,7 +15,7 @@ import socket
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ from pydantic import TypeAdapter
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
 from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.membership.hub_contact import HubVerdict, consult_hub
 from trainingkit.cluster.membership.liveness import Heartbeats, Peer
 from trainingkit.cluster.membership.roster import (
     Member,
@@ -37,7 +38,8 @@ from trainingkit.cluster.membership.roster import (
     next_status,
     was_dropped,
 )
-from trainingkit.cluster.network import Address, bound_address, listen, serve_store
+from trainingkit.cluster.network import Address, bound_address, listen, serve_store, use_tunnel
+from trainingkit.cluster.tunnel.local import AgentState, agent_for
 from trainingkit.compat.distributed import TCPStore
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.files import write_atomic
@@ -53,6 +55,8 @@ REPORT_AFTER_S = 3.0
 """The silence after which a peer is reported to the user."""
 POLL_S = 0.25
 REMINDER_S = 60.0
+AGENT_S = 1.0
+"""How long to wait for the state of this host's tunnel agent."""
 Notify = Callable[[str, Sequence[str]], None]
 """Receives a message, and the names of the hosts that it is about."""
 
@@ -157,6 +161,9 @@ class Membership:
         self._aborting: threading.Thread | None = None
         self._silent_ids: set[str] = set()
         self._downloads: set[tuple[str, int]] = set()
+        self._agent = agent_for(ip)
+        self._times_reported_ended = 0
+        use_tunnel()
         self._heartbeats = self._start_heartbeats()
 
     @property
@@ -187,11 +194,12 @@ class Membership:
                 return
             except (OSError, ValueError) as error:
                 reason = (error.strerror or str(error)) if isinstance(error, OSError) else "not a worker"
-                problems.append(f"{address} ({reason})")
+                problems.append(f"{self._agent.real_address(address.host) if self._agent else address} ({reason})")
+        links = "this host is still connected to it" if self._agent else "all TCP ports are open between the hosts"
         raise ClusterError(
             "No worker of the run answers.",
             found=", ".join(problems[:8]),
-            next_step="Check that the run is still training, and that all TCP ports are open between the hosts.",
+            next_step=f"Check that the run is still training, and that {links}.",
         )
 
     def start_over(self) -> None:
@@ -206,6 +214,7 @@ class Membership:
         """Mark the current member list as adopted by all members. A first successful collective proves this."""
         with self._heartbeats.changed:
             self._heartbeats.publish(replace(self._heartbeats.status, confirmed=self.roster, pending=()))
+        self._forget_reports_of_end()
         if self.elastic is not None:
             self.elastic.report("members", [self.roster.generation, [asdict(each) for each in self.roster.members]])
 
@@ -292,8 +301,11 @@ class Membership:
                 if waited_s > patience_s:
                     heard = {key: each for key, each in heard.items() if not self._is_still_training(each)}
                 exited = {key for key, peer in heartbeats.peers.items() if peer.exited and peer.doubted_at is None}
-                if not self._awaits_first_status():
-                    heartbeats.publish(next_status(heartbeats.status, heard, exited, self.elastic.has_room))
+                hub = self._consult_hub(heard, exited)
+                if hub.is_dropped:
+                    raise Dropped("The other workers were told that this host had ended.")
+                if hub.may_continue and not self._awaits_first_status():
+                    heartbeats.publish(next_status(heartbeats.status, heard, hub.exited, self.elastic.has_room))
                 if heartbeats.status.phase == Phase.TRAINING:
                     GROUP_SOCKETS.cut()
                     GROUP_SOCKETS.reset()
@@ -301,7 +313,7 @@ class Membership:
                     return self.roster
                 if waited_s > reminded_s + REMINDER_S:
                     reminded_s = waited_s
-                    self._explain_wait(heard, exited)
+                    self._explain_wait(heard, exited, is_hub_lost=hub.is_hub_lost)
                 if phase == Phase.READY:
                     self.running_members()
                 check(waited_s)
@@ -313,6 +325,7 @@ class Membership:
         GROUP_SOCKETS.reset(enabled=False)
 
     def _start_heartbeats(self) -> Heartbeats:
+        self._forget_reports_of_end()
         listener = listen(Address(self._ip, self._port), or_free_port=True)
         member = Member(
             id=uuid.uuid4().hex[:12],
@@ -326,6 +339,21 @@ class Membership:
         self._heartbeats = Heartbeats(listener, status, grace_s=self._grace_s, on_change=self._on_change)
         self._heartbeats.start()
         return self._heartbeats
+
+    def _agent_state(self) -> AgentState | None:
+        with contextlib.suppress(OSError):
+            return self._agent and self._agent.state(timeout_s=AGENT_S)
+        return None
+
+    def _forget_reports_of_end(self) -> None:
+        """Disregard earlier reports that this host had ended, because this worker is new or all members hear it."""
+        if state := self._agent_state():
+            self._times_reported_ended = state.times_reported_ended
+
+    def _consult_hub(self, heard: Collection[str], exited: Collection[str]) -> HubVerdict:
+        if self._agent is None:
+            return HubVerdict(exited)
+        return consult_hub(self._heartbeats.status, heard, exited, self._agent_state(), self._times_reported_ended)
 
     def _awaits_first_status(self) -> bool:
         """Return whether some member has not sent a status yet, but is still within its grace period."""
@@ -376,10 +404,17 @@ class Membership:
             self._silent_ids -= {peer.member.id for peer in returned}
             self._notify_about("The heartbeats of {} are back.", returned)
 
-    def _explain_wait(self, heard: dict[str, Status], exited: set[str]) -> None:
+    def _explain_wait(self, heard: dict[str, Status], exited: set[str], *, is_hub_lost: bool) -> None:
         status, peers = self._heartbeats.status, self._heartbeats.peers
         others = [peers[member.id] for member in status.candidates if member.id in peers and member.id not in exited]
-        if status.phase == Phase.READY:
+        if is_hub_lost:
+            self.notify(
+                "Training is paused: the inviting host or the relay does not answer. Training continues by itself if "
+                "that command is started again with the same invitation and port. Otherwise stop this command, and use "
+                "`trainingkit resume RUN --hosts N --invite` on a host that the others can reach.",
+                (),
+            )
+        elif status.phase == Phase.READY:
             self.notify("Waiting to be admitted. That needs a free place, and a link to every other host.", ())
         elif busy := [peer for peer in others if peer.member.id in heard and not heard[peer.member.id].is_stopped]:
             self._notify_about("Waiting for {} to finish computing.", busy)

@@ -19,6 +19,7 @@ import contextlib
 import errno
 import functools
 import math
+import os
 import resource
 import signal
 import socket
@@ -91,7 +92,7 @@ class Agent:
         self._fan_out_port = 0
         self._mirrors: dict[tuple[str, int], float] = {}
         self._workers: set[Stream] = set()
-        self._is_ready = False
+        self._is_ready = self._is_ending = False
         self._warned_at = -math.inf
 
     async def run(self) -> None:
@@ -118,6 +119,7 @@ class Agent:
         await self._say_goodbye()
 
     async def _say_goodbye(self) -> None:
+        self._is_ending = True
         for uplink in filter(None, (self._hub, *self._uplinks.values())):
             uplink.stop()
         links = filter(None, (self._hub, *self._uplinks.values(), *self._downlinks.values()))
@@ -181,6 +183,8 @@ class Agent:
 
     async def _serve_downlink(self, control: Stream, version: int, ip: str) -> None:
         real_address = control.extra_info("peername")[0]
+        if self._is_ending:
+            raise ConnectionAbortedError
         if reason := self._rejection_reason(version, ip):
             control.send("rejected", reason)
             control.close()
@@ -439,6 +443,7 @@ async def _serve_owner() -> None:
     except ConnectionResetError:
         return
     await Agent(Settings(*settings), owner).run()
+    os._exit(0)  # the kernel closes the remaining connections, and no name lookup delays the exit
 
 
 def main() -> None:

@@ -119,10 +119,6 @@ class LocalAgent:
         """Tell all hosts, now and later, that this one admits hosts to the run at `port`. Port 0 withdraws that."""
         _port_of(self._request(REQUEST_S, "announce", port))
 
-    def lobbies(self) -> list[tuple[str, int]]:
-        """Return the addresses that the other connected hosts have announced, in the order of `AgentState.hosts`."""
-        return [(host.ip, host.lobby_port) for host in self.state().hosts if host.lobby_port and host.ip != self.ip]
-
     def real_address(self, ip: str) -> str:
         """Return the address from which a host reaches the hub, for messages. An unknown `ip` is returned unchanged."""
         with contextlib.suppress(OSError):

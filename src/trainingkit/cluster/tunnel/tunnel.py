@@ -172,7 +172,9 @@ class Tunnel:
 
     def lobbies(self) -> list[Address]:
         """Return what the other connected hosts have announced, starting with the host that has been there longest."""
-        return [Address(host.ip, host.lobby_port) for host in self.state().hosts if host.lobby_port and host.ip != self.ip]
+        return [
+            Address(host.ip, host.lobby_port) for host in self.state().hosts if host.lobby_port and host.ip != self.ip
+        ]
 
     def hosts(self) -> list[str]:
         """Return the addresses of the other connected hosts, including the hub."""
@@ -243,9 +245,13 @@ class Tunnel:
             self._on_event(TunnelEvent("agent_ended", "The process that connects this host to the others has ended."))
 
 
-def _start_agent(owner: socket.socket, listener: socket.socket | None, invitation: Invitation) -> subprocess.Popen[bytes]:
+def _start_agent(
+    owner: socket.socket, listener: socket.socket | None, invitation: Invitation
+) -> subprocess.Popen[bytes]:
     code = invitation.reveal().rpartition("/")[2]
-    environment = {name: value for name, value in os.environ.items() if name != INVITATION_VARIABLE and code not in value}
+    environment = {
+        name: value for name, value in os.environ.items() if name != INVITATION_VARIABLE and code not in value
+    }
     return subprocess.Popen(
         [sys.executable, "-P", "-m", AGENT_MODULE],
         stdin=owner,

@@ -1,0 +1,61 @@
+"""What contact with the hub of a tunnel means for a worker's right to continue.
+
+The hub reports a host as ended when its connection closes, and the others then continue without waiting for a majority.
+That host may in fact be alive behind a proxy that has failed. Two rules keep it from continuing as a second run:
+
+    A worker that misses another host forms no roster until its own host has been in steady contact with the hub.
+    A worker whose host was reported as ended gives up its membership, and joins again.
+
+The first rule also stops all hosts when the hub itself is lost, and lets them continue together when it returns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from trainingkit.cluster.membership.roster import Status
+from trainingkit.cluster.tunnel.local import AgentState
+
+SETTLE_S = 5.0
+"""The time that the other hosts get to reconnect after the hub has returned."""
+
+
+class HubVerdict(NamedTuple):
+    """What a worker that waits for a new roster may do.
+
+    Args:
+        exited: The workers that do not count toward a quorum.
+        may_continue: Whether it may propose or adopt a roster.
+        is_dropped: Whether it must give up its membership.
+        is_hub_lost: Whether it is waiting for the hub to return.
+    """
+
+    exited: Collection[str]
+    may_continue: bool = True
+    is_dropped: bool = False
+    is_hub_lost: bool = False
+
+
+def consult_hub(
+    own: Status, heard: Collection[str], exited: Collection[str], state: AgentState | None, times_reported_ended: int
+) -> HubVerdict:
+    """Apply the rules above.
+
+    Args:
+        heard, exited: The IDs of the workers that send heartbeats, and of those that are known to have ended.
+        state: None if this host's agent does not answer.
+        times_reported_ended: The agent's count when this worker last confirmed a roster.
+    """
+    remote = [member for member in own.candidates if member.ip != own.member.ip]
+    missing = [member for member in remote if member.id not in heard and member.id not in exited]
+    if state is None:
+        return HubVerdict(exited, may_continue=not remote)
+    if remote and state.times_reported_ended != times_reported_ended:
+        return HubVerdict(exited, may_continue=False, is_dropped=True)
+    if missing and state.steady_s < SETTLE_S:
+        return HubVerdict(exited, may_continue=False, is_hub_lost=not state.steady_s)
+    if missing and all(member.ip in state.ended_hubs for member in missing):
+        # These ended when their silence began, so they cannot have voted on another side since.
+        return HubVerdict({*exited, *(member.id for member in missing)})
+    return HubVerdict(exited, is_hub_lost=bool(remote) and not state.steady_s)
