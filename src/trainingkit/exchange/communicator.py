@@ -2,18 +2,32 @@
 
 Gloo, NCCL and torchft process groups all support both. The collectives are asynchronous and return a handle to wait on.
 A communicator also counts the bytes that this rank sends.
+
+If a tunnel's hub forwards between the ranks, an all-gather uploads each message once and the hub copies it. It is still
+counted as N-1 messages, because that many are downloaded, and the predictions of step time rely on this count.
 """
 
 from __future__ import annotations
 
 import functools
-from typing import Protocol
+import secrets
+import weakref
+from concurrent.futures import Future
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.network import Address, connect
+from trainingkit.cluster.tunnel.fan_out import FanOut
+from trainingkit.cluster.tunnel.local import REQUEST_S, active_agent
+from trainingkit.compat.distributed import group_timeout_s
 from trainingkit.device import Event, SideStream
 from trainingkit.exchange.timing import WireMeter
+
+MIN_RANKS_FOR_FAN_OUT = 3
 
 
 class Waitable(Protocol):
@@ -37,8 +51,28 @@ class PendingWork:
         self._work = None
 
 
+class _FanOutWork:
+    """An all-gather through the hub, with the methods of `torch.distributed.Work` that the exchange uses."""
+
+    def __init__(self, done: Future[None], timeout_s: float) -> None:
+        self._done = done
+        self._timeout_s = timeout_s
+
+    def wait(self) -> None:
+        try:
+            self._done.result(self._timeout_s)
+        except TimeoutError:
+            raise RuntimeError(f"Timed out waiting {self._timeout_s:g} s for an all-gather through the hub") from None
+
+    def is_completed(self) -> bool:
+        return self._done.done()
+
+    def get_future(self) -> Future[None]:
+        return self._done
+
+
 class Communicator:
-    """One ordered stream of collectives.
+    """One ordered stream of collectives. All ranks of the group must create it together.
 
     Args:
         group: A dedicated group. Every rank issues the same collectives with the same sizes in the same order.
@@ -52,6 +86,10 @@ class Communicator:
         self.world_size = dist.get_world_size(group)
         self.sent_bytes = 0
         self._completion_stream = functools.cache(SideStream)
+        self._fan_out = _connect_fan_out(group)
+        if self._fan_out is not None:
+            self._timeout_s = group_timeout_s(group)
+            weakref.finalize(self, self._fan_out.close)
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Send row r of `sent` to rank r, and receive its row r into `received`. Both are [world_size, bytes] uint8."""
@@ -67,7 +105,12 @@ class Communicator:
 
     def all_gather(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
         """Gather each rank's uint8 `sent` [bytes] into the rows of `received` [world_size, bytes]."""
-        work = dist.all_gather(list(received.unbind()), sent, group=self.group, async_op=True)
+        work: Any
+        if self._fan_out is not None and received.is_cpu:
+            received[self.rank].copy_(sent)
+            work = _FanOutWork(self._fan_out.all_gather([row.numpy().data for row in received]), self._timeout_s)
+        else:
+            work = dist.all_gather(list(received.unbind()), sent, group=self.group, async_op=True)
         return self._record_transfer(work, sent.numel() * (self.world_size - 1))
 
     def _record_transfer(self, work: dist.Work | None, sent_bytes: int) -> dist.Work:
@@ -76,3 +119,27 @@ class Communicator:
         if self._meter is not None:
             self._meter.watch(work, sent_bytes)
         return work
+
+
+def _connect_fan_out(group: dist.ProcessGroup) -> FanOut | None:
+    """Connect to the hub's fan-out if that is faster than Gloo's ring. All ranks must call this.
+
+    The ring is faster if all hosts are connected directly, or if ranks share a host, because each of them would
+    download every message.
+
+    Raises:
+        RuntimeError: If the hub or a rank is lost.
+    """
+    agent, ranks = active_agent(), dist.get_world_size(group)
+    if agent is None or ranks < MIN_RANKS_FOR_FAN_OUT:
+        return None
+    try:
+        state = agent.state()
+        ips, direct, names = zip(*all_gather_json([agent.ip, state.direct, secrets.token_hex()], group), strict=True)
+        if len(set(ips)) < ranks or all(set(ips) <= {ip, *peers} for ip, peers in zip(ips, direct, strict=True)):
+            return None
+        with GROUP_SOCKETS.recording():
+            connection = connect(Address(state.hub_ip, state.fan_out_port), timeout_s=REQUEST_S)
+        return FanOut(connection, names[0], dist.get_rank(group), ranks)
+    except OSError as error:
+        raise RuntimeError(f"Connection closed by peer: cannot reach the hub of the tunnel ({error})") from error

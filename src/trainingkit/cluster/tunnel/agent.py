@@ -9,7 +9,7 @@ otherwise through the hub. A connection is reported as refused only in these cas
     The hub's control connection was closed, and another hub has since taken over its port.
 
 A proxy can fake the third case. The hub therefore tells a host that does return that it has been reported as ended, and
-that host's workers give up their membership (see `membership.Membership.agree`).
+that host's workers give up their membership (see `membership.hub_contact`).
 """
 
 from __future__ import annotations
@@ -87,7 +87,8 @@ class Agent:
         self._hub: Uplink | None = None
         self._uplinks: dict[str, Uplink] = {}
         self._downlinks: dict[str, Downlink] = {}
-        self._ended: list[str] = []
+        self._ended: set[str] = set()
+        self._replaced_hubs: list[str] = []
         self._times_reported_ended = 0
         self._fan_out_port = 0
         self._mirrors: dict[tuple[str, int], float] = {}
@@ -194,7 +195,7 @@ class Agent:
         link = self._downlinks[ip] = Downlink(control)
         control.send("welcome", self._ip, self._fan_out_port, ip in self._ended)
         if self._hub is None:
-            self._ended = [each for each in self._ended if each != ip]
+            self._ended.discard(ip)
             self._update_host(self._hosts.get(ip, Host(ip))._replace(real_address=real_address))
             if previous is None:
                 self._report("host_joined", f"A host at {real_address} has connected.")
@@ -206,7 +207,7 @@ class Agent:
                 self._update_host(self._own)
                 self._report("host_left", f"The host at {real_address} has disconnected.")
                 if ending == "goodbye" or (ending == "closed" and await self._stays_away(ip)):
-                    self._mark_ended(ip)
+                    self._ended.add(ip)
 
     def _rejection_reason(self, version: int, ip: str) -> str | None:
         if version != protocol.VERSION:
@@ -227,10 +228,6 @@ class Agent:
         await asyncio.sleep(RETURN_S)
         has_survivor = not self._settings.is_relay or any(link.since < closed_at for link in self._downlinks.values())
         return has_survivor and ip not in self._downlinks
-
-    def _mark_ended(self, ip: str) -> None:
-        if ip not in self._ended:
-            self._ended.append(ip)
 
     def _update_host(self, host: Host) -> None:
         """On the hub, store a host's entry and send the table to all hosts."""
@@ -259,13 +256,14 @@ class Agent:
             _, ip, self._fan_out_port, was_reported_ended = message
             self._times_reported_ended += was_reported_ended
             if hub.peer_ip not in ("", ip) and hub.was_closed:
-                self._mark_ended(hub.peer_ip)
+                self._ended.add(hub.peer_ip)
+                self._replaced_hubs.append(hub.peer_ip)
             if self._is_ready and self._warned_at > -math.inf:
                 self._report("hub_back", f"The connection to {self._hub_name()} is back.")
             self._warned_at = -math.inf
             hub.send("offer", *self._own[2:])
         elif message[0] == "goodbye":
-            self._mark_ended(hub.peer_ip)
+            self._ended.add(hub.peer_ip)
             self._warned_at = time.monotonic()
             self._report("hub_ended", f"The command on {self._hub_name()} has ended.")
             (hub.control or Stream()).close()
@@ -339,7 +337,7 @@ class Agent:
             return self._ip, self._fan_out_port, 1 << 40, 0, hosts, list(self._downlinks), []
         hosts = [each._replace(real_address=each.real_address or _ascii(hub.address[0])) for each in hosts]
         direct = [each.ip for each in hosts if each.ip == hub.peer_ip or self._direct_link(each.ip)]
-        steady_ms, ended = math.ceil(1000 * hub.steady_s), self._ended[-MAX_HOSTS:]
+        steady_ms, ended = math.ceil(1000 * hub.steady_s), self._replaced_hubs[-MAX_HOSTS:]
         return hub.peer_ip, self._fan_out_port, steady_ms, self._times_reported_ended, hosts, direct, ended
 
     async def _dial(self, request: Stream, target: str, port: int) -> None:

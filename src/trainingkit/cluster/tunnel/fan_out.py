@@ -148,7 +148,7 @@ class FanOut:
         self._sender.join()
         self._connection.close()
         with self._lock:
-            self._failure = self._failure or "Connection closed by the hub of the tunnel"
+            self._failure = self._failure or "Connection closed by peer: the all-gather has lost the hub"
             self._advance()
 
     def _advance(self) -> None:

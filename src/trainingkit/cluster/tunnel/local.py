@@ -24,8 +24,8 @@ from trainingkit.cluster.tunnel.protocol import (
     decode,
     encode,
     is_same_user,
+    is_tunnel_address,
 )
-from trainingkit.cluster.tunnel.protocol import is_tunnel_address as is_tunnel_address
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.exitcodes import FAILED
 
@@ -46,7 +46,7 @@ class AgentState:
         times_reported_ended: How often the hub has told the other hosts that this one had ended.
         hosts: The connected hosts as of the last contact with the hub, the hub first and then by age.
         direct: The hosts that this one reaches without passing through a third.
-        ended_hubs: The addresses of former hubs that have certainly ended.
+        ended_hubs: The addresses of former hubs that were killed while in contact, and have been replaced.
     """
 
     hub_ip: str

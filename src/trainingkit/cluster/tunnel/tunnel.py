@@ -60,7 +60,7 @@ def _ignore(_event: TunnelEvent) -> None:
 
 
 class Tunnel:
-    """This host's part of a tunnel. Create it with `host` or `join`. As a context manager, it is active until it closes.
+    """This host's part of a tunnel. Create it with `host` or `join`. A `with` statement activates and closes it.
 
     Attributes:
         ip: This host's address in the tunnel. Other hosts can reach every listener that is bound to it.

@@ -1,0 +1,46 @@
+"""Which side may continue when a tunnel's hub is lost, returns, or has reported a living host as ended."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+
+from trainingkit.cluster.membership.hub_contact import SETTLE_S, consult_hub
+from trainingkit.cluster.membership.roster import Member, Phase, Roster, Status, has_quorum
+from trainingkit.cluster.tunnel.local import AgentState
+
+A, B, C = (Member(name, name, name, f"127.64.0.{number}", 1, 2) for number, name in enumerate("abc", start=1))
+STEADY = AgentState("127.64.0.9", 1, SETTLE_S, 0, [], [], [])
+LOST = replace(STEADY, steady_s=0.0)
+
+
+def continues(members: list[Member], side: list[Member], state: AgentState | None, exited: str = "") -> bool:
+    roster = Roster(1, tuple(members))
+    present = {each.id for each in side}
+    verdict = consult_hub(Status(side[0], Phase.REGROUPING, 1, roster), present, set(exited), state, 0)
+    return verdict.may_continue and has_quorum(present, roster, verdict.exited)
+
+
+def test_no_side_continues_without_the_hub_or_before_the_others_can_be_back() -> None:
+    for size, state in itertools.product((1, 2), (LOST, None, replace(STEADY, steady_s=SETTLE_S / 2))):
+        assert not any(continues([A, B, C], list(side), state) for side in itertools.combinations([A, B, C], size))
+    assert continues([A, B, C], [A, B], STEADY) and not continues([A, B, C], [C], STEADY)
+
+
+def test_the_hub_is_not_needed_if_no_other_host_is_missing() -> None:
+    assert continues([A, B, C], [A, B, C], LOST)
+    assert continues([A, B], [B], LOST, exited="a")
+    assert continues([A, replace(B, ip=A.ip)], [A], LOST)
+
+
+def test_a_host_that_was_reported_as_ended_never_continues_beside_the_other() -> None:
+    assert continues([A, B], [B], STEADY, exited="a")
+    reported = replace(STEADY, times_reported_ended=1)
+    assert not continues([A, B], [A], LOST) and not continues([A, B], [A], reported)
+    assert consult_hub(Status(A, Phase.REGROUPING, 1, Roster(1, (A, B))), {"b"}, (), reported, 0).is_dropped
+
+
+def test_a_replaced_hub_has_no_vote_once_all_other_hosts_are_heard() -> None:
+    replaced = replace(STEADY, ended_hubs=[A.ip])
+    assert continues([A, B], [B], replaced) and not continues([A, B], [B], STEADY)
+    assert not continues([A, B, C], [B], replaced)

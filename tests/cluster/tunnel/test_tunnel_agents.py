@@ -1,0 +1,329 @@
+"""Real agents on loopback: what they forward, what strangers get, and what each failure looks like."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import random
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import psutil
+import pytest
+
+from ranks.polling import until
+from support.ports import reserve_port
+from trainingkit.cluster import interface, network
+from trainingkit.cluster.network import Address, ThreadedServer
+from trainingkit.cluster.tunnel.fan_out import FanOut
+from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
+from trainingkit.cluster.tunnel.links import POOL_SIZE
+from trainingkit.cluster.tunnel.local import LocalAgent
+from trainingkit.cluster.tunnel.protocol import encode
+from trainingkit.cluster.tunnel.streams import MAX_HANDSHAKES, tls_context
+from trainingkit.cluster.tunnel.tunnel import Tunnel, TunnelEvent
+from trainingkit.core.errors import ClusterError, ConfigError
+
+DEADLINE_S = 60.0
+ANY_PORT = Address("127.0.0.1", 0)
+
+
+class Hosts(contextlib.ExitStack):
+    """Starts agents and servers, and closes them."""
+
+    def hub(self, listen: Address = ANY_PORT, **options) -> Tunnel:
+        return self.enter_context(contextlib.closing(Tunnel.host(listen, **options)))
+
+    def join(self, hub: Tunnel, *, through: Address | None = None, **options) -> Tunnel:
+        invitation = replace(hub.invitation, address=through or hub.invitation.address)
+        return self.enter_context(contextlib.closing(Tunnel.join(invitation, timeout_s=DEADLINE_S, **options)))
+
+    def serve(self, ip: str, answer: Callable[[socket.socket, str], None]) -> Address:
+        server = ThreadedServer(network.listen(Address(ip, 0)), answer, name="test-server")
+        self.callback(server.close)
+        return server.address
+
+
+@pytest.fixture
+def hosts() -> Iterator[Hosts]:
+    with Hosts() as stack:
+        yield stack
+
+
+@pytest.fixture(scope="module")
+def run() -> Iterator[list[Tunnel]]:
+    """A hub and two hosts that only dial out."""
+    with Hosts() as stack:
+        hub = stack.hub()
+        yield [hub, stack.join(hub), stack.join(hub)]
+
+
+def echo(connection: socket.socket, _peer: str) -> None:
+    while data := connection.recv(1 << 16):
+        connection.sendall(data)
+
+
+def connect(source: Tunnel, address: Address) -> socket.socket:
+    return LocalAgent(source.ip).connect(*address, timeout_s=DEADLINE_S)
+
+
+def outcome(source: Tunnel, address: Address) -> str:
+    try:
+        connect(source, address).close()
+    except OSError as error:
+        return {errno.ECONNREFUSED: "refused", errno.EHOSTUNREACH: "silence"}[error.errno]
+    return "ok"
+
+
+def read_all(connection: socket.socket) -> bytes:
+    chunks = []
+    with contextlib.suppress(ConnectionError, ssl.SSLError):
+        while chunk := connection.recv(1 << 16):
+            chunks.append(chunk)
+    return b"".join(chunks)
+
+
+def kill(tunnel: Tunnel) -> None:
+    os.kill(tunnel.pid, signal.SIGKILL)
+    tunnel.wait()
+
+
+def wait_for(condition: Callable[[], object], what: str) -> None:
+    until(condition, deadline_s=DEADLINE_S, what=what, every_s=0.05)
+
+
+@pytest.mark.parametrize(("source", "target"), [(0, 1), (1, 0), (1, 2), (1, 1)])
+def test_data_arrives_whole_before_the_close_and_both_ends_see_the_hosts(run, hosts, source, target) -> None:
+    data = random.Random(0).randbytes(12 << 20)  # more than all buffers on the way hold
+    address = hosts.serve(run[target].ip, lambda connection, peer: connection.sendall(peer.encode() + data))
+    with connect(run[source], address) as connection:
+        assert (connection.getsockname()[0], connection.getpeername()[0]) == (run[source].ip, run[target].ip)
+        assert read_all(connection) == run[source].ip.encode() + data
+
+
+def test_more_connections_than_the_pool_holds(run, hosts) -> None:
+    address = hosts.serve(run[2].ip, lambda connection, _: connection.sendall(connection.recv(1)))
+
+    def ask(number: int) -> bytes:
+        with connect(run[1], address) as connection:
+            connection.sendall(bytes([number]))
+            return read_all(connection)
+
+    with ThreadPoolExecutor(4 * POOL_SIZE) as pool:
+        assert b"".join(pool.map(ask, range(4 * POOL_SIZE))) == bytes(range(4 * POOL_SIZE))
+
+
+def test_the_network_module_uses_the_active_tunnel(run, hosts, monkeypatch) -> None:
+    for name, value in run[1].environment().items():
+        monkeypatch.setenv(name, value)
+    address = hosts.serve(run[2].ip, lambda connection, peer: connection.sendall(peer.encode()))
+
+    async def read_stream(address: Address) -> bytes:
+        reader, writer = await network.connect_stream(address, max_line_bytes=100)
+        with contextlib.closing(writer):
+            return await reader.read()
+
+    with network.connect(address, timeout_s=DEADLINE_S) as connection:
+        assert connection.getpeername()[1] != address.port, "it must not bypass the agents"
+        assert read_all(connection) == asyncio.run(read_stream(address)) == run[1].ip.encode()
+    with pytest.raises(ConnectionRefusedError):
+        asyncio.run(read_stream(Address(run[2].ip, reserve_port())))
+    assert interface.own_address(run[0].ip) == interface.source_address(run[0].ip) == run[1].ip
+
+
+def test_a_service_on_all_addresses_is_not_forwarded(run) -> None:
+    with socket.create_server(("0.0.0.0", 0)) as service:
+        port = service.getsockname()[1]
+        assert [outcome(run[1], Address(target.ip, port)) for target in (run[0], run[2])] == ["refused"] * 2
+        with pytest.raises(OSError, match="in use"):
+            LocalAgent(run[1].ip).mirror(run[2].ip, port)
+        service.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            service.accept()
+
+
+def test_one_port_listens_outside_loopback_and_no_agent_shows_the_secret(run, hosts, monkeypatch) -> None:
+    text = run[0].invitation.reveal()
+    monkeypatch.setenv(INVITATION_VARIABLE, text)
+    monkeypatch.setenv("COPY", f"trainingkit join {text}")
+    agents = [psutil.Process(each.pid) for each in (*run, hosts.join(run[0]))]
+    listeners = [each.laddr for agent in agents for each in agent.net_connections() if each.status == "LISTEN"]
+    assert [tuple(each) for each in listeners if each.ip not in {host.ip for host in run}] == [run[0].address]
+    visible = repr([(agent.cmdline(), agent.environ()) for agent in agents])
+    assert text[-20:] not in visible and run[0].invitation.secret.hex() not in visible
+
+
+def test_strangers_obtain_nothing_and_do_not_disturb_a_transfer(run, hosts) -> None:
+    hub, callers = run[0], []
+    private = hosts.serve(hub.ip, lambda connection, peer: (callers.append(peer), connection.sendall(b"weights")))
+    request = encode("open", run[1].ip, *private)
+    transfer = hosts.enter_context(connect(run[1], hosts.serve(run[2].ip, echo)))
+
+    def check_transfer() -> None:
+        transfer.sendall(data := os.urandom(50_000))
+        with transfer.makefile("rb") as file:
+            assert file.read(len(data)) == data
+
+    def ask(payload: bytes, context: ssl.SSLContext | None = None, limit: int = 0) -> bytes:
+        with contextlib.ExitStack() as stack, contextlib.suppress(ConnectionError, ssl.SSLError):
+            connection = stack.enter_context(socket.create_connection(hub.address, DEADLINE_S))
+            connection = stack.enter_context(context.wrap_socket(connection)) if context else connection
+            connection.sendall(payload)
+            return connection.recv(limit) if limit else read_all(connection)
+        return b""
+
+    wrong, anonymous = tls_context(os.urandom(32), is_server=False), ssl.create_default_context()
+    anonymous.check_hostname = False
+    wrong.verify_mode = anonymous.verify_mode = ssl.CERT_NONE
+    garbage = random.Random(0).randbytes(100_000)
+    for attempt in [(request, wrong), (request, anonymous), (b"GET / HTTP/1.1\r\n\r\n",), (garbage,), (request,)]:
+        assert ask(*attempt) == b""
+        check_transfer()
+    idle = [hosts.enter_context(socket.create_connection(hub.address, DEADLINE_S)) for _ in range(500)]
+    assert [read_all(each) for each in idle[: 500 - MAX_HANDSHAKES]] == [b""] * (500 - MAX_HANDSHAKES)
+    assert outcome(hosts.join(hub), hosts.serve(run[1].ip, echo)) == "ok"
+    check_transfer()
+    assert callers == []
+    assert ask(request, tls_context(hub.invitation.secret, is_server=False), limit=13) == b'["result","ok'
+
+
+def test_a_joiner_refuses_a_hub_without_the_secret(run, hosts) -> None:
+    with pytest.raises(ConfigError, match="does not belong to the run at"):
+        Tunnel.join(replace(run[0].invitation, secret=os.urandom(32)))
+    web = hosts.serve("127.0.0.1", lambda each, _: (each.recv(4096), each.sendall(b"HTTP/1.1 400 Bad Request\r\n")))
+    with pytest.raises(ConfigError, match="does not accept invitations"):
+        hosts.join(run[0], through=web)
+
+
+def test_another_version_is_rejected_and_the_hub_continues(run) -> None:
+    context = tls_context(run[0].invitation.secret, is_server=False)
+    with context.wrap_socket(socket.create_connection(run[0].address, DEADLINE_S)) as connection:
+        connection.sendall(encode("register", 999, "127.64.0.1"))
+        assert b'"rejected"' in read_all(connection)
+    assert outcome(run[1], Address(run[0].ip, reserve_port())) == "refused"
+
+
+def test_a_port_in_use_and_a_missing_hub_are_explained(run) -> None:
+    with pytest.raises(ConfigError, match="Cannot listen on"):
+        Tunnel.host(run[0].address)
+    with pytest.raises(ClusterError, match="Cannot connect to"):
+        Tunnel.join(replace(run[0].invitation, address=Address("127.0.0.1", reserve_port())), timeout_s=0.1)
+
+
+def test_fan_out_gathers_in_order_and_fails_when_a_rank_leaves(run) -> None:
+    state = run[1].state()
+    ranks = [
+        FanOut(connect(host, Address(state.hub_ip, state.fan_out_port)), "g", at, 3) for at, host in enumerate(run)
+    ]
+    rng, pending = random.Random(0), []
+    collectives = [[rng.randbytes(size) for _ in run] for size in (1, 3_000_000, 0, 70_000)]
+    for rank, fan_out in enumerate(ranks):  # each rank starts all collectives before the next rank starts any
+        for messages in collectives:
+            rows = [bytearray(each if at == rank else len(each)) for at, each in enumerate(messages)]
+            pending.append((fan_out.all_gather(list(map(memoryview, rows))), rows, messages))
+    for done, rows, messages in pending:
+        done.result(DEADLINE_S)
+        assert rows == messages
+    ranks[2].close()
+    for fan_out in ranks:
+        with pytest.raises(RuntimeError, match="Connection closed by peer"):
+            fan_out.all_gather([memoryview(bytearray(4)) for _ in run]).result(DEADLINE_S)
+
+
+def test_behind_a_relay_a_killed_host_is_refused_and_another_lobby_is_found(hosts) -> None:
+    relay = hosts.hub(relay=True)
+    first, second = hosts.join(relay), hosts.join(relay)
+    first.announce(1001)
+    second.announce(1002)
+    wait_for(lambda: relay.lobbies() == [(first.ip, 1001), (second.ip, 1002)], "both lobbies")
+    assert second.real_address(first.ip) == "127.0.0.1"
+    program = "import sys; from trainingkit.cluster.tunnel.local import *; active_agent().attach(); print(); input()"
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-uc", program], env=os.environ | first.environment(), **pipes) as worker:
+        assert worker.stdout.readline() == b"\n"
+        kill(first)
+        assert worker.wait(DEADLINE_S) == 1 and b"was killed" in worker.stderr.read()
+    assert outcome(first, Address(second.ip, 1002)) == "silence", "a dead agent says nothing about other hosts"
+    wait_for(lambda: outcome(second, Address(first.ip, 1001)) == "refused", "the refusal")
+    assert hosts.join(relay).lobbies() == [(second.ip, 1002)]
+
+
+def test_a_killed_hub_is_silence_and_hosts_reconnect_when_it_returns(hosts) -> None:
+    events: list[TunnelEvent] = []
+    hub = hosts.hub(Address("127.0.0.1", reserve_port()))
+    one, other = hosts.join(hub, on_event=events.append), hosts.join(hub)
+    server, on_hub = hosts.serve(other.ip, echo), Address(hub.ip, reserve_port())
+    other.announce(server.port)
+    kill(hub)
+    wait_for(lambda: events, "the loss")
+    assert (outcome(one, server), outcome(one, on_hub), one.is_connected()) == ("silence", "silence", False)
+    returned = hosts.hub(hub.address, secret=hub.invitation.secret)
+    wait_for(lambda: returned.lobbies() == [server] and len(events) > 1, "the reconnection")
+    assert (outcome(one, server), outcome(one, on_hub), one.state().ended_hubs) == ("ok", "refused", [hub.ip])
+    returned.close()
+    wait_for(lambda: len(events) > 2, "the goodbye")
+    assert [event.kind for event in events] == ["hub_lost", "hub_back", "hub_ended"]
+    assert (outcome(one, server), outcome(one, Address(returned.ip, on_hub.port))) == ("silence", "refused")
+
+
+def test_a_host_with_a_port_is_reached_directly_in_both_directions(hosts) -> None:
+    hub = hosts.hub()
+    pair = hosts.join(hub, listen=ANY_PORT), hosts.join(hub)
+    wait_for(lambda: all(len(set(each.state().direct) - {hub.ip}) == 1 for each in pair), "the direct link")
+    kill(hub)
+    assert [outcome(source, hosts.serve(target.ip, echo)) for source, target in (pair, pair[::-1])] == ["ok", "ok"]
+
+
+class Proxy:
+    """Forwards to a hub like a provider's port mapping, records the bytes, and can close all connections."""
+
+    def __init__(self, hosts: Hosts, hub: Address) -> None:
+        self.is_up, self.seen, self._hub, self._connections = True, list[bytes](), hub, list[socket.socket]()
+        self.address = hosts.serve("127.0.0.1", self._forward)
+
+    def fail(self) -> None:
+        self.is_up = False
+        for connection in self._connections:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+    def _forward(self, near: socket.socket, _peer: str) -> None:
+        self._connections.append(near)
+        if self.is_up:
+            with socket.create_connection(self._hub) as far:
+                threading.Thread(target=self._copy, args=(far, near), daemon=True).start()
+                self._copy(near, far)
+
+    def _copy(self, source: socket.socket, sink: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(1 << 16):
+                self.seen.append(data)
+                sink.sendall(data)
+        with contextlib.suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)
+
+
+def test_the_wire_is_encrypted_and_a_host_learns_that_it_was_reported_as_ended(hosts) -> None:
+    hub = hosts.hub()
+    proxy = Proxy(hosts, hub.address)
+    joiner = hosts.join(hub, through=proxy.address)
+    server = hosts.serve(joiner.ip, lambda connection, _: connection.sendall(b"private text " * 1000))
+    with connect(hub, server) as connection:
+        assert read_all(connection) == b"private text " * 1000
+    wire = b"".join(proxy.seen)
+    assert len(wire) > 13_000 and not any(each in wire for each in (b"private", b"register", hub.invitation.secret))
+    proxy.fail()
+    wait_for(lambda: outcome(hub, server) == "refused", "the mistaken refusal")
+    assert not joiner.is_connected()
+    proxy.is_up = True
+    wait_for(joiner.is_connected, "the reconnection")
+    assert (joiner.state().times_reported_ended, outcome(hub, server)) == (1, "ok")

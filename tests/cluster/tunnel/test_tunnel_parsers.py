@@ -1,0 +1,120 @@
+"""The parsers of invitations and of the agent's messages accept what was written, and refuse the rest cleanly."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import json
+import traceback
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from trainingkit.cluster.network import Address
+from trainingkit.cluster.tunnel import protocol
+from trainingkit.cluster.tunnel.invitation import CODE_CHARS, MAX_INVITATION_CHARS, Invitation, is_invitation
+from trainingkit.cluster.tunnel.protocol import MAX_MESSAGE_BYTES, SCHEMAS, ProtocolError, decode, encode
+from trainingkit.core.errors import ConfigError
+
+HOSTS = st.ip_addresses().map(str) | st.sampled_from(["localhost", "gpu-1.example.org"])
+PORTS = st.integers(1, 65535)
+INVITATIONS = st.builds(
+    Invitation, st.builds(Address, HOSTS, PORTS), st.binary(min_size=32, max_size=32), st.booleans()
+)
+EXAMPLE = Invitation(Address("203.0.113.5", 29400), bytes(range(100, 132)))
+IPS = st.ip_addresses(network="127.64.0.0/10").map(str)
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | IPS,
+    lambda inner: st.lists(inner, max_size=5) | st.dictionaries(st.text(max_size=2), inner, max_size=2),
+    max_leaves=8,
+)
+
+
+def refusal(text: str) -> str:
+    """Return everything that a traceback would show of the error for this text."""
+    with pytest.raises(ConfigError) as caught:
+        Invitation.parse(text)
+    return "".join(traceback.format_exception(caught.value))
+
+
+@given(INVITATIONS, st.integers(0, 100))
+def test_an_invitation_survives_printing_and_a_line_break(invitation: Invitation, column: int) -> None:
+    text = invitation.reveal()
+    assert is_invitation(text)
+    assert Invitation.parse(f" {text[:column]}\n{text[column:]}\n") == invitation
+
+
+def test_every_truncation_is_named_and_not_quoted() -> None:
+    text = EXAMPLE.reveal()
+    for length in range(1, len(text)):
+        message = refusal(text[:length])
+        assert "The invitation is truncated." in message
+        assert text[-CODE_CHARS:][:6] not in message
+
+
+def test_every_wrong_character_of_the_secret_is_noticed() -> None:
+    text = EXAMPLE.reveal()
+    for position in range(len(text) - CODE_CHARS, len(text)):
+        for char in set("abcdefghijklmnopqrstuvwxyz234567A/") - {text[position]}:
+            with pytest.raises(ConfigError, match="is damaged"):
+                Invitation.parse(text[:position] + char + text[position + 1 :])
+
+
+def test_only_reveal_shows_the_secret() -> None:
+    text = EXAMPLE.reveal()
+    code = text[-CODE_CHARS:]
+    damaged = [text[3:], code, f"'{text}'", f"tk1://{code}:99999/{code}", text + "x" * MAX_INVITATION_CHARS]
+    shown = repr(EXAMPLE) + str(EXAMPLE) + "".join(map(refusal, damaged))
+    assert not any(form in shown for form in (code[:8], EXAMPLE.secret.hex(), EXAMPLE.secret[:8].decode()))
+    assert all(map(is_invitation, damaged))
+    assert not any(map(is_invitation, ["192.168.1.10:29400", "tk1:29400", "gpu-1", "invite.txt"]))
+
+
+@given(st.text(), st.integers(0, 90), st.integers(0, 90))
+def test_edited_invitations_are_refused_or_keep_their_secret(insert: str, start: int, end: int) -> None:
+    text = EXAMPLE.reveal()
+    with contextlib.suppress(ConfigError):
+        assert Invitation.parse(text[:start] + insert + text[end:]).secret == EXAMPLE.secret
+
+
+@given(st.ip_addresses(v=4) | st.ip_addresses(network="127.0.0.0/8"))
+def test_the_range_of_tunnel_addresses(address: ipaddress.IPv4Address) -> None:
+    assert protocol.is_tunnel_address(str(address)) == (address in ipaddress.ip_network("127.64.0.0/10"))
+    assert protocol.is_tunnel_address(protocol.random_address())
+
+
+@given(IPS, IPS, PORTS)
+def test_messages_survive_encoding(source: str, target: str, port: int) -> None:
+    for message in (["open", source, target, port], ["hosts", [[source, "::1", port, "a.example", 0]]], ["ping"]):
+        assert decode(encode(*message), *SCHEMAS) == message
+
+
+@given(st.sampled_from(sorted(SCHEMAS)) | JSON, st.lists(JSON, max_size=3))
+def test_any_json_is_refused_or_returned_unchanged(kind: object, fields: list[object]) -> None:
+    with contextlib.suppress(ProtocolError):
+        assert decode(json.dumps([kind, *fields]).encode() + b"\n", *SCHEMAS) == [kind, *fields]
+
+
+@given(st.binary())
+def test_any_bytes_are_refused(line: bytes) -> None:
+    with pytest.raises(ProtocolError):
+        decode(line + b"\n", "open")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        b'["open","127.64.0.1","127.0.0.1",22]\n',
+        b'["open","127.64.0.1","127.64.0.2.example.org",22]\n',
+        b'["open","127.64.0.1","127.64.0.2",65536]\n',
+        b'["open","127.64.0.1","127.64.0.2",true]\n',
+        b'["open","127.64.0.1","127.64.0.2",22]',
+        b'["close"]\n',
+        pytest.param(b"[" * 50_000 + b"\n", id="nested"),
+        pytest.param(b'["open","127.64.0.1","127.64.0.2",22]' + b" " * MAX_MESSAGE_BYTES + b"\n", id="long"),
+    ],
+)
+def test_requests_outside_the_tunnel_or_the_limits_are_refused(line: bytes) -> None:
+    with pytest.raises(ProtocolError):
+        decode(line, "open")
