@@ -35,7 +35,7 @@ def named(codec: str, *, normalise: bool = False) -> RecipeCodec:
         ("every(4, tau=1)", False, Level(START_CODEC, every=4, tau=1)),
     ],
 )
-def test_a_level_of_the_controller_is_found(codec: str, normalise: bool, level: Level) -> None:
+def test_a_level_of_auto_is_found(codec: str, normalise: bool, level: Level) -> None:
     own = named(codec, normalise=normalise).index_in(LADDER)
     assert (LADDER[own.index], own.added) == (level, False)
 
@@ -61,7 +61,7 @@ def test_a_codec_that_leaves_out_embeddings_is_not_the_level_that_compresses_the
     assert not named("none").index_in(LADDER, compress_more=True).added
 
 
-def test_there_is_none_where_the_controller_chooses() -> None:
+def test_there_is_none_where_auto_chooses() -> None:
     assert read_recipe_codec(load_kit_config(None).sync) is None
     assert read_recipe_codec(load_kit_config({"sync": {"codec": "every(1)|all|int4"}}).sync) is None
 

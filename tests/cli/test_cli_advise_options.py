@@ -13,7 +13,7 @@ from trainingkit.config.recipe import load_recipe
 from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS, Level, all_levels
 from trainingkit.sync.auto.policy import AutoSettings, check_auto_settings
 
-ALL_LEVELS = all_levels(max(level.every for level in LOCAL_STEP_LEVELS))
+ALL_LEVELS = (*all_levels(), Level("all|int4(block=64)", hidden=True))
 OTHERWISE = ["sync.codec=all|int2", "sync.normalise=true", "sync.adaptive=true", "sync.replay=moves.jsonl"]
 
 
@@ -52,9 +52,9 @@ def test_what_no_option_can_do_is_said() -> None:
 def test_the_last_line_is_taken_by_a_dry_run(command: Command) -> None:
     shown = command("advise", "--params", "10.8e6", "--step", "2.5s", "--link", "25mbit", "--ranks", "2").stdout
     assert "link    25 Mbit/s per rank (23.91 Mbit/s after headers)" in shown
-    assert "after counting its extra steps to a loss" in shown
+    assert "the mildest whose exchange fits into a step" in shown
     last = shown.splitlines()[-1]
-    assert pasted(last) == ['sync.codec="all|int3(block=64)"', "sync.normalise=true", "sync.embeddings=true"]
+    assert pasted(last) == ['sync.codec="lowrank(rank=128)|int4(block=64)"', "sync.embeddings=true"]
     ended = command("train", *(word for text in pasted(last) for word in ("--set", text)), "--dry-run")
     assert ended.code == 0, ended.stderr
-    assert 'codec = "all|int3(block=64)"' in ended.stdout and "normalise = true" in ended.stdout
+    assert 'codec = "lowrank(rank=128)|int4(block=64)"' in ended.stdout and "embeddings = true" in ended.stdout

@@ -23,7 +23,7 @@ def check_effects(case: Case, records: list[Record], trainable: int, device: str
     _check_recomputation(case, records, degraded)
     _check_packing(case, records, device)
     _check_fused_kernels(case, records, degraded)
-    _check_sent_bytes(case, records, device)
+    _check_sent_bytes(case, records)
     _check_balance(case, records)
     check_storage(case, records, trainable)
     for record in records:
@@ -105,12 +105,12 @@ def _check_fused_kernels(case: Case, records: list[Record], degraded: set[F]) ->
     assert ("do not use run.fused_kernels" in records[0].screen) == (case.entry == "recipe" and is_blocked)
 
 
-def _check_sent_bytes(case: Case, records: list[Record], device: str) -> None:
+def _check_sent_bytes(case: Case, records: list[Record]) -> None:
     parts = [held for record in records for held in record.held]
     sent = sum(step.sent_bytes for record in records for step in record.steps.values())
     if case.replicas == 1:
         assert sent == 0
-    elif case.codec == "no_codec" or (case.codec == "auto_codec" and device == "cuda"):  # starts as plain DDP
+    elif case.codec in ("no_codec", "auto_codec"):  # on one host, "auto" is plain DDP
         assert sent == pytest.approx(STEPS * sum(held.elements * held.dtype.itemsize for held in parts), rel=0.01)
     else:
         exchanges = STEPS // 2 if case.codec == "local_steps" else STEPS

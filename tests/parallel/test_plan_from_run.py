@@ -25,6 +25,7 @@ from trainingkit.trainer.setup.planning import fixed_level, observe_run, plan_re
 
 pytestmark = pytest.mark.long
 
+INT4 = "sync.codec=all|int4"
 SLOW = {"gpu": "t4", "nodes": 2, "per_node": 1, "node_gbit": 0.001}
 
 
@@ -33,7 +34,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     folder = tmp_path_factory.mktemp("calibration")
     model, data = tiny_chat_model(folder / "model"), write_chats(folder / "chats.jsonl")
     words = ["train", "finetune", "--model", str(model), "--data", str(data), "--workers", "2"]
-    for setting in ("run.steps=8", "run.folder=run", "run.device=cpu", "balance=off", "lora.rank=128"):
+    for setting in ("run.steps=8", "run.folder=run", "run.device=cpu", "balance=off", "lora.rank=128", INT4):
         words += ["--set", setting]
     done = run_cli(words, cwd=folder, deadline_s=300)
     assert done.code == 0, done.stderr

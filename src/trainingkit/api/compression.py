@@ -58,8 +58,8 @@ def compress(
     Args:
         model: A DistributedDataParallel, or a model after `fully_shard(model, mesh=mesh["shard"])`. It must not have
             run a forward yet.
-        codec: "auto" chooses the bits, the density and, with `optimizer`, the local steps that reach a given loss
-            soonest. It uses plain DDP if that is as fast. Fixed choices include
+        codec: "auto" uses plain DDP if the link keeps up, and otherwise the mildest codec whose exchange fits into a
+            step. With `optimizer`, it takes local steps if none does. Fixed choices include
             "all|int4+embeddings" (about 1/7 of the bytes), "lowrank(48)|int4+embeddings" (1/40 or less) and "none"
             (plain DDP). The flags "+embeddings" and "+normalise" turn on the arguments of those names. The prefix
             "hidden|" exchanges the gradients during the next step.

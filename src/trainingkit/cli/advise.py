@@ -31,12 +31,10 @@ if TYPE_CHECKING:
     from trainingkit.sync.section import SyncSection
 
 EXAMPLE = "trainingkit advise --params 7e9 --step 2.5s --link 1gbit --ranks 8"
-COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "extra steps")
+COLUMNS = ("", "compression", "sent/step", "step", "waits", "vs plain", "speed kept", "hides", "must gain")
 UNPROVEN_MARK = "*"
 BEST, OWN = "best", "recipe's own"
-RANKING_NOTE = (
-    "The best level has the shortest step after counting its extra steps to a loss, which are rough estimates."
-)
+RANKING_NOTE = "The best level is the mildest whose exchange fits into a step. Levels that learn less must gain more."
 FORMAT = 1
 
 
@@ -63,7 +61,7 @@ def advise(
     ranks, in about half a minute. Start it with torchrun or srun to measure several hosts. Or give the numbers
     yourself: with --params nothing is measured.
 
-    It weighs the time of a step against the extra steps that stronger compression needs to reach the same loss.
+    It recommends what sync.codec = "auto" would choose: the mildest compression whose exchange fits into a step.
     Embeddings and the output head are compressed too, unless sync.embeddings is false. The last line of the output has
     the options for `trainingkit train`.
 
@@ -145,14 +143,17 @@ def _run_measurements(recipe: Recipe, options: AdviseOptions) -> ForecastInputs 
 
 def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Path | None) -> int:
     from trainingkit.sync.auto.advice import advise as advice_of
-    from trainingkit.sync.auto.controller import REQUESTED_LOCAL_STEPS_MARGIN
-    from trainingkit.sync.auto.levels import LOCAL_STEPS_MARGIN
+    from trainingkit.sync.auto.rule import LOCAL_STEPS_MARGIN, REQUESTED_LOCAL_STEPS_MARGIN
     from trainingkit.sync.section import SyncSection
 
     section = SyncSection() if recipe is None else recipe.sync
     worth = LOCAL_STEPS_MARGIN if section.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN
     advice = advice_of(
-        inputs.situation, max_ratio=section.max_ratio, min_density=section.min_density, local_steps_worth=worth
+        inputs.situation,
+        max_ratio=section.max_ratio,
+        min_density=section.min_density,
+        local_steps_worth=worth,
+        can_hide=not section.adaptive,
     )
     print_advice(advice, inputs.notes, section)
     if json_path is not None:
@@ -305,7 +306,7 @@ def list_settings_to_delete(level: Level, sync: SyncSection) -> list[str]:
 def script_line(level: Level, sync: SyncSection) -> str:
     """Format the `compress` call that selects a compression level in a training script."""
     normalise = ", normalise=True" if level.normalise and not level.local_steps else ""
-    optimizer = ", optimizer=optimizer" if level.local_steps else ""
+    optimizer = ", optimizer=optimizer" if level.local_steps or level.hidden else ""
     embeddings = ", embeddings=True" if _compresses_embeddings(level, sync) else ""
     return f'In a script: trainingkit.compress(model, "{level.setting}"{normalise}{embeddings}{optimizer})'
 
@@ -330,9 +331,7 @@ def print_advice(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) ->
     from trainingkit.report.tables import Table
 
     sys.stdout.write("\n".join(_measurement_lines(advice, notes)) + "\n\n")
-    own = advice.situation.own
-    unrated = own.index if own is not None and own.added else None
-    rows = tuple(_row_cells(row, best=at == advice.best, unrated=at == unrated) for at, row in enumerate(advice.rows))
+    rows = tuple(_row_cells(row, best=at == advice.best) for at, row in enumerate(advice.rows))
     note = (
         "" if all(row.allowed for row in advice.rows) else f"{UNPROVEN_MARK} is used only once a run has proved stable"
     )
@@ -367,7 +366,7 @@ def to_table(advice: Advice, notes: Mapping[str, Any], sync: SyncSection) -> dic
 def _level_json(level: Level) -> dict[str, Any]:
     """Convert a compression level to a dict for `--json`. Key names are kept for backward compatibility."""
     rounds = {"every": level.every, "tau": level.tau} if level.local_steps else {}
-    return {"rung": level.codec, "normalise": level.normalise, **rounds, "extra_steps": level.extra_steps}
+    return {"rung": level.codec, "normalise": level.normalise, **rounds, **({"hidden": True} if level.hidden else {})}
 
 
 def _measurement_lines(advice: Advice, notes: Mapping[str, Any]) -> list[str]:
@@ -393,7 +392,7 @@ def _format_link_rate(link: Link, notes: Mapping[str, Any]) -> str:
     return f"{format_rate(wire_bps(link))} per rank ({payload} after headers)"
 
 
-def _row_cells(row: LevelForecast, *, best: bool, unrated: bool) -> tuple[str, ...]:
+def _row_cells(row: LevelForecast, *, best: bool) -> tuple[str, ...]:
     marks = [mark for mark, holds in ((BEST, best), (OWN, row.own)) if holds]
     return (
         ", ".join(marks),
@@ -404,7 +403,7 @@ def _row_cells(row: LevelForecast, *, best: bool, unrated: bool) -> tuple[str, .
         f"{row.vs_plain:.2f}",
         f"{row.kept_share:.1%}",
         "yes" if row.hides else "no",
-        "?" if unrated else f"{row.level.extra_steps:.0%}",
+        f"{row.extra_steps:.0%}",
     )
 
 

@@ -122,10 +122,6 @@ class ReplicaSync(Sync):
         """The number of exchanges between replicas so far."""
         return self._inner.exchanges
 
-    def report_loss(self, loss: float) -> None:
-        """Pass the step's loss to the compression policy."""
-        self._inner.report_loss(loss)
-
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
         """Register callbacks for changes of the compression level and format."""
         self._inner.listen(on_change, on_format)

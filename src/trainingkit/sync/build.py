@@ -6,9 +6,9 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 
 import torch
 import torch.distributed as dist
@@ -25,18 +25,29 @@ from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.device import is_gpu
-from trainingkit.exchange.timing import WireMeter
+from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.kernels.self_check import warn_once
+from trainingkit.optim.trial_step import trial_step_seconds
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
+from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
 from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, check_adaptive
+from trainingkit.sync.auto.estimates import estimate_costs
+from trainingkit.sync.auto.forecast import ExchangeLoad
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
-from trainingkit.sync.auto.link_probe import Network, probe_network
-from trainingkit.sync.auto.policy import AutoSettings, Policy, build_policy, check_auto_settings
+from trainingkit.sync.auto.link_probe import probe_network
+from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.policy import (
+    AutoSettings,
+    Policy,
+    build_fixed_policy,
+    build_replay_policy,
+    check_auto_settings,
+)
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.control import RowExchange, detect_lost_peers
 from trainingkit.sync.every import split_hidden
-from trainingkit.sync.gradients.buckets import Codecs
+from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding
 from trainingkit.sync.gradients.hidden_script import ScriptHiddenSync
@@ -46,17 +57,18 @@ from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, Switchin
 from trainingkit.sync.parameters import (
     MIN_COMPRESSED_ELEMENTS,
     compressed_names,
+    matrix_shapes,
     parameter_names,
     sparse_names,
-    trainable_elements,
+    trainable_by_name,
     trainable_parameters,
     unsupported_names,
 )
 from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC, IslandChoice
 from trainingkit.sync.transport import (
     EXEMPT_CODEC,
+    ExchangeSetup,
     codec_device,
-    codec_seconds,
     compile_on_one_rank,
     model_device,
     set_up_exchange,
@@ -95,7 +107,7 @@ def build_sync(
     registered and training is bitwise unchanged.
 
     Args:
-        codec: A codec such as "all|int4(block=64)", or "auto" to choose one by measurement.
+        codec: A codec such as "all|int4(block=64)", or "auto" to choose one for the link.
         warmup_steps: Number of initial steps sent in 8 bits. The default is 40 for a sparse codec, 10 for a normalized
             codec of at most 3 bits, and otherwise 0.
         timeout_s: Timeout of one collective.
@@ -138,7 +150,7 @@ def build_sync(
         return SingleProcess(model)
     _check_gradients_supported(model.module)
     _align_weights(model, timeout_s)
-    if _starts_plain(model, codec, auto) and residuals == "auto" and not _has_working_kernels(model_device(model)):
+    if _chooses_on_gpu(model, codec, auto) and residuals == "auto" and not _has_working_kernels(model_device(model)):
         residuals = "host"
     make: Callable[..., CompressedSync] = CompressedSync
     if hidden or (codec == AUTO_CODEC and can_hide(model, optimizer)):
@@ -148,7 +160,7 @@ def build_sync(
     builder = _CompressionBuilder(
         model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner, make
     )
-    compressed = builder.build(local_steps=optimizer is not None)
+    compressed = builder.build(optimizer)
     if optimizer is None or not any(level.local_steps for level in compressed.policy.levels):
         return compressed
     if auto.for_script:
@@ -193,64 +205,115 @@ class _CompressionBuilder:
     residuals: str
     tuner: Tuner | None
     make: Callable[..., CompressedSync]
+    _codecs: dict[str, Codec] = field(default_factory=dict)
+    _compiled: set[tuple[str, bool]] = field(default_factory=set)
 
-    def build(self, *, local_steps: bool) -> CompressedSync:
+    def build(self, optimizer: Optimizer | None) -> CompressedSync:
         """Build the policy, compile the codecs of its first steps, and register the communication hook."""
-        ddp, tuner = self.ddp, self.tuner
-        group, device = ddp_process_group(ddp), codec_device(ddp, self.residuals)
-        codecs: dict[str, Codec] = {}
+        policy = self._build_policy(optimizer)
+        self._add_codecs(policy.levels)
+        for level in policy.initial_levels:
+            self._compile(level)
+        return self._register_hook(policy)
 
-        def prepare(level: Level) -> None:
-            if level.codec in codecs:
-                compile_on_one_rank([codecs[level.codec]], group, tuner=tuner, device=device)
-
-        policy = build_policy(
-            self.codec,
-            warmup_steps=self.warmup_steps,
-            normalise=self.normalise,
-            auto=self.auto,
-            group=lambda: new_group(dist.get_process_group_ranks(group), self.timeout_s),
-            prepare=prepare,
-            probe=self._probe_network,
-            embeddings=self.embeddings,
-            local_steps=local_steps,
-            on_gpu=is_gpu(model_device(ddp)),
-        )
-        codecs |= {name: Codec(name) for name in self._codec_names(policy.levels)}
-        exempt = Codec(EXEMPT_CODEC)
-        initial = [codecs[name] for name in self._codec_names(policy.initial_levels)]
-        moments = any(level.normalise for level in policy.levels)
-        compile_on_one_rank([*initial, exempt], group, moments=moments, tuner=tuner, device=device)
-        expected_code_s = 0.0
-        if _starts_plain(ddp, self.codec, self.auto):
-            prepare(Level(START_CODEC))
-            expected_code_s = codec_seconds(codecs[START_CODEC], trainable_elements(ddp), device)
-        return self._register_hook(policy, codecs, exempt, expected_code_s)
-
-    def _probe_network(self, control_group: dist.ProcessGroup) -> Network:
-        gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(self.ddp))
+    def _build_policy(self, optimizer: Optimizer | None) -> Policy:
+        if self.codec != AUTO_CODEC:
+            return build_fixed_policy(self.codec, warmup_steps=self.warmup_steps, normalise=self.normalise)
+        ddp, local_steps = self.ddp, optimizer is not None
+        hides = can_hide(ddp, optimizer) and not self.adaptive and not isinstance(optimizer, torch.optim.LBFGS)
+        if self.auto.replay is not None:
+            return build_replay_policy(
+                self.auto.replay, self._compile, embeddings=self.embeddings, local_steps=local_steps, can_hide=hides
+            )
+        levels, group = list_auto_levels(self.auto, local_steps=local_steps), ddp_process_group(ddp)
+        self._add_codecs(levels)
+        control = new_group(dist.get_process_group_ranks(group), self.timeout_s)
+        gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(ddp))
         with detect_lost_peers():
-            return probe_network(ddp_process_group(self.ddp), control_group, gradient_bytes, model_device(self.ddp))
+            network = probe_network(group, control, gradient_bytes, model_device(ddp))
+        costs = estimate_costs(
+            ddp.module,
+            control,
+            device=model_device(ddp),
+            codec_device=codec_device(ddp, self.residuals),
+            embeddings=self.embeddings is not False,
+            trial_s=0.0 if optimizer is None else trial_step_seconds(optimizer),
+            can_hide=hides,
+        )
+        return AutoPolicy(
+            levels,
+            self.auto,
+            network,
+            costs,
+            predict_loads=lambda: self._predict_loads(levels),
+            rows_exchange=RowExchange(control, Measurement.width()),
+            prepare=self._compile,
+            embeddings=self.embeddings,
+        )
+
+    def _add_codecs(self, levels: Sequence[Level]) -> None:
+        self._codecs |= {name: Codec(name) for name in self._codec_names(levels) if name not in self._codecs}
+
+    def _compile(self, level: Level) -> None:
+        """Compile the kernels that a level needs, unless that was done before. All ranks must call this."""
+        if level.codec == PLAIN or (level.codec, level.normalise) in self._compiled:
+            return
+        self._compiled.add((level.codec, level.normalise))
+        levels = [level, Level(START_CODEC)] if level.normalise and self.codec == AUTO_CODEC else [level]  # its warm-up
+        codecs = [*(self._codecs[name] for name in self._codec_names(levels)), self._exempt]
+        group, device = ddp_process_group(self.ddp), codec_device(self.ddp, self.residuals)
+        compile_on_one_rank(codecs, group, moments=level.normalise, tuner=self.tuner, device=device)
+
+    def _predict_loads(self, levels: Sequence[Level]) -> list[ExchangeLoad]:
+        """Return each level's traffic, for buckets that are filled in reverse order of the parameters, as DDP's are."""
+        model, setup = self.ddp.module, self._exchange
+        sizes: list[dict[str, int]] = [{}]
+        element_bytes = 4
+        for name, parameter in reversed(trainable_by_name(model).items()):
+            element_bytes = parameter.element_size()
+            if element_bytes * sum(sizes[-1].values()) >= self.ddp.bucket_bytes_cap:
+                sizes.append({})
+            sizes[-1][name] = parameter.numel()
+        buckets = Buckets(
+            Codecs(self._codecs, self._exempt, setup.exchange),
+            setup.communicators,
+            compressed_names(model, with_embeddings=self.embeddings is not False),
+            clock=StageClock(),
+            weight=float,
+            shapes=matrix_shapes(model),
+        )
+        shapes = [BucketShape(tuple(each), each, element_bytes) for each in sizes]
+        return buckets.loads(shapes, levels, dist.get_world_size(ddp_process_group(self.ddp)))
+
+    @cached_property
+    def _exempt(self) -> Codec:
+        return Codec(EXEMPT_CODEC)
+
+    @cached_property
+    def _meter(self) -> WireMeter:
+        return WireMeter(active=self.codec == AUTO_CODEC and self.auto.replay is None)
+
+    @cached_property
+    def _exchange(self) -> ExchangeSetup:
+        """The exchange and its communicators, which all ranks create together on first use."""
+        low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
+        group = ddp_process_group(self.ddp)
+        return set_up_exchange(group, self.islands, timeout_s=self.timeout_s, meter=self._meter, low_rank=low_rank)
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:
         """Return the distinct codecs that buckets may use at these compression levels."""
         names = [level.codec for level in levels if level.codec != PLAIN]
         return list(dict.fromkeys([*names, *CANDIDATES] if self.adaptive else names))
 
-    def _register_hook(
-        self, policy: Policy, codecs: Mapping[str, Codec], exempt: Codec, expected_code_s: float
-    ) -> CompressedSync:
+    def _register_hook(self, policy: Policy) -> CompressedSync:
         """Set up the exchange as DDP's communication hook. Raise ConfigError if DDP already has one."""
-        ddp, meter = self.ddp, WireMeter(active=policy.needs_measurements)
+        ddp, meter, setup = self.ddp, self._meter, self._exchange
         low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
-        setup = set_up_exchange(
-            ddp_process_group(ddp), self.islands, timeout_s=self.timeout_s, meter=meter, low_rank=low_rank
-        )
         reorders_buckets = bool(ddp.static_graph) or not ddp.find_unused_parameters  # after the first backward pass
         try:
             compressed = self.make(
                 ddp,
-                Codecs(codecs, exempt, setup.exchange),
+                Codecs(self._codecs, self._exempt, setup.exchange),
                 setup.communicators,
                 embeddings=bool(self.embeddings if policy.embeddings is None else policy.embeddings),
                 policy=policy,
@@ -259,7 +322,6 @@ class _CompressionBuilder:
                 formats=BucketFormats(active=self.adaptive),
                 plain_steps=REBUILD_STEPS if reorders_buckets and not (low_rank or policy.slow_link) else 0,
                 residuals=self.residuals,
-                expected_code_s=expected_code_s,
             )
         except RuntimeError as error:
             raise ConfigError(
@@ -275,8 +337,8 @@ class _CompressionBuilder:
         return compressed
 
 
-def _starts_plain(model: nn.Module, codec: str, auto: AutoSettings) -> bool:
-    """Return whether training starts uncompressed on a fast link, which is the case for "auto" on GPUs."""
+def _chooses_on_gpu(model: nn.Module, codec: str, auto: AutoSettings) -> bool:
+    """Return whether "auto" chooses the level of a model on a GPU, where it falls back instead of failing."""
     return is_gpu(model_device(model)) and codec == AUTO_CODEC and auto.replay is None
 
 
@@ -286,7 +348,7 @@ def _stays_plain(model: DistributedDataParallel, codec: str, auto: AutoSettings)
         return codec == NO_CODEC
     on_gpu = is_gpu(model_device(model))
     on_other_accelerator = not on_gpu and next(model.parameters()).device.type not in ("cpu", "cuda")
-    return (_starts_plain(model, codec, auto) or on_other_accelerator) and not _can_compress(model)
+    return (_chooses_on_gpu(model, codec, auto) or on_other_accelerator) and not _can_compress(model)
 
 
 def _wrapping_advice(model: nn.Module) -> str:

@@ -169,7 +169,7 @@ class PolicyHooks:
         return 0
 
     def report_loss(self, loss: float) -> None:
-        """Pass this rank's loss to the policy. Call this before `commit` or `abort`."""
+        """Do nothing. This exists for backward compatibility: no policy depends on the loss."""
 
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
         """Set the callbacks that every rank runs before a new compression level or bucket format takes effect."""

@@ -21,7 +21,7 @@ NO_CODEC = "none"
 """The codec string for plain DDP without a communication hook."""
 
 AUTO_CODEC = "auto"
-"""The codec string that lets the controller in `sync.auto` choose."""
+"""The codec string that lets the rule in `sync.auto` choose."""
 
 AUTO_ISLANDS, NO_ISLANDS = "auto", "off"
 IslandChoice = str | Sequence[Sequence[int]]
@@ -74,8 +74,8 @@ class SyncSection(Section):
     max_every: int | None = Field(
         default=None,
         ge=1,
-        description="with 'auto': maximum number of local steps between exchanges, used "
-        "if faster; 1 disables them; default: 32, but only if gradient exchange is 20% slower",
+        description="with 'auto': maximum number of local steps between exchanges, used if no gradient exchange "
+        "fits into a step; 1 disables them; default: 32, but they must then gain 20% instead of 5%",
     )
     replay: str | None = Field(
         default=None, description="with 'auto': the decisions.jsonl of a run whose compression levels are replayed"

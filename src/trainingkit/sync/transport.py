@@ -12,7 +12,6 @@ cross the bus twice. The host and the GPU give the same bits, so ranks may diffe
 from __future__ import annotations
 
 import datetime
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -30,10 +29,9 @@ from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes
-from trainingkit.device import is_gpu, synchronize, unreserved_bytes
-from trainingkit.exchange import messages
+from trainingkit.device import is_gpu, unreserved_bytes
 from trainingkit.exchange.communicator import Communicator
-from trainingkit.exchange.parts import HOST, Layout, Part, Residuals, Values
+from trainingkit.exchange.parts import HOST
 from trainingkit.exchange.queue import OrderedQueue
 from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, pick_exchange
 from trainingkit.exchange.timing import StageClock, WireMeter
@@ -48,10 +46,6 @@ EXEMPT_CODEC = "all|bf16"
 
 ISLANDS_FIELD = "sync.islands"
 COMPILE_TIMEOUT = datetime.timedelta(minutes=10)
-
-PROBE_ELEMENTS = 1 << 22
-"""About the size of a large model's bucket, so that launches and copies have their usual share."""
-PROBE_TRIALS = 3
 
 UPDATE_BYTES = 12
 """Bytes per parameter for gradients and Adam's moments, which do not exist before the first step."""
@@ -253,25 +247,6 @@ def _wait_for_compilers(key: str, ranks: Sequence[int]) -> None:
     store = default_store()
     store.set(f"{key}/{dist.get_rank()}", "")
     store.wait([f"{key}/{each}" for each in ranks], COMPILE_TIMEOUT)
-
-
-def codec_seconds(codec: Codec, elements: int, device: torch.device) -> float:
-    """Estimate the time to encode `elements` gradients, copy the message to the host and back, and decode it.
-
-    With this, "auto" can forecast compression on a GPU while it still runs as plain DDP.
-    """
-    layout = Layout(min(elements, PROBE_ELEMENTS), 1, codec.granule)
-    values = torch.linspace(-1.0, 1.0, layout.padded, dtype=torch.float32, device=device)
-    parts = [Part(codec, layout, Values.from_tensor(values), Residuals.zeros(layout, device))]
-    message = messages.new_messages(parts, 1)
-    synchronize(device)
-    seconds = []
-    for _ in range(PROBE_TRIALS):
-        begin = time.perf_counter()
-        messages.encode(parts, message, weight=1.0)
-        messages.decode(parts, message)
-        seconds.append(time.perf_counter() - begin)
-    return min(seconds) * elements / layout.padded
 
 
 def model_device(model: nn.Module) -> torch.device:

@@ -1,4 +1,4 @@
-"""Advice: the controller's own choice, the bounds that any forecast must keep, and what is said where."""
+"""Advice: the rule's own choice, the bounds that any forecast must keep, and what is said where."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainingkit.sync.auto.advice import AUTO_NOTE, HIDDEN_SHARE, JobProfile, advise
-from trainingkit.sync.auto.forecast import SLACK, ComputeWindow, ExchangeLoad, Link, forecast, pick_least_lossy
+from trainingkit.sync.auto.advice import AUTO_NOTE, JobProfile, advise
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
 from trainingkit.sync.auto.levels import LEVELS, PLAIN
+from trainingkit.sync.auto.rule import choose_level
 
 PARAMETERS = 10_000_000
 BUCKETS = 20
@@ -59,7 +60,7 @@ def test_where_nothing_hides_it_says_what_would_help():
     assert "step.accumulate" in found.sentences[1]
 
 
-def test_limits_are_the_controllers():
+def test_limits_apply():
     slow = situation(10)
     limited, wide = advise(slow, max_ratio=10.0), advise(slow)
     assert limited.chosen.allowed and limited.chosen.level.ratio <= 10.0
@@ -96,7 +97,7 @@ def test_no_forecast_beats_the_wire_or_a_step_without_an_exchange(mbit, compute_
         assert row.step_s >= row.sent_bytes / asked.link.bytes_per_s
         assert row.kept_share <= 1 + 1e-9
         assert row.vs_plain == pytest.approx(found.rows[0].step_s / row.step_s)
-        assert row.hides == (row.exposed_s <= HIDDEN_SHARE * row.step_s)
+        assert not row.hides or row.exposed_s <= 0.1 * row.step_s
     faster = dataclasses.replace(asked, link=Link(2 * asked.link.bytes_per_s, asked.link.latency_s))
     for slow, quick in zip(found.rows, advise(faster).rows, strict=True):
         assert quick.step_s <= slow.step_s * (1 + (1e-9 if busy == 0 else 0.02))
@@ -104,16 +105,22 @@ def test_no_forecast_beats_the_wire_or_a_step_without_an_exchange(mbit, compute_
 
 @settings(deadline=None, max_examples=60)
 @given(mbit=st.floats(1, 1e5), compute_s=st.floats(0.01, 100), code_s=st.floats(0, 1))
-def test_the_best_rung_is_the_one_that_the_controller_picks(mbit, compute_s, code_s):
+def test_the_best_level_is_the_one_that_the_rule_picks(mbit, compute_s, code_s):
     asked = situation(mbit, compute_s=compute_s, code_s=code_s)
-    times = [
-        forecast(asked.window, asked.link, load).step_s * (1 + level.extra_steps)
-        for level, load in zip(asked.levels, asked.loads, strict=True)
-    ]
-    found = advise(asked)
-    assert found.best in (pick_least_lossy(times, slack=SLACK), 0)
-    if found.best == 0:
-        assert max(row.vs_plain / (1 + row.level.extra_steps) for row in found.rows) < 1.06
+    by_level = dict(zip(asked.levels, asked.loads, strict=True))
+    for can_hide in (False, True):
+        choice = choose_level(by_level, asked.link, asked.window, trial_s=asked.rest_s if can_hide else None)
+        found = advise(asked, can_hide=can_hide)
+        assert found.chosen.level == choice.level and len(found.rows) == len(LEVELS) + choice.level.hidden
+
+
+def test_a_round_is_spread_over_its_steps():
+    window, link = ComputeWindow(2.0, 1.0, 1.0), Link(1e6, 0.5)
+    found = forecast(window, link, ExchangeLoad((3e6, 3e6), 2, 0.4, every=4, lag=2, apply_s=0.2))
+    spent_s = 2.0 + (0.4 + 0.2) / 4
+    assert found.exposed_s == pytest.approx((1.0 + 6.0 + 0.2 - 2 * spent_s) / 4)
+    assert found.step_s == pytest.approx(spent_s + found.exposed_s)
+    assert forecast(window, link, ExchangeLoad((3e6, 3e6), 2, 0.4, every=4, lag=4, apply_s=0.2)).exposed_s == 0.0
 
 
 def test_buckets_that_are_ready_evenly_are_the_default_and_late_ones_cost():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection
 from itertools import pairwise
 from pathlib import Path
@@ -110,32 +109,6 @@ def test_the_same_moves_give_the_same_bits(pool: Pool, course_of_two: list[dict[
     assert pool.run(moved, 2, COURSE[:3], str(tmp_path / "b"))[0]["digests"] != first
 
 
-def flown(context: Context) -> dict[str, Any]:
-    """Under the controller itself; fast links and tiny steps, so what it chooses is chance, but not between ranks."""
-    model = net()
-    ddp = wrapped(model)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    with compressed(ddp, "auto") as sync:
-        for step in range(60):
-            optimizer.zero_grad()
-            loss = loss_of(ddp, batch(step, context.rank))
-            loss.backward()
-            optimizer.step()
-            sync.loss = float(loss)
-            sync.commit()
-        changes = [(change.step, str(change.level)) for change in sync.policy.changes]
-        state = json.loads(json.dumps(sync.state_dict()["pilot"]))
-    return {"changes": changes, "bits": digest(list(model.parameters())), "state": state}
-
-
-@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.slow)])
-@pytest.mark.long
-def test_the_controller_decides_alike_on_all_ranks(pool: Pool, ranks: int) -> None:
-    ended = pool.run(flown, ranks)
-    assert all(one == ended[0] for one in ended)
-    assert ended[0]["changes"][0] == (0, START_CODEC)
-
-
 def unjudged(context: Context) -> dict[str, Any]:
     """A plain loop: nobody calls commit; evaluations run in between."""
     model = net()
@@ -143,13 +116,13 @@ def unjudged(context: Context) -> dict[str, Any]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     windows = []
     with compressed(ddp, "auto") as sync:
-        observe = sync.policy._controller.observe
+        step_done = sync.policy.step_done
 
-        def watched(step: int, seen: Any) -> Any:
+        def watched(step: int, seen: Any, loads: Any) -> None:
             windows.append(seen.window_s)
-            return observe(step, seen)
+            step_done(step, seen, loads)
 
-        sync.policy._controller.observe = watched
+        sync.policy.step_done = watched
         for step in range(12):
             optimizer.zero_grad()
             loss_of(ddp, batch(step, context.rank)).backward()
@@ -162,7 +135,7 @@ def unjudged(context: Context) -> dict[str, Any]:
 def test_a_plain_loop_is_watched_too(pool: Pool) -> None:
     windows = pool.run(unjudged, 2)[0]["windows"]
     assert len(windows) >= 9
-    assert all(0.0 < window < 60.0 for window in windows[1:]), windows
+    assert all(0.0 < window < 60.0 for window in windows[2:]), windows
 
 
 CUTS = (5, 9, 12, 17, 21, 25)
@@ -202,6 +175,16 @@ def test_a_run_that_goes_on_from_its_states_has_the_same_bits(pool: Pool, tmp_pa
     (tmp_path / "whole").mkdir()
     whole = pool.run(resumed, 2, COURSE, str(tmp_path / "whole"), ())
     assert pool.run(resumed, 2, COURSE, str(tmp_path), CUTS) == whole
+
+
+def test_a_schedule_keeps_its_levels_through_its_state_and_reads_older_rows() -> None:
+    course, again = LevelSchedule(Level(START_CODEC)), LevelSchedule(Level(START_CODEC))
+    for level in (Level(START_CODEC, every=4, tau=1), Level(START_CODEC, hidden=True)):
+        course.change(10, level)
+        again.load(course.state(), Level(PLAIN))
+        assert again.at(11) == level
+    again.load([[3, "all|int8(block=64)", False]], Level(START_CODEC))
+    assert again.at(4) == Level("all|int8(block=64)")
 
 
 def test_a_normalised_rung_learns_its_unit_first() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import io
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,17 +16,16 @@ from torch.nn.parallel import DistributedDataParallel
 import trainingkit as tk
 from ranks import Context, Pool
 from support.compressed_models import digest
+from support.slow_link import pretend_link
 from trainingkit.sync import build
-from trainingkit.sync.auto import link_probe, policy
-from trainingkit.sync.auto.forecast import Link
+from trainingkit.sync.auto import link_probe
 from trainingkit.sync.auto.levels import Level, LevelChange, read_changes, write_change
 from trainingkit.sync.auto.link_probe import Network, probe_network
-from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import AutoSettings
 
 VOCABULARY, WIDTH = 512, 128
 FP32_BYTES = 4 * (2 * VOCABULARY + WIDTH) * WIDTH
-RATE = 5e4
+RATE = 1e4
 
 
 def language_model() -> nn.Module:
@@ -44,13 +42,8 @@ def loss_of(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(model(batch), batch % 7)
 
 
-@contextlib.contextmanager
-def slow_link(context: Context, compute_s: float = 0.5) -> Iterator[None]:
-    network = Network(context.world_size, 1, FP32_BYTES, Link(RATE))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(build, "probe_network", lambda *_: network)
-        patch.setattr(policy, "combine_measurements", lambda _: Measurement(compute_s, 0.0, 1.0, 0.0, RATE, 0.0))
-        yield
+def slow_link(context: Context, compute_s: float = 0.5, rate: float = RATE) -> contextlib.AbstractContextManager[Any]:
+    return pretend_link(context, rate, compute_s)
 
 
 class Script:
@@ -119,13 +112,13 @@ def test_the_optimizer_opts_in_to_local_steps_and_ranks_may_take_unequal_numbers
 def resumed(context: Context) -> list[str]:
     with slow_link(context):
         script = Script(context)
-        script.train(range(7))
+        script.train(range(9))
         saved = copy.deepcopy([each.state_dict() for each in (script.model, script.optimizer, script.sync)])
         ends = []
         for each, loads in ((script, False), (script, True), (Script(context), True)):
             for part, state in zip((each.model, each.optimizer, each.sync), copy.deepcopy(saved), strict=True):
                 part.load_state_dict(state) if loads else None
-            each.train(range(7, 20))
+            each.train(range(9, 20))
             each.sync.settle()
             ends.append(each.weights())
             each.sync.close() if loads else None
@@ -143,7 +136,7 @@ def refused(context: Context, why: str) -> tuple[bool, str, str]:
         if why == "lacks":
             script.optimizer.param_groups[0]["params"].pop()
         with script.ddp.join(enable=why == "join"):
-            script.train(range(6))
+            script.train(range(9))
         found = script.sync.local_steps, script.weights(), " ".join(each.reason for each in script.sync.policy.changes)
         script.sync.close()
     return found
@@ -194,8 +187,29 @@ def test_the_trainer_records_its_start_and_a_replay_has_the_same_bits(pool: Pool
     first, second, *_ = read_changes(tmp_path / "first/decisions.jsonl")
     assert first.embeddings and first.slow_link and "an uncompressed exchange would take" in first.reason
     assert second.step == 1 and second.level.local_steps
-    assert (tmp_path / "first/metrics/rank-0.jsonl").read_text().count("One host alone would be faster") == 1
+    assert (tmp_path / "first/metrics/rank-0.jsonl").read_text().count("speed of the fastest host alone") == 1
     assert pool.run(attached, 2, tmp_path / "again", {"replay": str(tmp_path / "first/decisions.jsonl")}) == ends
+
+
+def moved_to_another_link(context: Context) -> list[Any]:
+    """Save a state on one host, and resume it on a slow link."""
+    script = Script(context, local_steps=False, find_unused_parameters=True)
+    script.train(range(3))
+    state, before = script.sync.state_dict(), script.sync.stats()
+    script.sync.close()
+    with slow_link(context):
+        script = Script(context, local_steps=False, find_unused_parameters=True)
+        script.sync.load_state_dict(state)
+        script.train(range(3, 5))
+        found = [before["name"], script.sync.stats()["sent_bytes"], script.sync.policy.changes[1]]
+        script.sync.close()
+    return found
+
+
+def test_a_state_of_plain_ddp_is_not_resumed_uncompressed_on_a_slow_link(pool: Pool) -> None:
+    name, sent_bytes, change = pool.run(moved_to_another_link, 2)[0]
+    assert name == "auto: none" and sent_bytes < FP32_BYTES / 10
+    assert change.step == 3 and change.reason == "the link has changed to 0.08 Mbit/s"
 
 
 def with_changes(context: Context, changes: list[LevelChange]) -> tuple[int, dict[str, torch.Tensor]]:
@@ -246,6 +260,6 @@ def probed(context: Context, hosts: str, rate: float) -> tuple[Network, float]:
 def test_the_probe_finds_a_slow_link_quickly(pool: Pool, hosts: str, rate: float, slow: bool) -> None:
     found = pool.run(probed, 3, hosts, rate)
     (network, seconds), ranks = found[0], max(map(hosts.count, hosts))
-    assert found == [found[0]] * 3 and network.host_ranks == ranks and seconds < 1.5
+    assert found == [found[0]] * 3 and network.hosts.count(network.hosts[0]) == ranks and seconds < 1.5
     assert (network.slow_link is not None) == slow
     assert network.slow_link is None or network.slow_link.bytes_per_s == pytest.approx(rate, rel=0.01)

@@ -1,14 +1,18 @@
-"""Where a run under "auto" begins: on the fewest bytes that its limits allow, and nowhere where they allow none."""
+"""The first level of "auto": plain DDP on one host, and on a slow link a level within the limits."""
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import pytest
 
 from ranks import Context, Pool
 from support.compressed_models import batch, loss_of, net, wrapped
+from support.slow_link import pretend_link
+from trainingkit.codec import parse
 from trainingkit.core.errors import ConfigError
+from trainingkit.sync import build
 from trainingkit.sync.auto.levels import (
     LEVELS,
     PLAIN,
@@ -37,7 +41,7 @@ INT8, BF16 = "all|int8(block=64)", "all|bf16"
         (1.0, PLAIN),
     ],
 )
-def test_a_run_begins_on_the_fewest_bytes_within_its_limits(max_ratio: float, codec: str) -> None:
+def test_plans_assume_the_fewest_bytes_within_its_limits(max_ratio: float, codec: str) -> None:
     for min_density in (RELEASED_MIN_DENSITY, 1.0):
         first = initial_level(max_ratio=max_ratio, min_density=min_density)
         assert first.codec == codec and within_limits(first, max_ratio=max_ratio, min_density=min_density)
@@ -53,28 +57,31 @@ def test_limits_that_allow_nothing_are_refused(name: str, value: float) -> None:
     assert f"field:     sync.{name}" in text and f"found:     {value}" in text and "Leave" in text
 
 
-def begins(context: Context, max_ratio: float) -> dict[str, Any]:
-    model = net()
-    sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_ratio=max_ratio))
-    loss_of(sync.module, batch(0, context.rank)).backward()
-    sync.commit()
-    policy = sync.policy
-    found = {
-        "first": policy.at(0).codec,
-        "changes": [str(change.level) for change in policy.changes],
-        "sent": sync.stats(),
-    }
-    sync.close()
-    return found
+def begins(context: Context, max_ratio: float, rate: float | None) -> tuple[str, set[str], float]:
+    """Return the first level, the codecs that were compiled, and the first step's compression ratio."""
+    compiled: set[str] = set()
+    with pytest.MonkeyPatch.context() as patch, pretend_link(context, rate) if rate else contextlib.nullcontext():
+        patch.setattr(
+            build, "compile_on_one_rank", lambda codecs, *_, **__: compiled.update(str(c.spec) for c in codecs)
+        )
+        sync: Any = build_sync(wrapped(net()), "auto", auto=AutoSettings(max_ratio=max_ratio))
+        loss_of(sync.module, batch(0, context.rank)).backward()
+        sync.commit()
+        stats = sync.stats()
+        sync.close()
+    return sync.policy.at(0).codec, compiled, stats["fp32_bytes"] / stats["sent_bytes"]
 
 
-def test_the_first_exchange_is_within_the_limits(pool: Pool) -> None:
-    four = pool.run(begins, 2, 4.0)
-    ten = pool.run(begins, 2, 10.0)
-    assert four[0]["first"] == four[1]["first"] == INT8 and four[0]["changes"][0] == INT8
-    assert ten[0]["first"] == START_CODEC
-    assert four[0]["sent"]["sent_bytes"] > 1.5 * ten[0]["sent"]["sent_bytes"]
-    assert four[0]["sent"]["fp32_bytes"] < 4.0 * four[0]["sent"]["sent_bytes"]
+@pytest.mark.parametrize(
+    ("max_ratio", "rate", "codec"), [(4.0, 1e3, INT8), (8.0, 1e3, START_CODEC), (8.0, 1e9, PLAIN), (8.0, None, PLAIN)]
+)
+def test_the_first_exchange_is_within_the_limits_and_nothing_else_is_compiled(
+    pool: Pool, max_ratio: float, rate: float | None, codec: str
+) -> None:
+    for first, compiled, ratio in pool.run(begins, 2, max_ratio, rate):
+        assert first == codec
+        assert compiled == (set() if codec == PLAIN else {str(parse(codec)), str(parse(BF16))})
+        assert ratio == pytest.approx(1.0) if codec == PLAIN else 2.0 < ratio < max_ratio
 
 
 def refused(context: Context) -> str:

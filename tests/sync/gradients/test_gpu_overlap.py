@@ -16,7 +16,7 @@ from ranks import Context, Pool
 from support.compressed_models import INT4, SMALL_MB, batch, compressed, loss_of, net, wrapped
 from support.gpu_sync_runs import Run, device_of
 from trainingkit import compress
-from trainingkit.sync.auto.controller import Controller
+from trainingkit.sync.auto.observations import LinkMonitor
 
 STEADY = 5
 """The first step after the replica checks at steps 1, 2 and 4."""
@@ -83,7 +83,7 @@ def script_waits(context: Context, codec: str, scaled: bool) -> list[str]:
         scaler.update()
 
     with closing(compress(ddp, codec)) as sync, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Controller, "observe", lambda *_: None)  # stay at the first level, whatever the clock says
+        patch.setattr(LinkMonitor, "observe", lambda *_: False)  # stay at the first level, whatever the clock says
         sync.scaler = scaler
         for number in range(STEADY):
             step(number)

@@ -12,8 +12,9 @@ import torch
 
 from ranks import Context, Pool
 from support.compressed_models import batch, digest, loss_of, net, wrapped
+from support.slow_link import pretend_link
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, LevelChange, all_levels, read_changes, write_change
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, LevelChange, read_changes, write_change
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.local_steps.switching import SwitchingSync
@@ -143,72 +144,27 @@ def test_back_at_gradients_all_of_what_ranks_did_is_in_the_model(pool: Pool, tmp
     assert one["agreed_steps"] == other["agreed_steps"] == one["own_steps"], "counters are rank 0's"
 
 
-def flown(context: Context) -> dict[str, Any]:
-    """Under the controller itself, whose changes follow a script; rows and codecs are real."""
+def measured_rounds(context: Context) -> dict[str, Any]:
     model = net()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_every=4), optimizer=optimizer)
-    controller, heard = sync.gradients.policy._controller, []
-    names = [str(level) for level in controller.levels]
-    course = {8: str(TWO), 17: str(Level(START_CODEC, every=4, tau=1)), 37: "all|int8(block=64)"}
-
-    def observe(number: int, seen: Any) -> Any:
-        heard.append((number, seen))
-        if number not in course:
-            return None
-        return controller._change(number, names.index(course[number]), "as the script says")
-
-    controller.observe = observe
-    for number in range(44):
-        sync.gradients.loss = 1.0
-        step(model, optimizer, sync, number, context.rank)
-    loads = controller.loads()
-    sync.close()
-    rounds = {number: seen for number, seen in heard if 9 < number <= 37 and seen.window_s > 0}
-    return {
-        "changes": [(change.step, str(change.level)) for change in sync.gradients.policy.changes],
-        "model": digest(list(model.parameters())),
-        "rounds": rounds,
-        "loads": [(load.every, load.lag, load.sent_bytes) for load in loads],
-        "losses": {seen.loss for _, seen in heard},
-    }
-
-
-def test_the_controller_hears_of_whole_rounds(pool: Pool) -> None:
-    ended = pool.run(flown, 2)
-    assert ended[0] == ended[1]
-    assert [step for step, _ in ended[0]["changes"]] == [0, 8, 17, 37]
-    rounds = ended[0]["rounds"]
-    assert list(rounds) == [11, 13, 15, 17, 22, 26, 30, 34], "a step after each round"
-    for number in sorted(rounds.keys() - {11, 22}):
-        seen = rounds[number]
-        assert 0.0 < seen.window_s < 60.0 and seen.code_s > 0.0 and seen.rate > 0.0
-    loads = ended[0]["loads"]
-    levels = all_levels(4)
-    assert [load[:2] for load in loads] == [(level.every, level.tau) for level in levels]
-    in_int4 = {load[2] for level, load in zip(levels, loads, strict=True) if level.codec == START_CODEC}
-    assert len(in_int4) == 1, "a round is as large as a step's gradients"
-    assert ended[0]["losses"] == {1.0}
-
-
-def free(context: Context) -> dict[str, Any]:
-    """Fast links and tiny steps: what the controller chooses is chance, but not between ranks."""
-    model = net()
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    sync: Any = build_sync(wrapped(model), "auto", auto=AutoSettings(max_every=8), optimizer=optimizer)
-    for number in range(90):
-        step(model, optimizer, sync, number, context.rank)
-    changes = [(change.step, str(change.level)) for change in sync.gradients.policy.changes]
+    with pretend_link(context, 1e3) as measured:
+        settings = AutoSettings(max_every=4, max_ratio=8.0)
+        sync: Any = build_sync(wrapped(model), "auto", auto=settings, optimizer=optimizer)
+        for number in range(18):
+            step(model, optimizer, sync, number, context.rank)
     with sync.global_weights():
         bits = digest(list(model.parameters()))
     sync.close()
-    return {"changes": changes, "bits": bits}
+    return {"changes": sync.policy.changes, "bits": bits, "measured": measured}
 
 
-@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.slow)])
-def test_whatever_it_chooses_all_ranks_choose_alike(pool: Pool, ranks: int) -> None:
-    ended = pool.run(free, ranks)
-    assert all(one == ended[0] for one in ended)
+def test_the_policy_gets_timings_once_per_round_after_its_first_steps(pool: Pool) -> None:
+    one, other = pool.run(measured_rounds, 2)
+    assert (one["changes"], one["bits"]) == (other["changes"], other["bits"])
+    assert [(change.step, change.level.every) for change in one["changes"]] == [(0, 1), (1, 4)]
+    timed = {step: seen for step, seen in enumerate(one["measured"], 1) if seen.window_s > 0}
+    assert list(timed) == [1, 2, 3, 4, 5, 6, 9, 13, 17]
+    assert all(seen.tokens == 1.0 for seen in timed.values()) and timed[17].rate > 0.0
 
 
 def test_moves_are_read_as_they_were_written(tmp_path: Path) -> None:

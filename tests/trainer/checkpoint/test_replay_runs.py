@@ -15,6 +15,7 @@ from support.small_runs import digest, events
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import find
 from trainingkit.recovery.journal import slots
+from trainingkit.sync.auto.levels import Level, LevelChange, write_change
 
 RANKS = 3
 Kill = tuple[int, float]
@@ -198,15 +199,17 @@ def test_a_journal_of_an_earlier_version_is_not_taken_for_another_optimizers(poo
 def test_under_auto_a_run_is_replayed_to_where_it_went_plain(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     longer: State = {"run": {"steps": 24}}
-    before = run(pool, folder, {"codec": "auto"}, ranks=2, **longer, **NO_SNAPSHOT)
+    for change in (LevelChange(0, Level(INT4), "start"), LevelChange(11, Level("none"), "the link is fast")):
+        write_change(tmp_path / "levels.jsonl", change)
+    sync = {"codec": "auto", "replay": str(tmp_path / "levels.jsonl")}
+    before = run(pool, folder, sync, ranks=2, **longer, **NO_SNAPSHOT)
     lose_newest(folder)
-    resumed = run(pool, folder, {"codec": "auto"}, ranks=2, only=True, **longer)
+    resumed = run(pool, folder, sync, ranks=2, only=True, **longer)
     step = check_same(resumed, before, folder)
-    assert step >= 3
+    assert step == 11
     told = [text for _, event, text in events(folder) if event == "journal"]
-    if step < 24:
-        assert f"Step {step + 1} sent no compressed gradients" in told[0]
-        assert f"step {step + 1} used an exchange that the journal does not record" in told[-1]
+    assert "Step 12 sent no compressed gradients" in told[0]
+    assert "step 12 used an exchange that the journal does not record" in told[-1]
 
 
 def lose_newest(folder: Path) -> None:

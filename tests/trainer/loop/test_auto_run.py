@@ -1,4 +1,4 @@
-"""A run under the controller: its changes are in the run's records, and a run that repeats them has the same bits."""
+"""A run under "auto": its changes are in the run's records, and a run that repeats them has the same bits."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from ranks import Context, Pool
+from support.slow_link import pretend_link
 from support.small_runs import FEATURES, config, digest, losses, open_rank
 from trainingkit.core import decisions
 from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
@@ -22,8 +23,9 @@ def train(context: Context, folder: str, sync: dict[str, Any], steps: int) -> st
     model = nn.Sequential(nn.Linear(FEATURES, 96), nn.Tanh(), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 3))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     x = torch.randn(4, FEATURES, generator=torch.Generator().manual_seed(context.rank))
-    sync = {"bucket_mb": 0.02, **sync}
-    with Kit(open_rank(context, Path(folder)), model, optimizer, config(run={"steps": steps}, sync=sync)) as kit:
+    sync = {"bucket_mb": 0.02, "max_every": 1, **sync}
+    settings = config(run={"steps": steps}, sync=sync)
+    with pretend_link(context, 2e4), Kit(open_rank(context, Path(folder)), model, optimizer, settings) as kit:
         for batch in kit.batches([(x, (x.sum(dim=1) > 0).long())]):
             kit.step(lambda m, b: nn.functional.cross_entropy(m(b[0]), b[1]), batch)
     return digest(model.state_dict())
@@ -37,7 +39,8 @@ def test_moves_are_decisions_and_a_replay_has_the_same_bits(pool: Pool, tmp_path
     first = pool.run(train, 2, str(tmp_path / "a"), {"codec": "auto"}, 40)
     assert len(set(first)) == 1
     rows = rungs(tmp_path / "a")
-    assert rows[0]["value"] == {"codec": START_CODEC, "normalise": False, "embeddings": True} and rows[0]["step"] == 0
+    assert [row["step"] for row in rows] == [0, 1] and rows[0]["value"]["embeddings"] and rows[0]["value"]["slow_link"]
+    assert rows[1]["value"]["hidden"] and "times the speed of the fastest host alone" in rows[1]["reason"]
     assert all(row["reason"] for row in rows)
     replay = {"codec": "auto", "replay": str(tmp_path / "a" / "decisions.jsonl")}
     second = pool.run(train, 2, str(tmp_path / "b"), replay, 40)
@@ -60,11 +63,12 @@ def test_a_resumed_replay_has_the_same_bits(pool: Pool, tmp_path: Path) -> None:
     assert last == whole
 
 
-def test_a_resumed_run_goes_on_from_its_rung(pool: Pool, tmp_path: Path) -> None:
+def test_a_resumed_run_goes_on_from_its_rung(pool: Pool, tmp_path: Path, tmp_path_factory: Any) -> None:
     pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 12)
     before = rungs(tmp_path)
-    pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 14)
+    resumed = pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 14)
+    assert resumed == pool.run(train, 2, str(tmp_path_factory.mktemp("whole")), {"codec": "auto"}, 14)
     text = (tmp_path / "decisions.jsonl").read_text()
     continued = [json.loads(line) for line in text.splitlines() if "rung.continued" in line]
     assert [row["step"] for row in continued] == [12]
-    assert rungs(tmp_path)[: len(before)] == before
+    assert rungs(tmp_path) == before

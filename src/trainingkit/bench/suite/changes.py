@@ -12,9 +12,9 @@ Examples:
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field
@@ -29,14 +29,14 @@ from trainingkit.netlab.spec import UNSHAPED, parse_rate
 
 if TYPE_CHECKING:
     from trainingkit.bench.rank import Rank
-    from trainingkit.sync.auto.policy import AutoPolicy
+    from trainingkit.sync.auto.auto_policy import AutoPolicy
 
 START_S, STEP_S = 300.0, 30.0
 """The startup time and the mean step time that the job's deadline allows."""
 ADAPTING_STEPS, STABLE_STEPS = 30, 50
-"""The steps in which the controller must find a new rate's level, and the steps per level change after that."""
+"""The steps in which "auto" must find a new rate's level, and the steps per level change after that."""
 NOTE = (
-    "The right level is the one that the cost model picks for the configured link rate. behind is the predicted step "
+    "The right level is the one that the rule picks for the configured link rate. behind is the predicted step "
     "time of the chosen level divided by that of the right one. Counts and bitwise comparisons have no interval."
 )
 
@@ -63,7 +63,7 @@ class Phase:
     Attributes:
         first_step, last_step: The number of exchanges before and after the phase.
         level: The compression level at the end of the phase.
-        right: The level that the cost model selects for the true rate.
+        right: The level that the rule selects for the true rate.
         behind: The predicted step time of `level` divided by that of `right`.
         moves: The step and the reason of each level change.
     """
@@ -78,7 +78,7 @@ class Phase:
 
     @property
     def steps_to_level(self) -> int:
-        """The number of steps until the controller reached the final compression level of this phase."""
+        """The number of steps until "auto" reached the final compression level of this phase."""
         return max((step for step, _ in self.moves), default=self.first_step) - self.first_step
 
 
@@ -104,8 +104,9 @@ def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> 
     """Train at each link rate, then replay the recorded compression decisions from the same seed."""
     from trainingkit.bench.contenders import UNDER_TEST, compressed
     from trainingkit.cluster.messages import all_gather_json
+    from trainingkit.sync.auto.auto_policy import AutoPolicy
     from trainingkit.sync.auto.levels import write_change
-    from trainingkit.sync.auto.policy import AutoPolicy, AutoSettings
+    from trainingkit.sync.auto.policy import AutoSettings
 
     replica, phases = rank.build_replica(UNDER_TEST), list[Phase]()
     policy = replica.contender.sync.policy if replica.contender.sync is not None else None
@@ -116,9 +117,10 @@ def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> 
         for taken in range(settings.steps):
             worker.report(f"at {rate}", taken / settings.steps, rung=str(policy.changes[-1].level))
             rank.time_trial(replica, 1)
-        moves = [(move.step, move.reason) for move in policy.changes[earlier_changes:]]
+        pairs = pairwise(policy.changes[earlier_changes - 1 :])
+        moves = [(move.step, move.reason) for before, move in pairs if move.level != before.level]
         level = str(policy.changes[-1].level)
-        phases.append(Phase(rate, first_step, replica.steps, level, *_best_level(policy, rate, level), moves))
+        phases.append(Phase(rate, first_step, replica.steps, level, *_best_level(policy, rate), moves))
     decisions = all_gather_json(str([(move.step, str(move.level)) for move in policy.changes]), rank.joined.group)
 
     decisions_file = worker.folder / "decisions.jsonl"
@@ -135,15 +137,13 @@ def _train_and_replay(settings: ChangesSettings, rank: Rank, worker: Worker) -> 
     return ChangesMeasurements(phases, len(set(decisions)) == 1, is_same and len(set(ends)) == 1, rank.facts(replica))
 
 
-def _best_level(policy: AutoPolicy, rate: str, level: str) -> tuple[str, float]:
-    """Return the best compression level for the link `rate`, and how much slower `level` is predicted to be."""
+def _best_level(policy: AutoPolicy, rate: str) -> tuple[str, float]:
+    """Return the best compression level for the link `rate`, and how much slower the current one is predicted to be."""
     from trainingkit.sync.auto.forecast import Link
 
-    times = policy.seconds_on(Link((parse_rate(rate, field="--rates") or 1e11) / 8))
-    if times is None:
-        return "unknown", math.nan
-    names, best = [str(each) for each in policy.levels], policy.choose(times)
-    return names[best], times[names.index(level)] / times[best]
+    link = Link((parse_rate(rate, field="--rates") or 1e11) / 8)
+    best = policy.choose(link)
+    return str(best.level), policy.step_s(link) / best.step_s
 
 
 def measure(settings: ChangesSettings, context: Context) -> ChangesMeasurements:

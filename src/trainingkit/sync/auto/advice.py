@@ -4,7 +4,7 @@
     step_s = forecast + rest       a step at one level (see `sync.auto.forecast`)
     rho = transfer time of fp32 gradients / none_s
 
-The recommendation uses the same forecast, slack and limits as the controller.
+The recommendation is what the rule of "auto" chooses (`sync.auto.rule`).
 """
 
 from __future__ import annotations
@@ -15,22 +15,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from trainingkit.core.units import format_bytes, format_seconds
-from trainingkit.sync.auto.forecast import (
-    SLACK,
-    ComputeWindow,
-    ExchangeLoad,
-    Link,
-    forecast,
-    pick_level,
-    weight_step_times,
-)
-from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEPS_MARGIN, PLAIN, Level, within_limits
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_hidden
+from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
+from trainingkit.sync.auto.rule import LOCAL_STEPS_MARGIN, choose_level, required_gain
 
-HIDDEN_SHARE = 0.05
-"""Communication counts as hidden if the wait after the last gradient is at most this fraction of the step."""
 MIN_SPEEDUP = 0.03
 """Minimum relative speedup for recommending a codec."""
-AUTO_NOTE = 'With sync.codec = "auto" a run chooses by the same forecast, and by what it then measures.'
+AUTO_NOTE = 'With sync.codec = "auto" a run chooses by the same rule, from its own measurements.'
 LOCAL_STEPS_NOTE = " Ranks then train on their own between rounds, so more steps may be needed for the same loss."
 TOLERABLE_SHARE = 0.1
 """The fraction of a step that is acceptable to spend waiting."""
@@ -43,7 +34,7 @@ class RecipeLevel:
     Args:
         text: The codec string as written in the recipe.
         index: The index of its level.
-        added: Whether it was appended to the levels because the controller does not offer it.
+        added: Whether it was appended to the levels because "auto" does not offer it.
     """
 
     text: str
@@ -93,9 +84,10 @@ class LevelForecast:
         exposed_s: Seconds spent waiting after the last gradient.
         vs_plain: Speedup over plain DDP.
         kept_share: Throughput as a fraction of that without communication.
-        hides: Whether nearly all communication overlaps with backward.
+        hides: Whether the exchange fits into a step.
         allowed: Whether a run may use this level before it has proved stable.
         own: The recipe's codec string if it names this level, otherwise empty.
+        extra_steps: The gain that the rule requires of this level, to make up for learning less per step.
     """
 
     level: Level
@@ -108,6 +100,7 @@ class LevelForecast:
     hides: bool
     allowed: bool
     own: str = ""
+    extra_steps: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -115,8 +108,8 @@ class Advice:
     """The forecasts for all compression levels, with a recommendation and its explanation.
 
     Args:
-        best: Index of the level that the controller would choose.
-        keeps_own: Whether the recipe's codec is faster than every level that the controller offers.
+        best: Index of the level that "auto" would choose.
+        keeps_own: Whether the recipe's codec is faster than every level that "auto" offers.
         rho: Transfer time of fp32 gradients divided by the step time without communication.
     """
 
@@ -139,38 +132,46 @@ def advise(
     max_ratio: float | None = None,
     min_density: float | None = None,
     local_steps_worth: float = LOCAL_STEPS_MARGIN,
+    can_hide: bool = False,
 ) -> Advice:
-    """Forecast all compression levels and recommend one. The keyword arguments are the controller's limits."""
-    plain = profile.plain
+    """Forecast all compression levels and recommend one.
+
+    Args:
+        max_ratio, min_density: The compression limits, or None.
+        local_steps_worth: See `sync.auto.rule.LOCAL_STEPS_MARGIN`.
+        can_hide: Whether to consider hidden exchanges. If one is best, it gets a row after its synchronous form.
+    """
+    plain, own = profile.plain, profile.own
     assert plain is not None and profile.ranks > 1
     plain_s = forecast(profile.window, profile.link, plain).step_s + profile.rest_s
     allowed = partial(within_limits, max_ratio=max_ratio, min_density=min_density)
-    rows = [
-        _forecast_level(profile, level, load, plain_s, allowed=allowed(level))
-        for level, load in zip(profile.levels, profile.loads, strict=True)
-    ]
-    own, offered = profile.own, rows
+    forecast_row = partial(_forecast_level, profile, plain_s=plain_s, local_steps_worth=local_steps_worth)
+    pairs = list(zip(profile.levels, profile.loads, strict=True))
+    rows = [forecast_row(level, load, allowed=allowed(level)) for level, load in pairs]
     if own is not None:
         rows[own.index] = replace(rows[own.index], own=own.text, allowed=own.added or rows[own.index].allowed)
-        offered = rows[: own.index] if own.added else rows
-    best = _pick_best_level(offered, profile.rest_s, local_steps_worth)
-    keeps_own = (
-        own is not None
-        and own.added
-        and _prefers_recipe_codec(rows[own.index], rows[best], profile.rest_s, local_steps_worth)
-    )
-    if own and keeps_own:
-        text = [_advise_keeping_codec(rows[own.index], rows[best])]
-    else:
-        text = _explain_advice(offered, best, profile)
+    added = rows.pop() if own is not None and own.added else None
+    loads = {level: load for level, load in pairs[: len(rows)] if allowed(level)}
+    trial_s = profile.rest_s if can_hide else None
+    level = choose_level(
+        loads, profile.link, profile.window, trial_s=trial_s, local_steps_margin=local_steps_worth
+    ).level
+    synchronous = replace(level, hidden=False)
+    best = profile.levels.index(synchronous)
+    if level.hidden:
+        best += 1
+        rows.insert(best, forecast_row(level, loads[synchronous], allowed=True))
+    keeps_own = added is not None and _prefers_recipe_codec(added, rows[best])
+    text = [_advise_keeping_codec(added, rows[best])] if added and keeps_own else _explain_advice(rows, best, profile)
     rho = plain.sent_bytes / profile.link.bytes_per_s / profile.none_s
-    return Advice(profile, tuple(rows), best, keeps_own, rho, tuple(text))
+    return Advice(profile, (*rows, added) if added else tuple(rows), best, keeps_own, rho, tuple(text))
 
 
 def _forecast_level(
-    profile: JobProfile, level: Level, load: ExchangeLoad, plain_s: float, *, allowed: bool
+    profile: JobProfile, level: Level, load: ExchangeLoad, *, plain_s: float, local_steps_worth: float, allowed: bool
 ) -> LevelForecast:
-    predicted = forecast(profile.window, profile.link, load)
+    window, link = profile.window, profile.link
+    predicted = forecast_hidden(window, link, load, profile.rest_s) if level.hidden else forecast(window, link, load)
     step_s = predicted.step_s + profile.rest_s
     return LevelForecast(
         level=level,
@@ -180,25 +181,15 @@ def _forecast_level(
         code_s=load.code_s,
         vs_plain=plain_s / step_s,
         kept_share=profile.none_s / step_s,
-        hides=predicted.exposed_s <= HIDDEN_SHARE * step_s,
+        hides=predicted.fits,
         allowed=allowed,
+        extra_steps=required_gain(level, local_steps_worth),
     )
 
 
-def _pick_best_level(rows: Sequence[LevelForecast], rest_s: float, local_steps_worth: float) -> int:
-    """Return the compression level that the controller would choose, or plain DDP if the speedup is negligible."""
-    times = weight_step_times(
-        [row.level for row in rows], [row.step_s - rest_s if row.allowed else None for row in rows]
-    )
-    best = pick_level(times, [row.level.local_steps for row in rows], slack=SLACK, worth=local_steps_worth)
-    return 0 if rows[0].level.codec == PLAIN and rows[best].vs_plain < 1.0 + MIN_SPEEDUP else best
-
-
-def _prefers_recipe_codec(own: LevelForecast, best: LevelForecast, rest_s: float, local_steps_worth: float) -> bool:
-    """Return whether the controller would prefer the recipe's codec to its own best compression level."""
-    times, local_steps = [row.step_s - rest_s for row in (best, own)], [row.level.local_steps for row in (best, own)]
-    gains = own.step_s < best.step_s * (1.0 - MIN_SPEEDUP)
-    return gains and (all(local_steps) or pick_level(times, local_steps, slack=SLACK, worth=local_steps_worth) == 1)
+def _prefers_recipe_codec(own: LevelForecast, best: LevelForecast) -> bool:
+    """Return whether the recipe's codec is clearly faster than the best level, counting their required gains."""
+    return own.step_s * (1.0 + own.extra_steps) < best.step_s * (1.0 + best.extra_steps) * (1.0 - MIN_SPEEDUP)
 
 
 def _advise_keeping_codec(own: LevelForecast, best: LevelForecast) -> str:
@@ -228,7 +219,7 @@ def _explain_advice(rows: Sequence[LevelForecast], best: int, profile: JobProfil
 def _single_rank_advice(chosen: LevelForecast, profile: JobProfile) -> list[str]:
     """Return a note for the user if one rank with gradient accumulation would be faster than all ranks together."""
     alone_s = profile.ranks * profile.window.compute_s + profile.rest_s
-    if alone_s * (1.0 + MIN_SPEEDUP) >= chosen.step_s * (1.0 + chosen.level.extra_steps):
+    if alone_s * (1.0 + MIN_SPEEDUP) >= chosen.step_s * (1.0 + chosen.extra_steps):
         return []
     return [f"One rank alone would be faster: {format_seconds(alone_s)} for the same global batch, and no extra steps."]
 

@@ -1,4 +1,4 @@
-"""Forecast the step time at each compression level, and choose a level from those times.
+"""Forecast the step time at a compression level from its bytes, the link and the compute time.
 
 Buckets become ready during backward and are sent one at a time:
 
@@ -6,6 +6,13 @@ Buckets become ready during backward and are sent one at a time:
     free_i    = max(free_{i-1}, ready_i) + stretch x sent_i / rate   the time at which bucket i has been sent
     exposed   = max(0, free_last + trips x latency + tail - hide)    the wait after the last gradient
     step      = window + stolen + exposed
+
+A hidden exchange has the whole next step, which includes a trial step:
+
+    busy      = compute + shared x (code + byte x sent) + trial
+    wire      = trips x latency + stretch x sent / rate
+    exposed   = max(0, wire - FIT_SHARE x busy) + DRAINED_SHARE x min(wire, busy)
+    step      = busy + exposed
 
 With local steps, a round overlaps with `lag` steps, and its cost is spread over H steps:
 
@@ -22,19 +29,14 @@ These pure functions use only sums, products and comparisons, so that every rank
 
 from __future__ import annotations
 
-import math
-from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
 from trainingkit.core.plainsum import plain_sum
-from trainingkit.sync.auto.levels import PLAIN, Level
 
-SLACK = 0.02
-"""A level counts as fast enough if its step time is within this fraction of the shortest."""
-TRIAL_MARGIN = 0.15
-"""A less lossy level is measured if its forecast is within this fraction of the best step time."""
-PLAIN_TRIAL_MARGIN = 0.35
-"""The wider trial margin for plain DDP, since codecs can slow compute in ways that the timers miss."""
+FIT_SHARE = 0.9
+"""The fraction of a mean step that a hidden exchange can count on, since some batches are shorter."""
+DRAINED_SHARE = 0.1
+"""The assumed fraction of hidden exchanges that are exposed: the last, and those before snapshots or evaluations."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,10 @@ class ExchangeLoad:
         """The mean bytes sent per step."""
         return self.sent_bytes / self.every
 
+    def wire_s(self, link: Link) -> float:
+        """Return the seconds that the link needs for one exchange."""
+        return self.trips * link.latency_s + self.sent_bytes * self.stretch / link.bytes_per_s
+
 
 @dataclass(frozen=True)
 class ComputeWindow:
@@ -109,21 +115,34 @@ class Forecast:
     step_s: float
     exposed_s: float
 
+    @property
+    def fits(self) -> bool:
+        """Whether the wait is no longer than that for a hidden exchange which takes `FIT_SHARE` of a step."""
+        return self.exposed_s <= FIT_SHARE * DRAINED_SHARE * (self.step_s - self.exposed_s)
+
 
 def forecast(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
     """Predict the step time for a compression level's traffic, using the formulas in the module docstring."""
     return _forecast_local_steps(window, link, load) if load.every > 1 else _forecast_every_step(window, link, load)
 
 
+def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial_s: float) -> Forecast:
+    """Predict the step time if the exchange runs during the next step, which costs a trial step of `trial_s`."""
+    busy_s = window.compute_s + window.shared * (load.code_s + window.byte_s * load.sent_bytes) + trial_s
+    wire_s = load.wire_s(link)
+    exposed_s = max(0.0, wire_s - FIT_SHARE * busy_s) + DRAINED_SHARE * min(wire_s, busy_s)
+    return Forecast(busy_s + exposed_s, exposed_s)
+
+
 def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
-    last = max(1, len(load.bucket_bytes) - 1)
+    last = len(load.bucket_bytes) - 1
     rate = link.bytes_per_s / load.stretch
     hidden = min(load.sent_bytes, rate * window.hide_s)
     stolen_s = window.shared * (load.code_s + window.byte_s * hidden)
     hide_s = window.hide_s + stolen_s * (window.hide_s / window.compute_s if window.compute_s > 0 else 0.0)
     free_s = 0.0
     for index, sent in enumerate(load.bucket_bytes):
-        ready_s = hide_s * (load.ready[index] if load.ready else index / last)
+        ready_s = hide_s * (load.ready[index] if load.ready else index / last if last else 1.0)
         free_s = max(free_s, ready_s) + sent / rate
     tail_s = load.code_s / max(1, len(load.bucket_bytes))
     exposed_s = max(0.0, free_s + load.trips * link.latency_s + tail_s - hide_s)
@@ -134,96 +153,5 @@ def _forecast_local_steps(window: ComputeWindow, link: Link, load: ExchangeLoad)
     stolen_s = window.shared * (load.code_s + window.byte_s * load.sent_bytes) + load.apply_s
     spent_s = window.compute_s + stolen_s / load.every
     tail_s = load.code_s / max(1, len(load.bucket_bytes))
-    wire_s = load.trips * link.latency_s + load.sent_bytes * load.stretch / link.bytes_per_s
-    exposed_s = max(0.0, wire_s + tail_s - load.lag * spent_s) / load.every
+    exposed_s = max(0.0, load.wire_s(link) + tail_s - load.lag * spent_s) / load.every
     return Forecast(spent_s + exposed_s, exposed_s)
-
-
-@dataclass(frozen=True)
-class LevelTimes:
-    """The measured or forecast step time of each compression level.
-
-    Args:
-        index: Index of the current level.
-        times: The result of `weight_step_times` for each level, or None if the level is not allowed.
-        measured: Indices of the levels that have been measured.
-    """
-
-    levels: Sequence[Level]
-    index: int
-    times: Sequence[float | None]
-    measured: Container[int]
-
-
-def weight_step_times(levels: Sequence[Level], step_s: Sequence[float | None]) -> list[float | None]:
-    """Scale each compression level's step time by the extra steps that it needs to reach the same loss as plain DDP."""
-    return [None if each is None else each * level.time_factor for level, each in zip(levels, step_s, strict=True)]
-
-
-def level_to_try(known: LevelTimes, target: int, *, local_steps: bool) -> int:
-    """Return the least lossy unmeasured compression level that may be as fast as `target`, or else `target`.
-
-    A candidate must be faster than all less lossy levels. A run never leaves local steps just for a trial.
-
-    Args:
-        local_steps: Whether levels with local steps are candidates. Their trials take several sync rounds.
-    """
-    best = min(seconds for seconds in known.times if seconds is not None)
-    shortest = math.inf
-    for index, seconds in enumerate(known.times[: target + 1]):
-        if seconds is None:
-            continue
-        level = known.levels[index]
-        margin = PLAIN_TRIAL_MARGIN if level.codec == PLAIN else TRIAL_MARGIN
-        is_candidate = local_steps if level.local_steps else not known.levels[known.index].local_steps
-        gains = is_candidate and seconds * (1.0 + SLACK) <= shortest
-        shortest = min(shortest, seconds)
-        if gains and index not in known.measured and seconds <= best * (1.0 + margin):
-            return index
-    return target
-
-
-def local_steps_to_try(known: LevelTimes, target: int, forecasts: Sequence[Forecast]) -> int:
-    """Return the next local-step level to time, or `target` if none is left. Used only with `sync.max_every`.
-
-    The first trial is the least lossy such level that is nearly the fastest, provided that it may match `target`. After
-    that, every level with a shorter forecast is tried, because forecasts underestimate the cost of traffic.
-    """
-    allowed = [
-        index for index, level in enumerate(known.levels) if level.local_steps and known.times[index] is not None
-    ]
-    new = [index for index in allowed if index not in known.measured]
-    if not new:
-        return target
-    step_s = forecasts[target].step_s
-    if len(new) < len(allowed):
-        return next((index for index in new if forecasts[index].step_s < step_s and index > target), target)
-    best_s = min(forecasts[index].step_s for index in new)
-    if best_s > step_s * (1.0 + TRIAL_MARGIN):
-        return target
-    return next(index for index in new if forecasts[index].step_s <= best_s * (1.0 + SLACK))
-
-
-def pick_level(step_s: Sequence[float | None], local_steps: Sequence[bool], *, slack: float, worth: float) -> int:
-    """Return the least lossy level that is nearly the fastest. Local steps must win by the fraction `worth`.
-
-    Args:
-        local_steps: Whether each level takes local steps.
-    """
-    gradients = [
-        None if is_local_steps else seconds for seconds, is_local_steps in zip(step_s, local_steps, strict=True)
-    ]
-    shortest = min(seconds for seconds in step_s if seconds is not None)
-    near = min((seconds for seconds in gradients if seconds is not None), default=math.inf) <= shortest * (1.0 + worth)
-    return pick_least_lossy(gradients if near else step_s, slack=slack)
-
-
-def pick_least_lossy(step_s: Sequence[float | None], *, slack: float) -> int:
-    """Return the index of the least lossy level whose step time is within `slack` of the shortest.
-
-    Args:
-        step_s: Seconds per step at each level, least lossy first. None marks a level that is not allowed.
-    """
-    known = [seconds for seconds in step_s if seconds is not None]
-    best = min(known)
-    return next(i for i, seconds in enumerate(step_s) if seconds is not None and seconds <= best * (1.0 + slack))

@@ -1,8 +1,7 @@
 """The compression levels of "auto", the schedule of a run's level changes, and its records in `decisions.jsonl`.
 
-To add a level, add a row with the extra training steps that it costs to `LEVELS` or `LOCAL_STEP_LEVELS`. The latter
-exchange weight updates every H steps instead of gradients (`sync.local_steps`). docs/decisions/0010-controller.md gives
-the sources of the figures.
+To add a level, add a row to `LEVELS` or `LOCAL_STEP_LEVELS`. The latter exchange weight updates every H steps instead
+of gradients (`sync.local_steps`). Stored states and journals name these levels, so none may be removed.
 
 A step's level depends only on the earlier changes, so replaying them reproduces a run bitwise. This module avoids
 torch, so that planning can use it.
@@ -11,7 +10,7 @@ torch, so that planning can use it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -24,14 +23,10 @@ from trainingkit.core.errors import ConfigError
 PLAIN = "none"
 """The codec string for DDP's uncompressed all-reduce."""
 START_CODEC = "all|int4(block=64)"
-"""The initial codec. It sends about an eighth of the bytes, and no frontier benchmark shows a worse loss."""
+"""The strongest dense codec without normalization. No frontier benchmark shows a worse loss with it."""
 SAMPLE_SIDE = 1024
 MAX_EVERY = 32
 """The default limit on local steps."""
-MILD_RATIO = 10.0
-MILD_EVERY = 4
-LOCAL_STEPS_MARGIN = 0.2
-"""The extra steps of the mildest local steps, as a fraction (docs/decisions/0014-every-in-auto.md)."""
 
 LEVEL_KEY = "rung"
 """The key for a compression level in stored files and states."""
@@ -52,8 +47,6 @@ class Level:
         normalise: Divide gradients by the root of their second moment before encoding.
         every: Steps between sync rounds, or 1 to exchange gradients at every step.
         tau: Steps between starting and applying a round.
-        extra_steps: The estimated fraction of additional steps that it needs to reach the same loss as plain DDP.
-        code_cost: The time to encode and decode relative to int4, which is assumed until the level is measured.
         hidden: Exchange the gradients during the next step.
     """
 
@@ -61,8 +54,6 @@ class Level:
     normalise: bool = False
     every: int = 1
     tau: int = 0
-    extra_steps: float = field(default=0.0, compare=False)
-    code_cost: float = field(default=1.0, compare=False)
     hidden: bool = False
 
     def __str__(self) -> str:
@@ -90,23 +81,15 @@ class Level:
             return "Compression off"
         return f"Local steps with {self}" if self.local_steps else f"Compression level {self}"
 
-    @property
-    def time_factor(self) -> float:
-        """The multiplier on this compression level's step time that accounts for the extra training steps it needs.
-
-        It excludes `LOCAL_STEPS_MARGIN`, which the controller applies separately because the user can lower it.
-        """
-        return max(1.0, (1.0 + self.extra_steps) / (1.0 + LOCAL_STEPS_MARGIN if self.local_steps else 1.0))
-
-    @property
-    def is_mild(self) -> bool:
-        """Whether this level compresses so little that it may be chosen even on a fast network."""
-        return self.ratio <= MILD_RATIO and self.every <= MILD_EVERY
-
     @cached_property
     def low_rank(self) -> bool:
         """Whether large matrices are sent as factors."""
         return self.codec != PLAIN and is_low_rank(self.codec)
+
+    @cached_property
+    def rank(self) -> int:
+        """The rank of the factors, or 0 if matrices are sent whole."""
+        return int(getattr(parse(self.codec).selection, "rank", 0)) if self.low_rank else 0
 
     @cached_property
     def ratio(self) -> float:
@@ -134,24 +117,25 @@ LEVELS = (
     Level("all|bf16"),
     Level("all|int8(block=64)"),
     Level(START_CODEC),
+    *(Level(f"lowrank(rank={rank})|int4(block=64)") for rank in (128, 80, 48)),
     Level("all|int3(block=64)", normalise=True),
-    Level(INT2, normalise=True, extra_steps=0.05),
-    Level("lowrank(rank=48)|int4(block=64)", extra_steps=0.08, code_cost=6.0),
-    Level(TOP_12, extra_steps=0.3),
-    Level(TOP_5, extra_steps=0.8),
-    Level(TOP_1, extra_steps=1.5),
+    Level(INT2, normalise=True),
+    *(Level(f"lowrank(rank={rank})|int4(block=64)") for rank in (40, 32, 24, 16, 8)),
+    Level(TOP_12),
+    Level(TOP_5),
+    Level(TOP_1),
 )
-"""The gradient levels. Normalization costs memory, so it starts at 3 bits, where it gains more than one bit."""
+"""The gradient levels, mildest first. Normalization costs memory, so it starts at 3 bits, where it gains over a bit."""
 
 LOCAL_STEP_LEVELS = (
-    Level(START_CODEC, every=2, tau=1, extra_steps=LOCAL_STEPS_MARGIN),
-    Level(START_CODEC, every=4, tau=1, extra_steps=0.24),
-    Level(INT2, every=4, tau=1, extra_steps=0.28),
-    Level(INT2, every=8, tau=1, extra_steps=0.36),
-    Level(TOP_12, every=8, tau=1, extra_steps=0.45),
-    Level(TOP_12, every=16, tau=1, extra_steps=0.65),
-    Level(TOP_5, every=16, tau=1, extra_steps=0.85),
-    Level(TOP_5, every=32, tau=1, extra_steps=1.3),
+    Level(START_CODEC, every=2, tau=1),
+    Level(START_CODEC, every=4, tau=1),
+    Level(INT2, every=4, tau=1),
+    Level(INT2, every=8, tau=1),
+    Level(TOP_12, every=8, tau=1),
+    Level(TOP_12, every=16, tau=1),
+    Level(TOP_5, every=16, tau=1),
+    Level(TOP_5, every=32, tau=1),
 )
 """The levels with local steps. A delay of one step hides part of a round and has no measurable cost."""
 
@@ -182,8 +166,7 @@ JOURNAL_CODECS = sorted({level.codec for level in _RELEASED_LEVELS} - {PLAIN})
 
 def all_levels(max_every: int | None = None) -> tuple[Level, ...]:
     """Return all compression levels with at most `max_every` steps between exchanges, least lossy first."""
-    levels = (level for level in (*LEVELS, *LOCAL_STEP_LEVELS) if level.every <= (max_every or MAX_EVERY))
-    return tuple(sorted(levels, key=lambda level: level.extra_steps))
+    return tuple(level for level in (*LEVELS, *LOCAL_STEP_LEVELS) if level.every <= (max_every or MAX_EVERY))
 
 
 def within_limits(level: Level, *, max_ratio: float | None = None, min_density: float | None = None) -> bool:
@@ -192,7 +175,7 @@ def within_limits(level: Level, *, max_ratio: float | None = None, min_density: 
 
 
 def initial_level(*, max_ratio: float | None, min_density: float | None) -> Level:
-    """Return the initial level for a fast link: the strongest compression within the limits, up to `START_CODEC`.
+    """Return the strongest compression within the limits, up to `START_CODEC`. Plans assume it for "auto".
 
     Raises:
         ConfigError: If the limits exclude even plain DDP.
@@ -339,14 +322,10 @@ class LevelSchedule:
             return Level(START_CODEC, normalise=True, hidden=level.hidden)
         return level
 
-    def learn_steps(self, step: int, level: Level) -> int:
-        """Return how many steps are needed to estimate the second moment before `level` can be used at `step`."""
-        if not level.normalise:
-            return 0
-        before = self._changes[-1][1]
-        return (
-            max(0, self._moment_ready_step(len(self._changes) - 1) - step) if before.normalise else MOMENT_WARMUP_STEPS
-        )
+    @property
+    def latest(self) -> Level:
+        """The level of the last change."""
+        return self._changes[-1][1]
 
     def state(self) -> list[list[Any]]:
         """Return the level changes to save: the last change to a level without normalization, and all later ones."""

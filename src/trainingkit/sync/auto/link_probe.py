@@ -7,7 +7,6 @@ a second on a slow link and milliseconds on a fast one. Nothing is measured if a
 from __future__ import annotations
 
 import zlib
-from collections import Counter
 from dataclasses import dataclass
 
 import torch
@@ -30,16 +29,28 @@ class Network:
     """What is known about a job's network before the first step. It is equal on all ranks.
 
     Args:
-        ranks: Number of ranks that exchange gradients.
-        host_ranks: The most ranks on any one host.
+        hosts: An ID of each rank's host.
         plain_bytes: Bytes that each rank sends in an uncompressed exchange.
-        slow_link: The measured link if it is too slow for that exchange, otherwise None.
+        link: The measured link, or None if all ranks are on one host.
     """
 
-    ranks: int = 1
-    host_ranks: int = 1
+    hosts: tuple[int, ...] = (0,)
     plain_bytes: float = 0.0
-    slow_link: Link | None = None
+    link: Link | None = None
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks that exchange gradients."""
+        return len(self.hosts)
+
+    @property
+    def slow_link(self) -> Link | None:
+        """The measured link if it is too slow for an uncompressed exchange, otherwise None."""
+        return self.link if self.link is not None and self.is_slow(self.link.bytes_per_s) else None
+
+    def is_slow(self, bytes_per_s: float) -> bool:
+        """Return whether a link of this rate is too slow for an uncompressed exchange."""
+        return bytes_per_s < FAST_RATE and self.plain_bytes > SLOW_EXCHANGE_S * bytes_per_s
 
 
 def probe_network(
@@ -54,17 +65,15 @@ def probe_network(
         device: The device of the gradients.
     """
     values = RowExchange(control, 1)
-    hosts = Counter(_gather_scalar(values, zlib.crc32(host_key().encode())))
-    ranks = hosts.total()
+    hosts = tuple(map(int, _gather_scalar(values, zlib.crc32(host_key().encode()))))
+    ranks = len(hosts)
     plain_bytes = ring_bytes(gradient_bytes, ranks)
-    if len(hosts) == 1:
-        return Network(ranks, ranks, plain_bytes)
+    if len(set(hosts)) == 1:
+        return Network(hosts, plain_bytes)
     size, seconds, latency_s = measure_growing_all_reduces(
         group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather_scalar(values, own_s))
     )
-    link = Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2)
-    slow = link.bytes_per_s < FAST_RATE and plain_bytes > SLOW_EXCHANGE_S * link.bytes_per_s
-    return Network(ranks, max(hosts.values()), plain_bytes, link if slow else None)
+    return Network(hosts, plain_bytes, Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2))
 
 
 def _gather_scalar(exchange: RowExchange, value: float) -> list[float]:

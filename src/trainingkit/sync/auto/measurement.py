@@ -1,4 +1,4 @@
-"""Measure the steps of a run for the policy: their timings, the link's speed and the compression error.
+"""Measure the steps of a run for the policy: their timings and the link's speed.
 
 `StepTimer` measures a step that exchanges gradients, and `RoundTimer` the local steps of one sync round. Their times
 are marks of the device's clock, which on a GPU are events. The timers never wait for them: if the host is ahead of the
@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import torch
@@ -27,7 +27,6 @@ from torch.futures import Future
 
 from trainingkit.core.plainsum import plain_sum
 from trainingkit.device import Clock, device_clock
-from trainingkit.exchange.parts import Part
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.hooks import ModuleHook
@@ -37,9 +36,8 @@ UNKNOWN = -1.0
 RATE_QUANTILE = 0.75
 LATENCY_QUANTILE = 0.25
 MIN_TRANSFER_S = 1e-6
-
-SAMPLE_EVERY = 4
-SAMPLE_ELEMENTS = 1 << 16
+CODEC_TIME_SHARE = 0.5
+"""The fraction of the codec's wall time during compute that delays training, since both threads share a processor."""
 
 
 @dataclass(frozen=True)
@@ -47,15 +45,13 @@ class Measurement:
     """One rank's measurements of one step. Missing values are `UNKNOWN`.
 
     Args:
-        window_s: Time from the start of forward to the last gradient.
+        window_s: Time from the start of forward to the last gradient, less the delay by the codec.
         hide_s: Time from the first bucket to the last.
         exposed_s: Time from the last gradient to the end of the exchange.
-        code_s: Total encoding and decoding time. Plain DDP on a GPU reports an estimate (`codec_seconds`).
+        code_s: The time by which encoding and decoding delayed training.
         rate: Link speed in bytes per second.
         latency_s: Latency of one collective.
-        loss: The loss on this rank's samples.
-        cosine: The lowest sampled cosine similarity between gradients and their decoded message.
-        kept: Fraction of the squared norm that the message preserves.
+        tokens: This rank's weight in the mean, which the trainer sets to its labeled tokens.
         committed: 1.0 if the step was applied.
     """
 
@@ -65,53 +61,37 @@ class Measurement:
     code_s: float = UNKNOWN
     rate: float = UNKNOWN
     latency_s: float = UNKNOWN
-    loss: float = UNKNOWN
-    cosine: float = UNKNOWN
-    kept: float = UNKNOWN
+    tokens: float = UNKNOWN
     committed: float = 1.0
 
     def row(self) -> list[float]:
         """Return the fields as a list, for sending."""
-        return list(astuple(self))
+        return list(vars(self).values())
 
     @staticmethod
     def width() -> int:
         """Return the number of values that `row()` returns."""
         return len(fields(Measurement))
 
-    @property
-    def step_s(self) -> float:
-        """The time from the start of forward to the end of the exchange."""
-        return self.window_s + self.exposed_s
 
-    @property
-    def link(self) -> Link | None:
-        """The measured link, or None if no transfer was measured."""
-        return Link(self.rate, max(0.0, self.latency_s)) if self.rate > 0 else None
-
-
-def combine_measurements(rows: Sequence[Sequence[float]]) -> Measurement:
+def combine_measurements(ranks: Sequence[Measurement]) -> Measurement:
     """Combine the measurements of all ranks, with a result that is bitwise equal on every rank.
 
-    It takes the slowest step, the mean loss and the worst compression error. For the link it takes the highest rate and
-    lowest latency, because only the last rank to arrive measures the network without waiting for peers.
+    It takes the longest compute time and the total tokens. For the link it takes the highest rate, the lowest latency
+    and the shortest wait, because only the last rank to arrive measures the network without waiting for peers.
     """
-    ranks = [Measurement(*row) for row in rows]
-    slowest = max(ranks, key=lambda rank: rank.step_s)
 
     def known(name: str) -> list[float]:
         return [value for rank in ranks if (value := getattr(rank, name)) != UNKNOWN]
 
     return Measurement(
-        window_s=slowest.window_s,
+        window_s=max(rank.window_s for rank in ranks),
         hide_s=_mean(known("hide_s")),
-        exposed_s=slowest.exposed_s,
-        code_s=_mean(known("code_s")),
-        rate=max((rank.rate for rank in ranks if rank.rate > 0), default=UNKNOWN),
+        exposed_s=min(known("exposed_s"), default=UNKNOWN),
+        code_s=max(rank.code_s for rank in ranks),
+        rate=max(rank.rate for rank in ranks),
         latency_s=min(known("latency_s"), default=UNKNOWN),
-        loss=_mean(known("loss")),
-        cosine=min(known("cosine"), default=UNKNOWN),
-        kept=min(known("kept"), default=UNKNOWN),
+        tokens=plain_sum(known("tokens")),
         committed=min(rank.committed for rank in ranks),
     )
 
@@ -181,6 +161,7 @@ class _StepMarks:
         ready, done: For each bucket, when its gradients were computed and when its exchange finished.
         on_device: The start mark, end mark and sent bytes of each collective that ran on the GPU.
         on_host: The other collectives.
+        code_s, stolen_s: The delay by the codec in total, and before the last gradient.
     """
 
     began: Any = None
@@ -189,6 +170,8 @@ class _StepMarks:
     on_device: list[tuple[Any, Any, int]] = field(default_factory=list)
     on_host: list[Transfer] = field(default_factory=list)
     code_s: float = 0.0
+    stolen_s: float = 0.0
+    tokens: float = UNKNOWN
 
 
 class StepTimer:
@@ -198,16 +181,12 @@ class StepTimer:
         meter: Times the transfers of host tensors.
         clock: Times encoding and decoding.
         device_clock: The clock of the model's device.
-        expected_code_s: The codec time that uncompressed steps report, for forecasting the other levels.
     """
 
-    def __init__(
-        self, module: nn.Module, meter: WireMeter, clock: StageClock, device_clock: Clock, expected_code_s: float = 0.0
-    ) -> None:
+    def __init__(self, module: nn.Module, meter: WireMeter, clock: StageClock, device_clock: Clock) -> None:
         self._meter = meter
         self._clock = clock
         self._device_clock = device_clock
-        self._expected_code_s = expected_code_s
         self._hook = module.register_forward_pre_hook(ModuleHook(self._on_forward))
         self._next_began: Any = None
         self._unread: deque[_StepMarks] = deque()
@@ -222,8 +201,6 @@ class StepTimer:
         """Start timing the next step. If its forward pass has already begun, that start time is kept."""
         self._marks = _StepMarks(self._next_began)
         self._next_began = None
-        self._cosine = UNKNOWN
-        self._energy_kept = UNKNOWN
         self._meter.take()
 
     def discard_unread(self) -> None:
@@ -253,32 +230,21 @@ class StepTimer:
 
         return work.get_future().then(finish)
 
-    def sample(self, part: Part) -> None:
-        """Measure the compression error of a part that has just been encoded."""
-        cosine, energy_share = compression_fidelity(part)
-        self._cosine = cosine if self._cosine == UNKNOWN else min(cosine, self._cosine)
-        self._energy_kept = energy_share if self._energy_kept == UNKNOWN else min(energy_share, self._energy_kept)
-
-    def measurement(self, *, loss: float, committed: bool) -> Measurement:
+    def measurement(self, *, tokens: float, committed: bool) -> Measurement:
         """Return the measurements of the finished step."""
         marks = self._marks
         if marks.began is None or not marks.ready:
             return Measurement(committed=float(committed))
-        split = self._clock.split(self.ready_s)
-        marks.code_s = sum(kind[stage] for kind in split for stage in ("encode", "decode")) or self._expected_code_s
+        during_s, after_s = (kind["encode"] + kind["decode"] for kind in self._clock.split(self.ready_s))
+        marks.stolen_s = CODEC_TIME_SHARE * during_s
+        marks.code_s, marks.tokens = marks.stolen_s + after_s, float(tokens)
         marks.on_host = self._meter.take()
         self._unread.append(marks)
         timings = Measurement()
         while self._unread and (finished := self._timings(self._unread[0])) is not None:
             timings = finished
             self._unread.popleft()
-        return replace(
-            timings,
-            loss=loss if math.isfinite(loss) else UNKNOWN,
-            cosine=self._cosine,
-            kept=self._energy_kept,
-            committed=float(committed),
-        )
+        return replace(timings, committed=float(committed))
 
     def close(self) -> None:
         """Remove the forward hook."""
@@ -294,12 +260,13 @@ class StepTimer:
         ends = iter(read([mark for begin, end, _ in marks.on_device for mark in (begin, end)]))
         link = fit_link([*marks.on_host, *(Transfer(next(ends), next(ends), sent) for _, _, sent in marks.on_device)])
         return Measurement(
-            window_s=ready_s - began_s,
-            hide_s=ready_s - first_s,
+            window_s=max(ready_s - began_s - marks.stolen_s, (ready_s - began_s) / 2),
+            hide_s=ready_s - first_s if len(marks.ready) > 1 else UNKNOWN,
             exposed_s=max([ready_s, *done_s]) - ready_s,
             code_s=marks.code_s,
             rate=link.bytes_per_s if link else UNKNOWN,
             latency_s=link.latency_s if link else UNKNOWN,
+            tokens=marks.tokens,
         )
 
     def _on_forward(self, _module: nn.Module, _args: Any) -> None:
@@ -315,25 +282,6 @@ class StepTimer:
             self._next_began = self._device_clock.mark()
 
 
-def compression_fidelity(part: Part) -> tuple[float, float]:
-    """Compare a part that has just been encoded with its input, the gradient plus the residual.
-
-    Returns:
-        The cosine similarity and the ratio of their squared norms. Both are 1.0 for a zero input.
-    """
-    piece = part.values.pieces[0]
-    n = min(SAMPLE_ELEMENTS, piece.tensor.numel())
-    elements = slice(piece.start, piece.start + n)
-    original = piece.tensor[:n] + part.residuals.own[elements]
-    decoded = original - part.residuals.own_next[elements]
-    original_energy, decoded_energy = float(original.dot(original)), float(decoded.dot(decoded))
-    if not original_energy > 0.0 or not math.isfinite(original_energy):
-        return 1.0, 1.0
-    if not decoded_energy > 0.0:
-        return 0.0, 0.0
-    return float(original.dot(decoded)) / math.sqrt(original_energy * decoded_energy), decoded_energy / original_energy
-
-
 @dataclass
 class _RoundTotals:
     """The timings and network transfers accumulated since the last sync round began."""
@@ -341,7 +289,7 @@ class _RoundTotals:
     steps: int = 0
     window_s: float = 0.0
     exposed_s: float = 0.0
-    code_s: float = 0.0
+    tokens: float = 0.0
     transfers: list[Transfer] = field(default_factory=list)
 
 
@@ -366,11 +314,11 @@ class RoundTimer:
         self._began: Any = None
         self._last_gradient: Any = None
 
-    def add(self, code_s: float, spent_s: float, transfers: Sequence[Transfer]) -> None:
+    def add(self, tokens: float, spent_s: float, transfers: Sequence[Transfer]) -> None:
         """Record a finished step.
 
         Args:
-            code_s: Seconds of encoding and decoding.
+            tokens: This rank's weight in the mean.
             spent_s: Seconds that the training thread spent in `commit` or `abort`.
             transfers: The transfers that finished during the step.
         """
@@ -380,17 +328,17 @@ class RoundTimer:
             if began_s <= ready_s < math.inf:
                 sums.steps += 1
                 sums.window_s += ready_s - began_s
+                sums.tokens += tokens
         sums.exposed_s += spent_s
-        sums.code_s += code_s
         sums.transfers += transfers
         self._began = None
 
-    def measurement(self, *, ends_round: bool, loss: float, committed: bool) -> Measurement:
+    def measurement(self, *, ends_round: bool, committed: bool) -> Measurement:
         """Return a step's measurement, which includes timings only at the end of a sync round.
 
-        Step times are means, and codec time is the round's total. The link is unknown until a transfer has finished.
+        Times and tokens are means over its steps. The link is unknown until a transfer has finished.
         """
-        step = Measurement(loss=loss if math.isfinite(loss) else UNKNOWN, committed=float(committed))
+        step = Measurement(committed=float(committed))
         if not ends_round:
             return step
         sums, self._sums = self._sums, _RoundTotals()
@@ -401,7 +349,7 @@ class RoundTimer:
             step,
             window_s=sums.window_s / sums.steps,
             exposed_s=sums.exposed_s / sums.steps,
-            code_s=sums.code_s,
+            tokens=sums.tokens / sums.steps,
             rate=link.bytes_per_s if link is not None else UNKNOWN,
             latency_s=link.latency_s if link is not None else UNKNOWN,
         )

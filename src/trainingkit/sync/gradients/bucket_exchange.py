@@ -34,7 +34,7 @@ from trainingkit.exchange.registry import Replayable, Round
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketFormats, BucketId, part_stats
 from trainingkit.sync.auto.levels import PLAIN, Level
-from trainingkit.sync.auto.measurement import SAMPLE_EVERY, StepTimer
+from trainingkit.sync.auto.measurement import StepTimer
 from trainingkit.sync.gradients.bucket_parts import BucketPart
 from trainingkit.sync.gradients.buckets import Bucket, Buckets, BucketShape
 from trainingkit.sync.protocols import BucketMessages, BucketTap
@@ -60,7 +60,6 @@ class CompressedBuckets:
     Args:
         queue: Runs the stages of each exchange, in the same order on all ranks.
         formats: Chooses the codec for each bucket's matrices.
-        sample_error: Whether to measure the compression error of some messages for the policy.
 
     Attributes:
         open: The buckets sent so far in this step.
@@ -75,8 +74,6 @@ class CompressedBuckets:
         timer: StepTimer,
         clock: StageClock,
         formats: BucketFormats,
-        *,
-        sample_error: bool,
     ) -> None:
         self.open: list[Bucket] = []
         self.finite = True
@@ -86,7 +83,6 @@ class CompressedBuckets:
         self._timer = timer
         self._clock = clock
         self._formats = formats
-        self._sample_error = sample_error
         self._level = Level(PLAIN)
         self._step = 0
         self._rank_and_host = rank_and_host()
@@ -130,10 +126,6 @@ class CompressedBuckets:
                 part.take(in_flight.buffer, 1.0 / in_flight.scale())
 
     def _after_encode(self, in_flight: _InFlightBucket) -> None:
-        if self._sample_error and self._step % SAMPLE_EVERY == 0 and in_flight.bucket is self.open[0]:
-            part = in_flight.bucket.matrices()
-            if part is not None:
-                self._timer.sample(part)
         for part in in_flight.bucket.parts:
             part.release()
 

@@ -8,7 +8,6 @@ buckets at the end of backward. The step is then committed or aborted here.
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import cache, partial
@@ -66,13 +65,11 @@ class CompressedSync(Sync):
         formats: Chooses per-bucket codecs if `sync.adaptive` is set.
         plain_steps: Number of initial uncompressed steps. Two are needed if DDP will rebuild its buckets.
         residuals: Where residuals are kept if the model is on a GPU (see `sync.transport`).
-        expected_code_s: The estimated codec time per step, for a policy that starts uncompressed.
 
     Attributes:
         weight: This rank's weight in the mean. Equal weights give DDP's mean. A residual is sent with the next step's
             weight, and is held back if that is zero.
         scaler: A GradScaler. Gradients are unscaled before the residual is added, and rescaled afterwards.
-        loss: This rank's loss in the current step, for the policy's guards. NaN if it is not reported.
         steps: Number of exchanges so far.
         level: The compression level of the latest exchange, which is the same on all ranks.
         detached: Whether `detach` has switched compression off.
@@ -92,13 +89,11 @@ class CompressedSync(Sync):
         formats: BucketFormats,
         plain_steps: int = 0,
         residuals: str = "auto",
-        expected_code_s: float = 0.0,
     ) -> None:
         register_bucket_hook(ddp, self._on_bucket)
         super().__init__(ddp, ranks=dist.get_world_size(ddp_process_group(ddp)))
         self.ddp = ddp
         self.steps = 0
-        self.loss = math.nan
         self._policy = policy
         self.formats = formats
         self._codecs = codecs
@@ -117,7 +112,7 @@ class CompressedSync(Sync):
         self._exchange_check = ExchangeCheck(ddp, self.step_tracker)
         self._unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
-        self._timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)), expected_code_s)
+        self._timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)))
         self._placement = StatePlacement(ddp, residuals, codecs.exchange, communicators)
         self._device_chosen = False
         self._sent_weight = 1.0
@@ -142,10 +137,7 @@ class CompressedSync(Sync):
         self._counted_bytes = 0
         self._backward_id = -1
         self._queue = OrderedQueue("exchange", stages=max(STAGES, len(communicators) + 1), device=model_device(ddp))
-        sample_error = policy.needs_measurements and codecs.exchange != HIERARCHICAL  # islands encode later
-        self._compressed_buckets = CompressedBuckets(
-            self._buckets, self._queue, self._timer, self._clock, formats, sample_error=sample_error
-        )
+        self._compressed_buckets = CompressedBuckets(self._buckets, self._queue, self._timer, self._clock, formats)
 
     @property
     def tap(self) -> BucketTap | None:
@@ -185,10 +177,6 @@ class CompressedSync(Sync):
     def exchanges(self) -> int:
         """The number of exchanges so far, one per step."""
         return self.steps
-
-    def report_loss(self, loss: float) -> None:
-        """Record the loss, so that the policy's guards can detect spikes."""
-        self.loss = loss
 
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
         """Set the callbacks for changes of the compression level and of bucket formats."""
@@ -464,12 +452,12 @@ class CompressedSync(Sync):
         hidden, exposed = self._clock.split(self._timer.ready_s)
         exposed.pop("wire")
         measurement = (
-            self._timer.measurement(loss=self.loss, committed=committed)
+            self._timer.measurement(tokens=self.weight, committed=committed)
             if self.policy.needs_measurements
             else Measurement()
         )
         if self._plain_left > 0 or self.detached:
-            measurement = Measurement(loss=measurement.loss, committed=measurement.committed)
+            measurement = Measurement(committed=measurement.committed)
         costs, intervals = self._compressed_buckets.costs(), self._clock.intervals()
         self._reset_step()
         self.steps += 1
@@ -480,8 +468,7 @@ class CompressedSync(Sync):
             self._policy_feed.step_done(self.steps, measurement, layout_is_final=self._plain_left == 0)
             self.formats.step_done(self.steps, self.level, self.policy.at(self.steps), costs, committed=committed)
         self._placement.step_done()
-        events = (*self._placement.take_notices(), *self.policy.take_notices())
-        return SyncStats(sent, hidden, exposed, events=events, intervals=intervals)
+        return SyncStats(sent, hidden, exposed, events=self._placement.take_notices(), intervals=intervals)
 
     def _reset_step(self) -> None:
         self._clock.reset()

@@ -187,10 +187,6 @@ class SwitchingSync(Sync):
         """The number of steps so far, including local steps."""
         return self.gradients.exchanges
 
-    def report_loss(self, loss: float) -> None:
-        """Record the loss, so that the policy's guards can detect spikes."""
-        self.gradients.report_loss(loss)
-
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:
         """Set the callbacks for changes of the compression level and of bucket formats."""
         self.gradients.listen(on_change, on_format)
@@ -257,16 +253,14 @@ class SwitchingSync(Sync):
         spent_s = time.perf_counter() - begin
         measurement = Measurement()
         if self._timer is not None:
-            phases = (stats.hidden, stats.exposed)
-            code_s = sum(phase.get(stage, 0.0) for phase in phases for stage in ("encode", "decode"))
-            self._timer.add(code_s, spent_s, self.gradients.take_transfers())
+            self._timer.add(float(self.weight), spent_s, self.gradients.take_transfers())
             ends_round = rounds.steps % rounds.spec.every.steps == 0 or self.policy.is_starting
-            measurement = self._timer.measurement(ends_round=ends_round, loss=self.gradients.loss, committed=taken)
+            measurement = self._timer.measurement(ends_round=ends_round, committed=taken)
         buckets = [bucket for fragment in rounds.fragments for bucket in fragment.buckets]
         sizes = [{name: each.numel() for name, each in bucket.named.items()} for bucket in buckets]
         # Gradient buckets come with the last layers first.
         self.gradients.record_local_step(measurement, [BucketShape(tuple(each), each) for each in reversed(sizes)])
-        return replace(stats, events=(*stats.events, *self.policy.take_notices()))
+        return stats
 
     def _switch_to_policy_level(self) -> None:
         if self.gradients.detached:

@@ -67,8 +67,6 @@ def watch_compression(sync: PolicyHooks, events: Dispatcher, *, resumed: bool) -
     if policy is None or not policy.needs_measurements:
         return
     first = policy.first_change(sync.exchanges)
-    if first.slow_link and not resumed:
-        events.event(first.step, "rung", f"{first.level.description}: {first.reason}.")
 
     def write_first(run: RunFolder) -> None:
         if resumed and has_changes(run.decisions):

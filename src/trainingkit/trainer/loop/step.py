@@ -263,7 +263,6 @@ class StepEngine:
             loss = mean_loss(self._losses, self._denominators)
         else:
             loss, self._tokens = readback.wait()
-        self._sync.report_loss(loss)
         self._session.check_peers(exchanged=not self.is_local_step)
         attempt = Attempt(
             step=state.step + 1,

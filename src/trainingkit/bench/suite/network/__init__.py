@@ -49,7 +49,7 @@ class NetworkSettings(Settings):
     delay: str = "0ms"
     """One-way delay between two hosts."""
     codec: str | None = None
-    """TrainingKit's codec. With "auto", timing starts once the controller has settled. Default: all|int4(block=64)."""
+    """TrainingKit's codec. With "auto", timing starts once its choice has settled. Default: all|int4(block=64)."""
     contenders: tuple[str, ...] | None = None
     """Methods to compare with, separated by commas: names, codecs such as "all|int8" or "all|int3+normalised", or
     "every(4)|all|int4", which is timed over whole sync rounds. Append "+muon" to use Muon. Default:

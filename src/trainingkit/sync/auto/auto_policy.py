@@ -1,0 +1,414 @@
+"""The policy of the codec "auto", which decides when to apply the rule (`sync.auto.rule`) and with which numbers.
+
+    before step 1      plain DDP, or on a slow link the rule's choice for an estimated compute time
+    after step 1       on a slow link, the rule's choice for the measured compute time
+    after step 6       one check without warm-up, which also uses the measured codec time
+    later              only if the link, the ranks or the trainable parameters change, or the user's limits expire
+
+The ranks gather their measurements asynchronously, so a change lags by one step, except after step 1.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Sequence
+from dataclasses import astuple, replace
+from typing import Any
+
+from trainingkit.core.errors import CheckpointError
+from trainingkit.core.logging import LOG
+from trainingkit.core.units import format_seconds
+from trainingkit.sync.auto.estimates import JobCosts
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
+from trainingkit.sync.auto.levels import (
+    JOURNAL_CODECS,
+    MAX_EVERY,
+    PLAIN,
+    RELEASED_MAX_EVERY,
+    RELEASED_MAX_RATIO,
+    RELEASED_MIN_DENSITY,
+    Level,
+    LevelChange,
+    LevelSchedule,
+    all_levels,
+    released_levels,
+    within_limits,
+)
+from trainingkit.sync.auto.link_probe import Network
+from trainingkit.sync.auto.measurement import Measurement, combine_measurements
+from trainingkit.sync.auto.observations import ASSUMED_OVERLAP, LinkMonitor, StepHistory, format_rate
+from trainingkit.sync.auto.policy import AutoSettings, Policy
+from trainingkit.sync.auto.rule import (
+    LOCAL_STEPS_MARGIN,
+    REQUESTED_LOCAL_STEPS_MARGIN,
+    Choice,
+    choose_level,
+    list_choices,
+)
+from trainingkit.sync.control import RowExchange
+
+STATE_VERSION = 3
+"""The version of the saved state. Versions 1 (which has no number) and 2 hold a level, but no link or compute time."""
+CHECK_STEPS = 5
+"""The number of timed steps after which the first choice is checked."""
+MAX_COLD_FACTOR = 4.0
+"""The first step counts as at most this multiple of the estimate, because it may include compilation."""
+STABLE_STEPS = 200
+"""After this many consecutive committed steps, a run may exceed `max_ratio` and `min_density`."""
+CHANGE_FACTOR = 2.0
+"""The factor by which two probes, or the bytes of two gradients, must differ for a new decision."""
+MAX_MERGE_STEPS = 20
+MERGE_BYTES_RATIO = 1.5
+"""Ending local steps sends this multiple of an uncompressed exchange, and may take `MAX_MERGE_STEPS` at most."""
+ONE_HOST_LINK = Link(1e12)
+"""Stands for the link between the ranks of one host, which is not probed."""
+ONE_HOST_ADVICE = (
+    "One host alone would be faster. Train on one host, or compute more per byte sent, with a larger batch or LoRA"
+)
+
+
+def list_auto_levels(settings: AutoSettings, *, local_steps: bool) -> tuple[Level, ...]:
+    """Return the levels that a run may choose, followed by those at which only a run of version 0.1 may resume."""
+    max_every = settings.max_every if local_steps else 1
+    return tuple(dict.fromkeys((*all_levels(max_every), *released_levels(1 if settings.for_script else max_every))))
+
+
+class AutoPolicy(Policy):
+    """Chooses each step's compression level by the rule, identically on all ranks.
+
+    Args:
+        levels: The result of `list_auto_levels`. The rule may also choose their hidden forms.
+        predict_loads: Returns the traffic at each of `levels`, before DDP has formed its buckets.
+        rows_exchange: Gathers the measurements of all ranks.
+        prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
+        embeddings: The user's setting. With None, embeddings are compressed unless the run began in version 0.1.
+
+    Attributes:
+        changes: The decisions in this process, including the initial level. Some may confirm the level in use.
+        on_change: Called with each decision. By default, rank 0 logs it.
+    """
+
+    needs_measurements = True
+    journal_codecs = JOURNAL_CODECS
+
+    def __init__(
+        self,
+        levels: Sequence[Level],
+        settings: AutoSettings,
+        network: Network,
+        costs: JobCosts,
+        *,
+        predict_loads: Callable[[], Sequence[ExchangeLoad]],
+        rows_exchange: RowExchange,
+        prepare: Callable[[Level], None],
+        embeddings: bool | None = None,
+    ) -> None:
+        self.levels = tuple(levels)
+        self.slow_link = network.slow_link is not None
+        self.on_change: Callable[[LevelChange], None] = self._log_change
+        self._settings = settings
+        self._network = network
+        self._costs = costs
+        self._predict_loads = predict_loads
+        self._rows_exchange = rows_exchange
+        self._prepare = prepare
+        self._embeddings = embeddings
+        self._refusal: Callable[[], str] = lambda: ""
+        self._loads: Sequence[ExchangeLoad] | None = None
+        self._unprepared: Level | None = None
+        self._restart()
+        self.changes = [self.first_change(0)]
+
+    @property
+    def embeddings(self) -> bool:
+        """Whether embeddings and the output head are compressed."""
+        return not self._from_first_release if self._embeddings is None else self._embeddings
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the first choice has yet to be checked."""
+        return not self._checked
+
+    @property
+    def link(self) -> Link:
+        """The link that decisions assume."""
+        return self._monitor.link
+
+    def first_change(self, step: int) -> LevelChange:
+        """Return the record of the initial compression level, which a replay starts from."""
+        link, reason = self._network.link, "all ranks are on one host"
+        if link is not None:
+            plain = format_seconds(self._network.plain_bytes / link.bytes_per_s)
+            reason = f"at about {format_rate(link.bytes_per_s)}, an uncompressed exchange would take {plain}"
+        return LevelChange(step, self._schedule.latest, reason, self.embeddings, self.slow_link)
+
+    def listen(self, on_change: Callable[[LevelChange], None]) -> None:
+        """Replace the callback for decisions."""
+        self.on_change = on_change
+
+    def set_local_steps_check(self, refusal: Callable[[], str]) -> None:
+        """Set the check that runs before a switch to local steps."""
+        self._refusal = refusal
+
+    def at(self, step: int) -> Level:
+        """Return the level of the zero-based `step`. After a change, all ranks compile the new level here."""
+        if self._unprepared is not None:
+            self._prepare(self._unprepared)
+            self._unprepared = None
+        return self._schedule.at(step)
+
+    def step_done(self, step: int, measurement: Measurement, loads: Sequence[ExchangeLoad] | None) -> None:
+        """Gather the measurements of all ranks, and decide if that is due.
+
+        Raises:
+            RuntimeError: If another rank has failed.
+        """
+        self._loads = loads or self._loads
+        if self._unrecorded:
+            self._record(LevelChange(step - 1, self._schedule.latest, self._unrecorded))
+            self._unrecorded = ""
+        waits = self._awaits_first_step
+        if waits:
+            self._rows_exchange.start(measurement.row())
+        rows = self._rows_exchange.finish()
+        if rows is not None:
+            self._observe(step, [Measurement(*row) for row in rows])
+        if not waits:
+            self._rows_exchange.start(measurement.row())
+
+    def choose(self, link: Link, *, local_steps: bool = True) -> Choice:
+        """Apply the rule to this job on `link`, without changing anything. `local_steps` can rule those out."""
+        current, loads = self._schedule.latest, self._level_loads()
+        window, trial_s = self._window, self._costs.trial_s if self._costs.can_hide else None
+        merge_s = MERGE_BYTES_RATIO * self._network.plain_bytes / link.bytes_per_s
+        allowed = self._allowed_levels(local_steps=local_steps)
+        if current.local_steps and merge_s > MAX_MERGE_STEPS * window.compute_s:
+            allowed = [level for level in allowed if level.local_steps] or [current]
+        margin = LOCAL_STEPS_MARGIN if self._settings.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN
+        options = {level: loads[level] for level in allowed}
+        return choose_level(options, link, window, trial_s=trial_s, local_steps_margin=margin, current=current)
+
+    def step_s(self, link: Link) -> float:
+        """Forecast the seconds per step of the current level on `link`."""
+        choices = list_choices(self._level_loads(), link, self._window, self._costs.trial_s)
+        return next(each.step_s for each in choices if each.level == self._schedule.latest)
+
+    def settled(self, step: int) -> bool:
+        """Return whether the first choice has been checked."""
+        return self._checked
+
+    def describe(self) -> dict[str, Any]:
+        """Return the current compression level."""
+        level = self._schedule.latest
+        return {"name": f"auto: {level}", "normalise": level.normalise}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the changes that affect future steps, and the conditions under which they were decided."""
+        return {
+            "version": STATE_VERSION,
+            "course": self._schedule.state(),
+            "ranks": self._network.ranks,
+            "probed": (self._network.link or ONE_HOST_LINK).bytes_per_s,
+            "link": list(astuple(self.link)),
+            "window": list(astuple(self._window)),
+            "code_scale": self._code_scale,
+            "decided": not self._awaits_first_step,
+            "checked": self._checked,
+            "unrecorded": self._unrecorded,
+            "first_release": self._from_first_release,
+            "steady": self._stable_steps,
+            "lifted": self._limits_lifted,
+            "together": self._no_local_steps,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the compression level, unless the ranks or the link differ from the saved ones. Nothing is sent.
+
+        Raises:
+            CheckpointError: If the saved level is not available.
+        """
+        self._rows_exchange.finish()
+        self._restart()
+        if state:
+            self._restore(state)
+        self._unprepared = self._schedule.latest
+
+    def _restart(self) -> None:
+        """Forget all measurements, and choose the level of a first step."""
+        compute_s = self._costs.compute_s
+        self._window = ComputeWindow(compute_s, ASSUMED_OVERLAP * compute_s, self._settings.shared)
+        self._history = StepHistory()
+        self._monitor = LinkMonitor(self._network.link or ONE_HOST_LINK)
+        self._code_scale = 1.0
+        self._code_scales: list[float] = []
+        self._awaits_first_step = self.slow_link
+        self._checked = self._network.link is None
+        self._from_first_release = self._limits_lifted = self._no_local_steps = False
+        self._stable_steps = 0
+        self._decided_bytes = self._network.plain_bytes
+        self._gain: float | None = None
+        self._unrecorded = ""
+        self._schedule = LevelSchedule(Level(PLAIN))
+        if self.slow_link:
+            self._schedule = LevelSchedule(self.choose(self.link, local_steps=False).level)
+
+    def _restore(self, state: dict[str, Any]) -> None:
+        version = state.get("version", 1)
+        saved = state if version >= STATE_VERSION else state.get("controller", {})
+        self._from_first_release = saved.get("first_release", version == 1)
+        self._stable_steps = saved.get("steady", 0)
+        self._limits_lifted, self._no_local_steps = saved.get("lifted", False), saved.get("together", False)
+        self._unrecorded = saved.get("unrecorded", "")
+        self._schedule.load(state.get("course", []), self._find_level(saved.get("rung", PLAIN)))
+        level = self._schedule.latest
+        self._find_level(str(replace(level, hidden=False)))
+        if version < STATE_VERSION:
+            self._awaits_first_step = self._checked = False
+            cause = "the link is slow" if level.codec == PLAIN and self.slow_link else ""
+        else:
+            cause = self._restore_conditions(state)
+        if level.hidden and not self._costs.can_hide:
+            cause = cause or "this run cannot hide its exchange"
+        elif not (level.local_steps or self._limits_lifted or within_limits(level, **self._limits())):
+            cause = cause or "the level exceeded the new compression limits"
+        # Local steps neither start nor end here, because a journal may still be replayed on top of this state.
+        if cause and not level.local_steps and (new := self.choose(self.link, local_steps=False).level) != level:
+            self._schedule, self._unrecorded = LevelSchedule(new), cause
+
+    def _restore_conditions(self, state: dict[str, Any]) -> str:
+        """Restore the measurements that still hold, and return what has changed, or ""."""
+        ranks, rate, saved_link = self._network.ranks, self.link.bytes_per_s, Link(*state["link"])
+        compute_s, hide_s, *_ = state["window"]
+        share = min(1.0, state["ranks"] / ranks)  # more ranks may divide the same batch
+        self._window = replace(self._window, compute_s=share * compute_s, hide_s=share * hide_s)
+        self._code_scale = state["code_scale"]
+        if ranks != state["ranks"]:
+            return f"there are {ranks} ranks instead of {state['ranks']}"
+        for before in (state["probed"], max(rate, saved_link.bytes_per_s)):
+            if self._network.is_slow(min(before, rate)) and _differ(before, rate):
+                return f"the link has changed to {format_rate(rate)}" if self._network.link else "there is one host"
+        self._monitor = LinkMonitor(saved_link)
+        self._awaits_first_step, self._checked = not state["decided"], state["checked"]
+        return ""
+
+    def _find_level(self, name: str) -> Level:
+        levels = {str(level): level for level in self.levels}
+        if name not in levels:
+            raise CheckpointError(
+                "This run does not have the snapshot's compression level.",
+                field="compression level",
+                found=name,
+                expected="one of " + ", ".join(levels),
+                next_step="Resume with a codec that is named, for example --set sync.codec='all|int4'.",
+            )
+        return levels[name]
+
+    def _observe(self, step: int, ranks: Sequence[Measurement]) -> None:
+        """Record one step's measurements, and decide if they call for it."""
+        combined = combine_measurements(ranks)
+        self._stable_steps = self._stable_steps + 1 if combined.committed else 0
+        if not self._history.add(ranks):
+            return
+        if self._history.steps == 1:
+            if self._awaits_first_step:
+                self._awaits_first_step = False
+                self._decide(step, "")
+            return
+        level = self._schedule.latest
+        if not self._checked and combined.code_s > 0 and self._costs.code_s(level) > 0:
+            self._code_scales.append(combined.code_s / self._costs.code_s(level))
+        cause = self._detect_change(combined)
+        is_check = not self._checked and self._history.steps >= CHECK_STEPS
+        if is_check:
+            self._checked, self._code_scale = True, statistics.median_low(self._code_scales or [self._code_scale])
+        if cause or is_check:
+            self._decide(step, cause)
+
+    def _detect_change(self, combined: Measurement) -> str:
+        """Return what has changed since the last decision, or ""."""
+        if self._loads is None:
+            return ""
+        level, before = replace(self._schedule.latest, hidden=False), self.link
+        if self._monitor.observe(combined, self._loads[self.levels.index(level)].sent_bytes):
+            return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
+        if _differ(self._loads[0].sent_bytes, self._decided_bytes):
+            self._decided_bytes = self._loads[0].sent_bytes
+            return "the trainable parameters have changed"
+        if self._stable_steps >= STABLE_STEPS and not self._limits_lifted and any(self._limits().values()):
+            self._limits_lifted = True
+            return f"the compression limits have expired after {STABLE_STEPS} stable steps"
+        return ""
+
+    def _decide(self, step: int, cause: str) -> None:
+        """Apply the rule to the measured steps. Record the result if it is the first, or differs from the last."""
+        window, is_cold = self._history.window(), self._history.steps == 1
+        share = min(1.0, MAX_COLD_FACTOR * self._window.compute_s / window.compute_s) if is_cold else 1.0
+        self._window = replace(self._window, compute_s=share * window.compute_s, hide_s=share * window.hide_s)
+        # A script cannot change its local steps later, so they must not rest on the first step.
+        choice = self.choose(self.link, local_steps=self._checked or not self._settings.for_script)
+        current = self._schedule.latest
+        refusal = self._refusal() if choice.level.local_steps and not current.local_steps else ""
+        if refusal:
+            self._no_local_steps, cause = True, refusal
+            choice = self.choose(self.link)
+        gain, last_gain = self._expected_gain(choice, share), self._gain
+        is_news = gain is not None and (last_gain is None or (gain < 1.0) != (last_gain < 1.0))
+        if choice.level == current and not (is_news or refusal):
+            return
+        if choice.level != current:
+            self._schedule.change(step, choice.level)
+            self._unprepared, self._code_scales = choice.level, []
+        self._gain = gain
+        self._record(LevelChange(step, choice.level, self._explain(choice, cause)))
+
+    def _expected_gain(self, choice: Choice, share: float) -> float | None:
+        """Return the speed relative to the fastest host alone, or None on one host. `share` discounts warm-up."""
+        if self._network.link is None:
+            return None
+        update_s = self._costs.trial_s
+        return (share * self._history.alone_s(self._network.hosts) + update_s) / (choice.step_s + update_s)
+
+    def _explain(self, choice: Choice, cause: str) -> str:
+        link, level = self.link, choice.level
+        exchange = "a sync round" if level.local_steps else "an exchange"
+        text = f"at {format_rate(link.bytes_per_s)}, {exchange} takes {format_seconds(choice.wire_s)}"
+        if level.codec != PLAIN:
+            text += f" (uncompressed: {format_seconds(self._decided_bytes / link.bytes_per_s)})"
+        text += f" and a step computes for {format_seconds(self._window.compute_s)}"
+        if self._gain is not None:
+            text += f". Expect {self._gain:.2f} times the speed of the fastest host alone"
+            text += f". {ONE_HOST_ADVICE}" if self._gain < 1.0 else ""
+        return f"{cause}; {text}" if cause else text
+
+    def _limits(self) -> dict[str, float | None]:
+        ratio, density = self._settings.max_ratio, self._settings.min_density
+        if self._from_first_release:
+            ratio, density = ratio or RELEASED_MAX_RATIO, density or RELEASED_MIN_DENSITY
+        return {"max_ratio": ratio, "min_density": density}
+
+    def _allowed_levels(self, *, local_steps: bool) -> list[Level]:
+        settings, limits = self._settings, {} if self._limits_lifted else self._limits()
+        default = (1 if settings.for_script else RELEASED_MAX_EVERY) if self._from_first_release else MAX_EVERY
+        max_every = (settings.max_every or default) if local_steps and not self._no_local_steps else 1
+        return [level for level in all_levels(max_every) if level in self.levels and within_limits(level, **limits)]
+
+    def _level_loads(self) -> dict[Level, ExchangeLoad]:
+        """Return the traffic and the codec time of each level."""
+        self._loads = self._loads or self._predict_loads()
+        return {
+            level: replace(load, code_s=self._code_scale * self._costs.code_s(level))
+            for level, load in zip(self.levels, self._loads, strict=True)
+        }
+
+    def _record(self, change: LevelChange) -> None:
+        self.changes.append(change)
+        self.on_change(change)
+
+    def _log_change(self, change: LevelChange) -> None:
+        if self._rows_exchange.rank == 0:
+            log = LOG.warning if self._gain is not None and self._gain < 1.0 else LOG.info
+            log("%s from step %d: %s", change.level.description, change.step + 1, change.reason)
+
+
+def _differ(one: float, other: float) -> bool:
+    return one > CHANGE_FACTOR * other or other > CHANGE_FACTOR * one

@@ -1,0 +1,167 @@
+"""The rule by which "auto" chooses a compression level (docs/decisions/0042-auto-rule.md).
+
+1. Among the levels that learn as much per step as plain DDP, take the mildest that is nearly the fastest. That is plain
+   DDP if the link keeps up. A hidden exchange counts as less mild than a synchronous one.
+2. If none of them fits into a step, take the first that does among those with fewer bits or lower ranks.
+3. If none of those fits either, consider local steps and sparse gradients. They learn less per step, so each halving of
+   the bytes has to save a fixed fraction of the time.
+
+`choose_level` is pure, and uses only sums, products and comparisons, so all ranks decide identically.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import groupby
+
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Forecast, Link, forecast, forecast_hidden
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
+
+SLACK = 0.03
+"""A milder level is preferred if its step time is within this fraction of the shortest."""
+SWITCH_MARGIN = 0.02
+"""The level in use is kept if a change would gain neither accuracy nor this fraction of the step time."""
+MIN_WAIT_S = 0.01
+"""Plain DDP is kept if it waits less than this per step, since compressing costs about as much in thread switches."""
+LOCAL_STEPS_MARGIN = 0.2
+"""The gain that local steps must bring for each halving of the bytes of int4."""
+SPARSE_MARGIN = 0.35
+"""The same for sparse gradients, which lose more (docs/benchmarks/frontier.md)."""
+REQUESTED_LOCAL_STEPS_MARGIN = 0.05
+"""Replaces `LOCAL_STEPS_MARGIN` for local steps if the user has set `max_every`."""
+MIN_ACCURATE_RANK = 48
+"""The lowest rank that kept 99% of the loss improvement in docs/benchmarks/quality.md."""
+HOST_RATE = 2e9
+"""The assumed limit, in bytes per second, on compressed messages, which pass through the host and Gloo."""
+
+_INT4_RATIO = Level(START_CODEC).ratio
+
+
+@dataclass(frozen=True)
+class Choice:
+    """A compression level with its predicted times.
+
+    Args:
+        wire_s: Seconds that the link needs for one exchange.
+    """
+
+    level: Level
+    forecast: Forecast
+    wire_s: float
+
+    @property
+    def step_s(self) -> float:
+        """The predicted seconds per step."""
+        return self.forecast.step_s
+
+
+def choose_level(
+    loads: Mapping[Level, ExchangeLoad],
+    link: Link,
+    window: ComputeWindow,
+    *,
+    trial_s: float | None = None,
+    local_steps_margin: float = LOCAL_STEPS_MARGIN,
+    current: Level | None = None,
+) -> Choice:
+    """Return the mildest compression level whose exchange fits into a step.
+
+    Args:
+        loads: The bytes and codec seconds of each allowed level, mildest first, in its synchronous form.
+        link: The rate and latency of the network.
+        window: The compute time of a step.
+        trial_s: The seconds of a trial step, or None if the exchange cannot be hidden.
+        local_steps_margin: See `LOCAL_STEPS_MARGIN`.
+        current: The level in use, which is kept if it is about as good.
+    """
+    options = list_choices(loads, link, window, trial_s)
+    if options[0].level.codec == PLAIN and options[0].step_s <= window.compute_s + MIN_WAIT_S:
+        return options[0]
+    cost_s = partial(_handicapped_s, local_steps_margin=local_steps_margin)
+    best = _choose_gradient_level([each for each in options if not is_last_resort(each.level)])
+    if best is None or not best.forecast.fits:
+        best = min((each for each in options if each is best or is_last_resort(each.level)), key=cost_s)
+    held = next((each for each in options if each.level == current), None)
+    if held is not None and cost_s(held) <= cost_s(best) * (1.0 + SWITCH_MARGIN):
+        is_as_accurate = options.index(held) < options.index(best) or _is_same_kind(held.level, best.level)
+        return held if is_as_accurate else best
+    return best
+
+
+def list_choices(
+    loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float | None
+) -> list[Choice]:
+    """Forecast each level and, if `trial_s` is given, its hidden form. The result is ordered mildest first."""
+    via_host = replace(link, bytes_per_s=min(link.bytes_per_s, HOST_RATE))
+    choices: list[Choice] = []
+    for level, load in loads.items():
+        path = link if level.codec == PLAIN else via_host
+        choices.append(Choice(level, forecast(window, path, load), load.wire_s(path)))
+        if trial_s is not None and level.codec != PLAIN and not level.local_steps:
+            hidden = forecast_hidden(window, path, load, trial_s)
+            choices.append(Choice(replace(level, hidden=True), hidden, load.wire_s(path)))
+    # Formats of 4 bits and more lose less than hiding does, so all of them come before their hidden forms.
+    return sorted(choices, key=lambda each: each.level.hidden or not _is_accurate_format(each.level))
+
+
+def is_accurate(level: Level) -> bool:
+    """Return whether a level has been measured to learn about as much per step as plain DDP."""
+    return level.rank >= MIN_ACCURATE_RANK if level.low_rank and not level.local_steps else _is_accurate_format(level)
+
+
+def is_last_resort(level: Level) -> bool:
+    """Return whether a level takes local steps or sends sparse gradients."""
+    return level.local_steps or level.density < 1.0
+
+
+def required_gain(level: Level, local_steps_margin: float = LOCAL_STEPS_MARGIN) -> float:
+    """Return the fraction by which a level must be faster than the accurate ones, to make up for learning less.
+
+    >>> required_gain(Level(START_CODEC)), required_gain(Level(START_CODEC, every=4))
+    (0.0, 0.4)
+    """
+    if not is_last_resort(level):
+        return 0.0 if is_accurate(level) else SLACK
+    halvings = max(1, int(1.5 * level.every * level.ratio / _INT4_RATIO).bit_length() - 1)  # the logarithm, rounded
+    return halvings * (local_steps_margin if level.local_steps else SPARSE_MARGIN)
+
+
+def _choose_gradient_level(options: Sequence[Choice]) -> Choice | None:
+    """Apply the first two parts of the rule. Returns None if there are no options."""
+    if not options:
+        return None
+    accurate = [each for each in options if is_accurate(each.level)] or options[:1]
+    candidates = _list_nearly_fastest(accurate)
+    best, fits = candidates[0], any(each.forecast.fits for each in candidates)
+    shortest_s = min(each.step_s for each in candidates)
+    for _, forms in groupby((each for each in options if not is_accurate(each.level)), lambda each: each.level.codec):
+        if fits:
+            break
+        choice = _list_nearly_fastest(list(forms))[0]
+        if choice.step_s * (1.0 + SLACK) < shortest_s:
+            best, shortest_s = choice, choice.step_s
+        fits = choice.forecast.fits and choice.step_s <= best.step_s
+    return best
+
+
+def _list_nearly_fastest(options: Sequence[Choice]) -> list[Choice]:
+    shortest_s = min(each.step_s for each in options)
+    return [each for each in options if each.step_s <= shortest_s * (1.0 + SLACK)]
+
+
+def _handicapped_s(choice: Choice, local_steps_margin: float) -> float:
+    """Return the step time, increased by the required gain for local steps and sparse gradients."""
+    gain = required_gain(choice.level, local_steps_margin) if is_last_resort(choice.level) else 0.0
+    return choice.step_s * (1.0 + gain)
+
+
+def _is_accurate_format(level: Level) -> bool:
+    return not (level.low_rank or is_last_resort(level)) and level.ratio <= _INT4_RATIO
+
+
+def _is_same_kind(one: Level, other: Level) -> bool:
+    """Return whether two levels differ only in a number format that does not affect the loss."""
+    compressed = PLAIN not in (one.codec, other.codec)
+    return compressed and one.hidden == other.hidden and _is_accurate_format(one) and _is_accurate_format(other)

@@ -1,0 +1,34 @@
+"""Make "auto" on real ranks decide as if each rank were a host on a slow link, whatever the clock says."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import astuple, replace
+
+import pytest
+
+from ranks import Context
+from trainingkit.core.ring import ring_bytes
+from trainingkit.sync import build
+from trainingkit.sync.auto.forecast import Link
+from trainingkit.sync.auto.link_probe import Network
+from trainingkit.sync.auto.measurement import Measurement
+
+
+@contextlib.contextmanager
+def pretend_link(context: Context, rate: float, compute_s: float = 0.5) -> Iterator[list[Measurement]]:
+    """Replace the probe and the timings. `rate` is in bytes per second. Yields the list of the real measurements."""
+    measured: list[Measurement] = []
+
+    def probe(_group: object, _control: object, gradient_bytes: int, _device: object) -> Network:
+        return Network(tuple(range(context.world_size)), ring_bytes(gradient_bytes, context.world_size), Link(rate))
+
+    def row(real: Measurement) -> list[float]:
+        measured.append(real)
+        return list(astuple(replace(Measurement(compute_s, 0.0, 1.0, 0.0, rate, 0.0, 1.0), committed=real.committed)))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(build, "probe_network", probe)
+        patch.setattr(Measurement, "row", row)
+        yield measured

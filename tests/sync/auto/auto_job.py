@@ -1,0 +1,116 @@
+"""A simulated job with the shapes of a real model, which drives the real policy of "auto" in one process."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from typing import Any, cast
+
+from trainingkit.codec import parse
+from trainingkit.codec.cost import cpu_seconds
+from trainingkit.codec.size import matrix_bytes
+from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
+from trainingkit.sync.auto.estimates import JobCosts
+from trainingkit.sync.auto.forecast import ExchangeLoad, Link
+from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.auto.link_probe import Network
+from trainingkit.sync.auto.measurement import Measurement
+from trainingkit.sync.auto.policy import AutoSettings
+
+Shapes = tuple[tuple[int, int], ...]
+DISTILGPT2: Shapes = ((50257, 768), (1024, 768), *((768, 2304), (768, 768), (768, 3072), (3072, 768)) * 6)
+SMOLLM2_LORA: Shapes = (*[(8, 576)] * 9, *[(8, 192)] * 2, *[(8, 1536)] * 3) * 30
+"""The adapters of rank 8."""
+BUCKETS, DELAY_S = 12, 0.02
+
+
+def link_of(mbit: float) -> Link:
+    return Link(0.95 * mbit * 1e6 / 8, DELAY_S if mbit < 1000 else 1e-4)
+
+
+@cache
+def load_of(level: Level, shapes: Shapes, ranks: int) -> ExchangeLoad:
+    ring = 2 * (ranks - 1) / ranks
+    if level.codec == PLAIN:
+        return ExchangeLoad((ring * 4 * sum(rows * columns for rows, columns in shapes) / BUCKETS,) * BUCKETS, 1, 0.0)
+    sent = (ranks - 1 if level.low_rank else ring) * sum(matrix_bytes(parse(level.codec), *each) for each in shapes)
+    code_s = cpu_seconds(level.codec, shapes, ranks)
+    return ExchangeLoad((sent / BUCKETS,) * BUCKETS, 1, code_s, every=level.every, lag=level.tau)
+
+
+class EqualRanks:
+    """Stands in for `RowExchange`. Rank r computes `slowness[r]` times as long as rank 0."""
+
+    rank = 1
+
+    def __init__(self, slowness: Sequence[float]) -> None:
+        self._slowness = slowness
+        self._rows: list[list[float]] | None = None
+
+    def start(self, row: Sequence[float]) -> None:
+        self._rows = [[row[0] * factor, *row[1:]] for factor in self._slowness]
+
+    def finish(self) -> list[list[float]] | None:
+        rows, self._rows = self._rows, None
+        return rows
+
+
+@dataclass
+class Job:
+    """Batches vary by `spread`, the first step takes `cold` times as long, and messages below `burst` look fast."""
+
+    mbit: float
+    shapes: Shapes = DISTILGPT2
+    ranks: int = 2
+    compute_s: float = 12.0
+    estimate_s: float = 12.0
+    cold: float = 1.0
+    spread: float = 0.0
+    burst: float = 0.0
+    can_hide: bool = True
+    slowness: Sequence[float] = ()
+    settings: AutoSettings = field(default_factory=AutoSettings)
+
+    def __post_init__(self) -> None:
+        self.used: list[Level] = []
+        self.compiled: set[str] = set()
+        self._random = random.Random(0)
+        levels = list_auto_levels(self.settings, local_steps=True)
+        self.loads = [replace(self.load(level), code_s=0.0) for level in levels]
+        self.policy = AutoPolicy(
+            levels,
+            self.settings,
+            Network(tuple(range(self.ranks)), self.loads[0].sent_bytes, link_of(self.mbit)),
+            JobCosts(self.estimate_s, 0.02 * self.compute_s, lambda level: self.load(level).code_s, self.can_hide),
+            predict_loads=lambda: self.loads,
+            rows_exchange=cast(Any, EqualRanks(self.slowness or [1.0] * self.ranks)),
+            prepare=lambda level: self.compiled.add(level.codec),
+        )
+
+    def load(self, level: Level) -> ExchangeLoad:
+        return load_of(replace(level, hidden=False), self.shapes, self.ranks)
+
+    def wire_s(self, level: Level) -> float:
+        return self.load(level).sent_bytes / link_of(self.mbit).bytes_per_s
+
+    def run(self, steps: int) -> Job:
+        for _ in range(steps):
+            level = self.policy.at(len(self.used))
+            tokens = self._random.uniform(1 - self.spread, 1 + self.spread)
+            window_s = self.compute_s * tokens * (1.0 if self.used else self.cold)
+            wait_s = max(0.0, self.wire_s(level) - window_s * (1.0 if level.hidden or level.local_steps else 0.15))
+            load = self.load(level)
+            rate = 1e9 if load.sent_bytes < self.burst else link_of(self.mbit).bytes_per_s
+            self.used.append(level)
+            seen = Measurement(window_s, 0.15 * window_s, wait_s, load.code_s, rate, DELAY_S, tokens)
+            self.policy.step_done(len(self.used), seen, self.loads)
+        return self
+
+    def resume(self, **changes: Any) -> Job:
+        """Return a new job that has loaded this one's state."""
+        job = replace(self, **changes)
+        job.used = list(self.used)
+        job.policy.load_state_dict(self.policy.state_dict())
+        return job

@@ -1,0 +1,150 @@
+"""When "auto" decides, what it says, and what it restores, on a simulated job."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from auto_job import SMOLLM2_LORA, Job
+
+from trainingkit.core.errors import CheckpointError
+from trainingkit.sync.auto.auto_policy import STABLE_STEPS
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, all_levels, released_levels
+from trainingkit.sync.auto.policy import AutoSettings
+
+
+def switches(job: Job) -> list[int]:
+    return [step for step, (old, new) in enumerate(itertools.pairwise(job.used), 1) if old != new]
+
+
+def stated_gain(job: Job) -> float:
+    return float(re.findall(r"Expect ([\d.]+) times", job.policy.changes[-1].reason)[0])
+
+
+@pytest.mark.parametrize("mbit", [2.5, 10, 100])
+def test_one_line_is_printed_after_the_first_step_and_uneven_batches_change_nothing_later(mbit: float) -> None:
+    job = Job(mbit, SMOLLM2_LORA, spread=0.3).run(100)
+    assert [change.step for change in job.policy.changes] == [0, 1]
+    assert 1.8 < stated_gain(job) <= 2.0 and job.policy.settled(100)
+
+
+@pytest.mark.parametrize(("estimate_s", "cold"), [(1.0, 1.0), (12.0, 50.0), (30.0, 1.0)])
+def test_a_wrong_estimate_or_a_cold_first_step_is_corrected_and_no_exchange_takes_minutes(
+    estimate_s: float, cold: float
+) -> None:
+    job = Job(2.5, estimate_s=estimate_s, cold=cold).run(30)
+    assert job.used[6:] == [Job(2.5).run(2).used[1]] * 24
+    assert max(map(job.wire_s, job.used)) < 45.0
+
+
+def test_a_fast_link_is_never_compressed() -> None:
+    job = Job(10_000, spread=0.3).run(50)
+    assert set(job.used) == {Level(PLAIN)} and not job.compiled
+    assert len(job.policy.changes) == 2 and stated_gain(job) == pytest.approx(2.0, abs=0.05)
+
+
+def test_it_says_when_the_fastest_host_alone_would_be_faster() -> None:
+    slow_link, slow_host = Job(0.5, compute_s=0.1).run(8), Job(100, SMOLLM2_LORA, slowness=[1, 4]).run(8)
+    assert stated_gain(slow_link) < 1.0 and stated_gain(slow_host) == pytest.approx(0.5, abs=0.02)
+    assert "One host alone would be faster" in slow_link.policy.changes[-1].reason
+
+
+def test_it_follows_a_link_that_changes_and_ignores_short_dips() -> None:
+    job = Job(10_000).run(10)
+    for mbit, steps in ((10, 2), (10_000, 8), (2.5, 20), (10_000, 20)):
+        job.mbit = mbit
+        job.run(steps)
+    assert switches(job) == [24, 46]
+    assert job.used[24].low_rank and job.used[-1] == Level(PLAIN)
+    assert job.policy.changes[-1].reason.startswith("the link has become faster; at 9.5 Gbit/s")
+
+
+def test_small_messages_that_look_fast_do_not_end_compression() -> None:
+    job = Job(100, SMOLLM2_LORA, compute_s=0.1, estimate_s=0.1, burst=1e6, can_hide=False).run(300)
+    assert max(switches(job), default=0) <= 6 and job.used[-1].codec != PLAIN
+
+
+def test_a_burst_that_deceives_it_does_so_ever_more_rarely() -> None:
+    job = Job(2.5, SMOLLM2_LORA, burst=2e6).run(1000)
+    assert 0 < len(switches(job)) < 20 and sum(level.codec == PLAIN for level in job.used) < 40
+
+
+def test_unfreezing_parameters_leads_to_a_new_decision() -> None:
+    job = Job(100, SMOLLM2_LORA).run(10)
+    job.loads = Job(100).loads
+    assert job.run(3).used[-1].codec != PLAIN == job.used[9].codec
+
+
+def test_limits_hold_until_the_run_has_proved_stable() -> None:
+    job = Job(10, settings=AutoSettings(max_ratio=8.0, max_every=1)).run(STABLE_STEPS + 5)
+    assert {level.codec for level in job.used[:STABLE_STEPS]} == {START_CODEC} and job.used[-1].low_rank
+    sparse = Job(0.01, SMOLLM2_LORA, settings=AutoSettings(min_density=0.1, max_every=1)).run(8)
+    assert {level.density for level in sparse.used} == {0.125}
+
+
+def test_local_steps_of_a_script_do_not_rest_on_the_first_step() -> None:
+    for for_script, start in ((False, 1), (True, 6)):
+        job = Job(0.05, SMOLLM2_LORA, settings=AutoSettings(for_script=for_script)).run(8)
+        assert [level.local_steps for level in job.used].index(True) == start
+
+
+def test_local_steps_end_only_if_the_link_can_carry_the_optimizer_states() -> None:
+    job = Job(0.05, SMOLLM2_LORA).run(10)
+    job.mbit = 0.4
+    assert job.run(20).used[-1].local_steps
+    job.mbit = 100
+    assert not job.run(20).used[-1].local_steps
+
+
+def test_a_resumed_run_keeps_its_level_although_the_probe_and_the_batches_differ() -> None:
+    job = Job(2.5).run(10)
+    state = job.policy.state_dict()
+    resumed = job.resume(mbit=3.5, estimate_s=1.0)
+    assert json.loads(json.dumps(state)) == state == {**resumed.policy.state_dict(), "probed": state["probed"]}
+    assert set(resumed.run(20).used[1:]) == {job.used[-1]}
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "reason"),
+    [
+        (10_000, {"mbit": 2.5}, "the link has changed to 2.38 Mbit/s"),
+        (2.5, {"ranks": 4}, "there are 4 ranks instead of 2"),
+        (2.5, {"can_hide": False}, "this run cannot hide its exchange"),
+        (2.5, {"settings": AutoSettings(max_ratio=8.0)}, "the level exceeded the new compression limits"),
+    ],
+)
+def test_a_resumed_run_decides_before_its_first_step_if_something_has_changed(
+    before: float, change: dict[str, Any], reason: str
+) -> None:
+    job = Job(before).run(10).resume(**change).run(1)
+    recorded = job.policy.changes[1]
+    assert job.used[10] != job.used[9] and (recorded.step, recorded.level, recorded.reason) == (
+        10,
+        job.used[10],
+        reason,
+    )
+
+
+@pytest.mark.parametrize("version", [{}, {"version": 2}])
+def test_older_states_resume_at_every_level_that_they_can_name(version: dict[str, int]) -> None:
+    job = Job(10_000, settings=AutoSettings(max_every=32))
+    for level in all_levels() if version else released_levels(8):
+        course = [[0, level.codec, level.normalise, level.every, level.tau]]
+        job.policy.load_state_dict({"controller": {"rung": str(level), "lifted": True}, "course": course, **version})
+        job.policy.load_state_dict(job.policy.state_dict())
+        assert job.policy.at(20) == level and job.policy.embeddings == bool(version)
+
+
+def test_an_unknown_level_is_refused() -> None:
+    state = Job(2.5).run(2).policy.state_dict()
+    with pytest.raises(CheckpointError, match="compression level"):
+        Job(2.5).policy.load_state_dict({**state, "course": [[0, "all|fp8", False, 1, 0]]})
+
+
+def test_without_hiding_no_level_is_hidden() -> None:
+    job = replace(Job(2.5), can_hide=False).run(10)
+    assert not any(level.hidden for level in job.used)

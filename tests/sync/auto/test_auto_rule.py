@@ -1,0 +1,116 @@
+"""The rule of "auto": what it picks for real models, and what holds for any job."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from auto_job import DISTILGPT2, SMOLLM2_LORA, Shapes, link_of, load_of
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from trainingkit.exchange.timing import Transfer
+from trainingkit.sync.auto.forecast import ComputeWindow
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, all_levels
+from trainingkit.sync.auto.measurement import fit_link
+from trainingkit.sync.auto.rule import Choice, choose_level, is_accurate, is_last_resort, required_gain
+
+JOBS = st.fixed_dictionaries(
+    {
+        "shapes": st.sampled_from([DISTILGPT2, SMOLLM2_LORA]),
+        "ranks": st.sampled_from([2, 4, 8]),
+        "mbit": st.floats(-1, 5).map(lambda exponent: 10**exponent),
+        "compute_s": st.floats(-1, 2).map(lambda exponent: 10**exponent),
+    }
+)
+
+
+def choose(shapes: Shapes, ranks: int, mbit: float, compute_s: float = 12.0, **options: Any) -> Choice:
+    loads = {level: load_of(level, shapes, ranks) for level in all_levels()}
+    options = {"trial_s": 0.01 * compute_s, **options}
+    return choose_level(loads, link_of(mbit), ComputeWindow(compute_s, 0.15 * compute_s, 1.0), **options)
+
+
+@pytest.mark.parametrize(
+    ("shapes", "ranks", "mbit", "setting"),
+    [
+        (SMOLLM2_LORA, 2, 2.5, "hidden|all|int4(block=64)"),
+        (SMOLLM2_LORA, 4, 2.5, "hidden|all|int4(block=64)"),
+        (SMOLLM2_LORA, 2, 10, "all|int8(block=64)"),
+        (SMOLLM2_LORA, 2, 100, "none"),
+        (DISTILGPT2, 2, 2.5, "hidden|lowrank(rank=48)|int4(block=64)"),
+        (DISTILGPT2, 4, 2.5, "hidden|lowrank(rank=8)|int4(block=64)"),
+        (DISTILGPT2, 2, 10, "hidden|lowrank(rank=48)|int4(block=64)"),
+        (DISTILGPT2, 2, 10_000, "none"),
+    ],
+)
+def test_the_choices_for_two_fine_tunes(shapes: Shapes, ranks: int, mbit: float, setting: str) -> None:
+    assert choose(shapes, ranks, mbit).level.setting == setting
+
+
+@settings(deadline=None, max_examples=150)
+@given(JOBS)
+def test_accuracy_is_given_up_only_if_no_accurate_exchange_fits_well_into_a_step(job: dict[str, Any]) -> None:
+    level, rate = choose(**job).level, link_of(job["mbit"]).bytes_per_s
+
+    def shortest_wire_s(levels: list[Level]) -> float:
+        loads = [load_of(each, job["shapes"], job["ranks"]) for each in levels]
+        return min(
+            (each.sent_bytes / rate + 0.02 for each in loads if each.code_s < job["compute_s"] / 10), default=1e9
+        )
+
+    if is_last_resort(level):
+        assert shortest_wire_s([each for each in all_levels(1) if not is_last_resort(each)]) > 0.85 * job["compute_s"]
+    if not is_accurate(level):
+        assert shortest_wire_s([each for each in all_levels(1) if is_accurate(each)]) > 0.85 * job["compute_s"]
+
+
+@settings(deadline=None, max_examples=150)
+@given(JOBS, st.booleans())
+def test_no_accurate_level_is_five_percent_faster(job: dict[str, Any], can_hide: bool) -> None:
+    link, window = link_of(job["mbit"]), ComputeWindow(job["compute_s"], 0.15 * job["compute_s"], 1.0)
+    trial_s = 0.01 * job["compute_s"] if can_hide else None
+    choice = choose(**job, trial_s=trial_s)
+    assert can_hide or not choice.level.hidden
+    for level in filter(is_accurate, all_levels()):
+        alone = choose_level({level: load_of(level, job["shapes"], job["ranks"])}, link, window, trial_s=trial_s)
+        assert choice.step_s <= 1.05 * alone.step_s + 0.01
+
+
+@settings(deadline=None, max_examples=100)
+@given(JOBS)
+def test_a_choice_is_kept_when_the_rule_is_applied_again(job: dict[str, Any]) -> None:
+    choice = choose(**job)
+    assert choose(**job, current=choice.level) == choice
+
+
+def test_a_format_that_is_as_fast_is_not_replaced_but_a_lower_rank_is() -> None:
+    assert choose(SMOLLM2_LORA, 2, 30, current=Level(START_CODEC)).level == Level(START_CODEC)
+    assert choose(DISTILGPT2, 2, 10, current=Level("lowrank(rank=16)|int4(block=64)")).level.rank == 48
+    assert choose(SMOLLM2_LORA, 2, 100, current=Level(START_CODEC)).level.codec == PLAIN
+
+
+def test_the_rank_is_lowered_no_further_than_needed() -> None:
+    ranks = [choose(DISTILGPT2, 2, mbit / 10).level.rank for mbit in range(25, 7, -1)]
+    assert ranks == sorted(ranks, reverse=True) and set(ranks) == {48, 40, 32, 24, 16, 8}
+
+
+def test_an_expensive_trial_step_is_avoided() -> None:
+    assert not choose(SMOLLM2_LORA, 2, 2.5, trial_s=6.0).level.hidden
+
+
+def test_adapters_get_fewer_bits_before_local_steps() -> None:
+    assert choose(SMOLLM2_LORA, 2, 0.6).level == Level("all|int2(block=256)", normalise=True, hidden=True)
+    assert choose(SMOLLM2_LORA, 2, 0.1).level.local_steps
+
+
+def test_asking_for_local_steps_lowers_their_required_gain() -> None:
+    level = Level(START_CODEC, every=4, tau=1)
+    assert (required_gain(level), required_gain(level, 0.05)) == (0.4, 0.1)
+    assert required_gain(replace(level, every=2)) == 0.2 and required_gain(Level("all|bf16")) == 0.0
+
+
+def test_queueing_is_not_mistaken_for_latency() -> None:
+    link = fit_link([Transfer(0.01 * index, index + 1.02, 1_000_000) for index in range(20)])
+    assert link is not None and link.bytes_per_s == pytest.approx(1e6, rel=0.01) and link.latency_s < 0.03
