@@ -129,6 +129,13 @@ def make_mistakes(context: Context) -> None:
         for step in range(2):
             script.step(step, no_sync=False)
     script.sync.close()
+    script = Script(context, "hidden|none")
+    with pytest.raises(StepError, match="discards a backward pass in every step"):
+        for step in range(10):
+            script.step(step)
+            runs.loss_fn(script.ddp, runs.make_batch(step, 0)).backward()
+    assert torch.equal(flat_weights(script.model), flat_weights(runs.make_model()))
+    script.sync.close()
 
 
 def test_loops_that_cannot_work_are_refused(pool):

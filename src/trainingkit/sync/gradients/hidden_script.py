@@ -6,7 +6,8 @@
     optimizer.step()   applies it with the previous step's hyperparameters, then takes the trial step
 
 The trial step and the last update do not pass through the script. They are clipped to the norm to which the script last
-reduced a mean gradient.
+reduced a mean gradient. If the script skips `optimizer.step()` although the mean is finite, it may object to that mean
+or to the current batch, so both are dropped.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ from trainingkit.sync.script.steps import ScriptModel, StepListener, calling_sca
 
 CLIPPED_RATIO = 0.999
 """The script has clipped a gradient if its norm has fallen below this fraction, which rounding cannot explain."""
+MAX_EMPTY_STEPS = 8
+"""The limit on consecutive optimizer steps that have no mean to apply."""
 FIRST_STEP_NOTICE = (
     "Gradients are exchanged during the next step, so the model is one update behind. After the last step, call "
     "sync.settle() on all ranks to apply the last update."
@@ -49,6 +52,8 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         self._update = self._clip_and_step
         self._limit: float | None = None
         self._stats = SyncStats()
+        self._empty_steps = 0
+        self._is_wanted = True  # whether the exchange in flight is to be applied
         # These describe the time from the end of backward to the end of `optimizer.step()`.
         self._own: dict[Tensor, Tensor] | None = None
         self._previous: PendingUpdate | None = None
@@ -87,6 +92,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         """Apply the last step, and return whether it was still pending. All ranks must call this."""
         self._trial.discard()
         self._own = self._previous = None
+        self._wait_and_drop_unwanted()
         return self.finish_update()
 
     def rest(self) -> None:
@@ -104,7 +110,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         self.wait()
         self._trial.unload()
         preview, pending = TrialWeights(self._optimizer), self._pending
-        if pending is not None and pending.means:
+        if pending is not None and pending.means and self._is_wanted:
             means = {parameter: mean.clone() for parameter, mean in pending.means.items()}
             with using_settings(self._optimizer, pending.settings), self.step_tracker.paused():
                 preview.compute(means if self._clip_like_script(means.values()) else {})
@@ -120,7 +126,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         self.wait()
         self._trial.unload()
         state, pending = self._state_with_trial_weights() | {"limit": self._limit}, self._pending
-        if pending is not None and pending.means is not None:
+        if pending is not None and pending.means is not None and self._is_wanted:
             means = {name: pending.means[p] for p, name in self._names.items() if p in pending.means}
             state["pending"] = {"means": means, "settings": pending.settings}
         return state
@@ -129,6 +135,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         """Restore a state from `state_dict`."""
         super().load_state_dict(state_dict)
         self._own, self._previous, self._limit = None, None, state_dict.get("limit")
+        self._is_wanted = True
         if "pending" in state_dict:
             pending = self._pending = self._stage(dict(self._by_parameter(state_dict["pending"], "means")))
             assert self._buffers is not None
@@ -187,7 +194,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         if not self.steps and dist.get_rank(self._group) == 0:
             LOG.warning(FIRST_STEP_NOTICE)
         self.mark_computed()
-        self.wait()
+        self._wait_and_drop_unwanted()
         previous, self._pending, scale = self._pending, None, self._read_scale()
         means = (previous.means if previous is not None else None) or {}
         own = {p: torch.mul(grad, 1.0 / scale, out=self._trial.buffer(p)) for p, grad in self._own_gradients().items()}
@@ -198,9 +205,15 @@ class ScriptHiddenSync(HiddenSync, StepListener):
             elif parameter.grad is not None:
                 parameter.grad = None if means else parameter.grad.zero_()
         self._previous_norm = _total_norm(means.values()) if means else math.nan
-        self._own, self._previous = own, previous
+        self._own, self._previous = own, previous if means else None
+        self._is_wanted = bool(means) and not math.isfinite(self._previous_norm)
         self._stage(own)
         self._stats = self._send(self.weight)
+
+    def _wait_and_drop_unwanted(self) -> None:
+        self.wait()
+        if not self._is_wanted:
+            self._pending = None
 
     def _before_optimizer_step(self, _optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
@@ -227,7 +240,15 @@ class ScriptHiddenSync(HiddenSync, StepListener):
                 expected="the GradScaler that steps the optimizer",
                 next_step="Set sync.scaler = scaler after calling compress.",
             )
-        self._pending.settings = read_settings(self._optimizer)
+        self._empty_steps = self._empty_steps + 1 if self._previous is None else 0
+        if self._empty_steps > MAX_EMPTY_STEPS:
+            raise StepError(
+                "The hidden exchange cannot train this model, because the loop discards a backward pass in every step.",
+                found="backward passes without optimizer.step(), as for a GAN's discriminator in the generator's step",
+                expected="one backward pass that exchanges gradients in each step",
+                next_step="Run the other passes under `with model.no_sync():`, or remove 'hidden|' from the codec.",
+            )
+        self._pending.settings, self._is_wanted = read_settings(self._optimizer), True
         before = self._previous_norm
         if self._previous is None or not math.isfinite(before):
             self._during_step.enter_context(using_gradients(self._optimizer, {}))
