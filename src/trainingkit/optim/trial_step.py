@@ -26,7 +26,7 @@ SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 """A GradScaler sets these on a fused optimizer. They describe the gradients of its own step."""
 
 # Rough speeds of a CPU core and of a GPU.
-BYTES_PER_S = {"cpu": 8e9, "gpu": 5e11}
+BYTES_PER_S = {"cpu": 1.6e10, "gpu": 5e11}
 FLOPS = {"cpu": 7e10, "gpu": 5e13}
 FUSED_BYTES, GENERIC_BYTES = 40, 80
 """Memory traffic per parameter: copying and clipping the rank's own gradient, and the trial step."""

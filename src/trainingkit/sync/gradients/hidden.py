@@ -263,6 +263,10 @@ class HiddenSync(CompressedSync):
         facts = super().describe()
         return {**facts, "name": f"{HIDDEN}|{facts['name']}", "hidden": True} if self._always else facts
 
+    def stats(self) -> dict[str, Any]:
+        """Return the totals of `CompressedSync.stats`, without the bytes of an exchange that is still pending."""
+        return super().stats() | ({} if self._pending is None else {"sent_bytes": self._counted_bytes})
+
     def state_views(self) -> dict[str, Any]:
         """Apply the last step, and return the residuals and this rank's trial weights."""
         self.finish_update()
