@@ -38,6 +38,7 @@ from trainingkit.bench.suite.headline.chats import CHAT_CASES, CHAT_LINKS, CONTE
 from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import cache_folder, check_json_path
+from trainingkit.core.status import Status
 
 if TYPE_CHECKING:
     from trainingkit.bench.suite.headline.measurements import Cache, Timing
@@ -130,7 +131,10 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatR
         results = ChatResults.read(settings.json_)
         with TimeLimit(settings.minutes) as limit:
             if not settings.no_run:
-                chats.measure(settings, context, results)
+                context.show(Status("preparing the model and the batches"))
+                from trainingkit.bench.suite.headline import chat_launches
+
+                chat_launches.measure(settings, context, results)
         return results, limit
     from trainingkit.bench.suite.headline.measurements import Cache, measure_part
 

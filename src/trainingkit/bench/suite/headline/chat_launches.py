@@ -18,12 +18,24 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from trainingkit.bench.benchmark import Context
-from trainingkit.bench.suite.finetune import trl_command, workload
+from trainingkit.bench.result import write
+from trainingkit.bench.suite.finetune import require_trl, trl_command, workload
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE
-from trainingkit.bench.suite.headline.chats import ALONE, DISTRIBUTED_RIVALS, OURS, OURS_ALONE, ChatCase, Launch
+from trainingkit.bench.suite.headline.chats import (
+    ALONE,
+    CHAT_CASES,
+    DISTRIBUTED_RIVALS,
+    OURS,
+    OURS_ALONE,
+    ChatCase,
+    ChatResults,
+    Launch,
+    plan_launches,
+    summarize,
+)
 from trainingkit.bench.throughput import STEADY, read_step_times
 from trainingkit.bench.workers import run_records, train_arguments
 from trainingkit.cluster.cpucap import capped
@@ -39,6 +51,9 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.process import HostProcess
 from trainingkit.netlab.spec import DEVICE
 from trainingkit.trainer.setup.open_data import open_data
+
+if TYPE_CHECKING:
+    from trainingkit.bench.suite.headline import HeadlineSettings
 
 POLL_S = 1.0
 TRL_PORT = 29500
@@ -57,6 +72,23 @@ class Work:
     prepared: workload.Case
     machine: workload.Machine
     facts: dict[str, Any]
+
+
+def measure(settings: HeadlineSettings, context: Context, results: ChatResults) -> None:
+    """Add the wanted launches to `results`, and write the `--json` file after each."""
+    require_trl()
+    with tempfile.TemporaryDirectory() as temporary:
+        default_chats = Path(temporary, "chats.jsonl")
+        if settings.data is None:
+            workload.write_default_chats(default_chats)
+        for case in (CHAT_CASES[name] for name in dict.fromkeys(settings.cases)):
+            work = prepare(case, settings.model or case.model, settings.data, default_chats, settings.steps)
+            results.begin_case(case.name, work.facts)
+            for names, link in plan_launches(settings, case.name, results):
+                for finished in launch(work, names, link, context):
+                    results.add(finished)
+                    if settings.json_ is not None:
+                        write(summarize(results), settings.json_)
 
 
 def prepare(case: ChatCase, model: str, data: str | None, default_chats: Path, steps: int) -> Work:

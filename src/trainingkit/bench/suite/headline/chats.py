@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import statistics
-import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,15 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
 
-from trainingkit.bench.benchmark import Context
-from trainingkit.bench.result import Result, interval_columns, make_check, make_result, read, write
+from trainingkit.bench.result import Result, interval_columns, make_check, make_result, read
 from trainingkit.bench.stats import Interval
 from trainingkit.bench.suite.headline.cases import DELAY_S, FAST, FREE, SLOW
 from trainingkit.bench.throughput import PAIRED, RunTimes, speedup
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section, check
-from trainingkit.core.status import Status
 from trainingkit.core.units import parse_rate
 
 if TYPE_CHECKING:
@@ -154,27 +151,6 @@ class ChatResults:
         measured = [name for name in (TRL_ALONE, *DISTRIBUTED_RIVALS) if self.find(case, name, link)]
         bound_s = sum(self._lower_bound(case, rival, link).values())
         return any(bound_s > sum(self.step_s(case, name, link).values()) for name in measured if name != rival)
-
-
-def measure(settings: HeadlineSettings, context: Context, results: ChatResults) -> None:
-    """Add the wanted launches to `results`, and write the `--json` file after each."""
-    context.show(Status("preparing the model and the batches"))
-    from trainingkit.bench.suite.finetune import require_trl, workload
-    from trainingkit.bench.suite.headline.chat_launches import launch, prepare
-
-    require_trl()
-    with tempfile.TemporaryDirectory() as temporary:
-        default_chats = Path(temporary, "chats.jsonl")
-        if settings.data is None:
-            workload.write_default_chats(default_chats)
-        for case in (CHAT_CASES[name] for name in dict.fromkeys(settings.cases)):
-            work = prepare(case, settings.model or case.model, settings.data, default_chats, settings.steps)
-            results.begin_case(case.name, work.facts)
-            for names, link in plan_launches(settings, case.name, results):
-                for finished in launch(work, names, link, context):
-                    results.add(finished)
-                    if settings.json_ is not None:
-                        write(summarize(results), settings.json_)
 
 
 def plan_launches(settings: HeadlineSettings, case: str, results: ChatResults) -> Iterator[tuple[list[str], str]]:
