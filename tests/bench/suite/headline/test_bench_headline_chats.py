@@ -76,13 +76,13 @@ def test_a_run_without_a_steady_step_is_not_judged(results):
 
 def test_finished_launches_and_hopeless_rivals_are_skipped(results):
     planned = []
-    for names, link in plan_launches(HeadlineSettings(cases=(CASE,), links=(SLOW,)), CASE, results):
+    for names, link in plan_launches(HeadlineSettings(cases=(CASE,), links=(SLOW,)).chat_request, CASE, results):
         planned += names
         results.add(launch(names[0], [25, 50, 75], link))
     assert planned == ["powersgd", "local-sgd"]
     again = HeadlineSettings(cases=(CASE,), contenders=(*ALONE, "trainingkit"), again=True)
     expected = [(list(ALONE), "unshaped"), (["trainingkit"], SLOW), (["trainingkit"], "100mbit")]
-    assert list(plan_launches(again, CASE, results)) == expected
+    assert list(plan_launches(again.chat_request, CASE, results)) == expected
 
 
 def test_stored_launches_are_kept_and_never_mixed_with_other_work(results, tmp_path):

@@ -114,9 +114,10 @@ class HeadlineSettings(Settings):
         return self.cases[0] in CHAT_CASES
 
     @property
-    def chat_links(self) -> tuple[str, ...]:
-        """The links of the chat cases."""
-        return self.links if "links" in self.model_fields_set else CHAT_LINKS
+    def chat_request(self) -> chats.ChatRequest:
+        """The options of the chat cases, which have their own default links."""
+        links = self.links if "links" in self.model_fields_set else CHAT_LINKS
+        return chats.ChatRequest(links=links, **self.model_dump(include={"cases", "json_", *CHAT_OPTIONS}))
 
     @property
     def plans(self) -> list[Plan]:
@@ -134,7 +135,7 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatR
                 context.show(Status("preparing the model and the batches"))
                 from trainingkit.bench.suite.headline import chat_launches
 
-                chat_launches.measure(settings, context, results)
+                chat_launches.measure(settings.chat_request, context, results)
         return results, limit
     from trainingkit.bench.suite.headline.measurements import Cache, measure_part
 

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from trainingkit.bench.benchmark import Context
 from trainingkit.bench.result import write
@@ -31,6 +31,7 @@ from trainingkit.bench.suite.headline.chats import (
     OURS,
     OURS_ALONE,
     ChatCase,
+    ChatRequest,
     ChatResults,
     Launch,
     plan_launches,
@@ -52,9 +53,6 @@ from trainingkit.netlab.process import HostProcess
 from trainingkit.netlab.spec import DEVICE
 from trainingkit.trainer.setup.open_data import open_data
 
-if TYPE_CHECKING:
-    from trainingkit.bench.suite.headline import HeadlineSettings
-
 POLL_S = 1.0
 TRL_PORT = 29500
 SHARED_CACHES = ("samples", "tuning")
@@ -74,21 +72,21 @@ class Work:
     facts: dict[str, Any]
 
 
-def measure(settings: HeadlineSettings, context: Context, results: ChatResults) -> None:
+def measure(request: ChatRequest, context: Context, results: ChatResults) -> None:
     """Add the wanted launches to `results`, and write the `--json` file after each."""
     require_trl()
     with tempfile.TemporaryDirectory() as temporary:
         default_chats = Path(temporary, "chats.jsonl")
-        if settings.data is None:
+        if request.data is None:
             workload.write_default_chats(default_chats)
-        for case in (CHAT_CASES[name] for name in dict.fromkeys(settings.cases)):
-            work = prepare(case, settings.model or case.model, settings.data, default_chats, settings.steps)
+        for case in (CHAT_CASES[name] for name in dict.fromkeys(request.cases)):
+            work = prepare(case, request.model or case.model, request.data, default_chats, request.steps)
             results.begin_case(case.name, work.facts)
-            for names, link in plan_launches(settings, case.name, results):
+            for names, link in plan_launches(request, case.name, results):
                 for finished in launch(work, names, link, context):
                     results.add(finished)
-                    if settings.json_ is not None:
-                        write(summarize(results), settings.json_)
+                    if request.json_ is not None:
+                        write(summarize(results), request.json_)
 
 
 def prepare(case: ChatCase, model: str, data: str | None, default_chats: Path, steps: int) -> Work:

@@ -11,7 +11,7 @@ import statistics
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import Field
 
@@ -23,9 +23,6 @@ from trainingkit.cluster.machine import NUMERIC_PACKAGES, describe_versions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section, check
 from trainingkit.core.units import parse_rate
-
-if TYPE_CHECKING:
-    from trainingkit.bench.suite.headline import HeadlineSettings
 
 OURS, OURS_ALONE, TRL_ALONE = "trainingkit", "trainingkit-one-host", "trl-one-host"
 ALONE = (OURS_ALONE, TRL_ALONE)
@@ -63,6 +60,21 @@ CHAT_CASES = {
         ChatCase("chat-lora-4", SMOL_LM, "lora", hosts=4, goal=3.2, powersgd_rank=1),
     )
 }
+
+
+@dataclass(frozen=True)
+class ChatRequest:
+    """The options of `bench headline` that apply to the chat cases."""
+
+    cases: tuple[str, ...]
+    links: tuple[str, ...]
+    model: str | None
+    data: str | None
+    steps: int
+    contenders: tuple[str, ...] | None
+    again: bool
+    side_by_side: bool
+    json_: Path | None
 
 
 class Launch(Section):
@@ -153,17 +165,17 @@ class ChatResults:
         return any(bound_s > sum(self.step_s(case, name, link).values()) for name in measured if name != rival)
 
 
-def plan_launches(settings: HeadlineSettings, case: str, results: ChatResults) -> Iterator[tuple[list[str], str]]:
+def plan_launches(request: ChatRequest, case: str, results: ChatResults) -> Iterator[tuple[list[str], str]]:
     """Yield the contenders and the link of each launch. It reads `results` as they grow, to skip hopeless rivals."""
 
     def is_wanted(name: str, link: str) -> bool:
-        is_due = settings.again or results.find(case, name, link) is None
-        return is_due and name in (settings.contenders or CONTENDERS)
+        is_due = request.again or results.find(case, name, link) is None
+        return is_due and name in (request.contenders or CONTENDERS)
 
     alone = [name for name in ALONE if is_wanted(name, FREE)]
-    groups = [alone] if settings.side_by_side else [[name] for name in alone]
+    groups = [alone] if request.side_by_side else [[name] for name in alone]
     yield from ((names, FREE) for names in groups if names)
-    for link in settings.chat_links:
+    for link in request.links:
         if is_wanted(OURS, link):
             yield [OURS], link
         for rival in sorted(DISTRIBUTED_RIVALS, key=lambda name: sum(results.step_s(case, name, link).values())):
