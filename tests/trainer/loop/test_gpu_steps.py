@@ -147,6 +147,16 @@ def test_training_on_padded_chats_waits_once_per_step_and_eval_uses_the_gpu(pool
             evaluate_run(folder, device="cuda")
 
 
+def test_a_global_batch_on_gpus_waits_once_per_step_and_matches_the_cpu(pool: Pool, tmp_path: Path) -> None:
+    model, chats = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
+    settings = [f"model.path={model}", f"data.path={chats}", f"run.steps={STEPS}", "batch.global=5", "balance=off"]
+    settings += ["precision.compute=fp32", "sync.codec=none", "snapshot.every=0"]
+    (first, on_gpu), (second, _) = pool.run(finetune, 2, [*settings, f"run.folder={tmp_path / 'gpu'}"])
+    assert_one_wait_per_step([first, second])
+    on_cpu = Trainer("finetune", [*settings, "run.device=cpu", f"run.folder={tmp_path / 'cpu'}"]).fit().metrics
+    assert on_gpu == pytest.approx(on_cpu, rel=1e-4)
+
+
 def test_the_command_plans_a_pretrained_model_for_all_gpus(tmp_path: Path) -> None:
     model, chats = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
     settings = ["parallel=auto", "lora.rank=0", "run.steps=1", "run.deterministic=true", "run.folder=run"]

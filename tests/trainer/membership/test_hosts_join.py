@@ -8,12 +8,16 @@ import pytest
 import torch
 
 from support.elastic_runs import (
+    BATCH,
     ENDLESS,
     INT4,
+    LR,
     changes,
     check_each_sample_once,
     check_replicas,
+    expected_seen,
     final_weights,
+    global_batches,
     records_of,
 )
 from trainingkit.core.records import StepRecord
@@ -29,6 +33,19 @@ def stop(hosts, *running):
 
 def own_join(hosts, host):
     return max(changes(hosts.run(host), "join"), key=lambda each: (each.attempt, each.detail["received_bytes"])).detail
+
+
+@pytest.mark.slow
+def test_a_global_batch_keeps_its_samples_when_a_host_joins(hosts):
+    hosts.train("1:3", *ENDLESS, f"batch.global={2 * BATCH}", "balance=auto", strikes={0: "forward:3:SIGKILL"})
+    hosts.expect(1, "has exited")
+    hosts.finish(1, 0)
+    shutil.rmtree(hosts.run(0).root)
+    hosts.join(0, via=2)
+    stop(hosts, 1, 2, 0)
+    step, weights = check_replicas([hosts.run(host) for host in range(3)])
+    expected = expected_seen(global_batches(hosts.run(1), [2] * step))
+    torch.testing.assert_close(weights["seen"], expected, rtol=0, atol=LR / (16 * BATCH))
 
 
 @pytest.mark.long

@@ -117,6 +117,15 @@ def test_a_run_that_dies_after_a_change_resumes_from_its_journal(hosts):
     assert check_each_sample_once([hosts.run(1), hosts.run(2)]) == [3] * 3 + [2] * 47
 
 
+@pytest.mark.long
+def test_a_global_batch_keeps_its_samples_when_a_host_is_killed(hosts):
+    hosts.train("2:3", f"batch.global={2 * BATCH}", "balance=auto", strikes={0: "forward:7:SIGKILL"})
+    hosts.finish(0, 1, 2)
+    assert world_sizes(hosts.run(1), 12) == [3] * 6 + [2] * 6
+    _, weights = check_replicas([hosts.run(1), hosts.run(2)])
+    torch.testing.assert_close(weights, plain_training(global_batches(hosts.run(1), [2] * 12)))
+
+
 @pytest.mark.slow
 def test_epochs_are_counted_in_samples(hosts):
     hosts.train("1:2", "run.epochs=0.01", strikes={0: "forward:4:SIGKILL"})
