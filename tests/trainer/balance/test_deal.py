@@ -57,6 +57,7 @@ def test_the_cost_counts_frozen_and_trained_weights_and_the_head() -> None:
     model[1].requires_grad_(False)
     assert CostModel.of_model(model, head_skips_unlabeled=True).cost(10, 3) == 10 * (4 * 32 + 6 * 32) + 3 * 6 * 200
     assert CostModel.of_model(model, head_skips_unlabeled=False).cost(10, 3) == 10 * (4 * 32 + 6 * 32 + 6 * 200)
+    assert CostModel(token=2, label=5, attention=0.5, prefix=4).cost(10, 3) == 2 * 6 + 5 * 3 + 50
 
 
 @given(st.lists(st.integers(1, 5), min_size=1, max_size=20), st.integers(1, 30), st.integers(1, 9), st.integers(1, 4))

@@ -205,13 +205,19 @@ def test_a_rank_that_runs_out_of_memory_repeats_the_step_in_smaller_parts(pool: 
     assert_plain_weights(results, range(6))
 
 
+def test_a_rank_that_runs_out_of_memory_in_a_local_step_shrinks_too(pool: Pool, tmp_path: Path) -> None:
+    first, second = pool.run(train, 2, str(tmp_path / "run"), 8, {"fits": 14, "codec": "hidden|none"})
+    assert second["limit"] < 28 and torch.equal(first["weights"], second["weights"])
+    assert any("its gradients were discarded" in text for _, _, text in events(tmp_path / "run", 1))
+
+
 def test_a_rollback_skips_whole_global_batches(pool: Pool, tmp_path: Path) -> None:
     (run := RunFolder(tmp_path / "run")).create()
     write_skips(run, [(2, 3)])
     assert_plain_weights(pool.run(train, 2, str(run.root), 4, {}), [0, 3, 4, 5])
 
 
-@pytest.mark.parametrize("codec", ["all|int4(block=64)", "every(2)"])
+@pytest.mark.parametrize("codec", ["all|int4(block=64)", "hidden|all|int4(block=64)", "every(2)"])
 def test_compressed_and_local_steps_keep_the_replicas_equal(pool: Pool, tmp_path: Path, codec: str) -> None:
     first, second = pool.run(train, 2, str(tmp_path / "run"), 14, {"codec": codec, "slowdown": 60})
     assert torch.equal(first["weights"], second["weights"]) and first["weights"].isfinite().all()

@@ -30,11 +30,13 @@ class CostModel:
         token: The cost of each token.
         label: The additional cost of each token that has a label.
         attention: The cost of each pair of tokens.
+        prefix: The leading tokens that all samples share, which packing computes only once per micro-batch.
     """
 
     token: float = 1.0
     label: float = 0.0
     attention: float = 0.0
+    prefix: int = 0
 
     @classmethod
     def of_model(cls, model: nn.Module, *, head_skips_unlabeled: bool) -> CostModel:
@@ -55,7 +57,7 @@ class CostModel:
 
     def cost(self, tokens: int, labels: int) -> float:
         """Return the work for a sample of `tokens` tokens, of which `labels` have a label."""
-        return self.token * tokens + self.label * labels + self.attention * tokens * tokens
+        return self.token * max(1, tokens - self.prefix) + self.label * labels + self.attention * tokens * tokens
 
 
 def body_matrices(model: nn.Module) -> list[nn.Parameter]:

@@ -261,7 +261,8 @@ def _replicated_remedies(
 
 
 def _halve_batch_remedy(parts: Mapping[str, int], recipe: Recipe) -> Iterator[Remedy]:
-    size = recipe.batch.size if recipe.batch.has_size else 2  # Automatic micro-batches have no known size to halve.
+    # Automatic micro-batches shrink to one sample before a step fails for lack of memory, but not for a budget.
+    size = recipe.batch.size if recipe.batch.has_size else 1 if recipe.memory.budget is None else 2
     if half := size // 2:
         settings = (f"batch.size={half}", f"step.accumulate={-(-size * recipe.step.accumulate // half)}")
         if recipe.batch.global_size is not None:

@@ -152,6 +152,7 @@ def check_fit(recipe: Recipe, *, ranks: int, device: torch.device, hosts: int = 
     if prediction.total > limit and limited_by == BUDGET and prediction.blocks:
         min_peak = predict(recipe, ranks=ranks, device=device, hosts=hosts, checkpointed=True).total
     excess = prediction.total - limit
+    recipe = recipe.model_copy(update={"batch": recipe.batch.model_copy(update={"size": prediction.micro_batch})})
     blocks = 0 if min_peak is not None else prediction.blocks
     remedies = (
         find_remedies(prediction.parts, recipe, ranks=ranks, blocks=blocks, missing=excess, limit=limit)

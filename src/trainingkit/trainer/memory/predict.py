@@ -67,6 +67,7 @@ class Prediction:
         process: The process overhead; 0 on a GPU.
         how: A description of the prediction method.
         blocks: Number of blocks that support activation checkpointing.
+        micro_batch: The samples in the micro-batch that was traced.
     """
 
     phases: Phases
@@ -74,6 +75,7 @@ class Prediction:
     process: int
     how: str
     blocks: int
+    micro_batch: int = 1
 
     @property
     def parts(self) -> Mapping[str, int]:
@@ -139,7 +141,8 @@ def predict(
     host = _pick_largest_rank([each.host for each in shares]) if on_gpu else phases
     host = {phase: parts + measured for phase, parts in host.items()}
     blocks = max(len(each.share.blocks) for each in shares)
-    return Prediction(phases, host, 0, how, blocks) if on_gpu else Prediction(host, {}, process, how, blocks)
+    memory = (phases, host, 0) if on_gpu else (host, {}, process)
+    return Prediction(*memory, how, blocks, recipe.batch.size)
 
 
 def _with_largest_micro_batch(recipe: Recipe, corpus: Corpus, replicas: int, device: torch.device) -> Recipe:

@@ -7,16 +7,18 @@ exactly. The estimate is rough. If a step runs out of memory, `trainer/balance/d
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
 from torch import nn
 
 from trainingkit.config.recipe import Recipe
+from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu, total_bytes
 from trainingkit.models.chunked_loss import LARGE_VOCABULARY
+from trainingkit.models.packing.layout import shared_prefix
 from trainingkit.models.parameters import head, parameter_ids
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, body_matrices
 from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader
@@ -32,6 +34,8 @@ ACTIVATION_SHARE = 0.6
 STATE_BYTES = 20
 """Bytes per trained parameter for its gradient, two moments, a residual and the exchange's buffers."""
 CHECKPOINTED_SHARE = 0.25
+"""The share of the activations that is assumed to remain with full activation checkpointing."""
+PREFIX_SAMPLES = 8
 
 
 @dataclass(frozen=True)
@@ -88,7 +92,7 @@ def make_global_loader(
     return (per_host if session.data_per_host else GlobalLoader)(
         corpus.train,
         samples=recipe.batch.global_size,
-        cost_model=costs.time,
+        cost_model=replace(costs.time, prefix=_shared_prefix(recipe, corpus, model)),
         limit=micro_batch_limit(recipe, costs, model, session.device),
         seed=recipe.run.seed,
         rank=session.rank,
@@ -96,6 +100,18 @@ def make_global_loader(
         threads=recipe.batch.threads,
         depth=recipe.batch.depth,
     )
+
+
+def _shared_prefix(recipe: Recipe, corpus: Corpus, model: nn.Module) -> int:
+    """Return the length of the chats' common opening, such as a system prompt, if packing is likely to share it.
+
+    The form that packing has chosen is not consulted, because it may differ between ranks.
+    """
+    has_dropout = any(isinstance(module, nn.Dropout) and module.p for module in model.modules())
+    if corpus.info.objective != "sft" or recipe.batch.packing != "auto" or has_dropout:
+        return 0
+    batch = next(eval_batches(corpus.train, PREFIX_SAMPLES, limit=PREFIX_SAMPLES))
+    return shared_prefix(batch["input_ids"].numpy(), batch["attention_mask"].numpy().sum(1))
 
 
 def describe_global_batch(recipe: Recipe, corpus: Corpus, session: Session, loader: GlobalLoader | None) -> str:
