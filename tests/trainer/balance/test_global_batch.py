@@ -36,6 +36,12 @@ SAMPLE_S = 100.0
 """Seconds on a shifted clock, against which the load of the test machine is negligible."""
 
 
+@pytest.fixture(autouse=True)
+def own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the speeds of the slowed ranks out of the cache that other tests share."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+
 def plain_loss(logits_of: Any, samples: list[dict[str, np.ndarray]], *, shift: int) -> torch.Tensor:
     """Return the mean loss over all labeled tokens, computing one sample at a time without padding."""
     logits = [logits_of(torch.tensor(each["input_ids"])[None])[0, : len(each["labels"]) - shift] for each in samples]
@@ -184,9 +190,16 @@ def test_a_slow_rank_gets_its_share_and_a_resumed_run_keeps_the_deal(pool: Pool,
     assert fast / slow == pytest.approx(3, rel=0.15)
     assert_plain_weights(whole, range(20))
     for steps in (12, 20):
-        resumed = pool.run(train, 2, str(tmp_path / "resumed"), steps, {"slowdown": 3})
+        no_cache = {"XDG_CACHE_HOME": str(tmp_path / f"cache-{steps}")}
+        resumed = pool.run(train, 2, str(tmp_path / "resumed"), steps, {"slowdown": 3}, env=no_cache)
     assert resumed[1]["tokens"][12:] == pytest.approx(whole[1]["tokens"][12:], abs=4)
     assert_plain_weights(resumed, range(20))
+
+
+def test_the_next_run_starts_from_the_cached_speeds(pool: Pool, tmp_path: Path) -> None:
+    pool.run(train, 2, str(tmp_path / "first"), 20, {"slowdown": 3})
+    fast, slow = (sum(each["tokens"]) for each in pool.run(train, 2, str(tmp_path / "next"), 3, {"slowdown": 3}))
+    assert fast > 2 * slow
 
 
 def test_a_very_slow_rank_gets_no_samples_until_it_recovers(pool: Pool, tmp_path: Path) -> None:

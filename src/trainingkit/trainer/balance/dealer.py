@@ -216,14 +216,13 @@ class Dealer(LoadBalancer):
 
     def _adopt_initial_speeds(self, group: dist.ProcessGroup | None) -> SplitChange | None:
         """Start from rank 0's restored or known speeds. Ranks that assumed different speeds would repeat samples."""
-        known, self._known = self._known, None
-        speeds, self._restored = self._restored or self.speeds, None
-        is_known = False
-        if known is not None and speeds is self.speeds:
+        known, speeds, is_known = self._known, self._restored or self.speeds, False
+        if known is not None and self._restored is None:
             rates = [each.sample_s for each in known.speeds]
             error = max(each.error for each in known.speeds)
             is_known = max(rates) / statistics.harmonic_mean(rates) > 1 + MIN_GAIN + error
             speeds = [Speed(rate) for rate in rates] if is_known else speeds  # Fixed times depend on the model.
+        self._known = self._restored = None
         own = [float(is_known), *(each.sample_s for each in speeds), *(each.fixed_s for each in speeds)]
         from_known, *values = max_over_ranks(group, [value * (self._rank == 0) for value in own])
         self.speeds = tuple(map(Speed, values[: self._ranks], values[self._ranks :]))
