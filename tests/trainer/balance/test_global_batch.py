@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -34,12 +36,6 @@ from trainingkit.trainer.state.skipped_batches import write_skips
 STEPS, SAMPLES, LR = 4, 7, 0.05
 SAMPLE_S = 100.0
 """Seconds on a shifted clock, against which the load of the test machine is negligible."""
-
-
-@pytest.fixture(autouse=True)
-def own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep the speeds of the slowed ranks out of the cache that other tests share."""
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
 
 
 def plain_loss(logits_of: Any, samples: list[dict[str, np.ndarray]], *, shift: int) -> torch.Tensor:
@@ -167,6 +163,7 @@ def train(context: Context, folder: str, steps: int, options: dict[str, Any]) ->
     place = {"seed": 0, "rank": context.rank, "world_size": context.world_size}
     loader = GlobalLoader(Sentences(), samples=SAMPLES, cost_model=CostModel(), limit=limit, **place)
     with (
+        mock.patch.dict(os.environ, XDG_CACHE_HOME=options.get("cache", f"{folder}-cache")),  # for the ranks' speeds
         shifted_step_clock(lambda: offset_s[0]),
         contextlib.closing(loader),
         Kit(open_rank(context, Path(folder)), model, optimizer, load_recipe("default", settings), data=info) as kit,
@@ -190,15 +187,15 @@ def test_a_slow_rank_gets_its_share_and_a_resumed_run_keeps_the_deal(pool: Pool,
     assert fast / slow == pytest.approx(3, rel=0.15)
     assert_plain_weights(whole, range(20))
     for steps in (12, 20):
-        no_cache = {"XDG_CACHE_HOME": str(tmp_path / f"cache-{steps}")}
-        resumed = pool.run(train, 2, str(tmp_path / "resumed"), steps, {"slowdown": 3}, env=no_cache)
+        resumed = pool.run(train, 2, str(tmp_path / "resumed"), steps, {"slowdown": 3})
     assert resumed[1]["tokens"][12:] == pytest.approx(whole[1]["tokens"][12:], abs=4)
     assert_plain_weights(resumed, range(20))
 
 
 def test_the_next_run_starts_from_the_cached_speeds(pool: Pool, tmp_path: Path) -> None:
-    pool.run(train, 2, str(tmp_path / "first"), 20, {"slowdown": 3})
-    fast, slow = (sum(each["tokens"]) for each in pool.run(train, 2, str(tmp_path / "next"), 3, {"slowdown": 3}))
+    options = {"slowdown": 3, "cache": str(tmp_path / "cache")}
+    pool.run(train, 2, str(tmp_path / "first"), 20, options)
+    fast, slow = (sum(each["tokens"]) for each in pool.run(train, 2, str(tmp_path / "next"), 3, options))
     assert fast > 2 * slow
 
 

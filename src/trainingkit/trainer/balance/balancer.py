@@ -115,7 +115,7 @@ class LoadBalancer:
         self.restart_s: float | None = None
         self.wants_restart = False
         self._memory = memory
-        self._known = known
+        self._known: KnownSpeeds | None = known
         self._speed_cache = speed_cache
         self._cached_split = (0,) * ranks if known is not None else None
         self._name = name
