@@ -25,6 +25,7 @@ from trainingkit.cluster.interface import (
 )
 from trainingkit.cluster.machine import NUMERIC_PACKAGES, available_memory, cpu_name, describe_versions, usable_cores
 from trainingkit.cluster.probe.tcp import measure_download
+from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.host_group import (
     Connection,
@@ -94,6 +95,8 @@ def inspect_host(folder: Path) -> HostFacts:
 
 def interface_in_use(local_ip: str) -> str:
     """Return the network interface that workers use when their host connects from `local_ip`."""
+    if agent_for(local_ip):
+        return "the tunnel"
     return os.environ.get(GLOO_VARIABLE) or interface_variables(local_ip).get(GLOO_VARIABLE, "")
 
 

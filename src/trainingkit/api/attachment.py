@@ -38,7 +38,7 @@ def attach(
     Run the script directly, or on several ranks with torchrun or srun. Each rank then needs its own part of the data,
     as from `DistributedSampler(data, kit.world_size, kit.rank)`. If `run.folder` holds snapshots, training resumes from
     the newest; use `kit.epochs` instead of `range`, so that the epoch count resumes too. At the end, the paths of the
-    run folder and the HTML report are printed.
+    run folder and the HTML report are printed. Across the internet, start it with `trainingkit launch --invite`.
 
     Args:
         model: Any module, compiled or not. Use `kit.model` in the loss function.

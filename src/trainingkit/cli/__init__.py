@@ -29,12 +29,14 @@ def make_app() -> App:
     from trainingkit.cli.doctor import doctor
     from trainingkit.cli.evaluate import evaluate
     from trainingkit.cli.export import export
+    from trainingkit.cli.launch import launch
     from trainingkit.cli.memory import memory
     from trainingkit.cli.netlab import netlab
     from trainingkit.cli.options import convert_option
     from trainingkit.cli.plan import plan, plan_score
     from trainingkit.cli.probe import probe
     from trainingkit.cli.recover import recover
+    from trainingkit.cli.relay import relay
     from trainingkit.cli.report import report, watch
     from trainingkit.cli.train import join, resume, train
     from trainingkit.cli.tune import tune
@@ -62,6 +64,8 @@ def make_app() -> App:
         "watch": watch,
         "verify": verify,
         "doctor": doctor,
+        "relay": relay,
+        "launch": launch,
     }
     for position, (name, command) in enumerate(commands.items()):
         app.command(command, name=name, sort_key=position, help_epilogue="")
@@ -89,6 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     Args:
         arguments: The arguments after `trainingkit`. Defaults to `sys.argv[1:]`.
     """
+    from trainingkit.cli.host_options import hide_invitation
     from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
     from trainingkit.cluster.garbage_collection import defer_full_collections
     from trainingkit.core.errors import TrainingKitError
@@ -101,9 +106,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Do not fail on an ASCII terminal.
     try:
-        with exit_on_closed_pipe(), listen_for_readings(show_reading):
+        with (
+            exit_on_closed_pipe(),
+            listen_for_readings(show_reading),
+            hide_invitation(sys.argv[1:] if arguments is None else arguments) as words,
+        ):
             code = make_app()(
-                sys.argv[1:] if arguments is None else arguments,
+                words,
                 exit_on_error=False,
                 print_error=True,
                 result_action="return_value",

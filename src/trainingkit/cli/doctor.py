@@ -9,6 +9,15 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from trainingkit.cli.host_options import (
+    MAX_HOSTS,
+    Invite,
+    InviteFile,
+    Public,
+    has_invitation,
+    parse_host_options,
+    parse_join_target,
+)
 from trainingkit.cli.options import Flag
 from trainingkit.cli.output import print_text, write_json_file
 from trainingkit.core.errors import ConfigError
@@ -19,8 +28,10 @@ from trainingkit.core.units import format_bytes, format_seconds, parse_seconds
 if TYPE_CHECKING:
     from trainingkit.doctor import Diagnosis
     from trainingkit.launch.host_group import HostGroup
+    from trainingkit.launch.host_record import HostOptions
 
-MAX_HOSTS = 64
+GOODBYE_S = 10.0
+"""How long the first host keeps its tunnel open, so that the others receive the last results."""
 FORMAT = 1
 """The version of the JSON file's format."""
 
@@ -29,6 +40,9 @@ def doctor(
     address: str | None = None,
     *,
     hosts: int = 1,
+    invite: Invite = False,
+    invite_file: InviteFile = None,
+    public: Public = None,
     listen: str | None = None,
     folder: Path = Path("runs"),
     quick: Flag = False,
@@ -42,8 +56,9 @@ def doctor(
 
     Examples:
       trainingkit doctor
-      trainingkit doctor --hosts 3 --json doctor.json     (first machine; prints the next line)
-      trainingkit doctor 192.168.1.10:29400               (each other machine)
+      trainingkit doctor --hosts 3 --invite      (first machine; prints the next line)
+      trainingkit doctor INVITE                  (each other machine)
+      trainingkit doctor --hosts 3 --listen 192.168.1.10 --json doctor.json
 
     Exit codes: 0 ready to train, possibly with warnings; 1 a problem prevents training; 2 bad input, or different
     versions of TrainingKit.
@@ -51,11 +66,11 @@ def doctor(
     Parameters
     ----------
     address
-        The address that the first machine printed, as IP[:PORT].
+        The invitation or the address that the first machine printed, or a file that holds the invitation.
     hosts
         On the first machine: the number of machines, including this one. At most 64.
     listen
-        On the first machine: the IP[:PORT] to listen on. Default: the default route's address, port 29400.
+        The [IP][:PORT] to listen on, as for `train` and `join`. Default on the first machine: port 29400.
     folder
         The folder in which this machine will keep its runs.
     quick
@@ -67,14 +82,19 @@ def doctor(
     """
     from trainingkit.doctor import diagnose_alone, diagnose_group, inspect_host
 
-    _check_options(address, hosts, listen)
+    is_first = hosts > 1 or invite or invite_file is not None
+    joins = address is not None or (has_invitation() and not is_first)
+    _check_options(hosts, listen, is_first=is_first, joins=joins)
+    options = None
+    if not joins and (is_first or public):
+        options = parse_host_options(hosts, listen, invite=invite, invite_file=invite_file, public=public)
     check_json_path(json)
     wait_s = parse_seconds(wait, field="--wait")
     host = inspect_host(folder)
-    if address is None and hosts == 1:
+    if options is None and not joins:
         diagnosis = diagnose_alone(host)
     else:
-        with _await_hosts(hosts, listen or "", wait_s) if address is None else _join_hosts(address, wait_s) as group:
+        with _await_hosts(options, wait_s) if options else _join_hosts(address, listen, public, wait_s) as group:
             diagnosis = diagnose_group(group, host, quick=quick, notify=print_text)
     print_diagnosis(diagnosis)
     if json is not None:
@@ -83,37 +103,42 @@ def doctor(
     return DONE if diagnosis.ok else FAILED
 
 
-def _check_options(address: str | None, hosts: int, listen: str | None) -> None:
-    usage = "Run `trainingkit doctor --hosts N` on the first machine, and `trainingkit doctor ADDRESS` on the others."
+def _check_options(hosts: int, listen: str | None, *, is_first: bool, joins: bool) -> None:
+    usage = "Run `trainingkit doctor --hosts N --invite` on the first machine. It prints the command for the others."
     if not 1 <= hosts <= MAX_HOSTS:
         raise ConfigError(
             "`--hosts` is out of range.", field="--hosts", found=hosts, expected=f"1 to {MAX_HOSTS}", next_step=usage
         )
-    if address is not None and hosts > 1:
-        raise ConfigError("`--hosts` cannot be combined with an address.", field="--hosts", next_step=usage)
-    if listen is not None and hosts == 1:
+    if joins and is_first:
+        raise ConfigError("`--hosts` and `--invite` are only for the first machine.", field="--hosts", next_step=usage)
+    if listen is not None and hosts == 1 and not joins:
         raise ConfigError("`--listen` requires `--hosts` of 2 or more.", field="--listen", next_step=usage)
 
 
 @contextlib.contextmanager
-def _await_hosts(hosts: int, listen: str, wait_s: float) -> Iterator[HostGroup]:
-    from trainingkit.cluster.network import parse_address
-    from trainingkit.launch.lobby import DOCTOR, Lobby
+def _await_hosts(options: HostOptions, wait_s: float) -> Iterator[HostGroup]:
+    from trainingkit.launch.access import first_host
+    from trainingkit.launch.lobby import DOCTOR
 
-    with contextlib.closing(Lobby(parse_address(listen, field="--listen", listening=True), print_text)) as lobby:
-        print_text(f"Run this on each other machine:\n  trainingkit doctor {lobby.address}")
-        yield lobby.wait_for_hosts(hosts, DOCTOR, timeout_s=wait_s)
+    with first_host(options, DOCTOR, timeout_s=wait_s) as access:
+        group = access.wait_for_hosts(options.count, DOCTOR, timeout_s=wait_s)
+        yield group
+        group.all_gather(True, timeout_s=GOODBYE_S)
 
 
 @contextlib.contextmanager
-def _join_hosts(address: str, wait_s: float) -> Iterator[HostGroup]:
-    from trainingkit.cluster.network import parse_address
-    from trainingkit.launch.lobby import DOCTOR, LobbyClient
+def _join_hosts(address: str | None, listen: str | None, public: str | None, wait_s: float) -> Iterator[HostGroup]:
+    from trainingkit.launch.access import joining_host
+    from trainingkit.launch.lobby import DOCTOR
 
-    client = LobbyClient(parse_address(address, field="ADDRESS"), print_text, command=DOCTOR, timeout_s=wait_s)
-    with contextlib.closing(client):
+    with (
+        joining_host(parse_join_target(address, listen, public), DOCTOR, timeout_s=wait_s) as access,
+        contextlib.closing(access.connect(timeout_s=wait_s)) as client,
+    ):
         client.receive_offer()
-        yield client.wait_for_start()
+        group = client.wait_for_start()
+        yield group
+        group.all_gather(True, timeout_s=GOODBYE_S)
 
 
 def print_diagnosis(diagnosis: Diagnosis) -> None:
@@ -141,7 +166,7 @@ def _host_lines(diagnosis: Diagnosis, index: int) -> Iterator[str]:
 
 def _network_lines(diagnosis: Diagnosis) -> Iterator[str]:
     if not diagnosis.connections:
-        yield "To check the network between machines, run: trainingkit doctor --hosts N"
+        yield "To check the network between machines, run: trainingkit doctor --hosts N --invite"
         return
     working = sum(not connection.error for connection in diagnosis.connections)
     yield f"{working} of {len(diagnosis.connections)} connections between hosts succeeded."

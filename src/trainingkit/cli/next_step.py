@@ -13,10 +13,7 @@ def resume_command(run: RunFolder) -> str:
     """Return the shell command that resumes the run on as many hosts as before, listening on the same address."""
     from trainingkit.launch.host_record import HostRecord  # It loads pydantic, which --help must not wait for.
 
-    record, words = HostRecord.read(run), ["trainingkit", "resume", short_path(run.root)]
-    if record.hosts > 1:
-        words += ["--hosts", record.option, *(["--listen", record.listen] if record.listen else [])]
-    return shlex.join(words)
+    return shlex.join(["trainingkit", "resume", short_path(run.root), *HostRecord.read(run).resume_options])
 
 
 def command_after_training(run: RunFolder) -> str:

@@ -2,26 +2,30 @@
 
 from __future__ import annotations
 
-import os
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
+from trainingkit.cli.host_options import (
+    Invite,
+    InviteFile,
+    Public,
+    ShareData,
+    parse_host_options,
+    parse_join_target,
+    prepare_multi_host,
+)
 from trainingkit.cli.options import Flag, run_folder
 from trainingkit.cli.recipe_options import DataPaths, Settings, path_overrides, recipe_overrides, workers_overrides
-from trainingkit.cluster.rank import find_place
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import print_line
+from trainingkit.core.units import parse_bytes
 
 if TYPE_CHECKING:
-    from trainingkit.launch.host_record import HostOptions
+    from trainingkit.cluster.network import Address
     from trainingkit.launch.supervisor import Conclude
-
-MAX_HOSTS = 64
-_HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
 
 
 def train(
@@ -32,6 +36,10 @@ def train(
     validation_data: str | None = None,
     task: str | None = None,
     hosts: int | str = 1,
+    invite: Invite = False,
+    share_data: ShareData = False,
+    invite_file: InviteFile = None,
+    public: Public = None,
     listen: str | None = None,
     resume: Flag = False,
     workers: str | None = None,
@@ -48,10 +56,11 @@ def train(
     Examples:
       trainingkit train quickstart
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
-      trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --hosts 2
+      trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --hosts 2 --invite
+      trainingkit train my.toml --hosts 2 --invite --share-data --public 203.0.113.5:40123
       trainingkit train finetune --model ./base --data a.jsonl --data b.parquet --set data.chat_template=chatml
       trainingkit train my.toml --workers 4 --set optimizer.lr=0.001 --set run.steps=500
-      trainingkit train my.toml --hosts 2:4
+      trainingkit train my.toml --hosts 2:4 --invite INVITE_OF_A_RELAY
       trainingkit train my.toml --workers 2:4 --grace 90s
       trainingkit train my.toml --plan plan.toml
       trainingkit train --data books/ --dry-run
@@ -79,7 +88,8 @@ def train(
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
     listen
-        With --hosts, the IP[:PORT] on which this machine listens. Default: the default route's address, port 29400.
+        With --hosts, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default route's address,
+        or with --invite, of all addresses.
     resume
         Continue the run if it has a snapshot, and start it otherwise; useful for jobs that are requeued. The run folder
         is run.folder, or runs/NAME with the recipe's name.
@@ -99,7 +109,9 @@ def train(
         Choose kernels, thread counts and torch.compile by timing them once per machine (see `trainingkit tune`).
         --no-tune uses fixed defaults.
     """
-    multi_host = _parse_host_options(hosts, listen)
+    multi_host = parse_host_options(
+        hosts, listen, invite=invite, invite_file=invite_file, public=public, share_data=share_data
+    )
     count = multi_host.count if multi_host else 1
     from trainingkit.launch.start import load_for_host, start_or_resume, start_run
 
@@ -127,7 +139,7 @@ def train(
 
 
 def join(
-    address: str,
+    address: str | None = None,
     *,
     model: str | None = None,
     data: DataPaths = None,
@@ -135,25 +147,33 @@ def join(
     folder: Path | None = None,
     workers: int | None = None,
     allow_code: Flag = False,
+    max_data: str = "20GB",
+    listen: str | None = None,
+    public: str | None = None,
     set_: Settings = None,
 ) -> int:
     """Join a run that another machine started with `train --hosts N` or `resume --hosts N`.
 
-    Receives the recipe, shows it, and trains. No shared disk is needed: this machine gets its own run folder. It needs
-    its own copy of the data, which is looked for in the current folder and then at the first machine's path. A model
-    from the Hugging Face Hub is downloaded. The exit codes are those of `train`.
+    Receives the recipe, shows it, and trains. No shared disk is needed: this machine gets its own run folder. The data
+    is looked for in the current folder and then at the first machine's path, and is downloaded if the run has
+    --share-data. A model from the Hugging Face Hub is downloaded. The exit codes are those of `train`.
+
+    With an invitation, this machine only dials out, so it may be behind NAT.
 
     A run with `--hosts MIN:MAX` can be joined while it trains, through any of its machines, which keep training while
     this one starts and downloads the state.
 
     Examples:
-      trainingkit join 192.168.1.10:29400
+      trainingkit join tk1://203.0.113.5:29400/SECRET
+      trainingkit join team.invite --max-data 100GB
+      TRAININGKIT_INVITE=tk1://203.0.113.5:29400/SECRET trainingkit join
       trainingkit join 192.168.1.10 --data /datasets/chats.jsonl --folder /scratch/my-run
 
     Parameters
     ----------
     address
-        The address that a machine of the run printed, as IP[:PORT]. The default port is 29400.
+        The invitation, or a file that holds it. Default: the variable TRAININGKIT_INVITE. For a run without --invite,
+        the IP[:PORT] that one of its machines printed.
     model
         The model's folder on this machine.
     data
@@ -166,24 +186,33 @@ def join(
         Worker processes on this machine. Default: one per GPU, or one without a GPU.
     allow_code
         Allow the received recipe to import and run Python code (model.ref, data.ref).
+    max_data
+        The most data to download from a run with --share-data.
+    listen
+        With an invitation, also listen on this [IP]:PORT, so that other machines can bypass the inviting one.
+    public
+        The HOST:PORT at which other machines reach --listen, if a router or a provider maps it.
     set_
         Override a setting that may differ between machines, such as run.threads=8. May be repeated.
     """
-    from trainingkit.cluster.network import parse_address
-
-    parsed = parse_address(address, field="ADDRESS")
-    _prepare_multi_host("join")
+    target = parse_join_target(address, listen, public)
+    download = partial(_download_data, max_bytes=parse_bytes(max_data, field="--max-data"))
+    prepare_multi_host("join")
     from trainingkit.launch.hosts import join_run
 
     paths = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
     overrides = [*paths, *workers_overrides(workers), *(set_ or [])]
-    return _run_launcher(partial(join_run, parsed, overrides, folder=folder, allow_code=allow_code))
+    return _run_launcher(partial(join_run, target, overrides, folder=folder, allow_code=allow_code, download=download))
 
 
 def resume(
     run: Path,
     *,
     hosts: int | str = 1,
+    invite: Invite = False,
+    share_data: ShareData = False,
+    invite_file: InviteFile = None,
+    public: Public = None,
     listen: str | None = None,
     workers: str | None = None,
     set_: Settings = None,
@@ -191,13 +220,14 @@ def resume(
     """Continue a run from its latest complete snapshot (checkpoint), at the same position in the data.
 
     A damaged snapshot is reported, and the previous one is used. The number of workers or machines may change. Any
-    machine of a multi-host run can resume it. The exit codes are those of `train`.
+    machine of a multi-host run can resume it. The machine that invited the others keeps its invitation and its
+    addresses. The exit codes are those of `train`.
 
     Examples:
       trainingkit resume runs/default-20261130-120000
       trainingkit resume runs/default-20261130-120000 --set run.steps=800 --set snapshot.every=20
       trainingkit resume runs/default-20261130-120000 --workers 3
-      trainingkit resume runs/finetune-20261130-120000 --hosts 2
+      trainingkit resume runs/finetune-20261130-120000 --hosts 2 --invite
 
     Parameters
     ----------
@@ -207,7 +237,8 @@ def resume(
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
     listen
-        With --hosts, the IP[:PORT] on which this machine listens. Default: the default route's address, port 29400.
+        With --hosts, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default route's address,
+        or with --invite, of all addresses.
     workers
         Worker processes on this machine, as a number or a range such as 2:4 (see `train`). If the number changes, the
         journal is not replayed.
@@ -215,7 +246,10 @@ def resume(
         Change a setting, as section.key=value; the report lists the change. May be repeated. Settings that the snapshot
         or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
     """
-    folder, multi_host = run_folder(run), _parse_host_options(hosts, listen)
+    folder = run_folder(run)
+    multi_host = parse_host_options(
+        hosts, listen, invite=invite, invite_file=invite_file, public=public, share_data=share_data
+    )
     from trainingkit.launch.start import resume_run
 
     return _run_launcher(partial(resume_run, folder, [*workers_overrides(workers), *(set_ or [])], multi_host))
@@ -232,50 +266,11 @@ def _run_launcher(launcher: Callable[[Conclude], int]) -> int:
         return conclude_interrupted(interrupt)
 
 
-def _parse_host_options(given: int | str, listen: str | None) -> HostOptions | None:
-    """Validate `--hosts N` or `--hosts MIN:MAX`, and `--listen`. Return None for a run on one host."""
-    from trainingkit.cluster.network import parse_address
-    from trainingkit.launch.host_record import HostOptions
+def _download_data(address: Address, keys: Sequence[str], *, max_bytes: int) -> dict[str, Path]:
+    """Fetch the shared data with a progress bar."""
+    from trainingkit.cli.progress import display_progress
+    from trainingkit.launch.shared_data import fetch_data
 
-    match = _HOSTS.fullmatch(str(given).strip())
-    if match is None or (match[1] is not None and not 1 <= int(match[1]) <= int(match[2])):
-        raise ConfigError(
-            "`--hosts` must be a whole number or a range such as 2:4.",
-            field="--hosts",
-            found=repr(given),
-            expected="a number of machines, or MIN:MAX with 1 <= MIN <= MAX",
-            next_step="For example: --hosts 2",
-        )
-    min_hosts, hosts = int(match[1] or 0), int(match[2])
-    if not (1 if listen is None else 2) <= hosts <= MAX_HOSTS:
-        raise ConfigError(
-            "`--listen` needs `--hosts`." if hosts == 1 else "`--hosts` is out of range.",
-            field="--hosts",
-            found=hosts,
-            expected=f"the number of machines including this one, up to {MAX_HOSTS}",
-            next_step="For two machines, pass --hosts 2.",
-        )
-    if hosts == 1:
-        if find_place().world_size > 1:
-            _quiet_native_warnings()
-        return None
-    _prepare_multi_host("--hosts")
-    return HostOptions(hosts, parse_address(listen or "", field="--listen", listening=True), min_hosts)
-
-
-def _prepare_multi_host(option: str) -> None:
-    """Raise an error inside another launcher's job, and silence PyTorch's warnings. Call before importing torch."""
-    place = find_place()
-    if place.world_size > 1:
-        raise ConfigError(
-            f"`{option}` starts its own workers, but this process is already a rank of a job.",
-            field=option,
-            found=f"rank {place.rank} of {place.world_size} in the environment",
-            next_step="Run plain `trainingkit train` on every rank, or start outside the launcher, with RANK unset.",
-        )
-    _quiet_native_warnings()
-
-
-def _quiet_native_warnings() -> None:
-    """Hide TCPStore's warnings about failed reverse DNS lookups, and its C++ stack trace when the server dies."""
-    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    print_line("This host lacks the data, and downloads it from the run into its cache.")
+    with display_progress() as show:
+        return fetch_data(address, keys, max_bytes=max_bytes, show=show)

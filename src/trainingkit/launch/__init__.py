@@ -3,6 +3,9 @@
     start, hosts               prepare a run on one host, or agree on it with other hosts
     checks, worker_count       refuse bad input before any worker starts, and fit the workers to the GPUs
     lobby, offer, host_group   the connections between launchers, and the recipe that they share
+    access, invitations        reach other hosts by address or with an invitation, and keep that invitation
+    shared_data                send the data to invited hosts that lack it
+    script, script_worker      start a user's script instead of the trainer
     supervisor                 launch the workers, judge how they ended, and restart them
     pool, fork_server          start the worker processes, and forward signals to them
     elastic                    replace single workers of a run that continues without them

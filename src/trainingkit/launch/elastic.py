@@ -23,8 +23,8 @@ from trainingkit.core.errors import RunFolderError
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.access import Access
 from trainingkit.launch.host_record import HostRecord
-from trainingkit.launch.lobby import JoinServer
 from trainingkit.launch.offer import Offer
 from trainingkit.launch.pool import Worker, WorkerPool, describe_exit
 
@@ -133,22 +133,23 @@ class ElasticJob:
 
 @contextlib.contextmanager
 def accepting_joins(
-    job: ElasticJob, address: Address, offer: Offer, owned_folder: RunFolder | None
+    job: ElasticJob, access: Access, ip: str, offer: Offer, owned_folder: RunFolder | None
 ) -> Iterator[Callable[[], None]]:
     """Send the recipe and the members to hosts that run `join`. Yield the `on_change` callback for `job.run`.
 
     Args:
+        ip: This host's address.
         owned_folder: Where to record this host's position, unless another host maintains the run folder.
     """
     announced: set[str] = set()
 
-    def current_offer() -> dict[str, Any] | None:
-        return asdict(replace(offer, members=job.addresses)) if job.members else None
+    def current_offer(peer_ip: str) -> dict[str, Any] | None:
+        return asdict(replace(offer, members=job.addresses, seen_as=peer_ip)) if job.members else None
 
-    def announce_joiner(ip: str) -> None:
-        if ip not in announced:  # a joiner asks twice
-            announced.add(ip)
-            print_line(f"A host at {ip} is preparing to join. Training continues meanwhile.")
+    def announce_joiner(peer_ip: str) -> None:
+        if peer_ip not in announced:  # a joiner asks twice
+            announced.add(peer_ip)
+            print_line(f"A host at {peer_ip} is preparing to join. Training continues meanwhile.")
 
     def on_change() -> None:
         announced.clear()
@@ -158,6 +159,5 @@ def accepting_joins(
             with contextlib.suppress(RunFolderError):  # a full disk must not stop training
                 replace(record, position=hosts.index(job.host_id)).write(owned_folder)
 
-    with contextlib.closing(JoinServer(address, current_offer, announce_joiner)) as server:
-        print_line(f"Hosts can join with: trainingkit join {server.address}")
+    with access.serving_joins(ip, current_offer, announce_joiner):
         yield on_change

@@ -12,19 +12,21 @@ checks that every host can connect to every other on the interface that its work
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import math
 import os
 import queue
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from trainingkit.cluster.channel import CLOSED, Channel, Message, parse_body
 from trainingkit.cluster.interface import GLOO_VARIABLE, LOOPBACK, interface_address
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.probe.tcp import LinkServer, translated_address
+from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.core.errors import ClusterError
 
 GATHER_S = 60.0
@@ -55,6 +57,7 @@ class HostGroup:
         self.names = tuple(names)
         self.local_ip = channels[0].local_ip if channels else local_ip
         self.coordinator_ip = channels[0].peer_ip if index else self.local_ip
+        self.peer_ips = [channel.peer_ip for channel in channels]
         self._channels = tuple(channels)
         self._inbox = inbox
         self._values: dict[Channel, Any] = {}
@@ -161,11 +164,13 @@ class Endpoint:
     Args:
         address: None if the host cannot listen on `forced_interface`.
         forced_interface: The interface in GLOO_SOCKET_IFNAME, if it is not the one over which the host joined.
+        translated: The address that the launchers' own connection shows for this host, if NAT has changed it.
     """
 
     address: Address | None
     token: str = ""
     forced_interface: str = ""
+    translated: str = ""
 
 
 @dataclass(frozen=True)
@@ -188,17 +193,18 @@ def require_reachable(group: HostGroup) -> None:
     with open_endpoints(group) as endpoints:
         findings = diagnose_connections(group.names, endpoints, connect_all(group, endpoints))
     if findings:
+        invite = " --invite" if agent_for(group.local_ip) else ""
         raise ClusterError(
             "\n".join(finding.problem for finding in findings),
             next_step=" ".join(dict.fromkeys(finding.next_step for finding in findings))
-            + f" Check the result with `trainingkit doctor --hosts {len(group.names)}`.",
+            + f" Check the result with `trainingkit doctor --hosts {len(group.names)}{invite}`.",
         )
 
 
 @contextlib.contextmanager
 def open_endpoints(group: HostGroup) -> Iterator[list[Endpoint]]:
     """Start a server for network tests on this host, and yield the endpoints of all hosts."""
-    forced = os.environ.get(GLOO_VARIABLE, "").partition(",")[0]
+    forced = "" if agent_for(group.local_ip) else os.environ.get(GLOO_VARIABLE, "").partition(",")[0]
     ip = interface_address(forced) if forced else group.local_ip
     with contextlib.ExitStack() as stack:
         own = Endpoint(None, forced_interface=forced)
@@ -206,6 +212,10 @@ def open_endpoints(group: HostGroup) -> Iterator[list[Endpoint]]:
             with contextlib.suppress(OSError):  # reported on all hosts, as an endpoint without an address
                 server = stack.enter_context(contextlib.closing(LinkServer(ip)))
                 own = Endpoint(server.address, server.token, "" if ip == group.local_ip else forced)
+        peer_ips = parse_body(list[list[str]], group.gather_from_all(group.peer_ips))
+        seen_as = peer_ips[0][group.index - 1] if group.index else peer_ips[1][0]
+        if seen_as != group.local_ip and not ipaddress.ip_address(group.local_ip).is_loopback:
+            own = replace(own, translated=seen_as)
         yield parse_body(list[Endpoint], group.gather_from_all(asdict(own)))
 
 
@@ -238,8 +248,12 @@ def diagnose_connections(
             continue
         sources = ", ".join(names[each.source] for each in failed)
         translated = next((each.translated for each in connections if each.source == host and each.translated), "")
+        if endpoint.address is not None and agent_for(endpoint.address.host):
+            problem = f"{sources} cannot connect to {name} through the tunnel ({failed[0].error})."
+            findings.append(Finding("tunnel", problem, "Check that host's output and its link, then start again."))
+            continue
         failure = f"{sources} cannot connect to {name} at {endpoint.address} ({failed[0].error})."
-        findings.append(_diagnose_failure(name, endpoint, failure, translated))
+        findings.append(_diagnose_failure(name, endpoint, failure, translated or endpoint.translated))
     return findings
 
 
@@ -266,11 +280,11 @@ def _diagnose_failure(host: str, endpoint: Endpoint, failure: str, translated: s
         return Finding(
             "nat",
             f"{failure} That host is behind NAT: its connections arrive from {translated}.",
-            "Connect the hosts with WireGuard or Tailscale, and pass the first host's tunnel address to --listen. "
-            "Start containers with --network host.",
+            "Add --invite on the first host. It needs only one reachable port, which --public HOST:PORT can name.",
         )
     return Finding(
         "blocked",
         f"{failure} A firewall blocks the port, or there is no route.",
-        "Allow all TCP ports between the hosts, in both directions: Gloo and NCCL listen on random ports.",
+        "Allow all TCP ports between the hosts, in both directions: Gloo and NCCL listen on random ports. "
+        "Or add --invite on the first host, which needs only one port.",
     )

@@ -1,9 +1,10 @@
-"""The `--hosts` and `--listen` options, and the record of a run's latest launch in `hosts.json`."""
+"""The options of a run's first host, and the record of a run's latest launch in `hosts.json`."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
 
@@ -11,14 +12,24 @@ from trainingkit.cluster.network import Address
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
 
+if TYPE_CHECKING:
+    from trainingkit.launch.invitations import InviteOptions
+
 
 @dataclass(frozen=True)
 class HostOptions:
-    """The values of `--hosts` and `--listen`. `count` is N or MAX, and `min_hosts` is MIN, or 0 without a range."""
+    """The values of `--hosts` and of the options that go with it.
+
+    Args:
+        count: N, or MAX of a range.
+        min_hosts: MIN of a range, or 0.
+        invite: None without an invitation.
+    """
 
     count: int
     listen: Address
     min_hosts: int = 0
+    invite: InviteOptions | None = None
 
 
 @dataclass(frozen=True)
@@ -30,7 +41,9 @@ class HostRecord:
         min_hosts: MIN of a range, or 0.
         position: This host's place in rank order. It is kept on resume, because per-rank state is on this disk.
         launch_id: Identifies the launch. If a joining host finds the current ID here, the folder is shared.
-        listen: The address that `--listen` chose on this host, or "" for the default.
+        listen: The address that `--listen` chose on this host, or "" for the default. A hub always records it.
+        invited: Whether the launch used an invitation. The invitation itself is never recorded.
+        public, share_data: The values of `--public` and `--share-data` on this host.
     """
 
     hosts: int = 1
@@ -38,11 +51,24 @@ class HostRecord:
     launch_id: str = ""
     min_hosts: int = 0
     listen: str = ""
+    invited: bool = False
+    public: str = ""
+    share_data: bool = False
 
     @property
     def option(self) -> str:
         """The value of `--hosts` that started the launch."""
         return f"{self.min_hosts}:{self.hosts}" if self.min_hosts else str(self.hosts)
+
+    @property
+    def resume_options(self) -> list[str]:
+        """The words that make `trainingkit resume` use as many hosts as before, connected in the same way."""
+        if self.hosts == 1:
+            return []
+        if self.invited:  # a hub reuses its --listen and --public by itself
+            hosts = str(self.hosts) if self.min_hosts == self.hosts else self.option
+            return ["--hosts", hosts, "--invite", *(["--share-data"] if self.share_data else [])]
+        return ["--hosts", self.option, *(["--listen", self.listen] if self.listen else [])]
 
     @staticmethod
     def read(run: RunFolder) -> HostRecord:

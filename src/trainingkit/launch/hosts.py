@@ -2,11 +2,17 @@
 
 Once the `lobby` has admitted them, the launchers check that they have the same run and can reach each other, and order
 themselves. Each of them then hands over to its `Supervisor`.
+
+With an invitation, `--hosts N` runs as the range N:N. Links across the internet break, and only elastic workers can save
+their state and wait. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
+import os
+import time
 import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -14,32 +20,32 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.cluster.channel import parse_body, printable
-from trainingkit.cluster.interface import host_addresses
-from trainingkit.cluster.network import DEFAULT_PORT, Address
+from trainingkit.cluster.network import Address, parse_address
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.compatibility import check_compatibility, continues_in_process, features_of
 from trainingkit.config.recipe import Recipe, save_recipe
 from trainingkit.config.rules import HOST_RANGE_RESTARTS, Feature, notice
-from trainingkit.core import toml
+from trainingkit.core import exitcodes, toml
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.core.errors import ClusterError, RunFolderError, TrainingKitError
+from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_seconds
+from trainingkit.launch.access import Access, AlreadyTraining, first_host, joining_host
 from trainingkit.launch.checks import announce_checks, check_host, has_snapshots, report_changes, show_warnings
 from trainingkit.launch.fork_server import preload_workers
 from trainingkit.launch.host_group import HostGroup, require_reachable
 from trainingkit.launch.host_record import HostOptions, HostRecord
-from trainingkit.launch.lobby import Lobby, LobbyClient
-from trainingkit.launch.offer import Offer, local_recipe, local_run_folder, shared_table
-from trainingkit.launch.supervisor import Conclude, Supervisor, interruptible
+from trainingkit.launch.invitations import InviteOptions, saved_path
+from trainingkit.launch.lobby import RETRY_S, LobbyClient, LobbyClosed
+from trainingkit.launch.offer import Download, Offer, local_recipe, local_run_folder, shared_table
+from trainingkit.launch.shared_data import DataServer, SharedData, data_inputs, is_downloaded
+from trainingkit.launch.supervisor import DISCONNECTED, Conclude, Supervisor, interruptible
 from trainingkit.launch.worker_count import with_host_workers
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.trainer.session.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
-
-LOOKUP_TIMEOUT_S = 3.0
-"""How long a late joiner waits for an updated list of members."""
 
 
 @dataclass(frozen=True)
@@ -68,50 +74,68 @@ def coordinate_run(
     Args:
         changes: The settings that this resume changes.
     """
-    hosts, listen, min_hosts = options.count, options.listen, options.min_hosts
-    max_hosts = hosts if min_hosts else 0
-    with contextlib.closing(Lobby(listen, print_line)) as lobby:
-        announce_checks()
-        info = check_host(recipe, run, resuming=resuming)
-        show_warnings(info)
-        offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, min_hosts, max_hosts)
-        with _lock_folder(run, offer.launch_id):
-            is_default = listen == Address("", DEFAULT_PORT)
-            replace(HostRecord.read(run), listen="" if is_default else str(listen)).write(run)
-            where = "the other machine" if hosts == 2 else f"each of the other {hosts - 1} machines"
-            print_line(f"Run this on {where}:\n  trainingkit join {lobby.address}")
-            if not listen.host and (others := host_addresses()[1:]):
-                print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
-            last_call_s = recipe.membership.start_s
-            group = lobby.wait_for_hosts(hosts, asdict(offer), min_hosts=min_hosts, last_call_s=last_call_s)
-            return conclude(run, _train(recipe, run, group, offer, info, changes=changes, port=lobby.address.port))
+    options, earlier = _with_earlier_invitation(options, run) if resuming else (options, None)
+    invite, timeout_s = options.invite, math.inf
+    if invite is not None and invite.share_data and recipe.data_section().per_host:
+        raise ConfigError(
+            "`--share-data` cannot be combined with `data.per_host`, with which each host trains on its own data.",
+            field="--share-data",
+            next_step="Remove one of them.",
+        )
+    if invite is not None and not options.min_hosts and continues_in_process(recipe):
+        options = replace(options, min_hosts=options.count)
+    while True:
+        with first_host(options, earlier=earlier, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
+            announce_checks()
+            info = check_host(recipe, run, resuming=resuming)
+            show_warnings(info)
+            max_hosts = options.count if options.min_hosts else 0
+            offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, max_hosts)
+            shared = _serve_data(recipe, access.lobby.address.host, stack) if invite and invite.share_data else None
+            offer = replace(offer, data=shared)
+            stack.enter_context(_lock_folder(run, offer, access))
+            verdict = _gather_and_train(recipe, run, access, options.count, offer, info, changes)
+            code = _conclude(run, verdict, conclude)
+        if not _awaits_hub(access, verdict, recipe):
+            return code
+        resuming, changes, timeout_s = True, (), recipe.membership.wait_s
 
 
 def join_run(
-    address: Address, overrides: Sequence[str], conclude: Conclude, *, folder: Path | None, allow_code: bool
+    target: Address | InviteOptions,
+    overrides: Sequence[str],
+    conclude: Conclude,
+    *,
+    folder: Path | None,
+    allow_code: bool,
+    download: Download | None = None,
 ) -> int:
-    """Receive the recipe from `address`, train with the other hosts, and return the exit code."""
+    """Receive the recipe at an address or with an invitation, train with the other hosts, and return the exit code.
+
+    Args:
+        download: Fetches the data that the run shares with invited hosts.
+    """
     preload_workers()
-    with contextlib.closing(LobbyClient(address, print_line)) as lobby, contextlib.ExitStack() as stack:
-        offer = parse_body(Offer, lobby.receive_offer())
-        try:
-            run = local_run_folder(offer, folder)
-            recipe = local_recipe(offer, run, overrides, allow_code=allow_code)
-            recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
-            print_line(printable(f"Recipe from {address}, with this host's paths:\n\n{_format_recipe(recipe)}"))
-            announce_checks()
-            info = check_host(recipe, run, resuming=offer.resuming)
-            owns_folder = stack.enter_context(_lock_folder(run, offer.launch_id))
-        except TrainingKitError as error:
-            lobby.report_failure(error.problem)
-            raise
-        show_warnings(info)
-        if offer.members:
-            with interruptible(run, "join again"):
-                return conclude(run, _join_late(address, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder))
-        group = lobby.wait_for_start()
-        with interruptible(run):
-            return conclude(run, _train(recipe, run, group, offer, info, owns_folder=owns_folder))
+    timeout_s = math.inf
+    while True:
+        with joining_host(target, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
+            try:
+                lobby = stack.enter_context(contextlib.closing(access.connect()))
+                offer = parse_body(Offer, lobby.receive_offer())
+                with _reporting_failure(lobby):
+                    run = local_run_folder(offer, folder)
+                    fetch = download if access.invited else None
+                    recipe = local_recipe(offer, run, overrides, allow_code=allow_code, download=fetch)
+                    recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
+                verdict = _prepare_and_train(recipe, run, access, lobby, offer, stack)
+            except LobbyClosed as error:
+                print_line(f"{error.problem} Waiting for it to return; Ctrl-C gives up.")
+                time.sleep(RETRY_S)
+                continue
+            code = _conclude(run, verdict, conclude)
+        if not _awaits_hub(access, verdict, recipe):
+            return code
+        timeout_s = recipe.membership.wait_s
 
 
 def rank_order(previous: Sequence[int | None]) -> list[int]:
@@ -125,16 +149,134 @@ def rank_order(previous: Sequence[int | None]) -> list[int]:
     return [returning[position] if position in returning else next(others) for position in range(len(previous))]
 
 
+def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[HostOptions, Path | None]:
+    """Return the options of a resumed run, and the file of its invitation if this host still has it.
+
+    A hub keeps its addresses unless another port is given, so that the other hosts find it again.
+    """
+    invite, record, saved = options.invite, HostRecord.read(run), saved_path(run.root.resolve())
+    if invite is None or not record.invited or not os.access(saved, os.R_OK):
+        return options, None
+    if not record.listen or (invite.invitation is not None and invite.invitation.is_relay):
+        return options, saved
+    listen = parse_address(record.listen, field="--listen", listening=True)
+    if invite.listen is not None and invite.listen.port not in (0, listen.port):
+        return options, saved
+    listen = listen._replace(host=invite.listen.host) if invite.listen else listen
+    public = invite.public or (parse_address(record.public, field="--public") if record.public else None)
+    return replace(options, invite=replace(invite, listen=listen, public=public)), saved
+
+
+def _gather_and_train(
+    recipe: Recipe,
+    run: RunFolder,
+    access: Access,
+    hosts: int,
+    offer: Offer,
+    data: DataInfo,
+    changes: Sequence[SettingChange],
+) -> Verdict:
+    """Train as the first host. If the other hosts have kept the run alive, join it instead of starting a second one."""
+    try:
+        last_call_s = recipe.membership.start_s
+        group = access.wait_for_hosts(hosts, asdict(offer), min_hosts=offer.min_hosts, last_call_s=last_call_s)
+    except AlreadyTraining as running:
+        if not offer.resuming or changes:
+            raise ConfigError(
+                "A run with this invitation is still training on other hosts.",
+                next_step="To join it, resume it here without --set. To change it or to start another, stop it first.",
+            ) from None
+        access.lobby.close()
+        current = parse_body(Offer, running.offer)
+        current = replace(current, data=offer.data or current.data)
+        return _join_late(access, access.lobby.address.host, recipe, run, current, owns_folder=True)
+    return _train(recipe, run, access, group, offer, data, changes=changes)
+
+
+def _prepare_and_train(
+    recipe: Recipe, run: RunFolder, access: Access, lobby: LobbyClient, offer: Offer, stack: contextlib.ExitStack
+) -> Verdict:
+    """Check and load the inputs of a joining host, and train. The run folder stays locked until `stack` closes."""
+    print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n\n{_format_recipe(recipe)}"))
+    if not access.invited:
+        print_line(
+            "Warning: This run has no --invite. Anyone who can reach its port can join, and nothing is encrypted."
+        )
+        if offer.seen_as not in ("", lobby.local_ip):
+            print_line(
+                f"Warning: This host is behind NAT: its connections arrive from {printable(offer.seen_as)}. It is "
+                "admitted only if the other hosts can connect to it. Otherwise resume the run with --invite."
+            )
+    with _reporting_failure(lobby):
+        announce_checks()
+        info = check_host(recipe, run, resuming=offer.resuming)
+        owns_folder = stack.enter_context(_lock_folder(run, offer, access))
+    show_warnings(info)
+    inputs = data_inputs(shared_table(recipe)).values()
+    if access.invited and offer.data and offer.min_hosts and inputs and all(map(is_downloaded, inputs)):
+        offer = replace(offer, data=_serve_data(recipe, lobby.local_ip, stack))  # the sharing host may leave
+    if offer.members:
+        with interruptible(run, "join again"):
+            return _join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
+    group = lobby.wait_for_start()
+    with interruptible(run):
+        return _train(recipe, run, access, group, offer, info, owns_folder=owns_folder)
+
+
+@contextlib.contextmanager
+def _reporting_failure(lobby: LobbyClient) -> Iterator[None]:
+    try:
+        yield
+    except TrainingKitError as error:
+        lobby.report_failure(error.problem)
+        raise
+
+
+def _serve_data(recipe: Recipe, ip: str, stack: contextlib.ExitStack) -> SharedData | None:
+    """Serve this host's data to invited hosts until `stack` closes."""
+    if not (inputs := data_inputs(shared_table(recipe))):
+        print_line("Note: --share-data has no effect, because the run has no local data files.")
+        return None
+    server = stack.enter_context(contextlib.closing(DataServer(ip, inputs, subset=recipe.data.get("subset"))))
+    print_line(f"Invited hosts can download the data from this one: {server.describe()}.")
+    return server.shared
+
+
+def _conclude(run: RunFolder, verdict: Verdict, conclude: Conclude) -> int:
+    """Report the end of a launch. The invitation of a finished run is deleted, so that it is never used again."""
+    if verdict.exit_code == exitcodes.DONE:
+        _forget_invitation(run)
+    with interruptible(run):
+        return conclude(run, verdict)
+
+
+def _forget_invitation(run: RunFolder) -> None:
+    with contextlib.suppress(OSError):
+        saved_path(run.root.resolve()).unlink()
+
+
+def _awaits_hub(access: Access, verdict: Verdict, recipe: Recipe) -> bool:
+    """Return whether the launch ended only because the hub was lost, and if so, print what happens next."""
+    if verdict.status != DISCONNECTED or not access.lost_hub:
+        return False
+    how = "`trainingkit relay` is started again" if access.has_relay else "the inviting host resumes it with --invite"
+    print_line(
+        f"The run continues by itself if {how} within {format_seconds(recipe.membership.wait_s)}. "
+        "To continue it from this host's newest snapshot instead, press Ctrl-C and use the command above."
+    )
+    return True
+
+
 def _train(
     recipe: Recipe,
     run: RunFolder,
+    access: Access,
     group: HostGroup,
     offer: Offer,
     data: DataInfo,
     *,
     changes: Sequence[SettingChange] = (),
     owns_folder: bool = True,
-    port: int = DEFAULT_PORT,
 ) -> Verdict:
     """Agree with the other hosts on the ranks, and train with them.
 
@@ -172,7 +314,7 @@ def _train(
         features = {*features_of(recipe, len(host_of_rank)), Feature.HOST_RANGE}
         if HOST_RANGE_RESTARTS.matches(features):
             print_line(notice(HOST_RANGE_RESTARTS, features))
-    return Supervisor(recipe, run, group, offer, owns_folder=owns_folder, port=port).train(host_of_rank, restarts)
+    return Supervisor(recipe, run, group, offer, owns_folder=owns_folder, access=access).train(host_of_rank, restarts)
 
 
 def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], hosts: Sequence[_HostInfo]) -> None:
@@ -195,27 +337,22 @@ def _format_recipe(recipe: Recipe) -> str:
     return toml.dump(table)
 
 
-def _join_late(
-    address: Address, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool
-) -> Verdict:
+def _join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> Verdict:
     """Join a run that is already training. Its members are fetched again, as loading the model may have taken long."""
-    with (
-        contextlib.suppress(ClusterError),
-        contextlib.closing(LobbyClient(address, print_line, timeout_s=LOOKUP_TIMEOUT_S)) as again,
-    ):
-        offer = replace(offer, members=[*parse_body(Offer, again.receive_offer()).members, *offer.members])
+    if (current := access.fetch_offer()) is not None:
+        offer = replace(offer, members=[*parse_body(Offer, current).members, *offer.members])
     if owns_folder:
         with run.written():
             save_recipe(run, recipe)
     print_line("The run is already training. This host starts alone, catches up, and is then admitted.")
-    supervisor = Supervisor(recipe, run, HostGroup.alone(ip), offer, owns_folder=owns_folder)
+    supervisor = Supervisor(recipe, run, HostGroup.alone(ip), offer, owns_folder=owns_folder, access=access)
     return supervisor.train([0] * recipe.workers, restarts=0)
 
 
 @contextlib.contextmanager
-def _lock_folder(run: RunFolder, launch_id: str) -> Iterator[bool]:
+def _lock_folder(run: RunFolder, offer: Offer, access: Access) -> Iterator[bool]:
     """Lock the run folder. Yield False if another host of this launch has locked it first, on a shared disk."""
-    is_new = not run.root.exists()
+    is_new, launch_id = not run.root.exists(), offer.launch_id
     run.create()
     with contextlib.ExitStack() as stack:
         owns_folder = False
@@ -228,10 +365,12 @@ def _lock_folder(run: RunFolder, launch_id: str) -> Iterator[bool]:
                 raise
             stack.enter_context(run.locked(joins=True))
         if owns_folder:
-            replace(HostRecord.read(run), launch_id=launch_id, listen="").write(run)
+            record = access.remember(HostRecord.read(run), saved_path(run.root.resolve()))
+            replace(record, launch_id=launch_id).write(run)
         try:
             yield owns_folder
         except TrainingKitError:
             if is_new and owns_folder and not run.recipe.exists():
                 run.remove_unused()
+                _forget_invitation(run)
             raise

@@ -2,13 +2,14 @@
 
 The coordinator is the host that was started with `--hosts`. Every other launcher keeps one TCP connection to it:
 
-    coordinator -> host    offer     the version and the recipe
     host -> coordinator    hello     the host's name and version
+    coordinator -> host    offer     the version and, if both versions are equal, the recipe
     host -> coordinator    ready     the model and data are loaded; or `failed`, after which the host may join again
     coordinator -> host    start     all hosts are ready, and the connection passes to a `HostGroup`
 
-By default there is no deadline: a host may need an hour to download the model. Both sides print whom they are waiting
-for. `trainingkit doctor` uses the same protocol, with the offer "doctor" in place of a recipe.
+A connection that does not begin with a hello is closed without an answer. By default there is no deadline: a host
+may need an hour to download the model. Both sides print whom they are waiting for. `trainingkit doctor` and
+`trainingkit launch` use the same protocol, with offers of their own.
 
 While an elastic run is training, every host sends the offer through a `JoinServer`, so any host can be joined.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import json
 import math
 import queue
 import socket
@@ -38,10 +40,21 @@ RETRY_S = 1.0
 CONNECT_S = 10.0
 ANSWER_S = 10.0
 REMINDER_S = 60.0
+MAX_STRANGERS = 64
+"""The limit on connections that have not sent a hello yet. The oldest ones are closed first."""
+MAX_HELLO_BYTES = 1024
 DOCTOR = "doctor"
 """The command that diagnoses hosts, and its offer in place of a recipe."""
+LAUNCH = "launch"
+JOIN_COMMANDS = {"train": "join", DOCTOR: DOCTOR, LAUNCH: "launch --join"}
+"""The commands of a first host, and the command that joins each."""
+NAT_ADVICE = "If either machine is behind NAT or in a container, add --invite on the first machine."
 
 Notify = Callable[[str], None]
+
+
+class LobbyClosed(ClusterError):
+    """The connection to an inviting host has ended. That host may return with the same invitation."""
 
 
 class Lobby:
@@ -49,63 +62,71 @@ class Lobby:
 
     Args:
         address: An empty host selects the address of the default route.
+        invited: Whether the hosts connect through a tunnel, whose addresses mean nothing to the user.
 
     Raises:
         ConfigError: If the address cannot be used.
     """
 
-    def __init__(self, address: Address, notify: Notify) -> None:
+    def __init__(self, address: Address, notify: Notify, *, invited: bool = False) -> None:
         self._listener = _listen(address)
         self._listener.setblocking(False)
         self.address = bound_address(self._listener)
         self._notify = notify
         self._inbox: queue.Queue[Message] = queue.Queue()
+        self._invited = invited
         self._channels: set[Channel] = set()
+        self._strangers: dict[Channel, float] = {}
         self._names: dict[Channel, str] = {}
         self._ready: list[Channel] = []
 
     def wait_for_hosts(
-        self, hosts: int, offer: Any, *, timeout_s: float = math.inf, min_hosts: int = 0, last_call_s: float = 0.0
+        self,
+        hosts: int,
+        offer: Any,
+        *,
+        timeout_s: float = math.inf,
+        min_hosts: int = 0,
+        last_call_s: float = 0.0,
+        check: Callable[[], None] = lambda: None,
     ) -> HostGroup:
         """Send `offer` to each host that connects, until `hosts` are ready, this one included.
 
         Args:
             min_hosts: If given, this many ready hosts are enough once no other has connected for `last_call_s`.
+            check: Called regularly. It may raise an error to give up.
 
         Raises:
-            ConfigError: If a host runs another version.
             ClusterError: If they are not ready within `timeout_s`.
         """
         shown, shown_at, deadline = "", 0.0, time.monotonic() + timeout_s
         active_at = time.monotonic()
         while len(self._ready) < hosts - 1:
+            check()
             is_enough = 0 < min_hosts <= len(self._ready) + 1 and len(self._ready) == len(self._names)
             if not is_enough:
                 active_at = time.monotonic()
             elif time.monotonic() - active_at >= last_call_s:
                 break
             if time.monotonic() > deadline:
-                raise ClusterError(
-                    f"Only {len(self._ready) + 1} of {hosts} hosts connected to {self.address} in time.",
-                    next_step=f"Start the command on the other hosts, and allow TCP port {self.address.port} here.",
-                )
-            status = self._waiting_message(hosts, "answer" if offer == DOCTOR else "load the model and data")
+                raise self._timeout_error(hosts)
+            task = "load the model and data" if _command_of(offer) == "train" else "answer"
+            status = self._waiting_message(hosts, task)
             if is_enough:
                 status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
             if status != shown or time.monotonic() - shown_at > REMINDER_S:
                 self._notify(status)
                 shown, shown_at = status, time.monotonic()
-            with contextlib.suppress(BlockingIOError, ConnectionError):
-                connection, peer = self._listener.accept()
-                channel = Channel(connection, peer[0], self._inbox)
-                self._channels.add(channel)
-                channel.send("offer", [socket.gethostname(), __version__, offer])
             with contextlib.suppress(queue.Empty):
-                self._handle_message(self._inbox.get(timeout=POLL_S))
+                self._handle_message(self._inbox.get(timeout=0 if self._accept() else POLL_S), offer)
         self._listener.close()
+        for channel in list(self._strangers):
+            self._drop_host(channel, "")
         for channel in self._channels - set(self._ready):
             channel.send("refused", f"The run has started with {hosts} other hosts.")
-        names = [f"{socket.gethostname()} ({self.address.host})", *(self._names[each] for each in self._ready)]
+        names = [self._name(socket.gethostname(), self.address.host), *(self._names[each] for each in self._ready)]
+        if self._invited and len(set(names)) < len(names):
+            names = [f"{name} (host {number})" for number, name in enumerate(names, start=1)]
         for index, channel in enumerate(self._ready, start=1):
             channel.send("start", [index, names])
         return HostGroup(0, names, self._ready, self._inbox, self.address.host)
@@ -116,26 +137,55 @@ class Lobby:
         for channel in self._channels:
             channel.close()
 
-    def _handle_message(self, message: Message) -> None:
+    def _accept(self) -> bool:
+        """Close the connections that stay silent, accept one more, and return whether there was one."""
+        if not self._inbox.empty():  # a hello may be among the messages
+            return False
+        for channel, accepted_at in list(self._strangers.items()):
+            if len(self._strangers) >= MAX_STRANGERS or time.monotonic() - accepted_at > ANSWER_S:
+                self._drop_host(channel, "")
+        try:
+            connection, peer = self._listener.accept()
+        except OSError:
+            return False
+        channel = Channel(connection, peer[0], self._inbox)
+        self._channels.add(channel)
+        self._strangers[channel] = time.monotonic()
+        return True
+
+    def _name(self, host_name: str, ip: str) -> str:
+        return _shown(host_name) if self._invited else f"{_shown(host_name)} ({ip})"
+
+    def _timeout_error(self, hosts: int) -> ClusterError:
+        count, start = f"Only {len(self._ready) + 1} of {hosts} hosts", "Start the command on the other hosts"
+        if self._invited:
+            return ClusterError(f"{count} connected in time.", next_step=f"{start}, and check --public.")
+        return ClusterError(
+            f"{count} connected to {self.address} in time.",
+            next_step=f"{start}, and allow TCP port {self.address.port} here. {NAT_ADVICE}",
+        )
+
+    def _handle_message(self, message: Message, offer: Any) -> None:
         match message:
-            case (sender, "hello", [str(name), str(version)]):
-                self._names[sender] = printable(f"{name} ({sender.peer_ip})")
+            case (sender, "hello", [str(name), str(version)]) if sender in self._strangers:
+                del self._strangers[sender]
+                self._names[sender] = self._name(name, sender.peer_ip)
+                sender.send("offer", _offer_for(version, offer))
                 if version != __version__:
-                    error = _version_mismatch(self._names[sender], version)
-                    for channel in self._channels:
-                        channel.send("refused", f"{error.problem} Found {error.found}.")
-                    raise error
+                    reason = f"it runs TrainingKit {_shown(version)}, and this host runs {__version__}."
+                    self._drop_host(sender, f"could not join: {reason}")
             case (sender, "ready", _) if sender in self._names and sender not in self._ready:
                 self._ready.append(sender)
                 self._notify(f"{self._names[sender]} is ready.")
             case (sender, "failed", str(reason)):
-                self._drop_host(sender, f"could not join: {printable(reason)}")
+                self._drop_host(sender, f"could not join: {printable(reason[:MAX_HELLO_BYTES])}")
             case (sender, _, _):
                 self._drop_host(sender, "disconnected.")
 
     def _drop_host(self, channel: Channel, reason: str) -> None:
         channel.close()
         self._channels.discard(channel)
+        self._strangers.pop(channel, None)
         if channel in self._ready:
             self._ready.remove(channel)
         if channel in self._names:
@@ -155,17 +205,29 @@ class LobbyClient:
     Args:
         command: The command that the coordinator should be running.
         timeout_s: How long to wait for the coordinator and the other hosts before raising `ClusterError`.
+        tunneled: A connection to `address` through a tunnel, whose addresses mean nothing to the user.
+
+    Attributes:
+        peer: The other host, for messages.
     """
 
     def __init__(
-        self, address: Address, notify: Notify, *, command: str = "train", timeout_s: float = math.inf
+        self,
+        address: Address,
+        notify: Notify,
+        *,
+        command: str = "train",
+        timeout_s: float = math.inf,
+        tunneled: socket.socket | None = None,
     ) -> None:
-        self._address = address
+        self.address = address
+        self.peer = "the inviting host" if tunneled else str(address)
+        self._invited = tunneled is not None
         self._command = command
         self._deadline = time.monotonic() + timeout_s
         self._notify = notify
         self._inbox: queue.Queue[Message] = queue.Queue()
-        connection = _connect(address, notify, command, self._deadline)
+        connection = tunneled or _connect(address, notify, command, self._deadline)
         self._channel = Channel(connection, connection.getpeername()[0], self._inbox)
         self._channel.send("hello", [socket.gethostname(), __version__])
 
@@ -176,15 +238,15 @@ class LobbyClient:
 
     def receive_offer(self) -> Any:
         """Wait for the first host's offer. Raise `ConfigError` if that host runs another version or command."""
-        body = self._wait_for("offer", f"Waiting for {self._address} to answer.")
+        body = self._wait_for("offer", f"Waiting for {self.peer} to answer.")
         name, version, offer = parse_body(tuple[str, str, Any], body)
         if version != __version__:
-            raise _version_mismatch(f"{name} ({self._channel.peer_ip})", version)
-        if (offer == DOCTOR) != (self._command == DOCTOR):
-            running, wanted = (DOCTOR, DOCTOR) if offer == DOCTOR else ("train", "join")
+            raise _version_mismatch(name if self._invited else f"{name} ({self._channel.peer_ip})", version)
+        if (running := _command_of(offer)) != self._command:
+            wanted = f"{JOIN_COMMANDS[running]} {'INVITE' if self._invited else self.address}"
             raise ConfigError(
-                f"{self._address} is running `trainingkit {running}`.",
-                next_step=f"Run `trainingkit {wanted} {self._address}` here, or restart that host's command.",
+                f"The command on {self.peer} is `trainingkit {running}`.",
+                next_step=f"Run `trainingkit {wanted}` here, or restart that host's command.",
             )
         return offer
 
@@ -211,7 +273,7 @@ class LobbyClient:
                 wait_s = min(REMINDER_S, self._deadline - time.monotonic())
                 if wait_s <= 0:
                     raise ClusterError(
-                        f"The hosts at {self._address} were not ready in time.",
+                        f"The hosts that joined {self.peer} were not ready in time.",
                         next_step="Check the address and the first host's output, or raise --wait.",
                     ) from None
                 self._notify(waiting_message)
@@ -220,25 +282,27 @@ class LobbyClient:
         next_step = "Check the address and the first host's output, then join again."
         if message.kind == "refused":
             raise ConfigError(printable(str(message.body)), next_step=next_step)
+        if self._invited and message.kind == CLOSED:
+            raise LobbyClosed(f"The connection to {self.peer} ended before the run started.", next_step="Join again.")
         raise ClusterError(
-            f"The connection to {self._address} ended before the run started.",
+            f"The connection to {self.peer} ended before the run started.",
             field="ADDRESS",
             found="a disconnect or unreadable data" if message.kind == CLOSED else "an unexpected message",
             expected=f"messages of at most {MAX_LINE_BYTES >> 20} MiB from `trainingkit {self._command} --hosts N`",
-            next_step=next_step,
+            next_step=f"{next_step} If that host uses --invite, pass the invitation instead of its address.",
         )
 
 
 class JoinServer:
-    """Sends the run's current `Offer` to each host that connects during training, from a background thread.
+    """Sends the run's current `Offer` to each host that sends a hello during training, from a background thread.
 
     Args:
         address: Where to listen. If the port is in use, a free one is taken.
-        offer: Returns the offer, or None while there are no members to join yet.
+        offer: Returns the offer for an IP address, or None while there are no members to join yet.
         on_offer: Called with the IP address of each host that has been sent the offer.
     """
 
-    def __init__(self, address: Address, offer: Callable[[], Any], on_offer: Callable[[str], None]) -> None:
+    def __init__(self, address: Address, offer: Callable[[str], Any], on_offer: Callable[[str], None]) -> None:
         self._offer = offer
         self._on_offer = on_offer
         self._closing = threading.Event()
@@ -251,13 +315,39 @@ class JoinServer:
         self._server.close()
 
     def _answer(self, connection: socket.socket, peer_ip: str) -> None:
-        while (offer := self._offer()) is None:
+        connection.settimeout(ANSWER_S)
+        if (version := _read_hello(connection)) is None:
+            return
+        while (offer := self._offer(peer_ip)) is None:
             if self._closing.wait(POLL_S):
                 return
-        connection.settimeout(ANSWER_S)
-        connection.sendall(encode("offer", [socket.gethostname(), __version__, offer]))
-        if connection.recv(4096):  # closing with the unread hello would reset the connection
+        connection.sendall(encode("offer", _offer_for(version, offer)))
+        if version == __version__:
             self._on_offer(peer_ip)
+
+
+def _read_hello(connection: socket.socket) -> str | None:
+    """Return the version in the peer's hello, or None if it sends anything else."""
+    with contextlib.suppress(ValueError, RecursionError), connection.makefile("rb") as file:
+        match json.loads(file.readline(MAX_HELLO_BYTES)):
+            case ["hello", [str(), str(version)]]:
+                return version
+    return None
+
+
+def _offer_for(version: str, offer: Any) -> list[Any]:
+    """Return the answer to a hello. A host with another version only learns ours, so that it can report both."""
+    return [socket.gethostname(), __version__, offer if version == __version__ else None]
+
+
+def _command_of(offer: Any) -> str:
+    command = offer.get("command") if isinstance(offer, dict) else offer
+    return command if command in (DOCTOR, LAUNCH) else "train"
+
+
+def _shown(name: str) -> str:
+    """Make a name that another host has chosen safe to print within one line."""
+    return printable(name[:64].replace("\n", " "))
 
 
 def _listen(address: Address) -> socket.socket:
@@ -274,7 +364,8 @@ def _listen(address: Address) -> socket.socket:
         field="--listen",
         found=reason,
         expected=f"a free port on an IP address of this host: {', '.join(own)}",
-        next_step=f"Choose another address or port; --listen {Address(own[0], 0)} selects a free port.",
+        next_step=f"Choose another address or port; --listen {Address(own[0], 0)} selects a free port. "
+        "If a router or a provider maps a public port to this machine, add --invite --public HOST:PORT instead.",
     )
 
 
@@ -292,7 +383,8 @@ def _connect(address: Address, notify: Notify, command: str, deadline: float) ->
             ) from error
         except OSError as error:
             target = f"{address} ({error.strerror or error})"
-            advice = f"Start `trainingkit {command} --hosts N` there, or check the address and the firewall."
+            advice = f"Start `trainingkit {command} --hosts N` there, or check the address and the firewall. "
+            advice += NAT_ADVICE
             if time.monotonic() >= deadline:
                 raise ClusterError(f"Cannot connect to {target}.", next_step=advice) from error
             if time.monotonic() >= remind_at:

@@ -6,7 +6,7 @@ A received recipe is not trusted. It cannot choose where this host writes, and i
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from trainingkit.core.errors import ConfigError, RunFolderError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.launch.checks import folder_taken, has_snapshots
+from trainingkit.launch.shared_data import DATA_SETTINGS, SharedData
 from trainingkit.trainer.session.agreement import settings_fingerprint
 
 _NEVER_SHARED = ("workers", "trackers")
@@ -59,6 +60,9 @@ class Offer:
         resuming: Whether existing snapshots are continued instead of refused.
         min_hosts, max_hosts: The range of `--hosts MIN:MAX`, or 0 for a fixed number.
         members: If the run is already training, the addresses of its workers.
+        command: The command of the first host. The offer of "launch" has no recipe.
+        data: Where an invited host can download the data, if the run shares it.
+        seen_as: In a running job's offer, the address from which the joining host's connection has arrived.
     """
 
     recipe: dict[str, Any]
@@ -68,6 +72,13 @@ class Offer:
     min_hosts: int = 0
     max_hosts: int = 0
     members: list[Address] = field(default_factory=list)
+    command: str = "train"
+    data: SharedData | None = None
+    seen_as: str = ""
+
+
+Download = Callable[[Address, Sequence[str]], Mapping[str, Path]]
+"""Fetches the files of some settings from a `DataServer`, and returns the local path of each."""
 
 
 def shared_table(recipe: Recipe) -> dict[str, Any]:
@@ -91,8 +102,13 @@ def local_run_folder(offer: Offer, folder: Path | None) -> RunFolder:
     return run
 
 
-def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allow_code: bool) -> Recipe:
+def local_recipe(
+    offer: Offer, run: RunFolder, overrides: Sequence[str], *, allow_code: bool, download: Download | None = None
+) -> Recipe:
     """Adapt the offered recipe to this host. A resumed run keeps this host's paths, resources and trackers.
+
+    Args:
+        download: Called for the data that this host lacks, if the offer shares it.
 
     Raises:
         ConfigError: If the recipe names Python code without `allow_code`, or an input is missing on this host.
@@ -111,9 +127,14 @@ def local_recipe(offer: Offer, run: RunFolder, overrides: Sequence[str], *, allo
         table["data"] = {key: value for key, value in table.get("data", {}).items() if key != "extra_paths"}
     per_host = bool(flatten(table).get("data.per_host"))
     inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in explicit}
-    located = {
-        key: _locate_input(setting_of(key), path, previous.get(key), per_host=per_host) for key, path in inputs.items()
-    }
+    found = {key: _locate_input(key, path, previous.get(key), per_host=per_host) for key, path in inputs.items()}
+    located = {key: path for key, path in found.items() if path is not None}
+    missing = {key: path for key, path in inputs.items() if key not in located}
+    for key, path in missing.items():
+        if download is None or offer.data is None or key not in offer.data.keys:
+            raise _missing_input(setting_of(key), path, can_share=not per_host)
+    if missing and download is not None and offer.data is not None:
+        located |= download(offer.data.address, list(missing))
     local |= with_inputs_at(table, located)
     for section in ("model", "data"):
         key = f"{section}.path"
@@ -141,21 +162,25 @@ def _refuse_code(table: Mapping[str, Any]) -> None:
         )
 
 
-def _locate_input(key: str, path: Path, previous: Path | None, *, per_host: bool) -> Path:
+def _locate_input(key: str, path: Path, previous: Path | None, *, per_host: bool) -> Path | None:
     """Look for an input file at its previous path on this host, in the current folder, or at the first host's path."""
     if previous is not None and input_exists(previous):
         return previous
     # Per-host data is not compared with the first host's, so the first host must not choose it from the whole disk.
     at_same_path = not (per_host and key.startswith("data.")) and input_exists(path)
-    located = find_moved(path, [Path.cwd()]) or (path if at_same_path else None)
-    if located is None:
-        raise ConfigError(
-            f"Cannot find {path.name!r} on this host.",
-            field=key,
-            found=f"nothing in {Path.cwd()}; the first host reads {str(path)!r}",
-            next_step=f"Copy it here and join again, or join with {_PATH_OPTIONS.get(key, f'--set {key}=')}PATH.",
-        )
-    return located
+    return find_moved(path, [Path.cwd()]) or (path if at_same_path else None)
+
+
+def _missing_input(key: str, path: Path, *, can_share: bool) -> ConfigError:
+    advice = f"Copy it here and join again, or join with {_PATH_OPTIONS.get(key, f'--set {key}=')}PATH."
+    if can_share and key in DATA_SETTINGS:
+        advice += " To download it instead, start the first host with --invite --share-data."
+    return ConfigError(
+        f"Cannot find {path.name!r} on this host.",
+        field=key,
+        found=f"nothing in {Path.cwd()}; the first host reads {str(path)!r}",
+        next_step=advice,
+    )
 
 
 def _check_same_run(stored: Recipe, offered: Recipe, run: RunFolder) -> None:

@@ -188,7 +188,8 @@ def _record_start(recipe: Recipe, run: RunFolder, *, resuming: bool, changes: Se
     record = HostRecord.read(run)
     if record.hosts > 1 and find_place().world_size == 1:
         if resuming:
-            print_line(f"Note: Continuing on this host alone. To use all hosts again, add --hosts {record.option}.")
+            options = " ".join(record.resume_options)
+            print_line(f"Note: Continuing on this host alone. To use all hosts again, add {options}.")
         replace(record, hosts=1, min_hosts=0).write(run)
 
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.machine import available_memory, memory_kills, threads_per_worker
 from trainingkit.cluster.membership.membership import Elastic
-from trainingkit.cluster.network import DEFAULT_PORT, Address, serve_store
+from trainingkit.cluster.network import DEFAULT_PORT, serve_store
 from trainingkit.cluster.rank import HostSlot, find_place
 from trainingkit.config.compatibility import continues_in_process, restart_hosts, restart_world_size
 from trainingkit.config.recipe import Recipe, resolved_text
@@ -35,6 +35,7 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
+from trainingkit.launch.access import Access
 from trainingkit.launch.elastic import ElasticJob, accepting_joins
 from trainingkit.launch.fork_server import WORKER_MODULE
 from trainingkit.launch.host_group import GATHER_S, HostGroup
@@ -146,6 +147,8 @@ class MemoryKills:
         return len(model_blocks(model, outline_model(model)))
 
 
+DISCONNECTED = "disconnected"
+"""The status of a verdict whose only cause is a lost connection to another launcher."""
 INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
 Conclude = Callable[[RunFolder, Verdict], int]
@@ -167,7 +170,7 @@ class Supervisor:
     Args:
         offer: What the hosts of a run with `--hosts` have agreed on. None for a run on this host only.
         owns_folder: False if another host maintains the run folder on a shared disk.
-        port: Where this host prefers to accept further hosts in an elastic run.
+        access: How this host reaches the others. It is required with an offer.
     """
 
     def __init__(
@@ -178,14 +181,14 @@ class Supervisor:
         offer: Offer | None = None,
         *,
         owns_folder: bool = True,
-        port: int = DEFAULT_PORT,
+        access: Access | None = None,
     ) -> None:
         self._recipe = recipe
         self._run = run
         self._group = group
         self._offer = offer
         self._owns_folder = owns_folder
-        self._port = port
+        self._access = access
         self._store: object = None  # referenced here, because other hosts' workers may outlive this host's pool
 
     def train(self, host_of_rank: list[int], restarts: int) -> Verdict:
@@ -265,7 +268,7 @@ class Supervisor:
         ):
             results = job.run(pool, self._should_kill, on_change)
         attempt = judge_launch(results.outcomes, 0, results.crashed, pool.signal.name if pool.signal else None)
-        if self._offer is None:
+        if self._access is None:
             return attempt, results.crashed
         self._group.abort()  # only hosts whose workers have not met yet act on this
         if not (results.outcomes or results.crashed):
@@ -273,15 +276,14 @@ class Supervisor:
             return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}
         if attempt.verdict.exit_code == exitcodes.FAILED and len({member.host_id for member in job.members}) > 1:
             other = next(member for member in job.members if member.host_id != job.host_id)
-            print_line(f"The other hosts may still be training. To return: trainingkit join {other.ip}")
+            print_line(self._access.how_to_return(other.ip))
         return Attempt(attempt.verdict), results.crashed  # a host returns by joining, not by a restart
 
     def _accepting_joins(self, job: ElasticJob) -> contextlib.AbstractContextManager[Callable[[], None]]:
-        if self._offer is None:
+        if self._offer is None or self._access is None:
             return contextlib.nullcontext(lambda: None)
         offer = replace(self._offer, recipe=shared_table(self._recipe), resuming=True)
-        address = Address(self._group.local_ip, self._port)
-        return accepting_joins(job, address, offer, self._run if self._owns_folder else None)
+        return accepting_joins(job, self._access, self._group.local_ip, offer, self._run if self._owns_folder else None)
 
     @contextlib.contextmanager
     def _open_pool(self, host_of_rank: list[int], *, needs_store: bool) -> Iterator[WorkerPool]:
@@ -339,7 +341,7 @@ class Supervisor:
         if not all(each.secondary for each in outcomes.values()):
             return Attempt(verdict)
         message = f"Lost the connection to {names[lost[0]]}. Check that host and the network."
-        verdict = Verdict(exitcodes.FAILED, "failed", message, step=verdict.step)
+        verdict = Verdict(exitcodes.FAILED, DISCONNECTED, message, step=verdict.step)
         return Attempt(verdict, lost_hosts=() if signals else tuple(lost))
 
 

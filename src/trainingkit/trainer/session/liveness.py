@@ -24,7 +24,7 @@ from trainingkit.cluster.rank import OWN_LAUNCH, Place, find_place
 from trainingkit.cluster.rendezvous import Rendezvous
 from trainingkit.compat.distributed import master_address
 from trainingkit.config.compatibility import continues_in_process
-from trainingkit.config.recipe import KitConfig
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
@@ -42,7 +42,10 @@ def find_elastic(config: KitConfig) -> Elastic | None:
         ConfigError: If a script's setup is incompatible with workers leaving or joining.
     """
     if OWN_LAUNCH in os.environ:
-        return Elastic.from_environment()
+        elastic = Elastic.from_environment()
+        if elastic is not None and not isinstance(config, Recipe):  # a script under `trainingkit launch`
+            _refuse_default_group(field="--hosts")
+        return elastic
     join = (parse_address(os.environ[JOIN_VARIABLE], field=JOIN_VARIABLE),) if os.environ.get(JOIN_VARIABLE) else ()
     if not (config.membership.min_hosts and continues_in_process(config)):
         if join:
@@ -52,13 +55,17 @@ def find_elastic(config: KitConfig) -> Elastic | None:
                 next_step="Set membership.min_hosts on all hosts, and use whole replicas.",
             )
         return None
+    _refuse_default_group(field="membership.min_hosts")
+    return Elastic(min_hosts=config.membership.min_hosts, join=join) if join or not find_place().alone else None
+
+
+def _refuse_default_group(*, field: str) -> None:
     if dist.is_initialized():
         raise ConfigError(
             "An elastic run replaces the default process group, so the script must not create it.",
-            field="membership.min_hosts",
+            field=field,
             next_step="Remove the call of init_process_group: attach creates the group.",
         )
-    return Elastic(min_hosts=config.membership.min_hosts, join=join) if join or not find_place().alone else None
 
 
 def start_membership(

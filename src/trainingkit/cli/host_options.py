@@ -1,0 +1,269 @@
+"""The options with which `train`, `resume`, `join`, `launch`, `doctor` and `relay` connect machines.
+
+An invitation is a secret, so `hide_invitation` takes it out of the arguments and the environment before they are
+parsed. No error message, tracker or child process can then repeat it. Imports are lazy, so that --help is fast.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import ctypes
+import os
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+
+from trainingkit.cluster.rank import find_place
+from trainingkit.core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from trainingkit.cluster.network import Address
+    from trainingkit.cluster.tunnel.invitation import Invitation
+    from trainingkit.launch.host_record import HostOptions
+    from trainingkit.launch.invitations import InviteOptions
+
+MAX_HOSTS = 64
+PLACEHOLDER = "INVITE"
+VARIABLE = "TRAININGKIT_INVITE"
+_HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
+_INVITATION = re.compile(r"(?is)(--[a-z-]+=)?(.*\btk\d+://.*|\S*:\d+/[a-z2-7]{20,}\W*)")
+"""Matches an argument that holds an invitation, even one that has lost its beginning or its end."""
+_GIVEN: contextvars.ContextVar[tuple[str, str] | None] = contextvars.ContextVar("invitation", default=None)
+"""The text of the invitation that the current command was given, and the field under which errors report it."""
+
+Invite = Annotated[
+    bool,
+    Parameter(
+        negative="",
+        help="Admit only machines that have the printed invitation, encrypt all traffic, and carry it over one port "
+        "of this machine. The others may be behind NAT. To use a relay or an earlier invitation, put its invitation "
+        f"after this option, or set {VARIABLE}.",
+    ),
+]
+InviteFile = Annotated[
+    Path | None,
+    Parameter(help="Like --invite, with the invitation in this file. A new one is written there instead of printed."),
+]
+Public = Annotated[
+    str | None,
+    Parameter(
+        help="The HOST:PORT at which invited machines reach this one, if a router or a provider maps it to --listen. "
+        "Default: from the variables of RunPod or vast.ai, else this machine's own address."
+    ),
+]
+ShareData = Annotated[
+    bool, Parameter(negative="", help="Let invited machines download the training and validation data if they lack it.")
+]
+
+
+@contextlib.contextmanager
+def hide_invitation(arguments: Sequence[str]) -> Iterator[list[str]]:
+    """Yield the arguments with `PLACEHOLDER` instead of an invitation, which the functions below can then use."""
+    if arguments and arguments[0] == "netlab":  # it passes its arguments and environment on to another command
+        yield list(arguments)
+        return
+    given, words = None, []
+    if text := os.environ.pop(VARIABLE, "").strip():
+        given = (text, VARIABLE)
+        _erase_from_process(text)
+    for word in arguments:
+        if match := _INVITATION.fullmatch(word):
+            given = (match[2].strip(), PLACEHOLDER)
+            _erase_from_process(match[2])
+            words += [match[1].removesuffix("=")] if match[1] else []
+            if words[-1:] == ["--invite-file"]:
+                words[-1] = "--invite"
+            if words[-1:] != ["--invite"]:
+                words.append(PLACEHOLDER)
+        else:
+            words.append(word)
+    token = _GIVEN.set(given)
+    try:
+        yield words
+    finally:
+        _GIVEN.reset(token)
+
+
+def parse_host_options(
+    given: int | str,
+    listen: str | None,
+    *,
+    invite: bool = False,
+    invite_file: Path | None = None,
+    public: str | None = None,
+    share_data: bool = False,
+) -> HostOptions | None:
+    """Validate `--hosts N` or `--hosts MIN:MAX` and the options that go with it. Return None for a single host."""
+    from trainingkit.cluster.network import parse_address
+    from trainingkit.launch.host_record import HostOptions
+
+    match = _HOSTS.fullmatch(str(given).strip())
+    if match is None or (match[1] is not None and not 1 <= int(match[1]) <= int(match[2])):
+        raise ConfigError(
+            "`--hosts` must be a whole number or a range such as 2:4.",
+            field="--hosts",
+            found=repr(given),
+            expected="a number of machines, or MIN:MAX with 1 <= MIN <= MAX",
+            next_step="For example: --hosts 2",
+        )
+    min_hosts, hosts = int(match[1] or 0), int(match[2])
+    inviting = _first_given({"--invite": invite, "--invite-file": invite_file})
+    dependent = _first_given({"--public": public, "--share-data": share_data})
+    option = "--listen" if listen is not None else inviting or dependent
+    if not (2 if option else 1) <= hosts <= MAX_HOSTS:
+        raise ConfigError(
+            f"`{option}` needs `--hosts`." if hosts == 1 else "`--hosts` is out of range.",
+            field="--hosts",
+            found=hosts,
+            expected=f"the number of machines including this one, up to {MAX_HOSTS}",
+            next_step="For two machines, pass --hosts 2.",
+        )
+    if dependent and not inviting:
+        raise ConfigError(f"`{dependent}` needs `--invite`.", field=dependent, next_step="Add --invite.")
+    if hosts == 1:
+        if find_place().world_size > 1:
+            _quiet_native_warnings()
+        return None
+    prepare_multi_host("--hosts")
+    address = parse_address(listen or "", field="--listen", listening=True)
+    if not inviting:
+        if _GIVEN.get() is not None:
+            sys.stdout.write("Note: The given invitation is not used without --invite.\n")
+        return HostOptions(hosts, address, min_hosts)
+    options = parse_invite_options(listen, public, invite_file, share_data=share_data)
+    return HostOptions(hosts, address, min_hosts, options)
+
+
+def parse_invite_options(
+    listen: str | None, public: str | None, file: Path | None, *, share_data: bool = False
+) -> InviteOptions:
+    """Validate the options of the machine that invites others. A file takes precedence over the variable."""
+    from trainingkit.launch.invitations import InviteOptions, read_invitation
+
+    is_stored = file is not None and os.access(file, os.F_OK)
+    invitation = read_invitation(file, field="--invite-file") if file and is_stored else _given_invitation()
+    if file is not None and not is_stored and invitation is not None:
+        raise ConfigError(
+            "An invitation was given, and `--invite-file` would create another.",
+            field="--invite-file",
+            found=f"{file}, which does not exist",
+            next_step=f"Remove --invite-file, or remove the invitation from the command and from {VARIABLE}.",
+        )
+    return InviteOptions(invitation, file, *_parse_port_options(listen, public), share_data)
+
+
+def parse_join_target(
+    text: str | None, listen: str | None = None, public: str | None = None
+) -> Address | InviteOptions:
+    """Interpret the argument of `join`: an invitation, a file that holds one, or an address."""
+    from trainingkit.cluster.network import parse_address
+    from trainingkit.cluster.tunnel.invitation import Invitation, is_invitation
+    from trainingkit.launch.invitations import InviteOptions, read_invitation
+
+    if text is None or (text == PLACEHOLDER and (has_invitation() or not os.access(text, os.F_OK))):
+        invitation = _given_invitation()
+    elif is_invitation(text) and not os.access(text, os.F_OK):
+        invitation = Invitation.parse(text, field=PLACEHOLDER)
+    elif "/" in text or _holds_invitation(Path(text)):
+        invitation = read_invitation(Path(text), field=PLACEHOLDER)
+    elif option := _first_given({"--listen": listen, "--public": public}):
+        raise ConfigError(
+            f"`{option}` needs an invitation.", field=option, next_step="Remove it, or join with an invitation."
+        )
+    else:
+        return parse_address(text, field="ADDRESS")
+    if invitation is None:
+        raise ConfigError(
+            "No invitation or address was given.",
+            field=PLACEHOLDER,
+            expected=f"an invitation, a file that holds one, an address, or the variable {VARIABLE}",
+            next_step="Copy the command that the first machine has printed.",
+        )
+    return InviteOptions(invitation, None, *_parse_port_options(listen, public))
+
+
+def has_invitation() -> bool:
+    """Return whether the command was given an invitation as an argument or in the variable."""
+    return _GIVEN.get() is not None
+
+
+def prepare_multi_host(option: str) -> None:
+    """Raise an error inside another launcher's job, and silence PyTorch's warnings. Call before importing torch."""
+    place = find_place()
+    if place.world_size > 1:
+        raise ConfigError(
+            f"`{option}` starts its own workers, but this process is already a rank of a job.",
+            field=option,
+            found=f"rank {place.rank} of {place.world_size} in the environment",
+            next_step="Run plain `trainingkit train` on every rank, or start outside the launcher, with RANK unset.",
+        )
+    _quiet_native_warnings()
+
+
+def _given_invitation() -> Invitation | None:
+    from trainingkit.cluster.tunnel.invitation import Invitation
+
+    given = _GIVEN.get()
+    return None if given is None else Invitation.parse(given[0], field=given[1])
+
+
+def _holds_invitation(path: Path) -> bool:
+    """Return whether a name in the current folder is an invitation's file, and not also the name of a host."""
+    from trainingkit.cluster.tunnel.invitation import MAX_INVITATION_CHARS, is_invitation
+
+    with contextlib.suppress(OSError), open(path, encoding="utf-8-sig", errors="replace") as file:
+        return is_invitation(file.read(MAX_INVITATION_CHARS).strip())
+    return False
+
+
+def _parse_port_options(listen: str | None, public: str | None) -> tuple[Address | None, Address | None]:
+    """Parse `--listen` and `--public`. A public host without a port has the port of `--listen`."""
+    from trainingkit.cluster.network import parse_address
+
+    inner = None if listen is None else parse_address(listen, field="--listen", listening=True)
+    if public is None:
+        return inner, None
+    outer = parse_address(public, field="--public")
+    if inner is not None and inner.port == 0:
+        raise ConfigError(
+            "`--public` needs a fixed port in `--listen`.",
+            field="--listen",
+            found=listen,
+            next_step="Name the port to which the public one is mapped, as in --listen :29400.",
+        )
+    has_port = ":" in public.rpartition("]")[2]
+    return inner, outer if has_port or inner is None else outer._replace(port=inner.port)
+
+
+def _first_given(options: dict[str, object]) -> str:
+    return next((name for name, value in options.items() if value not in (None, False)), "")
+
+
+def _erase_from_process(invitation: str) -> None:
+    """Overwrite the secret in this process's arguments and environment, which `ps` shows and forks inherit."""
+    secret = max(re.findall(r"[a-z2-7]{20,}", invitation), key=len, default="")
+    if not secret:
+        return
+    for name in [name for name, value in os.environ.items() if secret in value]:
+        del os.environ[name]
+    for words in (sys.argv, sys.orig_argv):
+        words[:] = [word.replace(secret, "...") for word in words]
+    encoded = os.fsencode(secret)
+    with contextlib.suppress(OSError, ValueError):
+        # Fields 48 to 51 of proc_pid_stat(5). The process's name, which may contain spaces, is field 2.
+        bounds = [int(field) for field in Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:49]]
+        for start, end in zip(bounds[::2], bounds[1::2], strict=True):
+            if 0 < start < end and encoded in (memory := ctypes.string_at(start, end - start)):
+                ctypes.memmove(start, memory.replace(encoded, b"*" * len(encoded)), end - start)
+        if encoded in Path("/proc/self/cmdline").read_bytes():  # a sandbox that does not report the addresses
+            os.environ["TRAININGKIT_NO_FORK"] = "1"
+
+
+def _quiet_native_warnings() -> None:
+    """Hide TCPStore's warnings about failed reverse DNS lookups, and its C++ stack trace when the server dies."""
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")

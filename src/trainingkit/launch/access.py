@@ -1,0 +1,333 @@
+"""How a launcher reaches the other hosts of its run, and what it tells the user about that.
+
+`Access` connects by address, for trusted networks. `InvitedAccess` connects through a tunnel (`cluster.tunnel`). There
+every listener has a loopback address, which is never shown, and a host finds the run by asking the hub who accepts
+joins. The lobby's protocol is the same for both.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shlex
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from trainingkit.cluster.interface import host_addresses
+from trainingkit.cluster.network import DEFAULT_PORT, Address, connect
+from trainingkit.cluster.tunnel.invitation import Invitation
+from trainingkit.cluster.tunnel.tunnel import TunnelEvent
+from trainingkit.core.errors import ClusterError, ConfigError
+from trainingkit.core.logging import print_line
+from trainingkit.launch.host_group import HostGroup
+from trainingkit.launch.host_record import HostOptions, HostRecord
+from trainingkit.launch.invitations import (
+    InviteOptions,
+    describe_joining,
+    join_hub,
+    open_hub,
+    read_saved,
+    save_invitation,
+)
+from trainingkit.launch.lobby import (
+    CONNECT_S,
+    JOIN_COMMANDS,
+    REMINDER_S,
+    RETRY_S,
+    JoinServer,
+    Lobby,
+    LobbyClient,
+    LobbyClosed,
+)
+
+LOOKUP_S = 3.0
+"""How long a host waits for an offer that it can do without."""
+POLL_S = 0.2
+RECONNECT_S = 20.0
+"""The time that the hosts of a running job get to find a hub that has returned, before it may start without them."""
+OPEN_PORT_WARNING = (
+    "Warning: Anyone who can reach port {port} of this machine can join and read the recipe and the model, and "
+    "nothing is encrypted. Outside a trusted network, start the run with --invite."
+)
+
+
+class AlreadyTraining(Exception):
+    """Raised instead of waiting for hosts if the run is still training on others. `offer` is a member's offer."""
+
+    def __init__(self, offer: Any) -> None:
+        super().__init__()
+        self.offer = offer
+
+
+class Access:
+    """Connects hosts by address, without authentication.
+
+    Args:
+        address: Where the first host listens, or where a joining host dials.
+        command: The command of the first host: "train", "doctor" or "launch".
+        arguments: What follows the address in a command that joins, with a leading space.
+    """
+
+    invited = False
+    has_relay = False
+    lost_hub = False
+    """Whether the connection to the hub has broken at any time."""
+
+    def __init__(self, address: Address, command: str = "train", arguments: str = "") -> None:
+        self._address = address
+        self._command = command
+        self._join_line = f"trainingkit {JOIN_COMMANDS[command]} {{}}{arguments}"
+        self._lobby: Lobby | None = None
+
+    @property
+    def lobby(self) -> Lobby:
+        """The first host's lobby, which `first_host` has opened."""
+        assert self._lobby is not None
+        return self._lobby
+
+    def open_lobby(self) -> None:
+        """Start listening, so that a port in use is reported before anything slow begins."""
+        self._lobby = Lobby(self._address, print_line)
+
+    def wait_for_hosts(
+        self, hosts: int, offer: Any, *, min_hosts: int = 0, last_call_s: float = 0.0, timeout_s: float = math.inf
+    ) -> HostGroup:
+        """Print the command that joins, and wait like `Lobby.wait_for_hosts`.
+
+        Raises:
+            AlreadyTraining: If a host with the same invitation reports that the run is training.
+        """
+        print_line(f"{_run_this_on(hosts)}\n  {self._join_command(self.lobby.address)}")
+        if not self._address.host and (others := host_addresses()[1:]):
+            print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
+        if self._command != "doctor":
+            print_line(OPEN_PORT_WARNING.format(port=self.lobby.address.port))
+        return self.lobby.wait_for_hosts(
+            hosts, offer, min_hosts=min_hosts, last_call_s=last_call_s, timeout_s=timeout_s
+        )
+
+    def connect(self, *, timeout_s: float = math.inf) -> LobbyClient:
+        """Connect to a host that accepts joins."""
+        return LobbyClient(self._address, print_line, command=self._command, timeout_s=timeout_s)
+
+    def fetch_offer(self) -> Any:
+        """Return the current offer, or None if no host answers promptly."""
+        with contextlib.suppress(ClusterError), contextlib.closing(self.connect(timeout_s=LOOKUP_S)) as client:
+            return client.receive_offer()
+        return None
+
+    @contextlib.contextmanager
+    def serving_joins(self, ip: str, offer: Callable[[str], Any], on_offer: Callable[[str], None]) -> Iterator[None]:
+        """Run a `JoinServer`, and print how to join through it."""
+        address = Address(ip, self._lobby.address.port if self._lobby else DEFAULT_PORT)
+        with contextlib.closing(JoinServer(address, offer, on_offer)) as server:
+            print_line(f"Hosts can join with: {self._join_command(server.address)}")
+            if self._lobby is None:
+                print_line(OPEN_PORT_WARNING.format(port=server.address.port))
+            yield
+
+    def how_to_return(self, member_ip: str) -> str:
+        """Return advice for a host that has dropped out of a run, in which the host at `member_ip` was a member."""
+        return f"The other hosts may still be training. To return: {self._join_command(member_ip)}"
+
+    def remember(self, record: HostRecord, saved: Path) -> HostRecord:
+        """Keep the invitation in `saved`, and return `record` with the options that a resume needs."""
+        listens = self._lobby is not None and self._address != Address("", DEFAULT_PORT)
+        return replace(record, listen=str(self._address) if listens else "", invited=False, public="", share_data=False)
+
+    def close(self) -> None:
+        """Close the lobby and its connections."""
+        if self._lobby is not None:
+            self._lobby.close()
+
+    def _join_command(self, target: object) -> str:
+        return self._join_line.replace("{}", str(target), 1)
+
+
+class InvitedAccess(Access):
+    """Connects hosts through the hub that an invitation names. The constructor waits until the tunnel is open.
+
+    Args:
+        is_hub: Whether this host listens, and therefore issues the invitation.
+        earlier: The invitation of an earlier launch, whose secret a hub uses again.
+        timeout_s: How long to wait for the hub.
+    """
+
+    invited = True
+
+    def __init__(
+        self,
+        options: InviteOptions,
+        command: str = "train",
+        arguments: str = "",
+        *,
+        is_hub: bool = False,
+        earlier: Invitation | None = None,
+        timeout_s: float = math.inf,
+    ) -> None:
+        self._options, self._is_hub, self._hub_is_gone = options, is_hub, False
+        self._is_reused = bool(options.invitation or earlier)
+        self._saved: Path | None = None
+        self._probed: set[Address] = set()
+        self._probed_at = -math.inf
+        if is_hub:
+            self._tunnel = open_hub(options, earlier, self._on_event)
+        else:
+            assert options.invitation is not None
+            self._tunnel = join_hub(options.invitation, options, self._on_event, timeout_s=timeout_s)
+        self._tunnel.activate()
+        self.has_relay = self._tunnel.invitation.is_relay
+        super().__init__(Address(self._tunnel.ip, 0), command, arguments)
+
+    def open_lobby(self) -> None:
+        """Start listening inside the tunnel. Other hosts find the lobby once `wait_for_hosts` announces it."""
+        self._lobby = Lobby(self._address, print_line, invited=True)
+
+    def wait_for_hosts(
+        self, hosts: int, offer: Any, *, min_hosts: int = 0, last_call_s: float = 0.0, timeout_s: float = math.inf
+    ) -> HostGroup:
+        """Print the invitation and wait for hosts, unless the run turns out to be training already."""
+        if self._find_other_run():
+            raise ConfigError(
+                "Another host is already waiting for hosts with this invitation.",
+                next_step=f"Run `{self._join_command('INVITE')}` here instead, or stop the command on that host.",
+            )
+        self._tunnel.announce(self.lobby.address.port)
+        print_line(
+            f"{_run_this_on(hosts)}\n{describe_joining(self._join_line, self._tunnel.invitation, self._options)}"
+        )
+        last_call_s = max(last_call_s, RECONNECT_S) if self._is_reused else last_call_s
+        try:
+            return self.lobby.wait_for_hosts(
+                hosts, offer, min_hosts=min_hosts, last_call_s=last_call_s, timeout_s=timeout_s, check=self._check
+            )
+        finally:
+            self._tunnel.announce(0)
+
+    def connect(self, *, timeout_s: float = math.inf) -> LobbyClient:
+        """Connect to the longest-connected host that accepts joins.
+
+        Raises:
+            LobbyClosed: If the hub has gone meanwhile.
+        """
+        deadline, remind_at = time.monotonic() + timeout_s, time.monotonic() + LOOKUP_S + RETRY_S
+        advice = "It may still be loading the model. A model-parallel run accepts no hosts once it has started."
+        while not self._hub_is_gone:
+            for address in self._tunnel.lobbies():
+                with contextlib.suppress(OSError):
+                    return self._dial(address, deadline - time.monotonic())
+            if time.monotonic() > deadline:
+                raise ClusterError("No host with this invitation accepts other hosts.", next_step=advice)
+            if time.monotonic() > remind_at:
+                remind_at = time.monotonic() + REMINDER_S
+                print_line(f"Connected. Waiting for the first host to accept others. {advice}")
+            time.sleep(POLL_S)
+        raise LobbyClosed("The connection to the inviting host ended before the run started.", next_step="Join again.")
+
+    @contextlib.contextmanager
+    def serving_joins(self, ip: str, offer: Callable[[str], Any], on_offer: Callable[[str], None]) -> Iterator[None]:
+        """Run a `JoinServer` that the holders of the invitation can find."""
+        server = JoinServer(Address(ip, 0), offer, lambda peer_ip: on_offer(self._tunnel.real_address(peer_ip)))
+        with contextlib.closing(server):
+            self._tunnel.announce(server.address.port)
+            print_line("While a place is free, a host can join with the same invitation.")
+            try:
+                yield
+            finally:
+                self._tunnel.announce(0)
+
+    def how_to_return(self, member_ip: str) -> str:
+        """Return advice for a host that has dropped out of a run. It names the saved invitation's file."""
+        if self._is_hub:
+            return "The other hosts connect through this one. They wait until it resumes the run with --invite."
+        command = self._join_command(shlex.quote(str(self._saved)) if self._saved else "INVITE")
+        return f"The other hosts may still be training. To return: {command}"
+
+    def remember(self, record: HostRecord, saved: Path) -> HostRecord:
+        """Keep the invitation in `saved`, and return `record` with the options that a resume needs."""
+        save_invitation(saved, self._tunnel.invitation)
+        self._saved, options, listen, public = saved, self._options, "", ""
+        if self._is_hub and self._tunnel.address is not None:  # the port that was bound, so that hosts find it again
+            listen = str(Address(options.listen.host if options.listen else "", self._tunnel.address.port))
+            public = str(options.public or "")
+        return replace(record, invited=True, listen=listen, public=public, share_data=options.share_data)
+
+    def close(self) -> None:
+        """Close the lobby and the tunnel."""
+        super().close()
+        self._tunnel.close()
+
+    def _dial(self, address: Address, timeout_s: float) -> LobbyClient:
+        timeout_s = max(timeout_s, RETRY_S)
+        connection = connect(address, timeout_s=min(timeout_s, CONNECT_S))
+        return LobbyClient(address, print_line, command=self._command, timeout_s=timeout_s, tunneled=connection)
+
+    def _check(self) -> None:
+        if time.monotonic() - self._probed_at > RETRY_S:
+            self._find_other_run()
+
+    def _find_other_run(self) -> bool:
+        """Return whether another lobby has appeared. Raise `AlreadyTraining` if a host answers as a run's member."""
+        has_lobby = False
+        for address in set(self._tunnel.lobbies()) - self._probed:
+            with contextlib.suppress(OSError, ClusterError), contextlib.closing(self._dial(address, LOOKUP_S)) as other:
+                offer = other.receive_offer()
+                if isinstance(offer, dict) and offer.get("members"):
+                    raise AlreadyTraining(offer)
+                self._probed.add(address)
+                has_lobby = True
+        self._probed_at = time.monotonic()
+        return has_lobby
+
+    def _on_event(self, event: TunnelEvent) -> None:
+        if event.kind == "hub_lost":
+            self.lost_hub = True
+        if event.kind in ("hub_lost", "hub_ended", "hub_back"):
+            self._hub_is_gone = event.kind != "hub_back"
+        if event.kind not in ("hub_ended", "host_joined", "host_left"):
+            print_line(event.text)
+
+
+@contextlib.contextmanager
+def first_host(
+    options: HostOptions,
+    command: str = "train",
+    arguments: str = "",
+    *,
+    earlier: Path | None = None,
+    timeout_s: float = math.inf,
+) -> Iterator[Access]:
+    """Yield the access of the host that was started with `--hosts`, with an open lobby.
+
+    Args:
+        earlier: Where an earlier launch may have saved its invitation, which is used unless the options name one.
+    """
+    if (invite := options.invite) is None:
+        access = Access(options.listen, command, arguments)
+    else:
+        saved = read_saved(earlier) if earlier and invite.invitation is None else None
+        if saved is not None and saved.is_relay and invite.file is None:
+            print_line(f"Using the relay at {saved.address} again. To listen here instead, delete {earlier}.")
+            invite = replace(invite, invitation=saved)
+        is_hub = invite.invitation is None or not invite.invitation.is_relay
+        saved = None if saved is None or saved.is_relay else saved
+        access = InvitedAccess(invite, command, arguments, is_hub=is_hub, earlier=saved, timeout_s=timeout_s)
+    with contextlib.closing(access):
+        access.open_lobby()
+        yield access
+
+
+def joining_host(
+    target: Address | InviteOptions, command: str = "train", arguments: str = "", *, timeout_s: float = math.inf
+) -> contextlib.closing[Access]:
+    """Return a context with the access of a host that joins at an address or with an invitation."""
+    if isinstance(target, InviteOptions):
+        return contextlib.closing(InvitedAccess(target, command, arguments, timeout_s=timeout_s))
+    return contextlib.closing(Access(target, command, arguments))
+
+
+def _run_this_on(hosts: int) -> str:
+    return "Run this on " + ("the other machine:" if hosts == 2 else f"each of the other {hosts - 1} machines:")

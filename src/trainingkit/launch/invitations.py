@@ -1,0 +1,193 @@
+"""Decide what goes into an invitation, and keep it so that a hub can return under the same one.
+
+The hub is the machine whose port all others dial: the first host of a run, or a relay. Its public address comes from
+`--public`, from a provider's environment variables, or from its own interface. No service is ever asked for it.
+
+Invitations are kept in the user's cache, readable only by that user, because run folders get copied and published.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import ipaddress
+import os
+import shlex
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from trainingkit.cluster.network import DEFAULT_PORT, Address, parse_address
+from trainingkit.cluster.tunnel.invitation import MAX_INVITATION_CHARS, Invitation
+from trainingkit.cluster.tunnel.tunnel import Tunnel, TunnelEvent
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import cache_folder
+from trainingkit.core.logging import print_line
+
+PROVIDERS = (("RunPod", "RUNPOD_PUBLIC_IP", "RUNPOD_TCP_PORT_"), ("vast.ai", "PUBLIC_IPADDR", "VAST_TCP_PORT_"))
+"""Each provider's name, its variable for the public IP address, and the prefix of its variables for mapped ports."""
+FIRST_SYMMETRIC_PORT = 70000
+"""Both providers answer a request for such a port with a real one that is the same inside and outside."""
+
+
+@dataclass(frozen=True)
+class InviteOptions:
+    """The command-line options of a host that uses an invitation.
+
+    Args:
+        invitation: The one that the user has given as an argument, in a variable or in `file`.
+        file: Where the user keeps the invitation. A hub writes it there instead of printing it.
+        listen, public: None if the option was not given.
+    """
+
+    invitation: Invitation | None = None
+    file: Path | None = None
+    listen: Address | None = None
+    public: Address | None = None
+    share_data: bool = False
+
+
+def saved_path(owner: str | Path) -> Path:
+    """Return the file that keeps the invitation of a run folder, a script or a relay."""
+    return cache_folder("invitations") / hashlib.sha256(os.fsencode(owner)).hexdigest()[:12]
+
+
+def read_invitation(path: Path, *, field: str) -> Invitation:
+    """Read an invitation from a file. Errors quote neither the contents nor the path, which may be a pasted secret."""
+    try:
+        with open(path, encoding="utf-8-sig", errors="replace") as file:
+            text = file.read(MAX_INVITATION_CHARS + 1)
+    except OSError as error:
+        raise ConfigError(
+            "The file with the invitation cannot be read.",
+            field=field,
+            found=error.strerror,
+            expected="a file that holds an invitation, or the whole invitation itself",
+            next_step="Check the path, or copy the invitation again from its first character to its last.",
+        ) from None
+    return Invitation.parse(text.strip(), field=field)
+
+
+def read_saved(path: Path) -> Invitation | None:
+    """Return a saved invitation, or None if it is missing or damaged."""
+    with contextlib.suppress(ConfigError):
+        return read_invitation(path, field="INVITE")
+    return None
+
+
+def write_invitation(path: Path, invitation: Invitation) -> None:
+    """Replace `path` atomically by a file that only this user can read."""
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=".")
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            file.write(invitation.reveal() + "\n")
+            file.flush()
+            os.fsync(descriptor)
+        Path(temporary).replace(path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+
+
+def save_invitation(path: Path, invitation: Invitation) -> None:
+    """Keep an invitation at a `saved_path`, or say that this is not possible."""
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_invitation(path, invitation)
+    except OSError as error:
+        print_line(f"Note: The invitation cannot be kept in {path.parent} ({error.strerror}). Pass it again to resume.")
+
+
+def find_mapped_port(listen: Address | None, environment: Mapping[str, str]) -> tuple[Address, Address | None, str]:
+    """Look up a hub's port in the variables of RunPod and vast.ai.
+
+    Returns:
+        The address to listen on, the public address if the port is mapped, and a note for the user, which may be empty.
+    """
+    chosen = listen or Address("", DEFAULT_PORT)
+    for name, ip_variable, prefix in PROVIDERS:
+        pairs = ((key.removeprefix(prefix), value) for key, value in environment.items() if key.startswith(prefix))
+        ports = {int(inner): int(outer) for inner, outer in pairs if _is_number(inner) and _is_number(outer)}
+        if not (ports and environment.get(ip_variable, "").strip()):
+            continue
+        symmetric = sorted(outer for inner, outer in ports.items() if inner >= FIRST_SYMMETRIC_PORT)
+        ports = {inner: outer for inner, outer in ports.items() if inner < FIRST_SYMMETRIC_PORT}
+        ports |= {port: port for port in symmetric}
+        if listen is None and chosen.port not in ports and symmetric:
+            chosen = Address("", symmetric[0])
+        if chosen.port not in ports:
+            mapped = ", ".join(map(str, sorted(ports)))
+            advice = "Expose it as a TCP port there, or choose a free mapped port with --listen :PORT."
+            return chosen, None, f"Note: {name} does not map port {chosen.port}, only {mapped}. {advice}"
+        public = parse_address(f"{environment[ip_variable].strip()}:{ports[chosen.port]}", field=ip_variable)
+        return chosen, public, f"{name} maps {public} to port {chosen.port} of this machine."
+    return chosen, None, ""
+
+
+def open_hub(
+    options: InviteOptions, earlier: Invitation | None, on_event: Callable[[TunnelEvent], None], *, relay: bool = False
+) -> Tunnel:
+    """Listen for invited hosts, with the secret of the given invitation, else that of `earlier`, else a new one."""
+    listen, public, note = options.listen or Address("", DEFAULT_PORT), options.public, ""
+    if public is None:
+        listen, public, note = find_mapped_port(options.listen, os.environ)
+    reused = options.invitation or earlier
+    tunnel = Tunnel.host(listen, public, secret=reused.secret if reused else None, relay=relay, on_event=on_event)
+    if note:
+        print_line(note)
+    if public is None and _is_private(tunnel.invitation.address.host):
+        print_line(
+            f"Note: Only machines in this network can reach {tunnel.invitation.address}. For others, map a public TCP "
+            "port to it and add --public HOST:PORT" + ("." if relay else ", or use `trainingkit relay`.")
+        )
+    return tunnel
+
+
+def join_hub(
+    invitation: Invitation, options: InviteOptions, on_event: Callable[[TunnelEvent], None], *, timeout_s: float
+) -> Tunnel:
+    """Dial the hub. Only with `--listen` or `--public` does this host also accept direct connections."""
+    listen, public = options.listen, options.public
+    if public is not None:
+        listen = listen or Address("", DEFAULT_PORT)
+    elif listen is not None:
+        listen, public, note = find_mapped_port(listen, os.environ)
+        if note:
+            print_line(note)
+    return Tunnel.join(invitation, listen, public, timeout_s=timeout_s, on_event=on_event)
+
+
+def describe_joining(command: str, invitation: Invitation, options: InviteOptions) -> str:
+    """Return the lines that show how to join, and update `options.file`. Only a new invitation is printed.
+
+    Args:
+        command: The command line, with {} in place of the invitation.
+    """
+    is_new = options.invitation is None or options.invitation.reveal() != invitation.reveal()
+    if options.file is not None:
+        try:
+            if is_new:
+                write_invitation(options.file, invitation)
+        except OSError as error:
+            raise ConfigError(
+                "The invitation cannot be written.",
+                field="--invite-file",
+                found=f"{options.file}: {error.strerror}",
+                next_step="Name a file in an existing folder that you can write to.",
+            ) from error
+        line = command.replace("{}", shlex.quote(options.file.name), 1)
+        return f"  {line}\nFirst copy {options.file} there. It is a password: whoever has it can join."
+    if not is_new:
+        return f"  {command.replace('{}', 'INVITE', 1)}\nINVITE is the invitation that this command was given."
+    line = command.replace("{}", shlex.quote(invitation.reveal()), 1)
+    return f"  {line}\nThe invitation is a password: whoever has it can join."
+
+
+def _is_number(text: str) -> bool:
+    return text.isascii() and text.isdecimal() and len(text) <= 6
+
+
+def _is_private(host: str) -> bool:
+    with contextlib.suppress(ValueError):
+        return not ipaddress.ip_address(host).is_global
+    return False

@@ -1,0 +1,337 @@
+"""Send a run's data to the invited hosts that lack it (`--share-data`).
+
+A member serves the files of the run's data settings, and nothing else. A joining host opens one connection:
+
+    host -> member    the settings whose files it lacks, such as "data.path"
+    member -> host    a `_Listing`, then one `_Entry` per file
+    host -> member    the first file and byte that it does not have yet
+    member -> host    the contents from there on
+
+The receiver trusts neither the names nor the sizes. It writes to `DIGEST.partial` in its cache, and renames that folder
+once every file has its SHA-256. An interrupted download continues where it stopped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, NamedTuple, TypeVar
+
+from pydantic import NonNegativeInt, TypeAdapter
+
+from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
+from trainingkit.config.local_settings import input_paths, setting_of
+from trainingkit.core.errors import ClusterError, DataError
+from trainingkit.core.files import cache_folder
+from trainingkit.core.status import ProgressEstimator, ShowStatus
+from trainingkit.core.units import format_bytes
+from trainingkit.data.files import DataFile, find_files
+
+CACHE_NAME = "shared-data"
+DATA_SETTINGS = ("data.path", "data.extra_paths", "data.validation_path")
+MAX_FILES = 1_000_000
+MAX_LINE_BYTES = 1 << 16
+BLOCK_BYTES = 1 << 18
+TIMEOUT_S = 600.0
+"""How long either side may be silent, which it is while it computes the digest of a large file."""
+_DIGEST = re.compile(r"[0-9a-f]{32}")
+
+T = TypeVar("T")
+
+
+class _Listing(NamedTuple):
+    """The start of a member's answer. `paths` has the value of each setting, relative to the download's folder."""
+
+    paths: dict[str, str]
+    files: NonNegativeInt
+    n_bytes: NonNegativeInt
+
+
+class _Entry(NamedTuple):
+    """One file.
+
+    Args:
+        same_as: The index of an earlier entry for the same file. It becomes a link, because readers recognize a
+            validation file among the training files by its resolved path.
+    """
+
+    name: str
+    n_bytes: NonNegativeInt
+    sha256: str
+    same_as: NonNegativeInt | None
+
+
+_KEYS, _POSITION = TypeAdapter(list[str]), TypeAdapter(tuple[NonNegativeInt, NonNegativeInt])
+_LISTING, _ENTRY = TypeAdapter(_Listing), TypeAdapter(_Entry)
+
+
+@dataclass(frozen=True)
+class SharedData:
+    """The address at which a member serves the files of the settings `keys`, which are keys of `input_paths`."""
+
+    address: Address
+    keys: list[str]
+
+
+def data_inputs(table: Mapping[str, Any]) -> dict[str, Path]:
+    """Return the local data of a resolved recipe, and its chat template if that is a file."""
+    return {
+        key: path
+        for key, path in input_paths(table).items()
+        if setting_of(key) in DATA_SETTINGS or (key == "data.chat_template" and path.is_file())
+    }
+
+
+def is_downloaded(path: Path) -> bool:
+    """Return whether `path` is part of a finished download. Only such paths are passed on without `--share-data`."""
+    cache, path = cache_folder(CACHE_NAME).resolve(), path.resolve()
+    parts = path.relative_to(cache).parts if path.is_relative_to(cache) else ()
+    return len(parts) > 1 and _DIGEST.fullmatch(parts[0]) is not None and path.exists()
+
+
+class DataServer:
+    """Serves the files of `inputs` on a free port of `ip`, from background threads.
+
+    Args:
+        inputs: A file, folder or glob for each setting. Hidden files in folders are not served.
+        subset: If given, only this subfolder of `data.path` is served.
+    """
+
+    def __init__(self, ip: str, inputs: Mapping[str, Path], *, subset: str | None = None) -> None:
+        self._inputs = dict(inputs)
+        self._files = {key: find_files(str(path), field=setting_of(key))[0] for key, path in inputs.items()}
+        if subset and "data.path" in inputs:
+            folder = inputs["data.path"] / subset
+            self._files["data.path"] = [file for file in self._files["data.path"] if file.path.is_relative_to(folder)]
+        self._digests: dict[Path, str] = {}
+        self._server = ThreadedServer(listen(Address(ip, 0)), self._answer, name="trainingkit-data-server")
+        self.shared = SharedData(self._server.address, list(inputs))
+
+    def describe(self) -> str:
+        """Return the number and the size of the files, as in "3 files (1.2 MB)"."""
+        sizes = {file.path.resolve(): file.n_bytes for files in self._files.values() for file in files}
+        return f"{len(sizes):,} {'file' if len(sizes) == 1 else 'files'} ({format_bytes(sum(sizes.values()))})"
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._server.close()
+
+    def _answer(self, connection: socket.socket, _peer_ip: str) -> None:
+        connection.settimeout(TIMEOUT_S)
+        with contextlib.suppress(ValueError, KeyError), connection.makefile("rb") as requests:
+            paths, files = self._lay_out(_read(requests, _KEYS))
+            sizes = {file.path: file.n_bytes for file in files}
+            _write(connection, _Listing(paths, len(files), sum(sizes.values())))
+            first_index: dict[Path, int] = {}
+            for index, file in enumerate(files):
+                if file.path not in self._digests:
+                    self._digests[file.path] = _sha256(file.path)
+                first = first_index.setdefault(file.path, index)
+                same_as = None if first == index else first
+                _write(connection, _Entry(file.name, file.n_bytes, self._digests[file.path], same_as))
+            start, offset = _read(requests, _POSITION)
+            for file in (files[index] for index in first_index.values() if index >= start):
+                with open(file.path, "rb") as handle:
+                    if connection.sendfile(handle, offset, file.n_bytes - offset) < file.n_bytes - offset:
+                        return
+                offset = 0
+
+    def _lay_out(self, keys: Sequence[str]) -> tuple[dict[str, str], list[DataFile]]:
+        """Give each setting a folder, in which its files keep their names. A glob becomes a folder of its matches."""
+        paths, files = {}, []
+        for number, key in enumerate(dict.fromkeys(keys)):
+            source = self._inputs[key]
+            paths[key] = f"{number}/{source.resolve().name if source.is_dir() else 'files'}"
+            folder = paths[key]
+            if source.is_file():
+                folder, paths[key] = str(number), f"{number}/{source.name}"
+            files += [DataFile(f"{folder}/{each.name}", each.path.resolve(), each.n_bytes) for each in self._files[key]]
+        return paths, files
+
+
+def fetch_data(address: Address, keys: Sequence[str], *, max_bytes: int, show: ShowStatus) -> dict[str, Path]:
+    """Download the files of the settings `keys` into the cache, unless they are there, and return each setting's path.
+
+    Raises:
+        DataError: If the data exceeds `max_bytes`, does not fit on the disk, or does not match its digest.
+        ClusterError: If the connection ends, or the member's answer is malformed.
+    """
+    progress = ProgressEstimator(show)
+    with _explained_failures(), connect(address, timeout_s=TIMEOUT_S) as connection, connection.makefile("rb") as file:
+        _write(connection, keys)
+        listing = _read(file, _LISTING)
+        _check_limits(listing, max_bytes)
+        entries = []
+        for index in range(listing.files):
+            progress("Listing the shared data", index / listing.files)
+            entries.append(_read(file, _ENTRY))
+        _check_entries(listing, entries, keys)
+        folder = cache_folder(CACHE_NAME).absolute() / hashlib.sha256(json.dumps(entries).encode()).hexdigest()[:32]
+        with _cache_errors(folder), _locked(folder):
+            if _first_missing(folder, entries)[0] < len(entries):
+                shutil.rmtree(folder, ignore_errors=True)
+                partial = folder.with_suffix(".partial")
+                start, offset = _first_missing(partial, entries)
+                _write(connection, (start, offset))
+                _receive(file, partial, entries[start:], offset, progress)
+                _link_duplicates(partial, entries)
+                partial.rename(folder)
+    return {key: folder / listing.paths[key] for key in keys}
+
+
+def _check_limits(listing: _Listing, max_bytes: int) -> None:
+    if listing.n_bytes > max_bytes:
+        raise DataError(
+            "The shared data exceeds `--max-data`.",
+            field="--max-data",
+            found=format_bytes(min(listing.n_bytes, 1 << 70)),
+            expected=f"at most {format_bytes(max_bytes)}",
+            next_step="Join again with a higher --max-data, or copy the data here and join with --data PATH.",
+        )
+    if listing.files > MAX_FILES:
+        raise DataError(
+            "The shared data has too many files.",
+            found=f"{listing.files:,}",
+            expected=f"at most {MAX_FILES:,}",
+            next_step="Copy the data here, and join with --data PATH.",
+        )
+
+
+def _check_entries(listing: _Listing, entries: Sequence[_Entry], keys: Sequence[str]) -> None:
+    """Raise ValueError unless all names stay inside one folder, and the sizes add up to the announced total."""
+    names = [entry.name for entry in entries]
+    for name in (*names, *listing.paths.values()):
+        if "\0" in name or any(part in ("", ".", "..") for part in name.split("/")):
+            raise ValueError(f"the file name {name!r:.200}")
+    if not entries or len(set(names)) < len(names) or set(listing.paths) != set(keys):
+        raise ValueError("repeated or missing names")
+    if sum(entry.n_bytes for entry in entries if entry.same_as is None) != listing.n_bytes:
+        raise ValueError("sizes that differ from the announced total")
+    for index, entry in enumerate(entries):
+        if entry.same_as is not None and (entry.same_as >= index or entries[entry.same_as].same_as is not None):
+            raise ValueError("a link to an unknown file")
+
+
+def _first_missing(folder: Path, entries: Sequence[_Entry]) -> tuple[int, int]:
+    """Return the index of the first file that is incomplete or damaged, and how many of its bytes can be kept."""
+    for index, entry in enumerate(entries):
+        if entry.same_as is None:
+            path = folder / entry.name
+            size = path.stat().st_size if path.is_file() else -1
+            if size != entry.n_bytes or _sha256(path) != entry.sha256:
+                return index, size if 0 < size < entry.n_bytes else 0
+    return len(entries), 0
+
+
+def _receive(
+    source: IO[bytes], folder: Path, entries: Sequence[_Entry], offset: int, progress: Callable[..., None]
+) -> None:
+    """Write the files that `source` sends, of which the first already has `offset` bytes, and verify each."""
+    files = [entry for entry in entries if entry.same_as is None]
+    total, received = sum(entry.n_bytes for entry in files) - offset, 0
+    if total > (free := shutil.disk_usage(folder.parent).free):
+        raise _cache_error(folder, f"{format_bytes(free)} free, and {format_bytes(total)} to download")
+    for entry in files:
+        path = folder / entry.name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with open(path, "ab" if offset else "wb") as target:
+            while offset < entry.n_bytes:
+                block = _read_block(source, min(BLOCK_BYTES, entry.n_bytes - offset))
+                target.write(block)
+                offset, received = offset + len(block), received + len(block)
+                amount = f"{format_bytes(received)} of {format_bytes(total)}"
+                progress("Downloading the shared data", received / total, received=amount)
+        offset = 0
+        if _sha256(path) != entry.sha256:
+            path.unlink()
+            raise DataError(
+                "A downloaded file does not match its SHA-256 digest.",
+                found=repr(entry.name.partition("/")[2]),
+                next_step="Join again. If the file has changed on the other host, restart the run there first.",
+            )
+
+
+def _link_duplicates(folder: Path, entries: Sequence[_Entry]) -> None:
+    for entry in entries:
+        if entry.same_as is not None:
+            link = folder / entry.name
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.unlink(missing_ok=True)
+            link.symlink_to(os.path.relpath(folder / entries[entry.same_as].name, link.parent))
+
+
+@contextlib.contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Exclude other hosts that share this cache. Only its owner can read the cached data."""
+    folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(folder.with_suffix(".lock"), "wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@contextlib.contextmanager
+def _cache_errors(folder: Path) -> Iterator[None]:
+    try:
+        yield
+    except (ConnectionError, TimeoutError):
+        raise
+    except OSError as error:
+        raise _cache_error(folder, error.strerror or str(error)) from error
+
+
+def _cache_error(folder: Path, reason: str) -> DataError:
+    return DataError(
+        f"The shared data cannot be stored in {folder.parent}.",
+        found=reason,
+        next_step="Free some space, or set XDG_CACHE_HOME to a folder on another disk, and join again.",
+    )
+
+
+@contextlib.contextmanager
+def _explained_failures() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ClusterError(
+            "The download of the shared data was interrupted.",
+            found=error.strerror or str(error),
+            next_step="Join again, and the download continues. If the sharing host has left, join with --data PATH.",
+        ) from error
+    except ValueError as error:
+        raise ClusterError(
+            "Another host sent a malformed list of the shared data.",
+            found=str(error).partition("\n")[0],
+            next_step="Copy the data here, and join with --data PATH.",
+        ) from error
+
+
+def _sha256(path: Path) -> str:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _write(connection: socket.socket, value: Any) -> None:
+    connection.sendall(json.dumps(value).encode() + b"\n")
+
+
+def _read(source: IO[bytes], schema: TypeAdapter[T]) -> T:
+    """Read one line of JSON. Raise ValueError if it is too long or malformed."""
+    line = source.readline(MAX_LINE_BYTES)
+    if not line.endswith(b"\n") and len(line) < MAX_LINE_BYTES:
+        raise ConnectionError("the connection was closed")
+    return schema.validate_json(line)
+
+
+def _read_block(source: IO[bytes], n_bytes: int) -> bytes:
+    if block := source.read(n_bytes):
+        return block
+    raise ConnectionError("the connection was closed")
