@@ -1,8 +1,10 @@
-"""The installed wheel fine-tunes a real chat model on two hosts with separate disks and a 10 Mbit/s link.
+"""The installed wheel fine-tunes a real chat model on two hosts behind NAT, with separate disks and a 10 Mbit/s link.
 
-Run it with `make acceptance`. It needs a package index, the Hugging Face Hub and the right to create namespaces.
+Only the first host has a mapped port and the data, and neither runs as root. Run it with `make acceptance`. It needs a
+package index, the Hugging Face Hub, nft, and root to build the lab.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -15,9 +17,10 @@ from pathlib import Path
 import pytest
 
 from ranks import until
+from support.system import require_program
 from trainingkit.core.hub import METADATA_FILES, WEIGHT_FILES, resolve
 from trainingkit.core.units import parse_bytes
-from trainingkit.netlab import Lab, LabSpec
+from trainingkit.netlab import Lab, LabSpec, PortMapping
 
 pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(1500)]
 
@@ -26,6 +29,15 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS, STOP_AFTER, KILL_AFTER = 20, 4, 10
 SHORT_RUN = (f"run.steps={STEPS}", "batch.size=2", "optimizer.lr=0.002", "eval.samples=8", "run.log_every=1")
 DEADLINE_S = 600
+USER, PUBLIC_PORT = "nobody", 40123
+CLEAR_TEXT = "this request is not encrypted"
+SEND_CLEAR_TEXT = f"""
+import contextlib, os, socket, sys
+assert os.getuid() != 0
+with socket.create_connection((sys.argv[1], {PUBLIC_PORT})) as connection, contextlib.suppress(ConnectionError):
+    connection.sendall(b"GET /{CLEAR_TEXT}")
+    connection.recv(100)
+"""
 ENVIRONMENT = {
     name: value
     for name, value in os.environ.items()
@@ -40,9 +52,13 @@ def installed(tmp_path):
     def run(*command):
         subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, check=True, stdout=subprocess.DEVNULL)
 
+    require_program("nft")
+    if os.geteuid() != 0:
+        pytest.skip("running the hosts as another user needs root")
     run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", tmp_path, ROOT)
     run(sys.executable, "-m", "venv", "venv")
     run("venv/bin/pip", "install", "-qq", "--no-compile", "-c", ROOT / "constraints.txt", *tmp_path.glob("*.whl"))
+    run("chown", "-hR", USER, "venv")  # as in a user's own environment, Python and Numba can cache compiled code
     yield tmp_path / "venv/bin"
     shutil.rmtree(tmp_path / "venv")
 
@@ -56,7 +72,8 @@ class Command:
         # The two hosts share this machine's cores.
         environment = ENVIRONMENT | {"OMP_WAIT_POLICY": "passive"}
         with open(log, "wb") as output:
-            self.process = lab.run(host, list(map(str, words)), env=environment, stdout=output, stderr=output)
+            options = {"env": environment, "user": USER, "visible": [words[0].parents[1]]}
+            self.process = lab.run(host, list(map(str, words)), stdout=output, stderr=output, **options)
 
     def expect(self, pattern):
         until(
@@ -81,15 +98,26 @@ def records(run, kind):
     return [row for row in rows if row["kind"] == kind]
 
 
+def check_capture(capture, hub, texts, *, gradient_bytes):
+    """Check that the capture saw the run's traffic and clear text, but none of `texts`."""
+    assert CLEAR_TEXT.encode() in capture
+    assert sum(len(stream.data) for stream in capture.streams) > gradient_bytes
+    assert all((hub, PUBLIC_PORT) in (stream.source, stream.destination) for stream in capture.streams)
+    assert [text for text in texts if text.encode() in capture] == []
+
+
 def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(installed, tmp_path):
     cached_model = resolve(MODEL, field="model", files=(*METADATA_FILES, *WEIGHT_FILES)).path.parents[1]
-    with Lab(LabSpec(hosts=2, link="10mbit", disks=tmp_path / "disks")) as lab:
+    mapping = PortMapping(host=0, public=PUBLIC_PORT, private=29400)
+    spec = LabSpec(hosts=2, link="10mbit", disks=tmp_path / "disks", nat=(0, 1), ports=(mapping,))
+    with Lab(spec) as lab, contextlib.ExitStack() as capturing:
+        capture = capturing.enter_context(lab.capture(1))
 
         def trainingkit(host, name, *words):
             return Command(lab, host, tmp_path / f"{name}.log", installed / "trainingkit", *words)
 
         def start_both(name, hosts, *words):
-            first = trainingkit(0, name, *words, "--hosts", hosts)
+            first = trainingkit(0, name, *words, "--hosts", hosts, "--invite", "--share-data")
             return first, trainingkit(1, f"{name}-join", "join", first.expect(r"trainingkit join (\S+)\s")[1])
 
         def link_bytes():
@@ -98,13 +126,17 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         # Lab hosts cannot reach the Hub, so each starts with the model in its own cache.
         for disk in map(lab.disk, range(2)):
             shutil.copytree(cached_model, disk.home / ".cache/huggingface/hub" / cached_model.name)
-            subprocess.run([sys.executable, ROOT / "examples/make_chats.py", disk.work / "chats.jsonl"], check=True)
+        chats = lab.disk(0).work / "chats.jsonl"
+        subprocess.run([sys.executable, ROOT / "examples/make_chats.py", chats], check=True)
+        said = {turn["content"] for line in chats.read_text().splitlines() for turn in json.loads(line)["messages"]}
 
         overrides = [word for setting in SHORT_RUN for word in ("--set", setting)]
         train = ("train", "finetune", "--model", MODEL, "--data", "chats.jsonl", *overrides)
-        first, second = start_both("train", "2", *train)
+        first, second = start_both("train", "2", *train, "--public", f"{lab.address(0)}:{PUBLIC_PORT}")
+        invitation = first.expect(r"trainingkit join (\S+)\s")[1]
         first.expect(r"Training [\d,]+ of")
         before_training = link_bytes()
+        Command(lab, 1, tmp_path / "clear.log", installed / "python", "-c", SEND_CLEAR_TEXT, lab.address(0)).finish(0)
         first.expect(rf"step +{STOP_AFTER}/")
         first.process.send_signal(signal.SIGTERM)
         first.finish(75)
@@ -117,9 +149,10 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         first.expect(rf"step +{KILL_AFTER}/")
         second.process.kill()
         first.expect(r"h1 \(rank 1\) has exited")
-        second = trainingkit(1, "rejoin", "join", lab.address(0))
+        second = trainingkit(1, "rejoin", "join", invitation)
         assert "h1 (rank 1) has joined" in first.finish(0)
         catch_up_bytes = parse_bytes(re.search(r"received (.*) to catch up", second.finish(0))[1], field="received")
+        capturing.close()
 
         lab.erase_disk(0)
         trainingkit(1, "export", "export", run, "my-model", "--merge").finish(0)
@@ -142,3 +175,9 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         assert [row["step"] for row in steps] == list(range(1, STEPS + 1))
         assert losses[-1] < losses[0] / 2
         assert "Ahoy" in answer
+        assert not (work / "chats.jsonl").exists()
+        secret = invitation.rpartition("/")[2]
+        recipe = (MODEL, "chats.jsonl", "optimizer", "log_every", run.name)
+        data = (*sorted(said)[::25], "Fair winds", "assistant")
+        check_capture(capture, lab.address(0), (*recipe, *data, secret), gradient_bytes=gradient_bytes)
+        assert not any(secret.encode() in path.read_bytes() for path in work.rglob("*") if path.is_file())

@@ -73,7 +73,7 @@ def fill(words, **placeholders):
 
 def run_on_both(first, join, machines):
     with started([*first, "--listen", "127.0.0.1:0"], machines[0]) as process:
-        joined = run(fill(join, ADDRESS=printed(process, r"trainingkit join (\S+)\s")), machines[1])
+        joined = run(fill(join, INVITE=printed(process, r"trainingkit join (\S+)\s")), machines[1])
         return output(process), joined
 
 
@@ -114,8 +114,7 @@ def test_the_quick_start_ends_with_a_sample_the_savings_and_a_next_command(tmp_p
 @pytest.mark.long
 def test_the_fine_tuning_commands_of_the_readme(machines):
     typed = {words[1]: words for words in commands("README.md") if words[0] == "trainingkit"}
-    for folder in machines:
-        write_chats(folder / "chats.jsonl", 9)
+    write_chats(machines[0] / "chats.jsonl", 9)
     _, joined = run_on_both(typed["train"], typed["join"], machines)
     folder = re.search(r"(?m)^Run: +(.+)", joined)[1]
     with started([*fill(typed["watch"], RUN=folder), "--port", "0"], machines[1]) as watch:
@@ -129,8 +128,7 @@ def test_the_fine_tuning_commands_of_the_readme(machines):
 @pytest.mark.slow
 def test_the_two_machine_tutorial(machines):
     make_data, dry_run, train, join, resume, join_again, export, ask = commands("docs/tutorial-two-machines.md")
-    for folder in machines:
-        run(make_data, folder)
+    run(make_data, machines[0])
     assert re.search(r"sample: .*\[\[Ahoy!", run(dry_run, machines[0]))
     for shown in run_on_both(train, join, machines):
         assert "step 30/30" in shown and "  | Do you sell spoons?" in shown

@@ -1,0 +1,269 @@
+"""Invited runs as real processes on loopback. Each host has its own folder and cache."""
+
+import contextlib
+import random
+import re
+import signal
+import socket
+import ssl
+
+import psutil
+import pytest
+from cli_runs import losses, saved_step
+
+from ranks.cli import orphans
+from support.elastic_runs import ENDLESS, Hosts, check_each_sample_once, settings
+from support.ports import reserve_port
+from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, Invitation
+
+LOCAL = ("--listen", "127.0.0.1:0")
+JOIN_LINE = r"trainingkit (?:join|doctor|launch --join) (tk\S+)\s"
+LLAMA = 'model={kind = "llama", layers = 1, hidden = 16, feed_forward = 16, heads = 2, kv_heads = 1}'
+RESTARTS = ("membership.on_failure=restart", "snapshot.every=2")
+SCRIPT = """
+import os, sys, time, torch, trainingkit
+assert "tk1" not in repr([sys.argv, sys.orig_argv, dict(os.environ)])
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+with trainingkit.attach(model, optimizer, {"run": {"steps": int(sys.argv[2]), "tune": False}}) as kit:
+    for batch in kit.batches([torch.full((2, 4), kit.rank + 1.0)] * 100000):
+        kit.step(lambda model, batch: model(batch).mean() / 100, batch)
+        print(f"{kit.world_size} ranks", flush=True)
+        time.sleep(0.02)
+print("weights", model.weight.tolist())
+"""
+
+
+class InvitedHosts(Hosts):
+    def start(self, host, *words, **options):
+        environment = {"XDG_CACHE_HOME": str(self._root / f"cache{host}"), **options.pop("env", {})}
+        return super().start(host, *words, env=environment, **options)
+
+    def processes(self):
+        return [process for command in self.commands.values() for process in orphans(command.marker)]
+
+    def last_step(self, host):
+        return int(re.findall(r"step +(\d+)/", self.commands[host].stdout())[-1])
+
+    def expect_steps(self, host, more=3):
+        self.expect(host, r"step +\d+/")
+        self.expect(host, rf"step +{self.last_step(host) + more}/")
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield InvitedHosts(tmp_path, stack)
+
+
+def files_with(text, root):
+    """Return the files below `root` that hold the invitation's secret, as text or as bytes."""
+    raw = Invitation.parse(text, field="INVITE").secret
+    forms = (text.rpartition("/")[2].encode(), raw, raw.hex().encode())
+    return [path for path in root.rglob("*") if path.is_file() and any(each in path.read_bytes() for each in forms)]
+
+
+def check_processes(hosts, text, *, port):
+    """Check that no process shows the secret, and that only the hub's port listens outside the tunnel's loopback."""
+    secret, listeners = text.rpartition("/")[2], set()
+    for process in hosts.processes():
+        assert secret not in repr([process.cmdline(), process.environ()])
+        listeners |= {each.laddr for each in process.net_connections() if each.status == psutil.CONN_LISTEN}
+    assert len(listeners) > 4
+    assert [tuple(each) for each in listeners if not each.ip.startswith("127.")] == [("0.0.0.0", port)]
+
+
+def check_screens(hosts, text):
+    """Check that the secret was printed at most once, and the tunnel's addresses never."""
+    shown = "".join(command.stdout() + command.stderr() for command in hosts.commands.values())
+    assert shown.count(text.rpartition("/")[2]) <= 1
+    assert not re.search(r"127\.(?!0\.0\.1\b)\d+\.\d+\.\d+", shown), shown
+
+
+def answer_to(connection, request):
+    answer = b""
+    with connection, contextlib.suppress(ConnectionError, ssl.SSLError):
+        connection.sendall(request)
+        while block := connection.recv(4096):
+            answer += block
+    return answer
+
+
+def visit_as_strangers(hosts, text, stack):
+    address = Invitation.parse(text, field="INVITE").address
+    idle = [stack.enter_context(socket.create_connection(address, timeout=100)) for _ in range(500)]
+    hello = b'["hello", ["stranger", "0.1.0"]]\n'
+    for request in (b"GET / HTTP/1.1\r\n\r\n", hello, b"\0" + random.Random(0).randbytes(5000)):
+        answer = answer_to(socket.create_connection(address, timeout=100), request)
+        assert len(answer) <= 7, "at most a TLS alert"
+    anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
+    assert answer_to(anonymous.wrap_socket(socket.create_connection(address, timeout=100)), hello) == b""
+    for host, wrong in ((8, Invitation(address, bytes(32)).reveal()), (9, text[:-3])):
+        hosts.start(host, "join", wrong)
+        hosts.finish(2, host)
+        assert "Recipe" not in hosts.commands[host].stdout() and not hosts.run(host).root.parent.exists()
+    for connection in idle:
+        connection.setblocking(False)
+        with contextlib.suppress(BlockingIOError, ConnectionError):
+            assert connection.recv(100) == b""
+
+
+def test_a_host_without_data_trains_resumes_and_exports_while_strangers_get_nothing(hosts, tmp_path):
+    (tmp_path / "h0/private").mkdir(parents=True)
+    (tmp_path / "h0/private/own.txt").write_text("".join(f"line {n} of a text\n" for n in range(2000)))
+    # This path names another file for each host, as on separate disks.
+    recipe = settings(LLAMA, "data.path=/proc/self/cwd/private/own.txt", "run.steps=1000000", "eval.every=0")
+    # The loopback address in the invitation keeps the traffic on this machine, although the port is a wildcard.
+    port = reserve_port()
+    options = ("--hosts", "2", "--invite", "--share-data", "--listen", f":{port}", "--public", "127.0.0.1")
+    hosts.start(0, "train", "job.toml", *recipe, *settings("snapshot.every=100000"), *options)
+    text = hosts.expect(0, JOIN_LINE)[1]
+    hosts.start(1, "join", text)
+    hosts.expect_steps(1)
+    with contextlib.ExitStack() as stack:
+        visit_as_strangers(hosts, text, stack)
+        hosts.expect_steps(1)
+        check_processes(hosts, text, port=port)
+    hosts.commands[1].interrupt()
+    hosts.finish(75, 0, 1)
+    check_screens(hosts, text)
+    assert "trainingkit resume runs/job --hosts 2 --invite --share-data\n" in hosts.commands[0].stdout()
+    assert not re.search("join|connect", hosts.commands[0].stdout().partition("step")[2].partition("Stopped")[0])
+    kept = files_with(text, tmp_path)
+    assert sorted(path.relative_to(tmp_path).parts[0] for path in kept) == ["cache0", "cache1"]
+    assert all(path.stat().st_mode & 0o077 == 0 for path in kept)
+
+    steps = saved_step(hosts.run(0).root) + 2
+    hosts.start(0, "resume", "runs/job", "--hosts", "2", "--invite", *settings(f"run.steps={steps}"))
+    assert hosts.expect(0, JOIN_LINE)[1] == text
+    hosts.start(1, "join", env={INVITATION_VARIABLE: text})
+    hosts.finish(0, 0, 1)
+    assert list(losses(hosts.run(1).root, 1)) == list(range(1, steps + 1))
+    hosts.start(1, "export", "runs/job", "model")
+    hosts.finish(0, 1)
+    assert (tmp_path / "h1/model/model.safetensors").exists() and files_with(text, tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("span", "overrides"),
+    [
+        pytest.param("2", (), marks=pytest.mark.long),
+        pytest.param("1:2", (), marks=pytest.mark.slow),
+        pytest.param("2", RESTARTS, marks=pytest.mark.slow),
+    ],
+)
+def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, overrides):
+    hosts.start(0, "train", "job.toml", *settings(*ENDLESS, *overrides), "--hosts", span, "--invite", *LOCAL)
+    text = hosts.expect(0, JOIN_LINE)[1]
+    hosts.start(1, "join", text, "--allow-code")
+    hosts.expect_steps(1, 6)
+    hosts.commands[0].kill()
+    hosts.expect(1, "--invite")
+    reached = hosts.last_step(1)
+    hosts.start(0, "resume", "runs/job", "--hosts", span, "--invite")
+    hosts.expect_steps(0, 6)
+    assert int(hosts.expect(0, r"step +(\d+)/")[1]) > (2 if overrides else reached)
+    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.finish(75, 0, 1)
+    assert saved_step(hosts.run(0).root) == saved_step(hosts.run(1).root) > reached
+    check_screens(hosts, text)
+
+
+@pytest.mark.slow
+def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never_see_the_secret(hosts, tmp_path):
+    relay = ("relay", "--listen", f"127.0.0.1:{reserve_port()}")
+    hosts.start(5, *relay)
+    text = hosts.expect(5, JOIN_LINE)[1]
+    trackers = 'trackers=[{kind = "wandb", mode = "offline"}, {kind = "mlflow"}]'
+    words = ("train", "job.toml", *settings(*ENDLESS), "--hosts", "1:2", "--invite", text)
+    hosts.start(0, *words)
+    # This host takes over rank 0 and the trackers. In a new interpreter, its workers are forks of this command line.
+    environment = {INVITATION_VARIABLE: text, "COPY": text}
+    hosts.start(1, "join", text, "--allow-code", *settings(trackers), env=environment, fresh=True)
+    hosts.expect_steps(0)
+    for process in hosts.processes():
+        assert text not in repr([process.cmdline(), process.environ()])
+    hosts.commands[5].kill()
+    hosts.expect(1, "(?i)relay")
+    hosts.start(5, *relay)
+    assert hosts.expect(5, JOIN_LINE)[1] == text
+    hosts.expect_steps(1)
+    hosts.commands[0].kill()
+    hosts.expect(1, "has exited")
+    hosts.expect_steps(1)
+    hosts.start(0, "resume", "runs/job", "--hosts", "1:2", "--invite")
+    hosts.expect(1, "has joined")
+    hosts.expect_steps(0)
+    hosts.commands[1].signal(signal.SIGTERM)
+    hosts.finish(75, 0, 1)
+    assert set(check_each_sample_once([hosts.run(1), hosts.run(0)])) == {1, 2}
+    hosts.commands[5].signal(signal.SIGTERM)
+    hosts.finish(0, 5)
+    check_screens(hosts, text)
+    assert list(tmp_path.glob("h1/runs/job/wandb/*/*.wandb")) and (tmp_path / "h1/mlflow.db").exists()
+    assert {path.parent.name for path in files_with(text, tmp_path)} == {"invitations"}
+
+
+@pytest.mark.slow
+def test_a_run_that_cannot_be_elastic_meets_again_when_its_relay_returns(hosts, tmp_path):
+    file = str(tmp_path / "team.invite")
+    relay = ("relay", "--listen", f"127.0.0.1:{reserve_port()}", "--invite-file", file)
+    hosts.start(5, *relay)
+    hosts.expect(5, "trainingkit join team.invite")
+    # On one machine Gloo bypasses the relay, so the workers end only after the launchers' grace period.
+    overrides = settings(*ENDLESS, *RESTARTS, "run.grace_s=3")
+    hosts.start(0, "train", "job.toml", *overrides, "--hosts", "2", "--invite-file", file)
+    hosts.start(1, "join", file, "--allow-code")
+    hosts.expect_steps(0, 6)
+    hosts.commands[5].kill()
+    for host in (0, 1):
+        hosts.expect(host, "continues by itself if `trainingkit relay`")
+    hosts.start(5, *relay)
+    assert int(hosts.expect(0, r"(?s)continues by itself.*?\nstep +(\d+)/")[1]) > 2
+
+
+def launch_script(hosts, tmp_path, span, steps):
+    script = tmp_path / "script.py"
+    script.write_text(SCRIPT)
+    words = (str(script), "--steps", str(steps))
+    hosts.start(0, "launch", "--hosts", span, "--invite", *LOCAL, *words)
+    join = ("launch", "--join", hosts.expect(0, JOIN_LINE)[1], *words)
+    hosts.start(1, *join)
+    return join
+
+
+@pytest.mark.long
+def test_a_script_trains_with_an_invitation_that_it_never_sees(hosts, tmp_path):
+    join = launch_script(hosts, tmp_path, "2", 5)
+    hosts.finish(0, 0, 1)
+    first, second = (hosts.expect(host, r"(?s)2 ranks.*weights (.*?)\n")[1] for host in (0, 1))
+    assert first == second and files_with(join[2], tmp_path) == []
+    check_screens(hosts, join[2])
+
+
+@pytest.mark.slow
+def test_a_script_continues_without_a_host_that_later_rejoins(hosts, tmp_path):
+    join = launch_script(hosts, tmp_path, "1:2", 100000)
+    hosts.expect(1, "2 ranks")
+    hosts.commands[1].kill()
+    hosts.expect(0, "1 ranks")
+    hosts.start(1, *join)
+    hosts.expect(1, "2 ranks")
+    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.finish(0, 0, 1)
+    assert hosts.expect(0, "weights (.*)")[1] == hosts.expect(1, "weights (.*)")[1]
+
+
+@pytest.mark.long
+def test_doctor_checks_the_hosts_through_the_tunnel(hosts):
+    hosts.start(0, "doctor", "--hosts", "2", "--invite", "--quick", *LOCAL)
+    text = hosts.expect(0, JOIN_LINE)[1]
+    hosts.start(1, "join", text)
+    hosts.finish(2, 1)
+    assert "trainingkit doctor INVITE" in hosts.commands[1].stderr()
+    hosts.start(1, "doctor", text)
+    hosts.finish(0, 0, 1)
+    assert all("2 of 2 connections" in command.stdout() for command in hosts.commands.values())
+    check_screens(hosts, text)

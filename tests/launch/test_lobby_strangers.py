@@ -1,0 +1,74 @@
+"""The ports of a run without an invitation answer only a hello, and survive whatever else arrives."""
+
+import contextlib
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from trainingkit import __version__
+from trainingkit.cluster.network import Address
+from trainingkit.launch.host_group import Connection, Endpoint, diagnose_connections
+from trainingkit.launch.lobby import MAX_STRANGERS, JoinServer, Lobby, LobbyClient
+
+OFFER = {"recipe": "the secret recipe"}
+LOCAL = Address("127.0.0.1", 0)
+NOT_A_HELLO = [
+    b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
+    b"\x16\x03\x01\x02\x00\xff\xfe\n",
+    b"[" * 5000 + b"\n",
+    b'["ready", null]\n',
+    b'["hello", 3]\n',
+    b'["hello", ["name"]]\n',
+    b'["failed", "text for the screen"]\n',
+]
+
+
+def answer_to(address, request):
+    with socket.create_connection(address, timeout=60) as connection, contextlib.suppress(ConnectionError):
+        connection.sendall(request)
+        with connection.makefile("rb") as file:
+            return file.read()
+    return b""
+
+
+def check_strangers(address):
+    assert [answer_to(address, request) for request in NOT_A_HELLO] == [b""] * len(NOT_A_HELLO)
+    answer = answer_to(address, b'["hello", ["old\\nhost\\u001b[2J", "0.0"]]\n')
+    assert json.loads(answer) == ["offer", [socket.gethostname(), __version__, None]]
+
+
+def test_a_waiting_lobby_tells_strangers_nothing_and_still_admits_a_host():
+    shown = []
+    with contextlib.closing(Lobby(LOCAL, shown.append)) as lobby, ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(lobby.wait_for_hosts, 2, OFFER, timeout_s=100)
+        with contextlib.ExitStack() as stack:
+            idle = [stack.enter_context(socket.create_connection(lobby.address, 60)) for _ in range(MAX_STRANGERS + 9)]
+            check_strangers(lobby.address)
+            client = stack.enter_context(contextlib.closing(LobbyClient(lobby.address, print, timeout_s=100)))
+            assert client.receive_offer() == OFFER
+            assert client.wait_for_start().names == waiting.result().names
+            assert {connection.recv(100) for connection in idle} == {b""}
+    events = [line for line in shown if not line.startswith("Waiting for")]
+    assert events == [
+        f"old host\\x1b[2J (127.0.0.1) could not join: it runs TrainingKit 0.0, and this host runs {__version__}.",
+        f"{socket.gethostname()} (127.0.0.1) is ready.",
+    ]
+
+
+def test_a_training_host_tells_strangers_nothing_and_does_not_announce_them():
+    announced = []
+    with contextlib.closing(JoinServer(LOCAL, lambda ip: OFFER | {"seen_as": ip}, announced.append)) as server:
+        check_strangers(server.address)
+        assert announced == []
+        answer = answer_to(server.address, json.dumps(["hello", ["h1", __version__]]).encode() + b"\n")
+    assert json.loads(answer)[1][2] == OFFER | {"seen_as": "127.0.0.1"} and announced == ["127.0.0.1"]
+
+
+@pytest.mark.parametrize(("translated", "kind"), [("203.0.113.9", "nat"), ("", "blocked")])
+def test_nat_is_named_even_if_no_test_connection_succeeds(translated, kind):
+    endpoints = [Endpoint(Address("192.168.1.2", port), translated=translated) for port in (1, 2)]
+    findings = diagnose_connections("ab", endpoints, [Connection(0, 1, "timed out"), Connection(1, 0, "timed out")])
+    assert [finding.kind for finding in findings] == [kind, kind]
+    assert all("--invite" in finding.next_step and translated in finding.problem for finding in findings)

@@ -1,0 +1,152 @@
+"""`--share-data` between a real server and client on loopback, and against a scripted server that lies."""
+
+import contextlib
+import hashlib
+import json
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+
+from trainingkit.cluster.network import Address, ThreadedServer, listen
+from trainingkit.core.errors import ClusterError, ConfigError, DataError
+from trainingkit.core.status import ignore_status
+from trainingkit.data.dataset_files import find_dataset_files
+from trainingkit.data.files import digest_files
+from trainingkit.launch.offer import Offer, local_recipe, local_run_folder
+from trainingkit.launch.shared_data import DataServer, SharedData, fetch_data, is_downloaded
+
+CONTENT = random.Random(0).randbytes(700_000)
+KEY = "data.path"
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return tmp_path / "cache/trainingkit/shared-data"
+
+
+@pytest.fixture
+def data(tmp_path):
+    folder = tmp_path / "first/chats"
+    for name in ("a.jsonl", "more/b.jsonl", "held.jsonl", ".env"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(json.dumps({"text": name}) + "\n")
+    return folder
+
+
+def contents(folder):
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def fetch(address, keys=(KEY,), max_bytes=10**7, show=ignore_status):
+    return fetch_data(address, keys, max_bytes=max_bytes, show=show)
+
+
+def fetch_from(inputs, **options):
+    with contextlib.closing(DataServer("127.0.0.1", inputs)) as server:
+        return fetch(server.shared.address, list(inputs), **options)
+
+
+@contextlib.contextmanager
+def scripted(body, *, name="0/a.bin", path="0/a.bin", announced=None, content=CONTENT):
+    """Announce `content`, and send `body` from the requested offset. Yield the address and the requests."""
+    requests = []
+
+    def answer(connection, _ip):
+        with connection.makefile("rb") as file:
+            file.readline()
+            entry = [name, len(content), hashlib.sha256(content).hexdigest(), None]
+            for line in ([{KEY: path}, 1, announced or len(content)], entry):
+                connection.sendall(json.dumps(line).encode() + b"\n")
+            if line := file.readline():
+                requests.append(json.loads(line))
+                connection.sendall(body[requests[-1][1] :])
+
+    with contextlib.closing(ThreadedServer(listen(Address("127.0.0.1", 0)), answer, name="scripted")) as server:
+        yield server.address, requests
+
+
+def test_a_folder_arrives_without_hidden_files_and_its_validation_file_stays_held_out(data, cache):
+    shown = []
+    paths = fetch_from({KEY: data, "data.validation_path": data / "held.jsonl"}, show=shown.append)
+    assert contents(paths[KEY]) == {name: text for name, text in contents(data).items() if name != ".env"}
+    assert all(path.resolve().is_relative_to(cache) and is_downloaded(path) for path in paths.values())
+    ours = find_dataset_files(str(paths[KEY]), str(paths["data.validation_path"]))
+    theirs = find_dataset_files(str(data), str(data / "held.jsonl"))
+    assert [file.name for file in ours.train] == ["a.jsonl", "more/b.jsonl"]
+    assert digest_files([*ours.train, *ours.validation]) == digest_files([*theirs.train, *theirs.validation])
+    assert shown[-1].done == 1
+    assert not any(map(is_downloaded, (data, cache, cache / "*/*", paths[KEY] / "../../../..")))
+
+
+def test_a_glob_sends_only_its_matches_and_a_subset_only_its_folder(data):
+    assert set(contents(fetch_from({KEY: data / "*.jsonl"})[KEY])) == {"a.jsonl", "held.jsonl"}
+    with contextlib.closing(DataServer("127.0.0.1", {KEY: data}, subset="more")) as server:
+        assert set(contents(fetch(server.shared.address)[KEY])) == {"more/b.jsonl"}
+        with pytest.raises(ClusterError, match="interrupted"):
+            fetch(server.shared.address, ["model.path"])
+
+
+def test_a_damaged_copy_is_downloaded_again(data):
+    path = fetch_from({KEY: data})[KEY]
+    (path / "held.jsonl").write_bytes(b"x" * (data / "held.jsonl").stat().st_size)
+    assert fetch_from({KEY: data})[KEY] == path
+    assert (path / "held.jsonl").read_bytes() == (data / "held.jsonl").read_bytes()
+
+
+def test_an_interrupted_download_is_not_used_and_continues(cache):
+    with scripted(CONTENT[:300_000]) as (address, _), pytest.raises(ClusterError, match="interrupted"):
+        fetch(address)
+    assert {path.suffix for path in cache.iterdir()} == {".partial", ".lock"}
+    assert not any(map(is_downloaded, cache.rglob("*")))
+    with scripted(CONTENT) as (address, requests):
+        assert fetch(address)[KEY].read_bytes() == CONTENT
+        assert fetch(address)[KEY].read_bytes() == CONTENT
+    assert requests == [[0, 300_000]]
+
+
+def test_wrong_contents_and_sizes_are_refused(cache):
+    with scripted(CONTENT[::-1]) as (address, _), pytest.raises(DataError, match="SHA-256"):
+        fetch(address)
+    with scripted(CONTENT) as (address, requests), pytest.raises(DataError, match="--max-data"):
+        fetch(address, max_bytes=len(CONTENT) - 1)
+    with scripted(CONTENT, announced=5) as (address, requests), pytest.raises(ClusterError, match="announced total"):
+        fetch(address, max_bytes=5)
+    assert requests == [] and not any(contents(cache).values())
+
+
+NAMES = st.lists(st.sampled_from(["..", ".", "", "a", "b\0", "~", "x" * 300]), min_size=1, max_size=5).map("/".join)
+
+
+@settings(max_examples=15, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(name=NAMES, path=NAMES)
+@example(name="../../escaped", path="a")
+@example(name="{root}/escaped", path="a")
+@example(name="a", path="../..")
+@example(name="a", path="{root}")
+def test_names_from_the_peer_stay_in_the_cache(tmp_path, cache, name, path):
+    names = {"name": name.format(root=tmp_path), "path": path.format(root=tmp_path)}
+    with scripted(b"text", content=b"text", **names) as (address, _), contextlib.suppress(ClusterError, DataError):
+        assert fetch(address)[KEY].resolve().parent.is_relative_to(cache)
+    assert all(each.is_relative_to(cache) for each in tmp_path.rglob("*") if each.is_file())
+
+
+def test_only_missing_data_is_downloaded_and_the_error_names_the_flag(data, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(data / "a.jsonl", tmp_path)
+    paths = {"path": "/elsewhere/a.jsonl", "validation_path": "/elsewhere/held.jsonl"}
+    table = {"run": {"steps": 1}, "model": {"kind": "llama"}, "data": {"kind": "text", **paths}}
+    offer = Offer(table, "job", "1", resuming=False)
+    run = local_run_folder(offer, None)
+    with pytest.raises(ConfigError, match="--invite --share-data"):
+        local_recipe(offer, run, [], allow_code=False, download=fetch)
+    inputs = {KEY: data / "a.jsonl", "data.validation_path": data / "held.jsonl"}
+    with contextlib.closing(DataServer("127.0.0.1", inputs)) as server:
+        offer = Offer(table, "job", "1", resuming=False, data=SharedData(server.shared.address, list(inputs)))
+        recipe = local_recipe(offer, run, [], allow_code=False, download=fetch)
+    assert recipe.data["path"] == str(tmp_path / "a.jsonl")
+    assert Path(recipe.data["validation_path"]).read_bytes() == (data / "held.jsonl").read_bytes()
