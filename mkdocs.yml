@@ -49,6 +49,7 @@ nav:
       - Hiding the exchange: hidden-exchange.md
       - Trainer, TRL, Lightning, Accelerate: integrations.md
       - Clusters and launchers: clusters.md
+      - Training across the internet: internet.md
       - Hosts that leave and join: elastic.md
       - SLURM: slurm.md
       - Kubernetes: kubernetes.md
