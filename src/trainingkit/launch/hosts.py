@@ -3,8 +3,8 @@
 Once the `lobby` has admitted them, the launchers check that they have the same run and can reach each other, and order
 themselves. Each of them then hands over to its `Supervisor`.
 
-With an invitation, `--hosts N` runs as the range N:N. Links across the internet break, and only elastic workers can save
-their state and wait. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
+With an invitation, `--hosts N` runs as the range N:N. Links across the internet break, and only elastic workers can
+save their state and wait. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
 """
 
 from __future__ import annotations
