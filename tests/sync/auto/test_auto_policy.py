@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from auto_job import SMOLLM2_LORA, Job
+from auto_job import SMOLLM2_LORA, Job, link_of
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.sync.auto.auto_policy import STABLE_STEPS
@@ -39,6 +39,12 @@ def test_a_wrong_estimate_or_a_cold_first_step_is_corrected_and_no_exchange_take
     job = Job(2.5, estimate_s=estimate_s, cold=cold).run(30)
     assert job.used[6:] == [Job(2.5).run(2).used[1]] * 24
     assert max(map(job.wire_s, job.used)) < 45.0
+
+
+def test_the_check_corrects_a_probe_that_was_a_little_too_fast() -> None:
+    job = Job(1.7)
+    job.mbit = 1.5
+    assert job.run(10).policy.link == link_of(1.5)
 
 
 def test_a_fast_link_is_never_compressed() -> None:

@@ -255,11 +255,12 @@ def probed(context: Context, hosts: str, rate: float) -> tuple[Network, float]:
 
 
 @pytest.mark.parametrize(
-    ("hosts", "rate", "slow"), [("aab", 1.2e6, True), ("abc", 1.2e8, True), ("abc", 1.2e9, False), ("aaa", 1.0, False)]
+    ("hosts", "rate", "slow"),
+    [("aab", 3e5, True), ("aab", 1.2e6, True), ("abc", 1.2e8, True), ("abc", 1.2e9, False), ("aaa", 1.0, False)],
 )
 def test_the_probe_finds_a_slow_link_quickly(pool: Pool, hosts: str, rate: float, slow: bool) -> None:
     found = pool.run(probed, 3, hosts, rate)
     (network, seconds), ranks = found[0], max(map(hosts.count, hosts))
-    assert found == [found[0]] * 3 and network.hosts.count(network.hosts[0]) == ranks and seconds < 1.5
+    assert found == [found[0]] * 3 and network.hosts.count(network.hosts[0]) == ranks and seconds < 1.6
     assert (network.slow_link is not None) == slow
-    assert network.slow_link is None or network.slow_link.bytes_per_s == pytest.approx(rate, rel=0.01)
+    assert network.slow_link is None or 0.8 * rate < network.slow_link.bytes_per_s <= rate

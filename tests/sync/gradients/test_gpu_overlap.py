@@ -83,7 +83,9 @@ def script_waits(context: Context, codec: str, scaled: bool) -> list[str]:
         scaler.update()
 
     with closing(compress(ddp, codec)) as sync, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LinkMonitor, "observe", lambda *_: False)  # stay at the first level, whatever the clock says
+        patch.setattr(
+            LinkMonitor, "observe", lambda *_, **__: False
+        )  # stay at the first level, whatever the clock says
         sync.scaler = scaler
         for number in range(STEADY):
             step(number)

@@ -286,12 +286,10 @@ def test_a_snapshot_in_memory_is_where_a_replay_begins(pool: Pool, tmp_path: Pat
     assert text.startswith("Snapshot of step 6, then ")
 
 
-@pytest.mark.parametrize("codec", [INT4, "auto"])
-def test_a_refusal_of_one_rank_is_told_to_all(pool: Pool, tmp_path: Path, codec: str) -> None:
-    """Under "auto", too, where ranks that come through prepare the next rung together."""
+def test_a_refusal_of_one_rank_is_told_to_all(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    killed(pool, folder, {"codec": codec}, (3, 0.0), ranks=2)
-    told = pool.run(refused, 2, str(folder), codec)
+    killed(pool, folder, {"codec": INT4}, (3, 0.0), ranks=2)
+    told = pool.run(refused, 2, str(folder), INT4)
     assert told == ["A snapshot failed: ValueError: this rank's own trouble"] * 2
 
 

@@ -28,7 +28,11 @@ COLLECTIVE_BYTES = (64 << 10, 1 << 20, 4 << 20, 16 << 20)
 COLLECTIVE_TRIES = 3
 COLLECTIVE_LIMIT_S = 3.0
 TINY_TRIES = 9
-GROWTH_FIRST_BYTES = 256 << 10
+GROWTH_FIRST_BYTES = 160 << 10
+BURST_BYTES = 96 << 10
+"""An untimed transfer of this size empties a traffic shaper's token bucket, which would flatter a slow link."""
+MAX_LATENCY_SHARE = 0.2
+"""Latency up to this fraction of a transfer counts toward it, because a token bucket refills meanwhile."""
 GROWTH_ENOUGH_S = 0.35
 """A transfer this long is not dominated by TCP's slow start or a token bucket's burst."""
 MAX_GROWTH = 8.0
@@ -131,19 +135,20 @@ def measure_growing_all_reduces(
         min_over_ranks: Returns the shortest of the ranks' times. Longer ones include waiting for a late peer.
 
     Returns:
-        The last size in bytes, its seconds beyond the latency, and the latency of an all-reduce in seconds.
+        The last size in bytes, the seconds for its transfer, and the latency of an all-reduce in seconds.
     """
 
     def time_s(n_bytes: int) -> float:
         return _time_all_reduce(group, torch.zeros(max(1, n_bytes // 4), dtype=torch.float32, device=device))
 
     latency_s = min_over_ranks(min(time_s(4) for _ in range(2)))  # the first one may set up connections
+    time_s(min(BURST_BYTES, max_bytes))
     size = min(GROWTH_FIRST_BYTES, max_bytes)
     while True:
         total_s = min_over_ranks(time_s(size))
         seconds = max(total_s - latency_s, total_s / 4)
         if seconds >= GROWTH_ENOUGH_S or size >= max_bytes:
-            return size, seconds, latency_s
+            return size, min(total_s, (1.0 + MAX_LATENCY_SHARE) * seconds), latency_s
         size = min(max_bytes, round(size * min(MAX_GROWTH, 1.5 * GROWTH_ENOUGH_S / seconds)))
 
 

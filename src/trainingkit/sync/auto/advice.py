@@ -239,4 +239,6 @@ def _further_advice(rows: Sequence[LevelForecast], chosen: LevelForecast, profil
     times = math.ceil(chosen.exposed_s / TOLERABLE_SHARE / max(profile.none_s, 1e-9))
     if times < 2:
         return [text.rstrip()]
-    return [text + f"With {times} times as many micro-batches (step.accumulate), the wait is a tenth of a step."]
+    return [
+        text + f"With {times} times as many samples (batch.global or step.accumulate), the wait is a tenth of a step."
+    ]

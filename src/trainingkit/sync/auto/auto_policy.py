@@ -2,7 +2,7 @@
 
     before step 1      plain DDP, or on a slow link the rule's choice for an estimated compute time
     after step 1       on a slow link, the rule's choice for the measured compute time
-    after step 6       one check without warm-up, which also uses the measured codec time
+    after step 6       one check without warm-up, which also uses the measured codec time and rate
     later              only if the link, the ranks or the trainable parameters change, or the user's limits expire
 
 The ranks gather their measurements asynchronously, so a change lags by one step, except after step 1.
@@ -321,6 +321,7 @@ class AutoPolicy(Policy):
         is_check = not self._checked and self._history.steps >= CHECK_STEPS
         if is_check:
             self._checked, self._code_scale = True, statistics.median_low(self._code_scales or [self._code_scale])
+            self._monitor.refine()
         if cause or is_check:
             self._decide(step, cause)
 
@@ -328,8 +329,9 @@ class AutoPolicy(Policy):
         """Return what has changed since the last decision, or ""."""
         if self._loads is None:
             return ""
-        level, before = replace(self._schedule.latest, hidden=False), self.link
-        if self._monitor.observe(combined, self._loads[self.levels.index(level)].sent_bytes):
+        level, before = self._schedule.latest, self.link
+        sent_bytes = self._loads[self.levels.index(replace(level, hidden=False))].sent_bytes
+        if self._monitor.observe(combined, sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
         if _differ(self._loads[0].sent_bytes, self._decided_bytes):
             self._decided_bytes = self._loads[0].sent_bytes

@@ -26,6 +26,8 @@ MIN_WAIT_SHARE = 0.05
 """A slow exchange counts only if it took `MIN_WIRE_S`, and training waited for this fraction of its compute time."""
 TRUSTED_BYTES, TRUSTED_S = 1 << 20, 0.25
 """A fast exchange counts only if it was this large, or was expected to take this long."""
+LONG_S = 0.5
+"""An uninterrupted transfer of this duration measures the link better than the probe does."""
 
 
 class StepHistory:
@@ -83,13 +85,26 @@ class LinkMonitor:
     def __init__(self, link: Link) -> None:
         self.link = link
         self._rates: list[float] = []
+        self._long_rates: deque[float] = deque(maxlen=RECENT_STEPS)
         self._faster_steps = FASTER_STEPS
         self._got_faster = False
 
-    def observe(self, step: Measurement, sent_bytes: float) -> bool:
-        """Record a step whose exchange sent `sent_bytes` per rank, and return whether `link` has changed."""
+    def refine(self) -> None:
+        """Replace the probed rate with that of long transfers, if there were any, since those include all overheads."""
+        if self._long_rates:
+            self.link, self._rates = Link(statistics.median_low(self._long_rates), self.link.latency_s), []
+
+    def observe(self, step: Measurement, sent_bytes: float, *, at_once: bool) -> bool:
+        """Record a step's exchange, and return whether `link` has changed.
+
+        Args:
+            sent_bytes: Bytes that each rank sent.
+            at_once: Whether all buckets were sent together, and not one by one during backward.
+        """
         if step.rate <= 0:
             return False
+        if at_once and sent_bytes >= LONG_S * step.rate:
+            self._long_rates.append(step.rate)
         rate = self.link.bytes_per_s
         waited = sent_bytes >= MIN_WIRE_S * step.rate and step.exposed_s >= MIN_WAIT_SHARE * step.window_s
         is_slower = waited and step.rate * SLOWER_FACTOR < rate
@@ -102,6 +117,7 @@ class LinkMonitor:
             self._faster_steps *= 2
         self.link = Link(statistics.median_low(self._rates), self.link.latency_s)
         self._rates, self._got_faster = [], is_faster
+        self._long_rates.clear()
         return True
 
 
