@@ -15,6 +15,7 @@ import pytest
 
 from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model
+from support.system import require_program
 from trainingkit import cli
 from trainingkit.bench import suite
 from trainingkit.bench.benchmark import benchmark_names, load_benchmark, module_name, read_help
@@ -28,6 +29,7 @@ NAMES = benchmark_names()
 NEEDS: dict[str, str] = {"advise": "can_lab", "gpu": "has_gpu", "precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 NEEDS |= {"auto": "tiny_default_model_and_lab", "changes": "can_lab", "network": "can_lab"}
+NEEDS |= {"tunnel": "can_lab_with_nat"}
 NEEDS |= {"headline": "cached_scratch_curve"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
 HEAVY = {"torch", "transformers", "plotly", "numpy", "jinja2"}
@@ -138,6 +140,11 @@ def test_the_smallest_run_writes_its_result_and_page(name: str, tmp_path: Path, 
     assert (result.bench, result.command) == (name, shlex.join(["trainingkit", *words]))
     assert result.settings and (result.rows or result.checks)
     assert ended.code == (0 if benchmark.passed(result) else 1), ended.stderr
+
+
+@pytest.fixture
+def can_lab_with_nat(can_lab: None) -> None:
+    require_program("nft")
 
 
 @pytest.fixture

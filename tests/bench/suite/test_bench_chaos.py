@@ -60,6 +60,18 @@ def test_unequal_replicas_and_miscounted_samples_are_found() -> None:
     assert history.digests_equal() == history.samples_counted(2) == [True, False]
 
 
+def test_a_host_that_continues_as_rank_0_is_found() -> None:
+    history = History()
+    train(history, 1, "abc", range(1, 11), 1.0)
+    history.add(0, [StartRecord(3, 30.0, 0, 1, "c", 0, 1, 10, None)])  # It has regrouped, but taken no step.
+    assert not any(history.leads_after(1, host) for host in "abc")
+    train(history, 2, "bc", range(11, 13), 20.0)
+    assert [history.leads_after(1, host) for host in "abc"] == [False, True, False]
+    for runs, holds in (([0, 1], True), ([0, 0, 2], False)):
+        findings = Findings(runs_without_hub=runs, unsaved_without_hub=[0])
+        assert summarize(ChaosSettings(), (findings, TimeLimit(None))).holds == holds
+
+
 def test_a_period_of_goodput_includes_a_rejoin_that_takes_longer_than_the_minute() -> None:
     assert find_periods([0.0, 60.0, 135.0], [30.0, 135.0, 170.0], last_s=180.0) == [(0.0, 60.0), (60.0, 135.0)]
     assert find_periods([0.0], [30.0], last_s=40.0) == [(0.0, 60.0)]

@@ -6,6 +6,7 @@ torchrun restart and, if it is installed, torchft. It needs Linux, and root or u
 Examples:
   trainingkit bench chaos --json chaos.json
   trainingkit bench chaos --parts kills,torchrun --kills 4 --scale tiny
+  trainingkit bench chaos --parts tunnel,relay
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Any
 from trainingkit.bench.benchmark import Benchmark, Context
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
-from trainingkit.bench.suite.chaos.settings import PARTS, ChaosSettings, Findings, Outcome
+from trainingkit.bench.suite.chaos.settings import DEFAULT_PARTS, PARTS, ChaosSettings, Findings, Outcome
 from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.errors import ConfigError
 
@@ -44,7 +45,7 @@ def measure(settings: ChaosSettings, context: Context) -> tuple[Findings, TimeLi
     from trainingkit.bench.suite.chaos.lab_run import Experiment
     from trainingkit.bench.suite.chaos.parts import MEASURE
 
-    findings, chosen = Findings(), settings.parts or PARTS
+    findings, chosen = Findings(), settings.parts or DEFAULT_PARTS
     with tempfile.TemporaryDirectory(prefix="chaos-") as temporary, TimeLimit(settings.minutes) as limit:
         folder = _create_folder(settings.folder) if settings.folder else Path(temporary)
         for part in PARTS:
@@ -102,6 +103,9 @@ def _build_checks(findings: Findings) -> list[Check]:
         checks.append(_zero_count_check("wrong_data_positions", findings.sample_counts.count(False)))
     if findings.split_steps is not None:
         checks.append(_zero_count_check("steps_of_a_cut_off_host", findings.split_steps))
+    if findings.runs_without_hub:
+        checks.append(_range_check("runs_without_hub", findings.runs_without_hub, "<= 1", "count"))
+        checks.append(_zero_count_check("unsaved_without_hub", sum(findings.unsaved_without_hub)))
     if named := [outcome.named_s for outcome in ours if outcome.named_s is not None]:
         checks.append(_range_check("named_s", named, "<= 5", "s"))
     if findings.goodput:

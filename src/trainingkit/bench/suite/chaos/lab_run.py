@@ -7,8 +7,11 @@ share a clock, so their timestamps can be compared.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import hashlib
 import math
+import os
+import re
 import shutil
 import signal
 import statistics
@@ -22,13 +25,25 @@ from typing import Any, TypeVar
 
 import torch
 
-from trainingkit.bench.suite.chaos.settings import BATCH_SIZE, HOSTS, RUN_FOLDER, ChaosSettings, Findings, Outcome
+from trainingkit.bench.suite.chaos.settings import (
+    BATCH_SIZE,
+    DIRECT,
+    HOSTS,
+    HUB,
+    HUB_LINK,
+    RELAY,
+    RUN_FOLDER,
+    ChaosSettings,
+    Findings,
+    Outcome,
+)
+from trainingkit.cluster.network import DEFAULT_PORT
 from trainingkit.core import toml
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, EventRecord, Record, StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ShowStatus
-from trainingkit.netlab import HostProcess, Lab, LabSpec
+from trainingkit.netlab import HostProcess, Lab, LabSpec, PortMapping
 from trainingkit.recovery import load_new, newest_good
 
 T = TypeVar("T")
@@ -42,7 +57,11 @@ HANG_S = 120.0
 POLL_S = 0.05
 USUAL_STEPS = 3
 """Steps after a recovery that are awaited to learn the usual step time."""
+FAILURE_CODES = (1, 2)
 MEMBERSHIP_EVENTS = ("leave", "join", "regroup")
+PUBLIC_PORT = 40123
+INVITATION = re.compile(r"trainingkit join (\w+://\S+)\s")
+INVITATION_VARIABLE = "TRAININGKIT_INVITE"
 
 
 @dataclass(frozen=True)
@@ -88,6 +107,11 @@ class History:
             if start is not None and (hosts is None or start.host in hosts):
                 steps.setdefault((attempt, number), Step(attempt, number, record.time_s, start.world_size))
         return list(steps.values())
+
+    def leads_after(self, attempt: int, host: str) -> bool:
+        """Return whether a host has completed a step as rank 0 of a later attempt."""
+        led = {own for (own, rank), start in self._starts.items() if own > attempt and (rank, start.host) == (0, host)}
+        return any(own in led and rank == 0 for own, _, rank in self._steps)
 
     def changed_between(self, begin_s: float, end_s: float) -> bool:
         """Return whether any rank completed a membership change in this period."""
@@ -168,15 +192,23 @@ class Hang(Exception):
 class LabRun:
     """Starts training commands on emulated hosts and reads the metric records that they write.
 
+    Args:
+        route: `DIRECT`, `HUB` or `RELAY`, for which `lab_spec` has described the lab.
+
     Attributes:
+        hub: The host that the others dial under an invitation. A relay is the lab's last host, and does not train.
         alive: The hosts that should be training.
         findings: Receives what is observed.
     """
 
-    def __init__(self, lab: Lab, folder: Path, series: str, findings: Findings) -> None:
+    def __init__(self, lab: Lab, folder: Path, series: str, findings: Findings, route: str = DIRECT) -> None:
         self.lab = lab
         self.findings = findings
-        self.alive = set(lab.hosts)
+        self.hub = lab.hosts[-1] if route == RELAY else 0
+        self.alive = set(lab.hosts[:-1] if route == RELAY else lab.hosts)
+        self._route = route
+        self._size = ""
+        self._invitation = ""
         self._folder = folder
         self._series = series
         self._history = History()
@@ -199,6 +231,13 @@ class LabRun:
         """Whether the command of any host in `alive` is still running."""
         return any(self._processes[host].poll() is None for host in self.alive)
 
+    def own_history(self, host: int) -> History:
+        """Return the records on one host's disk. In `history`, the two sides of a split run would hide each other."""
+        history = History()
+        for path in self.run_folder(host).metrics_folder.glob("rank-*.jsonl"):
+            history.add(int(path.stem.removeprefix("rank-")), read_records(path)[0])
+        return history
+
     def run_folder(self, host: int) -> RunFolder:
         """Return a host's run folder."""
         return RunFolder(self.lab.disk(host).work / RUN_FOLDER)
@@ -207,24 +246,60 @@ class LabRun:
         """Return what a host's commands have printed."""
         return (self._folder / f"host-{host}.log").read_text(encoding="utf-8", errors="replace")
 
-    def start(self, host: int, argv: Sequence[str]) -> None:
-        """Start a host's command."""
+    def start(self, host: int, argv: Sequence[str], *, invited: bool = False) -> None:
+        """Start a host's command. If it is `invited`, its environment holds the invitation."""
+        env = {name: value for name, value in os.environ.items() if name != INVITATION_VARIABLE}
+        env |= {INVITATION_VARIABLE: self._invitation} if invited else {}
         with (self._folder / f"host-{host}.log").open("a") as log:
-            self._processes[host] = self.lab.run(host, argv, stdout=log, stderr=log)
+            self._processes[host] = self.lab.run(host, argv, env=env, stdout=log, stderr=log)
 
     def train(self, *, fewest: int, wraps: Sequence[CommandWrapper] | None = None) -> None:
-        """Start `train` on the first host and `join` on the others. `wraps` holds each host's command wrapper.
+        """Launch an elastic run on all hosts, and wait for its first steps."""
+        self.launch(f"{fewest}:{len(self.alive)}", wraps)
+        self.wait_for_start()
 
-        Raises:
-            ClusterError: If the hosts do not take their first steps.
-        """
-        hosts = self.lab.spec.hosts
-        wraps = wraps or [list] * hosts
-        self.start(0, wraps[0]([*TRAININGKIT, "train", RECIPE, "--hosts", f"{fewest}:{hosts}"]))
-        for host in range(1, hosts):
-            self.join(host, through=0, wrap=wraps[host])
-        try:
+    def launch(self, size: str, wraps: Sequence[CommandWrapper] | None = None) -> None:
+        """Start `train --hosts size` on the first host and `join` on the others, each inside its entry of `wraps`."""
+        self._size, wraps = size, wraps or [list] * len(self.alive)
+        train = [*TRAININGKIT, "train", RECIPE, "--hosts", size]
+        if self._route == DIRECT:
+            self.start(0, wraps[0](train))
+        elif self._route == HUB:
+            self._start_hub(wraps[0]([*train, "--invite"]))
+        else:
+            self._start_hub([*TRAININGKIT, "relay"])
+            self.start(0, wraps[0]([*train, "--invite"]), invited=True)
+        for host in sorted(self.alive - {0}):
+            self.join(host, wrap=wraps[host])
+
+    def restart_hub(self) -> None:
+        """Start a killed hub or relay again, under the same invitation."""
+        if self._route == RELAY:
+            self.start(self.hub, [*TRAININGKIT, "relay", *self._hub_options()], invited=True)
+        else:
+            self.start(0, [*TRAININGKIT, "resume", RUN_FOLDER, "--hosts", self._size, "--invite", *self._hub_options()])
+
+    def wait_for_start(self) -> None:
+        """Wait for the first steps of all hosts, or raise `ClusterError`."""
+        with self._starting():
             self.wait_for_steps(0.0, deadline_s=START_S)
+
+    def _start_hub(self, argv: Sequence[str]) -> None:
+        """Start the command that accepts the other hosts, and read the invitation that it prints."""
+        self.start(self.hub, [*argv, *self._hub_options()])
+        with self._starting():
+            printed = self.until(
+                lambda: INVITATION.findall(self.output(self.hub)), "invitation", deadline_s=START_S, hosts=[self.hub]
+            )
+        self._invitation = printed[0]
+
+    def _hub_options(self) -> list[str]:
+        return ["--listen", f":{DEFAULT_PORT}", "--public", f"{self.lab.address(self.hub)}:{PUBLIC_PORT}"]
+
+    @contextlib.contextmanager
+    def _starting(self) -> Iterator[None]:
+        try:
+            yield
         except Hang as error:
             raise ClusterError(
                 "A run of the benchmark did not start.",
@@ -233,9 +308,10 @@ class LabRun:
                 next_step="Run it again with --folder, and read the hosts' logs there.",
             ) from error
 
-    def join(self, host: int, *, through: int, wrap: CommandWrapper = list) -> None:
-        """Start `join` on a host, with the address of the host `through`."""
-        self.start(host, wrap([*TRAININGKIT, "join", self.lab.address(through), "--folder", RUN_FOLDER]))
+    def join(self, host: int, *, through: int = 0, wrap: CommandWrapper = list) -> None:
+        """Start `join` on a host, with the invitation, or else with the address of the host `through`."""
+        address = [] if self._invitation else [self.lab.address(through)]
+        self.start(host, wrap([*TRAININGKIT, "join", *address, "--folder", RUN_FOLDER]), invited=not address)
 
     def kill(self, host: int) -> float:
         """Kill all processes of a host, and return the time."""
@@ -253,15 +329,24 @@ class LabRun:
         history, by_name = self.history, {self.lab.name(host): host for host in self.alive}
         return next(by_name[name] for name in history.members(history.steps()[-1].attempt) if name in by_name)
 
-    def until(self, condition: Callable[[], T], description: str, *, deadline_s: float = HANG_S) -> T:
-        """Poll `condition` and return its first truthy value. Raise `Hang` at the deadline or if the run exits."""
-        end_s = time.monotonic() + deadline_s
+    def until(
+        self, condition: Callable[[], T], description: str, *, deadline_s: float = HANG_S, hosts: Collection[int] = ()
+    ) -> T:
+        """Poll `condition` and return its first truthy value.
+
+        Raises:
+            Hang: At the deadline, or if a command fails or all have ended on `hosts`, which defaults to `alive`.
+        """
+        end_s, hosts = time.monotonic() + deadline_s, sorted(hosts or self.alive)
         while True:
-            running = self.running
+            codes = {host: self._processes[host].poll() for host in hosts}
+            failed = [host for host, code in codes.items() if code in FAILURE_CODES]
+            running = None in codes.values() and not failed
             if value := condition():
                 return value
             if not running or time.monotonic() > end_s:
-                lines = self.output(min(self.alive)).replace(str(self._folder), "").strip().splitlines()[-3:]
+                output = INVITATION.sub("", self.output((failed or hosts)[0]))
+                lines = output.replace(str(self._folder), "").strip().splitlines()[-3:]
                 why = f"within {deadline_s:.0f} s" if running else "before the commands ended"
                 raise Hang(f"no {description} {why}; last output: {' '.join(lines)}")
             time.sleep(POLL_S)
@@ -303,6 +388,25 @@ class LabRun:
             self.findings.comparisons.append(len(digests) == 1 and None not in digests)
 
 
+def lab_spec(route: str, links: Sequence[str], *, delay_s: float = 0.0) -> LabSpec:
+    """Describe hosts with these links. Unless the route is direct, all are behind NAT, with one mapped port."""
+    spec = LabSpec(hosts=len(links), links=tuple(links), delay_s=delay_s)
+    mapping = PortMapping(spec.hosts - 1 if route == RELAY else 0, PUBLIC_PORT, DEFAULT_PORT)
+    return spec if route == DIRECT else dataclasses.replace(spec, nat=tuple(range(spec.hosts)), ports=(mapping,))
+
+
+@contextlib.contextmanager
+def open_lab_run(
+    spec: LabSpec, recipe: dict[str, Any], folder: Path, series: str, findings: Findings, route: str
+) -> Iterator[LabRun]:
+    """Yield a run on new emulated hosts, whose disks and logs are in the new `folder`."""
+    folder.mkdir()
+    with Lab(dataclasses.replace(spec, disks=folder / "disks")) as lab:
+        for host in lab.hosts:
+            (lab.disk(host).work / RECIPE).write_text(toml.dump(recipe), encoding="utf-8")
+        yield LabRun(lab, folder, series, findings, route)
+
+
 @dataclass(frozen=True)
 class Experiment:
     """The state shared by all parts of the chaos benchmark. Each run writes its logs to a subfolder of `folder`."""
@@ -313,14 +417,15 @@ class Experiment:
     show: ShowStatus
 
     @contextlib.contextmanager
-    def open_run(self, series: str, recipe: dict[str, Any], *, hosts: int = HOSTS, name: str = "") -> Iterator[LabRun]:
+    def open_run(
+        self, series: str, recipe: dict[str, Any], *, hosts: int = HOSTS, name: str = "", route: str = DIRECT
+    ) -> Iterator[LabRun]:
         """Yield a run on new emulated hosts. On exit, record any `Hang` and delete the run's snapshots."""
-        (folder := self.folder / (name or series)).mkdir()
+        folder, own = self.folder / (name or series), [self.settings.link] * hosts
+        links = {DIRECT: own, HUB: [HUB_LINK, *own[1:]], RELAY: [*own, HUB_LINK]}[route]
         try:
-            with Lab(LabSpec(hosts=hosts, link=self.settings.link, disks=folder / "disks")) as lab:
-                for host in lab.hosts:
-                    (lab.disk(host).work / RECIPE).write_text(toml.dump(recipe), encoding="utf-8")
-                yield LabRun(lab, folder, series, self.findings)
+            with open_lab_run(lab_spec(route, links), recipe, folder, series, self.findings, route) as run:
+                yield run
         except Hang as error:
             self.findings.hangs.append(f"{series}: {error}")
         finally:

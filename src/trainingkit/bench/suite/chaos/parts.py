@@ -9,8 +9,6 @@ import json
 import math
 import os
 import random
-import re
-import signal
 import subprocess
 import sys
 import time
@@ -25,6 +23,19 @@ from pydantic import Field
 from trainingkit.bench.result import read_cached, write_cached
 from trainingkit.bench.scales import SCALES
 from trainingkit.bench.suite.chaos import lab_run
+from trainingkit.bench.suite.chaos.faults import (
+    ANY,
+    EXCHANGE,
+    FIRST,
+    RECOVERY,
+    cut_link_briefly,
+    disconnect_host,
+    freeze_host,
+    kill_at_random,
+    rejoin_host,
+    sleep_part_of_a_step,
+)
+from trainingkit.bench.suite.chaos.invited import measure_hub, measure_relay
 from trainingkit.bench.suite.chaos.lab_run import RECIPE, CommandWrapper, Experiment, LabRun
 from trainingkit.bench.suite.chaos.settings import (
     BATCH_SIZE,
@@ -46,14 +57,10 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Status
 
-ANY, FIRST, EXCHANGE, RECOVERY = "kill", "kill of the first host", "kill mid-exchange", "kill during a recovery"
 KILLS_PER_RUN = 4
 """A run starts with one host more than this. Starting a new run takes less time than four hosts need to rejoin."""
 SECOND_KILL_S = (0.02, 0.25)
-SENDING_BYTES, SAMPLE_S = 10_000, 0.005
-"""A host is in an exchange if it sends this many bytes within this time. Heartbeats are much smaller."""
 
-BRIEF_OUTAGE_S = 2.0
 FAULTS_SNAPSHOT_EVERY = 8
 SMALL_DISK = """
 mkdir -p runs && mount -t tmpfs -o size=1g tmpfs runs || exit
@@ -105,20 +112,11 @@ def measure_kills(experiment: Experiment, *, local: bool) -> None:
             run.compare_replicas(run.alive)
 
 
-def _sleep_part_of_a_step(run: LabRun, rng: random.Random) -> None:
-    """Sleep for a random fraction of a step."""
-    before, last = run.history.steps()[-2:]
-    time.sleep(rng.random() * (last.time_s - before.time_s))
-
-
 def _kill_host(run: LabRun, rng: random.Random, kind: str, *, twice: bool) -> None:
     """Kill a host, and if `twice` is set, another during the recovery. Record the whole pause for each kill."""
     first = run.first_host()
     victim = first if kind == FIRST else rng.choice(sorted(run.alive - {first}))
-    _sleep_part_of_a_step(run, rng)
-    if kind == EXCHANGE:
-        run.until(lambda: _is_sending(run, victim), "exchange")
-    faults, killed_s = [kind], run.kill(victim)
+    faults, killed_s = [kind], kill_at_random(run, rng, victim, kind)
     last_s = killed_s
     if twice:
         time.sleep(rng.uniform(*SECOND_KILL_S))
@@ -130,20 +128,14 @@ def _kill_host(run: LabRun, rng: random.Random, kind: str, *, twice: bool) -> No
         run.record(fault, killed_s, resumed, run.alive)
 
 
-def _is_sending(run: LabRun, host: int) -> bool:
-    before = run.lab.counters(host).sent_bytes
-    time.sleep(SAMPLE_S)
-    return run.lab.counters(host).sent_bytes - before >= SENDING_BYTES
-
-
 def measure_faults(experiment: Experiment) -> None:
     """Freeze a host, cut links, replace a host and fill its disk. The run recovers from each fault before the next."""
     recipe = experiment.settings.recipe(membership={"grace_s": GRACE_S}, snapshot={"every": FAULTS_SNAPSHOT_EVERY})
     with experiment.open_run("faults", recipe) as run:
         faults = {
-            "freeze": _freeze_host,
-            "short cut": _cut_link_briefly,
-            "partition": _disconnect_first_host,
+            "freeze": freeze_host,
+            "short cut": cut_link_briefly,
+            "partition": lambda run: disconnect_host(run, run.first_host()),
             "join": _replace_host,
             "disk": _fill_disk,
         }
@@ -156,55 +148,6 @@ def measure_faults(experiment: Experiment) -> None:
         run.compare_replicas(range(HOSTS - 1))  # the last host's file system has ended with its command
 
 
-def _freeze_host(run: LabRun) -> None:
-    send = partial(run.lab.signal_host, 1)
-    _drop_and_rejoin(run, 1, "freeze", partial(send, signal.SIGSTOP), partial(send, signal.SIGCONT))
-
-
-def _disconnect_first_host(run: LabRun) -> None:
-    """Cut off the host with rank 0, which must not continue alone."""
-    host = run.first_host()
-    connect, name = partial(run.lab.set_connected, host), run.lab.name(host)
-    before = len(run.history.steps([name]))
-
-    def heal() -> None:
-        alone = [step for step in run.history.steps([name])[before:] if step.world_size < HOSTS]
-        run.findings.split_steps = len(alone)
-        connect(True)
-
-    _drop_and_rejoin(run, host, "partition", partial(connect, False), heal)
-
-
-def _drop_and_rejoin(run: LabRun, host: int, fault: str, begin: Callable[[], None], end: Callable[[], None]) -> None:
-    """Make a host unresponsive with `begin`. Once the others have dropped it, call `end` and wait for it to rejoin."""
-    others = sorted(run.alive - {host})
-    printed, fault_s = len(run.output(others[0])), time.time()
-    begin()
-    run.alive.discard(host)
-    awaited = re.compile(rf"Waiting for .*\b{run.lab.name(host)}\b")
-    run.until(lambda: awaited.search(run.output(others[0]), printed), f"message about the {fault}")
-    named_s = time.time() - fault_s
-    run.record(fault, fault_s, run.wait_for_steps(fault_s), others, named_s=named_s)
-    _rejoin_host(run, host, f"return after the {fault}", end)
-
-
-def _rejoin_host(run: LabRun, host: int, fault: str, start_rejoin: Callable[[], None]) -> None:
-    others, began_s = set(run.alive), time.time()
-    start_rejoin()
-    run.alive.add(host)
-    resumed = run.wait_for_steps(began_s)
-    run.record(fault, began_s, resumed, others, rejoin_s=resumed.time_s - began_s)
-
-
-def _cut_link_briefly(run: LabRun) -> None:
-    fault_s = time.time()
-    run.lab.set_connected(1, False)
-    time.sleep(BRIEF_OUTAGE_S)
-    run.lab.set_connected(1, True)
-    resumed = run.wait_for_steps(time.time())
-    run.record(f"link cut for {BRIEF_OUTAGE_S:g} s", fault_s, resumed, run.alive)
-
-
 def _replace_host(run: LabRun) -> None:
     """Replace the last host with one whose disk is empty."""
 
@@ -215,7 +158,7 @@ def _replace_host(run: LabRun) -> None:
     killed_s = run.kill(host)
     run.record("kill", killed_s, run.wait_for_steps(killed_s), run.alive)
     run.lab.erase_disk(host)
-    _rejoin_host(run, host, "join of a new host", partial(run.join, host, through=1, wrap=on_small_disk))
+    rejoin_host(run, host, "join of a new host", partial(run.join, host, through=1, wrap=on_small_disk))
 
 
 def _fill_disk(run: LabRun) -> None:
@@ -276,7 +219,7 @@ def _kill_every_minute(
         experiment.show(Status("goodput", done / settings.steps, text=text))
         return settings.steps - done
 
-    _sleep_part_of_a_step(run, rng)
+    sleep_part_of_a_step(run, rng)
     while steps_left() > 2 * UNDISTURBED_STEPS:
         victim = rng.choice(sorted(run.alive))
         kills_s.append(killed_s := run.kill(victim))
@@ -410,7 +353,7 @@ def _kill_once(
         for host in run.lab.hosts:
             run.start(host, command(run, host))
         run.wait_for_steps(0.0, after_steps)
-        _sleep_part_of_a_step(run, random.Random(f"{settings.seed}/rivals"))
+        sleep_part_of_a_step(run, random.Random(f"{settings.seed}/rivals"))
         killed_s = run.kill(HOSTS - 1)
         run.record("kill", killed_s, run.wait_for_steps(killed_s), run.alive)
     experiment.findings.outcomes.extend(rival.findings.outcomes)
@@ -425,5 +368,7 @@ MEASURE: dict[str, Callable[[Experiment], None]] = {
     "loss": measure_seeds,
     "torchrun": measure_torchrun,
     "torchft": measure_torchft,
+    "tunnel": measure_hub,
+    "relay": measure_relay,
 }
 """The function of each part."""

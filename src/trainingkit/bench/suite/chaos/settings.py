@@ -12,8 +12,13 @@ from trainingkit.bench.benchmark import Settings, one_of
 from trainingkit.bench.scales import SCALES
 from trainingkit.netlab import parse_rate
 
-PARTS = ("kills", "local-kills", "goodput", "loss", "torchrun", "faults", "torchft")
+DEFAULT_PARTS = ("kills", "local-kills", "goodput", "loss", "torchrun", "faults", "torchft")
+PARTS = (*DEFAULT_PARTS, "tunnel", "relay")
 """The parts of the benchmark, in the order in which they run."""
+DIRECT, HUB, RELAY = "direct", "hub", "relay"
+"""How hosts reach each other: directly, or from behind NAT through the first host or through a relay."""
+HUB_LINK = "1gbit"
+"""The link of a hub or relay, which carries the traffic of all hosts."""
 CODEC, LOCAL_CODEC = "all|int4", "every(4)|all|int4"
 HOSTS = 3
 """The number of hosts, except in the kill series."""
@@ -30,8 +35,8 @@ class ChaosSettings(Settings):
     UNRECORDED = (*Settings.UNRECORDED, "folder")
 
     parts: tuple[Annotated[str, one_of(PARTS)], ...] | None = Field(default=None, min_length=1)
-    """Separated by commas: kills, local-kills, faults, goodput, loss (includes goodput), torchrun, torchft.
-    Default: all."""
+    """Separated by commas: kills, local-kills, faults, goodput, loss (includes goodput), torchrun, torchft,
+    tunnel, relay. Default: all but the last two, which need nftables."""
     kills: int = Field(default=20, ge=1, le=1000)
     """Kills with a gradient exchange in every step."""
     local_kills: int = Field(default=3, ge=1, le=1000)
@@ -115,6 +120,8 @@ class Findings:
         comparisons: Whether the replicas were bitwise equal, for each time that they were compared.
         sample_counts: Whether the data position matched the completed steps, for each membership change.
         split_steps: Steps that a host completed alone while it was cut off.
+        runs_without_hub: For each outage of a hub or relay, how many separate groups of hosts continued.
+        unsaved_without_hub: For each such outage, the hosts behind it that had not saved their last step.
         goodput: The goodput of each minute, relative to the hosts that trained in it.
         of_all_hosts: The same, relative to an undisturbed run.
         loss, seed_losses: The final validation loss of the goodput run, and of undisturbed runs by seed.
@@ -126,6 +133,8 @@ class Findings:
     comparisons: list[bool] = field(default_factory=list)
     sample_counts: list[bool] = field(default_factory=list)
     split_steps: int | None = None
+    runs_without_hub: list[int] = field(default_factory=list)
+    unsaved_without_hub: list[int] = field(default_factory=list)
     goodput: list[float] = field(default_factory=list)
     of_all_hosts: list[float] = field(default_factory=list)
     loss: float | None = None

@@ -1,0 +1,30 @@
+"""The tunnel benchmark's summary of known step times. The contract test runs it from end to end."""
+
+from __future__ import annotations
+
+import pytest
+
+from trainingkit.bench.suite.chaos.settings import DIRECT, HUB
+from trainingkit.bench.suite.tunnel import Comparison, TunnelSettings, summarize
+from trainingkit.bench.workers import TimeLimit
+
+
+def compared(hosts: int, ratio: float, unequal_losses: int = 0) -> Comparison:
+    """The machine drifts, which affects both turns of a round."""
+    comparison = Comparison(hosts, message_bytes=12_500_000, unequal_losses=unequal_losses)
+    for number, direct_s in enumerate([1.0, 1.5, 2.0, 2.5, 3.0]):
+        comparison.turns.add(DIRECT, number, direct_s)
+        comparison.turns.add(HUB, number, ratio * direct_s)
+        comparison.turns.rounds += 1
+    return comparison
+
+
+def test_each_number_of_hosts_has_its_own_goal() -> None:
+    measured = [compared(2, 1.1), compared(3, 9.0, unequal_losses=1), compared(4, 1.1), Comparison(8)]
+    result = summarize(TunnelSettings(), (measured, TimeLimit(None)))
+    holds = {check.name: check.holds for check in result.checks}
+    assert holds == {"step_ratio@2 hosts": False, "step_ratio@4 hosts": True, "unequal_losses": False}
+    assert [row["hosts"] for row in result.rows] == [2, 3, 4]
+    assert [result.rows[0][key] for key in ("low", "ratio", "high", "wire_share")] == pytest.approx(
+        [1.1, 1.1, 1.1, 0.5]
+    )
