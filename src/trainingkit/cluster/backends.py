@@ -28,6 +28,7 @@ import torch.distributed as dist
 
 from trainingkit.cluster.interface import NCCL_VARIABLE, select_nccl_interface
 from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.distributed import Store, master_address
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import is_gpu, nccl_version
@@ -183,7 +184,7 @@ def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, co
                 store.set(f"link/{first}", json.dumps(_measure_link(store)))
             yield hosts[first], LinkSpeed(*json.loads(store.get(f"link/{first}")))
 
-    backends = choose_backends(hosts, codec, is_invited=is_tunneled(), links=links())
+    backends = choose_backends(hosts, codec, is_invited=active_agent() is not None, links=links())
     if is_gpu(device) and backends.is_invited:
         os.environ[NCCL_VARIABLE] = "=lo"  # NCCL's listeners are not authenticated.
     elif is_gpu(device):
@@ -217,7 +218,7 @@ def choose_backends(
 
 def required_versions(device: torch.device, codec: str) -> dict[str, str]:
     """Return the versions that a worker must share with a running job, so that `agree_backends` cannot refuse it."""
-    needs_nccl = is_gpu(device) and codec == "none" and not is_tunneled()
+    needs_nccl = is_gpu(device) and codec == "none" and active_agent() is None
     return {"torch": HostSoftware.of_this_host(device).versions} if needs_nccl else {}
 
 
@@ -229,11 +230,6 @@ def keep_survivors_alive() -> None:
     """
     os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
     os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
-
-
-def is_tunneled() -> bool:
-    """Return whether an invitation's tunnel connects this process to the other hosts."""
-    return bool(os.environ.get("TRAININGKIT_TUNNEL"))
 
 
 def _require_equal(

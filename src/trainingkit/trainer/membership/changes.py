@@ -37,6 +37,7 @@ from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
 from trainingkit.trainer.loop.loop import Loop
 from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.membership import download
+from trainingkit.trainer.membership.lost_hub import HubLost, is_hub_lost, save_alone, writes_alone
 from trainingkit.trainer.membership.regroup import (
     CONNECT_S,
     MergeResult,
@@ -289,7 +290,7 @@ class MembershipChanges:
                 if phase == Phase.READY:
                     self._download(replica)
                     began_s = time.monotonic()
-                roster = membership.agree(phase, patience_s=self._timeout_s, check=self._raise_if_timed_out)
+                roster = self._agree(replica, phase)
                 if seen is None or roster.ids != seen.ids:
                     seen, self._failures = roster, 0
                 runtime, merged = self._rebuild(replica)
@@ -312,6 +313,21 @@ class MembershipChanges:
         self._events.flush_if_started()
         self._roster = roster
         return merged
+
+    def _agree(self, replica: Replica, phase: Phase) -> Roster:
+        """Wait for the new members. If the tunnel's hub is gone meanwhile, save the state once."""
+
+        def check(waited_s: float) -> None:
+            if waited_s > LOSS_REPORT_WAIT_S and is_hub_lost():
+                raise HubLost
+            self._raise_if_timed_out(waited_s)
+
+        session = self._loop.session
+        if self._progress.is_current and writes_alone(session):
+            with contextlib.suppress(HubLost):
+                return self._membership.agree(phase, patience_s=self._timeout_s, check=check)
+            save_alone(replica, self._progress, session, self._extras["checkpointer"], self._notify)
+        return self._membership.agree(phase, patience_s=self._timeout_s, check=self._raise_if_timed_out)
 
     def _raise_if_timed_out(self, waited_s: float) -> None:
         if (self._stop.poll() and waited_s > LOSS_REPORT_WAIT_S + CONNECT_S) or waited_s > self._section.wait_s:

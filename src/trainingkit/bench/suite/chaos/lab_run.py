@@ -38,6 +38,7 @@ from trainingkit.bench.suite.chaos.settings import (
     Outcome,
 )
 from trainingkit.cluster.network import DEFAULT_PORT
+from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.records import EvalRecord, EventRecord, Record, StartRecord, StepRecord, read_records
@@ -61,7 +62,6 @@ FAILURE_CODES = (1, 2)
 MEMBERSHIP_EVENTS = ("leave", "join", "regroup")
 PUBLIC_PORT = 40123
 INVITATION = re.compile(r"trainingkit join (\w+://\S+)\s")
-INVITATION_VARIABLE = "TRAININGKIT_INVITE"
 
 
 @dataclass(frozen=True)
@@ -275,7 +275,7 @@ class LabRun:
     def restart_hub(self) -> None:
         """Start a killed hub or relay again, under the same invitation."""
         if self._route == RELAY:
-            self.start(self.hub, [*TRAININGKIT, "relay", *self._hub_options()], invited=True)
+            self.start(self.hub, [*TRAININGKIT, "relay", *self._hub_options()])
         else:
             self.start(0, [*TRAININGKIT, "resume", RUN_FOLDER, "--hosts", self._size, "--invite", *self._hub_options()])
 
