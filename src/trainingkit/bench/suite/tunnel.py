@@ -134,7 +134,7 @@ def _started_runs(settings: TunnelSettings, hosts: int) -> Iterator[dict[str, La
         for route in ROUTES:
             spec = lab_spec(route, links, delay_s=delay_s)
             runs[route] = stack.enter_context(open_lab_run(spec, recipe, Path(folder, route), route, Findings(), route))
-            runs[route].launch(str(hosts))
+            runs[route].launch(f"{hosts}:{hosts}")  # `--invite` makes every run elastic
         for run in runs.values():
             run.wait_for_start()
             _signal_hosts(run, signal.SIGSTOP)

@@ -334,7 +334,7 @@ class MembershipChanges:
             why = f"{self._stop.requested} arrived" if self._stop.requested else "membership.wait_s has passed"
             raise ClusterError(
                 f"The workers had not agreed on new members when {why}.",
-                next_step="If the other hosts are still training, join them with `trainingkit join ADDRESS`. "
+                next_step="If the other hosts are still training, join them with `trainingkit join`. "
                 "Otherwise continue with `trainingkit resume`.",
             )
 
