@@ -14,8 +14,9 @@ from torch.distributed import distributed_c10d
 from torch.distributed.launcher import api
 
 from ranks import Context, Pool
-from trainingkit.cluster.groups import new_group
+from trainingkit.cluster.groups import connecting_within, new_group
 from trainingkit.compat.distributed import launch_config, set_group_timeout
+from trainingkit.core.errors import PeerLost
 
 
 @dataclasses.dataclass
@@ -55,6 +56,17 @@ def sum_in_pairs(context: Context) -> list[float]:
 
 def test_groups_meet_however_pytorch_would_name_them(pool: Pool) -> None:
     assert pool.run(sum_in_pairs, 3) == [[1, 1, 3], [1, 3, 1, 3], [3, 3]]
+
+
+def connect_without_the_peer(context: Context) -> None:
+    if context.rank == 0:
+        with pytest.raises(PeerLost, match="could not connect"), connecting_within(0.05):
+            new_group(range(2), 600.0)
+    dist.barrier(group=context.group)
+
+
+def test_a_group_that_does_not_form_after_a_change_counts_as_a_lost_peer(pool: Pool) -> None:
+    pool.run(connect_without_the_peer, 2)
 
 
 def wait_for_an_absent_rank(context: Context) -> str:

@@ -35,6 +35,7 @@ from trainingkit.compat.distributed import (
     reset_group_names,
     set_group_timeout,
 )
+from trainingkit.core.errors import PeerLost
 
 _TRACKED: list[dist.ProcessGroup] = []
 _CONNECT_S: list[float] = []
@@ -106,10 +107,16 @@ def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") 
 
 @contextlib.contextmanager
 def connecting_within(seconds: float) -> Iterator[None]:
-    """Set a connection timeout for new process groups. Otherwise Gloo keeps waiting for a peer that has died."""
+    """Set a connection timeout for new process groups. Otherwise Gloo keeps waiting for a peer that has died.
+
+    Raises:
+        PeerLost: If a store or a group cannot be connected in the context. The caller may try again.
+    """
     _CONNECT_S.append(seconds)
     try:
         yield
+    except dist.DistError as error:
+        raise _not_connected_error(error) from error
     finally:
         _CONNECT_S.pop()
 
@@ -150,12 +157,25 @@ def close_groups() -> None:
 
 
 def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist.ProcessGroup:
-    with GROUP_SOCKETS.recording():
-        group = connect(timeout_s=min([timeout_s, *_CONNECT_S]))
+    try:
+        with GROUP_SOCKETS.recording():
+            group = connect(timeout_s=min([timeout_s, *_CONNECT_S]))
+    except RuntimeError as error:  # Gloo has no error class for a failed connection.
+        if _CONNECT_S:
+            raise _not_connected_error(error) from error
+        raise
     _TRACKED.append(group)
     if _CONNECT_S:
         set_group_timeout(group, timeout_s)
     return group
+
+
+def _not_connected_error(error: Exception) -> PeerLost:
+    return PeerLost(
+        "The workers could not connect to each other.",
+        found=str(error).partition("\n")[0],
+        next_step="Check the other hosts and the network, then use `trainingkit resume`.",
+    )
 
 
 def _list_open_sockets() -> set[_Socket]:

@@ -253,13 +253,15 @@ def use_tunnel() -> None:
 
 def _dial_store(agent: LocalAgent, address: Address, timeout_s: float) -> int:
     """Wait until another host's store can be reached, and return the local port that leads to it."""
+    from torch.distributed import DistNetworkError
+
     deadline = time.monotonic() + timeout_s
     while True:
         try:
             return agent.dial(*address, timeout_s=max(STORE_RETRY_S, deadline - time.monotonic()))
         except OSError as error:
             if time.monotonic() >= deadline:
-                raise RuntimeError(f"Failed to connect to the store of another host: {error}") from error
+                raise DistNetworkError(f"Failed to connect to the store of another host: {error}") from error
         time.sleep(STORE_RETRY_S)
 
 
