@@ -30,6 +30,7 @@ def test_no_side_continues_without_the_hub_or_before_the_others_can_be_back() ->
 def test_the_hub_is_not_needed_if_no_other_host_is_missing() -> None:
     assert continues([A, B, C], [A, B, C], replace(LOST, direct=[A.ip, B.ip, C.ip]))
     assert not continues([A, B, C], [A, B, C], LOST), "new connections through the hub would fail"
+    assert not continues([A, B, C], [A, B, C], replace(STEADY, steady_s=SETTLE_S / 2)), "B may not hear C yet"
     assert continues([A, B], [B], LOST, exited="a")
     assert continues([A, replace(B, ip=A.ip)], [A], LOST)
 

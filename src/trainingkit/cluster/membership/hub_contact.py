@@ -56,9 +56,10 @@ def consult_hub(
     if missing and state.steady_s < SETTLE_S:
         return HubVerdict(exited, may_continue=False, is_hub_lost=not state.steady_s)
     relayed = [member for member in remote if member.ip == state.hub_ip or member.ip not in state.direct]
-    if not state.steady_s and any(member.id in heard for member in relayed):
-        # Heartbeats can return before the agent has registered again, which cancels the connections being opened.
-        return HubVerdict(exited, may_continue=False, is_hub_lost=True)
+    if state.steady_s < SETTLE_S and any(member.id in heard for member in relayed):
+        # Heartbeats return pair by pair, so an early roster would leave out a host, perhaps the most advanced one.
+        # They can also return before the agent has registered again, which cancels the connections being opened.
+        return HubVerdict(exited, may_continue=False, is_hub_lost=not state.steady_s)
     if missing and all(member.ip in state.ended_hubs for member in missing):
         # These ended when their silence began, so they cannot have voted on another side since.
         return HubVerdict({*exited, *(member.id for member in missing)})

@@ -304,7 +304,9 @@ class Membership:
                 hub = self._consult_hub(heard, exited)
                 if hub.is_dropped:
                     raise Dropped("The other workers were told that this host had ended.")
-                if hub.may_continue and not self._awaits_first_status():
+                if not hub.may_continue:  # without this worker's vote, no leader proposes a roster that includes it
+                    heartbeats.publish(replace(heartbeats.status, leader=""))
+                elif not self._awaits_first_status():
                     heartbeats.publish(next_status(heartbeats.status, heard, hub.exited, self.elastic.has_room))
                 if heartbeats.status.phase == Phase.TRAINING:
                     GROUP_SOCKETS.cut()
