@@ -328,8 +328,12 @@ def inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
 
 def read_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
     """Read a recipe and apply overrides, without resolving it."""
-    path = find_recipe(name)
-    return check(Recipe, toml.apply_overrides(toml.load(path, named=bundled_recipes()), overrides), options=True)
+    path, overrides = find_recipe(name), list(overrides)
+    recipe = check(Recipe, toml.apply_overrides(toml.load(path, named=bundled_recipes()), overrides), options=True)
+    if recipe.step.accumulate > 1 and inherits_global_batch(name, overrides):
+        # Accumulation asks for a larger batch, which the default of `batch.global` must not cancel.
+        return recipe.with_batch_size(recipe.batch.micro_size, accumulate=recipe.step.accumulate)
+    return recipe
 
 
 def resolve_recipe(recipe: Recipe) -> Recipe:
