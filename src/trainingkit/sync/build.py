@@ -49,7 +49,7 @@ from trainingkit.sync.control import RowExchange, detect_lost_peers
 from trainingkit.sync.every import split_hidden
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
-from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding
+from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding, has_room_to_hide
 from trainingkit.sync.gradients.hidden_script import ScriptHiddenSync
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, VectorsLastDDP
@@ -238,7 +238,7 @@ class _CompressionBuilder:
             codec_device=codec_device(ddp, self.residuals),
             embeddings=self.embeddings is not False,
             trial_s=0.0 if optimizer is None else trial_step_seconds(optimizer),
-            can_hide=hides,
+            can_hide=hides and not self.auto.saves_memory and has_room_to_hide(ddp.module),
         )
         return AutoPolicy(
             levels,

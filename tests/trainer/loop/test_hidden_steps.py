@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import gc
 import os
 import signal
 from pathlib import Path
@@ -18,7 +19,10 @@ from support.gpu_sync_runs import device_of
 from support.hidden_runs import CLIP, STEPS, TOPK, distance, flat_weights, follow_rule
 from support.small_runs import config, events, open_rank
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
+from trainingkit.sync.footprint import SyncedParameters, sync_footprint
+from trainingkit.sync.gradients.hidden import has_room_to_hide
 from trainingkit.sync.section import SyncSection
+from trainingkit.trainer.checkpoint.backlog import tensor_bytes
 from trainingkit.trainer.kit import Kit
 
 INT4 = "all|int4(block=64)"
@@ -157,3 +161,31 @@ def test_codec_strings():
             SyncSection(codec=codec)
     with pytest.raises(ValueError, match="Did you mean 'hidden'"):
         SyncSection(codec="hiden|all|int4")
+
+
+def held_bytes(context: Context, folder: Path, codec: str) -> tuple[int, int]:
+    """Return the bytes of all fp32 tensors after a few steps, and of those that a snapshot stores for the exchange."""
+    model = runs.make_model()
+    settings = config(sync={"codec": codec, "embeddings": True}, run={"steps": 3}, balance="off")
+    with Kit(open_rank(context, folder), model, OPTIMIZERS["sgd"](model.parameters()), settings) as kit:
+        for batch in kit.batches([runs.make_batch(0, 0)]):
+            kit.step(runs.loss_fn, batch)
+        saved = tensor_bytes(kit.parts()[0].sync.state_views())
+        gc.collect()
+        tensors = [each for each in gc.get_objects() if type(each) is torch.Tensor and each.dtype == torch.float32]
+        storages = [each.untyped_storage() for each in tensors if each.layout is torch.strided and each.is_cpu]
+        return sum({each.data_ptr(): each.nbytes() for each in storages}.values()), saved
+
+
+def test_the_extra_memory_is_predicted(pool, tmp_path):
+    codecs, elements = (f"hidden|{INT4}", INT4), 2 * runs.WIDTH**2
+    hidden, plain = (pool.run(held_bytes, 2, tmp_path / str(index), each)[0] for index, each in enumerate(codecs))
+    predicted = [sync_footprint(each, SyncedParameters(elements, 0, elements // 2), 2) for each in codecs]
+    assert hidden[0] - plain[0] == pytest.approx(predicted[0].peak - predicted[1].peak, rel=0.1)
+    assert (hidden[1], plain[1]) == (predicted[0].saved, predicted[1].saved)
+
+
+def test_auto_hides_only_if_the_memory_suffices():
+    with torch.device("meta"):
+        huge = torch.nn.Linear(1 << 21, 1 << 21)
+    assert has_room_to_hide(runs.make_model()) and not has_room_to_hide(huge)

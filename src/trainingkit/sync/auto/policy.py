@@ -190,6 +190,7 @@ class AutoSettings:
         replay: The `decisions.jsonl` of a run whose level changes are replayed.
         shared: Fraction of codec time that delays training. It is 1 if both use the same cores.
         for_script: Detect the steps of a loop that calls neither `commit` nor `abort` (`ScriptSwitchingSync`).
+        saves_memory: Never hide the exchange, which takes two more copies of the trainable weights.
     """
 
     max_ratio: float | None = None
@@ -198,6 +199,7 @@ class AutoSettings:
     replay: Path | None = None
     shared: float = 1.0
     for_script: bool = False
+    saves_memory: bool = False
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:

@@ -30,25 +30,41 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from trainingkit.cluster.machine import available_memory
 from trainingkit.compat.ddp import assign_buckets
 from trainingkit.core.errors import ConfigError, PeerLost
+from trainingkit.device import is_gpu, total_bytes
 from trainingkit.optim.check_optimizer import describe_missing_parameters
 from trainingkit.optim.trial_step import Settings, TrialWeights, read_settings, using_gradients, using_settings
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import AHEAD, UNFINISHED, UNSENT, SyncStats
 from trainingkit.sync.control import ControlSum, detect_lost_peers
 from trainingkit.sync.every import FP32_CODEC, HIDDEN
+from trainingkit.sync.footprint import RESIDUAL_BYTES
 from trainingkit.sync.gradients.buckets import BucketShape, Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.parameters import trainable_parameters
 from trainingkit.sync.protocols import GradientMessages
 from trainingkit.sync.script.loop_checks import check_weight
+from trainingkit.sync.transport import UPDATE_BYTES, model_device
+
+MAX_MEMORY_SHARE = 0.7
+"""With "auto", the share of memory that weights, gradients and all state may take if the exchange is hidden."""
 
 
 def can_hide(ddp: DistributedDataParallel, optimizer: Optimizer | None) -> bool:
     """Return whether "auto" may hide the exchange, which requires the trainer's loop and a single optimizer."""
     return isinstance(ddp, StepDDP) and optimizer is not None and not describe_missing_parameters(ddp.module, optimizer)
+
+
+def has_room_to_hide(model: nn.Module) -> bool:
+    """Return whether the hidden exchange leaves enough of this rank's memory for activations."""
+    device, weights = model_device(model), sum(parameter.nbytes for parameter in model.parameters())
+    capacity = total_bytes(device) if is_gpu(device) else available_memory() + weights
+    per_element = UPDATE_BYTES + 2 * RESIDUAL_BYTES
+    training = sum(2 * each.nbytes + per_element * each.numel() for each in trainable_parameters(model))
+    return weights + training <= MAX_MEMORY_SHARE * capacity
 
 
 def check_hiding(optimizer: Optimizer | None, *, adaptive: bool) -> None:

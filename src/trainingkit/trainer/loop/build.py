@@ -198,6 +198,7 @@ def make_sync(
                 min_density=section.min_density,
                 max_every=section.max_every,
                 replay=Path(section.replay) if section.replay else None,
+                saves_memory=config.memory.budget is not None,
             )
             switching = optimizer if all_agree is None else None
             sync = build_sync(
