@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import gc
 import os
 import signal
 from pathlib import Path
@@ -18,6 +17,8 @@ from support import hidden_runs as runs
 from support.gpu_sync_runs import device_of
 from support.hidden_runs import CLIP, STEPS, TOPK, distance, flat_weights, follow_rule
 from support.small_runs import config, events, open_rank
+from trainingkit.core.records import latest_steps, read_records
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
 from trainingkit.sync.footprint import SyncedParameters, sync_footprint
 from trainingkit.sync.gradients.hidden import has_room_to_hide
@@ -73,6 +74,16 @@ def test_several_ranks_follow_the_update_rule(pool, tmp_path, optimizer, ranks, 
     assert all(distance(result["evaluated"][step], expected[step - 1]) < tolerance for step in (1, 4))
     synchronous = follow_rule(optimizer, ranks, sparse=codec == TOPK, hides=lambda step: False)
     assert distance(result["weights"], synchronous[-1]) > 5 * tolerance
+
+
+def test_each_step_records_the_bytes_of_its_own_exchange(pool, tmp_path):
+    for name, codec in {"hidden": f"hidden|{INT4}", "synchronous": INT4}.items():
+        run(pool, 2, tmp_path / name, codec=codec)
+    hidden, synchronous = (
+        [record.wire_bytes for record in latest_steps(read_records(RunFolder(tmp_path / name).metrics(0))[0])]
+        for name in ("hidden", "synchronous")
+    )
+    assert hidden == synchronous and len(hidden) == STEPS and all(hidden)
 
 
 def test_one_rank_is_plain_training(pool, tmp_path):
@@ -163,26 +174,22 @@ def test_codec_strings():
         SyncSection(codec="hiden|all|int4")
 
 
-def held_bytes(context: Context, folder: Path, codec: str) -> tuple[int, int]:
-    """Return the bytes of all fp32 tensors after a few steps, and of those that a snapshot stores for the exchange."""
+def held_bytes(context: Context, folder: Path) -> tuple[int, int]:
+    """Return the bytes of the buffers that hiding adds, and of the tensors that a snapshot stores for the exchange."""
     model = runs.make_model()
-    settings = config(sync={"codec": codec, "embeddings": True}, run={"steps": 3}, balance="off")
+    settings = config(sync={"codec": "hidden", "embeddings": True}, run={"steps": 3}, balance="off")
     with Kit(open_rank(context, folder), model, OPTIMIZERS["sgd"](model.parameters()), settings) as kit:
         for batch in kit.batches([runs.make_batch(0, 0)]):
             kit.step(runs.loss_fn, batch)
-        saved = tensor_bytes(kit.parts()[0].sync.state_views())
-        gc.collect()
-        tensors = [each for each in gc.get_objects() if type(each) is torch.Tensor and each.dtype == torch.float32]
-        storages = [each.untyped_storage() for each in tensors if each.layout is torch.strided and each.is_cpu]
-        return sum({each.data_ptr(): each.nbytes() for each in storages}.values()), saved
+        sync: Any = kit.parts()[0].sync
+        added = [*sync._trial.weights.values(), *(flat for _, flat in sync._buffers.buckets)]
+        return tensor_bytes(added), tensor_bytes(sync.state_views())
 
 
 def test_the_extra_memory_is_predicted(pool, tmp_path):
-    codecs, elements = (f"hidden|{INT4}", INT4), 2 * runs.WIDTH**2
-    hidden, plain = (pool.run(held_bytes, 2, tmp_path / str(index), each)[0] for index, each in enumerate(codecs))
-    predicted = [sync_footprint(each, SyncedParameters(elements, 0, elements // 2), 2) for each in codecs]
-    assert hidden[0] - plain[0] == pytest.approx(predicted[0].peak - predicted[1].peak, rel=0.1)
-    assert (hidden[1], plain[1]) == (predicted[0].saved, predicted[1].saved)
+    sizes = SyncedParameters(2 * runs.WIDTH**2, 0, runs.WIDTH**2)
+    hidden, plain = (sync_footprint(codec, sizes, 2) for codec in (f"hidden|{INT4}", INT4))
+    assert pool.run(held_bytes, 2, tmp_path)[0] == (hidden.peak - plain.peak, hidden.saved)
 
 
 def test_auto_hides_only_if_the_memory_suffices():

@@ -103,12 +103,14 @@ class GradientBuffers:
     Attributes:
         buckets: The shape and the buffer of each bucket.
         views: Each parameter's part of its buffer, with the parameter's strides.
+        wire_bytes: Caches the bytes of one exchange, by its level and by whether embeddings are compressed.
     """
 
     def __init__(self, ddp: DistributedDataParallel, names: Mapping[nn.Parameter, str]) -> None:
         self.trainable = set(trainable_parameters(ddp.module))
         self.buckets: list[tuple[BucketShape, Tensor]] = []
         self.views: dict[Tensor, Tensor] = {}
+        self.wire_bytes: dict[tuple[Level, bool], int] = {}
         for parameters in assign_buckets(ddp):
             sizes = {names[parameter]: parameter.numel() for parameter in parameters}
             flat = parameters[0].detach().new_zeros(sum(sizes.values()))
@@ -280,8 +282,8 @@ class HiddenSync(CompressedSync):
         return {**facts, "name": f"{HIDDEN}|{facts['name']}", "hidden": True} if self._always else facts
 
     def stats(self) -> dict[str, Any]:
-        """Return the totals of `CompressedSync.stats`, without the bytes of an exchange that is still pending."""
-        return super().stats() | ({} if self._pending is None else {"sent_bytes": self._counted_bytes})
+        """Return the totals of `CompressedSync.stats`, in which an exchange in flight counts as sent."""
+        return super().stats() | ({} if self._buffers is None else {"sent_bytes": self._counted_bytes})
 
     def state_views(self) -> dict[str, Any]:
         """Apply the last step, and return the residuals and this rank's trial weights."""
@@ -358,7 +360,7 @@ class HiddenSync(CompressedSync):
         return self._staged
 
     def _send(self, weight: float | None) -> SyncStats:
-        """Count the staged step and start its exchange. Return the cost of the previous exchange.
+        """Count the staged step and start its exchange. Return its bytes, and the timings of the previous exchange.
 
         Args:
             weight: This rank's weight in the mean, or None if it skips the step.
@@ -367,7 +369,17 @@ class HiddenSync(CompressedSync):
         self._open_step = True
         stats = self._close_step(committed=weight is not None)  # the policy's messages go ahead of the gradients
         self._start_exchange()
-        return replace(stats, alone=weight is None)
+        expected = self._expected_bytes()
+        self._counted_bytes += expected  # the next step makes up for any difference from the bytes really sent
+        return replace(stats, wire_bytes=max(0, stats.wire_bytes + expected), alone=weight is None)
+
+    def _expected_bytes(self) -> int:
+        assert self._buffers is not None
+        key, known = (self.level, self._embeddings), self._buffers.wire_bytes
+        if key not in known:
+            (load,) = self._buckets.loads(self._policy_feed.shapes, [self.level], self.ranks)
+            known[key] = round(sum(load.bucket_bytes))
+        return known[key]
 
     def _resend(self, unfinished: Mapping[str, Any], unsent: Mapping[str, Any]) -> None:
         """Repeat an interrupted exchange among the current ranks. Those without that step's gradient send zeros."""

@@ -81,11 +81,11 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         return super().clip(norm, scale=scale)
 
     def commit(self) -> SyncStats:
-        """Return the cost of the latest finished exchange. A script does not need to call this."""
+        """Return the cost of the latest step. A script does not need to call this."""
         return super().commit() if self.detached else self._stats
 
     def abort(self) -> SyncStats:
-        """Return the cost of the latest finished exchange. A step is skipped by not calling the optimizer."""
+        """Return the cost of the latest step. A step is skipped by not calling the optimizer."""
         return super().abort() if self.detached else self._stats
 
     def settle(self) -> bool:
