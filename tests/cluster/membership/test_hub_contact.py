@@ -17,7 +17,8 @@ LOST = replace(STEADY, steady_s=0.0)
 def continues(members: list[Member], side: list[Member], state: AgentState | None, exited: str = "") -> bool:
     roster = Roster(1, tuple(members))
     present = {each.id for each in side}
-    verdict = consult_hub(Status(side[0], Phase.REGROUPING, 1, roster), present, set(exited), state, 0)
+    own, *peers = (Status(each, Phase.REGROUPING, 1, roster, hears=frozenset(present - {each.id})) for each in side)
+    verdict = consult_hub(own, {peer.member.id: peer for peer in peers}, set(exited), state, 0)
     return verdict.may_continue and has_quorum(present, roster, verdict.exited)
 
 
@@ -25,6 +26,12 @@ def test_no_side_continues_without_the_hub_or_before_the_others_can_be_back() ->
     for size, state in itertools.product((1, 2), (LOST, None, replace(STEADY, steady_s=SETTLE_S / 2))):
         assert not any(continues([A, B, C], list(side), state) for side in itertools.combinations([A, B, C], size))
     assert continues([A, B, C], [A, B], STEADY) and not continues([A, B, C], [C], STEADY)
+
+
+def test_a_host_that_does_not_hear_the_others_yet_is_waited_for() -> None:
+    own, peer = (Status(each, Phase.REGROUPING, 1, Roster(1, (A, B))) for each in (A, B))
+    assert not consult_hub(own, {"b": peer}, (), replace(STEADY, steady_s=0.1), 0).may_continue
+    assert consult_hub(own, {"b": peer}, (), STEADY, 0).may_continue
 
 
 def test_the_hub_is_not_needed_if_no_other_host_is_missing() -> None:
@@ -39,7 +46,7 @@ def test_a_host_that_was_reported_as_ended_never_continues_beside_the_other() ->
     assert continues([A, B], [B], STEADY, exited="a")
     reported = replace(STEADY, times_reported_ended=1)
     assert not continues([A, B], [A], LOST) and not continues([A, B], [A], reported)
-    assert consult_hub(Status(A, Phase.REGROUPING, 1, Roster(1, (A, B))), {"b"}, (), reported, 0).is_dropped
+    assert consult_hub(Status(A, Phase.REGROUPING, 1, Roster(1, (A, B))), {}, (), reported, 0).is_dropped
 
 
 def test_a_replaced_hub_has_no_vote_once_all_other_hosts_are_heard() -> None:

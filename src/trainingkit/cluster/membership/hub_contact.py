@@ -3,7 +3,7 @@
 The hub reports a host as ended when its connection closes, and the others then continue without waiting for a majority.
 That host may in fact be alive behind a proxy that has failed. Two rules keep it from continuing as a second run:
 
-    A worker that misses another host forms no roster until its own host has been in steady contact with the hub.
+    A worker forms no roster that could leave out another host until it has been in steady contact with the hub.
     A worker whose host was reported as ended gives up its membership, and joins again.
 
 The first rule also stops all hosts when the hub itself is lost, and lets them continue together when it returns.
@@ -11,7 +11,7 @@ The first rule also stops all hosts when the hub itself is lost, and lets them c
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from trainingkit.cluster.membership.roster import Status
@@ -38,12 +38,17 @@ class HubVerdict(NamedTuple):
 
 
 def consult_hub(
-    own: Status, heard: Collection[str], exited: Collection[str], state: AgentState | None, times_reported_ended: int
+    own: Status,
+    heard: Mapping[str, Status],
+    exited: Collection[str],
+    state: AgentState | None,
+    times_reported_ended: int,
 ) -> HubVerdict:
     """Apply the rules above.
 
     Args:
-        heard, exited: The IDs of the workers that send heartbeats, and of those that are known to have ended.
+        heard: The latest status of each worker that sends heartbeats, by ID.
+        exited: The IDs of the workers that are known to have ended.
         state: None if this host's agent does not answer.
         times_reported_ended: The agent's count when this worker last confirmed a roster.
     """
@@ -53,7 +58,7 @@ def consult_hub(
         return HubVerdict(exited, may_continue=not remote)
     if remote and state.times_reported_ended != times_reported_ended:
         return HubVerdict(exited, may_continue=False, is_dropped=True)
-    if missing and state.steady_s < SETTLE_S:
+    if (missing or (remote and not _all_hear_each_other(own, heard))) and state.steady_s < SETTLE_S:
         return HubVerdict(exited, may_continue=False, is_hub_lost=not state.steady_s)
     relayed = [member for member in remote if member.ip == state.hub_ip or member.ip not in state.direct]
     if state.steady_s < SETTLE_S and any(member.id in heard for member in relayed):
@@ -64,3 +69,10 @@ def consult_hub(
         # These ended when their silence began, so they cannot have voted on another side since.
         return HubVerdict({*exited, *(member.id for member in missing)})
     return HubVerdict(exited, is_hub_lost=bool(remote) and not state.steady_s)
+
+
+def _all_hear_each_other(own: Status, heard: Mapping[str, Status]) -> bool:
+    """Return whether the members that this worker hears are fully connected. Hosts reconnect one after another."""
+    peers = [heard[member.id] for member in own.candidates if member.id in heard and member.id != own.member.id]
+    ids = {own.member.id, *(peer.member.id for peer in peers)}
+    return all(ids <= {peer.member.id, *peer.hears} for peer in peers)

@@ -352,7 +352,7 @@ class Membership:
         if state := self._agent_state():
             self._times_reported_ended = state.times_reported_ended
 
-    def _consult_hub(self, heard: Collection[str], exited: Collection[str]) -> HubVerdict:
+    def _consult_hub(self, heard: dict[str, Status], exited: Collection[str]) -> HubVerdict:
         if self._agent is None:
             return HubVerdict(exited)
         return consult_hub(self._heartbeats.status, heard, exited, self._agent_state(), self._times_reported_ended)

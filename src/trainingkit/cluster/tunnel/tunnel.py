@@ -147,7 +147,7 @@ class Tunnel:
             ClusterError: If nothing answers within `timeout_s`.
         """
         with _listen(listen) if listen else contextlib.nullcontext() as listener:
-            direct = (public or _reachable_address(listener)) if listener else None
+            direct = _as_ascii(public or _reachable_address(listener)) if listener else None
             return Tunnel(invitation, listener, is_hub=False, direct=direct, timeout_s=timeout_s, on_event=on_event)
 
     def __enter__(self) -> Self:
@@ -284,6 +284,19 @@ def _reachable_address(listener: socket.socket) -> Address:
     is_ipv6 = ":" in address.host
     own = [each for each in host_addresses() if (":" in each) == is_ipv6]
     return address._replace(host=own[0] if own else "::1" if is_ipv6 else LOOPBACK)
+
+
+def _as_ascii(address: Address) -> Address:
+    """Return an address with its host name in the form that DNS uses."""
+    try:
+        return address._replace(host=address.host.encode("idna").decode())
+    except UnicodeError as error:
+        raise ConfigError(
+            "The host name is not valid.",
+            field="--public",
+            found=repr(address.host),
+            next_step="Give the name or IP address at which the other hosts reach this one.",
+        ) from error
 
 
 def _agent_ended(reason: str) -> TrainingKitError:

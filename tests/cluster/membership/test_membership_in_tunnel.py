@@ -1,0 +1,63 @@
+"""Two workers behind a relay that is killed and started again."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+from dataclasses import asdict
+
+import pytest
+import torch
+
+from support.ports import reserve_port
+from trainingkit.cluster.membership.membership import Elastic, Membership
+from trainingkit.cluster.membership.roster import Member, Phase
+from trainingkit.cluster.network import Address
+from trainingkit.cluster.tunnel.invitation import Invitation
+from trainingkit.cluster.tunnel.tunnel import Tunnel
+
+DEADLINE_S = 90.0
+
+
+def outlast_the_relay(context, port: int) -> tuple[list[str], int]:
+    invitation, store, notices = Invitation(Address("127.0.0.1", port), bytes(32), is_relay=True), context.store, []
+    with contextlib.ExitStack() as stack:
+        relays: list[Tunnel] = []
+
+        def start_relay() -> None:
+            relay = Tunnel.host(invitation.address, secret=invitation.secret, relay=True)
+            relays.append(stack.enter_context(contextlib.closing(relay)))
+
+        def restart_once_both_have_paused(_waited_s: float) -> None:
+            if any("Training is paused" in each for each in notices):
+                store.set(f"paused/{context.rank}", "")
+            if len(relays) == 1 and store.check(["paused/0", "paused/1"]):
+                start_relay()
+
+        if context.rank == 0:
+            start_relay()
+        tunnel = stack.enter_context(Tunnel.join(invitation, timeout_s=DEADLINE_S))
+        options = {"grace_s": 4.0, "notify": lambda text, _: notices.append(text), "device": torch.device("cpu")}
+        membership = Membership(tunnel.ip, Elastic(host_id=str(context.rank)), **options)
+        stack.callback(membership.close)
+        store.set(f"member/{context.rank}", json.dumps(asdict(membership.member)))
+        membership.begin([Member(**json.loads(store.get(f"member/{rank}"))) for rank in range(2)])
+        membership.running_members()
+        torch.distributed.barrier()
+        if context.rank == 0:
+            os.kill(relays[0].pid, signal.SIGKILL)
+        assert membership.wait_for_interruption(DEADLINE_S)
+        roster = membership.agree(Phase.REGROUPING, patience_s=DEADLINE_S, check=restart_once_both_have_paused)
+        torch.distributed.barrier()
+    return notices, len(roster.members)
+
+
+@pytest.mark.long
+def test_both_hosts_pause_without_the_relay_and_continue_together_when_it_returns(pool) -> None:
+    """Without a tunnel, the first of two hosts would continue alone."""
+    for notices, members in pool.run(outlast_the_relay, 2, reserve_port(), deadline_s=2 * DEADLINE_S):
+        assert members == 2
+        assert any("relay does not answer" in each and "trainingkit resume" in each for each in notices)
+    pool.close()  # its workers now have Gloo's constructor wrapped
