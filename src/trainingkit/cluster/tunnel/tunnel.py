@@ -254,7 +254,7 @@ def _start_agent(
     }
     return subprocess.Popen(
         [sys.executable, "-P", "-m", AGENT_MODULE],
-        stdin=owner,
+        stdin=owner.fileno(),
         stdout=subprocess.DEVNULL,
         env=environment,
         pass_fds=[listener.fileno()] if listener else [],
