@@ -175,6 +175,20 @@ def test_both_decoders_give_the_exact_weighted_sum(monkeypatch, max_threads, ran
     assert torch.equal(out, torch.cat([(one + two + three) * (1 / 3), torch.zeros(padding)]))
 
 
+@pytest.mark.parametrize("spec", ["lowrank(8)|int4", "lowrank(24)|int3"])
+@pytest.mark.parametrize("value", [0.0, 1e20, float("nan"), -float("inf")])
+def test_both_quantizers_write_the_same_message(monkeypatch, spec, value):
+    codec = LowRankCodec(Codec(spec), (400, 300))
+    factors = torch.randn(700, codec.spec.selection.rank) * torch.logspace(-42, 14, 700)[:, None]
+    factors[500], factors[600, 3] = 0, value
+    monkeypatch.setattr(low_rank, "factorize", lambda *_: factors)
+    messages = torch.tensor([[0], [0xFF]], dtype=torch.uint8).repeat(1, codec.message_bytes(400 * 300))
+    for max_threads, message in zip((0, 1024), messages, strict=True):
+        monkeypatch.setattr(cpu_kernels, "MAX_THREADS", max_threads)
+        assert codec.encode(torch.ones(400 * 300), None, message, None) == (value == 0.0)
+    assert torch.equal(messages[0], messages[1])
+
+
 def test_a_sum_may_mix_factors_and_rows():
     sparse = torch.zeros(200, 150)
     sparse[7] = 1.0

@@ -168,9 +168,10 @@ class Codec:
         if size.is_low_rank(self.spec):
             from trainingkit.kernels import low_rank
 
-            Codec(size.factor_spec(self.spec)).warm(None, device)
             if low_rank.are_preferred(device):
                 low_rank.warm()
+            else:
+                Codec(size.factor_spec(self.spec)).warm(None, device)
 
     def use_cached_choice(self, tuner: Tuner) -> bool:
         """Select the CPU kernel that `tuner` has timed before, without loading it. Return whether there is one."""

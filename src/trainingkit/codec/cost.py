@@ -21,7 +21,7 @@ FACTORIZE, FACTORIZE_PER_RANK = 160.0, 4.1
 """The cost per element of adding the residual, and of the two matmuls for each column of the factors."""
 PRODUCT, PRODUCT_PER_RANK = 22.0, 0.65
 """The same for decoding one message of factors."""
-FACTOR_VALUE = 2100.0
+FACTOR_VALUE = 1700.0
 """The cost per value of the factors of orthonormalizing and quantizing them."""
 
 

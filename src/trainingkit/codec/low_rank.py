@@ -26,13 +26,11 @@ from trainingkit.codec.selections import LowRank
 from trainingkit.codec.size import factor_spec, is_factorized, matrix_bytes
 from trainingkit.kernels import low_rank as cpu_kernels
 from trainingkit.kernels import new_flag
+from trainingkit.kernels.low_rank import DROPPED_BITS, MAX_SCALE, MIN_SCALE
 
 FACTORS, ROWS = 0, 1
 """The first byte of a message says which form follows."""
 INDEX_BYTES = 4
-DROPPED_BITS = 3
-MIN_SCALE, MAX_SCALE = (127 - 55) << 7, (127 + 50) << 7
-"""The bf16 bits of 2**-55 and 2**50. Products of scales within this range neither underflow nor overflow."""
 CPU_TILE, GPU_TILE = 1 << 17, 1 << 24
 """Elements of the product that are computed at once. On a CPU they stay in the cache."""
 LARGE_MATRIX = 1 << 15
@@ -173,6 +171,10 @@ class LowRankCodec(Codec):
 
     def _encode_factors(self, factors: Tensor, message: Tensor, nonfinite_flag: Tensor) -> None:
         message[:1].fill_(FACTORS)
+        if cpu_kernels.are_preferred(factors.device):
+            if not cpu_kernels.quantize_rows(factors, message[1:], bits=self.spec.quantiser.bits):
+                nonfinite_flag.fill_(1)
+            return
         self._factors.encode_async(factors.view(-1), None, message[1:], None, nonfinite_flag)
         _round_scales(message[1:].view(self._rows + self._columns, -1), nonfinite_flag)
 

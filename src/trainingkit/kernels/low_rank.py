@@ -10,6 +10,10 @@ from torch import Tensor
 
 from trainingkit.kernels.codec_kernels import NumbaKernel
 
+DROPPED_BITS = 3
+"""The low bits of a factor's bf16 scales that are zero."""
+MIN_SCALE, MAX_SCALE = (127 - 55) << 7, (127 + 50) << 7
+"""The bf16 bits of 2**-55 and 2**50. Products of scales within this range neither underflow nor overflow."""
 MAX_THREADS = 4
 """The kernels use one thread. With more threads than this, PyTorch's operations are expected to finish sooner."""
 
@@ -29,6 +33,16 @@ def add_and_sketch(x: Tensor, residual: Tensor, y: Tensor, rank: int, columns: i
     sketch = y.new_zeros(rank, columns)
     ADD_AND_SKETCH(*(each.detach().view(-1).numpy() for each in (x, residual, y, sketch)))
     return sketch
+
+
+def quantize_rows(factors: Tensor, message: Tensor, *, bits: int) -> bool:
+    """Encode each row of [n, rank] fp32 factors as a scale and codes. Return whether all are finite and in range."""
+    from trainingkit.kernels.low_rank_numba import QUANTIZE_ROWS, SCALE_BYTES
+
+    rows, rank = factors.shape
+    assert message.shape == (rows * (SCALE_BYTES + rank * bits // 8),)
+    codes = np.empty(rank, np.int32)
+    return QUANTIZE_ROWS(factors.detach().numpy(), bits, DROPPED_BITS, MIN_SCALE, MAX_SCALE, message.numpy(), codes)
 
 
 def sum_products(
@@ -52,7 +66,8 @@ def sum_products(
 
 
 def warm() -> None:
-    """Compile or load the kernels by running them on one element."""
+    """Compile or load the kernels by running them on zeros."""
     zero = torch.zeros(1, dtype=torch.float32, device="cpu")
+    quantize_rows(zero.new_zeros(1, 8), zero.new_zeros(6, dtype=torch.uint8), bits=4)
     out = add_and_sketch(zero, zero, zero.clone(), 1, 1)
     sum_products(zero.new_zeros(1, 12, dtype=torch.uint8), [1.0], out, bits=4, rank=8, scale=1.0, accumulate=False)

@@ -19,7 +19,8 @@ from llvmlite import ir
 from numba import types
 from numba.core import cgutils
 
-from trainingkit.kernels.numba.intrinsics import float_of, intrinsic, load_2, prefetch
+from trainingkit.kernels.numba.floats import INFINITE, bf16_scale, inverse_of, largest, nearest_integer
+from trainingkit.kernels.numba.intrinsics import bits_of, float_of, intrinsic, load_2, prefetch, store_2
 from trainingkit.kernels.numba.options import START, compiled, driver
 
 HEIGHT, WIDTH = 4, 32
@@ -201,4 +202,30 @@ def add_and_sketch(x, residual, y, sketch):
             sketch[i] += value
 
 
-SUM_PRODUCTS, ADD_AND_SKETCH = driver(sum_products, "low_rank"), driver(add_and_sketch, "low_rank")
+def quantize_rows(factors, bits, dropped_bits, min_scale, max_scale, message, codes):
+    """See `kernels.low_rank.quantize_rows`. `codes` has room for one row."""
+    offset, row_bytes = np.int32(1 << bits - 1), SCALE_BYTES + codes.size * bits // 8
+    levels, finite = np.float32(offset - 1), True
+    for row in range(len(factors)):
+        values, at = factors[row], row * row_bytes
+        top = largest(values.view(np.int32))
+        scale = bf16_scale(top, levels)
+        rounded = ((bits_of(scale) >> 16) + (1 << dropped_bits - 1)) >> dropped_bits << dropped_bits
+        finite &= top < INFINITE and rounded <= max_scale
+        store_2(message, at, np.int32(rounded if min_scale <= rounded <= max_scale else 0))
+        inverse = inverse_of(scale)
+        for i in range(codes.size):
+            level = min(max(nearest_integer(values[i] * inverse), -levels), levels)
+            codes[i] = np.int32(level if top < INFINITE else np.float32(0)) + offset
+        for group in range(codes.size // GROUP):
+            word, first = 0, at + SCALE_BYTES + group * bits
+            for i in range(GROUP):
+                word |= codes[np.uint64(group * GROUP + i)] << i * bits
+            store_2(message, first, np.int32(word))
+            store_2(message, first + bits - 2, np.int32(word >> 8 * (bits - 2)))
+    return finite
+
+
+SUM_PRODUCTS, ADD_AND_SKETCH, QUANTIZE_ROWS = (
+    driver(template, "low_rank") for template in (sum_products, add_and_sketch, quantize_rows)
+)
