@@ -19,7 +19,7 @@ FACTORS = ["add_and_sketch_low_rank", "quantize_rows_low_rank", "sum_products_lo
 
 @pytest.mark.long
 def test_a_run_loads_only_its_kernels_and_does_not_wait_for_cached_ones(tmp_path):
-    cases = [("none", True), ("lowrank(16)|int4", True), ("lowrank(16)|int4", True), ("all|int4", True)]
+    cases = [("none", True), ("lowrank(16)|int4", True), ("lowrank(16)|int4", True), ("all|int4", False)]
     command = [sys.executable, str(Path(__file__).with_name("loaded_kernels.py")), json.dumps(cases)]
     environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
@@ -29,4 +29,4 @@ def test_a_run_loads_only_its_kernels_and_does_not_wait_for_cached_ones(tmp_path
     assert plain == {"kernels": [], "importer": []}
     assert first == {"kernels": sorted(INT4 + BF16 + factors), "importer": ["MainThread"]}
     assert second == {"kernels": first["kernels"], "importer": [THREAD_NAME]}
-    assert dense["kernels"] == sorted(INT4 + BF16)
+    assert dense["kernels"] == INT4, "a model without vectors needs no bf16"

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -26,8 +27,9 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.device import is_gpu
 from trainingkit.exchange.timing import StageClock, WireMeter
+from trainingkit.kernels.moments import moments_check
 from trainingkit.kernels.moments import warm as warm_moments
-from trainingkit.kernels.self_check import warn_once
+from trainingkit.kernels.self_check import REFERENCE, device_name, warn_once
 from trainingkit.optim.trial_step import trial_step_seconds
 from trainingkit.sync.alignment import align_model, skip_constant_buffers
 from trainingkit.sync.auto.auto_policy import AutoPolicy, list_auto_levels
@@ -260,7 +262,9 @@ class _CompressionBuilder:
             return
         self._compiled.add((level.codec, level.normalise))
         levels = [level, Level(START_CODEC)] if level.normalise and self.codec == AUTO_CODEC else [level]  # its warm-up
-        codecs = [*(self._codecs[name] for name in self._codec_names(levels)), self._exempt]
+        codecs = [self._codecs[name] for name in self._codec_names(levels)]
+        if trainable_by_name(self.ddp).keys() - compressed_names(self.ddp, with_embeddings=bool(self.embeddings)):
+            codecs.append(self._exempt)
         group, device = ddp_process_group(self.ddp), codec_device(self.ddp, self.residuals)
         compile_on_one_rank(codecs, group, moments=level.normalise, tuner=self.tuner, device=device)
 
@@ -405,6 +409,11 @@ def _can_compress(ddp: DistributedDataParallel) -> bool:
 
 def _has_working_kernels(device: torch.device) -> bool:
     """Return whether the GPU kernels of the initial "auto" codec pass their self-check, and warn if not."""
+    with contextlib.suppress(ConfigError):  # PyTorch's kernels are the fallback, and checking them compiles nothing.
+        for name in (START_CODEC, EXEMPT_CODEC):
+            Codec(name, kernel=REFERENCE).warm(None, device)
+        if moments_check(device_name(device)).result(REFERENCE).status == "ok":
+            return True
     try:
         for name in (START_CODEC, EXEMPT_CODEC):
             Codec(name).warm(None, device)

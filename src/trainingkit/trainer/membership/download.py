@@ -34,16 +34,16 @@ from trainingkit.cluster.membership.roster import Member, Status
 from trainingkit.cluster.network import Address, connect_detached_group, connect_store
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.codec import Codec
+from trainingkit.codec.loading import load_kernels
 from trainingkit.compat.distributed import PrefixStore, Store
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
-from trainingkit.kernels.moments import warm as warm_moments
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretrained_digests
-from trainingkit.sync.auto.levels import PLAIN, START_CODEC
+from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.every import parse_every, takes_local_steps
 from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
@@ -227,12 +227,9 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     check_pretrained(pretrained_digests(state.model), hello[PRETRAINED])
     section = state.config.sync
     codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.message_codec
-    if codec not in (None, NO_CODEC, PLAIN):
-        device = codec_device(state.model, section.residuals)
-        for name in (START_CODEC if codec == AUTO_CODEC else codec, EXEMPT_CODEC):
-            Codec(name).warm(session.tuner, device)
-        if section.normalise or codec == AUTO_CODEC:
-            warm_moments(device)
+    if codec not in (None, NO_CODEC, PLAIN, AUTO_CODEC):  # "auto" chooses its codec once the new members have met
+        codecs, device = [Codec(codec), Codec(EXEMPT_CODEC)], codec_device(state.model, section.residuals)
+        load_kernels(codecs, moments=section.normalise, tuner=session.tuner, device=device)
 
 
 def share_tracker_id(runtime: Runtime, *, has_trackers: bool) -> None:
