@@ -38,7 +38,7 @@ def train(rank: int, store: str, codec: str, bias: bool) -> None:
     sys.addaudithook(note_importer)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=2)
     model = DistributedDataParallel(nn.Sequential(*(nn.Linear(256, 256, bias=bias) for _ in range(3))))
-    sync = build_sync(model, codec)
+    sync = build_sync(model, codec, embeddings=True)
     for _ in range(4):
         model(torch.randn(8, 256)).square().mean().backward()
     if rank == 0:

@@ -49,7 +49,7 @@ def test_short_forms_mean_the_same():
         ("all|int4(block=big)", ["codec.int4.block", "found:     'big'", "integer"]),
         ("all|int4|bits", ["sends no indices", "Remove '|bits'."]),
         ("int4", ["not a valid codec string", "selection|quantizer"]),
-        ("all|int4(64", ["cannot be read", "'int4(64'", "name(key=value)"]),
+        ("all|int4(64", ["invalid syntax", "'int4(64'", "name(key=value)"]),
         ("all|int3(64), normalised", ["separate setting", "expected:  'int3(64)'", "set normalise to true"]),
         ("all|int3+normalised", ["separate setting", "expected:  'int3'"]),
         ("all(3)|int4", ["unexpected positional value", "no settings"]),
