@@ -21,6 +21,7 @@ NO_LIMITS = [
 CHANGED_SINCE_2EC2C02 = {
     "recipe / eval / samples / choices": 'it takes "auto" in addition to any number',
     "commands / trainingkit bench time-to-loss / *": "it was no option, but the name of a group of options",
+    "commands / trainingkit join / --address / default": "it was required, and TRAININGKIT_INVITE can now replace it",
 }
 """Intentional changes since that release, with their reasons. They also count against the earlier releases."""
 WANTED = {
