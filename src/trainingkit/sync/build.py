@@ -9,7 +9,7 @@ import contextlib
 import datetime
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 
 import torch
 import torch.distributed as dist
@@ -247,7 +247,7 @@ class _CompressionBuilder:
             self.auto,
             network,
             costs,
-            predict_loads=lambda: self._predict_loads(levels),
+            load=cache(self._predict_load),
             rows_exchange=RowExchange(control, Measurement.width()),
             prepare=self._compile,
             embeddings=self.embeddings,
@@ -268,8 +268,14 @@ class _CompressionBuilder:
         group, device = ddp_process_group(self.ddp), codec_device(self.ddp, self.residuals)
         compile_on_one_rank(codecs, group, moments=level.normalise, tuner=self.tuner, device=device)
 
-    def _predict_loads(self, levels: Sequence[Level]) -> list[ExchangeLoad]:
-        """Return each level's traffic, for buckets that are filled in reverse order of the parameters, as DDP's are."""
+    def _predict_load(self, level: Level) -> ExchangeLoad:
+        """Return a level's traffic, before DDP has formed its buckets."""
+        buckets, shapes = self._expected_buckets
+        return buckets.loads(shapes, [level], dist.get_world_size(ddp_process_group(self.ddp)))[0]
+
+    @cached_property
+    def _expected_buckets(self) -> tuple[Buckets, list[BucketShape]]:
+        """Buckets that are filled in reverse order of the parameters, as DDP's are. They allocate nothing."""
         model, setup = self.ddp.module, self._exchange
         sizes: list[dict[str, int]] = [{}]
         element_bytes = 4
@@ -286,8 +292,7 @@ class _CompressionBuilder:
             weight=float,
             shapes=matrix_shapes(model),
         )
-        shapes = [BucketShape(tuple(each), each, element_bytes) for each in sizes]
-        return buckets.loads(shapes, levels, dist.get_world_size(ddp_process_group(self.ddp)))
+        return buckets, [BucketShape(tuple(each), each, element_bytes) for each in sizes]
 
     @cached_property
     def _exempt(self) -> Codec:

@@ -78,13 +78,12 @@ class Job:
         self.compiled: set[str] = set()
         self._random = random.Random(0)
         levels = list_auto_levels(self.settings, local_steps=True)
-        self.loads = [replace(self.load(level), code_s=0.0) for level in levels]
         self.policy = AutoPolicy(
             levels,
             self.settings,
-            Network(tuple(range(self.ranks)), self.loads[0].sent_bytes, link_of(self.mbit)),
+            Network(tuple(range(self.ranks)), self.load(Level(PLAIN)).sent_bytes, link_of(self.mbit)),
             JobCosts(self.estimate_s, 0.02 * self.compute_s, lambda level: self.load(level).code_s, self.can_hide),
-            predict_loads=lambda: self.loads,
+            load=self.load,
             rows_exchange=cast(Any, EqualRanks(self.slowness or [1.0] * self.ranks)),
             prepare=lambda level: self.compiled.add(level.codec),
         )
@@ -105,7 +104,7 @@ class Job:
             rate = 1e9 if load.sent_bytes < self.burst else link_of(self.mbit).bytes_per_s
             self.used.append(level)
             seen = Measurement(window_s, 0.15 * window_s, wait_s, load.code_s, rate, DELAY_S, tokens)
-            self.policy.step_done(len(self.used), seen, self.loads)
+            self.policy.step_done(len(self.used), seen, self.load)
         return self
 
     def resume(self, **changes: Any) -> Job:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from auto_job import SMOLLM2_LORA, Job, link_of
+from auto_job import DISTILGPT2, SMOLLM2_LORA, Job, link_of
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.sync.auto.auto_policy import STABLE_STEPS
@@ -81,7 +81,7 @@ def test_a_burst_that_deceives_it_does_so_ever_more_rarely() -> None:
 
 def test_unfreezing_parameters_leads_to_a_new_decision() -> None:
     job = Job(100, SMOLLM2_LORA).run(10)
-    job.loads = Job(100).loads
+    job.shapes = DISTILGPT2
     assert job.run(3).used[-1].codec != PLAIN == job.used[9].codec
 
 

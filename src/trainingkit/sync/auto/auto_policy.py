@@ -19,7 +19,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_seconds
 from trainingkit.sync.auto.estimates import JobCosts
-from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, PredictLoad
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
     MAX_EVERY,
@@ -41,6 +41,7 @@ from trainingkit.sync.auto.policy import AutoSettings, Policy
 from trainingkit.sync.auto.rule import (
     LOCAL_STEPS_MARGIN,
     REQUESTED_LOCAL_STEPS_MARGIN,
+    SLACK,
     Choice,
     choose_level,
     list_choices,
@@ -78,7 +79,7 @@ class AutoPolicy(Policy):
 
     Args:
         levels: The result of `list_auto_levels`. The rule may also choose their hidden forms.
-        predict_loads: Returns the traffic at each of `levels`, before DDP has formed its buckets.
+        load: Predicts the traffic at one of `levels`, until DDP has formed its buckets.
         rows_exchange: Gathers the measurements of all ranks.
         prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
         embeddings: The user's setting. With None, embeddings are compressed unless the run began in version 0.1.
@@ -98,7 +99,7 @@ class AutoPolicy(Policy):
         network: Network,
         costs: JobCosts,
         *,
-        predict_loads: Callable[[], Sequence[ExchangeLoad]],
+        load: PredictLoad,
         rows_exchange: RowExchange,
         prepare: Callable[[Level], None],
         embeddings: bool | None = None,
@@ -109,12 +110,11 @@ class AutoPolicy(Policy):
         self._settings = settings
         self._network = network
         self._costs = costs
-        self._predict_loads = predict_loads
+        self._load = load
         self._rows_exchange = rows_exchange
         self._prepare = prepare
         self._embeddings = embeddings
         self._refusal: Callable[[], str] = lambda: ""
-        self._loads: Sequence[ExchangeLoad] | None = None
         self._unprepared: Level | None = None
         self._restart()
         self.changes = [self.first_change(0)]
@@ -157,13 +157,13 @@ class AutoPolicy(Policy):
             self._unprepared = None
         return self._schedule.at(step)
 
-    def step_done(self, step: int, measurement: Measurement, loads: Sequence[ExchangeLoad] | None) -> None:
+    def step_done(self, step: int, measurement: Measurement, load: PredictLoad | None) -> None:
         """Gather the measurements of all ranks, and decide if that is due.
 
         Raises:
             RuntimeError: If another rank has failed.
         """
-        self._loads = loads or self._loads
+        self._load = load or self._load
         if self._unrecorded:
             self._record(LevelChange(step - 1, self._schedule.latest, self._unrecorded))
             self._unrecorded = ""
@@ -178,19 +178,23 @@ class AutoPolicy(Policy):
 
     def choose(self, link: Link, *, local_steps: bool = True) -> Choice:
         """Apply the rule to this job on `link`, without changing anything. `local_steps` can rule those out."""
-        current, loads = self._schedule.latest, self._level_loads()
+        current, plain = self._schedule.latest, Level(PLAIN)
         window, trial_s = self._window, self._costs.trial_s if self._costs.can_hide else None
+        uncompressed = choose_level({plain: self._load(plain)}, link, window)
+        if current == plain and uncompressed.step_s <= window.compute_s * (1.0 + SLACK):
+            return uncompressed  # the rule would say the same, after predicting all other levels
         merge_s = MERGE_BYTES_RATIO * self._network.plain_bytes / link.bytes_per_s
         allowed = self._allowed_levels(local_steps=local_steps)
         if current.local_steps and merge_s > MAX_MERGE_STEPS * window.compute_s:
             allowed = [level for level in allowed if level.local_steps] or [current]
         margin = LOCAL_STEPS_MARGIN if self._settings.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN
-        options = {level: loads[level] for level in allowed}
+        options = {level: self._load_with_codec_time(level) for level in allowed}
         return choose_level(options, link, window, trial_s=trial_s, local_steps_margin=margin, current=current)
 
     def step_s(self, link: Link) -> float:
         """Forecast the seconds per step of the current level on `link`."""
-        choices = list_choices(self._level_loads(), link, self._window, self._costs.trial_s)
+        level = replace(self._schedule.latest, hidden=False)
+        choices = list_choices({level: self._load_with_codec_time(level)}, link, self._window, self._costs.trial_s)
         return next(each.step_s for each in choices if each.level == self._schedule.latest)
 
     def settled(self, step: int) -> bool:
@@ -327,14 +331,12 @@ class AutoPolicy(Policy):
 
     def _detect_change(self, combined: Measurement) -> str:
         """Return what has changed since the last decision, or ""."""
-        if self._loads is None:
-            return ""
         level, before = self._schedule.latest, self.link
-        sent_bytes = self._loads[self.levels.index(replace(level, hidden=False))].sent_bytes
+        sent_bytes = self._load(replace(level, hidden=False)).sent_bytes
         if self._monitor.observe(combined, sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
-        if _differ(self._loads[0].sent_bytes, self._decided_bytes):
-            self._decided_bytes = self._loads[0].sent_bytes
+        if _differ(plain_bytes := self._load(self.levels[0]).sent_bytes, self._decided_bytes):
+            self._decided_bytes = plain_bytes
             return "the trainable parameters have changed"
         if self._stable_steps >= STABLE_STEPS and not self._limits_lifted and any(self._limits().values()):
             self._limits_lifted = True
@@ -394,13 +396,8 @@ class AutoPolicy(Policy):
         max_every = (settings.max_every or default) if local_steps and not self._no_local_steps else 1
         return [level for level in all_levels(max_every) if level in self.levels and within_limits(level, **limits)]
 
-    def _level_loads(self) -> dict[Level, ExchangeLoad]:
-        """Return the traffic and the codec time of each level."""
-        self._loads = self._loads or self._predict_loads()
-        return {
-            level: replace(load, code_s=self._code_scale * self._costs.code_s(level))
-            for level, load in zip(self.levels, self._loads, strict=True)
-        }
+    def _load_with_codec_time(self, level: Level) -> ExchangeLoad:
+        return replace(self._load(level), code_s=self._code_scale * self._costs.code_s(level))
 
     def _record(self, change: LevelChange) -> None:
         self.changes.append(change)

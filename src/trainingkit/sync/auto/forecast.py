@@ -29,9 +29,11 @@ These pure functions use only sums, products and comparisons, so that every rank
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from trainingkit.core.plainsum import plain_sum
+from trainingkit.sync.auto.levels import Level
 
 FIT_SHARE = 0.9
 """The fraction of a mean step that a hidden exchange can count on, since some batches are shorter."""
@@ -89,6 +91,10 @@ class ExchangeLoad:
     def wire_s(self, link: Link) -> float:
         """Return the seconds that the link needs for one exchange."""
         return self.trips * link.latency_s + self.sent_bytes * self.stretch / link.bytes_per_s
+
+
+PredictLoad = Callable[[Level], ExchangeLoad]
+"""Returns a level's traffic, without its codec time. This is slow for a large model, so it is done on demand."""
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from typing import Any
 
 from trainingkit.codec import Spec, parse
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.forecast import PredictLoad
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
     PLAIN,
@@ -70,12 +70,12 @@ class Policy:
         """Return the compression level of the zero-based `step`."""
         raise NotImplementedError
 
-    def step_done(self, step: int, measurement: Measurement, loads: Sequence[ExchangeLoad] | None) -> None:
+    def step_done(self, step: int, measurement: Measurement, load: PredictLoad | None) -> None:
         """Record a finished step. All ranks must call this in the same order.
 
         Args:
             step: Number of steps finished so far.
-            loads: The traffic at each of `levels`, or None while the bucket layout is unknown.
+            load: Predicts the traffic at one of `levels`. It is None while the bucket layout is unknown.
         """
 
     def listen(self, on_change: Callable[[LevelChange], None]) -> None:

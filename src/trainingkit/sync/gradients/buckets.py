@@ -26,7 +26,7 @@ from trainingkit.exchange.parts import HOST, Layout, Part
 from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Replayable, Role, Round, pick_exchange
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
-from trainingkit.sync.auto.forecast import ExchangeLoad
+from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import Policy
@@ -391,7 +391,7 @@ def decode_mean_gradients(
 
 
 class PolicyReporter:
-    """Reports each step's timings to the policy, with the traffic that every compression level would cause.
+    """Reports each step's timings to the policy, with a function that predicts the traffic of a compression level.
 
     Attributes:
         shapes: The shapes of the buckets seen so far in this step.
@@ -403,7 +403,7 @@ class PolicyReporter:
         self._buckets = buckets
         self._ranks = ranks
         self._predicted_shapes: list[BucketShape] = []
-        self._loads: list[ExchangeLoad] = []
+        self._load: PredictLoad | None = None
 
     def step_done(self, step: int, measurement: Measurement, *, layout_is_final: bool) -> None:
         """Report a finished step. All ranks must call this.
@@ -418,9 +418,10 @@ class PolicyReporter:
         predicts = layout_is_final and self._policy.needs_measurements
         if predicts and self._predicted_shapes != self.shapes:
             self._predicted_shapes = list(self.shapes)
-            self._loads = self._buckets.loads(self.shapes, self._policy.levels, self._ranks)
+            shapes, buckets, ranks = self._predicted_shapes, self._buckets, self._ranks
+            self._load = functools.cache(lambda level: buckets.loads(shapes, [level], ranks)[0])
         with detect_lost_peers():
-            self._policy.step_done(step, measurement, self._loads if predicts else None)
+            self._policy.step_done(step, measurement, self._load if predicts else None)
 
     def forget_loads(self) -> None:
         """Discard the cached traffic estimates, after the set of compressed parameters has changed."""
