@@ -114,7 +114,7 @@ def record_curve(rank: Rank, replica: Replica, worker: Worker, steps: int, proof
 
     def run_so_far() -> Run:
         per_step = sent_bytes / max(1, replica.steps)
-        return Run(losses=replica.losses, sent_bytes=per_step, clock_s=clock_s, seconds=seconds, **digests)
+        return Run(losses=replica.losses, sent_bytes=per_step, clock_s=clock_s, seconds=seconds, tokens=0.0, **digests)
 
     for step in range(steps + 1):
         if step:

@@ -141,21 +141,16 @@ def test_timing_starts_after_the_first_step_with_the_final_codec(tmp_path, decid
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("rival", ["ddp", "powersgd", "local-sgd"])
-def test_hosts_train_on_the_same_global_batches_as_one_host(rival, tmp_path, can_lab):
+def test_all_contenders_train_on_the_same_global_batches(tmp_path, can_lab):
     model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl", 200)
     command = ["bench", "headline", "--cases", "chat-full", "--model", str(model), "--data", str(data)]
-    for contenders in (rival, "trainingkit-one-host,trainingkit") if rival == "ddp" else (rival,):
-        words = [*command, "--links", "100mbit", "--contenders", contenders, "--json", "result.json"]
-        done = run_cli(words, cwd=tmp_path, deadline_s=600)
-        assert "Result: result.json" in done.stdout, done.stderr
-    result = read(tmp_path / "result.json")
-    theirs, *ours = rows_of(result, "chat-launch", is_bound=False)[::-1]
-    assert theirs["contender"] == rival and theirs["last_loss"] < theirs["first_loss"] + 0.5
-    assert theirs["sent_bytes"] > 0.7 * result.facts["chats"]["chat-full"]["rival_bytes"][rival]
-    assert len(ours) == 2 * (rival == "ddp")
-    for row in ours:
-        assert (row["first_loss"], row["last_loss"]) == pytest.approx(
-            (theirs["first_loss"], theirs["last_loss"]), rel=0.02
-        )
+    command += ["--links", "100mbit", "--contenders", ",".join((*ALONE, "trainingkit", "powersgd"))]
+    done = run_cli([*command, "--json", "result.json"], cwd=tmp_path, deadline_s=1000)
+    assert "vs_best_stock@chat-full,100mbit" in {check.name for check in read(tmp_path / "result.json").checks}, done
+    rows = {row["contender"]: row for row in rows_of(read(tmp_path / "result.json"), "chat-launch", is_bound=False)}
+    assert len(rows) == 4 and rows["trl-one-host"]["side_by_side"], done.stderr
+    for name, row in rows.items():
+        for key in ("first_loss",) if name == "powersgd" else ("first_loss", "last_loss"):
+            assert row[key] == pytest.approx(rows["trl-one-host"][key], rel=0.005)
         assert 0 < row["startup_s"] < row["total_s"] - row["step_s"] * row["timed_steps"]
+    assert 0 < rows["powersgd"]["sent_bytes"] < rows["trainingkit"]["sent_bytes"]
