@@ -161,6 +161,8 @@ def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, ov
     hosts.expect_steps(1, 6)
     hosts.commands[0].kill()
     hosts.expect(1, "--invite")
+    if not overrides:
+        assert int(hosts.expect(1, r"Step (\d+) is saved on this host")[1]) == saved_step(hosts.run(1).root)
     reached = hosts.last_step(1)
     hosts.start(0, "resume", "runs/job", "--hosts", span, "--invite")
     hosts.expect_steps(0, 6)
