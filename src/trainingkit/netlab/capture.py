@@ -77,7 +77,7 @@ class Capture:
         self._thread.join()
         os.close(self._stop)
         with self._packets:
-            _, dropped = struct.unpack("II", self._packets.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))
+            dropped = struct.unpack("II", self._packets.getsockopt(_SOL_PACKET, _PACKET_STATISTICS, 8))[1]
         if dropped and failure is None:
             raise ClusterError(
                 "The capture is incomplete, because the link was faster than its reader.",

@@ -185,7 +185,8 @@ class Lab:
             "cwd": str(cwd or Path.cwd()),
         }
         if user is not None:
-            account, folders = find_user(user), [sys.base_prefix, sys.prefix, *map(os.path.abspath, visible)]
+            account = find_user(user)
+            folders = [str(Path(each).absolute()) for each in (sys.base_prefix, sys.prefix, *visible)]
             if self.spec.disks is not None:
                 change_owner(self.disk(host).root, account)
                 folders.append(str(self.disk(host).root))
