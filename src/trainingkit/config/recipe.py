@@ -7,9 +7,9 @@ import math
 import os
 import re
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import Field, ValidationInfo, field_validator
 
@@ -44,7 +44,7 @@ from trainingkit.optim import OPTIMIZERS, SCHEDULES, OptimizerSection, ScheduleS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.precision.section import PrecisionSection
-from trainingkit.sync.section import SyncSection
+from trainingkit.sync.section import AUTO_CODEC, DEFAULT_CODEC, SyncSection
 from trainingkit.trackers import TRACKERS
 
 if TYPE_CHECKING:
@@ -266,6 +266,7 @@ class Recipe(KitConfig):
         return choose(SCHEDULES, self.schedule, field="schedule")
 
 
+ConfigT = TypeVar("ConfigT", bound=KitConfig)
 RECIPE_ONLY_KEYS = Recipe.model_fields.keys() - KitConfig.model_fields.keys()
 """Recipe keys that `attach` does not accept, because the script builds those objects itself."""
 
@@ -311,11 +312,36 @@ def load_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
         ConfigError: If the file or a setting is invalid.
     """
     overrides = list(overrides)
-    inherits = inherits_global_batch(name, overrides)
-    return resolve_recipe(with_stored_defaults(read_recipe(name, overrides), None, inherits_global=inherits))
+    recipe = read_recipe(name, overrides)
+    return resolve_recipe(with_stored_defaults(recipe, None, inherited=inherited_settings(name, overrides)))
 
 
-def inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
+def inherited_settings(name: str, overrides: Sequence[str]) -> set[str]:
+    """Return which of "batch.global" and "sync.codec" are only bundled defaults that earlier releases did not have."""
+    path = find_recipe(name).resolve()
+    inherited = {"batch.global"} if _inherits_global_batch(name, overrides) else set()
+    if _inherits_auto_codec(toml.apply_overrides({}, overrides), toml.read(path), path):
+        inherited.add("sync.codec")
+    return inherited
+
+
+def _inherits_auto_codec(overrides: Mapping[str, Any], table: Mapping[str, Any], path: Path) -> bool:
+    """Return whether the codec is the "auto" of the finetune recipe, which used to be `DEFAULT_CODEC`."""
+    if isinstance(sync := overrides.get("sync"), Mapping) and "codec" in sync:
+        return False
+    bundled = bundled_recipes()
+    return toml.find_origin(table, path, "sync", "codec", named=bundled) == bundled["finetune"].resolve()
+
+
+def _needs_fixed_codec(sync: SyncSection) -> bool:
+    return sync.normalise or sync.warmup_steps is not None
+
+
+def _with_codec(config: ConfigT, codec: str) -> ConfigT:
+    return config.model_copy(update={"sync": config.sync.model_copy(update={"codec": codec})})
+
+
+def _inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
     """Return whether a recipe has a `batch.global` that is only the default of a bundled recipe."""
     path, bundled = find_recipe(name), bundled_recipes()
     table = toml.apply_overrides(toml.load(path, named=bundled), overrides)
@@ -330,7 +356,10 @@ def read_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
     """Read a recipe and apply overrides, without resolving it."""
     path, overrides = find_recipe(name), list(overrides)
     recipe = check(Recipe, toml.apply_overrides(toml.load(path, named=bundled_recipes()), overrides), options=True)
-    if recipe.step.accumulate > 1 and inherits_global_batch(name, overrides):
+    inherited = inherited_settings(name, overrides)
+    if "sync.codec" in inherited and _needs_fixed_codec(recipe.sync):
+        recipe = _with_codec(recipe, DEFAULT_CODEC)
+    if recipe.step.accumulate > 1 and "batch.global" in inherited:
         # Accumulation asks for a larger batch, which the default of `batch.global` must not cancel.
         return recipe.with_batch_size(recipe.batch.micro_size, accumulate=recipe.step.accumulate)
     return recipe
@@ -429,13 +458,13 @@ def _versioned_settings(stored: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     return settings
 
 
-def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherits_global: bool = False) -> Recipe:
+def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherited: Collection[str] = ()) -> Recipe:
     """Return `recipe` with some unset keys filled in from the run that it resumes.
 
     These are the keys whose defaults differ between releases. A resumed run must keep its original values.
 
     Args:
-        inherits_global: The result of `inherits_global_batch`. A run that began with `batch.size` then keeps it.
+        inherited: The result of `inherited_settings`. The run keeps its `batch.size` and its codec in their place.
     """
     run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
@@ -445,7 +474,9 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherits_glob
     except ConfigError:  # Resuming reports a damaged recipe.
         return recipe
     batch = stored.get("batch", {})
-    if inherits_global and recipe.batch.global_size is not None and "size" in batch and "global" not in batch:
+    if "sync.codec" in inherited and (codec := stored.get("sync", {}).get("codec", AUTO_CODEC)) != AUTO_CODEC:
+        recipe = _with_codec(recipe, codec)
+    if "batch.global" in inherited and recipe.batch.global_size and "size" in batch and "global" not in batch:
         recipe = recipe.with_batch_size(batch["size"], accumulate=recipe.step.accumulate)
     for name, values in _versioned_settings(stored).items():
         given = getattr(recipe, name)
@@ -509,20 +540,23 @@ def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -
     """
     if isinstance(source, Recipe):
         return source
+    own, path = {}, Path("these settings")
     if isinstance(source, KitConfig):
         given = source.model_dump(exclude_unset=True)
     elif isinstance(source, Mapping):
-        given = _drop_inherited_recipe_keys(
-            source, toml.extend(source, Path("these settings"), named=bundled_recipes())
-        )
+        own = source
+        given = _drop_inherited_recipe_keys(own, toml.extend(own, path, named=bundled_recipes()))
     elif source is None:
         given = {}
     else:
         remedy = "Pass the path of a TOML file, a mapping, or nothing for the defaults."
         path = user_path(source)
         given = toml.load(path, field="config", remedy=remedy, named=bundled_recipes())
-        given = _drop_inherited_recipe_keys(toml.read(path), given)
+        own, path = toml.read(path), path.resolve()
+        given = _drop_inherited_recipe_keys(own, given)
     config = check(KitConfig, toml.overlay(ATTACH_DEFAULTS, given))
+    if _needs_fixed_codec(config.sync) and _inherits_auto_codec({}, own, path):
+        config = _with_codec(config, DEFAULT_CODEC)
     if config.run.epochs is not None:
         raise ConfigError(
             "`run.epochs` does not apply to a custom training loop.",

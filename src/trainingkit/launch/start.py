@@ -20,7 +20,7 @@ from trainingkit.config.recipe import (
     Recipe,
     bundled_recipes,
     find_recipe,
-    inherits_global_batch,
+    inherited_settings,
     load_recipe,
     read_recipe,
     save_recipe,
@@ -82,7 +82,8 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
     if has_snapshots(run) and run.recipe.is_file():
         planned = ("parallel", "batch.size", "batch.global", "step.accumulate") if given.parallel.auto else ()
-        if inherits_global_batch(name, overrides) and "global" not in toml.load(run.recipe).get("batch", {}):
+        inherited = inherited_settings(name, overrides)
+        if "batch.global" in inherited and "global" not in toml.load(run.recipe).get("batch", {}):
             planned += ("batch.global",)  # A run that began with batch.size keeps it.
         unchanged = (
             "name",
@@ -93,6 +94,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             "data.validation_revision",
             "data.tokenizer_revision",
             *planned,
+            *(inherited & {"sync.codec"}),
         )
         settings = flatten(given.model_dump(mode="json", exclude_none=True))
         changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, unchanged)})

@@ -17,7 +17,7 @@ from torch import nn
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.garbage_collection import resume_full_collections
 from trainingkit.cluster.rank import Place
-from trainingkit.config.recipe import Recipe, inherits_global_batch, read_recipe, resolve_recipe, with_stored_defaults
+from trainingkit.config.recipe import Recipe, inherited_settings, read_recipe, resolve_recipe, with_stored_defaults
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.logging import LOG
@@ -88,8 +88,8 @@ class Trainer:
     ) -> None:
         overrides = list(overrides)
         given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides)
-        inherits = not isinstance(recipe, Recipe) and inherits_global_batch(str(recipe), overrides)
-        self.recipe = resolve_recipe(with_stored_defaults(given, run, inherits_global=inherits))
+        inherited = () if isinstance(recipe, Recipe) else inherited_settings(str(recipe), overrides)
+        self.recipe = resolve_recipe(with_stored_defaults(given, run, inherited=inherited))
         self._run = run
         self._place: Place | None = None
         self._eval_samples: int | None = None
