@@ -99,6 +99,13 @@ def threads_per_worker(local_world_size: int, *, wanted: int | None = None) -> i
     return _srun_cores(os.environ) or max(1, physical_cores() // max(1, local_world_size))
 
 
+def total_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
+    """Return the size of the host's memory in bytes, or the lowest cgroup limit if that is smaller."""
+    folders = _cgroup_folders("memory", root, own)
+    limits = [_read_text(each / "memory.max") or _read_text(each / "memory.limit_in_bytes") for each in folders]
+    return min([psutil.virtual_memory().total, *(int(limit) for limit in limits if limit.isdecimal())])
+
+
 def available_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:
     """Return the bytes available to this process, given the host's free memory and all cgroup limits."""
     free = [psutil.virtual_memory().available]

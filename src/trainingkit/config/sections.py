@@ -151,7 +151,9 @@ class BatchSection(_WithGlobal):
     OLDER_DEFAULTS: ClassVar = {"packing": "off"}
 
     size: int = Field(
-        default=8, ge=1, description="samples per worker and micro-batch; set together with `global`, their upper limit"
+        default=8,
+        ge=1,
+        description="samples per worker and micro-batch; if `global` is set too, the most samples in a micro-batch",
     )
     packing: Literal["auto", "sort", "off"] = Field(
         default="auto",

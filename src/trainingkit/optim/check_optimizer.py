@@ -53,11 +53,16 @@ def check_optimizer(optimizer: object) -> None:
     )
 
 
+def find_missing_parameters(model: nn.Module, optimizer: Optimizer) -> list[str]:
+    """Return the names of the trainable parameters that the optimizer lacks."""
+    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    return [name for name, each in model.named_parameters() if each.requires_grad and id(each) not in optimized]
+
+
 def describe_missing_parameters(model: nn.Module, optimizer: Optimizer) -> str | None:
     """Return a warning about trainable parameters that the optimizer lacks, or None if it has them all."""
-    optimized = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-    trainable = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
-    missing = [name for name, parameter in trainable if id(parameter) not in optimized]
+    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    missing = find_missing_parameters(model, optimizer)
     if not missing:
         return None
     more = f" and {len(missing) - MAX_NAMED} more" if len(missing) > MAX_NAMED else ""

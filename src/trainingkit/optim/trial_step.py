@@ -7,7 +7,7 @@ takes a real step on a temporary copy of its state, without its hooks. The resul
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, ValuesView
 from functools import partial
 from typing import Any
 
@@ -68,6 +68,11 @@ class TrialWeights:
         else:
             self._take_generic_step({parameter: gradients[parameter] for _, parameter in groups})
         self.weights = {parameter: self._buffers[parameter] for _, parameter in groups}
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether the parameters hold the trial weights."""
+        return self._is_loaded
 
     def load(self) -> None:
         """Put the trial weights into the parameters, without copying."""
@@ -133,6 +138,28 @@ class TrialWeights:
             _swap(copies)
 
 
+def is_known_optimizer(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer is one of PyTorch's or TrainingKit's, whose state a trial step leaves unchanged."""
+    return f"{type(optimizer).__module__}.".startswith(("torch.optim.", "trainingkit.optim."))
+
+
+def wraps_another_optimizer(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer keeps state in other optimizers, which a trial step would change."""
+    if is_known_optimizer(optimizer):
+        return False
+    values = [value.values() if isinstance(value, dict) else value for value in vars(optimizer).values()]
+    held = (each for value in values for each in (value if isinstance(value, list | tuple | ValuesView) else [value]))
+    return any(isinstance(each, Optimizer) and each is not optimizer for each in held)
+
+
+def copied_state_bytes(optimizer: Optimizer) -> int:
+    """Estimate the size of the state that a trial step copies, assuming two moments per parameter."""
+    trained = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
+    if type(optimizer) is torch.optim.AdamW and all(each.dtype == torch.float32 for each in trained):
+        return 0
+    return 2 * sum(each.nbytes for each in trained)
+
+
 def _swap(others: Mapping[Tensor, Tensor]) -> None:
     """Exchange the storage of each parameter with that of its counterpart."""
     for parameter, other in others.items():
@@ -195,7 +222,7 @@ def read_settings(optimizer: Optimizer) -> Settings:
 
 @contextlib.contextmanager
 def using_settings(optimizer: Optimizer, settings: Settings) -> Iterator[None]:
-    """Temporarily restore the result of `read_settings`. Values that a step itself changes are kept."""
+    """Temporarily restore the result of `read_settings`. A step's changes to the other values are kept."""
     replaced = []
     for group, earlier in zip(optimizer.param_groups, settings, strict=False):  # groups may have been added since
         for name, value in earlier.items():

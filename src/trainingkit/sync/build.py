@@ -51,7 +51,7 @@ from trainingkit.sync.control import RowExchange, detect_lost_peers
 from trainingkit.sync.every import split_hidden
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs
 from trainingkit.sync.gradients.compressed import CompressedSync
-from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding, has_room_to_hide
+from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding, has_room_to_hide, has_stateful_buffers
 from trainingkit.sync.gradients.hidden_script import ScriptHiddenSync
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 from trainingkit.sync.gradients.step_ddp import StepDDP, VectorsLastDDP
@@ -138,7 +138,7 @@ def build_sync(
         )
     codec, hidden = split_hidden(codec)
     if hidden:
-        check_hiding(optimizer, adaptive=adaptive)
+        check_hiding(model.module, optimizer, adaptive=adaptive)
     if codec != NO_CODEC:
         check_auto_settings(codec, warmup_steps, normalise=normalise, auto=auto)
     if codec not in (NO_CODEC, AUTO_CODEC):
@@ -222,7 +222,7 @@ class _CompressionBuilder:
         if self.codec != AUTO_CODEC:
             return build_fixed_policy(self.codec, warmup_steps=self.warmup_steps, normalise=self.normalise)
         ddp, local_steps = self.ddp, optimizer is not None
-        hides = can_hide(ddp, optimizer) and not self.adaptive and not isinstance(optimizer, torch.optim.LBFGS)
+        hides = can_hide(ddp, optimizer) and not self.adaptive
         if self.auto.replay is not None:
             return build_replay_policy(
                 self.auto.replay, self._compile, embeddings=self.embeddings, local_steps=local_steps, can_hide=hides
@@ -240,7 +240,7 @@ class _CompressionBuilder:
             codec_device=codec_device(ddp, self.residuals),
             embeddings=self.embeddings is not False,
             trial_s=0.0 if optimizer is None else trial_step_seconds(optimizer),
-            can_hide=hides and not self.auto.saves_memory and has_room_to_hide(ddp.module),
+            can_hide=hides and self._is_safe_to_hide(optimizer),
         )
         return AutoPolicy(
             levels,
@@ -252,6 +252,12 @@ class _CompressionBuilder:
             prepare=self._compile,
             embeddings=self.embeddings,
         )
+
+    def _is_safe_to_hide(self, optimizer: Optimizer | None) -> bool:
+        """Return whether this rank lets "auto" hide the exchange without being asked to."""
+        if optimizer is None or not self.auto.may_hide or has_stateful_buffers(self.ddp.module):
+            return False
+        return has_room_to_hide(self.ddp.module, optimizer, self.auto.local_workers)
 
     def _add_codecs(self, levels: Sequence[Level]) -> None:
         self._codecs |= {name: Codec(name) for name in self._codec_names(levels) if name not in self._codecs}

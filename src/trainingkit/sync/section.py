@@ -75,7 +75,8 @@ class SyncSection(Section):
         default=None,
         ge=1,
         description="with 'auto': maximum number of local steps between exchanges, used if no gradient exchange "
-        "fits into a step; 1 disables them; default: 32, but they must then gain 20% instead of 5%",
+        "fits into a step; 1 disables them. If this is set, they are chosen when they are 5% faster; otherwise up to "
+        "32 are allowed, and they must be 20% faster",
     )
     replay: str | None = Field(
         default=None, description="with 'auto': the decisions.jsonl of a run whose compression levels are replayed"

@@ -306,6 +306,9 @@ class Kit:
                 on_device = self._runtime.engine.load_batch(batch)
             yield on_device
             self._runtime.saving.save_due()
+        if not self._closed and self._runtime.sync.hidden is not None:  # the code after the loop may use the weights
+            with cpu_default_device(), self.session.watched():
+                self._runtime.sync.finish_update()
 
     @cpu_default_device()
     def step(self, loss_fn: LossFn, batch: Any, *, weight: float | None = None) -> float:

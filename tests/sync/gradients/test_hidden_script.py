@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import io
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit
@@ -116,7 +118,70 @@ def test_closures_and_the_synchronizers_own_clipping(pool):
     assert distance(pool.run(train_with_closures, 2)[0], follow_rule("sgd", 2)[-1]) < 1e-4
 
 
+class CountingSGD(torch.optim.SGD):
+    """Keeps a counter in its parameter group, as Prodigy and Schedule-Free do."""
+
+    def step(self, closure: Any = None) -> None:
+        self.param_groups[0]["k"] = self.param_groups[0].get("k", 0) + 1
+
+
+def count_steps(context: Context) -> list[int]:
+    ddp, counts = DistributedDataParallel(runs.make_model()), []
+    optimizer = CountingSGD(ddp.parameters())
+    sync = trainingkit.compress(ddp, "hidden|none", optimizer=optimizer)
+    for step in range(5):
+        optimizer.zero_grad()
+        runs.loss_fn(ddp, runs.make_batch(step, context.rank)).backward()
+        optimizer.step()
+        counts.append(optimizer.param_groups[0]["k"])
+    sync.rest()
+    sync.close()
+    return counts
+
+
+def test_an_optimizer_keeps_what_it_writes_into_its_groups(pool):
+    assert pool.run(count_steps, 2)[0] == [1, 2, 3, 4, 5]
+
+
+def look_at_the_model(context: Context, training: bool) -> torch.Tensor:
+    """Evaluate and save between steps, and between forward and backward."""
+    model, probe = runs.make_model(), runs.make_batch(0, 0)[0]
+    ddp, optimizer = DistributedDataParallel(model), runs.OPTIMIZERS["sgd"](model.parameters())
+    sync = trainingkit.compress(ddp, "hidden|none", optimizer=optimizer)
+    for step in range(STEPS):
+        batch, shared = runs.make_batch(step, context.rank), copy.deepcopy(model)
+        sync.weight, optimizer.param_groups[0]["lr"] = len(batch[1]), 0.5 * runs.lr_factor(step)
+        if training:
+            with ddp.no_sync():
+                assert torch.equal(ddp.eval()(probe), shared(probe))
+        optimizer.zero_grad()
+        loss = runs.loss_fn(ddp.train(training), batch)
+        torch.testing.assert_close(model.state_dict(), shared.state_dict(), rtol=0, atol=0)
+        with torch.no_grad():
+            assert torch.equal(model(probe), shared(probe))
+        loss.backward()
+        sync.clip(CLIP)
+        optimizer.step()
+    torch.save(model, io.BytesIO())
+    with sync.global_weights(), torch.no_grad():
+        preview = model(probe)
+    sync.settle()
+    torch.testing.assert_close(preview, model(probe))
+    sync.close()
+    return flat_weights(model)
+
+
+@pytest.mark.parametrize("training", [True, False])
+def test_evaluating_and_saving_use_the_shared_weights(pool, training):
+    assert distance(pool.run(look_at_the_model, 2, training)[0], follow_rule("sgd", 2)[-1]) < 1e-4
+
+
 def make_mistakes(context: Context) -> None:
+    ddp = DistributedDataParallel(runs.make_model())
+    with pytest.raises(ConfigError, match="wraps another one"):
+        trainingkit.compress(ddp, "hidden", optimizer=ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.AdamW))
+    with pytest.raises(ConfigError, match=r"without 2\.weight"):
+        trainingkit.compress(ddp, "hidden", optimizer=torch.optim.SGD(ddp.module[0].parameters()))
     with pytest.raises(ConfigError, match="Pass optimizer= to compress"):
         trainingkit.compress(DistributedDataParallel(runs.make_model()), "hidden|all|int4")
     script = Script(context, "hidden|none")

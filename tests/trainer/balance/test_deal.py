@@ -17,8 +17,11 @@ from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import load_recipe, read_recipe, resolved_text, save_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.models.chunked_loss import LARGE_VOCABULARY
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, deal, deal_seconds
+from trainingkit.trainer.balance.dealer import SPEEDS_KEY, TOKENS_KEY, Dealer
+from trainingkit.trainer.setup.global_batch import ModelCosts
 
 
 @given(
@@ -98,3 +101,17 @@ def test_the_setting_is_stored_checked_and_explained(tmp_path: Path) -> None:
     for value in (0, 10**9, "many"):
         with pytest.raises(ConfigError, match=r"batch\.global"):
             load_recipe("default", [f"batch.global={value}"])
+
+
+def test_hosts_with_different_memory_settings_predict_the_same_times() -> None:
+    model = nn.Sequential(nn.Embedding(LARGE_VOCABULARY, 2), nn.Linear(2, 2), nn.Linear(2, LARGE_VOCABULARY))
+    recipes = [read_recipe("finetune", [f"memory.chunked_loss={each}"]) for each in ("auto", "on", "off")]
+    (time,) = {ModelCosts.of_model(model, recipe).time for recipe in recipes}
+    assert time.label > 0
+
+
+def test_a_smaller_micro_batch_outlasts_a_change_of_members() -> None:
+    before, after = (Dealer("off", rank=0, ranks=ranks) for ranks in (1, 2))
+    before.load({SPEEDS_KEY: [[1.0, 0.0]], TOKENS_KEY: 100})
+    after.take_over(before)
+    assert after.state_dict()[TOKENS_KEY] == 100

@@ -14,18 +14,23 @@ from ranks import Context, Pool
 from support.slow_link import pretend_link
 from support.small_runs import FEATURES, config, digest, losses, open_rank
 from trainingkit.core import decisions
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 
 
-def train(context: Context, folder: str, sync: dict[str, Any], steps: int) -> str:
+def train(context: Context, folder: str, sync: dict[str, Any], steps: int, is_script: bool = False) -> str:
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(FEATURES, 96), nn.Tanh(), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 3))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     x = torch.randn(4, FEATURES, generator=torch.Generator().manual_seed(context.rank))
     sync = {"bucket_mb": 0.02, "max_every": 1, **sync}
     settings = config(run={"steps": steps}, sync=sync)
-    with pretend_link(context, 2e4), Kit(open_rank(context, Path(folder)), model, optimizer, settings) as kit:
+    data = None if is_script else DataInfo("four samples", "custom", "0" * 64, "not stated", 4, 0)
+    with (
+        pretend_link(context, 2e4),
+        Kit(open_rank(context, Path(folder)), model, optimizer, settings, data=data) as kit,
+    ):
         for batch in kit.batches([(x, (x.sum(dim=1) > 0).long())]):
             kit.step(lambda m, b: nn.functional.cross_entropy(m(b[0]), b[1]), batch)
     return digest(model.state_dict())
@@ -46,6 +51,11 @@ def test_moves_are_decisions_and_a_replay_has_the_same_bits(pool: Pool, tmp_path
     second = pool.run(train, 2, str(tmp_path / "b"), replay, 40)
     assert second == first
     assert losses(tmp_path / "b") == losses(tmp_path / "a")
+
+
+def test_a_script_gets_no_hidden_exchange(pool: Pool, tmp_path: Path) -> None:
+    pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 3, True)
+    assert [bool(row["value"].get("hidden")) for row in rungs(tmp_path)] == [False, False]
 
 
 @pytest.mark.long

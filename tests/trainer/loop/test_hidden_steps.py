@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
 import signal
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -16,15 +18,21 @@ from ranks import Context, Pool
 from support import hidden_runs as runs
 from support.gpu_sync_runs import device_of
 from support.hidden_runs import CLIP, STEPS, TOPK, distance, flat_weights, follow_rule
-from support.small_runs import config, events, open_rank
+from support.small_runs import config, events, open_alone, open_rank
+from trainingkit.core.errors import StepError
 from trainingkit.core.records import latest_steps, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.sync.auto.levels import Level, LevelChange, write_change
+from trainingkit.sync.contract import UNFINISHED, UNSENT
 from trainingkit.sync.footprint import SyncedParameters, sync_footprint
-from trainingkit.sync.gradients.hidden import has_room_to_hide
+from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, has_room_to_hide, has_stateful_buffers
+from trainingkit.sync.gradients.step_ddp import StepDDP
+from trainingkit.sync.script import loop_checks
 from trainingkit.sync.section import SyncSection
 from trainingkit.trainer.checkpoint.backlog import tensor_bytes
 from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.membership.lost_hub import save_alone
+from trainingkit.trainer.membership.replica import LoopProgress, Replica
 
 INT4 = "all|int4(block=64)"
 OPTIMIZERS = runs.OPTIMIZERS | {
@@ -91,7 +99,7 @@ def test_one_rank_is_plain_training(pool, tmp_path):
     assert torch.equal(hidden["weights"], plain["weights"])
 
 
-def test_a_rank_with_a_nan_gradient_is_left_out_of_the_step(pool, tmp_path):
+def test_a_rank_with_a_nan_gradient_skips_the_step(pool, tmp_path):
     nans = {(0, 1), (2, 0), (4, 0), (4, 1)}
     result = run(pool, 2, tmp_path, codec="hidden|none", nans=nans)
     assert distance(result["weights"], follow_rule("adamw", 2, nans=nans)[-1]) < 1e-4
@@ -195,4 +203,80 @@ def test_the_extra_memory_is_predicted(pool, tmp_path):
 def test_auto_hides_only_if_the_memory_suffices():
     with torch.device("meta"):
         huge = torch.nn.Linear(1 << 21, 1 << 21)
-    assert has_room_to_hide(runs.make_model()) and not has_room_to_hide(huge)
+    small = runs.make_model()
+    assert has_room_to_hide(small, OPTIMIZERS["sgd"](small.parameters()))
+    assert not has_room_to_hide(small, OPTIMIZERS["sgd"](small.parameters()), local_workers=1 << 30)
+    assert not has_room_to_hide(huge, OPTIMIZERS["adamw"](huge.parameters()))
+
+
+def test_auto_hides_only_with_known_optimizers_and_buffers():
+    class Unknown(torch.optim.SGD):
+        pass
+
+    model = runs.make_model()
+    ddp = mock.Mock(spec=StepDDP, module=model)
+    assert all(can_hide(ddp, make(model.parameters())) for make in OPTIMIZERS.values())
+    assert can_hide(ddp, trainingkit.muon(model)) and not can_hide(ddp, Unknown(model.parameters()))
+    model.append(torch.nn.BatchNorm1d(4)).register_buffer("mask", torch.ones(1), persistent=False)
+    assert not has_stateful_buffers(model)
+    torch.nn.utils.parametrizations.spectral_norm(model[0])
+    assert has_stateful_buffers(model)
+
+
+def one_pass(context: Context, folder: Path, lr: float = 0.5, **sections: Any) -> torch.Tensor:
+    """Return the weights that a script sees after its loop, in a run without `run.steps`."""
+    model = runs.make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9)
+    rate = torch.optim.lr_scheduler.LambdaLR(optimizer, runs.lr_factor)
+    settings = config(**{"sync": {"codec": "hidden|none"}, "step": {"clip_norm": CLIP}} | sections)
+    with Kit(open_rank(context, folder), model, optimizer, settings, rate=rate) as kit:
+        for batch in kit.batches([runs.make_batch(step, kit.rank) for step in range(STEPS)]):
+            kit.step(runs.loss_fn, batch)
+        return flat_weights(model)
+
+
+def test_the_code_after_the_loop_sees_the_last_update(pool, tmp_path):
+    assert distance(pool.run(one_pass, 2, tmp_path)[0], follow_rule("sgd", 2)[-1]) < 1e-4
+
+
+def drift_apart(context: Context, folder: Path) -> None:
+    with mock.patch.object(loop_checks, "FIRST_HIDDEN_CHECK", 2):
+        one_pass(context, folder / "equal")
+        with pytest.raises(StepError, match="ranks hold different models"):
+            one_pass(context, folder / "unequal", lr=0.5 + context.rank)
+
+
+def test_replicas_that_drift_apart_are_noticed(pool, tmp_path):
+    pool.run(drift_apart, 2, tmp_path)
+
+
+def receive_nan(context: Context, folder: Path) -> None:
+    wait = HiddenSync.wait
+
+    def wait_and_spoil(sync: Any) -> None:
+        wait(sync)
+        for mean in sync._pending.means.values() if sync._pending else ():
+            mean.fill_(math.nan)
+
+    with mock.patch.object(HiddenSync, "wait", wait_and_spoil), pytest.raises(StepError, match="3 steps in a row"):
+        one_pass(context, folder, step={"max_aborts": 3})
+
+
+def test_means_that_are_not_finite_end_the_run(pool, tmp_path):
+    pool.run(receive_nan, 2, tmp_path)
+
+
+def test_a_snapshot_without_its_last_update_says_so(tmp_path):
+    model, notices = runs.make_model(), []
+    optimizer = OPTIMIZERS["sgd"](model.parameters())
+    with Kit(open_alone(tmp_path), model, optimizer, config()) as kit:
+        for batch in kit.batches([runs.make_batch(0, 0)]):
+            kit.step(runs.loss_fn, batch)
+        runtime, loop = kit.parts()
+        replica = Replica(loop.state, {UNFINISHED: {}, UNSENT: {}}, (), has_optimizer=True)
+        progress = LoopProgress(1, loop.state.position.state_dict())
+        save_alone(replica, progress, kit.session, runtime.checkpointer.state_dict(), notices.append)
+        kit.fail(RuntimeError("the hub is gone"))
+    assert "lacks that step's update" in notices[-1]
+    Kit(open_alone(tmp_path), model, optimizer, config()).close()
+    assert any("samples of step 1 are skipped" in text for _, _, text in events(tmp_path, 0))

@@ -66,7 +66,7 @@ def train(
     return {"losses": losses, "weights": digest(list(model.parameters())), "saved": saved}
 
 
-@pytest.mark.parametrize("codec", ["none", INT4, f"every(3)|{INT4}"])
+@pytest.mark.parametrize("codec", ["none", INT4, f"every(3)|{INT4}", f"hidden|{INT4}"])
 @pytest.mark.long_variants
 def test_losses_and_weights_are_unchanged(pool: Pool, tmp_path: Path, codec: str) -> None:
     sections = {"sync": {"codec": codec}, "step": {"clip": "adaptive", "spikes": "undo"}}

@@ -190,7 +190,9 @@ class AutoSettings:
         replay: The `decisions.jsonl` of a run whose level changes are replayed.
         shared: Fraction of codec time that delays training. It is 1 if both use the same cores.
         for_script: Detect the steps of a loop that calls neither `commit` nor `abort` (`ScriptSwitchingSync`).
-        saves_memory: Never hide the exchange, which takes two more copies of the trainable weights.
+        may_hide: Whether the rule may hide the exchange. That takes two more copies of the trainable weights, and a
+            loop that neither reads nor writes the weights between steps.
+        local_workers: The number of workers that share this host's memory.
     """
 
     max_ratio: float | None = None
@@ -199,7 +201,8 @@ class AutoSettings:
     replay: Path | None = None
     shared: float = 1.0
     for_script: bool = False
-    saves_memory: bool = False
+    may_hide: bool = True
+    local_workers: int = 1
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:

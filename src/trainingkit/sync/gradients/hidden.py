@@ -8,9 +8,10 @@ optimizer with the hyperparameters of step t. In step t, while exchange t-1 is i
     start exchange t, with g[t] and error feedback            `commit`
     y    = the weights of Step(S, g[t], t)                    `commit`; a trial step, which leaves S unchanged
 
-The ranks' y average to about the next S, so the mean gradient is almost fresh. Outside `micro_batch` the model holds S.
-The next gradient depends only on y, so any rank may apply the mean earlier (`finish_update`) without changing the run.
-Snapshots and evaluations do that. See docs/decisions/0041-hidden-exchange.md.
+The ranks' y average to about the next S, so the mean gradient is almost fresh. In the trainer's loop, the model holds y
+only within `micro_batch`; `hidden_script` describes a script's loop. The next gradient depends only on y, so any rank
+may apply the mean earlier (`finish_update`) without changing the run. Snapshots and evaluations do that. See
+docs/decisions/0041-hidden-exchange.md.
 
 One exchange is in flight at a time, and it does not involve DDP's hook. The cost is two copies of the trainable
 weights: y, and the buffers that hold this rank's gradients until the mean overwrites them.
@@ -30,12 +31,22 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from trainingkit.cluster.machine import available_memory
+from trainingkit.cluster.machine import total_memory
 from trainingkit.compat.ddp import assign_buckets
 from trainingkit.core.errors import ConfigError, PeerLost
+from trainingkit.core.units import format_names
 from trainingkit.device import is_gpu, total_bytes
-from trainingkit.optim.check_optimizer import describe_missing_parameters
-from trainingkit.optim.trial_step import Settings, TrialWeights, read_settings, using_gradients, using_settings
+from trainingkit.optim.check_optimizer import find_missing_parameters
+from trainingkit.optim.trial_step import (
+    Settings,
+    TrialWeights,
+    copied_state_bytes,
+    is_known_optimizer,
+    read_settings,
+    using_gradients,
+    using_settings,
+    wraps_another_optimizer,
+)
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import AHEAD, UNFINISHED, UNSENT, SyncStats
 from trainingkit.sync.control import ControlSum, detect_lost_peers
@@ -51,23 +62,43 @@ from trainingkit.sync.transport import UPDATE_BYTES, model_device
 
 MAX_MEMORY_SHARE = 0.7
 """With "auto", the share of memory that weights, gradients and all state may take if the exchange is hidden."""
+BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 
 
 def can_hide(ddp: DistributedDataParallel, optimizer: Optimizer | None) -> bool:
-    """Return whether "auto" may hide the exchange, which requires the trainer's loop and a single optimizer."""
-    return isinstance(ddp, StepDDP) and optimizer is not None and not describe_missing_parameters(ddp.module, optimizer)
+    """Return whether "auto" can hide the exchange, which requires the trainer's loop and a single known optimizer."""
+    if not isinstance(ddp, StepDDP) or optimizer is None or isinstance(optimizer, torch.optim.LBFGS):
+        return False
+    return is_known_optimizer(optimizer) and not find_missing_parameters(ddp.module, optimizer)
 
 
-def has_room_to_hide(model: nn.Module) -> bool:
-    """Return whether the hidden exchange leaves enough of this rank's memory for activations."""
+def has_stateful_buffers(model: nn.Module) -> bool:
+    """Return whether buffers may affect training, although hidden steps let them differ between ranks.
+
+    This is assumed of all persistent buffers except BatchNorm's statistics, which only evaluation uses.
+    """
+    names = {
+        name
+        for prefix, module in model.named_modules()
+        if not isinstance(module, BATCH_NORMS)
+        for name, _ in module.named_buffers(prefix, recurse=False)
+    }
+    return bool(names) and not names.isdisjoint(model.state_dict())
+
+
+def has_room_to_hide(model: nn.Module, optimizer: Optimizer, local_workers: int = 1) -> bool:
+    """Return whether the hidden exchange leaves enough of this rank's memory for activations.
+
+    It depends on the total memory and not on what is free, so that a resumed run decides alike.
+    """
     device, weights = model_device(model), sum(parameter.nbytes for parameter in model.parameters())
-    capacity = total_bytes(device) if is_gpu(device) else available_memory() + weights
+    capacity = total_bytes(device) if is_gpu(device) else total_memory() / local_workers
     per_element = UPDATE_BYTES + 2 * RESIDUAL_BYTES
     training = sum(2 * each.nbytes + per_element * each.numel() for each in trainable_parameters(model))
-    return weights + training <= MAX_MEMORY_SHARE * capacity
+    return weights + training + copied_state_bytes(optimizer) <= MAX_MEMORY_SHARE * capacity
 
 
-def check_hiding(optimizer: Optimizer | None, *, adaptive: bool) -> None:
+def check_hiding(model: nn.Module, optimizer: Optimizer | None, *, adaptive: bool) -> None:
     """Raise ConfigError unless a codec with the prefix `hidden|` can work with these settings."""
     if optimizer is None or isinstance(optimizer, torch.optim.LBFGS) or adaptive:
         raise ConfigError(
@@ -76,6 +107,23 @@ def check_hiding(optimizer: Optimizer | None, *, adaptive: bool) -> None:
             found=True if adaptive else type(optimizer).__name__,
             expected="an optimizer such as AdamW, without sync.adaptive",
             next_step="Pass such an optimizer, or remove the prefix 'hidden' from the codec.",
+        )
+    if wraps_another_optimizer(optimizer):
+        raise ConfigError(
+            "The hidden exchange cannot undo a trial step of an optimizer that wraps another one.",
+            field="optimizer",
+            found=type(optimizer).__name__,
+            expected="an optimizer that keeps all its state in `state` and `param_groups`",
+            next_step="Use the inner optimizer, or remove the prefix 'hidden' from the codec.",
+        )
+    if missing := find_missing_parameters(model, optimizer):
+        raise ConfigError(
+            "The hidden exchange needs one optimizer for all trainable parameters.",
+            field="optimizer",
+            found=f"an optimizer without {format_names(missing, 3)}",
+            expected="all parameters that require a gradient",
+            next_step="Add them to the optimizer, freeze them, or remove the prefix 'hidden' from the codec. To "
+            "combine Muon with AdamW, use trainingkit.muon(model).",
         )
 
 
@@ -218,6 +266,8 @@ class HiddenSync(CompressedSync):
     def end_backward(self) -> None:
         """Apply the previous step, and copy this rank's gradients for sending before the loop clips them."""
         self.finish_update()
+        if self._buffers is not None:  # the previous step was hidden too, and all ranks have now applied it
+            self._exchange_check.count_hidden_step()
         self._stage(self._own_gradients(), self._read_scale())
 
     def commit(self) -> SyncStats:
@@ -229,7 +279,7 @@ class HiddenSync(CompressedSync):
         return stats
 
     def abort(self) -> SyncStats:
-        """Finish a skipped step. If it is hidden, only this rank's gradients are left out of the mean."""
+        """Finish a skipped step. If it is hidden, only this rank skips it, and the others continue."""
         if not self._in_hidden_step:
             return super().abort()
         self._trial.discard()

@@ -5,6 +5,8 @@
     the script         unscales, clips and checks that mean, which is equal on all ranks, as it is with plain DDP
     optimizer.step()   applies it with the previous step's hyperparameters, then takes the trial step
 
+Until backward ends, `state_dict()` and forward passes without gradients temporarily get the shared weights back.
+
 The trial step and the last update do not pass through the script. They are clipped to the norm to which the script last
 reduced a mean gradient. If the script skips `optimizer.step()` although the mean is finite, it may object to that mean
 or to the current batch, so both are dropped.
@@ -14,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -22,6 +24,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.futures import Future
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import GradBucket, after_backward, is_under_join
@@ -32,6 +35,7 @@ from trainingkit.optim.trial_step import TrialWeights, read_settings, using_grad
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.gradients.bucket_exchange import create_bucket_future
 from trainingkit.sync.gradients.hidden import HiddenSync, PendingUpdate
+from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.script.steps import ScriptModel, StepListener, calling_scaler
 
 CLIPPED_RATIO = 0.999
@@ -44,6 +48,50 @@ FIRST_STEP_NOTICE = (
 )
 
 
+class SharedWeightHooks:
+    """Unloads the trial weights while a script saves, loads or evaluates its model.
+
+    After saving and evaluating they are loaded again, because the backward of an earlier forward pass may follow.
+    """
+
+    def __init__(self, trial: TrialWeights) -> None:
+        self._trial = trial
+        self._were_loaded: list[bool] = []
+
+    def register(self, model: nn.Module) -> list[RemovableHandle]:
+        """Add the hooks to a model."""
+        return [
+            model.register_forward_pre_hook(_without_gradients(self._unload), prepend=True),
+            model.register_forward_hook(_without_gradients(self._reload), always_call=True),
+            model.register_state_dict_pre_hook(ModuleHook(self._unload)),
+            model.register_state_dict_post_hook(ModuleHook(self._reload)),
+            model.register_load_state_dict_pre_hook(ModuleHook(lambda *_: self._trial.unload())),
+        ]
+
+    def _unload(self, *_: object) -> None:
+        self._were_loaded.append(self._trial.is_loaded)
+        self._trial.unload()
+
+    def _reload(self, *_: object) -> None:
+        if self._were_loaded and self._were_loaded.pop():
+            self._trial.load()
+
+
+def _without_gradients(function: Callable[[], None]) -> ModuleHook:
+    """Return a forward hook that calls `function` only if gradients are disabled."""
+
+    def hook(*_: object) -> None:
+        if not torch.is_grad_enabled():
+            _call_uncompiled(function)
+
+    return ModuleHook(hook)
+
+
+def _call_uncompiled(function: Callable[[], None]) -> None:
+    call: Any = torch.compiler.disable(function) if torch.compiler.is_compiling() else function
+    call()
+
+
 class ScriptHiddenSync(HiddenSync, StepListener):
     """The synchronizer of `compress(model, "hidden|...", optimizer=optimizer)`."""
 
@@ -54,6 +102,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         self._stats = SyncStats()
         self._empty_steps = 0
         self._is_wanted = True  # whether the exchange in flight is to be applied
+        self._trains_in_eval_mode = False
         # These describe the time from the end of backward to the end of `optimizer.step()`.
         self._own: dict[Tensor, Tensor] | None = None
         self._previous: PendingUpdate | None = None
@@ -63,6 +112,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         parameters = [parameter for parameter in self._names if parameter.requires_grad]
         self._handles = [
             *ScriptModel(self.ddp.module).hook_gradients(parameters, self._before_gradient),
+            *SharedWeightHooks(self._trial).register(self.ddp.module),
             self._optimizer.register_step_pre_hook(self._before_optimizer_step),
             self._optimizer.register_step_post_hook(self._after_optimizer_step),
         ]
@@ -125,7 +175,8 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         """Return the residuals, the trial weights and the mean gradient that the next step applies."""
         self.wait()
         self._trial.unload()
-        state, pending = self._state_with_trial_weights() | {"limit": self._limit}, self._pending
+        state, pending = self._state_with_trial_weights(), self._pending
+        state |= {"limit": self._limit, "eval_mode": self._trains_in_eval_mode}
         if pending is not None and pending.means is not None and self._is_wanted:
             means = {name: pending.means[p] for p, name in self._names.items() if p in pending.means}
             state["pending"] = {"means": means, "settings": pending.settings}
@@ -135,7 +186,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         """Restore a state from `state_dict`."""
         super().load_state_dict(state_dict)
         self._own, self._previous, self._limit = None, None, state_dict.get("limit")
-        self._is_wanted = True
+        self._is_wanted, self._trains_in_eval_mode = True, state_dict.get("eval_mode", False)
         if "pending" in state_dict:
             pending = self._pending = self._stage(dict(self._by_parameter(state_dict["pending"], "means")))
             assert self._buffers is not None
@@ -150,10 +201,8 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         super().close()
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        """Load the trial weights for a forward pass with gradients."""
-        compiling = torch.compiler.is_compiling()
-        load: Any = torch.compiler.disable(self._load_trial_weights) if compiling else self._load_trial_weights
-        load()
+        """Load the trial weights for a forward pass with gradients, unless it is an evaluation."""
+        _call_uncompiled(self._load_trial_weights)
 
     def _load_trial_weights(self) -> None:
         if is_under_join(self.ddp) and not self.detached:
@@ -162,7 +211,8 @@ class ScriptHiddenSync(HiddenSync, StepListener):
                 expected="the same number of steps on all ranks",
                 next_step="Give all ranks the same number of batches, or remove 'hidden|' from the codec.",
             )
-        self._trial.load()
+        if self.ddp.module.training or self._trains_in_eval_mode:
+            self._trial.load()
 
     def _before_gradient(self, parameter: nn.Parameter) -> None:
         """Detect a backward pass that adds to a mean which the script has neither applied nor cleared."""
@@ -184,6 +234,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
     def _swap_gradients(self) -> None:
         """Send this rank's gradients, and replace them with the previous step's mean, or with zeros at first."""
         self._trial.discard()
+        self._trains_in_eval_mode = not self.ddp.module.training
         if self._accumulates:
             raise StepError(
                 "The hidden exchange needs no_sync() for gradient accumulation.",
@@ -263,7 +314,10 @@ class ScriptHiddenSync(HiddenSync, StepListener):
     def _after_optimizer_step(self, *_: object) -> None:
         self._during_step.close()
         own, self._own, self._previous = self._own, None, None
-        if own is not None and self._pending is not None and self._pending.weight:
+        if own is None or self._pending is None:
+            return
+        self._pending.settings = read_settings(self._optimizer)  # the step may have advanced counters in its groups
+        if self._pending.weight:
             self._look_ahead(own if self._clip_like_script(own.values()) else {})
 
     def _clip_and_step(self) -> None:

@@ -32,6 +32,9 @@ from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.script.drift import DriftCheck
 from trainingkit.sync.script.steps import StepListener, StepTracker
 
+FIRST_HIDDEN_CHECK = 128
+"""Hidden steps skip the frequent early drift checks, whose messages would wait behind the gradients."""
+
 
 class ExchangeCheck(StepListener):
     """Checks that DDP exchanged gradients before each `optimizer.step()`, and runs the drift check."""
@@ -70,6 +73,13 @@ class ExchangeCheck(StepListener):
             self._drift.check(self._steps)
         except (RuntimeError, ValueError):  # the job's store or default group is gone, and training needs neither
             self._drift_check_off = True
+
+    def count_hidden_step(self) -> None:
+        """Count the update of a hidden step and check for drift. All ranks must hold the shared weights."""
+        self._steps += 1
+        if self._steps < FIRST_HIDDEN_CHECK:
+            self._checked_steps = self._steps
+        self.check_drift()
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Count an optimizer step. Raise StepError if the gradients should have been exchanged but were not."""

@@ -167,6 +167,10 @@ class LoadBalancer:
         """Return the current split, or an empty dict if it was never changed."""
         return {STATE_KEY: list(self._counts)} if self._counts is not None else {}
 
+    def take_over(self, previous: LoadBalancer) -> None:
+        """Keep what remains true of this worker after the other members have changed."""
+        self.restart_s = previous.restart_s
+
     def wrap_loader(
         self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
     ) -> tuple[Iterable[Any], SplitChange | None]:

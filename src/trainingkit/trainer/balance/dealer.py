@@ -119,6 +119,11 @@ class Dealer(LoadBalancer):
         speeds = [[each.sample_s, each.fixed_s] for each in self._restored or self.speeds]
         return {SPEEDS_KEY: speeds, TOKENS_KEY: self._tokens}
 
+    def take_over(self, previous: LoadBalancer) -> None:
+        """Also keep this rank's limit on its micro-batches."""
+        super().take_over(previous)
+        self._tokens = previous.state_dict().get(TOKENS_KEY)
+
     def wrap_loader(
         self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
     ) -> tuple[Iterable[Any], SplitChange | None]:

@@ -36,6 +36,8 @@ from trainingkit.trainer.state.train_state import TrainState
 
 Notify = Callable[[str, str], None]
 SPIKE_EVENT = "spike"
+LACKS_UPDATE_KEY = "lacks_update"
+"""Marks the loop state of a snapshot that was taken while the exchange of its own step could not finish."""
 LOOKBACK_STEPS = 100
 """How many steps before the first spike a rollback aims for."""
 ROLLBACK_CHOICE = "gone back to step"
@@ -76,6 +78,8 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
         return StartPoint()
     step, state = restored
     _report_changes(session, config, step, notify)
+    if state.get(LACKS_UPDATE_KEY):
+        notify("resume", f"The samples of step {step} are skipped, because the snapshot lacks that step's update.")
     if text := changed_data_warning(state, data):
         notify("data", text)
     for warning in data.warnings if data else ():

@@ -133,7 +133,7 @@ def make_replica_sync(
         config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
     if parallel is None:
         is_script = state.data is None  # `attach` has no dataset of its own
-        sync = make_sync(model, optimizer, session, config, group=session.group, bucket_views=not is_script)
+        sync = make_sync(model, optimizer, session, config, group=session.group, is_script=is_script)
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
@@ -152,7 +152,7 @@ def make_sync(
     *,
     group: dist.ProcessGroup | None,
     all_agree: AllAgree | None = None,
-    bucket_views: bool = True,
+    is_script: bool = False,
 ) -> Sync:
     """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
 
@@ -160,8 +160,8 @@ def make_sync(
         all_agree: With model parallelism, reaches agreement among the ranks of one replica; `model` is then this
             rank's part. Codec "auto" does not use local steps in that case, as these ranks would have to switch
             together.
-        bucket_views: Keep the gradients in DDP's buckets. This saves a copy, but each step overwrites the previous
-            step's `.grad` tensors, which a script may still use.
+        is_script: Whether a script's code runs between the steps. It may keep `.grad` tensors, so they are not views of
+            DDP's buckets. It may also read and write the weights, so "auto" does not hide the exchange.
     """
     section, is_local = config.sync, takes_local_steps(config.sync.codec)
     is_alone = group is None or dist.get_world_size(group) == 1
@@ -192,13 +192,14 @@ def make_sync(
             )
         else:
             assert group is not None
-            ddp = wrap_in_ddp(model, group, bucket_mb=section.bucket_mb, kind=StepDDP, bucket_views=bucket_views)
+            ddp = wrap_in_ddp(model, group, bucket_mb=section.bucket_mb, kind=StepDDP, bucket_views=not is_script)
             auto = AutoSettings(
                 max_ratio=section.max_ratio,
                 min_density=section.min_density,
                 max_every=section.max_every,
                 replay=Path(section.replay) if section.replay else None,
-                saves_memory=config.memory.budget is not None,
+                may_hide=config.memory.budget is None and not is_script,
+                local_workers=session.place.local_world_size,
             )
             switching = optimizer if all_agree is None else None
             sync = build_sync(

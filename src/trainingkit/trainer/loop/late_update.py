@@ -57,6 +57,9 @@ class LateUpdate:
         """Apply this rank's own gradient, if the loss of all other workers has interrupted its exchange."""
         if UNFINISHED not in sync_state or self._sync.hidden is not None:
             return
+        if self._sync.ranks > 1:  # their own gradients differ, and this synchronizer cannot exchange them
+            self._notify(f"The update of step {self._state.step} was skipped, because its exchange was interrupted.")
+            return
         state, unsent = self._state, (sync_state.get(UNSENT) or {}).get("gradients", {})
         names = parameter_names(state.model)
         gradients: Any = {p: unsent[name].to(p.device) for p, name in names.items() if name in unsent}
@@ -76,7 +79,9 @@ class LateUpdate:
         if committed := math.isfinite(norm):
             apply_update(optimizer, state.bf16_updates, None)
             state.clipper.commit()
+            state.skipped_means_in_a_row = 0
         elif has_gradient:
+            state.skipped_means_in_a_row += 1
             self._notify(f"The update of step {state.step} was skipped, because the mean gradient is not finite.")
         if self._journal is not None:
             self._journal.discard_step()

@@ -130,6 +130,8 @@ class Loop:
         state, runtime, events = self.state, self.runtime, self.events
         state.step += 1
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
+        if result.committed and not result.is_hidden:
+            state.skipped_means_in_a_row = 0
         self._handle_control_requests(attempt, verdict, result)
         metrics = self._collect_step_metrics(attempt, result)
         runtime.engine.unreported = None
@@ -146,7 +148,7 @@ class Loop:
         if state.all_done if state.stopped is None else state.restarting:
             runtime.settle()
         if state.stopped is not RestartReason.ROLLBACK:
-            if state.skipped_in_a_row:
+            if state.skipped_in_a_row or state.skipped_means_in_a_row:
                 self._check_skips()
             self._snapshot_if_due(result, metrics.seconds)
         events.flush()
@@ -336,13 +338,14 @@ class Loop:
     def _check_skips(self) -> None:
         """Raise StepError after `step.max_aborts` consecutive skipped updates."""
         state = self.state
-        if state.skipped_in_a_row < state.config.step.max_aborts:
+        skipped = max(state.skipped_in_a_row, state.skipped_means_in_a_row)
+        if skipped < state.config.step.max_aborts:
             return
         fp32_untried = state.compute.uses_low_precision and not self.runtime.engine.keeps_inputs
         raise StepError(
-            f"{state.skipped_in_a_row} steps in a row were aborted because the gradient was not finite.",
+            f"{skipped} steps in a row were aborted because the gradient was not finite.",
             field="step.max_aborts",
-            found=f"{state.skipped_in_a_row} aborted steps",
+            found=f"{skipped} aborted steps",
             expected="a finite gradient",
             next_step="Lower optimizer.lr, or lengthen the warm-up"
             + (", or set precision.compute = 'fp32'." if fp32_untried else "."),

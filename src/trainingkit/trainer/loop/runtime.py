@@ -44,6 +44,7 @@ class Handover:
         random: The state of the global random generators, from which reconnecting may draw.
         checkpointer: See `Checkpointer.state_dict`.
         islands: Replaces `sync.islands`, after the members have changed.
+        members_changed: Whether workers may have left or joined.
     """
 
     sync: dict[str, Any]
@@ -51,6 +52,7 @@ class Handover:
     random: dict[str, Any]
     checkpointer: dict[str, Any]
     islands: str | None = None
+    members_changed: bool = False
 
 
 class Runtime:
@@ -183,7 +185,7 @@ class Runtime:
         self.sync.load_state_dict(handover.sync)
         self.engine.restore_previous_weight(handover.usual_weight)
         self.checkpointer.load_state_dict(handover.checkpointer)
-        if not self.sync.local_steps:
+        if not (self.sync.local_steps if handover.members_changed else self.engine.next_is_local):
             self._state.history.broadcast(self.collectives)
         self._late_update.finish_alone(handover.sync)
         set_random_state(handover.random)

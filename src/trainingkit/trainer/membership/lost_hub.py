@@ -18,6 +18,7 @@ from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery import newest_good
 from trainingkit.sync.gradients.plain import SingleProcess
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
+from trainingkit.trainer.checkpoint.resume import LACKS_UPDATE_KEY
 from trainingkit.trainer.membership.replica import LoopProgress, Replica
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.data_position import data_digest
@@ -52,7 +53,8 @@ def save_alone(
 ) -> None:
     """Write a snapshot of the last completed step without any collective, and tell the user.
 
-    It holds what this worker would continue with if it were the only survivor, so it has no residuals.
+    It has no residuals. If a hidden exchange was interrupted, it also lacks the update of that step, and is marked so.
+    Applying this worker's own gradient would change the state from which training continues if the hub returns.
     """
     state, step = replica.state, progress.step
     newest, _ = newest_good(session.run.snapshots)
@@ -65,6 +67,7 @@ def save_alone(
         feed = progress.position["feed"]
         position = {**progress.position, "feed": feed and {**feed, "mark": None}}  # the next rank 0 has other batches
         loop_state = state.state_dict() | position | {TENSORS: state.kept.tensors()} | data_digest(state.data)
+        loop_state[LACKS_UPDATE_KEY] = replica.lacks_last_update
         try:
             replica.sync_state(1, steps_ahead=0, as_local_steps=False)  # under local steps, this loads the own weights
             checkpointer.save(step, loop_state, wait=True)
@@ -74,4 +77,7 @@ def save_alone(
         finally:
             checkpointer.abandon()
             replica.use_global_weights()
-    notify(f"Step {step} is saved on this host, in {session.run.root}.")
+    text = f"Step {step} is saved on this host, in {session.run.root}."
+    if replica.lacks_last_update:
+        text += " The snapshot lacks that step's update, whose exchange was interrupted."
+    notify(text)

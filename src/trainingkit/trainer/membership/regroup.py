@@ -248,9 +248,11 @@ def resize_state(
     codec = state.config.sync.codec  # one rank needs a state of local steps only for an outer step
     as_local_steps = ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
-    balance.restart_s, state.balance = state.balance.restart_s, balance
+    balance.take_over(state.balance)
+    state.balance = balance
     probes = state.config.sync.islands != NO_ISLANDS and (extras["has_islands"] or ranks > extras["world_size"])
-    return Handover(sync_state, 0.0, random_state(), extras["checkpointer"], AUTO_ISLANDS if probes else NO_ISLANDS)
+    islands = AUTO_ISLANDS if probes else NO_ISLANDS
+    return Handover(sync_state, 0.0, random_state(), extras["checkpointer"], islands, members_changed=True)
 
 
 def report_change(

@@ -186,6 +186,11 @@ class Replica:
         """Whether this replica's sync state comes from training with local steps."""
         return is_local_steps(self._shared)
 
+    @property
+    def lacks_last_update(self) -> bool:
+        """Whether the last step was hidden, and its exchange was interrupted."""
+        return UNFINISHED in self._shared
+
     def shared(self) -> SharedState:
         """Return views of the state that other workers may take."""
         return SharedState.from_live_state(self.state, self._shared, self.omitted)
@@ -198,7 +203,7 @@ class Replica:
         """Return the position of this replica's state in the backlog of recent messages, for `Backlog.since`."""
         if self.takes_local_steps:
             return global_cursor(self._shared[AGREED]["parameters"])
-        return self.state.step - (UNFINISHED in self._shared), probe(self.state.optimizer).get(PARAMETERS)
+        return self.state.step - self.lacks_last_update, probe(self.state.optimizer).get(PARAMETERS)
 
     def use_global_weights(self) -> None:
         """Under local steps, load the global weights into the model, so that it is equal on all members."""

@@ -60,7 +60,9 @@ class ModelCosts:
         is_chunked = recipe.memory.chunked_loss == "on" or (
             recipe.memory.chunked_loss == "auto" and classes >= LARGE_VOCABULARY
         )
-        time = CostModel.of_model(model, head_skips_unlabeled=is_chunked and wants_fused_kernels(recipe))
+        # All ranks must predict the same times, so these ignore `[memory]`, which each host sets for itself.
+        skips_unlabeled = classes >= LARGE_VOCABULARY and wants_fused_kernels(recipe)
+        time = CostModel.of_model(model, head_skips_unlabeled=skips_unlabeled)
         return cls(time, 4 * max(1, values + (0 if is_chunked else 3 * classes)))
 
 

@@ -61,6 +61,7 @@ class TrainState:
         step: The number of completed optimizer steps, including those before a resume.
         start_step: The value of `step` when this loop started, or when its members last changed.
         skipped_in_a_row: The number of consecutive skipped updates.
+        skipped_means_in_a_row: The number of consecutive hidden steps whose mean gradient was not finite.
         stopped: Why the loop restarts, or what interrupted the run, such as the name of a signal. None until then.
         finished_early: Whether the ranks have agreed to a `kit.request_stop`.
         finish_request: The reason that this rank gave to `kit.request_stop`, or None.
@@ -89,6 +90,7 @@ class TrainState:
     step: int = 0
     start_step: int = 0
     skipped_in_a_row: int = 0
+    skipped_means_in_a_row: int = 0
     stopped: RestartReason | str | None = None
     finished_early: bool = False
     finish_request: str | None = None
