@@ -68,8 +68,9 @@ def check_processes(hosts, text, *, port):
     """Check that no process shows the secret, and that only the hub's port listens outside the tunnel's loopback."""
     secret, listeners = text.rpartition("/")[2], set()
     for process in hosts.processes():
-        assert secret not in repr([process.cmdline(), process.environ()])
-        listeners |= {each.laddr for each in process.net_connections() if each.status == psutil.CONN_LISTEN}
+        with contextlib.suppress(psutil.NoSuchProcess):
+            assert secret not in repr([process.cmdline(), process.environ()])
+            listeners |= {each.laddr for each in process.net_connections() if each.status == psutil.CONN_LISTEN}
     assert len(listeners) > 4
     assert [tuple(each) for each in listeners if not each.ip.startswith("127.")] == [("0.0.0.0", port)]
 
@@ -174,6 +175,47 @@ def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, ov
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("lost", ["hub", "first host behind a relay"])
+def test_the_survivor_of_a_silent_first_host_saves_and_meets_it_when_it_resumes(hosts, lost):
+    words = ("train", "job.toml", *settings(*ENDLESS, "snapshot.every=100000", "membership.grace_s=8"), "--hosts", "2")
+    if lost == "hub":
+        hosts.start(0, *words, "--invite", *LOCAL)
+        text = hosts.expect(0, JOIN_LINE)[1]
+    else:
+        hosts.start(5, "relay", *LOCAL)
+        hosts.start(0, *words, "--invite", text := hosts.expect(5, JOIN_LINE)[1])
+    hosts.start(1, "join", text, "--allow-code")
+    hosts.expect_steps(1, 6)
+    hosts.signal(0, signal.SIGSTOP)
+    saved = int(hosts.expect(1, r"Step (\d+) is saved on this host")[1])
+    hosts.expect(1, "trainingkit resume RUN --hosts N --invite")
+    hosts.commands[0].kill()
+    hosts.start(0, "resume", "runs/job", "--hosts", "2", "--invite")
+    assert int(hosts.expect(0, r"step +(\d+)/")[1]) == saved + 1
+    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.finish(75, 0, 1)
+    assert saved_step(hosts.run(0).root) == saved_step(hosts.run(1).root) > saved
+
+
+@pytest.mark.slow
+def test_a_survivor_that_reconnects_after_the_hub_has_resumed_alone_joins_it(hosts):
+    overrides = settings(*ENDLESS, "snapshot.every=2", "membership.start_s=5")
+    hosts.start(0, "train", "job.toml", *overrides, "--hosts", "1:2", "--invite", *LOCAL)
+    hosts.start(1, "join", hosts.expect(0, JOIN_LINE)[1], "--allow-code")
+    hosts.expect_steps(1, 6)
+    hosts.signal(0, signal.SIGSTOP)
+    hosts.commands[0].kill()
+    hosts.expect(1, "Lost the connection")
+    hosts.signal(1, signal.SIGSTOP)
+    hosts.start(0, "resume", "runs/job", "--hosts", "1:2", "--invite")
+    hosts.expect_steps(0)
+    hosts.signal(1, signal.SIGCONT)
+    between = hosts.expect(1, r"(?s)Lost the connection(.*)The run is already training")[1]
+    assert "started again while this host was cut off" in between and not re.search(r"step +\d+/", between)
+    hosts.expect(0, "has joined")
+
+
+@pytest.mark.slow
 def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never_see_the_secret(hosts, tmp_path):
     relay = ("relay", "--listen", f"127.0.0.1:{reserve_port()}")
     hosts.start(5, *relay)
@@ -186,7 +228,8 @@ def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never
     hosts.start(1, "join", text, "--allow-code", *settings(trackers), env=environment, fresh=True)
     hosts.expect_steps(0)
     for process in hosts.processes():
-        assert text not in repr([process.cmdline(), process.environ()])
+        with contextlib.suppress(psutil.NoSuchProcess):
+            assert text not in repr([process.cmdline(), process.environ()])
     hosts.commands[5].kill()
     hosts.expect(1, "(?i)relay")
     hosts.start(5, *relay)
@@ -209,7 +252,8 @@ def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never
 
 
 @pytest.mark.slow
-def test_a_run_that_cannot_be_elastic_meets_again_when_its_relay_returns(hosts, tmp_path):
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
+def test_a_run_that_cannot_be_elastic_meets_again_when_its_relay_returns(hosts, tmp_path, number):
     file = str(tmp_path / "team.invite")
     relay = ("relay", "--listen", f"127.0.0.1:{reserve_port()}", "--invite-file", file)
     hosts.start(5, *relay)
@@ -219,7 +263,7 @@ def test_a_run_that_cannot_be_elastic_meets_again_when_its_relay_returns(hosts, 
     hosts.start(0, "train", "job.toml", *overrides, "--hosts", "2", "--invite-file", file)
     hosts.start(1, "join", file, "--allow-code")
     hosts.expect_steps(0, 6)
-    hosts.commands[5].kill()
+    hosts.signal(5, number)
     for host in (0, 1):
         hosts.expect(host, "continues by itself if `trainingkit relay`")
     hosts.start(5, *relay)

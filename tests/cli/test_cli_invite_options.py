@@ -1,9 +1,11 @@
 """The options of an invited run: provider variables, bad combinations, and errors that never repeat the secret."""
 
 import os
+from dataclasses import replace
 
 import pytest
 
+from trainingkit.cli.host_options import hide_invitation, parse_join_target
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, Invitation
 from trainingkit.launch.invitations import InviteOptions, describe_joining, find_mapped_port, read_invitation
@@ -75,6 +77,7 @@ def test_bad_options_are_named(command, words, message):
         ["train", f"--invite={TEXT[:-1]}", "--hosts", "2"],
         ["train", "--hosts", "2", "--invite-file", TEXT[:-1]],
         ["train", "--hosts", "2", "--invite", "--public", TEXT[:-1]],
+        ["train", "--hosts", "2", "--invite", SECRET],
         ["resume", TEXT],
         ["doctor", TEXT[:-1]],
     ],
@@ -92,9 +95,20 @@ def test_the_variable_is_named_in_errors_and_removed_from_the_environment(comman
     assert INVITATION_VARIABLE not in os.environ
 
 
+def test_a_paste_with_a_space_is_joined_and_other_urls_are_left_alone():
+    for at in range(len("tk1://"), len(TEXT)):
+        with hide_invitation(["join", TEXT[:at], TEXT[at:], "--folder", "run"]) as words:
+            assert words == ["join", "INVITE", "--folder", "run"] and parse_join_target(None).invitation == INVITATION
+    others = ["train", "--set", "key=http://host:5000/languagemodelexperiments", "a" * 55 + "b"]
+    with hide_invitation(others) as words:
+        assert words == others
+
+
 def test_only_a_new_invitation_without_a_file_is_printed(tmp_path):
     assert f"join {TEXT}\n" in describe_joining("join {}", INVITATION, InviteOptions())
     assert SECRET not in describe_joining("join {}", INVITATION, InviteOptions(INVITATION))
+    moved = describe_joining("join {}", replace(INVITATION, address=Address("127.0.0.2", 7)), InviteOptions(INVITATION))
+    assert SECRET not in moved and "127.0.0.2:7 in place of 127.0.0.1:9" in moved
     file = tmp_path / "team.invite"
     assert SECRET not in describe_joining("join {}", INVITATION, InviteOptions(file=file))
     assert read_invitation(file, field="FILE").reveal() == TEXT and file.stat().st_mode & 0o077 == 0

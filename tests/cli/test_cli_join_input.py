@@ -9,21 +9,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trainingkit import __version__
 from trainingkit.config.local_settings import as_overrides, moved_inputs
 from trainingkit.core import toml
+from trainingkit.launch.lobby import VERSION
 from trainingkit.launch.offer import Offer, local_recipe, local_run_folder
 
 RECIPE = {"run": {"steps": 1}, "model": {"kind": "llama"}, "data": {"kind": "text", "path": "/elsewhere/a.txt"}}
 
 
-def offer_line(*, version=__version__, name="job", **tables):
+def offer_line(*, version=VERSION, name="job", **tables):
     body = {"recipe": RECIPE | tables, "run_name": name, "launch_id": "1", "resuming": False}
     return json.dumps(["offer", ["first", version, body]])
 
 
 CASES = {
     "version": (offer_line(version="0.0"), 2, "0.0 on first (127.0.0.1)"),
+    "release 0.2.0": (offer_line(version="0.2.0"), 2, "Install the same version"),
     "folder": (offer_line(name="../outside"), 2, "--folder PATH"),
     "code": (offer_line(model={"kind": "Python", "ref": "models:build"}), 2, "--allow-code"),
     "missing": (offer_line(), 2, "join with --data PATH"),

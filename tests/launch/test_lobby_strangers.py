@@ -7,10 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from trainingkit import __version__
-from trainingkit.cluster.network import Address
+from trainingkit.cluster.network import MAX_SERVED_CONNECTIONS, Address
 from trainingkit.launch.host_group import Connection, Endpoint, diagnose_connections
-from trainingkit.launch.lobby import MAX_STRANGERS, JoinServer, Lobby, LobbyClient
+from trainingkit.launch.lobby import MAX_STRANGERS, VERSION, JoinServer, Lobby, LobbyClient
 
 OFFER = {"recipe": "the secret recipe"}
 LOCAL = Address("127.0.0.1", 0)
@@ -36,7 +35,7 @@ def answer_to(address, request):
 def check_strangers(address):
     assert [answer_to(address, request) for request in NOT_A_HELLO] == [b""] * len(NOT_A_HELLO)
     answer = answer_to(address, b'["hello", ["old\\nhost\\u001b[2J", "0.0"]]\n')
-    assert json.loads(answer) == ["offer", [socket.gethostname(), __version__, None]]
+    assert json.loads(answer) == ["offer", [socket.gethostname(), VERSION, None]]
 
 
 def test_a_waiting_lobby_tells_strangers_nothing_and_still_admits_a_host():
@@ -52,7 +51,7 @@ def test_a_waiting_lobby_tells_strangers_nothing_and_still_admits_a_host():
             assert {connection.recv(100) for connection in idle} == {b""}
     events = [line for line in shown if not line.startswith("Waiting for")]
     assert events == [
-        f"old host\\x1b[2J (127.0.0.1) could not join: it runs TrainingKit 0.0, and this host runs {__version__}.",
+        f"old host\\x1b[2J (127.0.0.1) could not join: it runs TrainingKit 0.0, and this host runs {VERSION}.",
         f"{socket.gethostname()} (127.0.0.1) is ready.",
     ]
 
@@ -62,8 +61,20 @@ def test_a_training_host_tells_strangers_nothing_and_does_not_announce_them():
     with contextlib.closing(JoinServer(LOCAL, lambda ip: OFFER | {"seen_as": ip}, announced.append)) as server:
         check_strangers(server.address)
         assert announced == []
-        answer = answer_to(server.address, json.dumps(["hello", ["h1", __version__]]).encode() + b"\n")
+        answer = answer_to(server.address, json.dumps(["hello", ["h1", VERSION]]).encode() + b"\n")
     assert json.loads(answer)[1][2] == OFFER | {"seen_as": "127.0.0.1"} and announced == ["127.0.0.1"]
+
+
+def test_idle_connections_displace_each_other_and_release_0_2_0_gets_no_offer():
+    with contextlib.closing(JoinServer(LOCAL, lambda _: OFFER, print)) as server, contextlib.ExitStack() as stack:
+        idle = [
+            stack.enter_context(socket.create_connection(server.address, 60)) for _ in range(MAX_SERVED_CONNECTIONS + 2)
+        ]
+        assert [connection.recv(1) for connection in idle[:2]] == [b"", b""]
+        _, version, offer = json.loads(answer_to(server.address, b'["hello", ["h1", "0.2.0"]]\n'))[1]
+        assert version != "0.2.0" and offer is None
+        idle[-1].sendall(json.dumps(["hello", ["h1", VERSION]]).encode() + b"\n")
+        assert b"the secret recipe" in idle[-1].recv(1000), "the oldest must have been displaced before any timeout"
 
 
 @pytest.mark.parametrize(("translated", "kind"), [("203.0.113.9", "nat"), ("", "blocked")])

@@ -91,6 +91,25 @@ def test_a_glob_sends_only_its_matches_and_a_subset_only_its_folder(data):
             fetch(server.shared.address, ["model.path"])
 
 
+def test_files_that_are_not_read_and_links_to_other_folders_are_named(data, tmp_path):
+    def warnings():
+        with contextlib.closing(DataServer("127.0.0.1", {KEY: data})) as server:
+            return server.warnings()
+
+    assert warnings() == []
+    (data / "keys.txt").write_text("k")
+    (tmp_path / "private.jsonl").write_text("{}\n")
+    (data / "c.jsonl").symlink_to(tmp_path / "private.jsonl")
+    skipped, linked = warnings()
+    assert "not read: 'keys.txt'." in skipped and "outside the data folder: 'c.jsonl'." in linked
+
+
+def test_a_listing_past_the_limit_is_refused(data, monkeypatch):
+    monkeypatch.setattr("trainingkit.launch.shared_data.MAX_LISTING_CHARS", 100)
+    with pytest.raises(ClusterError, match="more than 100 characters"):
+        fetch_from({KEY: data})
+
+
 def test_a_damaged_copy_is_downloaded_again(data):
     path = fetch_from({KEY: data})[KEY]
     (path / "held.jsonl").write_bytes(b"x" * (data / "held.jsonl").stat().st_size)

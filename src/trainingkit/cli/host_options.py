@@ -31,8 +31,11 @@ MAX_HOSTS = 64
 PLACEHOLDER = "INVITE"
 VARIABLE = "TRAININGKIT_INVITE"
 _HOSTS = re.compile(r"(?:(\d{1,9}):)?([-+]?\d{1,9})")
-_INVITATION = re.compile(r"(?is)(--[a-z-]+=)?(.*\btk\d+://.*|\S*:\d+/[a-z2-7]{20,}\W*)")
-"""Matches an argument that holds an invitation, even one that has lost its beginning or its end."""
+_OPTION = re.compile(r"(?s)(--[a-z-]+=)?(.*)")
+_PREFIX = re.compile(r"(?i)\btk\d+://")
+_SECRET = re.compile(r"(?<![a-z2-7])[a-z2-7]{56}(?![a-z2-7])")
+_FRAGMENT = re.compile(r"(?:[\w.:\[\]][\w.:\[\]-]*)?/?[a-z2-7]*")
+"""Matches what may follow a space within a pasted invitation."""
 _GIVEN: contextvars.ContextVar[tuple[str, str] | None] = contextvars.ContextVar("invitation", default=None)
 """The text of the invitation that the current command was given, and the field under which errors report it."""
 
@@ -71,9 +74,14 @@ def hide_invitation(arguments: Sequence[str]) -> Iterator[list[str]]:
     if text := os.environ.pop(VARIABLE, "").strip():
         given = (text, VARIABLE)
         _erase_from_process(text)
+    is_truncated = False
     for word in arguments:
-        if match := _INVITATION.fullmatch(word):
-            given = (match[2].strip(), PLACEHOLDER)
+        if given and is_truncated and _FRAGMENT.fullmatch(word):
+            given = (given[0] + word, PLACEHOLDER)
+            is_truncated = not _SECRET.search(given[0])
+            _erase_from_process(word)
+        elif (match := _OPTION.fullmatch(word)) and _reveals_secret(match[2]):
+            given, is_truncated = (match[2].strip(), PLACEHOLDER), not _SECRET.search(match[2])
             _erase_from_process(match[2])
             words += [match[1].removesuffix("=")] if match[1] else []
             if words[-1:] == ["--invite-file"]:
@@ -81,6 +89,7 @@ def hide_invitation(arguments: Sequence[str]) -> Iterator[list[str]]:
             if words[-1:] != ["--invite"]:
                 words.append(PLACEHOLDER)
         else:
+            is_truncated = False
             words.append(word)
     token = _GIVEN.set(given)
     try:
@@ -203,6 +212,16 @@ def prepare_multi_host(option: str) -> None:
             next_step="Run plain `trainingkit train` on every rank, or start outside the launcher, with RANK unset.",
         )
     _quiet_native_warnings()
+
+
+def _reveals_secret(word: str) -> bool:
+    """Return whether an argument holds an invitation, even one that has lost its beginning or its end."""
+    if codes := _SECRET.findall(word):
+        from trainingkit.cluster.tunnel.invitation import is_secret
+
+        if any(map(is_secret, codes)):
+            return True
+    return _PREFIX.search(word) is not None
 
 
 def _given_invitation() -> Invitation | None:

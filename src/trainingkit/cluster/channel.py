@@ -31,12 +31,24 @@ class Message(NamedTuple):
 
 
 class Channel:
-    """Sends messages to one peer, and puts the peer's messages into `inbox` from a background thread."""
+    """Sends messages to one peer, and puts the peer's messages into `inbox` from a background thread.
 
-    def __init__(self, connection: socket.socket, peer_ip: str, inbox: queue.Queue[Message]) -> None:
+    Args:
+        first_line_bytes: The limit on the first message, for a peer that may be a stranger.
+    """
+
+    def __init__(
+        self,
+        connection: socket.socket,
+        peer_ip: str,
+        inbox: queue.Queue[Message],
+        *,
+        first_line_bytes: int = MAX_LINE_BYTES,
+    ) -> None:
         self.peer_ip = peer_ip
         self.local_ip: str = connection.getsockname()[0]
         self._connection = connection
+        self._line_bytes = first_line_bytes
         connection.settimeout(None)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE.items():
@@ -62,7 +74,8 @@ class Channel:
             contextlib.suppress(OSError, ValueError, TypeError, RecursionError),
             self._connection.makefile("rb") as file,
         ):
-            while (line := file.readline(MAX_LINE_BYTES)).endswith(b"\n"):
+            while (line := file.readline(self._line_bytes)).endswith(b"\n"):
+                self._line_bytes = MAX_LINE_BYTES
                 kind, body = json.loads(line)
                 inbox.put(Message(self, str(kind), body))
         inbox.put(Message(self, CLOSED, None))

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 29400
 ACCEPT_POLL_S = 0.05
+MAX_SERVED_CONNECTIONS = 256
 STORE_RETRY_S = 0.2
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[0-9a-fA-F:.]+)\]|(?P<host>[\w.-]*))(?::(?P<port>[0-9]{1,5}))?")
 
@@ -71,22 +72,25 @@ def parse_address(text: str, *, field: str, listening: bool = False) -> Address:
     )
 
 
-def listen(address: Address, *, or_free_port: bool = False, backlog: int | None = None) -> socket.socket:
+def listen(
+    address: Address, *, or_free_port: bool = False, backlog: int | None = None, dual_stack: bool = False
+) -> socket.socket:
     """Return a socket that listens on one IP address of this host. Port 0 selects a free port.
 
     Args:
         or_free_port: Take a free port if the given one is in use.
+        dual_stack: Let the IPv6 wildcard also accept IPv4 connections.
 
     Raises:
         OSError: If the port is in use, or the address does not belong to this host.
     """
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     try:
-        return socket.create_server(address, family=family, backlog=backlog)
+        return socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=dual_stack)
     except OSError:
         if not or_free_port:
             raise
-        return socket.create_server((address.host, 0), family=family, backlog=backlog)
+        return socket.create_server((address.host, 0), family=family, backlog=backlog, dualstack_ipv6=dual_stack)
 
 
 def bound_address(listener: socket.socket) -> Address:
@@ -96,6 +100,8 @@ def bound_address(listener: socket.socket) -> Address:
 
 class ThreadedServer:
     """Accepts connections in the background, and answers each on a thread of its own.
+
+    At `MAX_SERVED_CONNECTIONS`, a new connection displaces the oldest, so idle ones cannot lock out a host.
 
     Args:
         listener: A socket from `listen`, which the server then owns.
@@ -107,6 +113,8 @@ class ThreadedServer:
         self._closing = threading.Event()
         self._listener = listener
         self._answer = answer
+        self._connections: list[socket.socket] = []
+        self._lock = threading.Lock()
         listener.settimeout(ACCEPT_POLL_S)
         self._thread = threading.Thread(target=self._accept, name=name, daemon=True)
         self._thread.start()
@@ -119,13 +127,32 @@ class ThreadedServer:
 
     def _accept(self) -> None:
         while not self._closing.is_set():
-            with contextlib.suppress(OSError):
+            try:
                 connection, peer = self._listener.accept()
+            except TimeoutError:
+                continue
+            except OSError:  # for example, no file descriptor is left
+                self._closing.wait(ACCEPT_POLL_S)
+                continue
+            with self._lock, contextlib.suppress(OSError):
+                self._connections.append(connection)
+                if len(self._connections) > MAX_SERVED_CONNECTIONS:
+                    self._connections.pop(0).shutdown(socket.SHUT_RDWR)
+            try:
                 threading.Thread(target=self._handle, args=(connection, peer[0]), daemon=True).start()
+            except RuntimeError:  # no thread is left
+                self._release(connection)
 
     def _handle(self, connection: socket.socket, peer_ip: str) -> None:
-        with connection, contextlib.suppress(OSError):
-            self._answer(connection, peer_ip)
+        try:
+            with contextlib.suppress(OSError):
+                self._answer(connection, peer_ip)
+        finally:
+            self._release(connection)
+
+    def _release(self, connection: socket.socket) -> None:
+        with self._lock, connection, contextlib.suppress(ValueError):
+            self._connections.remove(connection)
 
 
 def connect(address: Address, *, timeout_s: float) -> socket.socket:

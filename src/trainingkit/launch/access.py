@@ -10,12 +10,14 @@ from __future__ import annotations
 import contextlib
 import math
 import shlex
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from trainingkit.cluster.channel import parse_body
 from trainingkit.cluster.interface import host_addresses
 from trainingkit.cluster.network import DEFAULT_PORT, Address, connect
 from trainingkit.cluster.tunnel.invitation import Invitation
@@ -42,10 +44,13 @@ from trainingkit.launch.lobby import (
     LobbyClient,
     LobbyClosed,
 )
+from trainingkit.launch.offer import Offer
 
 LOOKUP_S = 3.0
 """How long a host waits for an offer that it can do without."""
 POLL_S = 0.2
+GOODBYE_S = 5.0
+"""How long after its workers a hub's agent may end."""
 RECONNECT_S = 20.0
 """The time that the hosts of a running job get to find a hub that has returned, before it may start without them."""
 OPEN_PORT_WARNING = (
@@ -73,8 +78,6 @@ class Access:
 
     invited = False
     has_relay = False
-    lost_hub = False
-    """Whether the connection to the hub has broken at any time."""
 
     def __init__(self, address: Address, command: str = "train", arguments: str = "") -> None:
         self._address = address
@@ -100,7 +103,7 @@ class Access:
         Raises:
             AlreadyTraining: If a host with the same invitation reports that the run is training.
         """
-        print_line(f"{_run_this_on(hosts)}\n  {self._join_command(self.lobby.address)}")
+        print_line(f"{_join_heading(hosts)}\n  {self._join_command(self.lobby.address)}")
         if not self._address.host and (others := host_addresses()[1:]):
             print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
         if self._command != "doctor":
@@ -119,8 +122,26 @@ class Access:
             return client.receive_offer()
         return None
 
+    def with_reachable_data(self, offer: Offer) -> Offer:
+        """Return the offer, with another member's shared data if the host that it names has left."""
+        return offer
+
+    def has_lost_hub(self) -> bool:
+        """Return whether the connection to the hub has ended at any time, waiting briefly for it to end."""
+        return False
+
+    def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
+        """Return why this host must stop its workers and meet the others again, or "". Call this while serving joins.
+
+        Args:
+            is_blocked: Whether all of its workers lack a majority.
+        """
+        return ""
+
     @contextlib.contextmanager
-    def serving_joins(self, ip: str, offer: Callable[[str], Any], on_offer: Callable[[str], None]) -> Iterator[None]:
+    def serving_joins(
+        self, ip: str, launch_id: str, offer: Callable[[str], Any], on_offer: Callable[[str], None]
+    ) -> Iterator[None]:
         """Run a `JoinServer`, and print how to join through it."""
         address = Address(ip, self._lobby.address.port if self._lobby else DEFAULT_PORT)
         with contextlib.closing(JoinServer(address, offer, on_offer)) as server:
@@ -153,7 +174,7 @@ class InvitedAccess(Access):
     Args:
         is_hub: Whether this host listens, and therefore issues the invitation.
         earlier: The invitation of an earlier launch, whose secret a hub uses again.
-        timeout_s: How long to wait for the hub.
+        timeout_s: How long to wait for the hub, and then for a host that accepts joins.
     """
 
     invited = True
@@ -170,6 +191,10 @@ class InvitedAccess(Access):
     ) -> None:
         self._options, self._is_hub, self._hub_is_gone = options, is_hub, False
         self._is_reused = bool(options.invitation or earlier)
+        self._timeout_s = timeout_s
+        self._lost_hub = threading.Event()
+        self._join_port = self._announced_port = 0
+        self._reminded_at = -math.inf
         self._saved: Path | None = None
         self._probed: set[Address] = set()
         self._probed_at = -math.inf
@@ -197,12 +222,18 @@ class InvitedAccess(Access):
             )
         self._tunnel.announce(self.lobby.address.port)
         print_line(
-            f"{_run_this_on(hosts)}\n{describe_joining(self._join_line, self._tunnel.invitation, self._options)}"
+            f"{_join_heading(hosts)}\n{describe_joining(self._join_line, self._tunnel.invitation, self._options)}"
         )
         last_call_s = max(last_call_s, RECONNECT_S) if self._is_reused else last_call_s
         try:
             return self.lobby.wait_for_hosts(
-                hosts, offer, min_hosts=min_hosts, last_call_s=last_call_s, timeout_s=timeout_s, check=self._check
+                hosts,
+                offer,
+                min_hosts=min_hosts,
+                last_call_s=last_call_s,
+                timeout_s=timeout_s,
+                check=self._check,
+                may_start=lambda: self._command == "doctor" or self._claim(offer["launch_id"]),
             )
         finally:
             self._tunnel.announce(0)
@@ -214,12 +245,13 @@ class InvitedAccess(Access):
             LobbyClosed: If the hub has gone meanwhile.
         """
         deadline, remind_at = time.monotonic() + timeout_s, time.monotonic() + LOOKUP_S + RETRY_S
+        give_up_at = min(deadline, time.monotonic() + self._timeout_s)
         advice = "It may still be loading the model. A model-parallel run accepts no hosts once it has started."
         while not self._hub_is_gone:
             for address in self._tunnel.lobbies():
                 with contextlib.suppress(OSError):
                     return self._dial(address, deadline - time.monotonic())
-            if time.monotonic() > deadline:
+            if time.monotonic() > give_up_at:
                 raise ClusterError("No host with this invitation accepts other hosts.", next_step=advice)
             if time.monotonic() > remind_at:
                 remind_at = time.monotonic() + REMINDER_S
@@ -227,12 +259,52 @@ class InvitedAccess(Access):
             time.sleep(POLL_S)
         raise LobbyClosed("The connection to the inviting host ended before the run started.", next_step="Join again.")
 
+    def with_reachable_data(self, offer: Offer) -> Offer:
+        """Return the offer, with another member's shared data if the host that it names has left."""
+        hosts = self._tunnel.hosts()
+        if offer.data is None or offer.data.address.host in hosts:
+            return offer
+        for address in self._tunnel.lobbies():
+            with contextlib.suppress(OSError, ClusterError), contextlib.closing(self._dial(address, LOOKUP_S)) as other:
+                data = parse_body(Offer, other.receive_offer()).data
+                if data is not None and data.address.host in hosts:
+                    return replace(offer, data=data)
+        return replace(offer, data=None)
+
+    def has_lost_hub(self) -> bool:
+        """Return whether the connection to the hub has ended at any time, waiting briefly for it to end."""
+        return not self._is_hub and self._lost_hub.wait(GOODBYE_S)
+
+    def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
+        """Do what `Access.follow_run` says, and announce the `JoinServer` only while the members could admit a host.
+
+        While a member is missing, a returning host therefore stays in its lobby, where blocked hosts can find it.
+        """
+        try:
+            state = self._tunnel.state()
+        except ClusterError:  # the workers end with the agent
+            return ""
+        is_whole = state.steady_s > 0 and bool(member_ips) and set(member_ips) <= {host.ip for host in state.hosts}
+        port = self._join_port if is_whole and not is_blocked and not state.is_superseded else 0
+        if port != self._announced_port:
+            self._announced_port = port
+            self._tunnel.announce(port)
+        if state.is_superseded:
+            return "The run was started again while this host was cut off. This host saves and leaves its own launch."
+        outsiders = [host for host in state.hosts if host.launch != state.own_launch and host.ip not in member_ips]
+        if is_blocked and any(self._is_hub or host.lobby_port for host in outsiders):
+            return "Another host is waiting to continue the run. The hosts meet again, and use their newest snapshot."
+        return ""
+
     @contextlib.contextmanager
-    def serving_joins(self, ip: str, offer: Callable[[str], Any], on_offer: Callable[[str], None]) -> Iterator[None]:
-        """Run a `JoinServer` that the holders of the invitation can find."""
+    def serving_joins(
+        self, ip: str, launch_id: str, offer: Callable[[str], Any], on_offer: Callable[[str], None]
+    ) -> Iterator[None]:
+        """Run a `JoinServer`, which the holders of the invitation can find once `follow_run` has announced it."""
         server = JoinServer(Address(ip, 0), offer, lambda peer_ip: on_offer(self._tunnel.real_address(peer_ip)))
         with contextlib.closing(server):
-            self._tunnel.announce(server.address.port)
+            self._tunnel.claim(launch_id)
+            self._join_port, self._announced_port = server.address.port, 0
             print_line("While a place is free, a host can join with the same invitation.")
             try:
                 yield
@@ -242,7 +314,7 @@ class InvitedAccess(Access):
     def how_to_return(self, member_ip: str) -> str:
         """Return advice for a host that has dropped out of a run. It names the saved invitation's file."""
         if self._is_hub:
-            return "The other hosts connect through this one. They wait until it resumes the run with --invite."
+            return "The other hosts connect through this one. To return, resume the run here with --invite."
         command = self._join_command(shlex.quote(str(self._saved)) if self._saved else "INVITE")
         return f"The other hosts may still be training. To return: {command}"
 
@@ -255,6 +327,11 @@ class InvitedAccess(Access):
             public = str(options.public or "")
         return replace(record, invited=True, listen=listen, public=public, share_data=options.share_data)
 
+    @property
+    def invitation(self) -> Invitation:
+        """The invitation that is in use."""
+        return self._tunnel.invitation
+
     def close(self) -> None:
         """Close the lobby and the tunnel."""
         super().close()
@@ -264,6 +341,16 @@ class InvitedAccess(Access):
         timeout_s = max(timeout_s, RETRY_S)
         connection = connect(address, timeout_s=min(timeout_s, CONNECT_S))
         return LobbyClient(address, print_line, command=self._command, timeout_s=timeout_s, tunneled=connection)
+
+    def _claim(self, launch_id: str) -> bool:
+        """Return whether the hub lets this launch train, which it does only if it hears no host of another."""
+        if (state := self._tunnel.state()).own_launch != launch_id:
+            self._tunnel.claim(launch_id)
+            state = self._tunnel.state()
+        if state.is_superseded and time.monotonic() > self._reminded_at + REMINDER_S:
+            self._reminded_at = time.monotonic()
+            print_line("Other hosts are still in an earlier launch of the run. Waiting until they continue or stop.")
+        return state.launch == launch_id
 
     def _check(self) -> None:
         if time.monotonic() - self._probed_at > RETRY_S:
@@ -283,11 +370,12 @@ class InvitedAccess(Access):
         return has_lobby
 
     def _on_event(self, event: TunnelEvent) -> None:
-        if event.kind == "hub_lost":
-            self.lost_hub = True
+        if event.kind in ("hub_lost", "hub_ended"):
+            self._lost_hub.set()
         if event.kind in ("hub_lost", "hub_ended", "hub_back"):
             self._hub_is_gone = event.kind != "hub_back"
-        if event.kind not in ("hub_ended", "host_joined", "host_left"):
+        is_expected = event.kind == "hub_ended" and not self.has_relay  # it is part of every run's end
+        if not is_expected and event.kind not in ("host_joined", "host_left"):
             print_line(event.text)
 
 
@@ -329,5 +417,5 @@ def joining_host(
     return contextlib.closing(Access(target, command, arguments))
 
 
-def _run_this_on(hosts: int) -> str:
+def _join_heading(hosts: int) -> str:
     return "Run this on " + ("the other machine:" if hosts == 2 else f"each of the other {hosts - 1} machines:")

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from trainingkit.cluster.channel import parse_body
-from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.cluster.membership.membership import BLOCKED, Elastic
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address
 from trainingkit.core.errors import RunFolderError
@@ -29,6 +29,7 @@ from trainingkit.launch.offer import Offer
 from trainingkit.launch.pool import Worker, WorkerPool, describe_exit
 
 POLL_S = 0.1
+HUB_POLL_S = 1.0
 
 
 @dataclass
@@ -45,12 +46,17 @@ class ElasticJob:
     Args:
         elastic: The limits of the run. With `join`, the workers join running members.
         max_replacements: How many dead workers may be started again.
+        access: How this host reaches the others, if there are any.
 
     Attributes:
         members: The run's members as this host's workers last reported them. Empty until they have met.
+        rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
     """
 
-    def __init__(self, elastic: Elastic, max_replacements: int) -> None:
+    def __init__(self, elastic: Elastic, max_replacements: int, access: Access | None = None) -> None:
+        self.rejoin_reason = ""
+        self._access = access
+        self._next_hub_poll = 0.0
         self.members: list[Member] = []
         self.host_id = uuid.uuid4().hex[:12]
         self._elastic = replace(elastic, host_id=self.host_id)
@@ -80,6 +86,9 @@ class ElasticJob:
                 time.sleep(POLL_S)
                 if self._read_members(pool.running):
                     on_change()
+                    self._next_hub_poll = 0.0
+                if fatal is None and self._stop_to_rejoin(pool):
+                    fatal = WorkerResults()
                 if not self.members and should_kill():
                     pool.stop(signal.SIGKILL)
                     fatal = fatal or WorkerResults()
@@ -94,6 +103,18 @@ class ElasticJob:
                     results.crashed |= result.crashed
         finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
         return fatal or (WorkerResults(finished) if finished else results)
+
+    def _stop_to_rejoin(self, pool: WorkerPool) -> bool:
+        """Stop the workers if the run can continue only in another launch, and return whether that was done."""
+        if self._access is None or pool.signal is not None or time.monotonic() < self._next_hub_poll:
+            return False
+        self._next_hub_poll = time.monotonic() + HUB_POLL_S
+        is_blocked = all(self._elastic.read_report(worker.process.pid, BLOCKED) for worker in pool.running)
+        self.rejoin_reason = self._access.follow_run([member.ip for member in self.members], is_blocked=is_blocked)
+        if self.rejoin_reason:
+            print_line(self.rejoin_reason)
+            pool.stop(signal.SIGKILL if is_blocked else signal.SIGTERM)  # blocked workers have saved already
+        return bool(self.rejoin_reason)
 
     def _read_members(self, workers: Sequence[Worker]) -> bool:
         """Update `members` from the workers' newest report, and return whether they have changed."""
@@ -159,5 +180,5 @@ def accepting_joins(
             with contextlib.suppress(RunFolderError):  # a full disk must not stop training
                 replace(record, position=hosts.index(job.host_id)).write(owned_folder)
 
-    with access.serving_joins(ip, current_offer, announce_joiner):
+    with access.serving_joins(ip, offer.launch_id, current_offer, announce_joiner):
         yield on_change

@@ -5,6 +5,7 @@ themselves. Each of them then hands over to its `Supervisor`.
 
 With an invitation, `--hosts N` runs as the range N:N. Links across the internet break, and only elastic workers can
 save their state and wait. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
+Elastic hosts also meet again if they have no majority and a host returns, or if the run has restarted without them.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.compatibility import check_compatibility, continues_in_process, features_of
 from trainingkit.config.recipe import Recipe, save_recipe
 from trainingkit.config.rules import HOST_RANGE_RESTARTS, Feature, notice
+from trainingkit.config.sections import MembershipSection
 from trainingkit.core import exitcodes, toml
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
@@ -33,16 +35,16 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
-from trainingkit.launch.access import Access, AlreadyTraining, first_host, joining_host
+from trainingkit.launch.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
 from trainingkit.launch.checks import announce_checks, check_host, has_snapshots, report_changes, show_warnings
 from trainingkit.launch.fork_server import preload_workers
 from trainingkit.launch.host_group import HostGroup, require_reachable
 from trainingkit.launch.host_record import HostOptions, HostRecord
 from trainingkit.launch.invitations import InviteOptions, saved_path
 from trainingkit.launch.lobby import RETRY_S, LobbyClient, LobbyClosed
-from trainingkit.launch.offer import Download, Offer, local_recipe, local_run_folder, shared_table
+from trainingkit.launch.offer import Download, Offer, local_recipe, local_run_folder, named_code, shared_table
 from trainingkit.launch.shared_data import DataServer, SharedData, data_inputs, is_downloaded
-from trainingkit.launch.supervisor import DISCONNECTED, Conclude, Supervisor, interruptible
+from trainingkit.launch.supervisor import DISCONNECTED, REJOINING, Conclude, Supervisor, interruptible
 from trainingkit.launch.worker_count import with_host_workers
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.trainer.session.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
@@ -95,9 +97,14 @@ def coordinate_run(
             offer = replace(offer, data=shared)
             stack.enter_context(_lock_folder(run, offer, access))
             verdict = _gather_and_train(recipe, run, access, options.count, offer, info, changes)
-            code = _conclude(run, verdict, conclude)
-        if not _awaits_hub(access, verdict, recipe):
-            return code
+            if verdict.status != REJOINING:
+                code = _conclude(run, verdict, conclude)
+                if not _awaits_hub(access, verdict, recipe):
+                    return code
+        if verdict.status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
+            target = replace(invite, invitation=access.invitation)  # another host has the lobby or the run
+            return join_run(target, (), conclude, folder=run.root, allow_code=bool(named_code(offer.recipe)))
+        options, earlier = _with_earlier_invitation(options, run)
         resuming, changes, timeout_s = True, (), recipe.membership.wait_s
 
 
@@ -121,7 +128,7 @@ def join_run(
         with joining_host(target, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
             try:
                 lobby = stack.enter_context(contextlib.closing(access.connect()))
-                offer = parse_body(Offer, lobby.receive_offer())
+                offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
                 with _reporting_failure(lobby):
                     run = local_run_folder(offer, folder)
                     fetch = download if access.invited else None
@@ -129,12 +136,14 @@ def join_run(
                     recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
                 verdict = _prepare_and_train(recipe, run, access, lobby, offer, stack)
             except LobbyClosed as error:
-                print_line(f"{error.problem} Waiting for it to return; Ctrl-C gives up.")
+                timeout_s = min(timeout_s, MembershipSection().wait_s)
+                print_line(f"{error.problem} Waiting up to {format_seconds(timeout_s)} for it to return.")
                 time.sleep(RETRY_S)
                 continue
-            code = _conclude(run, verdict, conclude)
-        if not _awaits_hub(access, verdict, recipe):
-            return code
+            if verdict.status != REJOINING:
+                code = _conclude(run, verdict, conclude)
+                if not _awaits_hub(access, verdict, recipe):
+                    return code
         timeout_s = recipe.membership.wait_s
 
 
@@ -239,6 +248,8 @@ def _serve_data(recipe: Recipe, ip: str, stack: contextlib.ExitStack) -> SharedD
         return None
     server = stack.enter_context(contextlib.closing(DataServer(ip, inputs, subset=recipe.data.get("subset"))))
     print_line(f"Invited hosts can download the data from this one: {server.describe()}.")
+    for warning in server.warnings():
+        print_line(warning)
     return server.shared
 
 
@@ -257,7 +268,7 @@ def _forget_invitation(run: RunFolder) -> None:
 
 def _awaits_hub(access: Access, verdict: Verdict, recipe: Recipe) -> bool:
     """Return whether the launch ended only because the hub was lost, and if so, print what happens next."""
-    if verdict.status != DISCONNECTED or not access.lost_hub:
+    if verdict.status != DISCONNECTED or not access.has_lost_hub():
         return False
     how = "`trainingkit relay` is started again" if access.has_relay else "the inviting host resumes it with --invite"
     print_line(

@@ -131,6 +131,9 @@ def open_hub(
     listen, public, note = options.listen or Address("", DEFAULT_PORT), options.public, ""
     if public is None:
         listen, public, note = find_mapped_port(options.listen, os.environ)
+    if public is None and options.invitation is not None and not listen.host and listen.port:
+        public = options.invitation.address  # it may be a mapped port, and the other hosts already have it
+        note = f"{note} The invitation names {public}. If this machine is not reached there, add --public.".lstrip()
     reused = options.invitation or earlier
     tunnel = Tunnel.host(listen, public, secret=reused.secret if reused else None, relay=relay, on_event=on_event)
     if note:
@@ -158,7 +161,7 @@ def join_hub(
 
 
 def describe_joining(command: str, invitation: Invitation, options: InviteOptions) -> str:
-    """Return the lines that show how to join, and update `options.file`. Only a new invitation is printed.
+    """Return the lines that show how to join, and update `options.file`. A given secret is never printed.
 
     Args:
         command: The command line, with {} in place of the invitation.
@@ -177,8 +180,11 @@ def describe_joining(command: str, invitation: Invitation, options: InviteOption
             ) from error
         line = command.replace("{}", shlex.quote(options.file.name), 1)
         return f"  {line}\nFirst copy {options.file} there. It is a password: whoever has it can join."
-    if not is_new:
-        return f"  {command.replace('{}', 'INVITE', 1)}\nINVITE is the invitation that this command was given."
+    if options.invitation is not None:
+        given = "INVITE is the invitation that this command was given"
+        if (old := options.invitation.address) != invitation.address:
+            given += f", with the new address {invitation.address} in place of {old}"
+        return f"  {command.replace('{}', 'INVITE', 1)}\n{given}."
     line = command.replace("{}", shlex.quote(invitation.reveal()), 1)
     return f"  {line}\nThe invitation is a password: whoever has it can join."
 

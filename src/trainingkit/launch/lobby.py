@@ -35,6 +35,8 @@ from trainingkit.core.units import format_seconds
 from trainingkit.core.version import __version__
 from trainingkit.launch.host_group import HostGroup
 
+VERSION = f"{__version__} (protocol 2)"
+"""What hosts compare. Raise the number when hosts of the same package version can no longer train together."""
 POLL_S = 0.1
 RETRY_S = 1.0
 CONNECT_S = 10.0
@@ -89,24 +91,26 @@ class Lobby:
         min_hosts: int = 0,
         last_call_s: float = 0.0,
         check: Callable[[], None] = lambda: None,
+        may_start: Callable[[], bool] = lambda: True,
     ) -> HostGroup:
         """Send `offer` to each host that connects, until `hosts` are ready, this one included.
 
         Args:
             min_hosts: If given, this many ready hosts are enough once no other has connected for `last_call_s`.
             check: Called regularly. It may raise an error to give up.
+            may_start: Called whenever enough hosts are ready, until it returns True.
 
         Raises:
             ClusterError: If they are not ready within `timeout_s`.
         """
         shown, shown_at, deadline = "", 0.0, time.monotonic() + timeout_s
         active_at = time.monotonic()
-        while len(self._ready) < hosts - 1:
+        while len(self._ready) < hosts - 1 or not may_start():
             check()
             is_enough = 0 < min_hosts <= len(self._ready) + 1 and len(self._ready) == len(self._names)
             if not is_enough:
                 active_at = time.monotonic()
-            elif time.monotonic() - active_at >= last_call_s:
+            elif time.monotonic() - active_at >= last_call_s and may_start():
                 break
             if time.monotonic() > deadline:
                 raise self._timeout_error(hosts)
@@ -114,12 +118,13 @@ class Lobby:
             status = self._waiting_message(hosts, task)
             if is_enough:
                 status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
-            if status != shown or time.monotonic() - shown_at > REMINDER_S:
+            if len(self._ready) < hosts - 1 and (status != shown or time.monotonic() - shown_at > REMINDER_S):
                 self._notify(status)
                 shown, shown_at = status, time.monotonic()
             with contextlib.suppress(queue.Empty):
                 self._handle_message(self._inbox.get(timeout=0 if self._accept() else POLL_S), offer)
         self._listener.close()
+        del self._ready[hosts - 1 :]
         for channel in list(self._strangers):
             self._drop_host(channel, "")
         for channel in self._channels - set(self._ready):
@@ -148,7 +153,7 @@ class Lobby:
             connection, peer = self._listener.accept()
         except OSError:
             return False
-        channel = Channel(connection, peer[0], self._inbox)
+        channel = Channel(connection, peer[0], self._inbox, first_line_bytes=MAX_HELLO_BYTES)
         self._channels.add(channel)
         self._strangers[channel] = time.monotonic()
         return True
@@ -171,8 +176,8 @@ class Lobby:
                 del self._strangers[sender]
                 self._names[sender] = self._name(name, sender.peer_ip)
                 sender.send("offer", _offer_for(version, offer))
-                if version != __version__:
-                    reason = f"it runs TrainingKit {_shown(version)}, and this host runs {__version__}."
+                if version != VERSION:
+                    reason = f"it runs TrainingKit {_shown(version)}, and this host runs {VERSION}."
                     self._drop_host(sender, f"could not join: {reason}")
             case (sender, "ready", _) if sender in self._names and sender not in self._ready:
                 self._ready.append(sender)
@@ -229,7 +234,7 @@ class LobbyClient:
         self._inbox: queue.Queue[Message] = queue.Queue()
         connection = tunneled or _connect(address, notify, command, self._deadline)
         self._channel = Channel(connection, connection.getpeername()[0], self._inbox)
-        self._channel.send("hello", [socket.gethostname(), __version__])
+        self._channel.send("hello", [socket.gethostname(), VERSION])
 
     @property
     def local_ip(self) -> str:
@@ -240,7 +245,7 @@ class LobbyClient:
         """Wait for the first host's offer. Raise `ConfigError` if that host runs another version or command."""
         body = self._wait_for("offer", f"Waiting for {self.peer} to answer.")
         name, version, offer = parse_body(tuple[str, str, Any], body)
-        if version != __version__:
+        if version != VERSION:
             raise _version_mismatch(name if self._invited else f"{name} ({self._channel.peer_ip})", version)
         if (running := _command_of(offer)) != self._command:
             wanted = f"{JOIN_COMMANDS[running]} {'INVITE' if self._invited else self.address}"
@@ -322,7 +327,7 @@ class JoinServer:
             if self._closing.wait(POLL_S):
                 return
         connection.sendall(encode("offer", _offer_for(version, offer)))
-        if version == __version__:
+        if version == VERSION:
             self._on_offer(peer_ip)
 
 
@@ -337,7 +342,7 @@ def _read_hello(connection: socket.socket) -> str | None:
 
 def _offer_for(version: str, offer: Any) -> list[Any]:
     """Return the answer to a hello. A host with another version only learns ours, so that it can report both."""
-    return [socket.gethostname(), __version__, offer if version == __version__ else None]
+    return [socket.gethostname(), VERSION, offer if version == VERSION else None]
 
 
 def _command_of(offer: Any) -> str:
@@ -397,6 +402,6 @@ def _version_mismatch(host: str, version: str) -> ConfigError:
     return ConfigError(
         "The hosts run different versions of TrainingKit.",
         field="version",
-        found=f"{version} on {host}, {__version__} on {socket.gethostname()}",
+        found=f"{version} on {host}, {VERSION} on {socket.gethostname()}",
         next_step="Install the same version on all hosts, then start again.",
     )

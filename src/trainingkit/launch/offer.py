@@ -151,9 +151,13 @@ def local_recipe(
     return recipe
 
 
+def named_code(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a recipe that make it run Python code."""
+    return {key: value for key, value in flatten(table).items() if key.rpartition(".")[2] in _CODE_KEYS and value}
+
+
 def _refuse_code(table: Mapping[str, Any]) -> None:
-    code = {key: value for key, value in flatten(table).items() if key.rpartition(".")[2] in _CODE_KEYS and value}
-    if code:
+    if code := named_code(table):
         raise ConfigError(
             "The received recipe would run Python code on this host.",
             field=repr(next(iter(code))),

@@ -26,7 +26,7 @@ from trainingkit.launch.access import Access, AlreadyTraining, first_host, joini
 from trainingkit.launch.elastic import POLL_S, ElasticJob, accepting_joins
 from trainingkit.launch.host_group import GATHER_S, HostGroup, require_reachable
 from trainingkit.launch.host_record import HostOptions, HostRecord
-from trainingkit.launch.invitations import InviteOptions, saved_path
+from trainingkit.launch.invitations import InviteOptions, read_saved, saved_path
 from trainingkit.launch.lobby import LAUNCH
 from trainingkit.launch.offer import Offer
 from trainingkit.launch.pool import WorkerPool, describe_exit
@@ -44,6 +44,11 @@ def coordinate_script(command: Sequence[str], options: HostOptions, workers: int
     saved, max_hosts = saved_path(Path(command[0]).absolute()), options.count if options.min_hosts else 0
     offer = Offer({}, Path(command[0]).name, uuid.uuid4().hex, True, options.min_hosts, max_hosts, command=LAUNCH)
     with first_host(options, LAUNCH, f" {shlex.join(command)}", earlier=saved) as access:
+        if options.invite is not None and options.invite.invitation is None and read_saved(saved) is not None:
+            print_line(
+                "Note: This is the invitation of the script's last launch, which did not finish. "
+                f"For a new one, stop this command and delete {saved}."
+            )
         access.remember(HostRecord(), saved)
         try:
             group = access.wait_for_hosts(
@@ -117,9 +122,13 @@ def _run_fixed(pool: WorkerPool, group: HostGroup) -> int:
 
 
 def _run_elastic(pool: WorkerPool, access: Access, group: HostGroup, offer: Offer) -> int:
-    job = ElasticJob(Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)), max_replacements=0)
+    elastic = Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members))
+    job = ElasticJob(elastic, max_replacements=0, access=access)
     with accepting_joins(job, access, group.local_ip, offer, None) as on_change:
         results = job.run(pool, lambda: group.should_kill_workers(GRACE_S), on_change)
+    if job.rejoin_reason:
+        print_line("Start the same command again on this host.")
+        return PREEMPTED
     codes = [each.exit_code for each in results.outcomes.values()]
     if codes and not results.crashed and set(codes) <= {DONE, PREEMPTED}:
         return max(codes)

@@ -32,14 +32,18 @@ from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
 from trainingkit.config.local_settings import input_paths, setting_of
 from trainingkit.core.errors import ClusterError, DataError
 from trainingkit.core.files import cache_folder
+from trainingkit.core.logging import print_line
 from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.core.units import format_bytes
+from trainingkit.data.dataset_files import find_dataset_files
 from trainingkit.data.files import DataFile, find_files
 
 CACHE_NAME = "shared-data"
 DATA_SETTINGS = ("data.path", "data.extra_paths", "data.validation_path")
 MAX_FILES = 1_000_000
 MAX_LINE_BYTES = 1 << 16
+MAX_LISTING_CHARS = 1 << 28
+"""The limit on all names and digests together, which are held in memory."""
 BLOCK_BYTES = 1 << 18
 TIMEOUT_S = 600.0
 """How long either side may be silent, which it is while it computes the digest of a large file."""
@@ -121,6 +125,27 @@ class DataServer:
         sizes = {file.path.resolve(): file.n_bytes for files in self._files.values() for file in files}
         return f"{len(sizes):,} {'file' if len(sizes) == 1 else 'files'} ({format_bytes(sum(sizes.values()))})"
 
+    def warnings(self) -> list[str]:
+        """Name the served files that the user may not expect: those that are not read, and links to other folders."""
+        linked, skipped, validation = [], [], self._inputs.get("data.validation_path")
+        for key, path in self._inputs.items():
+            if not path.is_dir():
+                continue
+            folder = path.resolve()
+            linked += [file.name for file in self._files[key] if not file.path.resolve().is_relative_to(folder)]
+            with contextlib.suppress(DataError):
+                found = find_dataset_files(str(path), validation and str(validation))
+                if found.layout == "tables":
+                    used = {file.path.resolve() for file in (*found.train, *found.validation)}
+                    skipped += [file.name for file in self._files[key] if file.path.resolve() not in used]
+        kinds = (("that training does not read", skipped), ("that link to places outside the data folder", linked))
+        return [
+            f"Warning: --share-data also sends files {kind}: {', '.join(map(repr, names[:10]))}"
+            f"{f' and {len(names) - 10:,} more' if len(names) > 10 else ''}. Move them if they are private."
+            for kind, names in kinds
+            if names
+        ]
+
     def close(self) -> None:
         """Stop listening."""
         self._server.close()
@@ -170,10 +195,12 @@ def fetch_data(address: Address, keys: Sequence[str], *, max_bytes: int, show: S
         _write(connection, keys)
         listing = _read(file, _LISTING)
         _check_limits(listing, max_bytes)
-        entries = []
+        entries, chars = [], 0
         for index in range(listing.files):
             progress("Listing the shared data", index / listing.files)
-            entries.append(_read(file, _ENTRY))
+            entries.append(entry := _read(file, _ENTRY))
+            if (chars := chars + len(entry.name) + len(entry.sha256)) > MAX_LISTING_CHARS:
+                raise ValueError(f"a list of more than {MAX_LISTING_CHARS:,} characters")
         _check_entries(listing, entries, keys)
         folder = cache_folder(CACHE_NAME).absolute() / hashlib.sha256(json.dumps(entries).encode()).hexdigest()[:32]
         with _cache_errors(folder), _locked(folder):
@@ -274,7 +301,11 @@ def _locked(folder: Path) -> Iterator[None]:
     """Exclude other hosts that share this cache. Only its owner can read the cached data."""
     folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(folder.with_suffix(".lock"), "wb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            print_line(f"Waiting for another command that is downloading the same data to {folder.parent}.")
+            fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 

@@ -149,6 +149,8 @@ class MemoryKills:
 
 DISCONNECTED = "disconnected"
 """The status of a verdict whose only cause is a lost connection to another launcher."""
+REJOINING = "rejoining"
+"""The status of a verdict after which this host meets the others again by itself."""
 INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
 Conclude = Callable[[RunFolder, Verdict], int]
@@ -261,7 +263,7 @@ class Supervisor:
 
     def _run_elastic(self, host_of_rank: list[int], elastic: Elastic) -> tuple[Attempt, dict[int, str]]:
         """Run elastic workers, which keep training if one dies. Return this host's result and crashes."""
-        job = ElasticJob(elastic, self._recipe.run.restarts)
+        job = ElasticJob(elastic, self._recipe.run.restarts, self._access)
         with (
             self._open_pool(host_of_rank, needs_store=not elastic.join) as pool,
             self._accepting_joins(job) as on_change,
@@ -271,6 +273,10 @@ class Supervisor:
         if self._access is None:
             return attempt, results.crashed
         self._group.abort()  # only hosts whose workers have not met yet act on this
+        if job.rejoin_reason:
+            return Attempt(
+                Verdict(exitcodes.PREEMPTED, "preempted" if pool.signal else REJOINING, job.rejoin_reason)
+            ), {}
         if not (results.outcomes or results.crashed):
             message = "Another host failed before training began. See its output."
             return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}

@@ -49,6 +49,12 @@ def test_a_host_that_was_reported_as_ended_never_continues_beside_the_other() ->
     assert consult_hub(Status(A, Phase.REGROUPING, 1, Roster(1, (A, B))), {}, (), reported, 0).is_dropped
 
 
+def test_not_even_a_majority_continues_while_another_launch_may_train() -> None:
+    assert continues([A, B, C], [B, C], replace(STEADY, launch="old", own_launch="old"))
+    assert not continues([A, B, C], [B, C], replace(STEADY, launch="new", own_launch="old"))
+    assert not continues([A, B], [B], replace(STEADY, ended_hubs=[A.ip], launch="new", own_launch="old"))
+
+
 def test_a_replaced_hub_has_no_vote_once_all_other_hosts_are_heard() -> None:
     replaced = replace(STEADY, ended_hubs=[A.ip])
     assert continues([A, B], [B], replaced) and not continues([A, B], [B], STEADY)

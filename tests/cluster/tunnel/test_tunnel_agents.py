@@ -283,6 +283,63 @@ def test_a_host_with_a_port_is_reached_directly_in_both_directions(hosts) -> Non
     assert [outcome(source, hosts.serve(target.ip, echo)) for source, target in (pair, pair[::-1])] == ["ok", "ok"]
 
 
+def test_an_uplink_to_a_port_that_another_host_has_taken_over_stops(hosts) -> None:
+    hub, port = hosts.hub(), Address("127.0.0.1", reserve_port())
+    events: list[TunnelEvent] = []
+    dialer = hosts.join(hub, on_event=events.append)
+    owner = hosts.join(hub, listen=port)
+    wait_for(lambda: owner.ip in dialer.state().direct, "the direct link")
+    stale = hosts.join(hub, listen=ANY_PORT, public=port)
+    wait_for(lambda: stale.ip in dialer.hosts(), "the stale address")
+    server = hosts.serve(owner.ip, echo)
+    wait_for(lambda: outcome(dialer, server) == "ok" and owner.ip in dialer.state().direct, "the link's return")
+    kill(hub)
+    wait_for(lambda: "hub_lost" in [event.kind for event in events], "the loss")
+    wait_for(lambda: all(outcome(dialer, server) == "ok" for _ in range(20)), "a stable link")
+    assert stale.ip not in dialer.state().direct
+
+
+def test_one_launch_may_train_for_as_long_as_the_hub_hears_one_of_its_hosts(hosts) -> None:
+    relay = hosts.hub(relay=True)
+    new, old = hosts.join(relay), hosts.join(relay)
+    old.claim("old")
+    wait_for(lambda: new.state().launch == "old", "the first claim")
+    new.claim("new")
+    wait_for(lambda: {host.launch for host in old.state().hosts} == {"", "old", "new"}, "the second claim")
+    assert (new.state().is_superseded, old.state().is_superseded) == (True, False)
+    os.kill(old.pid, signal.SIGSTOP)
+    try:
+        wait_for(lambda: new.state().launch == "new", "the handover")
+        assert new.hosts() == [relay.ip]
+    finally:
+        os.kill(old.pid, signal.SIGCONT)
+    wait_for(lambda: old.state().is_superseded and old.ip in new.hosts(), "the return")
+    assert not new.state().is_superseded
+
+
+def test_a_returning_hub_waits_for_its_port_and_a_joiner_is_told_what_to_check(hosts) -> None:
+    port, events = Address("127.0.0.1", reserve_port()), list[TunnelEvent]()
+    earlier = hosts.hub(port)
+    returned = hosts.hub(port, secret=earlier.invitation.secret, on_event=lambda _: earlier.close())
+    returned.close()
+    with ThreadPoolExecutor(1) as pool:
+        joining = pool.submit(hosts.join, returned, on_event=events.append)
+        wait_for(lambda: events, "the advice")
+        hosts.hub(port, secret=earlier.invitation.secret)
+        assert joining.result().is_connected() and "--public" in events[0].text
+
+
+def test_a_wildcard_port_accepts_an_ipv6_public_address(hosts) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("no IPv6 loopback")
+    port = reserve_port()
+    hub = hosts.hub(Address("", port), public=Address("::1", port))
+    joiners = hosts.join(hub), hosts.join(hub, through=Address("127.0.0.1", port))
+    assert [hub.real_address(each.ip) for each in joiners] == ["::1", "127.0.0.1"]
+
+
 class Proxy:
     """Forwards to a hub like a provider's port mapping, records the bytes, and can close all connections."""
 

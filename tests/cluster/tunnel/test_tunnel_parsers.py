@@ -86,7 +86,11 @@ def test_the_range_of_tunnel_addresses(address: ipaddress.IPv4Address) -> None:
 
 @given(IPS, IPS, PORTS)
 def test_messages_survive_encoding(source: str, target: str, port: int) -> None:
-    for message in (["open", source, target, port], ["hosts", [[source, "::1", port, "a.example", 0]]], ["ping"]):
+    for message in (
+        ["open", source, target, port],
+        ["hosts", [[source, "::1", port, "a.example", 0, "a1"]], "a1"],
+        ["ping"],
+    ):
         assert decode(encode(*message), *SCHEMAS) == message
 
 

@@ -6,7 +6,8 @@ That host may in fact be alive behind a proxy that has failed. Two rules keep it
     A worker forms no roster that could leave out another host until it has been in steady contact with the hub.
     A worker whose host was reported as ended gives up its membership, and joins again.
 
-The first rule also stops all hosts when the hub itself is lost, and lets them continue together when it returns.
+The first rule also stops all hosts when the hub itself is lost, and lets them continue together when it returns. If
+another launch has started training by then, the workers of the earlier one do not continue.
 """
 
 from __future__ import annotations
@@ -29,12 +30,14 @@ class HubVerdict(NamedTuple):
         may_continue: Whether it may propose or adopt a roster.
         is_dropped: Whether it must give up its membership.
         is_hub_lost: Whether it is waiting for the hub to return.
+        is_superseded: Whether the hub lets another launch train.
     """
 
     exited: Collection[str]
     may_continue: bool = True
     is_dropped: bool = False
     is_hub_lost: bool = False
+    is_superseded: bool = False
 
 
 def consult_hub(
@@ -54,8 +57,8 @@ def consult_hub(
     """
     remote = [member for member in own.candidates if member.ip != own.member.ip]
     missing = [member for member in remote if member.id not in heard and member.id not in exited]
-    if state is None:
-        return HubVerdict(exited, may_continue=not remote)
+    if state is None or state.is_superseded:
+        return HubVerdict(exited, may_continue=state is None and not remote, is_superseded=state is not None)
     if remote and state.times_reported_ended != times_reported_ended:
         return HubVerdict(exited, may_continue=False, is_dropped=True)
     if (missing or (remote and not _all_hear_each_other(own, heard))) and state.steady_s < SETTLE_S:

@@ -460,6 +460,6 @@ def _has_exited(address: Address) -> bool:
         except TimeoutError:
             return False
         except OSError as error:
-            if error.errno == errno.EHOSTUNREACH:  # a tunnel waits for a second before it reports a host as ended
-                time.sleep(EXIT_DELAY_S)
+            if error.errno == errno.EHOSTUNREACH:  # a tunnel waits a few seconds before it reports a host as ended
+                time.sleep(3 * EXIT_DELAY_S)
     return False

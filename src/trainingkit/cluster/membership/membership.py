@@ -34,6 +34,7 @@ from trainingkit.cluster.membership.roster import (
     Roster,
     Status,
     has_abandoned,
+    has_quorum,
     joiners,
     next_status,
     was_dropped,
@@ -46,6 +47,8 @@ from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_seconds
 from trainingkit.device import is_gpu
 
+BLOCKED = "blocked"
+"""The kind of a worker's report of whether it has long been unable to continue, and has saved what it can."""
 ELASTIC_VARIABLE = "TRAININGKIT_ELASTIC"
 """The environment variable that passes an `Elastic` to the workers, as JSON."""
 JOIN_VARIABLE = "TRAININGKIT_JOIN"
@@ -138,6 +141,7 @@ class Membership:
         notify: Called from any thread.
         on_download: Called from a background thread with the status of a worker that asks this one for its state.
         interrupted: Whether the collectives of the current roster have been interrupted.
+        blocked_since: During `agree` in a tunnel, since when this worker has had the hub but no right to continue.
     """
 
     def __init__(
@@ -154,6 +158,7 @@ class Membership:
         self.notify = notify
         self.on_download: Callable[[Status], None] | None = None
         self.interrupted = False
+        self.blocked_since: float | None = None
         self._ip = ip
         self._port = port
         self._grace_s = grace_s
@@ -214,7 +219,7 @@ class Membership:
         """Mark the current member list as adopted by all members. A first successful collective proves this."""
         with self._heartbeats.changed:
             self._heartbeats.publish(replace(self._heartbeats.status, confirmed=self.roster, pending=()))
-        self._forget_reports_of_end()
+        self._reset_times_reported_ended()
         if self.elastic is not None:
             self.elastic.report("members", [self.roster.generation, [asdict(each) for each in self.roster.members]])
 
@@ -294,6 +299,7 @@ class Membership:
         heartbeats, began_s, reminded_s = self._heartbeats, time.monotonic(), REPORT_AFTER_S - REMINDER_S
         with heartbeats.changed:
             heartbeats.publish(replace(heartbeats.status, phase=phase))
+            self.blocked_since = None
             while True:
                 if was_dropped(heartbeats.status, [peer.status for peer in heartbeats.peers.values() if peer.status]):
                     raise Dropped("The other workers have continued without this one.")
@@ -313,9 +319,10 @@ class Membership:
                     GROUP_SOCKETS.reset()
                     self.interrupted = False
                     return self.roster
+                self.blocked_since = (self.blocked_since or time.monotonic()) if self._is_blocked(heard, hub) else None
                 if waited_s > reminded_s + REMINDER_S:
                     reminded_s = waited_s
-                    self._explain_wait(heard, exited, is_hub_lost=hub.is_hub_lost)
+                    self._explain_wait(heard, exited, hub)
                 if phase == Phase.READY:
                     self.running_members()
                 check(waited_s)
@@ -327,7 +334,7 @@ class Membership:
         GROUP_SOCKETS.reset(enabled=False)
 
     def _start_heartbeats(self) -> Heartbeats:
-        self._forget_reports_of_end()
+        self._reset_times_reported_ended()
         listener = listen(Address(self._ip, self._port), or_free_port=True)
         member = Member(
             id=uuid.uuid4().hex[:12],
@@ -347,7 +354,7 @@ class Membership:
             return self._agent and self._agent.state(timeout_s=AGENT_S)
         return None
 
-    def _forget_reports_of_end(self) -> None:
+    def _reset_times_reported_ended(self) -> None:
         """Disregard earlier reports that this host had ended, because this worker is new or all members hear it."""
         if state := self._agent_state():
             self._times_reported_ended = state.times_reported_ended
@@ -356,6 +363,12 @@ class Membership:
         if self._agent is None:
             return HubVerdict(exited)
         return consult_hub(self._heartbeats.status, heard, exited, self._agent_state(), self._times_reported_ended)
+
+    def _is_blocked(self, heard: dict[str, Status], hub: HubVerdict) -> bool:
+        if self._agent is None or hub.is_hub_lost or not hub.may_continue or self._awaits_first_status():
+            return hub.is_superseded
+        present = {self.member.id, *heard}
+        return not all(has_quorum(present, roster, hub.exited) for roster in self._heartbeats.status.rosters)
 
     def _awaits_first_status(self) -> bool:
         """Return whether some member has not sent a status yet, but is still within its grace period."""
@@ -406,10 +419,12 @@ class Membership:
             self._silent_ids -= {peer.member.id for peer in returned}
             self._notify_about("The heartbeats of {} are back.", returned)
 
-    def _explain_wait(self, heard: dict[str, Status], exited: set[str], *, is_hub_lost: bool) -> None:
+    def _explain_wait(self, heard: dict[str, Status], exited: set[str], hub: HubVerdict) -> None:
         status, peers = self._heartbeats.status, self._heartbeats.peers
         others = [peers[member.id] for member in status.candidates if member.id in peers and member.id not in exited]
-        if is_hub_lost:
+        if hub.is_superseded:
+            self.notify("Training is paused: the run was started again without this host.", ())
+        elif hub.is_hub_lost:
             self.notify(
                 "Training is paused: the inviting host or the relay does not answer. Training continues by itself if "
                 "that command is started again with the same invitation and port. Otherwise stop this command, and use "
@@ -421,11 +436,14 @@ class Membership:
         elif busy := [peer for peer in others if peer.member.id in heard and not heard[peer.member.id].is_stopped]:
             self._notify_about("Waiting for {} to finish computing.", busy)
         elif lost := [peer for peer in others if self._heartbeats.is_lost(peer)]:
-            self._notify_about(
-                "Training is paused: without {}, this side has no majority, and the other side may be training. "
-                "If those hosts are down for good, stop this command and use `trainingkit resume`.",
-                lost,
-            )
+            advice = "If those hosts are down for good, stop this command and use `trainingkit resume`."
+            if self._agent is not None:
+                advice = (
+                    "If those hosts are down, run `trainingkit resume RUN --hosts N --invite` on one when it is back, "
+                    "and this host joins it. To continue without them, stop this command and run that here."
+                )
+            problem = "Training is paused: without {}, this side has no majority, and the other side may be training."
+            self._notify_about(f"{problem} {advice}", lost)
 
     def _notify_about(self, template: str, peers: Sequence[Peer]) -> None:
         members = [peer.member for peer in peers]

@@ -5,11 +5,13 @@ otherwise through the hub. A connection is reported as refused only in these cas
 
     The target's own agent finds no listener.
     The target's agent has said goodbye, which it does after its launcher and its workers have ended.
-    The target's control connection to the hub was closed, and it did not return within `RETURN_S`.
+    The target's control connection to the hub was closed, and it did not return in time (see `RETURN_S`).
     The hub's control connection was closed, and another hub has since taken over its port.
 
 A proxy can fake the third case. The hub therefore tells a host that does return that it has been reported as ended, and
 that host's workers give up their membership (see `membership.hub_contact`).
+
+The hub also decides which launch may train. A launch keeps that right for as long as the hub hears one of its hosts.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from typing import Any, NamedTuple
 
 from trainingkit.cluster.tunnel import protocol
 from trainingkit.cluster.tunnel.fan_out import FanOutServer
-from trainingkit.cluster.tunnel.links import Downlink, Link, Rejected, Uplink
+from trainingkit.cluster.tunnel.links import PING_S, Downlink, Link, Rejected, Uplink
 from trainingkit.cluster.tunnel.protocol import MAX_HOSTS, OK, PORT_IN_USE, REFUSED, UNREACHABLE, Host, connection_error
 from trainingkit.cluster.tunnel.streams import (
     Stream,
@@ -40,7 +42,9 @@ from trainingkit.cluster.tunnel.streams import (
     tls_context,
 )
 
-RETURN_S = 1.0
+RETURN_S, RETURN_ROUND_TRIPS, MAX_RETURN_S = 3.0, 6, 20.0
+"""A living host reconnects in three round trips. It gets twice that, and time for a lost packet and a retry."""
+GOODBYE_S = 1.0
 HUB_RETRY_S, DIRECT_RETRY_S = 0.5, 10.0
 REMINDER_S = 60.0
 PICKUP_S = 30.0
@@ -49,6 +53,10 @@ MIRROR_S = 300.0
 """How long a mirror listens. Gloo connects all pairs when a group is created, and never again."""
 DRAIN_S = 3.0
 """How long an agent that is ending waits for forwarded connections to deliver their data."""
+_UNREACHABLE_ADVICE = (
+    "If its command is running, check its firewall and port mapping, and that --public there names the outer address. "
+    "If it cannot have a mapped port, use `trainingkit relay` on a machine that can."
+)
 
 
 class Settings(NamedTuple):
@@ -84,6 +92,8 @@ class Agent:
         self._client_context = tls_context(bytes.fromhex(settings.secret), is_server=False)
         self._own = Host(self._ip, direct_host=settings.direct_host, direct_port=settings.direct_port)
         self._hosts = {self._ip: self._own}
+        self._launch = ""
+        self._sent_hosts: list[Host] = []
         self._hub: Uplink | None = None
         self._uplinks: dict[str, Uplink] = {}
         self._downlinks: dict[str, Downlink] = {}
@@ -108,6 +118,7 @@ class Agent:
             fan_out = FanOutServer()
             server = await loop.create_server(lambda: Stream(fan_out.serve), self._ip, 0)
             self._fan_out_port = server.sockets[0].getsockname()[1]
+            spawn(self._watch_for_silence())
             self._report_ready()
         if settings.listener:
             context = tls_context(bytes.fromhex(settings.secret), is_server=True)
@@ -127,7 +138,7 @@ class Agent:
         controls = [link.control for link in links if link.control]
         for control in controls:
             control.send("goodbye")
-        await _wait_until_closed(controls, RETURN_S)
+        await _wait_until_closed(controls, GOODBYE_S)
 
     def _report(self, kind: str, text: str) -> None:
         self._owner.send("event", kind, text)
@@ -183,7 +194,7 @@ class Agent:
             stream.close()
 
     async def _serve_downlink(self, control: Stream, version: int, ip: str) -> None:
-        real_address = control.extra_info("peername")[0]
+        real_address = control.extra_info("peername")[0].removeprefix("::ffff:")
         if self._is_ending:
             raise ConnectionAbortedError
         if reason := self._rejection_reason(version, ip):
@@ -206,7 +217,7 @@ class Agent:
                 del self._hosts[ip]
                 self._update_host(self._own)
                 self._report("host_left", f"The host at {real_address} has disconnected.")
-                if ending == "goodbye" or (ending == "closed" and await self._stays_away(ip)):
+                if ending == "goodbye" or (ending == "closed" and await self._fails_to_return(ip, link.round_trip_s)):
                     self._ended.add(ip)
 
     def _rejection_reason(self, version: int, ip: str) -> str | None:
@@ -218,23 +229,37 @@ class Agent:
             return f"it has reached its limit of {MAX_HOSTS} hosts"
         return None
 
-    async def _stays_away(self, ip: str) -> bool:
+    async def _fails_to_return(self, ip: str, round_trip_s: float) -> bool:
         """Return whether a host whose control connection has just been closed may be reported as ended.
 
         A proxy in front of a relay closes the connections of all hosts at once. Reporting all of them would leave the
         run without members, so a relay needs one other host whose connection has survived.
         """
         closed_at = time.monotonic()
-        await asyncio.sleep(RETURN_S)
+        await asyncio.sleep(min(RETURN_S + RETURN_ROUND_TRIPS * round_trip_s, MAX_RETURN_S))
         has_survivor = not self._settings.is_relay or any(link.since < closed_at for link in self._downlinks.values())
         return has_survivor and ip not in self._downlinks
 
     def _update_host(self, host: Host) -> None:
-        """On the hub, store a host's entry and send the table to all hosts."""
+        """On the hub, store a host's entry, decide which launch may train, and tell all hosts."""
         if self._hub is None:
             self._hosts[host.ip] = host
+            hosts = self._sent_hosts = self._heard_hosts()
+            launches = [each.launch for each in hosts if each.launch]
+            if self._launch not in launches:
+                self._launch = next(iter(launches), "")
             for link in self._downlinks.values():
-                link.send("hosts", list(self._hosts.values()))
+                link.send("hosts", hosts, self._launch)
+
+    def _heard_hosts(self) -> list[Host]:
+        return [host for ip, host in self._hosts.items() if ip == self._ip or not self._downlinks[ip].is_silent]
+
+    async def _watch_for_silence(self) -> None:
+        """On the hub, send the table again when a host falls silent or is heard again."""
+        while True:
+            await asyncio.sleep(PING_S)
+            if self._heard_hosts() != self._sent_hosts:
+                self._update_host(self._own)
 
     def _start_uplink(self, address: tuple[str, int], retry_s: float, on_message: Any, on_failure: Any) -> Uplink:
         uplink = Uplink(
@@ -265,10 +290,10 @@ class Agent:
         elif message[0] == "goodbye":
             self._ended.add(hub.peer_ip)
             self._warned_at = time.monotonic()
-            self._report("hub_ended", f"The command on {self._hub_name()} has ended.")
+            self._report("hub_ended", f"The command on {self._hub_name()} has ended. Trying to reconnect.")
             (hub.control or Stream()).close()
         else:
-            self._hosts = {entry[0]: Host(*entry) for entry in message[1]}
+            self._hosts, self._launch = {entry[0]: Host(*entry) for entry in message[1]}, message[2]
             for host in self._hosts.values():
                 if host.direct_port and host.ip != self._ip and host.ip not in self._uplinks:
                     self._uplinks[host.ip] = self._start_uplink(
@@ -290,7 +315,7 @@ class Agent:
             self._report(kind, reason)
         elif time.monotonic() > self._warned_at + REMINDER_S:
             self._warned_at = time.monotonic()
-            self._report("waiting", f"Waiting for {self._hub_name()} ({reason}).")
+            self._report("waiting", f"Waiting for {self._hub_name()} ({reason}). {_UNREACHABLE_ADVICE}")
 
     def _hub_name(self) -> str:
         host, role = self._settings.hub_host, "the relay" if self._settings.is_relay else "the inviting host"
@@ -300,7 +325,11 @@ class Agent:
         uplink = self._uplinks[host.ip]
         if message[0] == "goodbye":
             (uplink.control or Stream()).close()
-        elif message[:2] == ["welcome", host.ip] and not uplink.peer_ip:
+        elif message[0] == "welcome" and message[1] != host.ip:
+            # Another agent has that port now. Two uplinks to one agent would displace each other forever.
+            uplink.stop()
+            (uplink.control or Stream()).close()
+        elif message[0] == "welcome" and not uplink.peer_ip:
             self._report("direct", f"Connected directly to the host at {host.direct_host}.")
 
     def _on_direct_failure(self, host: Host, _error: OSError) -> None:
@@ -311,15 +340,15 @@ class Agent:
         """Serve one request of a process on this host."""
         if not protocol.is_same_user(stream.extra_info("socket")):
             raise PermissionError
-        kind, *fields = await stream.receive("dial", "mirror", "announce", "attach", "query")
+        kind, *fields = await stream.receive("dial", "mirror", "announce", "claim", "attach", "query")
         if kind == "dial":
             await self._dial(stream, *fields)
         elif kind == "mirror":
             stream.send("result", self._mirror(*fields), 0)
         elif kind == "query":
             stream.send("state", *self._state())
-        elif kind == "announce":
-            self._own = self._own._replace(lobby_port=fields[0])
+        elif kind in ("announce", "claim"):
+            self._own = self._own._replace(**{"lobby_port" if kind == "announce" else "launch": fields[0]})
             self._update_host(self._own)
             if self._hub is not None:
                 self._hub.send("offer", *self._own[2:])
@@ -332,13 +361,13 @@ class Agent:
 
     def _state(self) -> tuple[Any, ...]:
         """Return the fields of `local.AgentState`."""
-        hub, hosts = self._hub, list(self._hosts.values())
+        hub, hosts, launches = self._hub, list(self._hosts.values()), (self._launch, self._own.launch)
         if hub is None:
-            return self._ip, self._fan_out_port, 1 << 40, 0, hosts, list(self._downlinks), []
+            return self._ip, self._fan_out_port, 1 << 40, 0, self._heard_hosts(), list(self._downlinks), [], *launches
         hosts = [each._replace(real_address=each.real_address or _ascii(hub.address[0])) for each in hosts]
         direct = [each.ip for each in hosts if each.ip == hub.peer_ip or self._direct_link(each.ip)]
         steady_ms, ended = math.ceil(1000 * hub.steady_s), self._replaced_hubs[-MAX_HOSTS:]
-        return hub.peer_ip, self._fan_out_port, steady_ms, self._times_reported_ended, hosts, direct, ended
+        return hub.peer_ip, self._fan_out_port, steady_ms, self._times_reported_ended, hosts, direct, ended, *launches
 
     async def _dial(self, request: Stream, target: str, port: int) -> None:
         """Open a connection, and let the requesting process pick it up at a new port of the target's address."""

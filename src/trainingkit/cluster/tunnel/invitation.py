@@ -84,6 +84,14 @@ def is_invitation(text: str) -> bool:
     return _PART_OF_INVITATION.search(text[:MAX_INVITATION_CHARS]) is not None
 
 
+def is_secret(code: str) -> bool:
+    """Return whether the text is the part of an invitation after its address, with a matching checksum."""
+    if len(code) != CODE_CHARS or not _CODE.fullmatch(code):
+        return False
+    data = base64.b32decode(code.upper())
+    return data[-2:] == _checksum(data[:-2])
+
+
 def _checksum(payload: bytes) -> bytes:
     return binascii.crc_hqx(payload, 0xFFFF).to_bytes(2)
 

@@ -225,13 +225,20 @@ class Downlink(Link):
 
     Attributes:
         since: When the other agent registered, as a `time.monotonic` value.
+        round_trip_s: The round-trip time as of the last ping.
     """
 
     def __init__(self, control: Stream) -> None:
         super().__init__()
         self.control = control
         self.since = time.monotonic()
+        self.round_trip_s = 0.0
         self._spares: asyncio.Queue[Stream | None] = asyncio.Queue()
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether nothing has arrived for `SILENCE_S`."""
+        return time.monotonic() - max(self.since, self._heard_at) > SILENCE_S
 
     async def run(self, on_offer: Callable[[list[Any]], None]) -> str:
         """Serve the control connection, and return how it ended: "goodbye", "closed" by the other side, or "failed".
@@ -246,7 +253,7 @@ class Downlink(Link):
             while (message := await control.receive("ping", "offer", "goodbye"))[0] != "goodbye":
                 self._record_contact()
                 if message[0] == "ping":
-                    has_pinged = True
+                    has_pinged, self.round_trip_s = True, control.round_trip_s()
                     control.send("ping")
                 else:
                     on_offer(message[1:])

@@ -44,9 +44,11 @@ class AgentState:
         hub_ip, fan_out_port: The hub's address in the tunnel, and the port there that serves `fan_out`.
         steady_s: For how long the hub has been heard without a gap. It is 0 while the hub is silent or lost.
         times_reported_ended: How often the hub has told the other hosts that this one had ended.
-        hosts: The connected hosts as of the last contact with the hub, the hub first and then by age.
+        hosts: The hosts that the hub heard as of the last contact with it, the hub first and then by age.
         direct: The hosts that this one reaches without passing through a third.
         ended_hubs: The addresses of former hubs that were killed while in contact, and have been replaced.
+        launch: The ID of the only launch that may train, as the hub has decided, or "" if no host has claimed one.
+        own_launch: The ID that this host has claimed, or "".
     """
 
     hub_ip: str
@@ -56,6 +58,13 @@ class AgentState:
     hosts: list[Host]
     direct: list[str]
     ended_hubs: list[str]
+    launch: str = ""
+    own_launch: str = ""
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether other hosts may train in another launch than this host's."""
+        return bool(self.own_launch) and self.launch not in ("", self.own_launch)
 
 
 class LocalAgent:
@@ -112,12 +121,16 @@ class LocalAgent:
 
     def state(self, *, timeout_s: float = REQUEST_S) -> AgentState:
         """Return what the agent knows. Raise OSError if it does not answer."""
-        _, hub_ip, port, steady_ms, times, hosts, direct, ended = self._request(timeout_s, "query")
-        return AgentState(hub_ip, port, steady_ms / 1000, times, [Host(*each) for each in hosts], direct, ended)
+        _, hub_ip, port, steady_ms, times, hosts, *rest = self._request(timeout_s, "query")
+        return AgentState(hub_ip, port, steady_ms / 1000, times, [Host(*each) for each in hosts], *rest)
 
     def announce(self, port: int) -> None:
         """Tell all hosts, now and later, that this one admits hosts to the run at `port`. Port 0 withdraws that."""
         _port_of(self._request(REQUEST_S, "announce", port))
+
+    def claim(self, launch: str) -> None:
+        """Ask the hub, now and whenever it returns, to let this launch train. `state` has the answer."""
+        _port_of(self._request(REQUEST_S, "claim", launch))
 
     def real_address(self, ip: str) -> str:
         """Return the address from which a host reaches the hub, for messages. An unknown `ip` is returned unchanged."""

@@ -40,6 +40,7 @@ class Host(NamedTuple):
         real_address: The address from which it reaches the hub.
         lobby_port: The port at `ip` on which it admits other hosts to the run, or 0.
         direct_host, direct_port: Its own TLS port. The port is 0 if it has none.
+        launch: The ID of the launch in which it trains or wants to start training, or "".
     """
 
     ip: str
@@ -47,6 +48,7 @@ class Host(NamedTuple):
     lobby_port: int = 0
     direct_host: str = ""
     direct_port: int = 0
+    launch: str = ""
 
 
 def is_tunnel_address(value: object) -> bool:
@@ -105,7 +107,7 @@ def _text(value: Any) -> bool:
 
 
 _ip, _port, _count = is_tunnel_address, _integer(1 << 16), _integer(1 << 53)
-_hosts = _list_of(lambda value: _matches(value, (_ip, _name, _port, _name, _port)))
+_hosts = _list_of(lambda value: _matches(value, (_ip, _name, _port, _name, _port, _name)))
 
 SCHEMAS: dict[str, tuple[_Check, ...]] = {
     # The first message of a TLS connection
@@ -115,8 +117,8 @@ SCHEMAS: dict[str, tuple[_Check, ...]] = {
     # Control connections
     "welcome": (_ip, _port, _flag),  # sender, its fan-out port, whether it had reported the receiver as ended
     "rejected": (_text,),
-    "offer": (_port, _name, _port),  # the last three fields of `Host`
-    "hosts": (_hosts,),
+    "offer": (_port, _name, _port, _name),  # the last four fields of `Host`
+    "hosts": (_hosts, _name),  # the hosts that the hub hears, and the launch that may train
     "call": (),  # asks for one `spare`
     "ping": (),
     "goodbye": (),  # the sender's launcher and workers have ended
@@ -124,12 +126,23 @@ SCHEMAS: dict[str, tuple[_Check, ...]] = {
     "dial": (_ip, _port),
     "mirror": (_ip, _port),
     "announce": (_port,),
+    "claim": (_name,),  # launch
     "attach": (),
     "query": (),
     "gather": (_name, _count, _count),  # group, rank, number of ranks. It is sent to the hub's fan-out port.
     # Replies
     "result": (lambda value: value in (OK, REFUSED, UNREACHABLE, PORT_IN_USE), _port),
-    "state": (_name, _port, _count, _count, _hosts, _list_of(_ip), _list_of(_ip)),  # see `local.AgentState`
+    "state": (
+        _name,
+        _port,
+        _count,
+        _count,
+        _hosts,
+        _list_of(_ip),
+        _list_of(_ip),
+        _name,
+        _name,
+    ),  # see `local.AgentState`
     # Between an agent and the process that has started it
     "start": (_name, _flag, _count, _text, _port, _name, _port),  # see `agent.Settings`
     "event": (_name, _text),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
 import math
 import os
@@ -12,6 +13,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import NamedTuple, Self
 
@@ -26,6 +28,8 @@ from trainingkit.core.errors import ClusterError, ConfigError, TrainingKitError
 AGENT_MODULE = "trainingkit.cluster.tunnel.agent"
 CLOSE_S = 6.0
 """How long `close` waits for the agent, which stays for as long as a worker is attached to it."""
+PORT_WAIT_S, PORT_RETRY_S = 75.0, 0.5
+"""How long a returning hub waits for its port. The previous agent keeps it while its workers save a snapshot."""
 _COPY_AGAIN = "Copy the current invitation from the output of the first host or the relay."
 _FAILURES = {
     "wrong_secret": ("The invitation does not belong to the run at {}.", _COPY_AGAIN),
@@ -123,7 +127,7 @@ class Tunnel:
         Raises:
             ConfigError: If the address cannot be used.
         """
-        with _listen(listen) as listener:
+        with _listen(listen, public, wait_s=PORT_WAIT_S if secret else 0.0, on_event=on_event) as listener:
             address = public or _reachable_address(listener)
             invitation = Invitation(address, secret or secrets.token_bytes(SECRET_BYTES), relay)
             return Tunnel(invitation, listener, is_hub=True, on_event=on_event)
@@ -146,7 +150,7 @@ class Tunnel:
             ConfigError: If what answers lacks the secret or rejects this host, or `listen` cannot be used.
             ClusterError: If nothing answers within `timeout_s`.
         """
-        with _listen(listen) if listen else contextlib.nullcontext() as listener:
+        with _listen(listen, public) if listen else contextlib.nullcontext() as listener:
             direct = _as_ascii(public or _reachable_address(listener)) if listener else None
             return Tunnel(invitation, listener, is_hub=False, direct=direct, timeout_s=timeout_s, on_event=on_event)
 
@@ -169,6 +173,11 @@ class Tunnel:
         """Tell all hosts, now and later, that this one admits hosts to the run at `port`. Port 0 withdraws that."""
         with contextlib.suppress(OSError):  # an agent that has ended is reported as an event
             self._agent.announce(port)
+
+    def claim(self, launch: str) -> None:
+        """Ask the hub, now and whenever it returns, to let this launch train. `state` has the answer."""
+        with contextlib.suppress(OSError):
+            self._agent.claim(launch)
 
     def lobbies(self) -> list[Address]:
         """Return what the other connected hosts have announced, starting with the host that has been there longest."""
@@ -262,18 +271,34 @@ def _start_agent(
     )
 
 
-def _listen(address: Address) -> socket.socket:
-    address = address._replace(host=address.host or "0.0.0.0")
-    try:
-        return network.listen(address, backlog=socket.SOMAXCONN)
-    except (OSError, UnicodeError) as error:
-        raise ConfigError(
-            f"Cannot listen on {address}.",
-            field="--listen",
-            found=str(error),
-            expected="a free port, on all addresses or on one of this host's own",
-            next_step="Choose another port with --listen :PORT. Give an address outside of a port mapping to --public.",
-        ) from error
+def _listen(
+    address: Address, public: Address | None, *, wait_s: float = 0.0, on_event: OnEvent = _ignore
+) -> socket.socket:
+    """Open the TLS port, waiting up to `wait_s` if it is in use. A wildcard includes IPv6 if `public` may need it."""
+    may_be_ipv6 = public is not None and not public.host.replace(".", "").isdigit()
+    dual_stack = not address.host and may_be_ipv6 and socket.has_dualstack_ipv6()
+    address = address._replace(host=address.host or ("::" if dual_stack else "0.0.0.0"))
+    deadline, is_reported = time.monotonic() + wait_s, False
+    while True:
+        try:
+            return network.listen(address, backlog=socket.SOMAXCONN, dual_stack=dual_stack)
+        except (OSError, UnicodeError) as error:
+            is_in_use = isinstance(error, OSError) and error.errno == errno.EADDRINUSE
+            if not is_in_use or time.monotonic() >= deadline:
+                advice = "Choose another port with --listen :PORT."
+                if is_in_use and wait_s:
+                    advice = f"End the process that uses it, because waiting hosts know only this port. Or: {advice}"
+                raise ConfigError(
+                    f"Cannot listen on {address}.",
+                    field="--listen",
+                    found=str(error),
+                    expected="a free port, on all addresses or on one of this host's own",
+                    next_step=f"{advice} Give an address outside of a port mapping to --public.",
+                ) from error
+        if not is_reported:
+            is_reported, text = True, f"Port {address.port} is in use, perhaps by an earlier command that is ending."
+            on_event(TunnelEvent("waiting", f"{text} Waiting up to {wait_s:g} s for it."))
+        time.sleep(PORT_RETRY_S)
 
 
 def _reachable_address(listener: socket.socket) -> Address:

@@ -22,7 +22,7 @@ from torch.utils.data import DistributedSampler
 from trainingkit.cluster import groups
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.garbage_collection import unfreeze_gc
-from trainingkit.cluster.membership.membership import JOIN_VARIABLE, POLL_S, REMINDER_S, Dropped, Membership
+from trainingkit.cluster.membership.membership import BLOCKED, JOIN_VARIABLE, POLL_S, REMINDER_S, Dropped, Membership
 from trainingkit.cluster.membership.roster import Member, Phase, Roster
 from trainingkit.cluster.network import Address
 from trainingkit.core.errors import ClusterError, PeerLost
@@ -53,6 +53,8 @@ from trainingkit.trainer.state.rng import iter_samplers
 
 LOSS_REPORT_WAIT_S = 1.0
 """How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
+BLOCKED_S = 10.0
+"""How long a worker must lack a majority before its launcher may end it to meet the other hosts again."""
 MAX_FAILURES = 8
 """The limit on consecutive failures without a completed step or a change of members."""
 
@@ -315,11 +317,20 @@ class MembershipChanges:
         return merged
 
     def _agree(self, replica: Replica, phase: Phase) -> Roster:
-        """Wait for the new members. If the tunnel's hub is gone meanwhile, save the state once."""
+        """Wait for the new members. In a tunnel, save the state once if the hub or the majority is gone."""
+        membership, was_blocked = self._membership, False
 
         def check(waited_s: float) -> None:
-            if waited_s > LOSS_REPORT_WAIT_S and is_hub_lost():
+            if waited_s > LOSS_REPORT_WAIT_S and (membership.blocked_since is not None or is_hub_lost()):
                 raise HubLost
+            self._raise_if_timed_out(waited_s)
+
+        def check_after_saving(waited_s: float) -> None:
+            nonlocal was_blocked
+            is_blocked = time.monotonic() - (membership.blocked_since or math.inf) > BLOCKED_S
+            if is_blocked != was_blocked:
+                was_blocked = is_blocked
+                self._elastic.report(BLOCKED, is_blocked)
             self._raise_if_timed_out(waited_s)
 
         session = self._loop.session
@@ -327,15 +338,19 @@ class MembershipChanges:
             with contextlib.suppress(HubLost):
                 return self._membership.agree(phase, patience_s=self._timeout_s, check=check)
             save_alone(replica, self._progress, session, self._extras["checkpointer"], self._notify)
-        return self._membership.agree(phase, patience_s=self._timeout_s, check=self._raise_if_timed_out)
+        try:
+            return membership.agree(phase, patience_s=self._timeout_s, check=check_after_saving)
+        finally:
+            if was_blocked:
+                self._elastic.report(BLOCKED, False)
 
     def _raise_if_timed_out(self, waited_s: float) -> None:
         if (self._stop.poll() and waited_s > LOSS_REPORT_WAIT_S + CONNECT_S) or waited_s > self._section.wait_s:
             why = f"{self._stop.requested} arrived" if self._stop.requested else "membership.wait_s has passed"
             raise ClusterError(
                 f"The workers had not agreed on new members when {why}.",
-                next_step="If the other hosts are still training, join them with `trainingkit join`. "
-                "Otherwise continue with `trainingkit resume`.",
+                next_step="If the other hosts are still training, join them with their invitation or address: "
+                "`trainingkit join INVITE`. Otherwise continue with `trainingkit resume`.",
             )
 
     def _download(self, replica: Replica) -> None:
