@@ -148,3 +148,5 @@ def _print_train_options(answer: Answer) -> None:
     lines = [f"  {name}: {train_options(plan)}\n" for name, plan in named if plan and plan.job.trainer]
     if lines:
         sys.stdout.write("\nOptions for `trainingkit train RECIPE` on the first host:\n" + "".join(lines))
+        if any("--hosts" in line for line in lines):
+            sys.stdout.write("Outside a trusted network, or behind NAT, add --invite.\n")
