@@ -216,6 +216,23 @@ def test_a_survivor_that_reconnects_after_the_hub_has_resumed_alone_joins_it(hos
 
 
 @pytest.mark.slow
+def test_a_first_host_that_returns_to_its_relay_joins_the_launch_that_has_replaced_its_own(hosts):
+    hosts.start(5, "relay", *LOCAL)
+    text, overrides = hosts.expect(5, JOIN_LINE)[1], settings(*ENDLESS, "snapshot.every=2", "membership.start_s=5")
+    hosts.start(0, "train", "job.toml", *overrides, "--hosts", "1:2", "--invite", text)
+    hosts.start(1, "join", text, "--allow-code")
+    hosts.expect_steps(1, 6)
+    hosts.signal(0, signal.SIGSTOP)
+    hosts.expect(1, "no heartbeat")
+    hosts.commands[1].kill()
+    hosts.start(1, "resume", "runs/job", "--hosts", "1:2", "--invite")
+    hosts.expect_steps(1)
+    hosts.signal(0, signal.SIGCONT)
+    hosts.expect(0, "started again while this host was cut off")
+    hosts.expect(1, "has joined")
+
+
+@pytest.mark.slow
 def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never_see_the_secret(hosts, tmp_path):
     relay = ("relay", "--listen", f"127.0.0.1:{reserve_port()}")
     hosts.start(5, *relay)
