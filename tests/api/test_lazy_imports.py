@@ -28,7 +28,9 @@ MODULES = {
     "models.registry",
     "optim",
     "optim.check_optimizer",
+    "optim.fused_adamw",
     "optim.registry",
+    "optim.trial_step",
 }
 """The only modules of other packages that `compress` may load. They import nothing heavy."""
 LIBRARIES = {"transformers", "peft", "datasets", "pyarrow", "safetensors", "plotly", "cyclopts", "rich"}

@@ -43,7 +43,7 @@ DIMENSIONS: dict[str, dict[str, tuple[F, ...]]] = {
     },
     "compile": {"eager": (), "compiled": (F.COMPILE,)},
     "padding": {"unpadded": (), "padded": (), "ragged": ()},
-    "accumulation": {"one_batch": (), "accumulate": ()},
+    "accumulation": {"one_batch": (), "accumulate": (F.ACCUMULATE,)},
     "disks": {"shared_disk": (), "two_disks": ()},
 }
 """The values of each dimension, with the features that they use. Names are unique, and the default comes first."""
@@ -147,7 +147,7 @@ class Case(NamedTuple):
         if self.entry != "recipe":
             used -= {F.LORA, F.MUON, F.SMALL_STATES, F.RECOMPUTE, F.COMPILE}
         if self.entry == "compress":
-            used -= {F.BF16, F.FP16}
+            used -= {F.BF16, F.FP16, F.ACCUMULATE}
         return used - {F.AUTO_BALANCE} if self.data_ranks == 1 else used
 
     def is_applicable(self) -> bool:

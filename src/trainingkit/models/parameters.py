@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 from torch import Tensor, nn
 
 from trainingkit.compat.modules import buffer_table, child_table, parameter_table
-from trainingkit.models.quantization import QuantizedLinear
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 
@@ -124,6 +123,8 @@ def is_tied(tensor: Tensor) -> bool:
 
 def describe_model(model: nn.Module) -> dict[str, Any]:
     """Return the model's class name and its total and trainable parameter counts."""
+    from trainingkit.models.quantization import QuantizedLinear  # `compress` uses this module, and must load little
+
     parameters = list(model.parameters())
     packed = [module.weight for module in model.modules() if isinstance(module, QuantizedLinear)]
     return {

@@ -12,7 +12,7 @@ model and its embeddings. That covers error feedback, encoding, and averaging th
 gradients. It downloads nothing, and takes about 40 seconds and 2 GB of memory.
 
 Examples:
-  trainingkit bench codec --model smollm2-135m
+  trainingkit bench codec --model smollm2-135m --rounds 5
   trainingkit bench codec --model distilgpt2 --codecs "lowrank(16)|int4,all|int4" --ranks 2,8
   trainingkit bench codec --json codec.json
   trainingkit bench codec --size 8MiB --rounds 5
@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
-from pydantic import Field, PositiveInt
+from pydantic import PositiveInt
 
 from trainingkit.bench.benchmark import Benchmark, Context, Settings
 from trainingkit.bench.result import Check, Result, make_check, make_result
@@ -63,7 +63,6 @@ MATRICES = {
     "distilgpt2": [(50257, 768), (1024, 768), *6 * [(768, 2304), (768, 768), (768, 3072), (3072, 768)]],
 }
 STEP_CODEC, STEP_RANKS = "lowrank(48)|int4", (2, 4)
-TENSOR_ROUNDS, STEP_ROUNDS = 15, 5
 STEP_GOAL_CASE, STEP_GOAL = ("smollm2-135m", STEP_CODEC, 2), "<= 1.0"
 """The goal is in seconds on a core whose matmuls reach `REFERENCE_FLOPS`."""
 PEAK_SIZE, PEAK_TRIALS = 1024, 3
@@ -78,8 +77,8 @@ class CodecSettings(Settings):
 
     size: str = "64MiB"
     """Size of the fp32 tensor."""
-    rounds: int | None = Field(default=None, ge=1)
-    """Trials per contender. Default: 15, or 5 with --model."""
+    rounds: int = 15
+    """Trials per contender."""
     device: Literal["cpu", "cuda"] = "cpu"
     """"cpu" reports CPU time relative to a copy; "cuda" reports the fraction of the GPU's copy bandwidth."""
     model: Literal["smollm2-135m", "distilgpt2"] | None = None
@@ -93,11 +92,6 @@ class CodecSettings(Settings):
     def size_bytes(self) -> int:
         """The size of the tensor in bytes."""
         return parse_bytes(self.size, field="--size")
-
-    @property
-    def trials(self) -> int:
-        """The number of trials per contender."""
-        return self.rounds or (STEP_ROUNDS if self.model else TENSOR_ROUNDS)
 
 
 @dataclass(frozen=True)
@@ -171,7 +165,7 @@ def time_steps(settings: CodecSettings, shapes: Sequence[tuple[int, int]], conte
         seconds, matmul_s = collections.defaultdict(list), []
         for (name, spec), ranks in itertools.product(specs.items(), settings.ranks or STEP_RANKS):
             context.show(Status(f"{name} on {ranks} ranks"))
-            for trial in itertools.islice(_repeat_exchange(Codec(spec), shapes, ranks, noise), 1, 1 + settings.trials):
+            for trial in itertools.islice(_repeat_exchange(Codec(spec), shapes, ranks, noise), 1, 1 + settings.rounds):
                 seconds[name, ranks].append(trial)
                 matmul_s += [_thread_seconds(lambda: square @ square) for _ in range(PEAK_TRIALS)]
     finally:
@@ -221,7 +215,7 @@ def time_on_cpu(settings: CodecSettings, kernel: str = "auto") -> Timings:
             message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8)
             operations["encode", spec] = lambda c=codec, m=message: c.encode(x, residual, m, new_residual)
             operations["decode", spec] = lambda c=codec, m=message: c.decode(m, out)
-        seconds = _time_interleaved(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.trials)
+        seconds = _time_interleaved(operations, _thread_seconds, CPU_WARM_ROUNDS, settings.rounds)
     finally:
         torch.set_num_threads(threads)
     return Timings(seconds, {spec: _written_fraction(spec, kernel) for spec in codecs()})
@@ -252,7 +246,7 @@ def time_on_gpu(settings: CodecSettings, specs: Sequence[str] = GPU_CODECS) -> T
         message = torch.zeros(codec.message_bytes(n), dtype=torch.uint8, device="cuda")
         operations["encode", spec] = lambda c=codec, m=message: c.encode_async(x, residual, m, new_residual, flag)
         operations["decode", spec] = lambda c=codec, m=message: c.decode_async(m, out)
-    seconds = _time_interleaved(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.trials)
+    seconds = _time_interleaved(operations, _gpu_seconds, GPU_WARM_ROUNDS, settings.rounds)
     return Timings(seconds, gpu=gpu_name(torch.device("cuda")))
 
 
@@ -298,7 +292,7 @@ def summarize(settings: CodecSettings, timings: Timings | StepTimings) -> Result
     """Build one check and one row per codec and operation."""
     if isinstance(timings, StepTimings):
         return _summarize_steps(settings, timings)
-    facts = {"size_bytes": settings.size_bytes, "rounds": settings.trials}
+    facts = {"size_bytes": settings.size_bytes, "rounds": settings.rounds}
     if timings.gpu is not None:
         checks, rows = _summarize_gpu(timings.seconds, settings.size_bytes // 4)
         return make_result("codec", checks=checks, rows=rows, facts={"device": timings.gpu, **facts})
@@ -318,7 +312,7 @@ def _summarize_steps(settings: CodecSettings, timings: StepTimings) -> Result:
         row = {"codec": spec, "ranks": ranks, "encode_s": encode_s, "decode_s": decode_s}
         row |= {"step_s": statistics.median(map(sum, trials)), "at_100_gflops_s": statistics.median(scaled)}
         rows.append(row | {"predicted_s": cpu_seconds(spec, MATRICES[settings.model], ranks, timings.flops_per_s)})
-    facts = {"model": settings.model, "threads": 1, "rounds": settings.trials}
+    facts = {"model": settings.model, "threads": 1, "rounds": settings.rounds}
     facts["matmul_gflops"] = round(timings.flops_per_s / 1e9, 1)
     versions = describe_versions((*NUMERIC_PACKAGES, "numba"))
     return make_result("codec", checks=checks, rows=rows, facts=facts, versions=versions)

@@ -26,7 +26,7 @@ from trainingkit.data.batch import RankBatch
 from trainingkit.device import is_gpu, keep_host_values
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
-from trainingkit.sync.contract import NULL_CONTEXT, Sync, SyncStats
+from trainingkit.sync.contract import Sync, SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 from trainingkit.sync.script.loop_checks import check_weight
@@ -99,6 +99,7 @@ class StepEngine:
         self._state = state
         self._session = session
         self._sync = sync
+        self._hidden = sync.hidden
         self._buffers = buffers
         self._collectives = collectives
         self._guards = guards
@@ -115,6 +116,7 @@ class StepEngine:
         self._channel = ControlChannel(session.control_group, speeds=state.balance.width, loss_group=session.loss_group)
         self._control = self._channel.wait()
         self._reduces_loss = not self._channel.single_process or state.spikes is not None
+        self._infers_weights = self._reduces_loss or self._accumulate > 1
         self._on_gpu = is_gpu(session.device)
         self._has_peers = session.world_size > 1
         self._predictor = DenominatorPredictor(notify)
@@ -140,7 +142,9 @@ class StepEngine:
         """
         try:
             with self._session.watched():
-                if not self._run_batch(loss_fn, batch, weight):
+                if isinstance(batch, RankBatch):
+                    self._run_rank_batch(loss_fn, batch, weight)
+                elif not self._run_micro_batch(loss_fn, batch, weight):
                     return None
                 step = self._check_and_update()
                 while step is not None and isinstance(step.verdict, Retry):
@@ -153,11 +157,10 @@ class StepEngine:
             for head in self._chunked_heads:
                 head.expire()
 
-    def _run_batch(self, loss_fn: LossFn, batch: Any, weight: float | None) -> bool:
-        """Run the micro-batches of one batch from the loader, and return whether they complete the step."""
-        if not isinstance(batch, RankBatch):
-            return self._run_micro_batch(loss_fn, batch, weight)
+    def _run_rank_batch(self, loss_fn: LossFn, batch: RankBatch, weight: float | None) -> None:
+        """Run all micro-batches of this rank's share of a global batch."""
         self._accumulate, self._loader_batches = len(batch.micro_batches), 1
+        self._infers_weights = self._reduces_loss or self._accumulate > 1
         self._weighting.resize(self._accumulate)
         for micro_batch in batch.micro_batches:
             for head in self._chunked_heads:
@@ -165,7 +168,6 @@ class StepEngine:
             with self._clock.phase("input"):
                 on_device = self.load_batch(micro_batch)
             self._run_micro_batch(loss_fn, on_device, weight)
-        return True
 
     def _run_micro_batch(self, loss_fn: LossFn, batch: Any, weight: float | None, *, is_retry: bool = False) -> bool:
         """Run forward and backward, and return whether this was the step's last micro-batch."""
@@ -247,7 +249,7 @@ class StepEngine:
             with self._clock.phase("stall"):
                 total = self._channel.wait(with_loss=False).weight
             self._weighting.set_total(total)
-        hidden = self._sync.hidden if self._is_hidden else None
+        hidden = self._hidden if self._is_hidden else None
         if hidden is not None:
             hidden.mark_computed()
             with self._clock.phase("stall"):
@@ -370,17 +372,12 @@ class StepEngine:
     @property
     def next_is_local(self) -> bool:
         """Whether each rank decides alone on the next step. All ranks must read this together."""
-        hidden = self._sync.hidden
-        return self._sync.local_steps or (hidden is not None and hidden.hides)
+        return self._sync.local_steps or (self._hidden is not None and self._hidden.hides)
 
     @property
     def between_steps(self) -> bool:
         """Whether no gradient accumulation is in progress."""
         return not self._losses
-
-    @property
-    def _infers_weights(self) -> bool:
-        return self._reduces_loss or self._accumulate > 1
 
     @property
     def previous_weight(self) -> float:
@@ -437,14 +434,16 @@ class StepEngine:
         if self._gradient_clock is not None:
             self._gradient_clock.hook_new_parameters()
         self._buffers.back_up()
-        was_hidden, hidden = self._is_hidden, self._sync.hidden
-        self._is_hidden = hidden is not None and hidden.hides
+        was_hidden, self._is_hidden = self._is_hidden, self._hidden is not None and self._hidden.hides
         if self._buffers.shared and not self._is_hidden:  # the broadcast would queue behind the messages in flight
             with self._clock.phase("stall"):
                 self._buffers.align()
         clear_gradients(self._state.optimizer)
         self._out_of_memory.reset()
-        with self._clock.phase("stall") if was_hidden else NULL_CONTEXT:
+        if was_hidden:  # if this step is not hidden too, `begin` waits for the exchange in flight
+            with self._clock.phase("stall"):
+                self._sync.begin()
+        else:
             self._sync.begin()
         was_local, self.is_local_step = self.is_local_step, self._sync.local_steps or self._is_hidden
         if was_local and not self.is_local_step:
