@@ -305,7 +305,7 @@ class InvitedAccess(Access):
         with contextlib.closing(server):
             self._tunnel.claim(launch_id)
             self._join_port, self._announced_port = server.address.port, 0
-            print_line("While a place is free, a host can join with the same invitation.")
+            print_line("If a host fails or a place is free, another host can join with the same invitation.")
             try:
                 yield
             finally:

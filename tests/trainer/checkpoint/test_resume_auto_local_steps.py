@@ -14,7 +14,7 @@ from ranks import Context, Fault, Pool, RankFailed
 from support.small_runs import FEATURES, config, digest, events, losses, open_rank
 from trainingkit.core import decisions
 from trainingkit.recovery import load_new, newest_good
-from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, LevelChange, write_change
 from trainingkit.trainer.kit import Kit
 
 TOTAL = 18
@@ -130,12 +130,12 @@ def test_other_ranks_and_other_wires_go_on_from_it(
 
 
 @pytest.mark.long
-def test_a_run_of_every_goes_on_under_the_controller(pool: Pool, tmp_path: Path) -> None:
+def test_a_run_of_local_steps_resumes_under_auto(pool: Pool, tmp_path: Path) -> None:
     pool.run(train, 2, str(tmp_path), {"codec": "every(3)|all|int4"}, 7, 2)
     ended = pool.run(train, 2, str(tmp_path), {"codec": "auto", "max_every": 4}, 40)
     assert ended[0]["model"] == ended[1]["model"]
     rungs = [row for row in decisions.read(tmp_path / "decisions.jsonl") if row["choice"] == "rung"]
-    assert rungs[0]["value"]["codec"] == START_CODEC
+    assert rungs[0]["value"]["codec"] == PLAIN, "the ranks are on one host"
     for row in rungs[1:]:
         told = [text for step, event, text in events(tmp_path) if event == "rung" and step == row["step"]]
         assert told and ("every" in row["value"]) == told[0].startswith("Local steps with every(")
