@@ -278,7 +278,7 @@ def test_token_rows_and_dora_train_alike_on_a_mesh(tmp_path, pool, layout, tied)
     settings = ["data.added_tokens=parcel", "lora.dora=true", "optimizer.kind=sgd", "optimizer.lr=0.5"]
     settings += ["sync.codec=none", "precision.frozen=checkpoint", "run.steps=2"]
     expected = train(tmp_path / "alone", base, *settings)
-    mesh = [layout, "batch.size=2" if "shard" in layout else "parallel.micro_batches=2"]
+    mesh = [layout] if "shard" in layout else [layout, "parallel.micro_batches=2"]
     run_settings(tmp_path, base)
     pool.run(train_on_a_mesh, 2, base, tmp_path, settings + mesh)
     assert_same_logits(expected, load_trained(tmp_path / "run", deferred=True).model)
