@@ -28,6 +28,10 @@ ROOT = Path(__file__).parents[2]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 STEPS, STOP_AFTER, KILL_AFTER = 20, 4, 10
 SHORT_RUN = (f"run.steps={STEPS}", "batch.size=2", "optimizer.lr=0.002", "eval.samples=8", "run.log_every=1")
+AUTO_LIMITS = ("sync.max_ratio=8", "sync.max_every=1")
+"""On a fast CPU, "auto" would otherwise go beyond 4 bits for so small a batch, and the byte counts would vary."""
+PROBE_BYTES = 2_500_000
+"""What "auto" may send to measure the link: one second of traffic in each direction."""
 DEADLINE_S = 600
 USER, PUBLIC_PORT = "nobody", 40123
 CLEAR_TEXT = "this request is not encrypted"
@@ -130,7 +134,7 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         subprocess.run([sys.executable, ROOT / "examples/make_chats.py", chats], check=True)
         said = {turn["content"] for line in chats.read_text().splitlines() for turn in json.loads(line)["messages"]}
 
-        overrides = [word for setting in SHORT_RUN for word in ("--set", setting)]
+        overrides = [word for setting in (*SHORT_RUN, *AUTO_LIMITS) for word in ("--set", setting)]
         train = ("train", "finetune", "--model", MODEL, "--data", "chats.jsonl", *overrides)
         first, second = start_both("train", "2", *train, "--public", f"{lab.address(0)}:{PUBLIC_PORT}")
         invitation = first.expect(r"trainingkit join (\S+)\s")[1]
@@ -168,7 +172,7 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
             f"Link: {before_training:,} bytes before step 1, {link_bytes():,} in all, {gradient_bytes:,} of gradients"
         )
         print(f"Validation loss: {losses[0]:.3f} before, {losses[-1]:.3f} after")
-        assert before_training < 1_000_000
+        assert before_training < 1_000_000 + PROBE_BYTES
         # Apart from TCP's overhead only gradients and the catch-up cross the link, also while saving and resuming.
         assert link_bytes() < 1.2 * (gradient_bytes + catch_up_bytes) + 2_000_000
         assert catch_up_bytes < gradient_bytes
