@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import trainingkit as tk
 from trainingkit.kernels import choice, self_check
-from trainingkit.kernels.self_check import SelfCheck
+from trainingkit.kernels.self_check import KernelCheck, SelfCheck
 
 
 def train(context, situation):
@@ -26,6 +26,8 @@ def train(context, situation):
             model._register_builtin_comm_hook(dist.BuiltinCommHookType.ALLREDUCE)
         else:
             stack.enter_context(mock.patch.object(SelfCheck, "fastest", None))
+            failed = KernelCheck("codec", "torch", "failed", "it differs from the reference")
+            stack.enter_context(mock.patch.object(SelfCheck, "result", return_value=failed))
         sync = stack.enter_context(contextlib.closing(tk.compress(model)))
         model(inputs).sum().backward()
         assert model.module.weight.grad.eq(1).all()

@@ -186,6 +186,7 @@ class PlainBuckets:
     Attributes:
         finite: False if a bucket that included residuals came back with NaN or Inf.
         sent_bytes: Bytes that this rank has sent so far, assuming a ring all-reduce.
+        reference_weight: The weight w in `begin`, which affects how gradients are rounded.
     """
 
     def __init__(self, group: dist.ProcessGroup, buckets: Buckets, timer: StepTimer) -> None:
@@ -197,12 +198,12 @@ class PlainBuckets:
         self._ranks = dist.get_world_size(group)
         self._rank = buckets.owner
         self._factor = 1.0
-        self._reference_weight = 1.0
+        self.reference_weight = 1.0
         self._correction: Future[torch.Tensor] | None = None
         self._added: list[BucketShape] = []
         self._adds_residuals = False
 
-    def begin(self, weight: float | None, device: torch.device, *, gather_weights: bool) -> None:
+    def begin(self, weight: float | None, device: torch.device, *, gather_weights: bool, saved: float = 0.0) -> None:
         """Start the exchange of a step.
 
         Rank r's gradients need the factor N w_r / W, where W is the total weight. To avoid waiting for W, they are sent
@@ -212,16 +213,20 @@ class PlainBuckets:
         Args:
             weight: This rank's weight, or None for DDP's unweighted mean.
             gather_weights: Gather the weights before sending any gradients.
+            saved: The `reference_weight` from a checkpoint, or 0. If all ranks have the same one, the step uses it, and
+                is rounded as in an uninterrupted run.
         """
         self._factor, self._correction = 1.0, None
         if weight is None:
             return
         if gather_weights:
-            weights = self._gather_weights(weight, device)
-            self._factor = mean_factors(weights)[dist.get_rank(self._group)]
-            self._reference_weight = weights[0] if weights[0] > 0.0 else 1.0
-            return
-        self._factor = weight / self._reference_weight
+            weights, references = self._gather_weights(weight, saved, device)
+            if not saved or len(set(references)) > 1:
+                self._factor = mean_factors(weights)[dist.get_rank(self._group)]
+                self.reference_weight = weights[0] if weights[0] > 0.0 else 1.0
+                return
+            self.reference_weight = references[0]
+        self._factor = weight / self.reference_weight
         self._correction = self._start_correction(device)
 
     def send(
@@ -272,12 +277,13 @@ class PlainBuckets:
         self.sent_bytes += sent_bytes
         return self._timer.all_reduce(buffer, self._group, sent_bytes)
 
-    def _gather_weights(self, weight: float, device: torch.device) -> list[float]:
-        """Gather the weights of all ranks in rank order. This blocks until the slowest rank arrives."""
-        mine = torch.tensor([weight], device=device)
-        weights = [torch.zeros_like(mine) for _ in range(self._ranks)]
-        dist.all_gather(weights, mine, group=self._group)
-        return [float(each) for each in weights]
+    def _gather_weights(self, weight: float, saved: float, device: torch.device) -> tuple[list[float], list[float]]:
+        """Gather the weights and saved reference weights in rank order. This blocks until the slowest rank arrives."""
+        mine = torch.tensor([weight, saved], dtype=torch.float32, device=device)
+        rows = [torch.zeros_like(mine) for _ in range(self._ranks)]
+        dist.all_gather(rows, mine, group=self._group)
+        weights, references = torch.stack(rows).T.tolist()
+        return weights, references
 
     def _start_correction(self, device: torch.device) -> Future[torch.Tensor]:
         """Start computing the weighted mean's correction: world size / sum of rank factors (1 if that sum is 0)."""

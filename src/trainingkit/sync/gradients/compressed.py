@@ -132,6 +132,7 @@ class CompressedSync(Sync):
         self.level = policy.at(0)
         self._policy_feed = PolicyReporter(policy, self._buckets, self.ranks)
         self._has_residuals = True
+        self._plain_reference = 0.0  # the reference weight of uncompressed steps, once no residuals remain
         self._adds_residuals = False
         self._open_step = False
         self._counted_bytes = 0
@@ -261,7 +262,8 @@ class CompressedSync(Sync):
         policy = self.policy.state_dict()
         formats = self.formats.state_dict()
         chosen = {**({"pilot": policy} if policy else {}), **({"values": formats} if formats else {})}
-        return {"steps": self.steps, "detached": self.detached, **chosen}
+        rounding = {"plain_reference": self._plain_reference} if self._plain_reference else {}
+        return {"steps": self.steps, "detached": self.detached, **chosen, **rounding}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore a state saved by the same rank. A state of plain DDP or local steps resets this synchronizer.
@@ -285,6 +287,7 @@ class CompressedSync(Sync):
         self._follow_embeddings()
         self.formats.load_state_dict(progress.get("values", {}))
         self.detached = progress.get("detached", False)
+        self._plain_reference = progress.get("plain_reference", 0.0)
 
     @property
     def wire_format(self) -> list[Any]:
@@ -414,8 +417,10 @@ class CompressedSync(Sync):
         self._adds_residuals = self._has_residuals and self._plain_left == 0 and not self.detached and self._is_plain
         if self._is_plain:
             gather_weights = self._adds_residuals or self._plain_left > 0
-            self._plain.begin(None if self.detached else self.weight, device, gather_weights=gather_weights)
+            weight = None if self.detached else self.weight
+            self._plain.begin(weight, device, gather_weights=gather_weights, saved=self._plain_reference)
         else:
+            self._plain_reference = 0.0
             self._choose_device()
         self._compressed_buckets.begin(self.steps, self.level)
 
@@ -444,6 +449,7 @@ class CompressedSync(Sync):
             self._has_residuals = (
                 bool(self._compressed_buckets.open) or remain or (self._has_residuals and not self._adds_residuals)
             )
+            self._plain_reference = 0.0 if self._has_residuals else self._plain.reference_weight
         return self._close_step(committed=finite)
 
     def _close_step(self, *, committed: bool = False) -> SyncStats:

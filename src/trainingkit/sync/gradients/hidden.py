@@ -453,7 +453,7 @@ class HiddenSync(CompressedSync):
     def _start_exchange(self) -> None:
         pending, buffers, send = self._pending, self._buffers, self._compressed_buckets.send
         assert pending is not None and buffers is not None
-        self._has_residuals = True
+        self._has_residuals, self._plain_reference = True, 0.0
         self._choose_device()
         self._usage.start([parameter in pending.present for parameter in buffers.views])
         self._compressed_buckets.begin(self.steps - 1, self.level)
