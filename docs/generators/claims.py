@@ -11,6 +11,7 @@ from trainingkit.bench.result import Result
 
 A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
+SHARED_PAGES = {"update": "precision.md#optimizer-updates"}
 REPRODUCED, PARTLY, NOT_MEASURED, IMPOSSIBLE = "reproduced", "partly", "not measured", "impossible"
 
 
@@ -235,7 +236,7 @@ def render() -> str:
             verdict, measurement = claim.measure(result)
             source = (
                 f"\n- **Command:** `{result.command}` ({result.date[:10]}; {hardware(result)}; "
-                f"[method](benchmarks/{result.bench}.md))"
+                f"[method](benchmarks/{SHARED_PAGES.get(result.bench, f'{result.bench}.md')}))"
             )
         verdicts.append((claim.text, verdict))
         sections.append(

@@ -72,7 +72,7 @@ class Trainer:
         recipe: A path, the name of a bundled recipe, or a `Recipe`.
         overrides: Settings of the form `section.key=value`.
         run: The run folder. If it holds a run, that run is resumed.
-        callbacks: Observers of the run; see docs/callbacks.md.
+        callbacks: Observers of the run; see docs/reports.md.
 
     Raises:
         ConfigError: If the recipe is invalid.
