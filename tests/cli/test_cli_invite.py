@@ -127,8 +127,10 @@ def test_a_host_without_data_trains_resumes_and_exports_while_strangers_get_noth
         visit_as_strangers(hosts, text, stack)
         hosts.expect_steps(1)
         check_processes(hosts, text, port=port)
-    hosts.commands[1].interrupt()
+    hosts.start(2, "stop", str(hosts.run(1).root))
     hosts.finish(75, 0, 1)
+    hosts.finish(0, 2)
+    assert f"after step {saved_step(hosts.run(1).root)}; the state is saved." in hosts.commands[2].stdout()
     check_screens(hosts, text)
     assert "trainingkit resume runs/job --hosts 2 --invite --share-data\n" in hosts.commands[0].stdout()
     assert not re.search("join|connect", hosts.commands[0].stdout().partition("step")[2].partition("Stopped")[0])
@@ -168,7 +170,7 @@ def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, ov
     hosts.start(0, "resume", "runs/job", "--hosts", span, "--invite")
     hosts.expect_steps(0, 6)
     assert int(hosts.expect(0, r"step +(\d+)/")[1]) > (2 if overrides else reached)
-    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.commands[0].signal(signal.SIGUSR1)
     hosts.finish(75, 0, 1)
     assert saved_step(hosts.run(0).root) == saved_step(hosts.run(1).root) > reached
     check_screens(hosts, text)
@@ -192,7 +194,7 @@ def test_the_survivor_of_a_silent_first_host_saves_and_meets_it_when_it_resumes(
     hosts.commands[0].kill()
     hosts.start(0, "resume", "runs/job", "--hosts", "2", "--invite")
     assert int(hosts.expect(0, r"step +(\d+)/")[1]) == saved + 1
-    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.commands[0].signal(signal.SIGUSR1)
     hosts.finish(75, 0, 1)
     assert saved_step(hosts.run(0).root) == saved_step(hosts.run(1).root) > saved
 
@@ -258,7 +260,7 @@ def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never
     hosts.start(0, "resume", "runs/job", "--hosts", "1:2", "--invite")
     hosts.expect(1, "has joined")
     hosts.expect_steps(0)
-    hosts.commands[1].signal(signal.SIGTERM)
+    hosts.commands[1].signal(signal.SIGUSR1)
     hosts.finish(75, 0, 1)
     assert set(check_each_sample_once([hosts.run(1), hosts.run(0)])) == {1, 2}
     hosts.commands[5].signal(signal.SIGTERM)
@@ -314,7 +316,7 @@ def test_a_script_continues_without_a_host_that_later_rejoins(hosts, tmp_path):
     hosts.expect(0, "1 ranks")
     hosts.start(1, *join)
     hosts.expect(1, "2 ranks")
-    hosts.commands[0].signal(signal.SIGTERM)
+    hosts.commands[0].signal(signal.SIGUSR1)
     hosts.finish(0, 0, 1)
     assert hosts.expect(0, "weights (.*)")[1] == hosts.expect(1, "weights (.*)")[1]
 

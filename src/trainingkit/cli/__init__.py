@@ -38,6 +38,7 @@ def make_app() -> App:
     from trainingkit.cli.recover import recover
     from trainingkit.cli.relay import relay
     from trainingkit.cli.report import report, watch
+    from trainingkit.cli.stop import stop
     from trainingkit.cli.train import join, resume, train
     from trainingkit.cli.tune import tune
     from trainingkit.cli.verify import verify
@@ -56,6 +57,7 @@ def make_app() -> App:
         "train": train,
         "join": join,
         "resume": resume,
+        "stop": stop,
         "recover": recover,
         "eval": evaluate,
         "chat": chat,

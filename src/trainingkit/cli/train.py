@@ -66,8 +66,8 @@ def train(
       trainingkit train --data books/ --dry-run
       srun trainingkit train my.toml --resume
 
-    Exit codes: 0 finished, 1 training failed, 2 bad input, 75 stopped and saved (by SIGTERM, SIGUSR1, Ctrl-C, or a file
-    named stop in the run folder).
+    Exit codes: 0 finished, 1 training failed, 2 bad input, 75 stopped and saved (by `trainingkit stop`, SIGTERM,
+    SIGUSR1 or Ctrl-C). With --invite, SIGTERM and Ctrl-C make only this machine leave the run, also with code 75.
 
     Parameters
     ----------
@@ -87,6 +87,7 @@ def train(
     hosts
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
+        With --invite, N alone starts with N machines and continues with as few as one; N:N waits for a replacement.
     listen
         With --hosts, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default route's address,
         or with --invite, of all addresses.
@@ -154,14 +155,15 @@ def join(
 ) -> int:
     """Join a run that another machine started with `train --hosts N` or `resume --hosts N`.
 
-    Receives the recipe, shows it, and trains. No shared disk is needed: this machine gets its own run folder. The data
-    is looked for in the current folder and then at the first machine's path, and is downloaded if the run has
+    Receives the recipe, shows a summary, and trains. No shared disk is needed: this machine gets its own run folder.
+    The data is looked for in the current folder and then at the first machine's path, and is downloaded if the run has
     --share-data. A model from the Hugging Face Hub is downloaded. The exit codes are those of `train`.
 
-    With an invitation, this machine only dials out, so it may be behind NAT.
+    With an invitation, this machine only dials out, so it may be behind NAT. Ctrl-C or SIGTERM then makes it leave the
+    run, and the same command joins again.
 
-    A run with `--hosts MIN:MAX` can be joined while it trains, through any of its machines, which keep training while
-    this one starts and downloads the state.
+    A run with --invite or `--hosts MIN:MAX` can be joined while it trains, through any of its machines, which keep
+    training while this one starts and downloads the state.
 
     Examples:
       trainingkit join tk1://203.0.113.5:29400/SECRET
@@ -198,6 +200,7 @@ def join(
     target = parse_join_target(address, listen, public)
     download = partial(_download_data, max_bytes=parse_bytes(max_data, field="--max-data"))
     prepare_multi_host("join")
+    print_line("Loading PyTorch, which takes a few seconds, and then connecting to the run.")
     from trainingkit.launch.hosts import join_run
 
     paths = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
@@ -236,6 +239,7 @@ def resume(
     hosts
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
+        With --invite, N alone starts with N machines and continues with as few as one; N:N waits for a replacement.
     listen
         With --hosts, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default route's address,
         or with --invite, of all addresses.

@@ -21,10 +21,10 @@ from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
-from trainingkit.core.units import format_bytes, format_count
+from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.launch.checks import check_start
 from trainingkit.launch.host_record import HostRecord
-from trainingkit.launch.supervisor import RunInterrupted, ignore_stop_signals
+from trainingkit.launch.supervisor import DEPARTED, RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
@@ -46,7 +46,9 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
         print_line(f"Next: {command_after_training(run)}")
         print_run_and_report(run)
         return verdict.exit_code
-    if verdict.exit_code == exitcodes.PREEMPTED:
+    if verdict.status == DEPARTED:
+        print_line(verdict.message + ("" if verdict.advised else f"\n  to return: {resume_command(run)}"))
+    elif verdict.exit_code == exitcodes.PREEMPTED:
         print_line(f"{verdict.message}\n  next step: {next_step(run, 'train again')}")
         if HostRecord.read(run).hosts > 1:
             print_line("             Run it on one host only. It prints the join command for the others.")
@@ -67,7 +69,7 @@ def conclude_interrupted(interrupt: RunInterrupted) -> int:
     step = newest_step(interrupt.run)
     newest = "" if step is None else f"    (the newest snapshot is of step {step})"
     advice = next_step(interrupt.run, interrupt.advice)
-    sys.stderr.write(f"Stopped at once by Ctrl-C, without saving.\n  next step: {advice}{newest}\n")
+    sys.stderr.write(f"Stopped at once by {interrupt.cause}, without saving.\n  next step: {advice}{newest}\n")
     return exitcodes.INTERRUPTED
 
 
@@ -126,7 +128,7 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> 
         f"# data:     {info.name}; {info.train_samples} training and {info.validation_samples} validation samples",
         *(f"# {line}" for line in info.overview),
         "# model:    " + (f"{format_count(parameters)} parameters" if parameters else "not counted before it is built"),
-        f"# batch:    {samples} samples per step over {world_size} workers"
+        f"# batch:    {samples} samples per step over {format_plural(world_size, 'worker')}"
         + (f", {'up to ' * info.variable_length}{samples * info.seq_len} tokens" if info.seq_len else ""),
         f"# length:   {steps} steps = {steps * samples / max(1, info.train_samples):.3g} epochs",
         *_memory_lines(recipe, info, parameters, world_size),

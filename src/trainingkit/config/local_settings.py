@@ -46,6 +46,7 @@ HOST_KEYS = (
     "snapshot.staging",
     "journal.fsync_s",
     "journal.queue_mb",
+    "membership.on_signal",
     "membership.start_s",
     "membership.wait_s",
     "membership.backlog_mb",

@@ -267,6 +267,10 @@ class MembershipSection(Section):
         default="continue",
         description="'continue': surviving workers keep their state; 'restart': they restart from the last snapshot",
     )
+    on_signal: Literal["auto", "leave", "stop"] = Field(
+        default="auto",
+        description="on SIGTERM or Ctrl-C, 'leave': only this host stops; 'stop': all do; 'auto': leave with --invite",
+    )
     min_hosts: int = Field(
         default=0,
         ge=0,

@@ -7,7 +7,7 @@ FAILED = 1
 BAD_INPUT = 2
 """Nothing was started: a setting, a file or an argument cannot be used."""
 PREEMPTED = 75
-"""Saved and stopped on SIGTERM, SIGUSR1, SIGINT or a stop file; the run can be resumed. Equals EX_TEMPFAIL."""
+"""Saved and stopped on a signal or `trainingkit stop`, or left a run that continues. Equals EX_TEMPFAIL."""
 INTERRUPTED = 130
 """A second Ctrl-C: stopped at once, nothing saved."""
 CLOSED_PIPE = 141

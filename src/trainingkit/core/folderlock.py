@@ -40,6 +40,18 @@ def hold(path: Path, *, wait_s: float = 0.0, shared: bool = False, joins: bool =
         yield
 
 
+def is_held(path: Path) -> bool:
+    """Return whether a job holds the lock file at `path`. Without support for locks, any job is assumed to."""
+    try:
+        with open(path, "r+", encoding="utf-8") as handle:
+            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError:
+        return True
+    return False
+
+
 def _open_lock_file(path: Path) -> IO[str]:
     try:
         return open(path, "a+", encoding="utf-8")  # NFS grants a shared lock only on a readable file

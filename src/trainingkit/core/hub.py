@@ -52,6 +52,8 @@ _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,95}(/[A-Za-z0-9][\w.-]{0,95})?", re.ASC
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 _UNCHECKED: set[Path] = set()
 """Cached folders for which the Hub did not answer. This process does not wait for it again."""
+_REPORTED: set[Path] = set()
+"""Those of them that the user has been told about."""
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,8 @@ def resolve(
     except Exception as error:  # The HTTP library and its exception types differ between huggingface_hub versions.
         if cached is None:
             raise request.explain(error) from error
-        if not is_commit(revision):
+        if not is_commit(revision) and cached not in _REPORTED:
+            _REPORTED.add(cached)
             sys.stderr.write(f"Note: Could not check the Hub for {name}; using cached commit {cached.name[:12]}.\n")
         _UNCHECKED.add(cached)
         folder = cached

@@ -8,7 +8,7 @@ outcomes/rank-*.json    how each rank ended              written by each rank, r
 timeline/rank-*.json    trace of one step                written by each rank, read by the report and by Perfetto
 snapshots/step-*/       checkpoints, manifest last       written by recovery
 .lock                   held by the running job          taken by the disk's first rank and the launcher
-stop                    a request to save and stop       created by the user, removed after the stop
+stop                    a request to save and stop       created by `stop`, removed after the stop
 journal/rank-*/         steps since a snapshot           written by each rank, read by resume and recover
 journal/run-id          ties the journal to snapshots    written by rank 0, read by resume
 choices.json            autotuning results               written by each host's first rank, read by resume
@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.core.errors import RunFolderError
-from trainingkit.core.folderlock import hold
+from trainingkit.core.folderlock import hold, is_held
 
 _FREE_SPACE = "Free space on that disk and resume, or start a new run with run.folder on another disk."
 _REMEDIES = {errno.ENOSPC: _FREE_SPACE, errno.EDQUOT: _FREE_SPACE}
@@ -180,6 +180,10 @@ class RunFolder:
             RunFolderError: If another job holds the lock.
         """
         return hold(self.root / ".lock", wait_s=wait_s, shared=shared, joins=joins)
+
+    def is_in_use(self) -> bool:
+        """Return whether a job has locked the folder."""
+        return is_held(self.root / ".lock")
 
     @staticmethod
     def existing(path: str | Path) -> RunFolder:

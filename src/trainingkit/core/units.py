@@ -155,6 +155,11 @@ def format_names(names: Sequence[str], shown: int) -> str:
     return ", ".join(names[:shown]) + (f" and {len(names) - shown} more" if len(names) > shown else "")
 
 
+def format_plural(count: int, noun: str) -> str:
+    """Format a count with its noun, as in '1 worker' or '2 workers'."""
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
 def format_count(count: float) -> str:
     """Format a count, such as '5 M', '12.3 k' or '950'."""
     scaled = _format_scaled(count, (("T", 10**12), ("B", 10**9), ("M", 10**6), ("k", 10**3)))

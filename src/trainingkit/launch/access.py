@@ -152,7 +152,13 @@ class Access:
 
     def how_to_return(self, member_ip: str) -> str:
         """Return advice for a host that has dropped out of a run, in which the host at `member_ip` was a member."""
-        return f"The other hosts may still be training. To return: {self._join_command(member_ip)}"
+        if command := self.rejoin_command(member_ip):
+            return f"The other hosts may still be training. To return: {command}"
+        return "The other hosts connect through this one. To return, resume the run here with --invite."
+
+    def rejoin_command(self, member_ip: str) -> str | None:
+        """Return the command with which this host joins its run again, or None if it must resume the run instead."""
+        return self._join_command(member_ip)
 
     def remember(self, record: HostRecord, saved: Path) -> HostRecord:
         """Keep the invitation in `saved`, and return `record` with the options that a resume needs."""
@@ -311,12 +317,9 @@ class InvitedAccess(Access):
             finally:
                 self._tunnel.announce(0)
 
-    def how_to_return(self, member_ip: str) -> str:
-        """Return advice for a host that has dropped out of a run. It names the saved invitation's file."""
-        if self._is_hub:
-            return "The other hosts connect through this one. To return, resume the run here with --invite."
-        command = self._join_command(shlex.quote(str(self._saved)) if self._saved else "INVITE")
-        return f"The other hosts may still be training. To return: {command}"
+    def rejoin_command(self, member_ip: str) -> str | None:
+        """Return the command that joins with the saved invitation's file, or None on the hub."""
+        return None if self._is_hub else self._join_command(shlex.quote(str(self._saved)) if self._saved else "INVITE")
 
     def remember(self, record: HostRecord, saved: Path) -> HostRecord:
         """Keep the invitation in `saved`, and return `record` with the options that a resume needs."""

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from trainingkit.cluster.channel import parse_body
-from trainingkit.cluster.membership.membership import BLOCKED, Elastic
+from trainingkit.cluster.membership.membership import BLOCKED, LEAVES, LEFT, Elastic
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address
 from trainingkit.core.errors import RunFolderError
@@ -30,6 +30,10 @@ from trainingkit.launch.pool import Worker, WorkerPool, describe_exit
 
 POLL_S = 0.1
 HUB_POLL_S = 1.0
+LEAVE_NOTICE = (
+    "This host finishes its step and leaves the run. A second signal exits immediately. "
+    "To stop all hosts instead, use `trainingkit stop RUN`."
+)
 
 
 @dataclass
@@ -51,10 +55,11 @@ class ElasticJob:
     Attributes:
         members: The run's members as this host's workers last reported them. Empty until they have met.
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
+        departure: A sentence that says when this host left a run that continues, or "".
     """
 
     def __init__(self, elastic: Elastic, max_replacements: int, access: Access | None = None) -> None:
-        self.rejoin_reason = ""
+        self.rejoin_reason = self.departure = ""
         self._access = access
         self._next_hub_poll = 0.0
         self.members: list[Member] = []
@@ -67,6 +72,11 @@ class ElasticJob:
     def addresses(self) -> list[Address]:
         """Where a new worker can reach the members."""
         return [Address(member.ip, member.port) for member in self.members]
+
+    @property
+    def other_ip(self) -> str:
+        """The address of a member on another host, or "" if there is none."""
+        return next((member.ip for member in self.members if member.host_id != self.host_id), "")
 
     def run(self, pool: WorkerPool, should_kill: Callable[[], bool], on_change: Callable[[], None]) -> WorkerResults:
         """Start the workers, wait for them, and return how they ended.
@@ -87,12 +97,15 @@ class ElasticJob:
                 if self._read_members(pool.running):
                     on_change()
                     self._next_hub_poll = 0.0
+                leaves = self.other_ip and self._elastic.read_report(pool.running[0].process.pid, LEAVES)
+                pool.leave_notice = LEAVE_NOTICE if leaves else ""
                 if fatal is None and self._stop_to_rejoin(pool):
                     fatal = WorkerResults()
                 if not self.members and should_kill():
                     pool.stop(signal.SIGKILL)
                     fatal = fatal or WorkerResults()
                 for worker in pool.poll():
+                    self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
                     result = self._read_result(worker, pool.first_rank + worker.local_rank)
                     if fatal is None and not self._continues_without(worker, result, pool):
                         fatal = result
@@ -131,7 +144,7 @@ class ElasticJob:
     def _continues_without(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> bool:
         """Handle a worker's exit, and return False if this host's other workers must stop too."""
         failure = next((each for each in result.outcomes.values() if each.status == "failed"), None)
-        if pool.signal is not None or not (failure or result.crashed):
+        if pool.signal is not None or self.departure or not (failure or result.crashed):
             return True
         is_only_host = self._elastic.max_hosts == 1
         if not self.members or (is_only_host and failure and not failure.secondary):  # the error would only recur

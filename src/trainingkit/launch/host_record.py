@@ -66,8 +66,7 @@ class HostRecord:
         if self.hosts == 1:
             return []
         if self.invited:  # a hub reuses its --listen and --public by itself
-            hosts = str(self.hosts) if self.min_hosts == self.hosts else self.option
-            return ["--hosts", hosts, "--invite", *(["--share-data"] if self.share_data else [])]
+            return ["--hosts", self.option, "--invite", *(["--share-data"] if self.share_data else [])]
         return ["--hosts", self.option, *(["--listen", self.listen] if self.listen else [])]
 
     @staticmethod

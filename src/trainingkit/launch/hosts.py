@@ -3,8 +3,8 @@
 Once the `lobby` has admitted them, the launchers check that they have the same run and can reach each other, and order
 themselves. Each of them then hands over to its `Supervisor`.
 
-With an invitation, `--hosts N` runs as the range N:N. Links across the internet break, and only elastic workers can
-save their state and wait. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
+With an invitation, `--hosts N` starts with N hosts and continues with any number, because machines on the internet come
+and go. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
 Elastic hosts also meet again if they have no majority and a host returns, or if the run has restarted without them.
 """
 
@@ -24,17 +24,19 @@ from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.network import Address, parse_address
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.compatibility import check_compatibility, continues_in_process, features_of
+from trainingkit.config.local_settings import flatten
 from trainingkit.config.recipe import Recipe, save_recipe
 from trainingkit.config.rules import HOST_RANGE_RESTARTS, Feature, notice
 from trainingkit.config.sections import MembershipSection
-from trainingkit.core import exitcodes, toml
+from trainingkit.core import exitcodes
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
+from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.units import format_seconds
+from trainingkit.core.units import format_plural, format_seconds
 from trainingkit.launch.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
 from trainingkit.launch.checks import announce_checks, check_host, has_snapshots, report_changes, show_warnings
 from trainingkit.launch.fork_server import preload_workers
@@ -84,14 +86,12 @@ def coordinate_run(
             field="--share-data",
             next_step="Remove one of them.",
         )
-    if invite is not None and not options.min_hosts and continues_in_process(recipe):
-        options = replace(options, min_hosts=options.count)
+    max_hosts = options.count if options.min_hosts or (invite is not None and continues_in_process(recipe)) else 0
     while True:
         with first_host(options, earlier=earlier, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
             announce_checks()
             info = check_host(recipe, run, resuming=resuming)
             show_warnings(info)
-            max_hosts = options.count if options.min_hosts else 0
             offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, max_hosts)
             shared = _serve_data(recipe, access.lobby.address.host, stack) if invite and invite.share_data else None
             offer = replace(offer, data=shared)
@@ -129,6 +129,7 @@ def join_run(
             try:
                 lobby = stack.enter_context(contextlib.closing(access.connect()))
                 offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
+                print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
                 with _reporting_failure(lobby):
                     run = local_run_folder(offer, folder)
                     fetch = download if access.invited else None
@@ -206,7 +207,7 @@ def _prepare_and_train(
     recipe: Recipe, run: RunFolder, access: Access, lobby: LobbyClient, offer: Offer, stack: contextlib.ExitStack
 ) -> Verdict:
     """Check and load the inputs of a joining host, and train. The run folder stays locked until `stack` closes."""
-    print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n\n{_format_recipe(recipe)}"))
+    print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n{_summarize_recipe(recipe, run)}"))
     if not access.invited:
         print_line(
             "Warning: This run has no --invite. Anyone who can reach its port can join, and nothing is encrypted."
@@ -222,7 +223,7 @@ def _prepare_and_train(
         owns_folder = stack.enter_context(_lock_folder(run, offer, access))
     show_warnings(info)
     inputs = data_inputs(shared_table(recipe)).values()
-    if access.invited and offer.data and offer.min_hosts and inputs and all(map(is_downloaded, inputs)):
+    if access.invited and offer.data and offer.max_hosts and inputs and all(map(is_downloaded, inputs)):
         offer = replace(offer, data=_serve_data(recipe, lobby.local_ip, stack))  # the sharing host may leave
     if offer.members:
         with interruptible(run, "join again"):
@@ -330,7 +331,7 @@ def _train(
 
 def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], hosts: Sequence[_HostInfo]) -> None:
     layout = ", ".join(f"{hosts[index].workers} on {group.names[index]}" for index in order)
-    print_line(f"Starting {sum(host.workers for host in hosts)} workers: {layout}.")
+    print_line(f"Starting {format_plural(sum(host.workers for host in hosts), 'worker')}: {layout}.")
     print_line("The workers load the model and compile uncached kernels, which can take a minute.")
     if recipe.trackers and order[0] != group.index:
         print_line(f"Note: This host's trackers are not used. Set them on {group.names[order[0]]}, which has rank 0.")
@@ -338,14 +339,24 @@ def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], host
         print_line("Note: run.min_workers has no effect with --hosts. A restart replaces the lost workers.")
 
 
-def _format_recipe(recipe: Recipe) -> str:
-    """Return the recipe as TOML, without most defaults and without settings that others override."""
-    table = recipe.model_dump(mode="json", exclude_defaults=True)
-    if recipe.lora.rank:
-        table["lora"] = recipe.lora.model_dump(mode="json")
-    if table.get("schedule", {}).get("warmup_share") is not None:
-        table["schedule"].pop("warmup_steps", None)
-    return toml.dump(table)
+def _summarize_recipe(recipe: Recipe, run: RunFolder) -> str:
+    """Describe in a few lines what this host is about to train, and name the file with all settings."""
+    table = flatten(shared_table(recipe))
+
+    def describe(section: str) -> str:
+        keys = ("path", "ref", "kind")
+        return str(next((table[f"{section}.{key}"] for key in keys if table.get(f"{section}.{key}")), "default"))
+
+    epochs, lora, lr = recipe.run.epochs, recipe.lora.rank, table.get("optimizer.lr")
+    length = f"{recipe.run.steps} steps" if epochs is None else f"{epochs:g} epoch{'s' * (epochs != 1)}"
+    lines = {
+        "model": describe("model") + (f", with LoRA of rank {lora}" if lora else ""),
+        "data": describe("data"),
+        "training": f"{length}, {describe('optimizer')}" + ("" if lr is None else f" at a learning rate of {lr:g}"),
+        "code": ", ".join(f"{key} = {value}" for key, value in named_code(table).items()),
+        "folder": f"{short_path(run.root)}; its recipe.toml lists all settings once training starts",
+    }
+    return "\n".join(f"  {name + ':':<10}{text}" for name, text in lines.items() if text)
 
 
 def _join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> Verdict:

@@ -58,7 +58,8 @@ class Offer:
         recipe: The resolved recipe, with the first host's absolute paths.
         run_name: The name of the run folder, without its location.
         resuming: Whether existing snapshots are continued instead of refused.
-        min_hosts, max_hosts: The range of `--hosts MIN:MAX`, or 0 for a fixed number.
+        min_hosts, max_hosts: The range of `--hosts MIN:MAX`, or 0 for a fixed number. `--hosts N --invite` sets only
+            `max_hosts`: the run starts with that many hosts, and continues with any number.
         members: If the run is already training, the addresses of its workers.
         command: The command of the first host. The offer of "launch" has no recipe.
         data: Where an invited host can download the data, if the run shares it.

@@ -6,7 +6,7 @@ them up as ranks and ends all of them when one dies. In a multi-host run, each h
 by one with `start`, through the agent's subprocess handler.
 
 Either way, the pool adds OMP_NUM_THREADS, sockets bound to one address, the fork server, an immediate exit on a second
-Ctrl-C, and the cleanup of leftover processes.
+signal, and the cleanup of leftover processes.
 """
 
 from __future__ import annotations
@@ -32,10 +32,13 @@ from trainingkit.cluster.network import serve_store
 from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
 from trainingkit.compat.distributed import launch_config
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.logging import print_line
 from trainingkit.launch.fork_server import forked_workers
 
 POLL_S = 0.25
 REAP_S = 5.0
+REPEAT_S = 0.5
+"""A SIGTERM within this time of the first signal is a duplicate, as `timeout` sends, and not a second request."""
 AGENT_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 """The signals that are forwarded, besides SIGINT. While torchrun's agent runs, it handles them."""
 
@@ -65,6 +68,7 @@ class WorkerPool:
     """This host's workers, which run `python ARGUMENTS`. Use it as a context manager.
 
     Inside the context, signals are forwarded to the workers. A second Ctrl-C kills them and raises KeyboardInterrupt.
+    While `leave_notice` is set, so does a second SIGTERM.
 
     Args:
         arguments: The interpreter's arguments, such as ("-m", "package.module", "argument").
@@ -78,6 +82,7 @@ class WorkerPool:
     Attributes:
         running: The workers from `start` that `poll` has not returned yet.
         signal: The first signal that was forwarded to them, if any.
+        leave_notice: What to print instead of calling `on_interrupt`, if SIGTERM and Ctrl-C make this host leave.
     """
 
     def __init__(
@@ -94,6 +99,8 @@ class WorkerPool:
         self.first_rank = slot.first_rank if slot else 0
         self.running: list[Worker] = []
         self.signal: signal.Signals | None = None
+        self.leave_notice = ""
+        self._leaving_since: float | None = None
         self._arguments = tuple(arguments)
         self._environment = _worker_environment(threads, slot)
         self._grace_s = grace_s
@@ -203,7 +210,15 @@ class WorkerPool:
 
     def _forward_signal(self, number: int, _frame: FrameType | None) -> None:
         received = signal.Signals(number)
-        if received == signal.SIGINT:
+        if self._leaving_since is not None and received in (signal.SIGINT, signal.SIGTERM):
+            if received == signal.SIGINT or time.monotonic() - self._leaving_since > REPEAT_S:
+                _on_second_interrupt(number, None)
+            return
+        if self.leave_notice and received in (signal.SIGINT, signal.SIGTERM):
+            self._leaving_since = time.monotonic()
+            with contextlib.suppress(OSError, RuntimeError):  # the terminal may be gone, or a write be in progress
+                print_line(self.leave_notice)
+        elif received == signal.SIGINT:
             signal.signal(signal.SIGINT, _on_second_interrupt)
             self._on_interrupt()
         if self._agent_is_running:
@@ -290,6 +305,6 @@ def _kill_children(*, except_pids: Container[int] = ()) -> list[psutil.Process]:
     return killed
 
 
-def _on_second_interrupt(_number: int, _frame: FrameType | None) -> None:
+def _on_second_interrupt(number: int, _frame: FrameType | None) -> None:
     _kill_children()
-    raise KeyboardInterrupt
+    raise KeyboardInterrupt if number == signal.SIGINT else KeyboardInterrupt("a second SIGTERM")

@@ -22,6 +22,7 @@ from trainingkit.cluster.network import DEFAULT_PORT, Address, serve_store
 from trainingkit.cluster.rank import HostSlot
 from trainingkit.core.exitcodes import DONE, FAILED, PREEMPTED
 from trainingkit.core.logging import print_line
+from trainingkit.core.units import format_plural
 from trainingkit.launch.access import Access, AlreadyTraining, first_host, joining_host
 from trainingkit.launch.elastic import POLL_S, ElasticJob, accepting_joins
 from trainingkit.launch.host_group import GATHER_S, HostGroup, require_reachable
@@ -87,7 +88,7 @@ def _run_ranks(command: Sequence[str], workers: int, access: Access, group: Host
         counts = [count for count, _ in hosts]
         slot = HostSlot(sum(counts[: group.index]), sum(counts), group.coordinator_ip, hosts[0][1], ip)
         layout = ", ".join(f"{count} on {name}" for count, name in zip(counts, group.names, strict=True))
-        print_line(f"Starting {sum(counts)} workers: {layout}.")
+        print_line(f"Starting {format_plural(sum(counts), 'worker')}: {layout}.")
     threads = threads_per_worker(workers)
     with WorkerPool(["-m", WORKER_MODULE, *command], workers, threads=threads, grace_s=GRACE_S, slot=slot) as pool:
         if offer.min_hosts:
@@ -126,7 +127,9 @@ def _run_elastic(pool: WorkerPool, access: Access, group: HostGroup, offer: Offe
     job = ElasticJob(elastic, max_replacements=0, access=access)
     with accepting_joins(job, access, group.local_ip, offer, None) as on_change:
         results = job.run(pool, lambda: group.should_kill_workers(GRACE_S), on_change)
-    if job.rejoin_reason:
+    if job.departure:
+        print_line(f"{job.departure} To return, start the same command again.")
+    elif job.rejoin_reason:
         print_line("Start the same command again on this host.")
         return PREEMPTED
     codes = [each.exit_code for each in results.outcomes.values()]

@@ -151,6 +151,8 @@ DISCONNECTED = "disconnected"
 """The status of a verdict whose only cause is a lost connection to another launcher."""
 REJOINING = "rejoining"
 """The status of a verdict after which this host meets the others again by itself."""
+DEPARTED = "departed"
+"""The status of a verdict for a host that has left a run, which continues on the others."""
 INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
 
 Conclude = Callable[[RunFolder, Verdict], int]
@@ -245,8 +247,8 @@ class Supervisor:
             min_workers = recipe.run.min_workers or workers
             is_elastic = min_workers < workers and continues_in_process(recipe)
             return Elastic(max_hosts=1, min_workers=min_workers) if is_elastic else None
-        is_elastic = offer.members or (offer.min_hosts and continues_in_process(recipe))
-        return Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None
+        is_elastic = offer.members or (offer.max_hosts and continues_in_process(recipe))
+        return Elastic(offer.min_hosts or 1, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None
 
     def _run_together(self, host_of_rank: list[int]) -> tuple[Attempt, dict[int, str]]:
         """Run non-elastic workers, which all stop if one dies. Return the overall result and this host's crashes."""
@@ -268,11 +270,21 @@ class Supervisor:
             self._open_pool(host_of_rank, needs_store=not elastic.join) as pool,
             self._accepting_joins(job) as on_change,
         ):
-            results = job.run(pool, self._should_kill, on_change)
+            try:
+                results = job.run(pool, self._should_kill, on_change)
+            except KeyboardInterrupt:
+                if self._access is not None and pool.leave_notice:
+                    print_line(self._access.how_to_return(job.other_ip))
+                raise
         attempt = judge_launch(results.outcomes, 0, results.crashed, pool.signal.name if pool.signal else None)
         if self._access is None:
             return attempt, results.crashed
         self._group.abort()  # only hosts whose workers have not met yet act on this
+        if job.departure:
+            command = self._access.rejoin_command(job.other_ip)
+            message = f"{job.departure} Later steps are saved only on the other hosts."
+            message += f"\n  to return: {command}" if command else ""
+            return Attempt(Verdict(exitcodes.PREEMPTED, DEPARTED, message, advised=bool(command))), {}
         if job.rejoin_reason:
             return Attempt(
                 Verdict(exitcodes.PREEMPTED, "preempted" if pool.signal else REJOINING, job.rejoin_reason)
@@ -280,9 +292,8 @@ class Supervisor:
         if not (results.outcomes or results.crashed):
             message = "Another host failed before training began. See its output."
             return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}
-        if attempt.verdict.exit_code == exitcodes.FAILED and len({member.host_id for member in job.members}) > 1:
-            other = next(member for member in job.members if member.host_id != job.host_id)
-            print_line(self._access.how_to_return(other.ip))
+        if attempt.verdict.exit_code == exitcodes.FAILED and job.other_ip:
+            print_line(self._access.how_to_return(job.other_ip))
         return Attempt(attempt.verdict), results.crashed  # a host returns by joining, not by a restart
 
     def _accepting_joins(self, job: ElasticJob) -> contextlib.AbstractContextManager[Callable[[], None]]:
@@ -354,8 +365,9 @@ class Supervisor:
 class RunInterrupted(KeyboardInterrupt):
     """Raised when Ctrl-C ends a run without saving. `advice` says what to do if the run has no snapshot."""
 
-    def __init__(self, run: RunFolder, advice: str) -> None:
+    def __init__(self, run: RunFolder, advice: str, cause: str = "Ctrl-C") -> None:
         super().__init__()
+        self.cause = cause
         self.run = run
         self.advice = advice
 
@@ -365,10 +377,10 @@ def interruptible(run: RunFolder, advice: str = "train again") -> Iterator[None]
     """Turn Ctrl-C into `RunInterrupted`, except under an external launcher, whose ranks may choose another folder."""
     try:
         yield
-    except KeyboardInterrupt:
-        if not find_place().alone:
+    except KeyboardInterrupt as interrupt:
+        if not find_place().alone or isinstance(interrupt, RunInterrupted):
             raise
-        raise RunInterrupted(run, advice) from None
+        raise RunInterrupted(run, advice, *interrupt.args[:1]) from None
 
 
 @contextlib.contextmanager

@@ -49,6 +49,8 @@ from trainingkit.device import is_gpu
 
 BLOCKED = "blocked"
 """The kind of a worker's report of whether it has long been unable to continue, and has saved what it can."""
+LEAVES, LEFT = "leaves", "left"
+"""The kinds of a worker's reports of whether a signal makes it leave the run, and of the sentence that it has left."""
 ELASTIC_VARIABLE = "TRAININGKIT_ELASTIC"
 """The environment variable that passes an `Elastic` to the workers, as JSON."""
 JOIN_VARIABLE = "TRAININGKIT_JOIN"

@@ -13,6 +13,8 @@ from functools import partial
 from typing import Any
 
 from trainingkit.cluster.garbage_collection import freeze_gc
+from trainingkit.cluster.membership.membership import LEAVES, describe_members
+from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.core.logging import LOG
@@ -44,6 +46,8 @@ STEPS_BEFORE_GC_FREEZE = 10
 """Steps before the garbage collector is frozen. By then all long-lived objects exist, and shorter runs are spared a
 full collection, which takes a few tenths of a second.
 """
+OTHER_RANK = "a request to another rank"
+"""The value of `kit.stopped` on the ranks that have not received the request themselves."""
 
 
 class Loop:
@@ -60,6 +64,7 @@ class Loop:
         skipper: Drops the batches that a rollback has excluded.
         budget: Enforces `memory.budget`, if that is set.
         is_running: Whether the callbacks have started, so that they must be told of a new runtime.
+        is_leave_due: Whether the ranks have agreed to let a host leave before the next step (`membership/leaving.py`).
     """
 
     runtime: Runtime
@@ -78,7 +83,7 @@ class Loop:
         self.stop = stop
         self.state = build_state(Collectives(lambda: self.session.control_group), events)
         self.budget: MemoryBudget | None = None
-        self.is_running = False
+        self.is_running = self.is_leave_due = False
         self._chunked_heads = chunked_heads(self.state.model)
         self._saves_on_request = False
 
@@ -107,10 +112,11 @@ class Loop:
         )
         self.budget = make_budget(state.config, state.model, session.device, self._memory, self.stop)
         self._track_snapshot_memory()
+        self._choose_signal_action()
 
     def install(self, runtime: Runtime) -> None:
         """Continue on a new runtime."""
-        self.runtime = runtime
+        self.runtime, self.is_leave_due = runtime, False
         self._load_batch_skipper()  # the position may precede a skip
         if self.is_running:
             self._saves_on_request = False
@@ -157,6 +163,32 @@ class Loop:
         """Record and announce new batch shares, if there are any."""
         if change is not None:
             self.events.notify("balance", record_split(self.session, change, self.state.step))
+
+    def drop_host(self, rank: int, reason: str) -> str | None:
+        """Make the host of `rank` leave after the next step, as on SIGTERM. All ranks call it with equal arguments.
+
+        Args:
+            reason: A lowercase clause for the user, such as "it slows the run by 30%".
+
+        Returns:
+            None if the host leaves, and otherwise a lowercase clause that says why it must stay.
+        """
+        membership, agent = self.session.membership, active_agent()
+        if membership is None or membership.elastic is None:
+            return "the hosts of this run are fixed"
+        members = membership.roster.members
+        leaving = [member for member in members if member.host_id == members[rank].host_id]
+        if shortage := membership.elastic.shortage([member for member in members if member not in leaving]):
+            return f"only {shortage} would remain"
+        if self.session.data_per_host:
+            return "no other host has its data"
+        with contextlib.suppress(OSError):  # without its agent, this worker is about to be dropped anyway
+            if agent is not None and agent.state().hub_ip == members[rank].ip:
+                return "the other hosts connect through it"
+        self.events.notify("balance", f"Dropping {describe_members(leaving, membership.roster)}, because {reason}.")
+        if membership.member in leaving:
+            self.stop.request("load balancing", leave=True)
+        return None
 
     def finish_early(self) -> None:
         """End training, now that all ranks know of a `kit.request_stop`."""
@@ -262,6 +294,16 @@ class Loop:
         except Exception:  # it must not hide the first error
             LOG.exception("a callback failed while the loop was ending")
 
+    def _choose_signal_action(self) -> None:
+        """Apply `membership.on_signal`, and tell the launcher, which explains a signal to the user."""
+        action, membership = self.state.config.membership.on_signal, self.session.membership
+        if membership is not None and membership.elastic is not None:
+            self.stop.leaves_on_signal = action == "leave" or (action == "auto" and active_agent() is not None)
+            membership.elastic.report(LEAVES, self.stop.leaves_on_signal)
+        elif action == "leave":
+            text = "membership.on_signal = 'leave' has no effect, because the workers of this run are fixed."
+            self.events.defer("compatibility", f"{text} A signal stops all of them.")
+
     def _load_batch_skipper(self) -> None:
         spans, accumulate = read_skips(self.runtime.session.run), self.state.config.step.accumulate
         self.skipper = BatchSkipper(spans, accumulate=accumulate, notify=self.events.notify)
@@ -272,13 +314,15 @@ class Loop:
 
     def _handle_control_requests(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
         state, control = self.state, result.control
+        # A request to leave stops the run if all ranks make it, or if the script has not called `kit.batches` since.
+        stops = control.stop or (control.leave and (self.is_leave_due or control.leave == self.session.world_size))
         if isinstance(verdict, Rollback):
             state.stopped = RestartReason.ROLLBACK  # a pending signal applies to the restarted loop
-        elif control.stop:
-            state.stopped = self.stop.requested or "a request to another rank"
+        elif stops:
+            state.stopped = self.stop.requested or OTHER_RANK
         elif control.finish:
             self.finish_early()
-        state.admitting = control.admit > 0
+        state.admitting, self.is_leave_due = control.admit > 0, control.leave > 0
         # Local steps receive the sums one step late, so a request that was just served arrives a second time.
         self._saves_on_request = control.save > 0 and not (attempt.is_local and self._saves_on_request)
         if self._saves_on_request:

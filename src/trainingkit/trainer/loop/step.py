@@ -481,7 +481,8 @@ class StepEngine:
         elif self._reduces_loss and weight:
             loss = mean_loss([*self._losses, last_loss.detach()], self._denominators)
         values = Control(
-            stop=self._stop.poll(),
+            stop=self._stop.poll() and not self._stop.leaves,
+            leave=self._stop.leaves,
             finish=state.finish_request is not None,
             save=state.save_request,
             snapshot_due=self._checkpointer.requests_snapshot(),

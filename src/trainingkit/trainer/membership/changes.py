@@ -34,9 +34,9 @@ from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
-from trainingkit.trainer.loop.loop import Loop
+from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
 from trainingkit.trainer.loop.runtime import Runtime
-from trainingkit.trainer.membership import download
+from trainingkit.trainer.membership import download, leaving
 from trainingkit.trainer.membership.lost_hub import HubLost, is_hub_lost, save_alone, writes_alone
 from trainingkit.trainer.membership.regroup import (
     CONNECT_S,
@@ -71,7 +71,7 @@ class MembershipChanges:
     Attributes:
         backlog: To be passed to every runtime.
         is_in_lockstep: False from this worker's admission until its next batch. The members are then fetching
-            a batch, so it must not start another collective operation.
+            a batch, so it must not start another collective operation. It is also false once this worker has left.
     """
 
     def __init__(self, loop: Loop, membership: Membership) -> None:
@@ -88,7 +88,7 @@ class MembershipChanges:
         self._extras: dict[str, Any] = {}
         self._pretrained: Mapping[str, str] = {}
         self._roster: Roster | None = None
-        self._in_pass = self._must_reopen = self._has_changed = False
+        self._in_pass = self._must_reopen = self._has_changed = self._has_left = False
         self._failures = 0
 
     def begin(self) -> None:
@@ -146,6 +146,8 @@ class MembershipChanges:
 
     def batches(self, loader: Iterable[Any], open_pass: Callable[[], Generator[Any]]) -> Iterator[Any]:
         """Yield the batches of `open_pass()`, which is called again at the saved position after each change."""
+        if self._has_left:
+            return
         self.reshard(loader)
         self._progress.position = self._state.position.opening(loader)
         self._in_pass, self._must_reopen, batches = True, True, None
@@ -155,6 +157,9 @@ class MembershipChanges:
                 try:
                     if batches is not None and not self._must_reopen:
                         self._between_steps()
+                        if self._has_left:
+                            batches.close()
+                            return
                     if batches is None or self._must_reopen:
                         batches = self._reopen_loader(loader, batches, open_pass)
                         continue
@@ -209,14 +214,17 @@ class MembershipChanges:
 
     @cpu_default_device()
     def _between_steps(self) -> None:
-        """Serve downloads, admit the workers that are ready, and wait while there are too few members."""
+        """Serve downloads, let hosts leave, admit the workers that are ready, and wait while there are too few."""
         state, runtime = self._state, self._loop.runtime
         if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
             return
         self._donor.between_steps(self._state_views)
-        if not state.admitting and (shortage := self._elastic.shortage(self._membership.roster.members)):
+        is_changing = state.admitting or self._loop.is_leave_due
+        if not is_changing and (shortage := self._elastic.shortage(self._membership.roster.members)):
             self._wait_for_workers(shortage)
-        if state.admitting:
+        if self._loop.is_leave_due:
+            self._let_hosts_leave()
+        elif state.admitting:
             began_s = time.monotonic()
             runtime.saving.save_due()
             runtime.engine.wait_for_control()
@@ -226,8 +234,26 @@ class MembershipChanges:
             self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
             self._restore_data_position()
 
+    def _let_hosts_leave(self) -> None:
+        """Continue without the workers that have asked to leave, or leave as one of them. All members call this."""
+        began_s, loop = time.monotonic(), self._loop
+        if (departure := leaving.hand_over(loop, self._membership)) is None:
+            return
+        if self._membership.member not in departure.members:
+            self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
+            self._restore_data_position()
+            return
+
+        def close(saves: bool) -> None:
+            replica = self._close_and_keep_state()
+            if saves:
+                save_alone(replica, self._progress, loop.session, self._extras["checkpointer"], self._notify)
+
+        self._has_left, self.is_in_lockstep = True, False
+        leaving.leave(loop, self._membership, departure, close)
+
     def _wait_for_workers(self, shortage: str) -> None:
-        """Save a snapshot, then serve downloads until the members admit a worker or stop. All of them call this.
+        """Save a snapshot, then serve downloads until the members change or stop. All of them call this.
 
         Args:
             shortage: Describes the remaining workers for the user.
@@ -240,7 +266,7 @@ class MembershipChanges:
                 runtime.saving.save(state.step, wait=True)
             except NotWritten as error:
                 saved = error.problem
-            while not (state.admitting or state.stopped):
+            while not (state.admitting or state.stopped or self._loop.is_leave_due):
                 waited_s = time.monotonic() - began_s
                 if waited_s > reminded_s + REMINDER_S:
                     reminded_s, left = waited_s, format_seconds(max(0.0, wait_s - waited_s))
@@ -248,11 +274,12 @@ class MembershipChanges:
                     events.notify("waiting", text)
                 time.sleep(POLL_S)
                 self._donor.between_steps(self._state_views)
-                flags = stop.poll(), waited_s > wait_s, runtime.session.has_joiner()
-                stops, expired, ready = runtime.collectives.sum(*flags)
+                flags = stop.poll() and not stop.leaves, stop.leaves, waited_s > wait_s, runtime.session.has_joiner()
+                stops, leaves, expired, ready = runtime.collectives.sum(*flags)
                 state.admitting = bool(ready and not stops)
+                self._loop.is_leave_due = bool(leaves and not (stops or expired))
                 if stops or (expired and not ready):
-                    state.stopped = stop.requested or ("a request to another rank" if stops else TOO_FEW_WORKERS)
+                    state.stopped = stop.requested or (OTHER_RANK if stops else TOO_FEW_WORKERS)
 
     def _state_views(self) -> tuple[SharedState, dict[str, Any]]:
         shared = SharedState.from_live_state(self._state, self._loop.runtime.sync.state_views(), self._pretrained)

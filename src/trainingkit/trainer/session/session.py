@@ -261,6 +261,8 @@ def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *,
     folder = run or RunFolder((config.run.folder or new_run_path(RUNS, config.name)).absolute())
     folder.create()
     with contextlib.ExitStack() as closing:
+        with contextlib.suppress(RunFolderError):  # a member holds the lock if it has the same disk
+            closing.enter_context(folder.locked(joins=True))
         scratch = RunFolder(Path(closing.enter_context(tempfile.TemporaryDirectory())))
         scratch.create()
         with contextlib.suppress(OSError):
@@ -358,7 +360,8 @@ def _choose_threads(wanted: int | None, place: Place) -> tuple[int, str]:
         return torch.get_num_threads(), "set by the script"
     threads = threads_per_worker(place.local_world_size, wanted=wanted)
     torch.set_num_threads(threads)
-    return threads, "set in the recipe" if wanted else f"{place.local_world_size} workers share this host's cores"
+    users = f"{place.local_world_size} workers share" if place.local_world_size > 1 else "1 worker has"
+    return threads, "set in the recipe" if wanted else f"{users} this host's cores"
 
 
 def _agree_on_run_folder(joined: JoinedRanks | None, number: int, config: KitConfig, place: Place) -> Path:

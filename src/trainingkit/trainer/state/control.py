@@ -37,6 +37,7 @@ class Control(NamedTuple):
 
     Attributes:
         stop: A signal or the stop file asks to interrupt the run.
+        leave: The rank asks to leave an elastic run, which continues without it.
         finish: `kit.request_stop` was called.
         save: `kit.request_save` was called.
         snapshot_due: The time between snapshots has elapsed.
@@ -50,6 +51,7 @@ class Control(NamedTuple):
     """
 
     stop: float = 0.0
+    leave: float = 0.0
     finish: float = 0.0
     save: float = 0.0
     snapshot_due: float = 0.0
@@ -184,10 +186,13 @@ class StopRequest:
 
     Attributes:
         requested: The name of the signal, `STOP_FILE_REASON`, the reason given to `request`, or None.
+        leaves: Whether that request is only for this host to leave an elastic run, and not for all hosts to stop.
+        leaves_on_signal: Whether SIGTERM and SIGINT are such requests. SIGUSR1 and the file never are.
     """
 
     def __init__(self) -> None:
         self.requested: str | None = None
+        self.leaves = self.leaves_on_signal = False
         self._file: Path | None = None
         self._polled_s = -STOP_FILE_POLL_S
         self._previous_handlers: dict[int, Any] = {}
@@ -200,16 +205,18 @@ class StopRequest:
         for number in STOP_SIGNALS:
             self._previous_handlers[number] = signal.signal(number, self._on_signal)
 
-    def request(self, reason: str) -> None:
-        """Ask for a stop from within this process."""
-        self.requested = self.requested or reason
+    def request(self, reason: str, *, leave: bool = False) -> None:
+        """Ask for a stop from within this process, or with `leave`, for this host to leave. A stop takes precedence."""
+        if self.requested is None or (self.leaves and not leave):
+            self.requested, self.leaves = reason, leave
 
     def poll(self) -> bool:
         """Return whether a stop has been requested. The stop file is checked periodically, not on every call."""
-        if self.requested is None and self._file is not None and time.monotonic() - self._polled_s >= STOP_FILE_POLL_S:
+        is_watching = self.requested is None or self.leaves
+        if is_watching and self._file is not None and time.monotonic() - self._polled_s >= STOP_FILE_POLL_S:
             self._polled_s = time.monotonic()
             if self._file.exists():
-                self.requested = STOP_FILE_REASON
+                self.request(STOP_FILE_REASON)
         return self.requested is not None
 
     def restore(self) -> None:
@@ -221,6 +228,7 @@ class StopRequest:
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGINT and self.requested == signal.Signals.SIGINT.name:
             raise KeyboardInterrupt
+        self.leaves = self.leaves_on_signal and number != signal.SIGUSR1 and (self.leaves or self.requested is None)
         self.requested = signal.Signals(number).name
 
 

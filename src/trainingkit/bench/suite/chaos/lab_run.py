@@ -376,7 +376,7 @@ class LabRun:
 
     def stop(self) -> None:
         """Ask the run to save and stop, and wait until it has."""
-        self._processes[min(self.alive)].send_signal(signal.SIGTERM)
+        self._processes[min(self.alive)].send_signal(signal.SIGUSR1)
         self.until(lambda: not self.running, "end of the run")
 
     def compare_replicas(self, hosts: Collection[int]) -> None:

@@ -1,0 +1,93 @@
+"""`trainingkit stop`: make all hosts of a running job save and exit."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+from trainingkit.cli.options import run_folder
+from trainingkit.core import exitcodes, outcome
+from trainingkit.core.errors import ClusterError, RunFolderError
+from trainingkit.core.files import short_path
+from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_seconds, parse_seconds
+
+POLL_S = 0.2
+REMINDER_S = 30.0
+
+
+def stop(run: Path, *, wait: str = "10min") -> int:
+    """Stop a run on all its machines after the current step, with a snapshot (checkpoint) from which it can resume.
+
+    Run it on any machine that is training, with that machine's run folder. It also stops a script that uses `attach`.
+    In a run with --invite, Ctrl-C and SIGTERM make only one machine leave.
+
+    Examples:
+      trainingkit stop runs/finetune-20261130-120000
+      trainingkit stop runs/finetune-20261130-120000 --wait 0s
+
+    Exit codes: 0 stopped or finished, 1 the run failed or has not stopped in time, 2 nothing is running there.
+
+    Parameters
+    ----------
+    run
+        The run folder.
+    wait
+        How long to wait until the run has stopped. With 0s, the command only makes the request.
+    """
+    wait_s = parse_seconds(wait, field="--wait")
+    folder = RunFolder(run.resolve())
+    if not folder.is_in_use():
+        raise RunFolderError(
+            "No job on this machine is using this run folder.",
+            field="RUN",
+            found=str(run_folder(run).root),
+            expected="the folder of a run that is training",
+            next_step="If the run continues on other machines, stop it on one of those.",
+        )
+    with folder.written():
+        folder.stop.touch()
+    print_line("Asked all hosts to finish their step, save and stop.")
+    if not wait_s:
+        return exitcodes.DONE
+    _wait_until_stopped(folder, wait_s)
+    with contextlib.suppress(OSError):  # a run that has ended for another reason must not stop when it is resumed
+        folder.stop.unlink()
+    return _report_end(folder)
+
+
+def _wait_until_stopped(folder: RunFolder, wait_s: float) -> None:
+    began_s = reminded_s = time.monotonic()
+    while folder.is_in_use():
+        if time.monotonic() - began_s > wait_s:
+            raise ClusterError(
+                f"The run has not stopped within {format_seconds(wait_s)}. The request still holds.",
+                field="--wait",
+                next_step=f"See the output of its command. To withdraw the request, delete {short_path(folder.stop)}.",
+            )
+        if time.monotonic() - reminded_s > REMINDER_S:
+            reminded_s = time.monotonic()
+            print_line("Still waiting. A run that is loading or waiting for hosts stops after its first step.")
+        time.sleep(POLL_S)
+
+
+def _report_end(folder: RunFolder) -> int:
+    from trainingkit.cli.next_step import resume_command
+    from trainingkit.trainer.resume_advice import describe_how_to_resume, made_by_script
+
+    outcomes = outcome.read(folder)
+    verdict = outcome.verdict(outcomes, 0, {})
+    if not outcomes or verdict.status == "failed":
+        raise ClusterError(
+            "The run has ended on this machine without a final snapshot.",
+            found=verdict.message.partition("\n")[0] or None,
+            next_step=f"See its output. To list the saved steps: trainingkit recover {short_path(folder.root)}",
+        )
+    if verdict.exit_code == exitcodes.DONE:
+        print_line("The run finished before it could stop.")
+    else:
+        advice = describe_how_to_resume(folder) if made_by_script(folder) else resume_command(folder)
+        print_line(f"{verdict.message}\n  next step: {advice}")
+    return exitcodes.DONE

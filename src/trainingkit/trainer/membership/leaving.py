@@ -1,0 +1,114 @@
+"""Let hosts leave an elastic run between two steps, while the others continue.
+
+    StopRequest.leaves   a signal or `Loop.drop_host` has asked this worker to leave
+    Control.leave        all ranks learn of that with the step's all-reduce
+    hand_over            before the next batch, they merge the work in flight and copy the records
+    leave                the leaving workers save alone, while the others already rebuild their process groups
+
+The leaving workers' error-feedback residuals are dropped, because sending them would take as long as sending the model.
+All hosts save and stop instead if none would remain, or if the others reach each other only through a leaving hub.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from trainingkit.cluster.membership.membership import LEFT, Membership, describe_members
+from trainingkit.cluster.membership.roster import Member
+from trainingkit.cluster.tunnel.local import active_agent
+from trainingkit.core import exitcodes
+from trainingkit.core.outcome import Outcome
+from trainingkit.recovery.mirror import mirror_records
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
+
+AGENT_S = 1.0
+
+
+@dataclass(frozen=True)
+class Departure:
+    """The workers that leave after the current step.
+
+    Args:
+        reason: What has asked the first of them to leave, such as "SIGTERM".
+    """
+
+    members: Sequence[Member]
+    reason: str
+
+
+def hand_over(loop: Loop, membership: Membership) -> Departure | None:
+    """Agree on who leaves, and give the others their work. Return None if all stop instead. All members call this.
+
+    Raises:
+        PeerLost: If a member is lost. The request to leave then still holds, and is served after the next step.
+    """
+    state, runtime, session, roster = loop.state, loop.runtime, loop.session, membership.roster
+    elastic = membership.elastic
+    assert elastic is not None
+    loop.is_leave_due = False
+    runtime.saving.save_due()
+    runtime.engine.wait_for_control()
+    own = loop.stop.requested if loop.stop.leaves else None, *_find_routes(roster.members, membership.member)
+    answers = runtime.collectives.gather(own, doing="letting a host leave")
+    reasons = {member: reason for member, (reason, *_) in zip(roster.members, answers, strict=True) if reason}
+    hosts = {member.host_id for member in reasons} if elastic.host_id else ()  # a launcher's workers leave together
+    leaving = [member for member in roster.members if member in reasons or member.host_id in hosts]
+    staying = {rank: member for rank, member in enumerate(roster.members) if member not in leaving}
+    names, hub_leaves = describe_members(leaving, roster), any(member.ip == answers[0][1] for member in leaving)
+    needs_hub = hub_leaves and any(other in staying for rank in staying for other in answers[rank][2])
+    if needs_hub:
+        text = (
+            f"The other hosts reach each other only through {names}, which is leaving, so all hosts save and stop. "
+            "With `trainingkit relay` as the hub, any host can leave."
+        )
+        loop.events.notify("handover", text)
+    if needs_hub or not staying:
+        state.stopped = loop.stop.requested or OTHER_RANK
+        return None
+    with detect_lost_peers():
+        runtime.sync.settle()
+    runtime.checkpointer.wait()
+    reason, shortage = next(iter(reasons.values())), elastic.shortage(list(staying.values()))
+    sequel = "The run continues on the remaining hosts."
+    if shortage:
+        sequel = f"Only {shortage} remain, so they save and wait for a host to join."
+    if hub_leaves:
+        sequel += " No host can join until the inviting one resumes the run."
+    if session.data_per_host:
+        sequel += " With data.per_host, the leaving host's data is no longer trained on."
+    loop.events.notify("handover", f"{names} leaves after step {state.step} because of {reason}. {sequel}")
+    mirror_records(session.run, session.disks, session.snapshot_group)
+    runtime.collectives.barrier()
+    return Departure(leaving, reason)
+
+
+def leave(loop: Loop, membership: Membership, departure: Departure, close: Callable[[bool], object]) -> None:
+    """End this worker's membership after `hand_over`, without any collective.
+
+    Args:
+        close: Closes the runtime and, if its argument is true, writes a snapshot of this worker alone.
+    """
+    state, session, members = loop.state, loop.session, membership.roster.members
+    assert membership.elastic is not None
+    state.stopped = loop.stop.requested or departure.reason
+    membership.close()  # first, because the others regroup as soon as this worker's port is closed
+    membership.elastic.report(LEFT, f"This host left the run after step {state.step}.")
+    # A disk that a remaining worker uses gets that worker's snapshots and outcome.
+    saves = session.disks.is_leader and all(members[rank] in departure.members for rank in session.disks.local_ranks)
+    close(saves)
+    with contextlib.suppress(OSError):
+        for rank in range(session.world_size) if saves else ():
+            Outcome(rank, "preempted", exitcodes.PREEMPTED, state.step).write(session.run)
+    loop.events.flush()
+
+
+def _find_routes(members: Sequence[Member], own: Member) -> tuple[str, list[int]]:
+    """Return the hub's address, and the ranks that this worker reaches only through it. Both are empty without one."""
+    with contextlib.suppress(OSError):
+        if (agent := active_agent()) is not None:
+            state = agent.state(timeout_s=AGENT_S)
+            return state.hub_ip, [rank for rank, each in enumerate(members) if each.ip not in (own.ip, *state.direct)]
+    return "", []
