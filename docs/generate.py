@@ -19,10 +19,10 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "recipe-keys": recipe_keys.render,
     "results": results.full,
     "results-if-stored": results.if_stored,
+    "results-if-current": results.if_current,
     "headline": results.headline,
     "headline-times": results.headline_times,
     "network-codecs": results.network_codecs,
-    "network-auto": results.network_auto,
     "recovery-losses": results.recovery_losses,
 }
 _PART = re.compile(r"(?ms)^(<!-- generated: ([^\n]+) -->)$.*?^<!-- end -->$")

@@ -46,9 +46,16 @@ def if_stored(*names: str) -> str:
     return "\n\n".join([full(*stored), *missing] if stored else missing)
 
 
+def if_current(name: str) -> str:
+    """Render a result, unless it measures code of the first release that has been replaced."""
+    if load(name).versions["trainingkit"] != "0.1.0":
+        return full(name)
+    return f"The result in `{name}.json` is from version 0.1.0, and is not shown because the measured code has changed."
+
+
 def plots() -> dict[str, str]:
     """Return the plots of the benchmark pages by file name."""
-    return pictures([load("frontier"), load("frontier-3-seeds")]) | {"headline.svg": headline_svg(load("headline"))}
+    return pictures([load("frontier-3-seeds"), load("frontier")]) | {"headline.svg": headline_svg(load("headline"))}
 
 
 def headline() -> str:
@@ -83,24 +90,6 @@ def network_codecs(*names: str) -> str:
     ]
     columns = ("Link", "Contender", "Step (s)", "Speed kept", "Sent per step", "Loss (steps)")
     return f"{table(columns, rows)}\n\n{_sources(results)}"
-
-
-def network_auto(*names: str) -> str:
-    """Render one row for each link, with the compression level that "auto" chose."""
-    results, rows = [load(name) for name in names], []
-    for result in results:
-        ours, plain = auto_row(result), find_row(result, contender="plain")
-        goal = next(check.goal for check in result.checks if check.name.startswith("kept_share"))
-        level = ours["label"].partition(": ")[2]
-        times = (f"{row['step_s']:.2f}" for row in (ours, plain))
-        rows.append((_link(result), f"`{level}`", *times, _speed_kept(ours), goal, format_bytes(ours["wire_bytes"])))
-    columns = ("Link", "Level", "Step (s)", "Plain DDP (s)", "Speed kept", "Goal", "Sent per step")
-    return f"{table(columns, rows)}\n\n{_sources(results)}"
-
-
-def auto_row(result: Result) -> dict[str, Any]:
-    """Return the row of "auto" in a network result."""
-    return next(row for row in result.rows if row["label"].startswith("TrainingKit auto"))
 
 
 def recovery_losses(name: str) -> str:

@@ -109,6 +109,12 @@ def test_source_and_test_files_named_on_pages_and_in_docstrings_exist() -> None:
     assert missing == []
 
 
+def test_pages_named_in_messages_and_docstrings_exist() -> None:
+    texts = {file: file.read_text(encoding="utf-8") for file in [*SOURCES, *ROOT.glob("recipes/*.toml")]}
+    named = {(_name(file), path) for file, text in texts.items() for path in re.findall(r"docs/[\w/-]+\.md", text)}
+    assert named and [(file, path) for file, path in named if not (ROOT / path).exists()] == []
+
+
 def test_the_diagram_of_packages_shows_the_enforced_order() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     enforced = [re.findall(r"trainingkit\.(\w+)", layer) for layer in contracts[0]["layers"]]
