@@ -33,7 +33,7 @@ plugins:
 nav:
   - Home: README.md
   - Tutorials:
-      - Fine-tune on two machines: tutorial-two-machines.md
+      - A home machine and a rented GPU: tutorial-two-machines.md
       - Compress your own script: tutorial-script.md
       - Attach to your loop: attach.md
       - Train from a recipe: training.md

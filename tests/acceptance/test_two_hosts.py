@@ -9,7 +9,6 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -142,12 +141,12 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         before_training = link_bytes()
         Command(lab, 1, tmp_path / "clear.log", installed / "python", "-c", SEND_CLEAR_TEXT, lab.address(0)).finish(0)
         first.expect(rf"step +{STOP_AFTER}/")
-        first.process.send_signal(signal.SIGTERM)
+        (first_run,) = (lab.disk(0).work / "runs").iterdir()
+        run = Path("runs", first_run.name)
+        assert "the state is saved" in trainingkit(1, "stop", "stop", run).finish(0)
         first.finish(75)
         second.finish(75)
 
-        (first_run,) = (lab.disk(0).work / "runs").iterdir()
-        run = Path("runs", first_run.name)
         # With a MIN of 1 the first host would finish this short run before the second is back.
         first, second = start_both("resume", "2:2", "resume", run)
         first.expect(rf"step +{KILL_AFTER}/")
