@@ -67,8 +67,8 @@ def test_the_cache_is_used_when_the_hub_is_unavailable(server, monkeypatch, caps
         server.responding.clear()
     else:
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    assert resolve() == cached
-    assert f"using cached commit {server.main[:12]}" in capsys.readouterr().err
+    assert resolve() == resolve() == cached
+    assert capsys.readouterr().err.count(f"using cached commit {server.main[:12]}") == 1
     with pytest.raises(ConfigError, match="HF_HUB_OFFLINE" if outage == "offline" else "could not be downloaded"):
         resolve(files=hub.WEIGHT_FILES)
 
