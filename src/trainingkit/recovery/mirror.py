@@ -51,15 +51,19 @@ class _FileState(NamedTuple):
     tail_crc32: int = 0
 
 
-def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) -> None:
+def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None, *, mid_run: bool = False) -> None:
     """Bring every disk's run folder up to date before training, except for snapshots. All ranks must call this.
+
+    Args:
+        mid_run: Keep the run's ID even if no disk here has a snapshot yet, because a host that has left may have one.
 
     Raises:
         ConfigError: If the folders hold snapshots of different runs.
     """
     if disks.shared:
         with contextlib.suppress(OSError):  # a folder without an ID is identified by its snapshots
-            if disks.is_leader and not layout.list_snapshot_folders(run.snapshots) and not has_memory_id(run.snapshots):
+            may_be_new = disks.is_leader and not mid_run
+            if may_be_new and not layout.list_snapshot_folders(run.snapshots) and not has_memory_id(run.snapshots):
                 write_history(run, History(uuid.uuid4().hex))
         return
     gathered = on_all_ranks(group, lambda: _folder_state(run) if disks.is_leader else None, doing=_COMPARING)
@@ -75,7 +79,7 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None) 
             expected="the same run, or an empty folder, on every host",
             next_step="Rename the folder on the hosts that have the wrong run, then start again.",
         )
-    known_id = next((state.history.run for state in started if state.history.run), "")
+    known_id = next((state.history.run for state in started or (states if mid_run else ()) if state.history.run), "")
     run_id = known_id or on_all_ranks(group, lambda: uuid.uuid4().hex, doing=_COMPARING)[0]
     on_all_ranks(group, lambda: _adopt_folder_state(run, newest, run_id) if disks.is_leader else None, doing=_COMPARING)
     mirror_records(run, disks, group, training=False)

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from ranks import until
 from support.elastic_runs import ENDLESS, INT4, check_each_sample_once, final_weights, settings
 from support.ports import reserve_port
 from trainingkit.trainer.state.control import STOP_FILE_REASON, StopRequest
@@ -151,10 +150,10 @@ def test_a_second_signal_ends_a_host_whose_step_hangs(hosts):
     hosts.expect(1, "step +3/")
     hosts.signal(0, signal.SIGSTOP)
     leaver = hosts.commands[1]
-    hosts.expect(1, "no heartbeat")
     leaver.signal(signal.SIGTERM)
-    hosts.expect(1, "A second signal exits immediately")
-    until(lambda: leaver.process.poll() is not None or leaver.signal(signal.SIGTERM), deadline_s=100, what="the exit")
+    hosts.expect(1, "(?s)A second signal exits immediately.*no heartbeat")
+    leaver.signal(signal.SIGTERM)
+    hosts.finish(130, 1)
     assert "Stopped at once by a second SIGTERM" in leaver.stderr() and "To return" in leaver.stdout()
 
 

@@ -76,7 +76,7 @@ def reopen_session(old: Session, membership: Membership, *, codec: str, timeout_
     run = old.joins or old.run
     with run.written():
         disks = detect_disks(run.root, store, rank, ranks)
-    reconcile_folders(run, disks, group)
+    reconcile_folders(run, disks, group, mid_run=True)
     with contextlib.suppress(OSError):
         clear_outcomes(run, disks)
     here = [member for member in roster.members if member.host_id == own.host_id]
