@@ -39,7 +39,8 @@ def succeed(command, *words):
 
 
 def train(command, model, *overrides):
-    settings = ["run.folder=run", "data.validation_path=validation.jsonl", "precision.compute=fp32", *overrides]
+    settings = ["run.folder=run", "data.validation_path=validation.jsonl", "precision.compute=fp32"]
+    settings += ["eval.answers=0", *overrides]
     options = [word for setting in settings for word in ("--set", setting)]
     return succeed(command, "train", "finetune", "--model", model, "--data", "chats.jsonl", *options)
 

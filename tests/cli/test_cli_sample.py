@@ -46,7 +46,7 @@ def test_a_prompt_that_fills_the_context_is_skipped(train):
 
 
 def test_a_model_that_does_not_fit_is_skipped(train, monkeypatch):
-    monkeypatch.setattr("trainingkit.cli.train_output.available_memory", lambda: 1000)
+    monkeypatch.setattr("trainingkit.trainer.trained.generate.available_memory", lambda: 1000)
     assert "of memory, and 1 kB is free" in train()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -88,6 +89,19 @@ def test_names_from_outside_stay_text_in_the_browser(browser, tmp_path):
     assert browser.execute_script("return document.querySelectorAll('img, a[href]').length") == 0
     assert all(drawn == "true" for drawn, _ in browser.execute_script(SHAPES).values())
     assert browser.get_log("browser") == [] and overflow(browser) == 0
+
+
+@pytest.mark.long
+def test_small_values_get_no_milli_or_micro_on_an_axis(browser, tmp_path):
+    slow = [runs.step(n, 1e-5 * n, tokens=1, wire_bytes=0, step_s=1.2) for n in (1, 2, 3)]
+    quick = [runs.step(n, step_s=2e-5, phases={"forward": 2e-5}) for n in (1, 2, 3)]
+    for name, steps in (("slow", slow), ("quick", quick)):
+        rows: dict[int, list[Record]] = {rank: [runs.start(rank, 2), *steps] for rank in range(2)}
+        show(browser, write(runs.make_run(tmp_path / name, rows)), 1280)
+        ticks = browser.execute_script(
+            "return [...document.querySelectorAll('.xtick, .ytick')].map(t => t.textContent)"
+        )
+        assert len(ticks) > 30 and [tick for tick in ticks if re.search(r"\d[mµμn]", tick)] == []
 
 
 @pytest.mark.long

@@ -12,10 +12,12 @@ import report_runs as runs
 from support.work import count_calls
 from trainingkit.cli.report import report
 from trainingkit.core import decisions
+from trainingkit.core.answers import Answer, Answers
 from trainingkit.core.errors import RunFolderError
 from trainingkit.core.records import Record
 from trainingkit.report import read_run, render, write
 from trainingkit.report.page import script_json
+from trainingkit.report.speedup import estimate_speedup
 
 NASTY = "</script><script>alert(1)</script><b>ü\u2028{{ 7*7 }}"
 
@@ -42,6 +44,69 @@ def test_a_usual_run_has_all_plots_all_tables_and_all_answers(tmp_path):
         "1 of 160 steps aborted", "Glossary",
     ):  # fmt: skip
         assert words in text
+
+
+def test_one_process_has_no_network_and_no_ranks_to_compare(tmp_path):
+    page = render(read_run(runs.realistic(tmp_path / "run", ranks=1)))
+    assert list(figures_in(page)) == ["loss-step", "loss-time", "throughput", "phases"]
+    for words in ("Speed and network", "a rank sent", "Which rank", "Exchange between", "fastest host"):
+        assert words not in outside_scripts(page)
+
+
+def test_answers_are_escaped_and_bounded(tmp_path):
+    run = runs.make_run(tmp_path / "run", {0: [runs.start(), runs.step(1)]})
+    Answers(7, (Answer(NASTY, "start " + "x" * 10**6 + " end", "\ud800" + NASTY, NASTY),) * 50, NASTY).write(
+        run.answers
+    )
+    page = render(read_run(run))
+    text = outside_scripts(page)
+    assert "alert(1)</script>" not in page and text.count("&lt;/script&gt;&lt;script&gt;alert(1)") == 31
+    assert text.count("After step 7") == 10 and len(re.findall(r"start x{200,300} … x{200,300} end", text)) == 10
+
+
+@pytest.mark.parametrize("content", [b"\xff", b'{"step": 1, "rows": [{"prompt": 3}]}', b"[" * 2_000_000], ids=len)
+def test_damaged_answers_are_a_warning(tmp_path, content):
+    run = runs.make_run(tmp_path / "run", {0: [runs.start(), runs.step(1)]})
+    run.answers.write_bytes(content)
+    assert "answers.json could not be read" in render(read_run(run))
+
+
+def hosts_run(folder, workers, *, step_s, later=(), **start):
+    """Each worker is (host name, local rank, tokens per second), and computes for 1 s per step, after a slow first."""
+    rows: dict[int, list[Record]] = {}
+    for attempt, members in enumerate((workers, later), 1):
+        for rank, (host, local_rank, speed) in enumerate(members):
+            machine = {"local_rank": local_rank}
+            own = rows.setdefault(rank, [])
+            own.append(runs.start(rank, len(members), attempt=attempt, host=host, machine=machine, **start))
+            for number, scale in enumerate((9, 1, 1), 3 * attempt):
+                phases = {"forward": 0.4 * scale, "backward": 0.6, "update": 0.1}
+                own.append(runs.step(number, attempt=attempt, tokens=speed, step_s=step_s * scale, phases=phases))
+    return read_run(runs.make_run(folder, rows))
+
+
+@pytest.mark.parametrize(
+    ("workers", "later", "host", "alone_s"),
+    [
+        ([("a", 0, 100), ("b", 0, 300)], [], "b", 400 / 300 + 0.1),
+        ([("vm", 0, 100), ("vm", 0, 100)], [], "vm", 2.1),
+        ([("a", 0, 200), ("a", 1, 200), ("b", 0, 300)], [], "a", 700 / 400 + 0.1),
+        ([("a", 0, 100), ("b", 0, 300)], [("a", 0, 100)], "b", (400 / 300 + 0.1) * 250 / 400),
+    ],
+    ids=["unequal", "same name", "two workers on a host", "the fastest leaves"],
+)
+def test_the_speedup_compares_with_the_fastest_host(tmp_path, workers, later, host, alone_s):
+    speedup = estimate_speedup(hosts_run(tmp_path, workers, later=later, step_s=1.25))
+    assert speedup is not None and speedup.host == host
+    assert (speedup.step_s, speedup.alone_s) == pytest.approx((1.25, alone_s))
+
+
+def test_the_speedup_is_marked_as_an_estimate_and_needs_replicas_on_several_hosts(tmp_path):
+    two = [("a", 0, 100), ("b", 0, 100)]
+    text = outside_scripts(render(hosts_run(tmp_path / "slow", two, step_s=4.2)))
+    assert "0.50x <small>the speed of the fastest host alone (estimate)" in text and "slowed it down" in text
+    assert estimate_speedup(hosts_run(tmp_path / "mesh", two, step_s=2, sync={"mesh": "2 x shard"})) is None
+    assert estimate_speedup(hosts_run(tmp_path / "one", [("a", 0, 100), ("a", 1, 100)], step_s=2)) is None
 
 
 def test_what_ran_in_which_format_and_why_has_a_table(tmp_path):
@@ -94,8 +159,8 @@ def test_script_json_is_json_without_anything_html_reads(text):
     assert not set("<>&\u2028\u2029") & set(packed)
 
 
-NOTHING_TO_DRAW = {"no files": 6, "empty file": 6, "start only": 6, "all NaN": 2, "no time": 3}
-NOTHING_TO_DRAW |= {"evaluated before any step": 4}
+NOTHING_TO_DRAW = {"no files": 4, "empty file": 4, "start only": 4, "all NaN": 2, "no time": 2}
+NOTHING_TO_DRAW |= {"evaluated before any step": 2}
 
 
 def odd_runs() -> dict[str, dict[int, list[Record]]]:
@@ -121,7 +186,7 @@ def test_odd_runs_get_a_page_that_says_what_is_missing(tmp_path, name):
     records = odd_runs()[name]
     page = render(read_run(runs.make_run(tmp_path / "run", records, recipe=None)))
     empty = page.count('class="nothing"')
-    assert len(figures_in(page)) + empty == 6
+    assert len(figures_in(page)) + empty == (6 if name == "64 ranks" else 4)
     assert empty == NOTHING_TO_DRAW.get(name, 0)
     assert "There is no recipe.toml" in page and "recipe.toml is missing" in page
     assert "NaN" not in json.dumps(figures_in(page)) and "None" not in outside_scripts(page)

@@ -1,10 +1,11 @@
 """Print how a run has ended and what to do next, or with `--dry-run`, what a run would do.
 
-A finished run also gets a text sample and the traffic that compression saved.
+A finished run also gets a text sample, the answers for its report, and the traffic that compression saved.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import sys
 import textwrap
@@ -12,11 +13,12 @@ from collections.abc import Iterator
 
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_command
 from trainingkit.cluster.channel import printable
-from trainingkit.cluster.machine import available_memory, threads_per_worker
+from trainingkit.cluster.machine import threads_per_worker
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import exitcodes, toml
+from trainingkit.core.answers import Answers
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.core.errors import ModelError, TrainingKitError
+from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
@@ -31,9 +33,6 @@ from trainingkit.trainer.worker_memory import PROCESS_BYTES
 MIN_FREE_BYTES = 100_000
 """A disk with less free space is reported as full."""
 
-SAMPLE_BYTES_PER_PARAMETER = 6
-"""Generation holds the whole model in fp32. The rest is room for loading it."""
-
 
 @ignore_stop_signals()
 def conclude(run: RunFolder, verdict: Verdict) -> int:
@@ -41,7 +40,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
     from trainingkit.report.page import print_run_and_report, write_and_print_path
 
     if verdict.exit_code == exitcodes.DONE:
-        for line in itertools.chain(sample_lines(run), traffic_lines(run)):
+        for line in itertools.chain(sample_lines(run), answer_lines(run), traffic_lines(run)):
             print_line(line)
         print_line(f"Next: {command_after_training(run)}")
         print_run_and_report(run)
@@ -79,17 +78,40 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
     if not prompt:
         return
     yield "Sample from the trained model:"
-    from trainingkit.trainer.trained.generate import generate_sample
+    from trainingkit.trainer.trained.generate import check_memory, generate_sample
     from trainingkit.trainer.trained.load import load_trained
 
     try:
-        _check_sample_fits(run)
+        check_memory(_parameter_count(run))
         text = generate_sample(load_trained(run.root), prompt)
     except Exception as error:  # Training has succeeded, so no failure here may change the exit code.
-        reason = error.problem if isinstance(error, TrainingKitError) else repr(error)
-        yield printable(f"Note: eval.prompt was skipped. {reason}")
+        yield printable(f"Note: eval.prompt was skipped. {_reason(error)}")
     else:
         yield textwrap.indent(printable(text.expandtabs(4).rstrip()), "  | ", lambda _: True)
+
+
+def answer_lines(run: RunFolder) -> Iterator[str]:
+    """Write the answers that `eval.answers` asks for, and yield a line before that and after a failure."""
+    from trainingkit.report.rundata import read_run
+    from trainingkit.trainer.setup.open_data import saved_data_info
+
+    recipe, info = toml.read(run.recipe) if run.recipe.is_file() else {}, saved_data_info(run)
+    if not recipe.get("eval", {}).get("answers"):
+        return
+    if info is None or info.objective not in ("sft", "causal_lm"):
+        if info is None or info.objective is None:  # The finetune recipe also serves tasks that have no answers.
+            yield "Note: eval.answers was skipped. It needs a pretrained language model and its tokenizer."
+        return
+    yield "Generating answers before and after training for the report (eval.answers=0 skips this)."
+    from trainingkit.trainer.trained.answers import generate_answers
+
+    training_s = max((sum(step.step_s for step in rank.steps) for rank in read_run(run).ranks), default=0.0)
+    try:
+        generate_answers(run, parameters=_parameter_count(run), training_s=training_s).write(run.answers)
+    except Exception as error:  # Training has succeeded, so no failure here may change the exit code.
+        yield printable(f"Note: eval.answers was skipped. {_reason(error)}")
+        with contextlib.suppress(OSError):
+            Answers(0, note=f"No answers were generated. {_reason(error)}").write(run.answers)
 
 
 def traffic_lines(run: RunFolder) -> Iterator[str]:
@@ -165,17 +187,14 @@ def _memory_lines(recipe: Recipe, info: DataInfo, parameters: int | None, world_
     return lines
 
 
-def _check_sample_fits(run: RunFolder) -> None:
-    """Raise `ModelError` if generating a text sample would run out of memory. An OOM kill cannot be caught."""
+def _parameter_count(run: RunFolder) -> int:
     from trainingkit.report.rundata import read_run
 
-    parameters = max((start.model.get("parameters", 0) for start in read_run(run).starts), default=0)
-    needed, available = SAMPLE_BYTES_PER_PARAMETER * parameters, available_memory()
-    if needed > available:
-        raise ModelError(
-            f"Generating text needs {format_bytes(needed)} of memory, and {format_bytes(available)} is free.",
-            next_step="Export the model, and generate with transformers.",
-        )
+    return max((start.model.get("parameters", 0) for start in read_run(run).starts), default=0)
+
+
+def _reason(error: Exception) -> str:
+    return error.problem if isinstance(error, TrainingKitError) else repr(error)
 
 
 def _disk_full_hint(run: RunFolder) -> list[str]:

@@ -37,6 +37,7 @@ NEUTRAL = (
     "batch.threads",
     "batch.depth",
     "eval.prompt",
+    "eval.answers",
     "snapshot",
     "journal",
     "membership",

@@ -19,6 +19,7 @@ from pydantic import (
     model_serializer,
 )
 
+from trainingkit.core.answers import MAX_ANSWERS
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
@@ -197,6 +198,13 @@ class EvalSection(Section):
     patience: int = Field(default=0, ge=0, description="stop after this many evaluations without improvement; 0: never")
     prompt: str | None = Field(
         default=None, description="text that the model continues or answers when the `train` or `resume` command ends"
+    )
+    answers: int = Field(
+        default=0,
+        ge=0,
+        le=MAX_ANSWERS,
+        description="validation prompts that the report shows with the answers before and after training, for a "
+        "pretrained model that generates text",
     )
 
 

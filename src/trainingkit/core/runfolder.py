@@ -19,6 +19,7 @@ precision.json          number format of each layer      written by rank 0, read
 preprocessing/          tokenizer or image processor     written at the start, read by export
 tracker-id              the run's ID in trackers         written by rank 0, read by resume
 aside/                  steps that a rollback undid      written by recover, kept for inspection
+answers.json            answers before and after         written after a fine-tune, read by the report
 report.html             the HTML report                  written by report
 """
 
@@ -100,6 +101,11 @@ class RunFolder:
     def report(self) -> Path:
         """The HTML report."""
         return self.root / "report.html"
+
+    @property
+    def answers(self) -> Path:
+        """The model's answers before and after fine-tuning."""
+        return self.root / "answers.json"
 
     @property
     def metrics_folder(self) -> Path:

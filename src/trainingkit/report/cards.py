@@ -1,7 +1,7 @@
 """The summary cards at the top of the report.
 
-Every report shows the loss, the time per phase, the slowest rank and the configuration. `watch` adds the current state,
-and a price adds the cost.
+Every report shows the loss, the time per phase and the configuration. Several ranks add the slowest rank, several hosts
+the speedup, `watch` the current state, and a price the cost.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from trainingkit.report.figures import phase_color
 from trainingkit.report.rundata import RunData
 from trainingkit.report.sentences import plural
 from trainingkit.report.slow_machine import slow_machine, slow_stage
+from trainingkit.report.speedup import Speedup, estimate_speedup
 from trainingkit.report.steptable import StepTable
 
 RECENT_CHANGES = 3
@@ -46,11 +47,12 @@ class Card:
 
 def headline_cards(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Card]:
     """Return the summary cards in display order."""
-    shares = summary.time_shares(run, table)
+    shares, speedup = summary.time_shares(run, table), estimate_speedup(run)
     return [
         _loss_card(run, table),
+        *([_speedup_card(speedup)] if speedup else []),
         _time_card(shares, summary.snapshot_cost(run)),
-        _rank_card(run, comparison),
+        *([] if run.is_single_process else [_rank_card(run, comparison)]),
         _run_card(run, table),
     ]
 
@@ -60,6 +62,16 @@ def _loss_card(run: RunData, table: StepTable) -> Card:
     total_s = float(table.elapsed_s[-1]) if len(table) else 0.0
     text = sentences.loss_sentence(change, len(table), total_s)
     return Card("Did the loss fall?", sentences.loss_headline(change), (text,), unit=change.unit if change else "")
+
+
+def _speedup_card(speedup: Speedup) -> Card:
+    text = (
+        f"A step took {format_seconds(speedup.step_s)}. The fastest host, {speedup.host}, would need about "
+        f"{format_seconds(speedup.alone_s)} alone{', so the others slowed it down' if speedup.factor < 1 else ''}.",
+        "This is estimated from its compute time in this run, without start-up and evaluation.",
+    )
+    unit = "the speed of the fastest host alone (estimate)"
+    return Card("Did more hosts help?", f"{speedup.factor:.2f}x", text, unit=unit)
 
 
 def _time_card(shares: summary.TimeShares | None, snapshots: summary.SnapshotCost) -> Card:

@@ -92,6 +92,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
         started=sentences.format_timestamp(run.starts[0].time_s) if run.starts else "",
         made=sentences.format_timestamp(time.time()),
         cards=cards,
+        answers=run.answers,
         sections=group_plots(plots),
         bytes_sentence=_bytes_sentence(run, table),
         warnings=collect_warnings(run, table),
@@ -118,14 +119,14 @@ def render_template(file: str, plots: list[Figure], /, *, live: bool = False, **
 
 
 def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Figure]:
-    """Return all plots in display order."""
+    """Return all plots in display order. One process has no network and no ranks to compare."""
     return [
         figures.loss_against_step(run, table),
         figures.loss_against_time(run, table),
         figures.tokens_per_second(table, word=_throughput_unit(run)),
-        figures.bytes_per_step(table, _ddp_bytes(run)),
+        *([] if run.is_single_process else [figures.bytes_per_step(table, _ddp_bytes(run))]),
         figures.phases_over_steps(table),
-        figures.phases_per_rank(comparison),
+        *([] if run.is_single_process else [figures.phases_per_rank(comparison)]),
         *([figures.step_timeline(run.timelines)] if run.timelines else []),
     ]
 
@@ -143,14 +144,15 @@ def _ddp_bytes(run: RunData) -> dict[str, float]:
 
 def group_plots(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
     """Group the plots under headings. Related plots share a row on a wide screen."""
-    loss_step, loss_time, throughput, sent, phases, ranks, *one_step = plots
-    sections = [
-        ("Loss", [loss_step, loss_time]),
-        ("Speed and network", [throughput, sent]),
-        ("Time", [phases]),
-        ("Ranks", [ranks]),
-        ("One step", one_step),
-    ]
+    by_name = {plot.name: plot for plot in plots}
+    names = {
+        "Loss": ("loss-step", "loss-time"),
+        "Speed and network" if "bytes" in by_name else "Speed": ("throughput", "bytes"),
+        "Time": ("phases",),
+        "Ranks": ("ranks",),
+        "One step": ("timeline",),
+    }
+    sections = [(heading, [by_name[name] for name in each if name in by_name]) for heading, each in names.items()]
     return [(heading, members) for heading, members in sections if members]
 
 
@@ -158,12 +160,13 @@ def build_tables(run: RunData) -> list[tables.Table]:
     """Return all tables in display order."""
     start = run.last_start
     tuned, formats = tables.tuning_table(run.decisions), tables.formats_table(run)
+    exchange = tables.facts("Exchange between ranks", start.sync if start else {}, "No sync settings were recorded.")
     return [
         tables.facts("Model", start.model if start else {}, "No model information was recorded."),
         tables.facts("Data", start.data if start else {}, "No dataset information was recorded."),
         tables.machine_table(run),
         *([tables.memory_table(run)] if run.timelines else []),
-        tables.facts("Exchange between ranks", start.sync if start else {}, "No sync settings were recorded."),
+        *([] if run.is_single_process else [exchange]),
         tables.evaluations_table(run),
         *([tuned] if tuned else []),
         *([formats] if formats else []),

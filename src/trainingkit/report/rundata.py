@@ -13,6 +13,7 @@ from typing import Any
 import psutil
 
 from trainingkit.core import decisions, outcome, timeline
+from trainingkit.core.answers import Answers
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.records import EvalRecord, EventRecord, LogRecord, Record, StartRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
@@ -41,6 +42,7 @@ class RunData:
         timelines: The traces of the latest traced step, sorted by rank.
         running: Whether one of the run's processes is alive, or None if this machine cannot tell.
         warnings: Messages about missing or unreadable files.
+        answers: The answers before and after a fine-tune, if there are any.
     """
 
     name: str
@@ -55,6 +57,12 @@ class RunData:
     timelines: tuple[Timeline, ...]
     running: bool | None
     warnings: tuple[str, ...]
+    answers: Answers | None = None
+
+    @property
+    def is_single_process(self) -> bool:
+        """Whether no attempt had more than one rank."""
+        return all(start.world_size == 1 for start in self.starts) and all(rank.rank == 0 for rank in self.ranks)
 
     @property
     def last_start(self) -> StartRecord | None:
@@ -97,6 +105,7 @@ def read_run(run: RunFolder) -> RunData:
         repeated_steps=_count_repeated_steps(by_rank, ranks),
         timelines=_read_timelines(run, warnings),
         running=_is_running(starts),
+        answers=_read_answers(run, warnings),
         warnings=tuple(warnings),
     )
 
@@ -193,6 +202,14 @@ def _read_recipe(run: RunFolder, warnings: list[str]) -> str | None:
         return run.recipe.read_text(encoding="utf-8", errors="replace")
     except OSError:
         warnings.append("recipe.toml is missing: the run's settings are unknown.")
+        return None
+
+
+def _read_answers(run: RunFolder, warnings: list[str]) -> Answers | None:
+    try:
+        return Answers.read(run.answers) if run.answers.is_file() else None
+    except (OSError, ValueError):
+        warnings.append("answers.json could not be read and is left out.")
         return None
 
 

@@ -68,7 +68,7 @@ def _loss_figure(run: RunData, table: StepTable, name: str, title: str, x_title:
         data += mark_traces(event_marks(table, run.events), against_time=against_time)
     layout = axes(x_title, unit) | {"yaxis2": _MARK_AXIS}
     if not against_time:
-        layout["xaxis"]["tickformat"] = "d"
+        layout["xaxis"] |= style.step_ticks(table.step)
     empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else style.NO_DATA
     return Figure(name, title, _loss_caption(table, unit, against_time), data, layout, empty)
 
@@ -179,7 +179,8 @@ def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
     """Plot tokens or samples per second, summed over ranks."""
     caption = f"{word.capitalize()} of all ranks, divided by the slowest rank's step time. Higher is better."
     data, more = _binned_line(table, table.tokens_per_s, color=style.THROUGHPUT_COLOR, unit=f" {word} per second")
-    layout = axes("step", f"{word} per second", rangemode="tozero", tickformat="~s")
+    layout = axes("step", f"{word} per second", rangemode="tozero", tickformat=_format(table.tokens_per_s))
+    layout["xaxis"] |= style.step_ticks(table.step)
     return Figure("throughput", "Throughput", caption + more, data, layout, height=280)
 
 
@@ -192,13 +193,20 @@ def bytes_per_step(table: StepTable, plain: Mapping[str, float] | None = None) -
         more += " Dashed: what plain DDP would send."
     data += [_reference_line(table, name, level) for name, level in levels.items()]
     span = _range_from_zero(table.wire_bytes, list(levels.values()))
-    layout = axes("step", "sent per rank and step", range=span, tickformat="~s", ticksuffix="B")
+    layout = axes(
+        "step", "sent per rank and step", range=span, tickformat=style.amount_format(span[1], 4), ticksuffix="B"
+    )
+    layout["xaxis"] |= style.step_ticks(table.step)
     return Figure("bytes", "Bytes on the wire", caption + more, data, layout, height=280)
+
+
+def _format(values: np.ndarray) -> str:
+    return style.amount_format(float(np.max(values[np.isfinite(values)], initial=0.0)), 4)
 
 
 def _range_from_zero(values: np.ndarray, levels: Sequence[float]) -> list[float]:
     """Return an axis range that starts at zero and leaves a margin above the data."""
-    return [0.0, 1.1 * max(float(np.max(values, initial=0.0)), *levels, 0.0) or 1.0]
+    return [0.0, 1.1 * max(float(np.max(values, initial=0.0)), *levels, 10.0)]
 
 
 def _reference_line(table: StepTable, name: str, level: float) -> dict[str, Any]:
@@ -228,6 +236,6 @@ def _binned_line(table: StepTable, values: np.ndarray, *, color: str, unit: str)
         "y": numbers(steptable.bin_mean(values, edges)),
         "line": {"color": color, "width": 2},
         "showlegend": False,
-        "hovertemplate": f"step %{{x}}<br>%{{y:.4s}}{unit}<extra></extra>",
+        "hovertemplate": f"step %{{x}}<br>%{{y:{_format(values)}}}{unit}<extra></extra>",
     }
     return [trace], f" Each point is the mean of {size} steps." if size > 1 else ""

@@ -37,7 +37,7 @@ def phases_over_steps(table: StepTable) -> Figure:
     if data and table.hidden:
         data.append(_overlap_trace(table, edges, bin_mean(hidden, edges), list(table.hidden)))
     layout = axes("step", "seconds per step") | {"barmode": "stack", "bargap": 0.08}
-    layout["xaxis"]["tickformat"] = "d"
+    layout["xaxis"] |= style.step_ticks(table.step)
     caption = "Mean over ranks; the height of a bar is the time of a step. Hatched segments are time spent waiting."
     if len(table) > MAX_BARS:
         caption += f" Each bar is the mean of {int(edges[1])} steps."

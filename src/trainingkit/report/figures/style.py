@@ -83,13 +83,26 @@ def numbers(values: Iterable[float], digits: int = 5) -> list[float | None]:
 
 def axes(x: str, y: str, **y_options: Any) -> dict[str, Any]:
     """Return the layout common to all figures. The report's script sets the text and grid colors."""
+    # Plotly's default would label 0.0002 seconds as "200µ".
+    common = {"automargin": True, "zeroline": False, "exponentformat": "e", "minexponent": 6}
     return {
         "margin": {"l": 8, "r": 8, "t": 8, "b": 8},
         "hovermode": "closest",
         "legend": {"orientation": "h", "x": 0, "y": 1.02, "yanchor": "bottom", "traceorder": "normal"},
-        "xaxis": {"title": {"text": x, "standoff": 8}, "automargin": True, "zeroline": False},
-        "yaxis": {"title": {"text": y, "standoff": 8}, "automargin": True, "zeroline": False, **y_options},
+        "xaxis": {"title": {"text": x, "standoff": 8}, **common},
+        "yaxis": {"title": {"text": y, "standoff": 8}, **common, **y_options},
     }
+
+
+def step_ticks(steps: np.ndarray) -> dict[str, Any]:
+    """Return the options of an axis whose ticks are whole step numbers."""
+    is_short = len(steps) > 0 and steps[-1] - steps[0] <= 10
+    return {"tickformat": "d", **({"dtick": 1} if is_short else {})}
+
+
+def amount_format(largest: float, digits: int) -> str:
+    """Return a d3 format for amounts up to `largest`: "12k" for large ones, but "0.8" instead of "800m"."""
+    return f".{digits}~{'s' if largest >= 1000 else 'r'}"
 
 
 def capped_range(values: np.ndarray) -> tuple[float, float] | None:

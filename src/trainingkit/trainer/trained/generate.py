@@ -1,4 +1,4 @@
-"""Generate text with a run's model or an export, for `trainingkit chat` and `eval.prompt`."""
+"""Generate text with a run's model or an export, for `trainingkit chat`, `eval.prompt` and `eval.answers`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from typing import Any
 
 import torch
 
+from trainingkit.cluster.machine import available_memory
 from trainingkit.core import hub
 from trainingkit.core.errors import ModelError
+from trainingkit.core.units import format_bytes
 from trainingkit.models.export import ADAPTER_CONFIG, ADAPTER_MODEL_CONFIG
 from trainingkit.models.export_files import CARD, GENERATION_CONFIG, TOKENIZER_FILES, load_tokenizer, read_json
 from trainingkit.models.kinds.hf import HfSection
@@ -25,6 +27,8 @@ from trainingkit.trainer.trained.publish import read_card_metadata
 MAX_NEW_TOKENS = 200
 MAX_SECONDS = 60.0
 TEMPERATURE = 0.7
+BYTES_PER_PARAMETER = 6
+"""Generation on a CPU holds the whole model in fp32. The rest is room for loading it."""
 
 Message = dict[str, str]
 
@@ -224,13 +228,10 @@ def base_of(tuned: TextModel, name: str | None) -> TextModel:
             field="--compare",
             next_step="Name one with --base FOLDER_OR_HUB_NAME.",
         )
-    layers = [module for module in tuned.model.modules() if hasattr(module, "lora_A")]
-    adapters = {id(p) for layer in layers for name, p in layer.named_parameters() if "lora_" in name}
-    only_adapters = all(id(p) in adapters for p in tuned.model.parameters() if p.requires_grad)
-    if not layers or not only_adapters or origin != tuned.base:
+    if not shares_base(tuned) or origin != tuned.base:
         base = from_folder(origin[0], tuned.model.device, revision=origin[1], like=tuned.tokenizer)
     else:
-        folder = model_folder(Path(origin[0]), origin[1])
+        folder, layers = model_folder(Path(origin[0]), origin[1]), _adapter_layers(tuned)
         tokenizer = load_tokenizer(folder) if hub.matching_files(folder, TOKENIZER_FILES) else tuned.tokenizer
         base = dataclasses.replace(
             tuned,
@@ -241,6 +242,22 @@ def base_of(tuned: TextModel, name: str | None) -> TextModel:
     if tuned.is_chat and not base.tokenizer.chat_template:
         base.tokenizer.chat_template = tuned.tokenizer.chat_template
     return dataclasses.replace(base, is_chat=tuned.is_chat)
+
+
+def shares_base(tuned: TextModel) -> bool:
+    """Return whether only LoRA matrices were trained, so that disabling them gives the base model."""
+    adapters = {id(p) for layer in _adapter_layers(tuned) for name, p in layer.named_parameters() if "lora_" in name}
+    return bool(adapters) and all(id(p) in adapters for p in tuned.model.parameters() if p.requires_grad)
+
+
+def check_memory(parameters: int) -> None:
+    """Raise `ModelError` if a model of this size would exhaust the host's memory. An OOM kill cannot be caught."""
+    needed, available = BYTES_PER_PARAMETER * parameters, available_memory()
+    if needed > available:
+        raise ModelError(
+            f"Generating text needs {format_bytes(needed)} of memory, and {format_bytes(available)} is free.",
+            next_step="Export the model, and generate with transformers.",
+        )
 
 
 def generate_sample(trained: TrainedModel, prompt: str) -> str:
@@ -255,6 +272,10 @@ def generate_sample(trained: TrainedModel, prompt: str) -> str:
         torch.default_generator.manual_seed(trained.recipe.run.seed)
         text, _ = model.generate(ids, max_new_tokens=MAX_NEW_TOKENS, temperature=TEMPERATURE, max_seconds=MAX_SECONDS)
     return f"{prompt}\n{text}" if model.is_chat else prompt + text
+
+
+def _adapter_layers(model: TextModel) -> list[Any]:
+    return [module for module in model.model.modules() if hasattr(module, "lora_A")]
 
 
 @contextlib.contextmanager

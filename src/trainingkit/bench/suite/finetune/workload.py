@@ -143,7 +143,8 @@ class Case:
 
 def prepare_case(case: str, model: str, data: str, steps: int, *, settings: Sequence[str] = ("batch.size=4",)) -> Case:
     """Download the model, tokenize the data and bring the weights into the page cache. `settings` are overrides."""
-    settings = [f"run.steps={steps}", *settings, *(["lora.rank=0"] if case == "full" else [])]
+    # The rivals generate no text after training.
+    settings = [f"run.steps={steps}", "eval.answers=0", *settings, *(["lora.rank=0"] if case == "full" else [])]
     section = load_recipe("finetune", source_overrides("finetune", model=model, data=data)).model_section()
     section.download()
     folder = section.pretrained_folder()

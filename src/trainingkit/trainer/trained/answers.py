@@ -1,0 +1,148 @@
+"""Generate a fine-tuned model's answers before and after training, for the report (`eval.answers`).
+
+Both come from the last snapshot and the base model, after the workers have finished, so training is not affected.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from trainingkit.cluster.devices import agree_device
+from trainingkit.config.recipe import load_run_recipe
+from trainingkit.core.answers import Answer, Answers
+from trainingkit.core.errors import ModelError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.batch import select_indices
+from trainingkit.data.contract import IGNORED, Sample
+from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.trained.generate import TextModel, base_of, check_memory, from_run, shares_base
+from trainingkit.trainer.trained.load import TrainedModel, load_trained
+
+MAX_NEW_TOKENS = 64
+TIME_SHARE, MIN_SECONDS, MAX_SECONDS = 0.05, 5.0, 30.0
+"""Generation may take this share of the training time, within these bounds."""
+CANDIDATES, SHORT_PROMPT_TOKENS = 32, 256
+"""Among this many validation samples, those with short prompts are used first."""
+TEXT_PROMPT_TOKENS = 32
+"""The length of the prompt that is taken from running text."""
+PLACEHOLDER = "hello world"
+
+
+@dataclass(frozen=True)
+class Prompt:
+    """The tokens that a model continues, and the readable forms of the prompt and of its answer in the data."""
+
+    ids: tuple[int, ...]
+    text: str
+    reference: str = ""
+
+
+def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> Answers:
+    """Answer up to `eval.answers` prompts greedily with the trained model and its base, on a GPU if there is one.
+
+    Raises:
+        TrainingKitError: If a model or the data cannot be loaded, or there is no prompt.
+    """
+    recipe = load_run_recipe(run)
+    device = agree_device("cpu" if recipe.run.device == "cpu" else "auto", None).device
+    if device.type == "cpu":
+        check_memory(parameters)
+    trained = load_trained(run.root, device=device)
+    tuned = from_run(trained)
+    prompts = _choose_prompts(trained, tuned)
+    if device.type == "cpu" and not shares_base(tuned):
+        check_memory(parameters)
+    with _without_progress_bars():
+        base = base_of(tuned, None)
+    notes = ["Before training is the base model without `lora.adapter`."] if recipe.lora.adapter else []
+    left_s = min(max(TIME_SHARE * training_s, MIN_SECONDS), MAX_SECONDS)
+    rows: list[Answer] = []
+    for prompt in prompts:
+        began_s = time.monotonic()
+        before = _answer(base, _base_ids(prompt, tuned, base), left_s / 2)
+        rows.append(Answer(prompt.text, before, _answer(tuned, list(prompt.ids), left_s / 2), prompt.reference))
+        spent_s = time.monotonic() - began_s
+        left_s -= spent_s
+        if left_s < spent_s and len(rows) < len(prompts):
+            notes.append(f"The time limit allowed {len(rows)} of {len(prompts)} prompts.")
+            break
+    return Answers(trained.step, tuple(rows), " ".join(notes))
+
+
+def _choose_prompts(trained: TrainedModel, model: TextModel) -> list[Prompt]:
+    """Return `eval.prompt`, if it is set, and distinct prompts from the validation data."""
+    settings, source = trained.recipe.eval, open_data(trained.recipe).validation
+    samples = (source.sample(int(index)) for index in select_indices(len(source), CANDIDATES))
+    prompts = [_sample_prompt(sample, model, has_answer=trained.info.objective == "sft") for sample in samples]
+    prompts.sort(key=lambda prompt: len(prompt.ids) > SHORT_PROMPT_TOKENS)
+    if settings.prompt:
+        ids = model.encode([{"role": "user", "content": settings.prompt}])
+        prompts.insert(0, Prompt(tuple(ids), settings.prompt))
+    usable: dict[tuple[int, ...], Prompt] = {}
+    for prompt in prompts:
+        if prompt.ids and (model.context is None or len(prompt.ids) < model.context):
+            usable.setdefault(prompt.ids, prompt)
+    if not usable:
+        raise ModelError("The validation data has no prompt.", next_step="Set eval.prompt.")
+    return list(usable.values())[: settings.answers]
+
+
+def _sample_prompt(sample: Sample, model: TextModel, *, has_answer: bool) -> Prompt:
+    """Split a sample before its first answer or, in running text, after its first few tokens."""
+    ids = np.asarray(sample["input_ids"])
+    if has_answer:
+        in_loss = np.append(np.asarray(sample["labels"]) != IGNORED, False)
+        begin = int(in_loss.argmax())
+        end = begin + int(in_loss[begin:].argmin())
+    else:
+        begin, end = min(TEXT_PROMPT_TOKENS, len(ids) // 2), len(ids)
+    prompt, answer = ids[:begin].tolist(), ids[begin:end].tolist()
+    answer = [token for token in answer if token not in model.settings["eos_token_id"]]
+    reference = _decode(model, answer[:MAX_NEW_TOKENS]) + " …" * (len(answer) > MAX_NEW_TOKENS)
+    return Prompt(tuple(prompt), _without_template(_decode(model, prompt), model), reference)
+
+
+def _without_template(text: str, model: TextModel) -> str:
+    """Remove the text that the chat template puts around any message, such as a default system prompt."""
+    if not model.is_chat:
+        return text
+    try:
+        rendered = _decode(model, model.encode([{"role": "user", "content": PLACEHOLDER}]))
+    except ModelError:  # The template may require a system prompt.
+        return text
+    opening, _, closing = rendered.partition(PLACEHOLDER)
+    return text.removeprefix(opening).removesuffix(closing)
+
+
+def _base_ids(prompt: Prompt, tuned: TextModel, base: TextModel) -> list[int]:
+    """Return the prompt's tokens for the base model, which lacks the tokens that training has added."""
+    if max(prompt.ids) < len(base.tokenizer):
+        return list(prompt.ids)
+    return base.tokenizer.encode(tuned.tokenizer.decode(list(prompt.ids)), add_special_tokens=False)
+
+
+def _answer(model: TextModel, ids: list[int], max_seconds: float) -> str:
+    text, stopped = model.generate(ids, max_new_tokens=MAX_NEW_TOKENS, temperature=0.0, max_seconds=max_seconds)
+    return text if stopped else f"{text.rstrip()} …"
+
+
+def _decode(model: TextModel, ids: list[int]) -> str:
+    return model.tokenizer.decode(ids, skip_special_tokens=True, clean_up_tokenization_spaces=False)
+
+
+@contextlib.contextmanager
+def _without_progress_bars() -> Iterator[None]:
+    from transformers.utils import logging
+
+    was_enabled = logging.is_progress_bar_enabled()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            logging.enable_progress_bar()
