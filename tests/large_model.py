@@ -31,6 +31,7 @@ SHAPES = {
 }
 SETTINGS = (
     "run.device=cpu batch.size=1 eval.samples=1 precision.weights=bf16 snapshot.keep_best=false optimizer.lr=1e-4"
+    " eval.answers=0"
 )
 CASES = {
     "lora": (4 * GB, "lora.rank=8"),

@@ -54,6 +54,15 @@ def test_the_answers_are_those_of_the_base_and_of_the_export(train, command, tmp
             assert f'"auto">{escape(shown)}</p>' in page
 
 
+@pytest.mark.gpu(1)
+def test_a_gpu_generates_the_answers(train, tmp_path, monkeypatch):
+    monkeypatch.setattr("trainingkit.trainer.trained.generate.available_memory", lambda: 0)  # rules out the CPU
+    shown, answers = train(*CHATS, "run.device=cuda", "eval.answers=1")
+    assert len(answers.rows) == 1, shown
+    (row,) = answers.rows
+    assert row.before.removesuffix("…").strip() == greedy_answer(tmp_path / "base", row.prompt)
+
+
 @pytest.mark.long
 def test_the_time_limit_ends_the_answers_after_the_first_prompt(train, monkeypatch):
     monkeypatch.setattr("trainingkit.trainer.trained.answers.MAX_SECONDS", 0.0)

@@ -84,6 +84,7 @@ def test_a_fine_tune_on_two_workers_imports_each_library_once(tmp_path: Path) ->
     model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
     arguments = ["train", "finetune", "--model", str(model), "--data", str(data), "--workers", "2"]
     arguments += ["--set", "run.steps=1", "--set", "sync.codec=none", "--set", "run.device=cpu"]
+    arguments += ["--set", "eval.answers=0"]  # The launcher would import peft for them, after training.
     done = run_cli(arguments, cwd=tmp_path, env={"PYTHONPROFILEIMPORTTIME": "1"}, fresh=True, deadline_s=280)
     assert done.code == 0, done.stdout
     logs = "".join(path.read_text() for path in tmp_path.glob("runs/*/logs/*"))

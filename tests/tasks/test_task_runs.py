@@ -23,7 +23,9 @@ def test_two_workers_train_on_chats_like_one(layout, models, tmp_path) -> None:
     settings = [*COMMON, f"model.path={models['decoder']}", f"data.path={write_chats(tmp_path / 'chats.jsonl')}"]
     settings += ["optimizer.kind=sgd", "optimizer.lr=0.05", "step.clip_norm=0", "schedule.kind=constant"]
     alone = Trainer("finetune", [*settings, f"run.folder={tmp_path / 'alone'}"]).fit()
-    options = [f"--set={each}" for each in (*settings, *LAYOUTS[layout], "workers=2", "run.folder=two")]
+    options = [
+        f"--set={each}" for each in (*settings, *LAYOUTS[layout], "workers=2", "run.folder=two", "eval.answers=0")
+    ]
     result = run_cli(["train", "finetune", *options], cwd=tmp_path, deadline_s=180)
     assert result.code == 0, result.stderr
     assert evaluate_run(tmp_path / "two")["metrics"] == pytest.approx(alone.metrics, abs=1e-4)

@@ -160,6 +160,7 @@ def test_a_global_batch_on_gpus_waits_once_per_step_and_matches_the_cpu(pool: Po
 def test_the_command_plans_a_pretrained_model_for_all_gpus(tmp_path: Path) -> None:
     model, chats = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
     settings = ["parallel=auto", "lora.rank=0", "run.steps=1", "run.deterministic=true", "run.folder=run"]
+    settings += ["eval.answers=0"]
     command = ["train", "finetune", f"--model={model}", f"--data={chats}", *(f"--set={each}" for each in settings)]
     done = run_cli(command, cwd=tmp_path, deadline_s=180, env={"SIMULATED_CUDA_NAME": "NVIDIA A100-SXM4-80GB"})
     assert done.code == 0, done.stderr

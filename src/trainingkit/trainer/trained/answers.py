@@ -23,9 +23,10 @@ from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.trained.generate import TextModel, base_of, check_memory, from_run, shares_base
 from trainingkit.trainer.trained.load import TrainedModel, load_trained
 
-MAX_NEW_TOKENS = 64
+MAX_NEW_TOKENS, ANSWER_SECONDS = 64, 10.0
+"""The limits of one answer."""
 TIME_SHARE, MIN_SECONDS, MAX_SECONDS = 0.05, 5.0, 30.0
-"""Generation may take this share of the training time, within these bounds."""
+"""Prompts after the first are answered only within this share of the training time, which has these bounds."""
 CANDIDATES, SHORT_PROMPT_TOKENS = 32, 256
 """Among this many validation samples, those with short prompts are used first."""
 TEXT_PROMPT_TOKENS = 32
@@ -52,7 +53,8 @@ def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> A
     device = agree_device("cpu" if recipe.run.device == "cpu" else "auto", None).device
     if device.type == "cpu":
         check_memory(parameters)
-    trained = load_trained(run.root, device=device)
+    with _without_progress_bars():
+        trained = load_trained(run.root, device=device)
     tuned = from_run(trained)
     prompts = _choose_prompts(trained, tuned)
     if device.type == "cpu" and not shares_base(tuned):
@@ -64,8 +66,8 @@ def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> A
     rows: list[Answer] = []
     for prompt in prompts:
         began_s = time.monotonic()
-        before = _answer(base, _base_ids(prompt, tuned, base), left_s / 2)
-        rows.append(Answer(prompt.text, before, _answer(tuned, list(prompt.ids), left_s / 2), prompt.reference))
+        before = _answer(base, _base_ids(prompt, tuned, base))
+        rows.append(Answer(prompt.text, before, _answer(tuned, list(prompt.ids)), prompt.reference))
         spent_s = time.monotonic() - began_s
         left_s -= spent_s
         if left_s < spent_s and len(rows) < len(prompts):
@@ -126,8 +128,8 @@ def _base_ids(prompt: Prompt, tuned: TextModel, base: TextModel) -> list[int]:
     return base.tokenizer.encode(tuned.tokenizer.decode(list(prompt.ids)), add_special_tokens=False)
 
 
-def _answer(model: TextModel, ids: list[int], max_seconds: float) -> str:
-    text, stopped = model.generate(ids, max_new_tokens=MAX_NEW_TOKENS, temperature=0.0, max_seconds=max_seconds)
+def _answer(model: TextModel, ids: list[int]) -> str:
+    text, stopped = model.generate(ids, max_new_tokens=MAX_NEW_TOKENS, temperature=0.0, max_seconds=ANSWER_SECONDS)
     return text if stopped else f"{text.rstrip()} …"
 
 
