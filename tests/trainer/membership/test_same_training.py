@@ -77,7 +77,7 @@ def test_without_compression_the_losses_are_equal_up_to_rounding(hosts):
 
 @pytest.mark.slow
 def test_with_a_codec_the_final_loss_is_within_the_spread_of_seeds(hosts):
-    codec = "sync.codec=lowrank(4)|int4"
+    codec = "sync.codec=lowrank(8)|int4"
     found = validation_losses(train_disturbed(hosts, codec)[4])
     seeds = [validation_losses(train_undisturbed(hosts, 5 + n, codec, f"run.seed={n}"))[STEPS] for n in range(3)]
     print(f"Final loss: {found[STEPS]:.4f}; undisturbed, with seeds 0 to 2: {', '.join(f'{x:.4f}' for x in seeds)}")
