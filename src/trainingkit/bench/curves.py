@@ -25,6 +25,7 @@ from pydantic import Field, field_validator
 from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException, start_processes
 
 from trainingkit.bench.rank import Rank, Replica
+from trainingkit.bench.stats import first_crossing
 from trainingkit.bench.workers import Call, Worker, prepare_call
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.network import Address, bound_address, listen
@@ -89,26 +90,19 @@ class Run(Section):
         return None if crossing is None else min(period * max(1, math.ceil((crossing - 1e-9) / period)), self.steps)
 
 
-def first_crossing(losses: Sequence[Sequence[float]], target: float) -> float | None:
-    """Interpolate the first step at which the loss is at most `target`, or return None if it never is.
-
-    >>> first_crossing([[0, 5.0], [10, 3.0], [20, 2.0]], 2.5), first_crossing([[0, 5.0], [10, 3.0]], 2.5)
-    (15.0, None)
-    """
-    for number, (step, loss) in enumerate(losses):
-        if loss <= target:
-            if number == 0:
-                return float(step)
-            earlier_step, earlier_loss = losses[number - 1]
-            return earlier_step + (earlier_loss - target) / (earlier_loss - loss) * (step - earlier_step)
-    return None
-
-
-def record_curve(rank: Rank, replica: Replica, worker: Worker, steps: int, proof_steps: int | None = None) -> Run:
+def record_curve(
+    rank: Rank,
+    replica: Replica,
+    worker: Worker,
+    steps: int,
+    proof_steps: int | None = None,
+    target: float | None = None,
+) -> Run:
     """Train for `steps` steps, and save the loss curve after each evaluation. Timestamps come from `time.time`.
 
     Args:
         proof_steps: Hash the parameters after this step and after the last one.
+        target: End the run at the first evaluation with at most this loss.
     """
     clock_s, sent_bytes, seconds, digests = [], 0, 0.0, dict[str, str]()
 
@@ -131,6 +125,8 @@ def record_curve(rank: Rank, replica: Replica, worker: Worker, steps: int, proof
         clock_s.append(time.time())
         if was_evaluated:
             worker.save(run_so_far())
+            if target is not None and replica.losses[-1][1] <= target:
+                break
     replica.contender.close()
     return run_so_far()
 

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 
 from trainingkit.bench import contenders
 from trainingkit.bench.contenders import BuildContext, Builder, Compute, Contender
-from trainingkit.bench.loop import StockLoop
+from trainingkit.bench.loop import StockLoop, model_loss
 from trainingkit.bench.paired import ContenderFailed
 from trainingkit.bench.scales import SCALES, Scale
 from trainingkit.cluster.allocator import keep_freed_memory
@@ -87,9 +87,10 @@ class Replica(StockLoop):
         batch_size: int,
         lr_factor: Callable[[int], float],
         is_alone: bool = False,
+        loss: Callable[[nn.Module, Any], torch.Tensor] = model_loss,
     ) -> None:
         contexts = {"forward_context": partial(forward_context, compute, CPU), "backward_context": contender.backward}
-        super().__init__(contender.module, optimizer, clip_norm=CLIP_NORM, lr_factor=lr_factor, **contexts)
+        super().__init__(contender.module, optimizer, loss=loss, clip_norm=CLIP_NORM, lr_factor=lr_factor, **contexts)
         self.name, self.contender, self.model = name, contender, model
         self.compute, self.batch_size, self.is_alone = compute, batch_size, is_alone
         self.reported_bytes = 0.0

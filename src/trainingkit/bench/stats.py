@@ -126,3 +126,18 @@ def worst_prediction_error(pairs: Iterable[tuple[float, list[float]]]) -> Interv
 def largest_of(intervals: Sequence[Interval]) -> Interval:
     """Return the largest value and the largest bounds of several intervals."""
     return Interval(*map(max, zip(*map(astuple, intervals), strict=True)))
+
+
+def first_crossing(losses: Sequence[Sequence[float]], target: float) -> float | None:
+    """Interpolate the first step at which the loss is at most `target`, or return None if it never is.
+
+    >>> first_crossing([[0, 5.0], [10, 3.0], [20, 2.0]], 2.5), first_crossing([[0, 5.0], [10, 3.0]], 2.5)
+    (15.0, None)
+    """
+    for number, (step, loss) in enumerate(losses):
+        if loss <= target:
+            if number == 0:
+                return float(step)
+            earlier_step, earlier_loss = losses[number - 1]
+            return earlier_step + (earlier_loss - target) / (earlier_loss - loss) * (step - earlier_step)
+    return None

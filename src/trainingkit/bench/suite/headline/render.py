@@ -166,13 +166,13 @@ def headline_svg(result: Result) -> str:
     """Render one group of bars for each case, with the best trial of each method."""
     delay_ms = 1000 * result.facts["delay_s"]
     title = f"Seconds from launch to the target loss at {LINKS[CHART_LINK]} with {delay_ms:.0f} ms of delay (CPU hosts)"
-    parts, y = [_svg_text(12, 24, title, size=15, weight="bold")], 34
+    parts, y = [svg_text(12, 24, title, size=15, weight="bold")], 34
     for case, facts in result.facts["cases"].items():
         rows = _best_rows(result, case)
         if not rows:
             continue
         y += ROW_HEIGHT + 6
-        parts.append(_svg_text(12, y - 4, facts["title"], weight="bold"))
+        parts.append(svg_text(12, y - 4, facts["title"], weight="bold"))
         for row in rows:
             parts += _svg_bar(row, y + 3, FULL_SCALE * rows[0]["seconds"])
             y += ROW_HEIGHT
@@ -182,7 +182,7 @@ def headline_svg(result: Result) -> str:
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',
             f'<rect width="{WIDTH}" height="{height}" fill="#ffffff"/>',
             *parts,
-            _svg_text(12, height - 10, CHART_LEGEND, size=11),
+            svg_text(12, height - 10, CHART_LEGEND, size=11),
             "</svg>\n",
         ]
     )
@@ -203,12 +203,13 @@ def _svg_bar(row: Row, top_y: float, full_scale_s: float) -> list[str]:
     points = f"{LEFT},{top_y} {end:.1f},{top_y} {tip:.1f},{top_y + 8} {end:.1f},{top_y + 16} {LEFT},{top_y + 16}"
     color, opacity = OUR_COLOR if row["method"] == "ours" else RIVAL_COLOR, 1 if row["source"] == "clock" else 0.4
     return [
-        _svg_text(LEFT - 8, top_y + 12, row["label"], anchor="end"),
+        svg_text(LEFT - 8, top_y + 12, row["label"], anchor="end"),
         f'<polygon points="{points}" fill="{color}" fill-opacity="{opacity}"/>',
-        _svg_text(tip + 6, top_y + 12, seconds_text(row)),
+        svg_text(tip + 6, top_y + 12, seconds_text(row)),
     ]
 
 
-def _svg_text(x: float, y: float, words: str, *, size: int = 13, weight: str = "normal", anchor: str = "start") -> str:
+def svg_text(x: float, y: float, words: str, *, size: int = 13, weight: str = "normal", anchor: str = "start") -> str:
+    """Return an SVG text element."""
     style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}" fill="#222222"'
     return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{html.escape(words)}</text>'

@@ -1,0 +1,268 @@
+"""Measure what each technique saves in machine-seconds to the same validation loss.
+
+The baseline is tuned fp32 DDP with AdamW, padded batches and restarts from checkpoints, on two unequal hosts. Packing
+and fused kernels, mixed precision, Muon, compression, overlap, load balancing and elastic recovery are added in turn.
+Times are composed from loss curves, step times and recovery times, and the final configuration is also timed whole.
+
+It takes about 30 minutes on two idle cores, downloads a model, and needs root. The --json file is rewritten after each
+trial, and a later command runs only the trials that it lacks. `trainingkit bench page` draws the waterfall chart.
+
+Examples:
+  trainingkit bench efficiency --json efficiency.json
+  trainingkit bench efficiency --cases finetune --links half --data chats.jsonl --json efficiency.json
+  trainingkit bench efficiency --no-run --price-per-hour 0.80 --watts 700 --json efficiency.json
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import statistics
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
+from trainingkit.bench.result import Check, Result, interval_columns, make_check, make_result, read, write
+from trainingkit.bench.suite.efficiency.stages import (
+    HALF,
+    HEADLINE,
+    RIVALS,
+    SPEEDS,
+    Cost,
+    Measurement,
+    Trial,
+    Waterfall,
+    Workload,
+)
+from trainingkit.bench.workers import TimeLimit
+from trainingkit.cluster.machine import cpu_name, has_fast_bf16
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import check_json_path
+from trainingkit.core.section import Section, check
+from trainingkit.core.status import Status
+
+BOUNDS = "range over seeds, widened by the 90 % intervals of the step times"
+_DECODER = {"kind": "llama", "layers": 3, "hidden": 64, "feed_forward": 176, "heads": 4, "kv_heads": 4}
+WORKLOADS = {
+    "finetune": Workload(
+        title="Fine-tune",
+        **{"samples": 8, "steps": 20, "eval_every": 4, "eval_samples": 16, "timed_steps": 5},
+        **{"share": 0.95, "lr": 1e-4, "muon_lr": 1e-3},
+        rival="powersgd",
+    ),
+    "scratch": Workload(
+        title="From scratch",
+        **{"samples": 64, "steps": 128, "eval_every": 8, "eval_samples": 128, "timed_steps": 24},
+        **{"share": 1.0, "lr": 6e-3, "muon_lr": 0.02},
+        rival="local-sgd",
+        model=_DECODER,
+    ),
+}
+TINY = {"samples": 2, "steps": 4, "eval_every": 2, "eval_samples": 2, "timed_steps": 3}
+
+
+class EfficiencySettings(Settings):
+    """The options of `bench efficiency`."""
+
+    cases: tuple[Annotated[str, one_of(WORKLOADS)], ...] = Field(default=tuple(WORKLOADS), min_length=1)
+    """Workloads, separated by commas: finetune (all weights of --model, on chats) and scratch (a tiny decoder)."""
+    links: tuple[Annotated[str, one_of((HALF, HEADLINE))], ...] = Field(default=(HALF, HEADLINE), min_length=1)
+    """Separated by commas: half (the baseline waits for half of its step) and 2.5mbit. Both have 20 ms of delay."""
+    model: str = "EleutherAI/pythia-14m"
+    """The fine-tune's causal language model, on the Hub or in a folder."""
+    data: Path | None = None
+    """The fine-tune's chats, as a .jsonl file. By default, chats are built from Python's standard library."""
+    seeds: int = Field(default=2, ge=1, le=100)
+    """Loss curves per configuration."""
+    failure_minutes: float = Field(default=10.0, ge=1, le=1e6)
+    """The mean time between two failures of either host."""
+    price_per_hour: float | None = Field(default=None, gt=0)
+    """The price of both hosts together, in any currency. Adds the cost per million tokens."""
+    watts: float | None = Field(default=None, gt=0)
+    """The power of both hosts together. Adds an estimate of the energy, which is not metered."""
+    scale: Annotated[str, one_of(["full", "tiny"])] = "full"
+    """"tiny" takes a few steps of two samples, to test the benchmark."""
+    minutes: float | None = Field(default=None, gt=0)
+    """Total time limit. Default: no limit."""
+    no_run: Flag = False
+    """Build the result from the trials in the --json file only, for example with another price or failure rate."""
+
+
+class Trials(Section):
+    """A workload's measurements, by the JSON of their trials."""
+
+    workload: Workload
+    measurements: dict[str, Measurement] = Field(default={})
+
+    def find(self, trial: Trial, measure: Callable[[Trial], Measurement] | None = None) -> Measurement:
+        """Return a trial's measurement. If there is none, take it with `measure`, or raise `NotMeasured`."""
+        key = trial.model_dump_json(exclude_defaults=True)
+        if key not in self.measurements:
+            if measure is None:
+                raise NotMeasured
+            self.measurements[key] = measure(trial)
+        return self.measurements[key]
+
+
+class NotMeasured(Exception):
+    """A waterfall needs a trial that has not run."""
+
+
+@dataclass(frozen=True)
+class Progress:
+    """The trials so far by case, the commands that have contributed, and whether this one was interrupted."""
+
+    cases: dict[str, Trials]
+    commands: list[str]
+    limit: TimeLimit
+
+
+def measure(settings: EfficiencySettings, context: Context) -> Progress:
+    """Run the trials that the `--json` file lacks."""
+    check_json_path(settings.json_)
+    progress = _read_progress(settings, context.command)
+    with progress.limit, tempfile.TemporaryDirectory() as folder:
+        for case in () if settings.no_run else dict.fromkeys(settings.cases):
+            context.show(Status("preparing the model and the data"))
+            _measure_case(case, settings, context, progress, Path(folder, "chats.jsonl"))
+    return progress
+
+
+def _read_progress(settings: EfficiencySettings, command: str) -> Progress:
+    path, limit = settings.json_, TimeLimit(settings.minutes)
+    if path is None or not path.exists():
+        return Progress({}, [command], limit)
+    with contextlib.suppress(ConfigError, KeyError, TypeError, AttributeError):
+        if (stored := read(path)).bench == "efficiency":
+            cases = {case: check(Trials, trials) for case, trials in stored.facts["trials"].items()}
+            return Progress(cases, list(dict.fromkeys([*stored.command.split("; "), command])), limit)
+    raise ConfigError(
+        "The file exists, and holds no result of this benchmark.",
+        field="--json",
+        found=str(path),
+        next_step="Choose another file, or delete this one.",
+    )
+
+
+def _measure_case(case: str, settings: EfficiencySettings, context: Context, progress: Progress, chats: Path) -> None:
+    facts = {"cpu": cpu_name(), "has_bf16": has_fast_bf16(), **(TINY if settings.scale == "tiny" else {})}
+    if case == "finetune":
+        chats = _find_chats(settings.data, chats)
+        facts["title"] = f"Fine-tune of {Path(settings.model).name}"
+        facts["data"] = hashlib.sha256(chats.read_bytes()).hexdigest()[:16]
+    workload = WORKLOADS[case].model_copy(update=facts)
+    trials = progress.cases.setdefault(case, Trials(workload=workload))
+    if changed := [name for name, value in workload if getattr(trials.workload, name) != value]:
+        raise ConfigError(
+            f"The file holds trials of {case} with other settings.",
+            field="--json",
+            found=f"differences in: {', '.join(changed)}",
+            next_step="Repeat the earlier --model, --data and --scale on the same machine, or choose another file.",
+        )
+    from trainingkit.bench.suite.efficiency.launches import Launcher
+
+    with contextlib.ExitStack() as stack:
+        launcher = Launcher(workload, settings.model, chats, stack, context.show)
+
+        def measure_and_save(trial: Trial) -> Measurement:
+            count, measurement = len(trials.measurements), trials.find(trial, launcher.measure)
+            if settings.json_ is not None and len(trials.measurements) > count:
+                write(summarize(settings, progress), settings.json_)
+            return measurement
+
+        for link in settings.links:
+            waterfall = Waterfall(workload, link, settings.seeds, 60 * settings.failure_minutes, measure_and_save)
+            _ = waterfall.free, waterfall.stages, waterfall.rivals
+
+
+def _find_chats(data: Path | None, default: Path) -> Path:
+    if data is None:
+        from trainingkit.bench.suite.finetune.workload import write_default_chats
+
+        write_default_chats(default)
+        return default
+    if data.suffix != ".jsonl" or not data.is_file():
+        raise ConfigError(
+            "The chats must be in one JSON Lines file.",
+            field="--data",
+            found=str(data),
+            expected="an existing file whose name ends with .jsonl",
+            next_step="Write one chat per line into such a file, or omit --data.",
+        )
+    return data.absolute()
+
+
+def summarize(settings: EfficiencySettings, progress: Progress) -> Result:
+    """Build the result of every waterfall whose trials have all run, and name the requested ones that are missing."""
+    checks, rows, notes = [], [], []
+    for case, link in ((case, link) for case in WORKLOADS for link in (HALF, HEADLINE)):
+        try:
+            if (trials := progress.cases.get(case)) is None:
+                raise NotMeasured
+            waterfall = Waterfall(trials.workload, link, settings.seeds, 60 * settings.failure_minutes, trials.find)
+            rows += [{"case": case, "link": link, **row} for row in list(_rows(waterfall, settings))]
+            checks += _checks(waterfall, f"{case},{link}")
+        except NotMeasured:
+            notes += [f"Not measured: {case},{link}."] if case in settings.cases and link in settings.links else []
+    facts = settings.model_dump(include={"seeds", "failure_minutes", "price_per_hour", "watts"})
+    facts["trials"] = {case: trials.model_dump(exclude_defaults=True) for case, trials in progress.cases.items()}
+    command = "; ".join(progress.commands)
+    result = make_result("efficiency", command=command, checks=checks, rows=rows, facts=facts, notes=notes)
+    return progress.limit.annotate(result, "trials")
+
+
+def _checks(waterfall: Waterfall, name: str) -> list[Check]:
+    final, rival = waterfall.final, _strongest_rival(waterfall)
+    return [
+        make_check(f"total_factor@{name}", final.gain_over(waterfall.baseline), ">= 20", bounds=BOUNDS),
+        make_check(f"vs_best_stock@{name}", final.gain_over(rival), ">= 1", bounds=BOUNDS),
+    ]
+
+
+def _strongest_rival(waterfall: Waterfall) -> Cost:
+    return min(waterfall.rivals, key=lambda cost: (not cost.reached, cost.seconds * cost.machines))
+
+
+def _rows(waterfall: Waterfall, settings: EfficiencySettings) -> Iterator[dict[str, Any]]:
+    """Yield the rows of the baseline, the stages, the total and the rivals. A factor is the gain of a row."""
+
+    def row(kind: str, name: str, cost: Cost, before: Cost) -> dict[str, Any]:
+        steps, hours = statistics.fmean(cost.steps), cost.seconds * cost.machines / sum(SPEEDS) / 3600
+        price = settings.price_per_hour and settings.price_per_hour * hours
+        return {
+            **{"kind": kind, "name": name, "reached": cost.reached, "steps": steps, "step_s": cost.step_s.value},
+            **{"slowdown": cost.slowdown, "seconds": cost.seconds, "machine_s": cost.seconds * cost.machines},
+            **interval_columns(cost.gain_over(before), "factor", "factor_low", "factor_high"),
+            "price": price,
+            "price_per_million_tokens": price and price * 1e6 / (steps * waterfall.free.tokens),
+            "estimated_wh": settings.watts and settings.watts * hours,
+        }
+
+    baseline, final = waterfall.baseline, waterfall.final
+    waits = 1 - statistics.fmean(waterfall.free.step_s) / baseline.step_s.value
+    about = {"title": waterfall.workload.title, "rate": waterfall.link, "waits": waits, "target": waterfall.target}
+    yield row("baseline", "fp32 DDP, AdamW", baseline, baseline) | about
+    for stage in waterfall.stages:
+        measured = row("stage", stage.name, stage.cost, stage.before) if stage.cost else {}
+        yield measured | {"kind": "stage", "name": stage.name, "kept": stage.kept, "note": stage.note}
+    total = row("total", "TrainingKit", final, baseline)
+    if (whole := waterfall.whole_run(final)) is not None:
+        steps, loss = whole.losses[0]
+        total |= {"whole_s": whole.whole_s, "composed_s": steps * final.step_s.value, "whole_loss": loss}
+    yield total
+    for rival in waterfall.rivals:
+        yield row("rival", RIVALS[rival.trial.method], rival, baseline) | {"best": rival is _strongest_rival(waterfall)}
+
+
+BENCHMARK = Benchmark(
+    EfficiencySettings,
+    measure,
+    summarize,
+    smallest="--cases scratch --links 2.5mbit --scale tiny --seeds 1",
+    passed=lambda result: result.holds and not result.notes,
+)

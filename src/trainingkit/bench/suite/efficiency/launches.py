@@ -1,0 +1,182 @@
+"""Launch the trials of `bench efficiency`.
+
+Loss curves do not depend on timing, and train on loopback at full speed. All steps of a workload are timed in one pair
+of processes on the unequal hosts, whose link changes between trials. A whole run uses the real commands on new hosts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from trainingkit.bench import curves
+from trainingkit.bench.result import read_cached
+from trainingkit.bench.suite.chaos.lab_run import Hang, LabRun, open_lab_run
+from trainingkit.bench.suite.chaos.settings import DIRECT, ENDLESS, RUN_FOLDER, Findings
+from trainingkit.bench.suite.efficiency import training
+from trainingkit.bench.suite.efficiency.stages import SPEEDS, Measurement, Trial, Workload
+from trainingkit.bench.suite.efficiency.training import Job
+from trainingkit.bench.suite.finetune.workload import Batches
+from trainingkit.bench.suite.headline.cases import DATA, DELAY_S, FREE
+from trainingkit.bench.workers import prepare_call, run_records
+from trainingkit.cluster.cpucap import capped
+from trainingkit.config.recipe import load_recipe, source_overrides
+from trainingkit.core.errors import ClusterError
+from trainingkit.core.records import StepRecord
+from trainingkit.core.status import ShowStatus, Status
+from trainingkit.netlab import Lab, LabSpec
+from trainingkit.netlab.job import rank_variables
+
+PORT, POLL_S = 29500, 0.1
+FAILURE_WINDOW_S = 90.0
+"""How long a whole run is observed after the kill, unless the host is back earlier."""
+DEADLINE_S = 1800.0
+
+
+class Launcher:
+    """Measures the trials of one workload. Its processes end when `stack` is closed.
+
+    Args:
+        model, chats: The pretrained model and the JSON Lines file of a fine-tune.
+    """
+
+    def __init__(self, workload: Workload, model: str, chats: Path, stack: contextlib.ExitStack, show: ShowStatus):
+        self._workload, self._stack, self._show = workload, stack, show
+        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._prefixes = [stack.enter_context(_cpu_limit(host)) for host in range(len(SPEEDS))]
+        self._time_steps: Callable[[Job], Measurement] | None = None
+        self._sources = self._timed_sources = {"model": workload.model, "data": DATA}
+        if not workload.model:
+            self._sources, self._timed_sources = _chat_sources(model, chats, workload.samples, self._folder)
+
+    def measure(self, trial: Trial) -> Measurement:
+        """Run one trial. Raise ClusterError if it fails."""
+        sources = self._timed_sources if trial.kind == "steps" else self._sources
+        job = Job(workload=self._workload, trial=trial, sources=sources)
+        settings = trial.model_dump(exclude_defaults=True, exclude={"kind", "steps", "target"})
+        about = ", ".join(f"{name} {value}" for name, value in settings.items())
+        self._show(Status(f"{self._workload.title}: {trial.kind}", text=about))
+        if trial.kind == "curve":
+            watch = curves.show_progress(self._show, f"{self._workload.title}: curve", job.steps, f"{about}; ")
+            return Measurement(losses=curves.train_on_loopback(training.train_curve, job, len(SPEEDS), watch).losses)
+        if trial.kind == "whole":
+            return self._run_whole(job)
+        self._time_steps = self._time_steps or self._start_workers()
+        return self._time_steps(job)
+
+    def _start_workers(self) -> Callable[[Job], Measurement]:
+        """Start `training.serve` on the hosts, and return a function that gives them a job."""
+        spec = LabSpec(hosts=len(SPEEDS), link="100mbit", delay_s=DELAY_S, disks=self._folder / "disks")
+        lab = self._stack.enter_context(Lab(spec))
+        call = self._stack.enter_context(prepare_call(training.serve, time.time()))
+        log = self._stack.enter_context((self._folder / "output.log").open("ab"))
+        processes, answers = [], []
+        for host, prefix in enumerate(self._prefixes):
+            env = {**os.environ, **rank_variables(host, len(SPEEDS), lab.address(0), PORT), "OMP_NUM_THREADS": "1"}
+            argv = [*prefix, sys.executable, *call.arguments]
+            processes.append(lab.run(host, argv, env=env, stdin=subprocess.PIPE, stdout=log, stderr=log))
+            self._stack.callback(processes[-1].close)
+        self._stack.callback(lab.close)  # The workers must end before their folder is removed.
+
+        def time_steps(job: Job) -> Measurement:
+            answers.append(training.answer_path(call.files.path, len(answers)))
+            for host, process in enumerate(processes):
+                lab.set_rate(host, job.trial.link or FREE)
+                assert process.stdin is not None
+                with contextlib.suppress(BrokenPipeError):  # The loop below reports a worker that has ended.
+                    os.write(process.stdin.fileno(), job.model_dump_json().encode() + b"\n")
+            while (measurement := read_cached(answers[-1], Measurement)) is None:
+                if any(process.poll() is not None for process in processes):
+                    raise _failure(Path(log.name).read_text(encoding="utf-8", errors="replace"))
+                time.sleep(POLL_S)
+            for snapshots in call.files.path.glob("run-*/snapshots"):
+                shutil.rmtree(snapshots, ignore_errors=True)
+            return measurement
+
+        return time_steps
+
+    def _run_whole(self, job: Job) -> Measurement:
+        """Train for the job's steps, evaluate and save. Then kill the second host, and start it again at once."""
+        tables, steps = job.tables(), job.steps
+        tables["run"] |= {"steps": ENDLESS, "folder": RUN_FOLDER}
+        tables["eval"]["first_step"] = steps
+        tables["snapshot"]["every"] = max(steps, self._workload.steps)
+        wraps = [lambda argv, prefix=prefix: [*prefix, *argv] for prefix in self._prefixes]
+        spec = LabSpec(hosts=len(SPEEDS), link=job.trial.link, delay_s=DELAY_S)
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            open_lab_run(spec, tables, Path(folder, "whole"), "whole", Findings(), DIRECT) as run,
+        ):
+            try:
+                run.train(fewest=1, wraps=wraps)
+                run.wait_for_steps(0.0, tables["snapshot"]["every"] + 2, deadline_s=DEADLINE_S)
+                records = run_records(run.run_folder(0), StepRecord)
+                whole_s = records[steps - 1].time_s - (records[0].time_s - records[0].step_s)
+                evaluation = run.history.last_eval
+                assert evaluation is not None
+                failure = _observe_failure(run, wraps[1], job.trial.period)
+            except Hang as error:
+                raise _failure(str(error)) from error
+        return failure.model_copy(update={"whole_s": whole_s, "losses": [[float(steps), evaluation.metrics["loss"]]]})
+
+
+def _observe_failure(run: LabRun, wrap: Callable[[Sequence[str]], Sequence[str]], period: int) -> Measurement:
+    """Count the first host's steps from just before the kill until both hosts have trained together for a while."""
+    survivor = run.names([0])
+    before, killed_s = run.history.steps(survivor)[-1], run.kill(1)
+    run.join(1, wrap=wrap)
+    run.alive.add(1)
+
+    def together() -> int:
+        return sum(step.attempt > before.attempt for step in run.steps_together(killed_s))
+
+    settled = max(training.SETTLING_STEPS, period)
+    run.until(lambda: together() >= settled or time.time() > killed_s + FAILURE_WINDOW_S, "rejoin")
+    steps = run.history.steps(survivor)[-1].number - before.number
+    return Measurement(failure_s=time.time() - before.time_s, failure_steps=max(0, steps), rejoined=together() > 0)
+
+
+def _chat_sources(model: str, chats: Path, samples: int, folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the tables for training on all chats, and those for timing, which repeat one typical batch."""
+    recipe = load_recipe("finetune", source_overrides("finetune", model=model, data=str(chats)))
+    recipe.model_section().download()
+    Batches.of_recipe(recipe, 1)  # It refuses other data than chats, and fills the cache of tokens.
+    pretrained = recipe.model_section().pretrained_folder()
+    assert pretrained is not None
+    rows = sorted(filter(bytes.strip, chats.read_bytes().splitlines()), key=len)
+    typical = folder / "typical.jsonl"
+    typical.write_bytes(b"".join(rows[(2 * n + 1) * len(rows) // (2 * samples)] + b"\n" for n in range(samples)))
+    sources = {
+        "model": {"kind": "hf", "path": str(pretrained.absolute())},
+        "data": {"kind": "auto", "path": str(chats)},
+    }
+    return sources, sources | {"data": {"kind": "auto", "path": str(typical), "validation_path": str(typical)}}
+
+
+@contextlib.contextmanager
+def _cpu_limit(host: int) -> Iterator[list[str]]:
+    """Yield the words that, in front of a command, confine it to a host's core and to its share of that core."""
+    cores = sorted(os.sched_getaffinity(0))
+    if len(cores) < len(SPEEDS):
+        raise ClusterError("This benchmark needs two cores.", found=len(cores), next_step="Use a larger machine.")
+    pinned = ["taskset", "--cpu-list", str(cores[host])]
+    if SPEEDS[host] == 1:
+        yield pinned
+        return
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as holder, capped(holder.pid, SPEEDS[host]) as cap:
+        yield cap.command(pinned)
+
+
+def _failure(output: str) -> ClusterError:
+    return ClusterError(
+        "A trial of the benchmark failed. Its last output:\n" + "\n".join(output.strip().splitlines()[-25:]),
+        next_step="Fix the cause, and run the command again. --json keeps the finished trials.",
+    )

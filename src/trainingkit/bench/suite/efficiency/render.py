@@ -1,0 +1,146 @@
+"""Present the result of `bench efficiency`: one waterfall chart, and a table for each workload and link."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table
+from trainingkit.bench.result import Result
+from trainingkit.bench.suite.headline.render import OUR_COLOR, RIVAL_COLOR, svg_text
+from trainingkit.report.tables import Table
+
+CHART = "efficiency.svg"
+PANEL_WIDTH, LEFT, PLOT_WIDTH, ROW_HEIGHT, PANEL_HEIGHT, TOP = 520, 150, 215, 21, 292, 40
+GAIN_COLOR, LOSS_COLOR = "#009e73", "#d55e00"
+LEGEND = (
+    "Times are composed from measured loss curves, step times and recovery times. The axes are logarithmic.",
+    "In parentheses: the range over seeds, widened by the 90% intervals of the step times. Pale bars: not kept.",
+)
+
+
+def waterfalls(result: Result) -> list[list[Row]]:
+    """Return the rows of each workload and link. The first is the baseline's."""
+    groups: dict[tuple[str, str], list[Row]] = {}
+    for row in result.rows:
+        groups.setdefault((row["case"], row["link"]), []).append(row)
+    return list(groups.values())
+
+
+def describe_setting(baseline: Row) -> str:
+    """Name a waterfall's workload and link."""
+    return f"{baseline['title']} at {baseline['rate'].removesuffix('mbit')} Mbit/s"
+
+
+def format_factor(row: Row) -> str:
+    """Format a row's factor with its bounds, if it has both."""
+    digits = 2 if row["factor"] < 10 else 1 if row["factor"] < 100 else 0
+    bounds = bounds_cell("factor", digits)(row)
+    return f"{row['factor']:.{digits}f}x" + ("" if bounds == "-" else f" ({bounds})")
+
+
+def _verdict(row: Row) -> str:
+    if "factor" not in row:
+        return row["note"]
+    if not row["reached"]:
+        return "misses the target"
+    if row["kind"] == "stage" and row["factor"] <= 1:
+        return f"no gain: {row['factor']:.2f}x"
+    return "" if row["kind"] == "baseline" else format_factor(row)
+
+
+def tables(result: Result) -> list[Table]:
+    """Build one table for each waterfall."""
+    columns: dict[str, Cell] = {
+        "stage": lambda row: {"stage": "+ ", "rival": "Rival: "}.get(row["kind"], "") + row["name"],
+        "setting": lambda row: row.get("note", "") if "factor" in row else "",
+        "steps": cell("steps", "{:.1f}".format),
+        "step": cell("step_s", "{:.3g} s".format),
+        "failures": cell("slowdown", lambda slowdown: f"+{slowdown - 1:.1%}"),
+        "machine-seconds": cell("machine_s", "{:,.1f}".format),
+        "factor": _verdict,
+    }
+    if result.facts["price_per_hour"]:
+        columns["cost"] = cell("price", "{:.3g}".format)
+        columns["per million tokens"] = cell("price_per_million_tokens", "{:.3g}".format)
+    if result.facts["watts"]:
+        columns["energy (estimate)"] = cell("estimated_wh", "{:.3g} Wh".format)
+    return [make_table(describe_setting(rows[0]), columns, rows, _note(rows)) for rows in waterfalls(result)]
+
+
+def _note(rows: list[Row]) -> str:
+    baseline, total = rows[0], next(row for row in rows if row["kind"] == "total")
+    note = (
+        f"Composed times to a loss of {baseline['target']}. The baseline waits for {baseline['waits']:.0%} of its step."
+    )
+    if "whole_s" in total:
+        note += (
+            " Run whole and without failures, the first seed's steps took {whole_s:.1f} s against {composed_s:.1f} s "
+            "composed, and ended at a loss of {whole_loss:.3f}."
+        ).format(**total)
+    return note
+
+
+def markdown(result: Result, number: int) -> list[str]:
+    """Return the chart, and the tables under their titles."""
+    chart = [f"![Machine-seconds to the same loss, by technique]({name})" for name in pictures(result, number)]
+    return [*chart, *(f"### {table.title}\n\n{markdown_table(table)}" for table in tables(result))]
+
+
+def pictures(result: Result, number: int) -> dict[str, str]:
+    """Return the chart by its file name, unless no waterfall is complete."""
+    name = CHART.replace(".", f"-{number + 1}.") if number else CHART
+    return {name: waterfall_svg(result)} if result.rows else {}
+
+
+def waterfall_svg(result: Result) -> str:
+    """Draw the waterfalls in two columns."""
+    panels = waterfalls(result)
+    width, height = 2 * PANEL_WIDTH, TOP + PANEL_HEIGHT * math.ceil(len(panels) / 2) + 40
+    title = (
+        "Machine-seconds to the same validation loss, on two unequal CPU hosts with a failure every "
+        f"{result.facts['failure_minutes']:g} minutes"
+    )
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="sans-serif">',
+        f'<rect width="{width}" height="{height}" fill="#ffffff"/>',
+        svg_text(12, 26, title, size=16, weight="bold"),
+    ]
+    for number, rows in enumerate(panels):
+        shift = f"translate({PANEL_WIDTH * (number % 2)} {TOP + PANEL_HEIGHT * (number // 2)})"
+        parts += [f'<g transform="{shift}">', *_panel(rows), "</g>"]
+    parts += [svg_text(12, height - 26 + 16 * line, text, size=12) for line, text in enumerate(LEGEND)]
+    return "\n".join([*parts, "</svg>\n"])
+
+
+def _panel(rows: list[Row]) -> list[str]:
+    """Draw a waterfall. Each technique's bar leads from the machine-seconds before it to those with it."""
+    bars, rival = [row for row in rows if row["kind"] != "rival"], next(row for row in rows if row.get("best"))
+    values = [row["machine_s"] for row in (*bars, rival) if row.get("reached") or row["kind"] != "stage"]
+    low, high = min(values) / 2, max(values)
+    bottom, small = 48 + ROW_HEIGHT * len(bars), partial(svg_text, size=11)
+
+    def x(seconds: float) -> float:
+        return LEFT + PLOT_WIDTH * math.log(seconds / low) / math.log(high / low)
+
+    parts = [svg_text(12, 20, describe_setting(rows[0]), size=14, weight="bold")]
+    parts.append(small(12, 37, f"The baseline waits for {rows[0]['waits']:.0%} of its step."))
+    leads = (1,) if high > 30 * low else (1, 2, 5)
+    for tick in (tick for power in range(-3, 9) for lead in leads if low <= (tick := lead * 10.0**power) <= high):
+        parts.append(f'<path d="M{x(tick):.1f} 46V{bottom}" stroke="#e0e0e0"/>')
+        parts.append(small(x(tick), bottom + 13, f"{tick:,g}", anchor="middle"))
+    for number, row in enumerate(bars):
+        top, is_stage = 48 + ROW_HEIGHT * number, row["kind"] == "stage"
+        weight, text = "normal" if is_stage else "bold", _verdict(row)
+        if row["kind"] == "baseline":
+            text = f"{row['machine_s']:,.0f} machine-seconds"
+        parts.append(svg_text(LEFT - 8, top + 13, row["name"], size=12, weight=weight, anchor="end"))
+        parts.append(svg_text(LEFT + PLOT_WIDTH + 8, top + 13, text, size=11, weight=weight))
+        if row.get("reached") or not is_stage:
+            start, end = sorted((x(row["machine_s"]), x(row["machine_s"] * row["factor"]) if is_stage else LEFT))
+            color = GAIN_COLOR if row["factor"] > 1 else LOSS_COLOR
+            color = {"baseline": RIVAL_COLOR, "total": OUR_COLOR}.get(row["kind"], color)
+            size = f'x="{start:.1f}" y="{top + 1}" width="{max(1.5, end - start):.1f}" height="16"'
+            parts.append(f'<rect {size} fill="{color}" fill-opacity="{1 if row.get("kept", True) else 0.45}"/>')
+    parts.append(f'<path d="M{x(rival["machine_s"]):.1f} 44V{bottom + 2}" stroke="#222222" stroke-dasharray="4 3"/>')
+    return [*parts, small(12, bottom + 32, f"Dashed: the strongest stock rival ({rival['name']}), {_verdict(rival)}")]

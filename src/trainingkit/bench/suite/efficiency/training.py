@@ -1,0 +1,231 @@
+"""What the workers of `bench efficiency` run: loss curves and timed steps, in the trainer or in a stock loop.
+
+A stock script's start-up is timed, so this module imports TrainingKit's trainer only where it is used.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import statistics
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from trainingkit.bench import contenders, curves
+from trainingkit.bench.curves import Run
+from trainingkit.bench.loop import model_loss
+from trainingkit.bench.rank import Rank, RankSettings, Replica
+from trainingkit.bench.result import write_cached
+from trainingkit.bench.scales import Scale
+from trainingkit.bench.suite.efficiency.stages import SPEEDS, Measurement, Trial, Workload
+from trainingkit.bench.throughput import read_step_times
+from trainingkit.bench.workers import Worker
+from trainingkit.cluster.allocator import keep_freed_memory
+from trainingkit.cluster.messages import all_gather_json
+from trainingkit.config.recipe import Recipe
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.section import Section, check
+from trainingkit.data.contract import IGNORED
+from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.state.rng import seed_all
+
+WARM_STEPS, SETTLING_STEPS = 2, 10
+"""The untimed steps at the start. Load balancing and "auto" get the larger number, to reach their steady state."""
+POWERSGD_RANK, OUTER_MOMENTUM = 4, 0.5
+"""The settings that the tuning of `bench headline` has selected."""
+
+
+class Job(Section):
+    """A trial with its workload, and with the [model] and [data] tables that name this machine's files."""
+
+    workload: Workload
+    trial: Trial
+    sources: dict[str, Any]
+
+    @property
+    def warm_steps(self) -> int:
+        """The steps before the timed ones."""
+        return SETTLING_STEPS if self.trial.balance else WARM_STEPS
+
+    @property
+    def steps(self) -> int:
+        """The length of the run. Local steps are timed over at least two whole periods."""
+        trial = self.trial
+        periods = 0 if trial.codec == "auto" else max(2, math.ceil(self.workload.timed_steps / trial.period))
+        return trial.steps or self.warm_steps + periods * trial.period
+
+    @property
+    def eval_every(self) -> int:
+        """The steps between a curve's evaluations, which is a multiple of the sync period."""
+        return self.trial.period * math.ceil(self.workload.eval_every / self.trial.period)
+
+    def tables(self) -> dict[str, Any]:
+        """Return the trial as a recipe's tables."""
+        trial, workload, is_curve = self.trial, self.workload, self.trial.kind == "curve"
+        optimizer = {"kind": "muon", "muon_lr": trial.muon_lr, "momentum": 0.85} if trial.muon_lr else {"kind": "adamw"}
+        # Like "auto", a gradient codec starts without 8-bit steps.
+        no_warmup = {"warmup_steps": 0} if trial.period == 1 and trial.codec not in ("none", "auto") else {}
+        run = {"steps": self.steps, "seed": trial.seed, "tune": False, "threads": 1, "device": "cpu", "log_every": 0}
+        evaluation = {"every": self.eval_every} if is_curve else {"every": 0, "first_step": "off"}
+        return self.sources | {
+            "workers": 1,
+            "balance": "auto" if trial.balance else "off",
+            "run": run,
+            "batch": {"global": workload.samples},
+            "optimizer": optimizer | {"lr": trial.lr, "weight_decay": 0.0},
+            "schedule": {"kind": "constant", "warmup_steps": max(2, workload.steps // 10)},
+            "sync": {"codec": trial.codec, "embeddings": True, "islands": "off", **no_warmup},
+            "precision": {"compute": trial.compute},
+            "eval": evaluation | {"samples": 2 if trial.kind == "steps" else workload.eval_samples},
+            "snapshot": {"every": 0},
+        }
+
+    def recipe(self) -> Recipe:
+        """Return the trial as a recipe."""
+        return check(Recipe, self.tables())
+
+
+def train_curve(job: Job, worker: Worker) -> Run | None:
+    """Train until the target loss. Return the curve, or None if the trainer has written it to the run folder."""
+    target = job.trial.target
+    if job.trial.method != "trainer":
+        with _stock_replica(job, worker) as (rank, replica):
+            return curves.record_curve(rank, replica, worker, job.steps, target=target)
+    from trainingkit.core.errors import StepError
+    from trainingkit.trainer.callbacks.base import Callback
+    from trainingkit.trainer.trainer import Trainer
+
+    class StopAtTarget(Callback):
+        def on_eval(self, kit: Any, result: Any) -> None:
+            if target is not None and result.metrics["loss"] <= target:
+                kit.request_stop()
+
+    trainer = Trainer(job.recipe(), run=RunFolder(worker.folder / curves.RUN_FOLDER), callbacks=[StopAtTarget()])
+    try:
+        trainer.fit(capture=True)
+    except StepError:  # A trial that diverges keeps its curve so far, and loses the tuning.
+        if target is not None:
+            raise
+    return None
+
+
+def serve(launched_s: float, worker: Worker) -> None:
+    """Time the job on each line of the standard input. Rank 0 writes the measurement to `answer_path`."""
+    for number, line in enumerate(sys.stdin):
+        job = check(Job, json.loads(line))
+        if job.trial.method == "trainer":
+            measurement = _time_trainer(job, worker.folder / f"run-{number}")
+        else:
+            measurement = _time_stock(job, worker, launched_s)
+        if worker.rank == 0:
+            write_cached(answer_path(worker.folder, number), measurement)
+
+
+def answer_path(folder: Path, number: int) -> Path:
+    """Return the file of the measurement for a job of `serve`."""
+    return folder / f"answer-{number}.json"
+
+
+def _time_trainer(job: Job, folder: Path) -> Measurement:
+    from trainingkit.trainer.trainer import Trainer
+
+    Trainer(job.recipe(), run=RunFolder(folder)).fit()
+    times = read_step_times([RunFolder(folder)])
+    if job.trial.codec == "auto":
+        return Measurement(codec=times.codec)
+    step_s = [times.step_s[str(step)] for step in range(job.warm_steps + 1, job.steps + 1)]
+    return Measurement(step_s=_by_period(step_s, job.trial.period))
+
+
+def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
+    """Time a stock loop. The one without communication is the first job of its processes, and also times a restart."""
+    method = job.trial.method
+    with _stock_replica(job, worker) as (rank, replica):
+        restart_s, ends_s, tokens = time.time() - launched_s, [], []
+        for _ in range(job.steps if method != "one-host" or worker.rank == 0 else 0):
+            batch = rank.batch(replica)
+            replica.step(batch)
+            replica.contender.finish()
+            if method == "none":  # The hosts still wait for each other.
+                all_gather_json(None, rank.joined.group)
+            ends_s.append(time.time())
+            tokens.append(
+                int(batch["attention_mask"].sum()) if "attention_mask" in batch else batch["input_ids"].numel()
+            )
+        save_s = _time_checkpoint(replica) if method == "none" else 0.0
+        ranks = all_gather_json([ends_s, sum(tokens), restart_s, save_s], rank.joined.group)
+    ends_s = [max(step) for step in zip(*(own for own, *_ in ranks if own), strict=True)][job.warm_steps - 1 :]
+    step_s = _by_period([after - before for before, after in pairwise(ends_s)], job.trial.period)
+    if method != "none":
+        return Measurement(step_s=step_s)
+    return Measurement(
+        step_s=step_s,
+        parameters=sum(parameter.numel() for parameter in replica.model.parameters()),
+        tokens=sum(own[1] for own in ranks) / job.steps,
+        restart_s=[own[2] for own in ranks],
+        save_s=[own[3] for own in ranks],
+    )
+
+
+def _by_period(step_s: list[float], period: int) -> list[float]:
+    return [statistics.fmean(step_s[start : start + period]) for start in range(0, len(step_s), period)]
+
+
+def _time_checkpoint(replica: Replica) -> float:
+    began_s = time.monotonic()
+    with open("checkpoint.pt", "wb") as file:  # The working folder is the host's own disk.
+        torch.save([replica.model.state_dict(), replica.optimizer.state_dict()], file)
+        file.flush()
+        os.fsync(file.fileno())
+    return time.monotonic() - began_s
+
+
+@contextmanager
+def _stock_replica(job: Job, worker: Worker) -> Iterator[tuple[Rank, Replica]]:
+    """Join the other rank, and build a stock loop. Only the baseline pads its chats."""
+    torch.set_num_threads(1)
+    keep_freed_memory()
+    recipe, trial, workload = job.recipe(), job.trial, job.workload
+    builders: dict[str, contenders.Builder] = {
+        "one-host": lambda model, _context: contenders.Contender("one host", model),
+        "powersgd": partial(contenders.powersgd, rank=POWERSGD_RANK, from_first_step=True),
+        "local-sgd": partial(contenders.local_sgd, period=trial.period, outer_momentum=OUTER_MOMENTUM),
+    }
+    corpus, is_alone = open_data(recipe), trial.method == "one-host"
+    has_chats, batch_size = corpus.info.variable_length, workload.samples // (1 if is_alone else len(SPEEDS))
+    with worker.joined(curves.TIMEOUT_S) as joined:
+        scale = Scale(recipe.model, 1 if has_chats else batch_size, 0, workload.eval_samples)
+        settings = RankSettings(len(SPEEDS), seed=trial.seed, eval_every=job.eval_every)
+        seed_all(trial.seed)
+        model = recipe.build_model(corpus.info).train()
+        optimizer = recipe.optimizer_section().build(model)
+        context = contenders.BuildContext(joined.group, "none", curves.TIMEOUT_S, optimizer)
+        contender = (builders.get(trial.method) or contenders.find_builder(trial.method))(model, context)
+        lr_factor = partial(recipe.schedule_section().factor, total=job.steps)
+        loss = unpadded_loss if has_chats and trial.method not in ("none", "plain") else model_loss
+        replica = Replica(
+            trial.method, contender, model, optimizer, trial.compute, batch_size, lr_factor, is_alone, loss
+        )
+        yield Rank(settings, joined, trial.compute, (scale, corpus)), replica
+        all_gather_json(None, joined.group)  # No rank may close its connections while the other still receives.
+
+
+def unpadded_loss(module: nn.Module, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+    """Return the mean loss over a batch's labels, from one forward pass per chat."""
+    counts = (batch["labels"][:, 1:] != IGNORED).sum(1)
+    losses = [
+        module(**{key: batch[key][row, is_token][None] for key in ("input_ids", "labels")}).loss * counts[row]
+        for row, is_token in enumerate(batch["attention_mask"].bool())
+        if counts[row]
+    ]
+    return torch.stack(losses).sum() / counts.sum()
