@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from generators.results import RESULTS, find_row, hardware, load
 from generators.tables import table
 from trainingkit.bench.result import Result
+from trainingkit.bench.suite.efficiency.render import describe_setting, format_factor, waterfalls
 
 A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
@@ -133,6 +134,40 @@ def _steps(result: Result) -> tuple[str, str]:
     )
 
 
+def _cost(result: Result) -> tuple[str, str]:
+    if not result.rows:
+        return NOT_MEASURED, "The stored result is incomplete."
+    lines, reached = [], []
+    for rows in waterfalls(result):
+        total = next(row for row in rows if row["kind"] == "total")
+        rival = next(row for row in rows if row.get("best"))
+        reached.append((total["factor_low"] or 0) >= 19.7)
+        lines.append(
+            f"{describe_setting(rows[0])}, where the baseline waits for {rows[0]['waits']:.0%} of its step: "
+            f"{format_factor(total)}, and {total['factor'] / rival['factor']:.2f}x against the strongest stock rival "
+            f"({rival['name']})."
+        )
+    return REPRODUCED if all(reached) else PARTLY, " ".join(
+        [
+            "Machine-seconds to the same loss, against tuned fp32 DDP with AdamW on two unequal CPU hosts.",
+            *lines,
+            f"The times are composed from measured parts. The ranges cover {result.facts['seeds']} seeds and the "
+            "errors of the step times.",
+        ]
+    )
+
+
+def _energy(result: Result) -> tuple[str, str]:
+    savings = [1 - 1 / row["factor"] for row in result.rows if row["kind"] == "total"]
+    if not savings:
+        return NOT_MEASURED, "The stored result is incomplete."
+    return PARTLY, (
+        f"Energy was not metered. At constant power, the machine-seconds of the previous section give an estimated "
+        f"saving of {min(savings):.1%} to {max(savings):.1%}, depending on the workload and the link. A host that "
+        "waits for the link draws less, so the real saving is smaller."
+    )
+
+
 _NO_BOUND = "None is known. The gain depends on how well the baseline is tuned."
 CLAIMS = (
     Claim(
@@ -208,10 +243,18 @@ CLAIMS = (
     Claim("83% fewer steps", _NO_BOUND, "headline", _steps),
     Claim(
         "19.7x per dollar",
-        f"At the same price and work, an A100 at 120 TFLOP/s can gain at most {A100_FLOPS / 120e12:.1f}x.",
+        f"At the same price and work, an A100 at 120 TFLOP/s can gain at most {A100_FLOPS / 120e12:.1f}x. "
+        "A baseline that waits for a slow link allows any ratio.",
+        "efficiency",
+        _cost,
         note="A [report](reports.md) shows the cost per million tokens of your own run.",
     ),
-    Claim("82% less energy", f"At the same power, the run must be {1 / (1 - 0.82):.1f} times as fast."),
+    Claim(
+        "82% less energy",
+        f"At the same power, the run must be {1 / (1 - 0.82):.1f} times as fast.",
+        "efficiency",
+        _energy,
+    ),
     Claim(
         "GPT-3 175B in 36 hours on 1,024 A100",
         f"At 6 FLOP per parameter and token, 300B tokens take "

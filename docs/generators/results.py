@@ -55,7 +55,8 @@ def if_current(name: str) -> str:
 
 def plots() -> dict[str, str]:
     """Return the plots of the benchmark pages by file name."""
-    return pictures([load("frontier-3-seeds"), load("frontier")]) | {"headline.svg": headline_svg(load("headline"))}
+    files = pictures([load("frontier-3-seeds"), load("frontier")]) | {"headline.svg": headline_svg(load("headline"))}
+    return files | (pictures([load("efficiency")]) if (RESULTS / "efficiency.json").exists() else {})
 
 
 def headline() -> str:
