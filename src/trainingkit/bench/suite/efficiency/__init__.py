@@ -275,6 +275,6 @@ BENCHMARK = Benchmark(
     EfficiencySettings,
     measure,
     summarize,
-    smallest="--cases scratch --links 2.5mbit --scale tiny --seeds 1",
+    smallest="--cases scratch --links half --scale tiny --seeds 1",
     passed=lambda result: result.holds and not result.notes,
 )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -38,7 +39,7 @@ from trainingkit.netlab.job import rank_variables
 PORT, POLL_S = 29500, 0.1
 FAILURE_WINDOW_S = 90.0
 """How long a whole run is observed after the kill, unless the host is back earlier."""
-DEADLINE_S = 1800.0
+DEADLINE_S = 900.0
 
 
 class Launcher:
@@ -93,7 +94,12 @@ class Launcher:
                 assert process.stdin is not None
                 with contextlib.suppress(BrokenPipeError):  # The loop below reports a worker that has ended.
                     os.write(process.stdin.fileno(), job.model_dump_json().encode() + b"\n")
+            end_s = time.monotonic() + DEADLINE_S
             while (measurement := read_cached(answers[-1], Measurement)) is None:
+                if time.monotonic() > end_s:
+                    for process in reversed(processes):  # Each prints its stacks.
+                        process.send_signal(signal.SIGABRT)
+                        process.wait()
                 if any(process.poll() is not None for process in processes):
                     raise _failure(Path(log.name).read_text(encoding="utf-8", errors="replace"))
                 time.sleep(POLL_S)

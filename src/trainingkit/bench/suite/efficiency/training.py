@@ -43,6 +43,8 @@ WARM_STEPS, SETTLING_STEPS = 2, 10
 """The untimed steps at the start. Load balancing and "auto" get the larger number, to reach their steady state."""
 POWERSGD_RANK, OUTER_MOMENTUM = 4, 0.5
 """The settings that the tuning of `bench headline` has selected."""
+CLOSE_S = 0.3
+"""The time for the last messages to arrive, and for Gloo's threads to release them, before a group is destroyed."""
 
 
 class Job(Section):
@@ -217,7 +219,8 @@ def _stock_replica(job: Job, worker: Worker) -> Iterator[tuple[Rank, Replica]]:
             trial.method, contender, model, optimizer, trial.compute, batch_size, lr_factor, is_alone, loss
         )
         yield Rank(settings, joined, trial.compute, (scale, corpus)), replica
-        all_gather_json(None, joined.group)  # No rank may close its connections while the other still receives.
+        all_gather_json(None, joined.group)
+        time.sleep(CLOSE_S)
 
 
 def unpadded_loss(module: nn.Module, batch: dict[str, torch.Tensor]) -> torch.Tensor:
