@@ -125,7 +125,7 @@ def _panel(rows: list[Row]) -> list[str]:
 
     parts = [svg_text(12, 20, describe_setting(rows[0]), size=14, weight="bold")]
     parts.append(small(12, 37, f"The baseline waits for {rows[0]['waits']:.0%} of its step."))
-    leads = (1,) if high > 30 * low else (1, 2, 5)
+    leads = (1,) if high > 300 * low else (1, 3) if high > 20 * low else (1, 2, 5)
     for tick in (tick for power in range(-3, 9) for lead in leads if low <= (tick := lead * 10.0**power) <= high):
         parts.append(f'<path d="M{x(tick):.1f} 46V{bottom}" stroke="#e0e0e0"/>')
         parts.append(small(x(tick), bottom + 13, f"{tick:,g}", anchor="middle"))
@@ -143,4 +143,5 @@ def _panel(rows: list[Row]) -> list[str]:
             size = f'x="{start:.1f}" y="{top + 1}" width="{max(1.5, end - start):.1f}" height="16"'
             parts.append(f'<rect {size} fill="{color}" fill-opacity="{1 if row.get("kept", True) else 0.45}"/>')
     parts.append(f'<path d="M{x(rival["machine_s"]):.1f} 44V{bottom + 2}" stroke="#222222" stroke-dasharray="4 3"/>')
-    return [*parts, small(12, bottom + 32, f"Dashed: the strongest stock rival ({rival['name']}), {_verdict(rival)}")]
+    caption = f"Dashed: {rival['name']}, the strongest stock rival. Its factor: {_verdict(rival)}."
+    return [*parts, small(12, bottom + 32, caption)]
