@@ -7,8 +7,8 @@ import math
 import pytest
 from formula_curves import WINNER, fill, made, measured, result_of, run_all, shifted, summary_of, workload
 
-from trainingkit.bench.curves import first_crossing
 from trainingkit.bench.result import write_cached
+from trainingkit.bench.stats import first_crossing
 from trainingkit.bench.suite.time_to_loss.catalog import (
     BASELINE,
     BF16,

@@ -22,9 +22,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.bench.contenders import find_builder, parse_name, quiet_step, sync_period
-from trainingkit.bench.curves import first_crossing
 from trainingkit.bench.render import render_bench, render_markdown, row_tables
 from trainingkit.bench.result import read, write
+from trainingkit.bench.stats import first_crossing
 from trainingkit.bench.suite.time_to_loss import BENCHMARK, TimeToLossSettings, catalog
 from trainingkit.bench.suite.time_to_loss.catalog import (
     BASELINE,

@@ -33,10 +33,11 @@ def describe_setting(baseline: Row) -> str:
 
 
 def format_factor(row: Row) -> str:
-    """Format a row's factor with its bounds, if it has both."""
+    """Format a row's factor with its bounds, if they span a range."""
     digits = 2 if row["factor"] < 10 else 1 if row["factor"] < 100 else 0
     bounds = bounds_cell("factor", digits)(row)
-    return f"{row['factor']:.{digits}f}x" + ("" if bounds == "-" else f" ({bounds})")
+    has_range = bounds != "-" and not math.isclose(row["factor_low"], row["factor_high"])
+    return f"{row['factor']:.{digits}f}x" + (f" ({bounds})" if has_range else "")
 
 
 def _verdict(row: Row) -> str:
@@ -133,7 +134,7 @@ def _panel(rows: list[Row]) -> list[str]:
         top, is_stage = 48 + ROW_HEIGHT * number, row["kind"] == "stage"
         weight, text = "normal" if is_stage else "bold", _verdict(row)
         if row["kind"] == "baseline":
-            text = f"{row['machine_s']:,.0f} machine-seconds"
+            text = f"{row['machine_s']:,.1f} machine-s"
         parts.append(svg_text(LEFT - 8, top + 13, row["name"], size=12, weight=weight, anchor="end"))
         parts.append(svg_text(LEFT + PLOT_WIDTH + 8, top + 13, text, size=11, weight=weight))
         if row.get("reached") or not is_stage:

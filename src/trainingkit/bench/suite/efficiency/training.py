@@ -158,25 +158,27 @@ def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
             batch = rank.batch(replica)
             replica.step(batch)
             replica.contender.finish()
-            if method == "none":  # The hosts still wait for each other.
-                all_gather_json(None, rank.joined.group)
             ends_s.append(time.time())
             tokens.append(
                 int(batch["attention_mask"].sum()) if "attention_mask" in batch else batch["input_ids"].numel()
             )
         save_s = _time_checkpoint(replica) if method == "none" else 0.0
         ranks = all_gather_json([ends_s, sum(tokens), restart_s, save_s], rank.joined.group)
-    ends_s = [max(step) for step in zip(*(own for own, *_ in ranks if own), strict=True)][job.warm_steps - 1 :]
-    step_s = _by_period([after - before for before, after in pairwise(ends_s)], job.trial.period)
+    by_host = [own[job.warm_steps - 1 :] for own, *_ in ranks if own]
     if method != "none":
-        return Measurement(step_s=step_s)
+        step_s = _gaps([max(step) for step in zip(*by_host, strict=True)])
+        return Measurement(step_s=_by_period(step_s, job.trial.period))
     return Measurement(
-        step_s=step_s,
+        step_s=[max(step) for step in zip(*map(_gaps, by_host), strict=True)],  # as if the hosts waited for each other
         parameters=sum(parameter.numel() for parameter in replica.model.parameters()),
         tokens=sum(own[1] for own in ranks) / job.steps,
         restart_s=[own[2] for own in ranks],
         save_s=[own[3] for own in ranks],
     )
+
+
+def _gaps(times_s: list[float]) -> list[float]:
+    return [after - before for before, after in pairwise(times_s)]
 
 
 def _by_period(step_s: list[float], period: int) -> list[float]:
