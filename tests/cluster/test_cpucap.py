@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from trainingkit.cluster.cpucap import CpuCap, capped
+from trainingkit.cluster.cpucap import CpuCap, capped, host_limits
 from trainingkit.core.errors import ClusterError, ConfigError
 
 SPINS = "while True: pass"
@@ -76,3 +76,19 @@ def test_what_cannot_be_capped_is_refused(tmp_path: Path) -> None:
         capped(1, 0.5, root=tmp_path, proc=tmp_path),
     ):
         pass
+
+
+@pytest.mark.skipif(not os.access("/sys/fs/cgroup/memory", os.W_OK), reason="needs the right to limit memory")
+def test_a_simulated_host_sees_its_limits_and_is_killed_beyond_them() -> None:
+    code = (
+        "import pathlib, sys; from trainingkit.cluster import cpucap, machine\n"
+        "for each in sys.argv[1:]: cpucap.enter_cgroup(pathlib.Path(each))\n"
+        "print(machine.cpu_quota(), machine.total_memory(), flush=True); data = b'x' * (128 << 20)"
+    )
+    with host_limits(0.5, 64 << 20) as limits:
+        assert not limits.ran_out_of_memory()
+        ended = subprocess.run(
+            [sys.executable, "-c", code, limits.memory, limits.cpu], capture_output=True, check=False
+        )
+        assert ended.stdout.decode().split() == ["0.5", str(64 << 20)] and limits.ran_out_of_memory()
+    assert not limits.cpu.exists() and not limits.memory.exists()

@@ -6,13 +6,18 @@
 
 The kernel grants CPU time in periods of 10 ms. The cap equals the speed only for a single-threaded worker, and only if
 all caps together leave some cores idle. Requires write access to the cgroup file system.
+
+`host_limits` also limits memory, for processes that start later and may be killed for exceeding it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
+import uuid
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from trainingkit.cluster.machine import CGROUP_ROOT
@@ -90,6 +95,61 @@ def capped(pid: int, share: float, *, root: Path = CGROUP_ROOT, proc: Path = Pat
         yield cap
 
 
+@dataclass(frozen=True)
+class HostLimits:
+    """The cgroups of a simulated host. They are the same folder in version 2, or without a memory limit."""
+
+    cpu: Path
+    memory: Path
+
+    def ran_out_of_memory(self) -> bool:
+        """Return whether the kernel has killed a process for exceeding the memory limit."""
+        counters = (self.memory / name for name in ("memory.events", "memory.oom_control"))
+        return any(re.search(r"oom_kill [1-9]", each.read_text()) for each in counters if each.exists())
+
+
+def enter_cgroup(folder: Path) -> None:
+    """Move this process into a cgroup."""
+    (folder / "cgroup.procs").write_text("0")
+
+
+@contextlib.contextmanager
+def host_limits(share: float, memory_bytes: int | None = None) -> Iterator[HostLimits]:
+    """Create empty cgroups with `share` cores and `memory_bytes` without swap, for the duration of the context.
+
+    Raises:
+        ClusterError: If the cgroups cannot be created.
+    """
+    name = f"trainingkit-host-{uuid.uuid4().hex}"
+    with contextlib.ExitStack() as stack:
+
+        def create(controller: str) -> Path:
+            original, parent = _find_cgroups(os.getpid(), CGROUP_ROOT, Path("/proc"), controller)
+            if not (folder := parent / name).exists():
+                folder.mkdir()
+                stack.callback(CpuCap(folder, original).remove)
+            return folder
+
+        try:
+            cpu = memory = create("cpu")
+            CpuCap(cpu, cpu.parent).change(share)
+            if memory_bytes is not None:
+                memory = create("memory")
+                is_version_2 = (memory / "memory.max").exists()
+                (memory / ("memory.max" if is_version_2 else "memory.limit_in_bytes")).write_text(str(memory_bytes))
+                if (swap := memory / ("memory.swap.max" if is_version_2 else "memory.swappiness")).exists():
+                    swap.write_text("0")
+        except OSError as error:
+            raise ClusterError(
+                "The limits of a simulated host cannot be set.",
+                field=str(error.filename or CGROUP_ROOT),
+                found=error.strerror or str(error),
+                expected="permission to create cgroups",
+                next_step=_NEEDS_ROOT,
+            ) from error
+        yield HostLimits(cpu, memory)
+
+
 def quota_and_period(share: float) -> tuple[int, int]:
     """Return the CPU quota and its period, in microseconds.
 
@@ -108,8 +168,8 @@ def quota_and_period(share: float) -> tuple[int, int]:
     return max(MIN_QUOTA_US, round(share * period_us)), period_us
 
 
-def _find_cgroups(pid: int, root: Path, proc: Path) -> tuple[Path, Path]:
-    """Return the folder of the process's CPU cgroup, and the folder in which a new cgroup can be created."""
+def _find_cgroups(pid: int, root: Path, proc: Path, controller: str = "cpu") -> tuple[Path, Path]:
+    """Return the folder of the process's cgroup, and the folder in which a new cgroup can be created."""
     try:
         lines = (proc / str(pid) / "cgroup").read_text(encoding="ascii").splitlines()
     except OSError as error:
@@ -122,19 +182,19 @@ def _find_cgroups(pid: int, root: Path, proc: Path) -> tuple[Path, Path]:
         ) from error
     groups = {names: path.strip("/") for _, names, path in (line.split(":", 2) for line in lines)}
     for names, path in groups.items():
-        if "cpu" in names.split(",") and (root / "cpu" / path).is_dir():
-            return root / "cpu" / path, root / "cpu" / path
+        if controller in names.split(",") and (root / controller / path).is_dir():
+            return root / controller / path, root / controller / path
     original = root / groups.get("", "")
     for folder in (original, *original.parents):
         control = folder / "cgroup.subtree_control"
-        if control.exists() and "cpu" in control.read_text(encoding="ascii").split():
-            return original, folder  # in version 2, a cgroup that delegates CPU time cannot contain processes
+        if control.exists() and controller in control.read_text(encoding="ascii").split():
+            return original, folder  # in version 2, a cgroup that delegates a controller cannot contain processes
         if folder == root:
             break
     raise ClusterError(
-        "This machine has no cgroups that can limit CPU time.",
+        f"This machine has no cgroups that can limit {'CPU time' if controller == 'cpu' else controller}.",
         field=str(root),
-        found="no 'cpu' controller in the process's cgroups",
-        expected="cgroups of version 1 or 2 with the controller 'cpu'",
+        found=f"no {controller!r} controller in the process's cgroups",
+        expected=f"cgroups of version 1 or 2 with the controller {controller!r}",
         next_step=_NEEDS_ROOT,
     )

@@ -37,6 +37,9 @@ def test_figures_become_checks() -> None:
     assert "not on this machine" in result.facts["speedup"]
     fast = summarize(PrecisionSettings(), PrecisionMeasurements(PAIRS, Costs(MEMORY, selection, [2.0] * 9, {}), useful))
     assert {each.name: each.value for each in fast.checks}["speedup"] == 2.0
+    costs = Costs(MEMORY, selection, [0.8] * 9, {}, auto_dtype="fp32")
+    slow = summarize(PrecisionSettings(), PrecisionMeasurements(PAIRS, costs, useful))
+    assert slow.holds and slow.facts["bf16_speedup"] == 0.8
 
 
 def test_both_trainings_of_a_pair_begin_alike_and_layers_go_down(tmp_path: Path) -> None:

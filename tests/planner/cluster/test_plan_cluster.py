@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.planner.cluster import cluster_of, gpu_named, load_cluster
+from trainingkit.planner.cluster import cluster_of, gpu_named, load_cluster, probed_cluster
 from trainingkit.planner.interface import default_batch, find_cluster
 from trainingkit.planner.models import find_model
 
@@ -140,3 +141,13 @@ def test_the_default_batch_can_be_dealt(devices: int) -> None:
     for name in ("gpt3-175b", "gpt2", "resnet-50"):
         model = find_model(name)
         assert default_batch(model, getattr(model, "seq", 1), devices) % devices == 0
+
+
+@pytest.mark.parametrize(("mbit", "island"), [((1000, 100, 1000), 2), ((1000, 100, 1000, 1000), 1)])
+def test_a_slow_link_among_fast_ones_is_not_averaged_away(mbit: tuple[int, ...], island: int) -> None:
+    first = tomllib.loads(PROBED)["hosts"][0]
+    hosts = [first | {"rank": rank, "name": f"h{rank}"} for rank in range(len(mbit) + 1)]
+    pairs = [(host + way, host + 1 - way, rate) for host, rate in enumerate(mbit) for way in (0, 1)]
+    links = [{"source": a, "target": b, "latency_s": 1e-4, "bandwidth_bps": 1e6 * rate} for a, b, rate in pairs]
+    cluster = probed_cluster({"hosts": hosts, "links": links})
+    assert (cluster.island, cluster.island * cluster.far_gbit) == (island, pytest.approx(0.1))

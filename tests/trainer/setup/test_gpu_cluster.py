@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+from collections import Counter
 from unittest import mock
 
 import pytest
@@ -9,7 +11,11 @@ import torch
 
 from ranks import Context, Pool
 from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort
+from trainingkit.planner import plan
 from trainingkit.planner.cluster import gpu_named
+from trainingkit.planner.cost.step import predict
+from trainingkit.planner.layout import Layout, TrainerSettings
+from trainingkit.planner.search.space import Space, layouts
 from trainingkit.trainer.setup import auto_parallel
 from trainingkit.trainer.setup.auto_parallel import RankGpu, describe_cluster
 
@@ -30,7 +36,7 @@ def test_an_unknown_gpu_on_any_rank_gives_no_description() -> None:
 
 def measure_on(context: Context, hosts: str) -> tuple[list[RankGpu], list[PairLink]]:
     effort = ProbeEffort(pings=3, max_bytes=1, transfers=1)
-    with mock.patch.multiple(auto_parallel, host_key=lambda: hosts[context.rank], GPU_PROBE_EFFORT=effort):
+    with mock.patch.multiple(auto_parallel, host_key=lambda: hosts[context.rank], LINK_PROBE_EFFORT=effort):
         return auto_parallel.measure_gpus(context.group, torch.device("cuda", 0))
 
 
@@ -40,3 +46,37 @@ def test_only_links_between_hosts_are_measured(pool: Pool, hosts: str, expected:
     (gpus, links), *others = pool.run(measure_on, 4, hosts)
     assert others == [(gpus, links)] * 3
     assert [gpus[link.source].host + gpus[link.target].host for link in links] == expected
+
+
+def chain(*mbit: float) -> tuple[list[RankGpu], list[PairLink]]:
+    """Describe hosts with one T4 each, and the rates between consecutive ones."""
+    gpus = [T4._replace(host=f"h{host}") for host in range(len(mbit) + 1)]
+    pairs = [(host + way, host + 1 - way, rate) for host, rate in enumerate(mbit) for way in (0, 1)]
+    return gpus, [PairLink(source, target, 1e-4, 1e6 * rate) for source, target, rate in pairs]
+
+
+@pytest.mark.parametrize(
+    ("mbit", "island"),
+    [
+        ((1e4, 100, 1e4), 2),
+        ((1e4, 1e4, 100, 1e4, 1e4), 3),
+        ((100, 100, 100), 1),
+        ((1e4, 1e4, 100), 1),
+        ((100, 1e4, 100), 1),
+    ],
+)
+def test_equal_groups_of_hosts_with_fast_links_are_islands(mbit: tuple[float, ...], island: int) -> None:
+    cluster = describe_cluster(*chain(*mbit))
+    assert cluster is not None
+    assert (cluster.island, cluster.island * cluster.far_gbit) == (island, pytest.approx(0.1))
+
+
+def test_sharding_inside_an_island_is_searched_and_uses_its_fast_link() -> None:
+    cluster = describe_cluster(*chain(1e4, 100, 1e4))
+    assert cluster is not None
+    job = plan("gpt2", cluster, global_batch=8).job
+    job = dataclasses.replace(job, trainer=TrainerSettings())
+    hybrid = Layout(dp=4, shard=3, shard_group=2, micro_batch=2, codec="all|int4(block=64)")
+    assert hybrid in layouts(job, cluster, Space(codecs=(hybrid.codec,)), Counter())
+    flat = describe_cluster(*chain(100, 100, 100))
+    assert flat is not None and predict(job, cluster, hybrid).step_s < predict(job, flat, hybrid).step_s / 2

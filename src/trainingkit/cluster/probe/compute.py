@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from functools import partial
 from statistics import median
 
-import psutil
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -27,7 +26,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from trainingkit.cluster.machine import cpu_name, has_fast_bf16, usable_cores
+from trainingkit.cluster.machine import cpu_name, cpu_quota, has_fast_bf16, total_memory, usable_cores
 from trainingkit.cluster.messages import max_over_ranks
 
 GEMM_SIDE = 768
@@ -53,6 +52,7 @@ class HostRates:
 
     Args:
         threads: The number of threads used for the measurements.
+        ram_bytes: The host's memory, or the container's limit if that is smaller.
         gemm_fp32_gflops, gemm_bf16_gflops: Matmul speed in GFLOP/s.
         copy_gb_per_s: Memory bandwidth in GB read per second.
     """
@@ -80,7 +80,7 @@ def measure_host(
         cpu=cpu_name(),
         cores=usable_cores(),
         threads=torch.get_num_threads(),
-        ram_bytes=psutil.virtual_memory().total,
+        ram_bytes=total_memory(),
         gemm_fp32_gflops=gemm_gflops(torch.float32, side, try_s),
         gemm_bf16_gflops=gemm_gflops(torch.bfloat16, side, try_s),
         copy_gb_per_s=copy_bytes / copy_s / 1e9,
@@ -145,13 +145,15 @@ def measure_training(
         try_s: Seconds per measurement. Five measurements are taken, or eleven with a group.
     """
     precision = "bf16" if has_fast_bf16() else "fp32"
-    clock = time.process_time if torch.get_num_threads() == 1 else time.perf_counter
+    # CPU time does not show a quota below one core. The planner accounts for workers that share whole cores.
+    single_threaded = torch.get_num_threads() == 1
+    clock, share = (time.process_time, min(1.0, cpu_quota() or 1.0)) if single_threaded else (time.perf_counter, 1.0)
 
     def seconds(work: Callable[[], object]) -> float:
         if group is not None:
             dist.barrier(group=group)
         work()  # warm-up
-        return median(_time_runs(work, MIN_RUNS, try_s, clock))
+        return median(_time_runs(work, MIN_RUNS, try_s, clock)) / share
 
     starts, rates = [], []
     for width in WIDTHS:

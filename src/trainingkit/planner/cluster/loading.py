@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from statistics import median
+from statistics import median, median_low
 from typing import Any
 
 from pydantic import Field
@@ -39,6 +39,7 @@ from trainingkit.planner.cluster.spec import (
     Host,
     probed_workers,
     with_hosts,
+    with_islands,
 )
 
 KEY_ALIASES = {"hosts": "nodes", "num_nodes": "nodes", "n_nodes": "nodes", "machines": "nodes", "gpu_type": "gpu"}
@@ -261,7 +262,7 @@ def _validate(section: type[S], values: Mapping[str, Any], field: str) -> S:
 
 
 def probed_cluster(table: Mapping[str, Any]) -> Cluster:
-    """Build a cluster from probe results, with each host's own speed, memory and link.
+    """Build a cluster from probe results, with each host's own speed, memory and link, and islands of hosts.
 
     Raises:
         ConfigError: If a required measurement is missing.
@@ -317,19 +318,24 @@ def probed_cluster(table: Mapping[str, Any]) -> Cluster:
     if workers is not None:
         local = workers.model_copy(update={"messages": LOCAL_MESSAGES, "ranks": 2})
         cluster = cluster.model_copy(update={"workers": local})
-    return with_hosts(cluster, [_probed_host(table, names, name, gpu) for name in dict.fromkeys(names)])
+    cluster = with_hosts(cluster, [_probed_host(table, names, name, gpu) for name in dict.fromkeys(names)])
+    return with_islands(cluster, table.get("links", []), names)
 
 
 def _probed_host(table: Mapping[str, Any], names: list[str], name: str, gpu: Gpu) -> Host:
-    """Describe one probed host. Its link rate is the median to and from the other hosts."""
+    """Describe one probed host. Its link rate is the lower median over the other hosts."""
     ranks = [rank for rank, each in enumerate(names) if each == name]
     rates = [median(each["flops"]) for each in table.get("training", [])]
-    links = [link for link in table.get("links", []) if (link["source"] in ranks) != (link["target"] in ranks)]
+    by_peer: dict[str, list[Mapping[str, Any]]] = {}
+    for link in table.get("links", []):
+        ends = {names[link["source"]], names[link["target"]]}
+        for peer in ends - {name} if name in ends else ():
+            by_peer.setdefault(peer, []).append(link)
     return Host(
         name=name,
         gpu=gpu.model_copy(update={"memory_gib": table["hosts"][ranks[0]]["ram_bytes"] / 2**30 / len(ranks)}),
         devices=len(ranks),
-        gbit=8 * _median_link(links)[0] if links else gpu.far_gbit,
+        gbit=8 * median_low(_median_link(links)[0] for links in by_peer.values()) if by_peer else gpu.far_gbit,
         speed=median(rates[rank] for rank in ranks) / median(rates) if len(rates) == len(names) else 1.0,
     )
 

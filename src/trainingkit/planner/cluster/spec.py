@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, model_validator
 
+from trainingkit.cluster.islands import MIN_COST_RATIO, transfer_seconds
 from trainingkit.core.section import Section
 
 Rate = Annotated[float, Field(gt=0)]
@@ -28,6 +29,9 @@ ALL_REDUCE_EQUIVALENTS = {"send": 0.5, "shard": 2.0, "split": 4.0}
 """The cost of each kind of communication in all-reduces, used if the probe measured only all-reduce."""
 LOCAL_MESSAGES = {"reduce": (2e-3, 1e-9), "send": (2e-3, 2e-9), "shard": (0.008, 8e-9), "split": (0.07, 5e-8)}
 """Typical CPU seconds per call and per byte for two ranks. They replace measurements that include a network."""
+
+WIRE_FACTORS = {"send": 1.0, "shard": 2.0, "split": 4.0}
+"""The bytes that each of two ranks sends per byte of these operations. All-reduce has a network model of its own."""
 
 FAR_SHARE = 0.8
 """The fraction of the network's rate that a large collective reaches (340 of 400 Gbit/s were seen on EFA)."""
@@ -265,6 +269,54 @@ def with_hosts(cluster: Cluster, hosts: Sequence[Host]) -> Cluster:
             "hosts": tuple(hosts),
         }
     )
+
+
+def with_islands(cluster: Cluster, links: Sequence[Mapping[str, Any]], host_of_rank: Sequence[str]) -> Cluster:
+    """Group consecutive hosts into equal islands if the links between the groups are much slower than those inside.
+
+    The cost model has two levels of links, so hosts with several devices remain their own islands. The hosts of an
+    island are assumed to share its uplink.
+
+    Args:
+        links: The probe's measurements. Those between consecutive hosts are used, and must all be present.
+    """
+    place = {name: index for index, name in enumerate(dict.fromkeys(host_of_rank))}
+    chain: dict[int, list[tuple[float, float]]] = {}
+    for link in links:
+        first, second = sorted(place[host_of_rank[link[end]]] for end in ("source", "target"))
+        if second == first + 1:
+            chain.setdefault(second, []).append((link["latency_s"], link["bandwidth_bps"]))
+    count = cluster.devices
+    if len(chain) != count - 1 or len(cluster.hosts) != count:
+        return cluster
+    costs = {host: max(transfer_seconds(*each) for each in directions) for host, directions in chain.items()}
+    for size in (size for size in range(count // 2, 1, -1) if count % size == 0):
+        inside, between = [host for host in chain if host % size], [host for host in chain if not host % size]
+        if min(costs[host] for host in between) >= MIN_COST_RATIO * max(costs[host] for host in inside):
+            near, far = ([each for host in hosts for each in chain[host]] for hosts in (inside, between))
+            return _grouped(cluster, size, _worst_link(near), _worst_link(far))
+    return cluster
+
+
+def _worst_link(links: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    return max(latency_s for latency_s, _ in links), min(rate_bps for _, rate_bps in links)
+
+
+def _grouped(cluster: Cluster, size: int, near: tuple[float, float], far: tuple[float, float]) -> Cluster:
+    """Return the cluster with islands of `size` hosts. Links are (latency in seconds, bits per second)."""
+    inside = {"near_latency_us": max(1.0, 1e6 * near[0]), "near_gbps": near[1] / 8e9}
+    hosts = [
+        host.model_copy(update={"gpu": host.gpu.model_copy(update=inside), "gbit": far[1] / 1e9 / size})
+        for host in cluster.hosts
+    ]
+    update: dict[str, Any] = {"island": size, "far_latency_us": max(1.0, 1e6 * far[0])}
+    if cluster.workers is not None:  # Their costs are those of one host, which has no wire.
+        messages = {
+            kind: (call_s, byte_s + 8 * WIRE_FACTORS.get(kind, 0.0) / near[1])
+            for kind, (call_s, byte_s) in cluster.workers.messages.items()
+        }
+        update["workers"] = cluster.workers.model_copy(update={"messages": messages})
+    return with_hosts(cluster.model_copy(update=update), hosts)
 
 
 def with_link(cluster: Cluster, gbit: float) -> Cluster:

@@ -145,7 +145,9 @@ def _collective_seconds(
         if job.trainer and group.islands > 1 and (layout.codec != "none" or layout.every > 1):
             # Compressed messages do not use a ring. Each island sends one, or each rank if islands are disabled.
             sharing = group.near if job.trainer.islands else 1
-            return reduce_seconds(cluster, Group(group.islands, 1), sent_bytes / shards / sharing)
+            between_s = reduce_seconds(cluster, Group(group.islands, 1), sent_bytes / shards / sharing)
+            inside = sharing if cluster.island > cluster.per_node else 1  # Within a host, this time is negligible.
+            return between_s + reduce_seconds(cluster, Group(inside, inside), params * job.grad_bytes / shards)
         return reduce_seconds(cluster, group, sent_bytes / shards)
     group = replica_group(cluster, layout)
     if layout.shard_over >= group.size:

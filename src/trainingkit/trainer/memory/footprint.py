@@ -250,7 +250,7 @@ class _FootprintCounter:
     def _add_gathered(self) -> ShardPrecision:
         """Count FSDP's unsharded copies of the largest block and of the parameters outside the blocks."""
         model, section = self._model, self._recipe.precision
-        compute = predicted_compute(self._recipe, on_gpu=self._on_gpu)
+        compute = predicted_compute(self._recipe, on_gpu=self._on_gpu, model=model)
         may_round = self._on_gpu and section.compute in ("bf16", "auto")
         precision = choose_shard_precision(model, section.weights, [compute], may_round=may_round)
         sizes = {p: self._share.elements[name] * self._share.degrees.shard for name, p in self._parameters.items()}

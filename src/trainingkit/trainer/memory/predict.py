@@ -188,7 +188,8 @@ class _RecipeTracer:
         """Trace the full batch without using memory for it."""
         model = build_on_meta(self.build)
         retains = not (self._on_gpu or self._recipe.parallel.spreads) and retains_freed_memory(self._recipe, model)
-        retains = retains and not has_large_compact_base(model, predicted_compute(self._recipe, on_gpu=False))
+        compute = predicted_compute(self._recipe, on_gpu=False, model=model)
+        retains = retains and not has_large_compact_base(model, compute)
         with fake_tensor_mode(), AllocationTracer(worker_heap() if retains else None, on_gpu=self._on_gpu) as tracer:
             run = TracedRun(tracer, model, self._recipe, footprint, self._device, self._checkpointing)
             return run.run(self._sample, TRACED_STEPS if retains else 2)

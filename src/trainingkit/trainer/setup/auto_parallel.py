@@ -2,8 +2,9 @@
 
 The layout is saved in the run's recipe, so a resumed run keeps it.
 
-With GPUs, each host is described by its slowest GPU and its smallest memory, and the network by its slowest link. Links
-are measured over TCP, which underestimates InfiniBand. Links within a host come from the planner's catalog.
+The links between consecutive hosts are measured over TCP, which underestimates InfiniBand. They show the slowest link,
+and islands of hosts. With GPUs, each host is described by its slowest GPU and its smallest memory, and links within a
+host come from the planner's catalog.
 """
 
 from __future__ import annotations
@@ -20,7 +21,6 @@ from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, gather_links, measure_pair
 from trainingkit.cluster.probe.inventory import probe_cluster
-from trainingkit.cluster.rank import Place
 from trainingkit.config.compatibility import allows_layout
 from trainingkit.config.recipe import Recipe, load_run_recipe, save_recipe
 from trainingkit.core import decisions
@@ -31,7 +31,7 @@ from trainingkit.device import gpu_name, total_bytes
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.planner import Answer
 from trainingkit.planner.cluster import Cluster, cluster_of, gpu_named, probed_cluster
-from trainingkit.planner.cluster.spec import TCP_SHARE, Host, with_hosts
+from trainingkit.planner.cluster.spec import TCP_SHARE, Host, with_hosts, with_islands
 from trainingkit.planner.launch import recipe_settings
 from trainingkit.planner.output import plan_table
 from trainingkit.planner.search import Plan
@@ -41,9 +41,7 @@ from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.planning import plan_recipe
 from trainingkit.trainer.worker_memory import worker_bytes
 
-GPU_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
-LINK_PROBE_S = 10.0
-"""Seconds spent measuring links between hosts. Links within a host are estimated from collectives."""
+LINK_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
 PROBE_TRIAL_S = 0.2
 MIN_REPORTED_SPEEDUP = 1.5
 """The speedup from which an alternative, such as using fewer hosts, is named."""
@@ -57,7 +55,7 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
     if session.group is not None and session.control_group is not None:
         choice = _broadcast_layout(session, _previous_layout(session) if session.rank == 0 else None)
         if choice[0] is None:
-            cluster, memory, speeds = _measure_cluster(session.place, session.group, session.device)
+            cluster, memory, speeds = _measure_cluster(session.rank, session.group, session.device)
             if session.rank == 0 and speeds and max(speeds) > UNEQUAL_SPEED_RATIO * min(speeds):
                 record_speeds(session.run, speeds, step=0, reason="measured at the start, with blocks of a transformer")
             choice = _broadcast_layout(
@@ -109,15 +107,15 @@ def _previous_layout(session: Session) -> list[Any] | None:
 
 
 def _measure_cluster(
-    place: Place, group: dist.ProcessGroup, device: torch.device
+    rank: int, group: dist.ProcessGroup, device: torch.device
 ) -> tuple[Cluster | None, float, list[float] | None]:
     """Return the planner's cluster (None for an unknown GPU), the smallest memory, and each CPU rank's FLOP/s."""
     if device.type == "cpu":
-        hosts = place.world_size // place.local_world_size
-        inventory = probe_cluster(place.rank, group, budget_s=LINK_PROBE_S if hosts > 1 else 0.0, try_s=PROBE_TRIAL_S)
-        table = inventory.table()
+        inventory = probe_cluster(rank, group, budget_s=0.0, try_s=PROBE_TRIAL_S)
+        links = _measure_neighbors(group, [host.name for host in inventory.hosts])
+        table = dataclasses.replace(inventory, links=tuple(links)).table()
         cluster = probed_cluster(table)
-        return cluster, cluster.gpu.memory_bytes, [rank["flops"][-1] for rank in table.get("training", [])]
+        return cluster, cluster.gpu.memory_bytes, [each["flops"][-1] for each in table.get("training", [])]
     gpus, links = measure_gpus(group, device)
     return describe_cluster(gpus, links), min(gpu.memory_bytes for gpu in gpus), None
 
@@ -179,13 +177,18 @@ class RankGpu(NamedTuple):
 def measure_gpus(group: dist.ProcessGroup, device: torch.device) -> tuple[list[RankGpu], list[PairLink]]:
     """Return each rank's GPU, and the links between consecutive hosts. All ranks must call this."""
     gpus = [RankGpu(*each) for each in all_gather_json([host_key(), gpu_name(device), total_bytes(device)], group)]
-    one_per_host = {gpu.host: rank for rank, gpu in enumerate(gpus)}
+    return gpus, _measure_neighbors(group, [gpu.host for gpu in gpus])
+
+
+def _measure_neighbors(group: dist.ProcessGroup, host_of_rank: Sequence[str]) -> list[PairLink]:
+    """Measure the links between consecutive hosts. All ranks must call this."""
+    one_per_host = {host: rank for rank, host in enumerate(host_of_rank)}
     pairs = list(itertools.pairwise(one_per_host.values()))
     own: list[PairLink] = []
     for pair in (*pairs[::2], *pairs[1::2]):  # two rounds of disjoint pairs, however many hosts there are
         if dist.get_rank(group) in pair:
-            own += measure_pair(group, *pair, GPU_PROBE_EFFORT)
-    return gpus, gather_links(group, own)
+            own += measure_pair(group, *pair, LINK_PROBE_EFFORT)
+    return gather_links(group, own)
 
 
 def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Cluster | None:
@@ -203,4 +206,5 @@ def describe_cluster(gpus: Sequence[RankGpu], links: Sequence[PairLink]) -> Clus
     table = {"gpu": hosts[0].gpu.name, "per_node": hosts[0].devices}
     if links:
         table["latency_us"] = max(link.latency_s for link in links) * 1e6
-    return with_hosts(cluster_of(table).model_copy(update={"far_share": TCP_SHARE}), hosts)
+    cluster = with_hosts(cluster_of(table).model_copy(update={"far_share": TCP_SHARE}), hosts)
+    return with_islands(cluster, list(map(dataclasses.asdict, links)), [gpu.host for gpu in gpus])

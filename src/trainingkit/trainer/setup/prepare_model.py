@@ -1,6 +1,6 @@
 """Build a model and prepare it for training in one fixed order, with or without a mesh.
 
-    1. precision                  Cast the weights to `precision.weights` and `precision.frozen`.
+    1. precision                  Choose bf16 or fp32, and cast the weights to `precision.weights` and `frozen`.
     2. model parallelism          Cut pipeline stages, then apply tensor and expert parallelism.
     3. activation checkpointing   Apply `parallel.recompute` to each block.
     4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, else fuse layers.
@@ -63,6 +63,7 @@ from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, ap
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run
 from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacle, format_features, missing_compiler
+from trainingkit.trainer.tuning.compute_dtype import choose_compute_dtype, expects_bf16
 
 LARGE_BASE_BYTES = 400_000_000
 SAMPLE_CANDIDATES = 4
@@ -76,7 +77,7 @@ class PreparedModel:
     Args:
         module: The module to call with a batch, on the session's device.
         parallel: Its layout on the mesh, or None if every rank holds the full model.
-        session: The session, with the tuned thread count and the compatibility notices.
+        session: The session, with the tuned dtype and thread count, and the compatibility notices.
     """
 
     module: nn.Module
@@ -120,6 +121,7 @@ def prepare_model(
     Raises:
         ConfigError: If the settings are incompatible with each other or with the model.
     """
+    session = choose_compute_dtype(model, config, session, corpus)
     observed = (
         model_features(model) | format_features(config, session) | ({Feature.ATTACH} if corpus is None else set())
     )
@@ -168,18 +170,25 @@ def prepare_model(
 
 
 def prepare_local_model(
-    model: nn.Module, config: KitConfig, device: torch.device, *, checkpointing: str = "none"
+    model: nn.Module,
+    config: KitConfig,
+    device: torch.device,
+    *,
+    checkpointing: str = "none",
+    cpu_bf16: bool | None = None,
 ) -> ComputePrecision:
     """Apply the steps that need no other ranks, for evaluation and memory prediction.
 
     Args:
         model: The full model. Deferred weights are read onto `device`.
         checkpointing: "none", "selective" or "full".
+        cpu_bf16: Whether "auto" uses bf16 on a CPU that supports it. By default, the model's width decides.
 
     Returns:
         The precision contexts in which to run the model.
     """
-    kind, _ = choose_compute(config.precision, device, cpu_has_bf16=has_fast_bf16())
+    cpu_bf16 = expects_bf16(config.precision, model) if cpu_bf16 is None else cpu_bf16
+    kind, _ = choose_compute(config.precision, device, cpu_has_bf16=cpu_bf16 and has_fast_bf16())
     cast_for_evaluation(model, config, kind)
     if isinstance(config, Recipe) and config.quantization:
         quantize_layers(model, quantizable_layers(model), config.quantization, device)
@@ -234,16 +243,17 @@ def cast_for_evaluation(model: nn.Module, config: KitConfig, compute: str) -> No
 
 def cast_for_prediction(model: nn.Module, recipe: Recipe, *, on_gpu: bool) -> None:
     """Cast the weights as training would on CPUs like this one, or on GPUs that support bf16."""
-    compute = predicted_compute(recipe, on_gpu=on_gpu)
+    compute = predicted_compute(recipe, on_gpu=on_gpu, model=model)
     if trains_on_bf16_base(recipe.precision, [compute], on_gpu=on_gpu):
         cast_for_evaluation(model, recipe, compute)
     else:
         cast_weights(model, recipe.precision.weights)
 
 
-def predicted_compute(recipe: Recipe, *, on_gpu: bool) -> str:
-    """Return the default compute format on CPUs like this one, or on GPUs that support bf16."""
-    return choose_compute(recipe.precision, torch.device("cpu"), cpu_has_bf16=on_gpu or has_fast_bf16())[0]
+def predicted_compute(recipe: Recipe, *, on_gpu: bool, model: nn.Module | None = None) -> str:
+    """Return the default compute format on CPUs like this one, or on GPUs that support bf16. Nothing is timed."""
+    cpu_bf16 = has_fast_bf16() and (model is None or expects_bf16(recipe.precision, model))
+    return choose_compute(recipe.precision, torch.device("cpu"), cpu_has_bf16=on_gpu or cpu_bf16)[0]
 
 
 def keeps_bf16_base(recipe: Recipe) -> bool:

@@ -30,6 +30,7 @@ from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.setup.packing_and_fusion import apply_packing
 from trainingkit.trainer.setup.prepare_model import build_initial_model, prepare_local_model
+from trainingkit.trainer.tuning.compute_dtype import stored_compute_dtype
 
 
 @dataclass(frozen=True)
@@ -84,7 +85,7 @@ def load_trained(
             round_to_4bit(model, recipe.quantization)
         compute = ComputePrecision("fp32", device, model, weights=recipe.precision.weights)
     else:
-        compute = prepare_local_model(model, recipe, device)
+        compute = prepare_local_model(model, recipe, device, cpu_bf16=stored_compute_dtype(run) != "fp32")
     return TrainedModel(run, recipe, info, model.to(device), compute, snapshot.step, device)
 
 

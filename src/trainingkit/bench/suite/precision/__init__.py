@@ -45,6 +45,10 @@ SELECTION_NOTE = (
     "being measured. It is as noisy as whole steps are. choosing_cost_inside counts only the time in the selection "
     "code. Both use CPU time, which other programs barely affect."
 )
+SPEEDUP_NOTE = (
+    "speedup is the decoder's step time in fp32 divided by that in the dtype that 'auto' chooses, which is {dtype} "
+    "here. bf16 runs at {speedup:.2f} times the speed of fp32."
+)
 
 
 class PrecisionSettings(Settings):
@@ -102,11 +106,14 @@ def summarize(settings: PrecisionSettings, measured: PrecisionMeasurements) -> R
     faults = asdict(useful) | {name: getattr(useful, name) for name in ("ours", "plain", "steadier")}
     facts = {"steps": settings.steps, "seeds": settings.seeds, "scale": settings.scale, **costs.facts}
     facts |= {"memory_bytes": costs.memory, "planted": faults}
+    notes = [*NOTES, SELECTION_NOTE.format(every=costs.selection.every)]
     if costs.bf16_speedups:
-        checks.append(make_check("speedup", median_interval(costs.bf16_speedups), ">= 1.0"))
+        bf16 = median_interval(costs.bf16_speedups)
+        facts |= {"auto_dtype": costs.auto_dtype, "bf16_speedup": bf16.value}
+        checks.append(make_check("speedup", bf16 if costs.auto_dtype == "bf16" else 1.0, ">= 1.0"))
+        notes.append(SPEEDUP_NOTE.format(dtype=costs.auto_dtype, speedup=bf16.value))
     else:
         facts["speedup"] = "not on this machine: its CPU has no bf16 matrix instructions"
-    notes = [*NOTES, SELECTION_NOTE.format(every=costs.selection.every)]
     return make_result("precision", checks=checks, rows=list(map(_pair_row, pairs)), facts=facts, notes=notes)
 
 

@@ -27,6 +27,7 @@ from trainingkit.bench.stats import Interval, figure_interval
 from trainingkit.bench.suite.frontier.tasks import LoadedTask, debian_folder
 from trainingkit.bench.suite.frontier.tasks.decoder import DecoderTask
 from trainingkit.bench.suite.frontier.tasks.resnet import CLASSES, FOLDER, PACKAGE, LoadedResnet, ResnetTask
+from trainingkit.bench.training import FixedBatchTraining, decoder_recipe, quiet_worker
 from trainingkit.bench.workers import Worker
 from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.core.files import cache_folder
@@ -127,12 +128,14 @@ class Costs:
         memory: Bytes by category, such as "activations", for fp32 and for low precision.
         bf16_speedups: Each trial's step time in fp32 divided by that in bf16. Empty if the CPU has no native bf16.
         facts: The description of each model and its data.
+        auto_dtype: The dtype in which "auto" trains the decoder on this CPU.
     """
 
     memory: dict[str, dict[str, int]]
     selection: SelectionTimes
     bf16_speedups: list[float]
     facts: dict[str, Any]
+    auto_dtype: str = "bf16"
 
 
 def train_pairs(job: PairsJob, worker: Worker) -> list[Pair]:
@@ -160,7 +163,17 @@ def measure_costs(scale: str, worker: Worker) -> Costs:
         steps = {name: Training(job, 0, PrecisionSection(compute=name), ROUNDS).train_step for name in ("fp32", "bf16")}
         seconds = _time_alternating(steps, ROUNDS, time.perf_counter)
         speedups = np.divide(seconds["fp32"], seconds["bf16"]).tolist()
-    return Costs(memory, selection, speedups, {name: model.facts for name, model in models.items()})
+    facts = {name: model.facts for name, model in models.items()}
+    return Costs(memory, selection, speedups, facts, auto_dtype(scale, worker.folder) if speedups else "fp32")
+
+
+def auto_dtype(scale: str, folder: Path) -> str:
+    """Return the dtype that `trainingkit train` chooses for the decoder and its batch."""
+    task = _decoder_task(scale)
+    shape = {"layers": task.layers, "hidden": task.hidden, "feed_forward": task.feed_forward}
+    recipe = decoder_recipe(folder, "auto", {"batch.size": task.batch_size}, model=shape, seq=task.seq_len)
+    with quiet_worker():
+        return FixedBatchTraining(recipe).kit.session.compute
 
 
 def _open_models(scale: str) -> dict[str, LoadedTask]:
@@ -170,8 +183,12 @@ def _open_models(scale: str) -> dict[str, LoadedTask]:
 
 def decoder(scale: str, cache: Path) -> LoadedTask:
     """Create the job that trains a 0.84M-parameter byte decoder on Python's standard library."""
+    return _decoder_task(scale).open(cache)
+
+
+def _decoder_task(scale: str) -> DecoderTask:
     small = {"layers": 1, "hidden": 32, "feed_forward": 64, "seq_len": 16, "eval_windows": 8}
-    return DecoderTask(**(small if scale == "tiny" else {})).open(cache)
+    return DecoderTask(**(small if scale == "tiny" else {}))
 
 
 class LoadedVit(LoadedResnet):

@@ -50,6 +50,10 @@ class LoadedTask(Protocol):
         """Return the metric on held-out data, which is the same for every seed."""
         ...
 
+    def validation_loss(self, model: nn.Module, samples: int) -> float:
+        """Return the mean loss of the first `samples` held-out samples."""
+        ...
+
 
 class Task(Section):
     """Settings of a task."""

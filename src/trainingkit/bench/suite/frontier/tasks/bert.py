@@ -155,6 +155,13 @@ class LoadedBert:
             correct += int((model(batch["ids"], batch["mask"]).argmax(dim=1) == batch["labels"]).sum())
         return 100.0 * correct / len(ordered)
 
+    @torch.no_grad()
+    def validation_loss(self, model: nn.Module, samples: int) -> float:
+        """Return the cross-entropy of the first held-out glosses."""
+        ordered = sorted(self._held_out[:samples], key=lambda gloss: len(gloss.text))
+        parts = [ordered[start : start + EVAL_BATCH] for start in range(0, len(ordered), EVAL_BATCH)]
+        return sum(float(self.loss(model, self._collate(part))) * len(part) for part in parts) / len(ordered)
+
     def _collate(self, glosses: list[Gloss]) -> Batch:
         coded = self._tokens.encode_batch([gloss.text for gloss in glosses])
         arrays = {

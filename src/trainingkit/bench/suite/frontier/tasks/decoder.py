@@ -82,3 +82,8 @@ class LoadedDecoder:
         """Return the held-out loss in nats per byte."""
         sums = [float(self.loss(model, gather(self._corpus.validation, rows))) * len(rows) for rows in self._held_out]
         return sum(sums) / sum(len(rows) for rows in self._held_out)
+
+    @torch.no_grad()
+    def validation_loss(self, model: nn.Module, samples: int) -> float:
+        """Return the loss of the first held-out windows."""
+        return float(self.loss(model, gather(self._corpus.validation, np.concatenate(self._held_out)[:samples])))

@@ -96,6 +96,12 @@ class LoadedResnet:
             correct += int((model(batch["pixels"]).argmax(dim=1) == batch["labels"]).sum())
         return 100.0 * correct / len(self._test[1])
 
+    @torch.no_grad()
+    def validation_loss(self, model: nn.Module, samples: int) -> float:
+        """Return the cross-entropy of the first test images."""
+        parts = np.array_split(np.arange(samples), -(-samples // EVAL_BATCH))
+        return sum(float(self.loss(model, self.held_out(rows))) * len(rows) for rows in parts) / samples
+
 
 class SmallResnet(nn.Module):
     """A stem, residual blocks with 1, 2 and 4 times `width` channels, global average pooling and a linear head."""

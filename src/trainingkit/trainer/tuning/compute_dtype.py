@@ -1,0 +1,163 @@
+"""Decide whether `precision.compute = "auto"` uses bf16 on a CPU that supports it.
+
+bf16 speeds up matmuls, but autocast adds a cast to each operand, which can cost a small model more than it gains.
+Forward and backward of the model's first block are therefore timed in both dtypes, and bf16 must win clearly on every
+such CPU. The timing is cached, and the decision is stored in the run folder, so a resumed run computes identically.
+
+Where nothing can be timed, the width of the model's matrices decides.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+
+from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.core.logging import LOG
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.data.batch import eval_batches
+from trainingkit.data.contract import Corpus
+from trainingkit.models.deferred import materialize
+from trainingkit.parallel.blocks import outline_model
+from trainingkit.precision.frozen_base import cast_frozen_base
+from trainingkit.precision.section import PrecisionSection
+from trainingkit.precision.updates import cast_weights
+from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
+
+CHOICE = "compute type"
+MIN_GAIN = 0.1
+"""The speedup that bf16 needs. The margin also covers the per-layer checks that only a bf16 run makes."""
+MIN_TIMED_WIDTH, MIN_UNTIMED_WIDTH = 128, 512
+"""Models below the first width always use fp32. Without a timing, bf16 needs the second width."""
+TRIAL_TOKENS = 512
+"""A longer micro-batch is shortened to about this. bf16 gains more with more tokens, so the error favors fp32."""
+_RUN_KEY = {"choice": CHOICE}
+
+
+def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> Session:
+    """Return the session, with fp32 instead of a CPU's bf16 if that does not pay. Every rank must call this.
+
+    Args:
+        model: The whole model, before its weights are cast. They may be deferred.
+        corpus: The recipe's data, or None under `attach`.
+    """
+    if config.precision.compute != "auto":
+        return session
+
+    def gather(own: Any) -> list[Any]:
+        return on_all_ranks(session.control_group, lambda: own, doing="choosing between bf16 and fp32")
+
+    has_choice = session.device.type == "cpu" and session.compute == "bf16" and _weighs_speed(config.precision)
+    ranks = gather([has_choice, stored_compute_dtype(session.run)])
+    if not any(each for each, _ in ranks):
+        return session
+    dtype, reason = next((stored for _, stored in ranks if stored), None), "chosen when the run started"
+    if dtype is None and session.attempt > 1 and session.joins is None:
+        dtype = "bf16"  # Earlier releases stored no choice, and always used bf16.
+    if dtype is None:
+        votes = [vote for vote in gather(_vote(model, config, session, corpus) if has_choice else None) if vote]
+        dtype, reason = next((vote for vote in votes if vote[0] == "fp32"), votes[0])
+    if session.place.local_rank == 0:
+        choices = ChoiceCache(session.run.choices)
+        with choices.measurement_lock():
+            choices.keep(_RUN_KEY, Winner(CHOICE, dtype))
+    if not has_choice:
+        return session
+    session.record_decision(0, CHOICE, dtype, reason)
+    return dataclasses.replace(session, compute=dtype)
+
+
+def stored_compute_dtype(run: RunFolder) -> str | None:
+    """Return the dtype that a run chose for CPUs with bf16, or None if it has made no such choice."""
+    winner = ChoiceCache(run.choices).find(_RUN_KEY)
+    return winner.taken if winner is not None and winner.taken in ("bf16", "fp32") else None
+
+
+def expects_bf16(section: PrecisionSection, model: nn.Module) -> bool:
+    """Return whether a CPU with bf16 uses it if nothing is timed. The model may be on the meta device."""
+    return not _weighs_speed(section) or _width(model) >= MIN_UNTIMED_WIDTH
+
+
+def _weighs_speed(section: PrecisionSection) -> bool:
+    """Return whether speed decides. Emulation and a policy file ask for particular formats instead."""
+    return section.compute == "auto" and not section.emulate and section.policy is None
+
+
+def _width(model: nn.Module) -> int:
+    """Return the shorter side of the widest matrix: a transformer's hidden size, or a convolution's channels."""
+    shapes = (each.shape for each in model.parameters() if each.dim() > 1)
+    return max((min(shape[0], math.prod(shape[1:])) for shape in shapes), default=0)
+
+
+def _vote(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> list[str]:
+    """Return the dtype that this rank prefers, and the reason."""
+    width = _width(model)
+    # A budget was checked against the predicted dtype, and a worker that joins must reach the members' choice alone.
+    may_time = width >= MIN_TIMED_WIDTH and config.memory.budget is None and not session.is_elastic
+    if may_time and session.tuner is not None and corpus is not None and isinstance(config, Recipe):
+        try:
+            return _time_dtypes(
+                FirstBatch(config, session, model, _trial_batch(config, session, corpus)), session.tuner
+            )
+        except Exception:  # Training may work where a trial does not, for example if the block cannot be copied.
+            LOG.warning("bf16 could not be timed against fp32, so the model's width decides", exc_info=True)
+    if width >= MIN_UNTIMED_WIDTH:
+        return ["bf16", f"this CPU supports bf16 natively, and the model is {width} wide"]
+    return ["fp32", f"the model is only {width} wide, so bf16 may be slower on a CPU"]
+
+
+def _trial_batch(recipe: Recipe, session: Session, corpus: Corpus) -> Any:
+    """Return a micro-batch of this rank's size, with no more samples than `TRIAL_TOKENS` need."""
+    size = recipe.with_equal_batches(session.data_ranks).batch.size
+    size = max(1, size // recipe.parallel.micro_batches) if recipe.parallel.pipeline > 1 else size
+    batch = next(eval_batches(corpus.train, size, limit=size))
+    if "input_ids" in batch and (enough := math.ceil(TRIAL_TOKENS / batch["input_ids"].shape[1])) < size:
+        return next(eval_batches(corpus.train, enough, limit=enough))
+    return batch
+
+
+def _time_dtypes(first: FirstBatch, tuner: Tuner) -> list[str]:
+    """Time both dtypes unless the result is cached, and return the winner and the reason."""
+    first.model.train()
+    section = first.recipe.precision
+    trained = sum(each.numel() for each in first.model.parameters() if each.requires_grad)
+    case = f"{first.case}, {first.session.threads} threads, {trained} trained, {section.weights}, {section.frozen}"
+    candidates = {dtype: _trial_step(first, dtype) for dtype in ("fp32", "bf16")}
+    tuner.choose(Choice(CHOICE, candidates, "fp32", case=case, sources=SOURCES, min_gain=MIN_GAIN))
+    winner = tuner.winners[CHOICE]
+    if winner.refused:
+        return [winner.taken, "the trial of the other dtype failed; see the log"]
+    speed = winner.speedup if winner.taken == "bf16" else 1 / winner.speedup
+    timed = f"bf16 ran at {speed:.2f} times the speed of fp32 on rank {first.session.rank}"
+    return [winner.taken, f"{timed}, and needs {1 + MIN_GAIN:g} in most trials"]
+
+
+def _trial_step(first: FirstBatch, dtype: str) -> Callable[[], None]:
+    """Return a forward and backward pass in `dtype`. It runs on a copy, which is made on first use."""
+    recipe, session = first.recipe, dataclasses.replace(first.session, compute=dtype)
+
+    @functools.cache
+    def build() -> FirstBatch:
+        if outline_model(first.model) is not None:
+            trial = FirstBlock(recipe, session, first.model, first.batch)
+        else:
+            trial = FirstBatch(recipe, session, copy.deepcopy(first.model), first.batch)
+            materialize(trial.model)
+        cast_weights(trial.trial_module, recipe.precision.weights)
+        if dtype == "bf16" or recipe.precision.frozen == "checkpoint":
+            cast_frozen_base(trial.trial_module, recipe.precision, [dtype])
+        return trial
+
+    def step() -> None:
+        build().step()
+
+    return step
