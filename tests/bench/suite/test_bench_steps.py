@@ -20,10 +20,10 @@ def trainer(muon_needs: float, best_exponent: float = 0.0, diverges_from: float 
     return train
 
 
-@pytest.mark.parametrize("best", [-1.5, -1.0, 0.0, 0.5, 1.5, 2.0])
+@pytest.mark.parametrize("best", [-1.4, -1.0, 0.0, 0.5, 1.6, 2.0])
 def test_five_trials_find_the_best_rate(best: float) -> None:
     runs = tune(trainer(1.0, best), ADAMW, 100, 5)
-    assert (runs[0].exponent, len(runs)) == (best, 5)
+    assert (runs[0].exponent, len(runs)) == (round(2 * best) / 2, 5)
 
 
 def test_the_search_retreats_from_rates_that_diverge() -> None:

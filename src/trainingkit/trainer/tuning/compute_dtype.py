@@ -105,9 +105,8 @@ def _vote(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus 
     may_time = width >= MIN_TIMED_WIDTH and config.memory.budget is None and not session.is_elastic
     if may_time and session.tuner is not None and corpus is not None and isinstance(config, Recipe):
         try:
-            return _time_dtypes(
-                FirstBatch(config, session, model, _trial_batch(config, session, corpus)), session.tuner
-            )
+            batch = _trial_batch(config, session, corpus)
+            return _time_dtypes(FirstBatch(config, session, model, batch), session.tuner)
         except Exception:  # Training may work where a trial does not, for example if the block cannot be copied.
             LOG.warning("bf16 could not be timed against fp32, so the model's width decides", exc_info=True)
     if width >= MIN_UNTIMED_WIDTH:
