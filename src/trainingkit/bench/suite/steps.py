@@ -151,9 +151,13 @@ def _open_task(name: str) -> tuple[Task, LoadedTask]:
 
 def _train(run: Run, samples: int) -> Run:
     """Carry out a run with the optimizer that a recipe would build."""
+    from transformers.utils import logging
+
     from trainingkit.bench.loop import StockLoop
     from trainingkit.optim import OPTIMIZERS
 
+    logging.set_verbosity_error()  # Each load of the encoder would list the layers that it leaves out.
+    logging.disable_progress_bar()
     task, job = _open_task(run.task)
     model, factor = job.build(run.seed).train(), 2**run.exponent
     values = {"lr": factor * task.lr, "weight_decay": task.weight_decay, "beta2": task.beta2}

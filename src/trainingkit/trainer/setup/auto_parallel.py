@@ -150,6 +150,8 @@ def _explain(answer: Answer) -> str:
     best, mesh = answer.best, _format_mesh(answer.best)
     text = f"the fastest of {answer.found.considered:,} layouts that run here, {format_seconds(best.step_s)} per step"
     other = next((plan for plan in answer.plans if _format_mesh(plan) != mesh), None)
+    if len(answer.cluster.hosts) > answer.cluster.island > answer.cluster.per_node:
+        text += f" on islands of {answer.cluster.island} hosts"
     if best.verdict == "tight":
         text += ", but memory is tight"
     if other is not None:
