@@ -22,6 +22,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "results-if-current": results.if_current,
     "headline": results.headline,
     "headline-times": results.headline_times,
+    "optimizer-advice": results.optimizer_advice,
     "network-codecs": results.network_codecs,
     "recovery-losses": results.recovery_losses,
 }

@@ -12,7 +12,11 @@ from trainingkit.bench.suite.efficiency.render import describe_setting, format_f
 
 A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
-SHARED_PAGES = {"update": "precision.md#optimizer-updates"}
+SHARED_PAGES = {
+    "steps": "precision.md#fewer-steps",
+    "layouts": "parallel.md#automatic-layouts",
+    "update": "precision.md#optimizer-updates",
+}
 REPRODUCED, PARTLY, NOT_MEASURED, IMPOSSIBLE = "reproduced", "partly", "not measured", "impossible"
 
 
@@ -125,12 +129,33 @@ def _update(result: Result) -> tuple[str, str]:
     )
 
 
+def _layouts(result: Result) -> tuple[str, str]:
+    names = {check.name for check in result.checks}
+    parts = [
+        f"{cluster}: {_figure(result, f'vs_rule[{cluster}]', '.2f', 'x')} and "
+        f"{_figure(result, f'of_best[{cluster}]', '.2f', 'x')}"
+        for cluster in result.facts["timings"]
+        if {f"vs_rule[{cluster}]", f"of_best[{cluster}]"} <= names
+    ]
+    if not parts:
+        return NOT_MEASURED, "The stored result is incomplete."
+    return PARTLY, (
+        'The throughput of `parallel = "auto"` on two or four simulated CPU hosts, against a rule of thumb and against '
+        f"the best mesh, by cluster. {'; '.join(parts).capitalize()}. Utilization was not measured."
+    )
+
+
 def _steps(result: Result) -> tuple[str, str]:
-    case = result.facts["cases"]["scratch"]
-    muon, adamw = (find_row(result, kind="trial", case="scratch", method=method) for method in ("ddp", "plain"))
-    return NOT_MEASURED, (
-        f"No benchmark minimizes steps. On a small decoder, Muon took {muon['steps_to_target']} steps to a loss of "
-        f"{case['target']}. AdamW, with one untuned trial, was at {adamw['final_loss']:.2f} after {adamw['steps']}."
+    tasks = list(dict.fromkeys(row["task"] for row in result.rows))
+    parts = [
+        f"{task}: {_figure(result, f'steps_saved[{task}]', '.0%')} of the steps and "
+        f"{_figure(result, f'time_saved[{task}]', '.0%')} of the time"
+        for task in tasks
+    ]
+    reached = all((check.low or 0) >= 0.83 for check in result.checks if check.name.startswith("steps_saved"))
+    return REPRODUCED if reached else PARTLY, (
+        f"What Muon saves over AdamW at equal validation loss, with {result.facts['trials']} learning rates tried for "
+        f"each, over {result.facts['seeds']} seeds. {'; '.join(parts).capitalize()}. Negative figures favor AdamW."
     )
 
 
@@ -200,7 +225,9 @@ CLAIMS = (
         "94% utilization and +37% from automatic 3-D parallelism (256 A100)",
         f"As model FLOPs utilization, 94% would be {0.94 * A100_FLOPS / 1e12:.0f} TFLOP/s per GPU for the whole step. "
         "As the share of time in which a GPU is busy, it says little about speed.",
-        note="The planner is only [scored against published runs](benchmarks/planner.md).",
+        "layouts",
+        _layouts,
+        note="On GPUs, the planner is only [scored against published runs](benchmarks/planner.md).",
     ),
     Claim(
         "2.3x on unequal machines, with idle time from 31% to 7%",
@@ -240,7 +267,7 @@ CLAIMS = (
         f"The dense bf16 peak is {A100_FLOPS / 1e12:.0f} TFLOP/s. The claim is {2400e12 / A100_FLOPS:.1f} times that.",
         verdict=IMPOSSIBLE,
     ),
-    Claim("83% fewer steps", _NO_BOUND, "headline", _steps),
+    Claim("83% fewer steps", _NO_BOUND, "steps", _steps),
     Claim(
         "19.7x per dollar",
         f"At the same price and work, an A100 at 120 TFLOP/s can gain at most {A100_FLOPS / 120e12:.1f}x. "

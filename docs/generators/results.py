@@ -73,6 +73,19 @@ def headline_times(name: str) -> str:
     return "\n\n".join([*(f"**{each.title}**\n\n{markdown_table(each)}" for each in tables), _sources([result])])
 
 
+def optimizer_advice() -> str:
+    """Recommend an optimizer for each model of `bench steps`, where an interval excludes a tie."""
+    if not (RESULTS / "steps.json").exists():
+        return if_stored("steps")
+    result = load("steps")
+    winners = {
+        check.name: "Muon" if check.holds else "AdamW" if (check.high or 0) < 0 else "either" for check in result.checks
+    }
+    tasks = dict.fromkeys(row["task"] for row in result.rows)
+    rows = [(task, winners[f"steps_saved[{task}]"], winners[f"time_saved[{task}]"]) for task in tasks]
+    return table(("Model", "For the fewest steps, as on a slow link", "For the least time on one CPU"), rows)
+
+
 def network_codecs(*names: str) -> str:
     """Render one row for each link and contender."""
     results = [load(name) for name in names]
