@@ -171,7 +171,8 @@ def auto_dtype(scale: str, folder: Path) -> str:
     """Return the dtype that `trainingkit train` chooses for the decoder and its batch."""
     task = _decoder_task(scale)
     shape = {"layers": task.layers, "hidden": task.hidden, "feed_forward": task.feed_forward}
-    recipe = decoder_recipe(folder, "auto", {"batch.size": task.batch_size}, model=shape, seq=task.seq_len)
+    overrides = {"batch.size": task.batch_size, "run.compile": "off"}
+    recipe = decoder_recipe(folder, "auto", overrides, model=shape, seq=task.seq_len)
     with quiet_worker():
         return FixedBatchTraining(recipe).kit.session.compute
 
