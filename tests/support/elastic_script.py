@@ -17,6 +17,7 @@ torch.manual_seed(os.getpid())  # the replicas start with different weights
 model = counting(pause_s=float(sys.argv[2]))
 average = torch.optim.swa_utils.AveragedModel(model)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, int(sys.argv[3])) if sys.argv[3:] else None
 settings = {
     "run": {"folder": "runs/job", "log_every": 1, "tune": False},
     "step": {"clip_norm": 0.0},
@@ -30,7 +31,7 @@ def loss_fn(model, batch):
     return model(batch, batch)["loss"]
 
 
-with tk.attach(model, optimizer, settings) as kit:
+with tk.attach(model, optimizer, settings, scheduler=scheduler) as kit:
     kit.keep("average", average)
     loader = DataLoader(data, batch_size=2, sampler=DistributedSampler(data, kit.world_size, kit.rank))
     validation = DataLoader(data, batch_size=4, sampler=DistributedSampler(data, kit.world_size, kit.rank))

@@ -93,6 +93,11 @@ def nested_schedulers(scheduler: object) -> Sequence[LRScheduler]:
     return getattr(scheduler, "_schedulers", ())
 
 
+def scheduler_milestones(scheduler: object) -> Sequence[int]:
+    """Return the steps at which a `SequentialLR` switches to its next scheduler."""
+    return getattr(scheduler, "_milestones", ())
+
+
 def has_step_hooks(optimizer: object) -> bool:
     """Return whether the optimizer supports step hooks. A wrapper that skips `Optimizer.__init__` does not."""
     return "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})

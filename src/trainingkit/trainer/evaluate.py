@@ -1,7 +1,8 @@
 """Compute the mean validation loss and the metrics derived from it.
 
 Each rank evaluates its own batches, and one float64 all-reduce combines the sums. A batch is weighted by the
-denominator of its mean loss, so the result does not depend on the batch size or the number of ranks.
+denominator of its mean loss, so the result does not depend on the batch size or the number of ranks. For the
+same reason, the samples that a sampler repeats to fill up the ranks are skipped.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from torch.nn.functional import cross_entropy
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.data.script_loaders import without_padding
 from trainingkit.models.chunked_loss import LazyLogits
 from trainingkit.models.masking import mask_padded_batch, masks_inputs
 from trainingkit.models.parameters import describe_model
@@ -108,8 +110,8 @@ def evaluate(
         A pretrained model's language task also has `token_accuracy`, the share of targets that have the top logit.
     """
     sums, counts_hits = _Sums(), info is not None and info.task == "language" and info.objective is not None
-    with _eval_mode(model), torch.no_grad(), compute.forward():
-        for batch, counts in _synchronized_batches(_on_user_default_device(batches), mesh):
+    with _eval_mode(model), torch.no_grad(), compute.forward(), without_padding(batches) as unpadded:
+        for batch, counts in _synchronized_batches(_on_user_default_device(unpadded), mesh):
             voted = bool(sums.shifted_votes or sums.unshifted_votes)
             masked = mask_padded_batch(model, to_device(batch, device))
             added = _batch_sums(loss_fn, model, masked, voted=voted, counts_hits=counts_hits)

@@ -29,6 +29,7 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
+from trainingkit.data.script_loaders import count_batches
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks
@@ -45,7 +46,9 @@ from trainingkit.trainer.membership.changes import MembershipChanges
 from trainingkit.trainer.memory.budget import EVALUATION, MemoryBudget
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import StopRequest
-from trainingkit.trainer.state.lr_schedule import LrSchedule, PlateauSchedule
+from trainingkit.trainer.state.lr_schedule import LrSchedule, PlateauSchedule, ScriptSchedule
+from trainingkit.trainer.state.rng import preserved_random_state, random_state, set_random_state
+from trainingkit.trainer.state.train_state import FINISH_KEY
 
 T = TypeVar("T")
 
@@ -85,6 +88,7 @@ class Kit:
     ) -> None:
         self._on_close = on_close
         self._closed = False
+        self._resumed_random_state: dict[str, Any] | None = None
         self._stop = stop or StopRequest()
         self._progress = Progress(lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync)
         self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
@@ -116,8 +120,9 @@ class Kit:
         describe, on_error = lambda: start_record(state, loop.session, loop.runtime.sync), self._events.warn_unwritable
         builtin = [Recorder(session.run, describe, on_error), Timelines(state, session.run, session.device, on_error)]
         trackers = [Tracking()] if state.config.trackers else []
-        for callback in (self._progress, *builtin, *trackers, *callbacks):
-            self._events.add(callback, self.keep)
+        with preserved_random_state() if state.step else contextlib.nullcontext():
+            for callback in (self._progress, *builtin, *trackers, *callbacks):
+                self._events.add(callback, self.keep)
         if session.membership is not None:
             session.membership.notify = self._report_waiting
         if start is None:
@@ -126,11 +131,32 @@ class Kit:
         else:
             report_start(state, runtime.sync, self._events, resumed=start.state is not None)
             runtime.saving.begin(state.step, start.state, start.replayed)
-            self._agree_on_finish()
+            self._complete_restored_step(start.state or {})
             if changes is not None:
                 changes.begin()
         loop.is_running = True
         self._stop.install(session.run.stop)
+
+    def _complete_restored_step(self, saved: Mapping[str, Any]) -> None:
+        """Do what the interrupted run had left to do after its last step, and serve the callbacks' requests to stop."""
+        state = self._state
+        if state.all_done:  # a stop at the last step has prevented this
+            self._runtime.settle()
+        reason, step = saved.get(FINISH_KEY) or (None, state.step)
+        if reason is not None and step < state.step:  # the other ranks had already heard of it
+            state.finish_request, state.finish_request_step = reason, step
+        self._agree_on_finish()
+        if reason is not None:
+            state.finish_request, state.finish_request_step = reason, step
+        if state.step and state.data is None:
+            self._resumed_random_state = random_state()
+
+    def _rewind_random_state(self, *, is_final: bool) -> None:
+        """Undo what a resumed script has drawn on its way back into the loop, because the saved state includes that."""
+        if self._resumed_random_state is not None and self._state.step == self._state.start_step:
+            set_random_state(self._resumed_random_state)
+        if is_final:
+            self._resumed_random_state = None
 
     @property
     def session(self) -> Session:
@@ -237,8 +263,8 @@ class Kit:
     def keep(self, name: str, thing: Stateful) -> None:
         """Save an object's state (tensors and JSON values) in every snapshot. In a resumed run, restore it now.
 
-        Use it for averaged weights or a second model or optimizer. Each rank saves its own state. Tensors that the
-        loop body updates after `kit.step` are saved with that step.
+        Use it for averaged weights or a second model or optimizer. Each rank saves its own state. What the loop
+        body changes after `kit.step` is saved with that step.
 
         Example:
             average = torch.optim.swa_utils.AveragedModel(model)
@@ -277,6 +303,9 @@ class Kit:
                     kit.step(loss_fn, batch)
         """
         for epoch in self._state.position.epochs(count, lambda: self.finished):
+            self._rewind_random_state(is_final=not self._state.position.is_in_pass)
+            if self._runtime.saving.is_due:  # of an evaluation after the previous epoch's last batch
+                self._run_collective(lambda: self._runtime.saving.save_due(), otherwise=lambda: None)
             yield epoch
             if isinstance(self._state.rate, PlateauSchedule) and not self.finished:
                 self._run_collective(self._state.rate.after_epoch, otherwise=lambda: None)
@@ -288,7 +317,8 @@ class Kit:
         which ends on all ranks when the shortest loader ends; this costs one small all-reduce per micro-batch. If a
         pass ends during gradient accumulation, the next pass completes the step.
 
-        Each rank needs its own part of the data, for example from a DistributedSampler.
+        Each rank needs its own part of the data, for example from a DistributedSampler. Before each pass, `set_epoch` is
+        called on the loader's samplers and datasets.
         """
         if self._changes is None:
             yield from self._iterate_batches(loader)
@@ -297,15 +327,23 @@ class Kit:
 
     def _iterate_batches(self, loader: Iterable[Any]) -> Generator[Any]:
         state = self._state
+        self._rewind_random_state(is_final=True)
         self._runtime.saving.save_due()
+        if isinstance(state.rate, ScriptSchedule):
+            state.rate.begin_pass(self.session.data_ranks, state.config.step.accumulate, count_batches(loader))
         with cpu_default_device():
             loader, split = state.balance.wrap_loader(loader, self.session.control_group)
         self._loop.report_split(split)
         for batch in self._loop.skipper.filter(state.position.batches(loader, lambda: self.finished), self._next_step):
             with state.clock.phase("input"):
                 on_device = self._runtime.engine.load_batch(batch)
-            yield on_device
-            self._runtime.saving.save_due()
+            state.in_loop_body = state.data is None
+            try:
+                yield on_device
+            finally:
+                state.in_loop_body = False
+            if not self._closed:
+                self._runtime.saving.end_loop_body(self._runtime.collectives.any)
         if not self._closed and self._runtime.sync.hidden is not None:  # the code after the loop may use the weights
             with cpu_default_device(), self.session.watched():
                 self._runtime.sync.finish_update()
@@ -351,7 +389,8 @@ class Kit:
 
         Args:
             batches: This rank's part of the validation data, or a function that returns it for the current `rank` and
-                `world_size`. An elastic run repeats an interrupted evaluation.
+                `world_size`. An elastic run repeats an interrupted evaluation. The samples that a DataLoader's
+                DistributedSampler repeats to fill up the ranks are skipped.
             loss_fn: As for `step`. By default, the model is called on the batch and returns the loss.
         """
         state, begin = self._state, time.perf_counter()
@@ -399,7 +438,7 @@ class Kit:
         if isinstance(config, Recipe) and state.step == config.eval.first_step != config.run.steps:
             is_baseline = not config.eval.every or state.step % config.eval.every != 0
         if runtime.engine.between_steps and not (state.restarting or self._closed or is_baseline):
-            runtime.saving.save_if_best(state.step, loss)
+            runtime.saving.after_evaluation(state.step, loss)
         self._agree_on_finish()
 
     def _run_collective(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
@@ -438,6 +477,8 @@ class Kit:
 
         The run ends normally, with a snapshot and exit code 0.
         """
+        if self._state.finish_request is None:
+            self._state.finish_request_step = self._state.step
         self._state.finish_request = reason
 
     def request_save(self) -> None:

@@ -197,7 +197,8 @@ class Trainer:
         else:  # on a mesh, the allocator retains nothing large
             before_large_gradients(model, return_free_pages)
         assert recipe.run.steps is not None
-        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps)
+        batch, epochs = recipe.samples_per_step(session.data_ranks), recipe.run.epochs
+        rate = RecipeSchedule(optimizer, recipe.schedule_section(), recipe.run.steps, batch=batch, epochs=epochs)
         seed_all(recipe.run.seed + 1 + session.data_rank)
         resume_full_collections()
         kit = Kit(

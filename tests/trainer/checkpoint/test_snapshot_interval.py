@@ -138,11 +138,11 @@ def train(session: Any, every: int | str, steps: int) -> list[int]:
         Kit(session, model, optimizer, settings_) as kit,
     ):
         for batch in kit.batches(batches(5, rank=session.rank)):
-            kit.step(loss_fn, batch)
-            clock.sleep(0.002 * (1 + session.rank))  # The ranks' clocks disagree.
             if every == "auto":
                 kit._runtime.checkpointer._snapshots.wait()
             saved.append(kit._runtime.checkpointer.saved_step)
+            kit.step(loss_fn, batch)
+            clock.sleep(0.002 * (1 + session.rank))  # The ranks' clocks disagree.
     return sorted(set(saved) - {0})
 
 

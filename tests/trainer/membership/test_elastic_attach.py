@@ -11,6 +11,7 @@ import torch
 from support.elastic_models import SLOTS, slot_of
 from support.elastic_runs import check_replicas
 from support.ports import reserve_port
+from trainingkit.core.records import latest_steps, read_records
 
 SCRIPT = (sys.executable, str(Path(__file__).parents[2] / "support" / "elastic_script.py"))
 
@@ -34,6 +35,21 @@ def test_every_epoch_uses_each_sample_once_when_rank_0_is_killed(hosts):
         for position, index in enumerate(torch.randperm(48, generator=torch.Generator().manual_seed(epoch))):
             expected[slot_of(data[index].numpy())] -= 0.1 / (6 if epoch == 0 and position < 24 else 4)
     torch.testing.assert_close(weights["seen"], expected, rtol=0, atol=1e-3)
+
+
+@pytest.mark.long
+def test_a_scheduler_that_was_sized_for_three_ranks_ends_with_the_data_on_two(hosts):
+    start(hosts, 3, "2", "0", "16", strikes={2: "backward:5:SIGKILL"})
+    hosts.finish(0, 0, 1)
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1)
+    scheduler, planned = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, 16), []
+    for _ in range(16):
+        planned.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        scheduler.step()
+    samples = [*range(0, 24, 6), *range(24, 96, 4)]
+    steps = latest_steps(read_records(hosts.run(0).metrics(0))[0])
+    assert [step.lr for step in steps] == pytest.approx([planned[each // 6] for each in samples])
 
 
 @pytest.mark.long

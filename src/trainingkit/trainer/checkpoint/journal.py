@@ -162,19 +162,26 @@ class JournalRecorder:
         if step != self._begun_after:
             self.begin(step, base_attempt=self._session.attempt)
 
-    def step(self, step: int, result: StepResult, extra: Mapping[str, Any]) -> None:
-        """Record a committed or skipped step. This is a collective if the model has buffers.
+    def take(self, step: int, result: StepResult) -> StepMessages | None:
+        """Collect the messages of a committed or skipped step, or return None if the journal is paused.
 
-        Args:
-            extra: This rank's data position and other loop state.
+        This is a collective if the model has buffers.
         """
         if not self._writes:
-            return
+            return None
         if self._collector.aligns:
             self._buffers.align()
         messages = self._collector.take(result)
         if messages.gap is not None:
             self._warn_once(step, messages.gap)
+        return messages
+
+    def has_random_state_changed(self) -> bool:
+        """Return whether anything has drawn random numbers since the latest record of this segment."""
+        return bool(self._writes and self._random_before) and self._random_before != generator_states()
+
+    def append(self, step: int, result: StepResult, messages: StepMessages, extra: Mapping[str, Any]) -> None:
+        """Write the result of `take`, together with the loop state, RNG states and buffers as they are now."""
         head = {
             "numbers": dict(messages.numbers),
             "shared": self._diff_from_previous("shared", dict(messages.shared)),

@@ -217,14 +217,14 @@ def seed_new_rank(seed: int, rank: int, step: int) -> None:
     seed_all((seed + 1 + rank + (step + 1) * SEED_STRIDE) % 2**63)
 
 
-def describe_resize(old: int, ranks: int) -> str:
-    """Return the notice about a changed number of ranks."""
+def describe_resize(old: int, ranks: int, *, scales_batch: bool = True) -> str:
+    """Return the notice about a changed number of ranks. `scales_batch` is False with `batch.global`."""
     more = ranks - old
     reseeded = f"; {more} new rank{'s' if more > 1 else ''} with a new random seed" if more > 0 else ""
     return (
         f"The snapshot was taken by {old} rank{'s' if old > 1 else ''}, and {ranks} continue: error-feedback residuals "
-        f"are divided among them{reseeded}. A step now has {ranks}/{old} of its former samples."
-    )
+        f"are divided among them{reseeded}."
+    ) + (f" A step now has {ranks}/{old} of its former samples." if scales_batch else "")
 
 
 def was_model_parallel(snapshot: LocatedSnapshot) -> bool:

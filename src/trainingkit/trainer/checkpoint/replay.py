@@ -35,12 +35,16 @@ from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMET
 from trainingkit.trainer.checkpoint.rank_state import residuals_of
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
+from trainingkit.trainer.state.lr_schedule import PlateauSchedule
 from trainingkit.trainer.state.rng import random_state, set_random_state
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import apply_update, repeat_clipping
 
 NORM_TOLERANCE = 1e-4
 """Relative tolerance of the gradient norm, whose summation order depends on the number of threads."""
+
+RATES_KEY = "rates"
+"""The key of `unscheduled_rates` in the loop state of a journal record."""
 
 Decode = Callable[[list[BucketMessages]], dict[str, torch.Tensor]]
 
@@ -127,6 +131,7 @@ def replay(
         return None
     common = find_common_state(session, covered, state)
     final_state = _restore_final_state(session, target, covered, state, common)
+    _restore_rates(target.state, final_state.get(RATES_KEY))
     seconds = time.perf_counter() - began
     count = len(covered.steps)
     global_model = ""
@@ -278,6 +283,23 @@ def set_learning_rate(group: dict[str, Any], lr: float) -> None:
         group["lr"].fill_(lr)
     else:
         group["lr"] = lr
+
+
+def unscheduled_rates(state: TrainState) -> dict[str, Any] | None:
+    """Return the learning rates if replayed updates do not determine them: those set by a loss, or by the script."""
+    if state.rate is not None and not isinstance(state.rate, PlateauSchedule):
+        return None
+    lrs = [float(group["lr"]).hex() for group in state.optimizer.param_groups]
+    return {"lrs": lrs, "plateau": state.rate and state.rate.state_dict()}
+
+
+def _restore_rates(state: TrainState, saved: Mapping[str, Any] | None) -> None:
+    if saved is None or unscheduled_rates(state) is None:
+        return
+    if state.rate is not None and saved["plateau"] is not None:
+        state.rate.load_state_dict(saved["plateau"])
+    for group, lr in zip(state.optimizer.param_groups, saved["lrs"], strict=False):
+        set_learning_rate(group, float.fromhex(lr))
 
 
 def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
@@ -476,7 +498,7 @@ def reconstruct_state(state: Mapping[str, Any], others: Mapping[str, Any], commo
     copied = {name: value for name, value in (others.get("kept") or {}).items() if name in common.kept}
     extra_states = {**(state.get("kept") or {}), **copied}
     if not common.same_position:
-        return {**state, "kept": extra_states}
+        return {**state, **{name: others[name] for name in (RATES_KEY,) if name in others}, "kept": extra_states}
     feed = dict(others.get("feed") or {})
     if "pass_random" in feed:
         feed["pass_random"] = (state.get("feed") or {}).get("pass_random")

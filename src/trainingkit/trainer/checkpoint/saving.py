@@ -2,11 +2,16 @@
 
 Every journal record follows a restorable state: a snapshot, or an earlier attempt's journal after a snapshot. A run can
 therefore fail again at any time and still resume from its last completed step.
+
+A resumed script continues with the next batch, so whatever its loop does after `kit.step` must be saved with that step:
+evaluations, averaged weights, the random numbers of generated samples. Its snapshots therefore wait for the end of the
+loop body. A recipe saves at once, because a resumed recipe repeats the evaluation of its step.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -18,11 +23,14 @@ from trainingkit.recovery.journal import MARK
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
-from trainingkit.trainer.checkpoint.replay import ReplayResult
+from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, probe
+from trainingkit.trainer.checkpoint.replay import RATES_KEY, ReplayResult, unscheduled_rates
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.data_position import data_digest
+from trainingkit.trainer.state.lr_schedule import PlateauSchedule
+from trainingkit.trainer.state.rng import generator_states, preserved_random_state
 from trainingkit.trainer.state.step_result import StepResult
-from trainingkit.trainer.state.train_state import TENSORS, TrainState
+from trainingkit.trainer.state.train_state import PLAIN, TENSORS, TrainState
 
 
 class SaveCoordinator:
@@ -53,6 +61,9 @@ class SaveCoordinator:
         self._state = state
         self._loop_state = loop_state
         self._due: Callable[[], None] | None = None
+        self._held_record: Callable[[], None] | None = None
+        self._holds_records = isinstance(state.rate, PlateauSchedule)
+        self._state_at_stop: list[Any] | None = None
         self.watch: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.changed = False
 
@@ -82,15 +93,25 @@ class SaveCoordinator:
             self._snapshot(step, wait=False)
 
     def journal_step(self, step: int, result: StepResult) -> None:
-        """Write a step into the journal."""
-        if self._journal is not None:
-            self._journal.step(step, result, self._loop_state())
+        """Write a step into the journal. If the script's loop body affects the record, wait for the body to end."""
+        journal = self._journal
+        if journal is None or (messages := journal.take(step, result)) is None:
+            return
+
+        def write(loop_state: dict[str, Any]) -> None:
+            journal.append(step, result, messages, loop_state | {RATES_KEY: unscheduled_rates(self._state)})
+
+        loop_state = self._loop_state()
+        if self._state.in_loop_body and (self._holds_records or loop_state[PLAIN]):
+            self._held_record = lambda: write(self._loop_state())
+        else:
+            write(loop_state)
 
     def snapshot_if_due(self, step: int, result: StepResult, step_s: float, *, stopped: bool, requested: bool) -> None:
         """Take a snapshot on disk or in memory if one is due after this step.
 
-        If the script keeps tensors with `kit.keep`, the snapshot is deferred until the loop body ends, because state
-        such as averaged weights is updated after `kit.step`.
+        In a script, the snapshot is deferred until the loop body ends. A stop cannot rely on having that much time, so
+        it saves at once, unless the body updates tensors of `kit.keep`.
 
         Args:
             stopped: Whether the loop ends here, in which case the call blocks until the snapshot is durable.
@@ -104,16 +125,48 @@ class SaveCoordinator:
             self._due = partial(self.save, step, wait=stopped)
         elif self._checkpointer.due_in_memory(step):
             self._due = partial(self._save_in_memory, step)
-        if self._due is not None and not result.control.defer_snapshot:
-            self.save_due()
+        if self._due is None or result.control.defer_snapshot or (self._state.in_loop_body and not stopped):
+            return
+        self.save_due()
+        if self._state.in_loop_body:
+            self._state_at_stop = self._summarize_state()
 
-    def save_if_best(self, step: int, loss: float) -> None:
-        """Save the model if `snapshot.keep_best` is set and its validation loss is the lowest so far."""
+    def after_evaluation(self, step: int, loss: float) -> None:
+        """Save the best model so far if `snapshot.keep_best` is set, and keep the evaluation's effects in a script."""
+        state = self._state
+        is_script, is_stopped = state.data is None, state.stopped is not None
+        self._holds_records = self._holds_records or state.in_loop_body
+        if is_script and is_stopped and not state.in_loop_body:  # a resumed script runs this code again
+            return
         if self._checkpointer.improves(step, loss):
-            self.save(step, wait=False)
+            if is_script and (state.in_loop_body or state.position.in_epochs):
+                self._due = partial(self.save, step, wait=is_stopped)
+            else:
+                self.save(step, wait=False)
+        elif is_script and not (state.position.is_in_pass or state.position.in_epochs or state.all_done):
+            if step == self._checkpointer.saved_step > state.start_step:  # a loop without `kit.batches`
+                self.save(step, wait=False)
+
+    def end_loop_body(self, any_rank: Callable[[bool], bool]) -> None:
+        """Save what has waited for the end of the loop body, or what the body has changed since a stop was saved."""
+        if self._state_at_stop is not None:
+            before, self._state_at_stop = self._state_at_stop, None
+            with cpu_default_device():
+                if any_rank(before != self._summarize_state()):
+                    self._due = partial(self.save, self._state.step, wait=True)
+        if self._journal is not None and not self._holds_records and self._state.data is None:
+            self._holds_records = self._held_record is None and self._journal.has_random_state_changed()
+        self.save_due()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a snapshot has been deferred. This is the same on all ranks."""
+        return self._due is not None
 
     def save_due(self) -> None:
-        """Take the deferred snapshot, if there is one. All ranks must call this after the same step."""
+        """Write the deferred journal record and snapshot, if any. All ranks must call this after the same step."""
+        if self._held_record is not None:
+            self._write_held_record()
         if self._due is None:
             return
         due, self._due = self._due, None
@@ -122,12 +175,18 @@ class SaveCoordinator:
 
     def save_last(self, step: int) -> None:
         """Take the final snapshot, unless the current state is already saved."""
+        state = self._state
+        has_ended = step > 0 and (state.finished_early or state.all_done) and state.stopped is None
+        if has_ended:
+            state.finish_request = None  # it has been served, so running the script again continues the training
+        is_outdated = self.changed or self.is_due or (has_ended and state.finished_early)
         self._due = None
-        if self.changed or step > self._checkpointer.saved_step:
+        if is_outdated or step > self._checkpointer.saved_step:
             self.save(step, wait=True)
 
     def save(self, step: int, *, wait: bool) -> None:
         """Take a snapshot and start a new journal segment. See `Checkpointer.save` for the errors."""
+        self._write_held_record()
         self._snapshot(step, wait=wait)
         if self._journal is not None:
             self._journal.saved(step)
@@ -137,6 +196,20 @@ class SaveCoordinator:
         """Close the journal. The checkpointer is closed separately."""
         if self._journal is not None:
             self._journal.close()
+
+    def _write_held_record(self) -> None:
+        write, self._held_record = self._held_record, None
+        if write is not None:
+            with cpu_default_device():
+                write()
+
+    def _summarize_state(self) -> list[Any]:
+        """Return values that differ if the script has changed anything that a snapshot holds."""
+        state, optimizer = self._state, self._state.optimizer
+        rates = [float(group["lr"]) for group in optimizer.param_groups]
+        plateau = state.rate.state_dict() if isinstance(state.rate, PlateauSchedule) else None
+        values = copy.deepcopy([state.kept.plain(), state.finish_request, plateau, get_hyperparameters(optimizer)])
+        return [*values, rates, probe(optimizer), generator_states()]
 
     def _save_in_memory(self, step: int) -> None:
         self._buffers.align()
@@ -156,7 +229,8 @@ class SaveCoordinator:
         self._buffers.align()
         with self.watch():
             self._checkpointer.save(step, self._snapshot_state(), wait=wait)
-        self._events.snapshot(step, time.perf_counter() - began, durable=wait)
+        with preserved_random_state():  # the snapshot lacks what `on_checkpoint` draws
+            self._events.snapshot(step, time.perf_counter() - began, durable=wait)
 
     def _snapshot_state(self) -> dict[str, Any]:
         self._checkpointer.finish_update()

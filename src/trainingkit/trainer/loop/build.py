@@ -87,13 +87,14 @@ def build_state(
         ranks=session.data_ranks,
         notify=events.notify,
     )
+    paced_ranks = session.data_ranks if config.run.steps is None else None
     return TrainState(
         config=config,
         model=model,
         local_model=local_model,
         parallel=parallel,
         optimizer=optimizer,
-        rate=wrap_scheduler(rate, optimizer, events.defer, collectives.mean),
+        rate=wrap_scheduler(rate, optimizer, events.defer, collectives.mean, ranks=paced_ranks),
         compute=compute,
         scaler=_make_scaler(model) if compute.needs_scaling else None,
         clipper=CLIPPERS[config.step.clip](config.step.clip_norm or None),

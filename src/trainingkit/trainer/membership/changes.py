@@ -29,6 +29,7 @@ from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.data.loader import HostLoader, Loader
+from trainingkit.data.script_loaders import iter_samplers
 from trainingkit.device import is_gpu
 from trainingkit.recovery.diskspace import NotWritten
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
@@ -48,8 +49,6 @@ from trainingkit.trainer.membership.regroup import (
 )
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState, load_stored
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.state.lr_schedule import RecipeSchedule
-from trainingkit.trainer.state.rng import iter_samplers
 
 LOSS_REPORT_WAIT_S = 1.0
 """How long an unexplained RuntimeError waits for news of a lost worker, which would explain it."""
@@ -427,9 +426,7 @@ class MembershipChanges:
 
     def _install(self, runtime: Runtime) -> None:
         state, session, config = self._state, runtime.session, self._state.config
-        if isinstance(state.rate, RecipeSchedule) and config.run.steps is not None:
-            state.rate.set_total(config.run.steps)
-        state.position.resize(session.world_size)
+        state.resize(session.world_size)
         state.start_step, state.admitting, state.skipped_in_a_row = state.step, False, 0
         # The snapshot waits until after the next step, to keep the pause short. The journal continues from it.
         state.save_request = state.save_request or config.snapshot.every != 0 or runtime.journal is not None

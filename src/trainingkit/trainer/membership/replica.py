@@ -53,6 +53,7 @@ from trainingkit.trainer.checkpoint.optimizer_settings import (
 )
 from trainingkit.trainer.checkpoint.rank_state import AGREED, OPTIMIZER, RestoredState, restore_rank_state
 from trainingkit.trainer.checkpoint.replay import apply_recorded, journal_base, set_learning_rate
+from trainingkit.trainer.state.lr_schedule import adopt_schedule
 from trainingkit.trainer.state.train_state import TrainState
 
 _OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed", AHEAD, UNSENT)
@@ -100,7 +101,7 @@ class LoopProgress:
         if state.compute.state_dict() != leader_progress["precision"]:
             state.compute.load_state_dict(leader_progress["precision"])
         if state.rate is not None and state.rate.state_dict() != leader_progress["rate"]:
-            state.rate.load_state_dict(leader_progress["rate"])
+            adopt_schedule(state.rate, leader_progress["rate"])
         set_hyperparameters(state.optimizer, leader_progress["groups"])
         for group, lr in zip(state.optimizer.param_groups, leader_progress["lrs"], strict=True):
             set_learning_rate(group, lr)

@@ -1,6 +1,7 @@
 """Convert `run.epochs` to steps, also when a resumed run has a different global batch size.
 
 `RUN/batch_sizes.json` lists [step, samples per step] for every step after which the global batch size changed.
+With `data.per_host`, the first entry also has the samples per epoch, which must not change with the hosts.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import json
 import math
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.config.recipe import Recipe
@@ -41,10 +43,12 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     gathered = all_gather_json(local, session.control_group)
     # The newest snapshot counts. With `data.per_host` the longest epoch counts, and other hosts repeat their data.
     resume_step, history, _ = max(gathered)
-    samples = max(1, round(recipe.run.epochs * max(count for _, _, count in gathered)))
+    epoch_samples = max(count for _, _, count in gathered)
 
     batch = recipe.samples_per_step(session.data_ranks)
-    history = [entry for entry in history if entry[0] < resume_step] or [[0, batch]]
+    first = [0, batch, epoch_samples] if session.data_per_host else [0, batch]
+    history = [entry for entry in history if entry[0] < resume_step] or [first]
+    samples = max(1, round(recipe.run.epochs * (history[0][2] if history[0][2:] else epoch_samples)))
     if history[-1][1] != batch:
         history.append([resume_step, batch])
     if session.disks.is_leader:
@@ -52,14 +56,14 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
         with session.run.written() if step is None else contextlib.suppress(OSError):
             write_atomic(path, json.dumps(history) + "\n")
 
-    consumed = sum((end - start) * size for (start, size), (end, _) in pairwise(history))
+    consumed = sum((end - start) * size for (start, size, *_), (end, *_) in pairwise(history))
     steps = history[-1][0] + max(0, math.ceil((samples - consumed) / batch))
     return recipe.model_copy(update={"run": recipe.run.model_copy(update={"steps": steps})})
 
 
-def _read_history(path: Path) -> list[list[int]]:
+def _read_history(path: Path) -> list[list[Any]]:
     try:
-        return [[int(step), int(size)] for step, size in json.loads(path.read_bytes())]
+        return [[int(step), int(size), *map(float, rest)] for step, size, *rest in json.loads(path.read_bytes())]
     except FileNotFoundError:
         return []
     except (OSError, ValueError, TypeError) as error:

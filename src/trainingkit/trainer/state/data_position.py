@@ -18,10 +18,11 @@ from torch.utils.data import DataLoader, DistributedSampler
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
 from trainingkit.core.stateful import Stateful
+from trainingkit.data.script_loaders import EpochSetter
 from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 from trainingkit.trainer.batch import batch_checksum
 from trainingkit.trainer.state.phases import PhaseClock
-from trainingkit.trainer.state.rng import LoaderGenerators, iter_samplers, random_state, set_random_state
+from trainingkit.trainer.state.rng import LoaderGenerators, random_state, set_random_state
 
 _END = object()
 DATA_SHA256 = "data_sha256"
@@ -60,6 +61,7 @@ class DataPosition:
         self._epoch = 0
         self._loader_state: dict[str, Any] | None = None
         self._generators = LoaderGenerators({})
+        self._epoch_setter = EpochSetter()
         self._any_rank = any_rank
         self._clock = clock
         self._notify = notify
@@ -80,6 +82,11 @@ class DataPosition:
         self._epoch = state_dict.get("epoch", 0)
         self._loader_state = state_dict.get("feed")
         self._generators = LoaderGenerators(state_dict.get("loader_random") or {})
+
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether the position lies within a pass over the loader, as opposed to the start of an epoch."""
+        return self._loader is not None or self._loader_state is not None
 
     def rewind(self, batches: int) -> None:
         """Move the data position back by `batches` batches, which the loader is about to repeat."""
@@ -153,6 +160,7 @@ class DataPosition:
             first=self._epoch if self.in_epochs else self._next_pass,
             ranks=self._ranks,
             own=self._generators,
+            epoch_setter=self._epoch_setter,
             notify=lambda text: self._notify("data", text),
         )
 
@@ -173,9 +181,10 @@ class ResumableLoader:
 
     Args:
         passes: The number of passes, or None to repeat indefinitely.
-        first: The number of the first pass, for the sampler's `set_epoch`.
+        first: The number of the first pass, for `set_epoch`.
         ranks: The number of data-parallel ranks.
         own: Tracks the loader's own random generators across instances.
+        epoch_setter: Remembers across instances which epochs the script has set itself.
         notify: Called with a warning if the position cannot be restored exactly.
     """
 
@@ -187,6 +196,7 @@ class ResumableLoader:
         first: int = 0,
         ranks: int = 1,
         own: LoaderGenerators | None = None,
+        epoch_setter: EpochSetter | None = None,
         notify: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.first = first
@@ -195,6 +205,8 @@ class ResumableLoader:
         self._ranks = ranks
         self._generators = own or LoaderGenerators({})
         self._notify = notify
+        self._epoch_setter = epoch_setter or EpochSetter()
+        self._reshuffles_datasets = True
         self._pass = first
         self._batches = 0
         self._checksum: int | None = None
@@ -214,12 +226,12 @@ class ResumableLoader:
                     next_step="Check the data, the batch size and drop_last.",
                 )
             self._pass += 1
-            self._batches = 0
+            self._batches, self._reshuffles_datasets = 0, True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the latest batch."""
         state: dict[str, Any] = {"first": self.first, "pass": self._pass, "batches": self._batches}
-        state["ranks"] = self._ranks
+        state["ranks"], state["reshuffles"] = self._ranks, self._reshuffles_datasets
         if isinstance(self._loader, Stateful):
             state["loader"] = encode_arrays(self._loader.state_dict())
         else:
@@ -242,6 +254,8 @@ class ResumableLoader:
         self.first = state_dict.get("first", 0)
         self._pass = state_dict["pass"]
         self._batches = state_dict["batches"]
+        # Earlier releases did not set a dataset's epoch, and a pass that they began must end in the same order.
+        self._reshuffles_datasets = state_dict.get("reshuffles", not self._batches)
         self._resume = state_dict
 
     def _iterate_pass(self) -> Iterator[Any]:
@@ -255,9 +269,9 @@ class ResumableLoader:
 
     def _open(self) -> Iterator[Any]:
         resume, self._resume = self._resume, None
-        for sampler in iter_samplers(self._loader):
-            if hasattr(sampler, "set_epoch"):
-                sampler.set_epoch(self._pass)
+        self._epoch_setter.set_epoch(
+            self._loader, self._pass, datasets=self._reshuffles_datasets, script_may_set=self._passes is not None
+        )
         if isinstance(self._loader, Stateful):
             return self._open_stateful(self._loader, resume)
         if resume is None or resume["pass_random"] is None:

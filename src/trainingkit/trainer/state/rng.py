@@ -7,10 +7,11 @@ its order can be reproduced only if that generator is restored too.
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import json
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -67,6 +68,15 @@ def set_random_state(state: dict[str, Any]) -> None:
     torch.set_rng_state(_base64_to_tensor(state["torch"]))
     if "cuda" in state:
         set_gpu_rng_state(_base64_to_tensor(state["cuda"]))
+
+
+@contextlib.contextmanager
+def preserved_random_state() -> Generator[None]:
+    """Undo what the enclosed code draws from the global generators."""
+    before = generator_states()
+    yield
+    if generator_states() != before:
+        set_random_state({part: rng_state_to_json(part, value) for part, value in before.items()})
 
 
 def seed_all(seed: int) -> None:
@@ -137,19 +147,6 @@ def set_states(generators: Mapping[str, Any], states: Mapping[str, Any]) -> list
     for name in generators.keys() & states.keys():
         _state_accessors_for(generators[name]).put(generators[name], states[name])
     return sorted(generators.keys() - states.keys())
-
-
-def iter_samplers(loader: Any) -> Iterator[Any]:
-    """Yield each sampler and batch sampler of a loader once, outermost first."""
-    waiting, seen = [loader], set[int]()
-    while waiting:
-        holder = waiting.pop(0)
-        for name in ("sampler", "batch_sampler"):
-            inner = getattr(holder, name, None)
-            if inner is not None and id(inner) not in seen:
-                seen.add(id(inner))
-                waiting.append(inner)
-                yield inner
 
 
 def _state_accessors_for(generator: Any) -> _StateAccessors:

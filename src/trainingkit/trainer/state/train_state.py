@@ -15,7 +15,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.config.recipe import KitConfig
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.stateful import Stateful
@@ -27,13 +27,15 @@ from trainingkit.recovery import detach_tensors, jsonstate
 from trainingkit.trainer.balance.balancer import LoadBalancer
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
-from trainingkit.trainer.state.lr_schedule import LrSchedule
+from trainingkit.trainer.state.lr_schedule import LrSchedule, RecipeSchedule
 from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.state.update import Clipper
 
 HISTORY_KEY, PRECISION_KEY = "step", "precision"
 """The keys of `StepHistory` and `ComputePrecision` in snapshots and in the journal."""
+SKIPS_KEY, FINISH_KEY = "skips_in_a_row", "finish_request"
+"""The keys of the counts of skipped updates, and of a `kit.request_stop` that has not ended the run yet."""
 PLAIN, TENSORS = "kept", "kept_tensors"
 """The keys of the states in `ExtraState` without and with tensors."""
 
@@ -65,7 +67,9 @@ class TrainState:
         stopped: Why the loop restarts, or what interrupted the run, such as the name of a signal. None until then.
         finished_early: Whether the ranks have agreed to a `kit.request_stop`.
         finish_request: The reason that this rank gave to `kit.request_stop`, or None.
+        finish_request_step: The number of completed steps at that call.
         save_request: Whether this rank has a pending `kit.request_save`.
+        in_loop_body: Whether a script is handling a batch of `kit.batches`.
         can_restart: Whether the caller starts a new loop if this one stops for a `RestartReason`.
         rollback_step: The step to which a planned rollback returns, or None.
         admitting: Whether the ranks have agreed to admit a worker before the next step.
@@ -94,7 +98,9 @@ class TrainState:
     stopped: RestartReason | str | None = None
     finished_early: bool = False
     finish_request: str | None = None
+    finish_request_step: int = 0
     save_request: bool = False
+    in_loop_body: bool = False
     can_restart: bool = False
     rollback_step: int | None = None
     admitting: bool = False
@@ -133,14 +139,25 @@ class TrainState:
     def stop_text(self, text: str | None) -> None:
         self.stopped = next((reason for reason in RestartReason if reason.value == text), text)
 
+    def resize(self, ranks: int) -> None:
+        """Continue with another number of replicas, once `config` has the steps that they need."""
+        config = self.config
+        if isinstance(self.rate, RecipeSchedule) and config.run.steps is not None:
+            batch = config.samples_per_step(ranks) if isinstance(config, Recipe) else None
+            self.rate.set_total(config.run.steps, batch=batch)
+        self.position.resize(ranks)
+
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's JSON state. `Checkpointer` adds the model, the optimizer and the schedule."""
         precision = self.compute.state_dict()
+        requested_at = self.finish_request_step - self.finished_early  # an earlier step means that all ranks know
         return {
             **self.position.state_dict(),
             **self.balance.state_dict(),
             **self.history.state_dict(),
             PLAIN: self.kept.plain(),
+            SKIPS_KEY: [self.skipped_in_a_row, self.skipped_means_in_a_row],
+            FINISH_KEY: None if self.finish_request is None else [self.finish_request, requested_at],
             **({PRECISION_KEY: precision} if precision else {}),
         }
 
@@ -152,6 +169,7 @@ class TrainState:
         self.history.load_state_dict(saved)
         self.compute.load_state_dict(saved.get(PRECISION_KEY, {}))
         self.kept = ExtraState(saved)
+        self.skipped_in_a_row, self.skipped_means_in_a_row = saved.get(SKIPS_KEY, (0, 0))
 
 
 class StepHistory:

@@ -1,0 +1,122 @@
+"""Look inside a script's own loader: its samplers, its datasets, its length, and the padding of its samplers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator
+from numbers import Integral
+from typing import Any
+
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from trainingkit.compat.data_loader import restart_workers, with_indices
+
+PAD_AT_THE_END = ("torch", "transformers", "lightning", "lightning_fabric", "pytorch_lightning")
+"""The packages whose kinds of `DistributedSampler` deal samples in turn, and put their padding last."""
+
+
+def iter_samplers(loader: Any) -> Iterator[Any]:
+    """Yield each sampler and batch sampler of a loader once, outermost first."""
+    return _walk(loader, ("sampler", "batch_sampler"))
+
+
+def _walk(root: Any, names: tuple[str, ...]) -> Iterator[Any]:
+    """Yield the objects that can be reached through attributes with these names. "datasets" holds a list of them."""
+    waiting, seen = [root], set[int]()
+    while waiting:
+        holder = waiting.pop(0)
+        for name in names:
+            value = getattr(holder, name, None)
+            for inner in value if name == "datasets" and isinstance(value, (list, tuple)) else [value]:
+                if inner is not None and id(inner) not in seen:
+                    seen.add(id(inner))
+                    waiting.append(inner)
+                    yield inner
+
+
+def count_batches(loader: Any) -> int:
+    """Return the length of a loader, or 0 if it has none. A stream's length may not be that of this rank's part."""
+    with contextlib.suppress(TypeError, NotImplementedError):
+        return 0 if isinstance(getattr(loader, "dataset", loader), IterableDataset) else len(loader)
+    return 0
+
+
+class EpochSetter:
+    """Calls `set_epoch` on a loader and its parts, so that each pass is shuffled differently."""
+
+    def __init__(self) -> None:
+        self._expected: dict[int, int] = {}
+        self._set_by_script: dict[int, int] = {}
+
+    def set_epoch(self, loader: Any, epoch: int, *, datasets: bool, script_may_set: bool) -> None:
+        """Set the epoch of the samplers, and with `datasets` also that of the loader and its datasets.
+
+        Args:
+            script_may_set: Whether the script runs between passes. If it has changed a dataset's `epoch`, that stays.
+        """
+        samplers = {id(each): each for each in iter_samplers(loader)}
+        others = {id(each): each for each in (loader, *_walk(loader, ("dataset", "datasets"))) if datasets}
+        for key, part in (others | samplers).items():
+            if not callable(getattr(part, "set_epoch", None)):
+                continue
+            if key not in samplers:
+                if isinstance(loader, DataLoader):
+                    restart_workers(loader)
+                current = getattr(part, "epoch", None)
+                if script_may_set and isinstance(current, int) and current not in (0, self._expected.get(key)):
+                    self._expected[key], self._set_by_script[key] = current, epoch
+                if self._set_by_script.get(key) == epoch:
+                    continue
+                self._expected[key] = epoch
+            part.set_epoch(epoch)
+
+
+@contextlib.contextmanager
+def without_padding(loader: Iterable[Any]) -> Generator[Iterable[Any]]:
+    """Yield the loader without the repeated samples by which a sampler gives all ranks the same number.
+
+    This covers `DistributedSampler`, also inside batch samplers, and the `even_batches` of Accelerate.
+    """
+    samplers = list(iter_samplers(loader))
+    evened = [each for each in samplers if getattr(each, "even_batches", None) is True]
+    for each in evened:
+        each.even_batches = False
+    try:
+        distributed = [each for each in samplers if _pads_at_the_end(each)]
+        if isinstance(loader, DataLoader) and len(distributed) == 1 and (padding := _find_padding(distributed[0])):
+            loader = _remove_indices(getattr(loader, "base_dataloader", loader), padding)
+        yield loader
+    finally:
+        for each in evened:
+            each.even_batches = True
+
+
+def _pads_at_the_end(sampler: Any) -> bool:
+    if not isinstance(sampler, DistributedSampler):
+        return False
+    return type(sampler).__iter__.__module__.partition(".")[0] in PAD_AT_THE_END
+
+
+def _find_padding(sampler: Any) -> Counter[int]:
+    """Return the indices that this rank gets only to fill up its share."""
+    own = len(range(sampler.rank, len(sampler.dataset), sampler.num_replicas))
+    return Counter(index for index in list(sampler)[own:] if isinstance(index, Integral))
+
+
+def _remove_indices(loader: DataLoader[Any], unwanted: Counter[int]) -> DataLoader[Any]:
+    """Return a copy of the loader without the last occurrences of some indices, and without batches left empty."""
+
+    def keeps(index: Any) -> bool:
+        if not isinstance(index, Integral) or not unwanted[int(index)]:
+            return True
+        unwanted[int(index)] -= 1
+        return False
+
+    kept: list[Any] = []
+    for item in reversed(list(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)):
+        if not isinstance(item, (list, tuple)):
+            kept += [item] if keeps(item) else []
+        elif batch := [index for index in reversed(item) if keeps(index)]:
+            kept.append(batch[::-1])
+    return with_indices(loader, kept[::-1])

@@ -1,0 +1,213 @@
+"""Whatever coincides with the step from which a run resumes, the run ends as if it had not been interrupted."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader
+
+import trainingkit as tk
+from ranks import Context, Pool
+from support.small_runs import FEATURES, batches, config, digest, events, loss_fn, open_rank, samples
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.recovery import find, read_shared
+from trainingkit.recovery.reading import IMPROVEMENTS
+from trainingkit.trainer.kit import Kit
+
+AT, EPOCH, EPOCHS = 4, 4, 3
+"""The events happen at every second step, so step 4 has them all, ends an epoch, and is followed by more."""
+INT4 = "all|int4(block=64)"
+EVALUATING = {"evaluation", "plateau", "early stopping", "best"}
+CODECS = {"local steps": f"every(4)|{INT4}", "hidden": f"hidden|{INT4}", "auto": "auto"}
+
+
+class Crash(Exception):
+    """Ends a run without a final snapshot."""
+
+
+class Observer(tk.Callback):
+    """Keeps a history in its state, and draws random numbers or asks to finish, as the events require."""
+
+    def __init__(self, happens: set[str]) -> None:
+        self.history, self._happens = list[Any](), happens
+
+    def on_train_start(self, kit: Any) -> None:
+        self.on_checkpoint(kit, 0)
+
+    def on_checkpoint(self, kit: Any, step: int) -> None:
+        if "drawing hooks" in self._happens:
+            torch.rand(1)
+
+    def on_step_end(self, kit: Any, metrics: Any) -> None:
+        self.history.append([metrics.step, metrics.lr, metrics.skip_reason])
+        if f"finish request at {metrics.step}" in self._happens:
+            kit.request_stop()
+
+    def on_eval(self, kit: Any, result: Any) -> None:
+        self.history.append([result.step, result.metrics["loss"]])
+        if f"finish in evaluation {result.step}" in self._happens:
+            kit.request_stop()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"history": list(self.history)}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.history = list(state_dict["history"])
+
+
+def script(context: Context, folder: Path, happens: set[str], way: str, is_interrupted: bool) -> dict[str, Any]:
+    torch.manual_seed(1)
+    model = nn.Sequential(nn.Linear(FEATURES, 64), nn.Dropout(0.2), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 3))
+    optimizer, average = torch.optim.AdamW(model.parameters(), lr=0.01), AveragedModel(model)
+    plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=1e9)
+    observer, validation = Observer(happens), DataLoader(samples(8), 4)
+    codec = next((CODECS[each] for each in happens if each in CODECS), INT4 if way == "journal" else "none")
+    settings = config(
+        sync={"codec": codec} | ({"warmup_steps": 0} if "hidden" in happens else {}),
+        snapshot={"every": AT if way == "snapshot" else 0, "keep_best": "best" in happens, "keep": 9},
+        journal={"steps": "squeezed" if way == "journal" else "off"},
+        step={"max_aborts": 3},
+    )
+    session = dataclasses.replace(open_rank(context, folder), compute="fp16" if "loss scale" in happens else "fp32")
+    callbacks = [observer, tk.EarlyStopping(2 if "early stopping" in happens else 0)]
+    rate: Any = plateau if happens & {"plateau", "plateau on training loss"} else None
+
+    def evaluate() -> None:
+        direction = 1 if "early stopping" in happens else -1
+        kit.evaluate(validation, lambda model, batch: loss_fn(model, batch) + direction * kit.step_number)
+
+    def crash_if_due() -> None:
+        if is_interrupted and way != "stop" and kit.step_number == AT:
+            kit._runtime.checkpointer.wait()
+            kit._runtime.collectives.barrier()
+            raise Crash
+
+    def train(batch: Any) -> None:
+        crash_if_due()
+        step = kit.step_number + 1
+        if is_interrupted and way == "stop" and step == AT:
+            os.kill(os.getpid(), signal.SIGTERM)
+        overflows = happens & {"skipped step", "loss scale"} and step == AT
+        kit.step(lambda model, batch: loss_fn(model, batch) * (torch.inf if overflows else 1.0), batch)
+        if happens & EVALUATING and step % 2 == 0 and "at the end of an epoch" not in happens:
+            evaluate()
+        if "generation" in happens:
+            torch.rand(3)
+        if "average" in happens:
+            average.update_parameters(model)
+        if "manual rate" in happens:
+            optimizer.param_groups[0]["lr"] *= 0.9
+
+    with contextlib.suppress(Crash), Kit(session, model, optimizer, settings, rate=rate, callbacks=callbacks) as kit:
+        if "average" in happens:
+            kit.keep("average", average)
+        if "generation" in happens:
+            torch.rand(2)
+        data = batches(EPOCH, rank=context.rank)
+        while "own batches" in happens and kit.step_number < EPOCHS * EPOCH and not kit.finished:
+            train(data[kit.step_number % EPOCH])
+        for _ in () if "own batches" in happens else kit.epochs(EPOCHS):
+            for batch in kit.batches(data):
+                train(batch)
+            if "at the end of an epoch" in happens:
+                evaluate()
+        crash_if_due()
+    return {
+        "step": kit.step_number,
+        "state": digest([model.state_dict(), optimizer.state_dict(), average.state_dict(), torch.get_rng_state()]),
+        "loss scale": kit._state.history.state_dict(),
+        "history": observer.history,
+        "best": read_shared(find(RunFolder(folder).snapshots)[0].path, verify=False)[IMPROVEMENTS],
+    }
+
+
+ALONE = [
+    "evaluation",
+    "plateau",
+    "plateau on training loss",
+    "early stopping",
+    "best, generation, average",
+    "best, plateau, at the end of an epoch",
+    "generation, drawing hooks",
+    "manual rate",
+    "skipped step",
+    "loss scale",
+    "finish request at 3",
+    "finish request at 4",
+    "evaluation, finish in evaluation 4",
+]
+CASES = [
+    *((happens, way, 1) for happens in ALONE for way in ("snapshot", "stop")),
+    ("best, generation", "best", 1),
+    ("best, plateau, at the end of an epoch", "best", 1),
+    ("plateau, own batches", "snapshot", 1),
+    ("plateau, generation", "journal", 2),
+    *(
+        pytest.param(happens, way, 2, marks=pytest.mark.long)
+        for happens, way in [
+            ("early stopping, manual rate", "journal"),
+            ("finish request at 4", "journal"),
+            ("plateau on training loss", "journal"),
+            *((f"{each}, best, plateau, generation", way) for each in CODECS for way in ("snapshot", "stop")),
+        ]
+    ),
+]
+
+
+@pytest.mark.parametrize(("names", "way", "ranks"), CASES)
+def test_a_resumed_script_equals_an_uninterrupted_one(
+    pool: Pool, tmp_path: Path, names: str, way: str, ranks: int
+) -> None:
+    happens = set(names.split(", "))
+    whole = pool.run(script, ranks, tmp_path / "whole", happens, way, False)
+    assert pool.run(script, ranks, tmp_path / "cut", happens, way, True)[0]["step"] == AT
+    resumed = pool.run(script, ranks, tmp_path / "cut", happens, way, False)
+    assert [step for step, event, _ in events(tmp_path / "cut") if event == "resume"][:1] == [AT]
+    if way == "journal":  # A replay loses the residuals, and with them the last digits of later losses.
+        for each in (*whole, *resumed):
+            each["history"] = [entry if len(entry) == 3 else entry[0] for entry in each["history"]]
+            del each["state"]
+    assert resumed == whole
+
+
+def test_a_run_that_has_finished_on_request_continues_when_it_is_started_again(pool: Pool, tmp_path: Path) -> None:
+    assert pool.run(script, 1, tmp_path, {"finish request at 3"}, "snapshot", False)[0]["step"] == AT
+    assert pool.run(script, 1, tmp_path, set(), "snapshot", False)[0]["step"] == EPOCHS * EPOCH
+
+
+class Interrupter(tk.Callback):
+    def __init__(self, way: str | None) -> None:
+        self._way = way
+
+    def on_step_end(self, kit: Any, metrics: Any) -> None:
+        if self._way == "stop" and metrics.step == AT - 1:
+            os.kill(os.getpid(), signal.SIGTERM)
+        if self._way == "snapshot" and metrics.step == AT + 1:
+            kit._runtime.checkpointer.wait()
+            raise Crash
+
+
+def recipe(context: Context, folder: Path, way: str | None) -> tuple[list[Any], Any]:
+    settings = ["run.steps=6", "run.tune=false", "run.log_every=0", "eval.every=2", "snapshot.keep_best=true"]
+    observer, path = Observer({"drawing hooks"}), Path(__file__).parents[1] / "tiny.toml"
+    with contextlib.suppress(Crash):
+        tk.Trainer(path, settings, run=RunFolder(folder), callbacks=[observer, Interrupter(way)]).fit()
+    shared = read_shared(find(RunFolder(folder).snapshots)[0].path, verify=False)
+    return observer.history, (shared[IMPROVEMENTS], digest(torch.get_rng_state()))
+
+
+@pytest.mark.long
+def test_a_resumed_recipe_equals_an_uninterrupted_one(pool: Pool, tmp_path: Path) -> None:
+    whole = pool.run(recipe, 1, tmp_path / "whole", None)
+    for way in ("snapshot", "stop"):
+        assert pool.run(recipe, 1, tmp_path / way, way) != whole
+        assert pool.run(recipe, 1, tmp_path / way, None) == whole
