@@ -49,27 +49,32 @@ class EpochSetter:
         self._expected: dict[int, int] = {}
         self._set_by_script: dict[int, int] = {}
 
-    def set_epoch(self, loader: Any, epoch: int, *, datasets: bool, script_may_set: bool) -> None:
+    def set_epoch(self, loader: Any, epoch: int, *, datasets: bool, script_may_set: bool) -> bool:
         """Set the epoch of the samplers, and with `datasets` also that of the loader and its datasets.
 
         Args:
             script_may_set: Whether the script runs between passes. If it has changed a dataset's `epoch`, that stays.
+
+        Returns:
+            Whether the loader or a dataset has an epoch. Persistent workers then restart, because they hold a copy.
         """
         samplers = {id(each): each for each in iter_samplers(loader)}
         others = {id(each): each for each in (loader, *_walk(loader, ("dataset", "datasets"))) if datasets}
+        restarts = False
         for key, part in (others | samplers).items():
             if not callable(getattr(part, "set_epoch", None)):
                 continue
             if key not in samplers:
-                if isinstance(loader, DataLoader):
-                    restart_workers(loader)
-                current = getattr(part, "epoch", None)
+                restarts, current = True, getattr(part, "epoch", None)
                 if script_may_set and isinstance(current, int) and current not in (0, self._expected.get(key)):
                     self._expected[key], self._set_by_script[key] = current, epoch
                 if self._set_by_script.get(key) == epoch:
                     continue
                 self._expected[key] = epoch
             part.set_epoch(epoch)
+        if restarts and isinstance(loader, DataLoader):
+            restart_workers(loader)
+        return restarts
 
 
 @contextlib.contextmanager

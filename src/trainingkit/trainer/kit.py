@@ -305,7 +305,7 @@ class Kit:
         for epoch in self._state.position.epochs(count, lambda: self.finished):
             self._rewind_random_state(is_final=not self._state.position.is_in_pass)
             if self._runtime.saving.is_due:  # of an evaluation after the previous epoch's last batch
-                self._run_collective(lambda: self._runtime.saving.save_due(), otherwise=lambda: None)
+                self._run_collective(self._save_due, otherwise=lambda: None)
             yield epoch
             if isinstance(self._state.rate, PlateauSchedule) and not self.finished:
                 self._run_collective(self._state.rate.after_epoch, otherwise=lambda: None)
@@ -317,8 +317,8 @@ class Kit:
         which ends on all ranks when the shortest loader ends; this costs one small all-reduce per micro-batch. If a
         pass ends during gradient accumulation, the next pass completes the step.
 
-        Each rank needs its own part of the data, for example from a DistributedSampler. Before each pass, `set_epoch` is
-        called on the loader's samplers and datasets.
+        Each rank needs its own part of the data, for example from a DistributedSampler. Before each pass, `set_epoch`
+        is called on the loader's samplers and datasets.
         """
         if self._changes is None:
             yield from self._iterate_batches(loader)
@@ -581,6 +581,9 @@ class Kit:
         if self._budget is not None:
             self._budget.close()
         self._state.compute.close()
+
+    def _save_due(self) -> None:
+        self._runtime.saving.save_due()  # on the runtime that is current when the operation is repeated
 
     def _agree_on_finish(self) -> None:
         if self._runtime.collectives.any(self._state.finish_request is not None):

@@ -94,7 +94,7 @@ def script(context: Context, folder: Path, happens: set[str], way: str, is_inter
     def train(batch: Any) -> None:
         crash_if_due()
         step = kit.step_number + 1
-        if is_interrupted and way == "stop" and step == AT:
+        if is_interrupted and way == "stop" and step == AT - bool(happens & {"local steps", "hidden"}):
             os.kill(os.getpid(), signal.SIGTERM)
         overflows = happens & {"skipped step", "loss scale"} and step == AT
         kit.step(lambda model, batch: loss_fn(model, batch) * (torch.inf if overflows else 1.0), batch)

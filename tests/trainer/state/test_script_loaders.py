@@ -59,6 +59,20 @@ def test_a_stream_is_reshuffled_and_resumes_within_a_later_epoch(kind: str) -> N
     assert seen + take(second, 5) == order_of(0) + order_of(1) + order_of(2)
 
 
+def test_a_shuffling_loader_with_persistent_workers_resumes_within_a_later_epoch() -> None:
+    def make() -> Any:
+        options: dict[str, Any] = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
+        return ResumableLoader(DataLoader(range(ROWS), BATCH, shuffle=True, **options), passes=None)
+
+    first, second = make(), make()
+    batches = iter(first)
+    take(batches, 4)
+    second.load_state_dict(json.loads(json.dumps(first.state_dict())))
+    with torch.random.fork_rng(devices=[]):
+        expected = take(batches, 5)
+    assert take(second, 5) == expected
+
+
 def test_a_pass_of_an_earlier_release_ends_in_its_order() -> None:
     first, second = (ResumableLoader(STREAMS["plain"](), passes=None) for _ in range(2))
     take(first, 1)

@@ -138,14 +138,14 @@ class SaveCoordinator:
         self._holds_records = self._holds_records or state.in_loop_body
         if is_script and is_stopped and not state.in_loop_body:  # a resumed script runs this code again
             return
+        has_own_batches = not (state.position.is_in_pass or state.position.in_epochs)
         if self._checkpointer.improves(step, loss):
             if is_script and (state.in_loop_body or state.position.in_epochs):
                 self._due = partial(self.save, step, wait=is_stopped)
             else:
                 self.save(step, wait=False)
-        elif is_script and not (state.position.is_in_pass or state.position.in_epochs or state.all_done):
-            if step == self._checkpointer.saved_step > state.start_step:  # a loop without `kit.batches`
-                self.save(step, wait=False)
+        elif is_script and has_own_batches and step == self._checkpointer.saved_step > state.start_step:
+            self.save(step, wait=False)  # such a loop has no known end of its body, so this step is already saved
 
     def end_loop_body(self, any_rank: Callable[[bool], bool]) -> None:
         """Save what has waited for the end of the loop body, or what the body has changed since a stop was saved."""

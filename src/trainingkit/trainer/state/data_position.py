@@ -15,6 +15,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
+from trainingkit.compat.data_loader import has_unstarted_workers
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
 from trainingkit.core.stateful import Stateful
@@ -22,7 +23,15 @@ from trainingkit.data.script_loaders import EpochSetter
 from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 from trainingkit.trainer.batch import batch_checksum
 from trainingkit.trainer.state.phases import PhaseClock
-from trainingkit.trainer.state.rng import LoaderGenerators, random_state, set_random_state
+from trainingkit.trainer.state.rng import (
+    LoaderGenerators,
+    find_generators,
+    get_states,
+    preserved_random_state,
+    random_state,
+    set_random_state,
+    set_states,
+)
 
 _END = object()
 DATA_SHA256 = "data_sha256"
@@ -269,9 +278,11 @@ class ResumableLoader:
 
     def _open(self) -> Iterator[Any]:
         resume, self._resume = self._resume, None
-        self._epoch_setter.set_epoch(
+        restarts_workers = self._epoch_setter.set_epoch(
             self._loader, self._pass, datasets=self._reshuffles_datasets, script_may_set=self._passes is not None
         )
+        if self._pass and not restarts_workers and has_unstarted_workers(self._loader):
+            self._start_workers()
         if isinstance(self._loader, Stateful):
             return self._open_stateful(self._loader, resume)
         if resume is None or resume["pass_random"] is None:
@@ -279,6 +290,14 @@ class ResumableLoader:
             self._pass_rng_state = random_state()
             return iter(self._loader)
         return self._fast_forward(resume)
+
+    def _start_workers(self) -> None:
+        """Start persistent workers on the side. Their start draws a seed, which an uninterrupted run did in pass 0."""
+        generators = find_generators(self._loader)
+        states = get_states(generators)
+        with preserved_random_state():
+            iter(self._loader)
+        set_states(generators, states)
 
     def _open_stateful(self, loader: Any, resume: dict[str, Any] | None) -> Iterator[Any]:
         """Open a stateful loader, also restoring random generators that its state may omit."""
