@@ -146,7 +146,8 @@ ALONE = [
     "evaluation, finish in evaluation 4",
 ]
 CASES = [
-    *((happens, way, 1) for happens in ALONE for way in ("snapshot", "stop")),
+    *((happens, "snapshot", 1) for happens in ALONE),
+    *(pytest.param(happens, "stop", 1, marks=() if happens == "plateau" else pytest.mark.long) for happens in ALONE),
     ("best, generation", "best", 1),
     ("best, plateau, at the end of an epoch", "best", 1),
     ("plateau, own batches", "snapshot", 1),

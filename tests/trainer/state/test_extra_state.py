@@ -61,6 +61,7 @@ def averaged(session: Session, kind: str, *, walked: bool, dies_at: int | None =
             kit.batches(data) if walked else iter(lambda: None if kit.finished else data[kit.step_number], None)
         ):
             if kit.step_number == dies_at:
+                kit._runtime.checkpointer.wait()  # or its thread would write into the folder of the resumed run
                 raise Died
             kit.step(loss_fn, batch)
             average.update_parameters(model)

@@ -82,6 +82,7 @@ def test_a_pass_of_an_earlier_release_ends_in_its_order() -> None:
     assert take(second, 5) == order_of(0)[BATCH:] + order_of(2)
 
 
+@pytest.mark.long
 def test_a_stream_of_the_datasets_library_has_the_orders_of_a_plain_loop() -> None:
     datasets = pytest.importorskip("datasets")
 
