@@ -279,6 +279,9 @@ class MembershipSection(Section):
         default="auto",
         description="on SIGTERM or Ctrl-C, 'leave': only this host stops; 'stop': all do; 'auto': leave with --invite",
     )
+    drop_slow: bool = Field(
+        default=False, description="make a host leave if it slows the run down even with as few samples as possible"
+    )
     min_hosts: int = Field(
         default=0,
         ge=0,

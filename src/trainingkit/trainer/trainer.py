@@ -18,6 +18,7 @@ from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.garbage_collection import resume_full_collections
 from trainingkit.cluster.rank import Place
 from trainingkit.config.recipe import Recipe, inherited_settings, read_recipe, resolve_recipe, with_stored_defaults
+from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.logging import LOG
@@ -122,8 +123,7 @@ class Trainer:
         kit, corpus = self.begin(capture=capture, joins=joins, stop=stop, callbacks=[early_stopping])
         kit.may_begin_anew(time.monotonic() - began_s)
         with kit:
-            loader = self._global_loader or _loader(kit, corpus)
-            metrics = _train(kit, corpus, loader, early_stopping, self._eval_samples)
+            metrics = _train(kit, corpus, self.loader(kit, corpus), early_stopping, self._eval_samples)
         if kit.begins_anew:
             self._run = kit.session.run
             self._place = kit.session.place if kit.session.is_elastic else None
@@ -137,14 +137,16 @@ class Trainer:
         joins: bool = False,
         stop: StopRequest | None = None,
         callbacks: Iterable[Callback] = (),
+        session: Session | None = None,
     ) -> tuple[Kit, Corpus]:
         """Build the `Kit` and open the data without training, for callers that run the steps themselves.
 
         Args:
             capture, joins: See `fit`.
             stop: See `Kit`.
+            session: An open session to train in, instead of a new one.
         """
-        session = open_session(self.recipe, run=self._run, capture=capture, joins=joins, place=self._place)
+        session = session or open_session(self.recipe, run=self._run, capture=capture, joins=joins, place=self._place)
         begin_loading(self.recipe, session.device)
         try:
             if self.recipe.parallel.auto:
@@ -156,6 +158,10 @@ class Trainer:
             session.fail()
             raise
         return kit, corpus
+
+    def loader(self, kit: Kit, corpus: Corpus) -> Loader:
+        """Return the loader of training batches for the result of `begin`."""
+        return self._global_loader or _loader(kit, corpus)
 
     def tune(self, *, anew: bool = False) -> list[Winner]:
         """Run autotuning without training, and cache the results for later runs. Every rank must call this.
@@ -188,7 +194,8 @@ class Trainer:
         model = _build_model(recipe, corpus, session.run)
         finetuning, ineffective = _describe_finetuning(recipe, model), ineffective_settings(recipe, model)
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
-        costs = None if recipe.batch.global_size is None else ModelCosts.of_model(model, recipe)
+        is_balanced = session.world_size > 1 and is_adaptive_split(recipe.balance) and not recipe.parallel.spreads
+        costs = ModelCosts.of_model(model, recipe) if is_balanced or recipe.batch.global_size is not None else None
         prepared = prepare_model(model, recipe, session, corpus)
         model, parallel, session = prepared.module, prepared.parallel, prepared.session
         optimizer = recipe.optimizer_section().build(model)
@@ -216,7 +223,9 @@ class Trainer:
             save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
             kit.event("finetuning", finetuning)
-        if costs is not None:
+        if costs is not None and parallel is None:
+            kit.parts()[1].state.balance.set_workload(costs.workload(recipe, corpus))
+        if costs is not None and recipe.batch.global_size is not None:
             if parallel is None:
                 self._global_loader = make_global_loader(recipe, corpus, kit.session, costs, model)
             kit.event("batch", describe_global_batch(recipe, corpus, kit.session, self._global_loader))

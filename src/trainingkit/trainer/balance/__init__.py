@@ -1,5 +1,6 @@
 """Split each batch across ranks by speed, so that unequal machines finish a step at the same time.
 
-`batch_split` estimates each rank's speed and computes the split, `split_policy` decides when to change it, and
-`balancer` is the interface that the training loop uses. In a pipeline, `stages` moves blocks instead of samples.
+`batch_split` fits each rank's step time and computes the split, `split_policy` decides when to change it, and
+`balancer` is the interface that the training loop uses. Under `batch.global`, `dealer` decides and `deal` assigns the
+samples. `history` and `known_speeds` supply the first speeds. In a pipeline, `stages` moves blocks instead of samples.
 """

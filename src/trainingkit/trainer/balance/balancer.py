@@ -11,6 +11,7 @@ import math
 import resource
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import astuple
 from typing import Any, Protocol, runtime_checkable
 
 import torch
@@ -22,9 +23,24 @@ from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import StepError
 from trainingkit.device import allocated_bytes, empty_cache, reserved_bytes, unreserved_bytes
 from trainingkit.sync.control import ControlSum, max_over_ranks
-from trainingkit.trainer.balance.batch_split import SCALING_PHASES, Speed, StepTiming, give_one_sample, split_batch
+from trainingkit.trainer.balance.batch_split import (
+    HISTORY_STEPS,
+    SCALING_PHASES,
+    Speed,
+    StepTiming,
+    give_one_sample,
+    split_batch,
+)
+from trainingkit.trainer.balance.history import SpeedHistory, Workload, median_speed
 from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache
-from trainingkit.trainer.balance.split_policy import BatchSplitPolicy, SplitChange
+from trainingkit.trainer.balance.split_policy import (
+    MAX_WINDOW,
+    MIN_WINDOW,
+    BatchSplitPolicy,
+    SpeedTracker,
+    SplitChange,
+    Straggler,
+)
 from trainingkit.trainer.balance.torch_loader import prefetched_batches, with_unequal_batches
 
 USABLE_FREE_FRACTION = 0.8
@@ -47,6 +63,9 @@ LOADERS_DIFFER = (
 )
 VALUES_PER_RANK = 3 + len(SCALING_PHASES)
 """Values per rank: batch size, seconds of each batch-dependent phase, fixed seconds, and the batch size limit."""
+STORED_AFTER = (MIN_WINDOW, MAX_WINDOW, HISTORY_STEPS)
+"""The numbers of steps with the same split after which the speeds are stored for later runs."""
+EARLIER_RUNS = "as in earlier runs on these machines"
 
 
 @runtime_checkable
@@ -85,8 +104,9 @@ class LoadBalancer:
         rank, ranks: This rank's index in the data-parallel group, and the size of that group.
         accumulate: Micro-batches per step.
         memory: Estimates the largest batch that fits on this rank.
-        known: Speeds that are known before the first step.
+        known: Speeds that are known before the first step. Those of rank 0 apply.
         speed_cache: The cache in which this rank stores speeds for later runs.
+        history: The ranks' speeds in earlier runs with any model. It takes effect with `set_workload`.
         may_idle: The ranks that can take a step without samples. The loader must then yield empty batches.
         name: Formats a rank for messages.
         notify: Called with (event, text) to show a message.
@@ -95,6 +115,8 @@ class LoadBalancer:
         accumulate: Micro-batches per step.
         restart_s: The loop's startup time in seconds, or None if it cannot restart itself.
         wants_restart: Whether all ranks should now restart from a snapshot to repartition the pipeline.
+        straggler: A rank that the latest step has shown to slow the run down, or None.
+        name: Formats a rank for messages.
     """
 
     def __init__(
@@ -107,6 +129,7 @@ class LoadBalancer:
         memory: MemoryHeadroom | None = None,
         known: KnownSpeeds | None = None,
         speed_cache: SpeedCache | None = None,
+        history: SpeedHistory | None = None,
         may_idle: Collection[int] = (),
         name: Callable[[int], str] = "rank {}".format,
         notify: Callable[[str, str], None] = lambda event, text: None,
@@ -114,11 +137,16 @@ class LoadBalancer:
         self.accumulate = accumulate
         self.restart_s: float | None = None
         self.wants_restart = False
+        self.straggler: Straggler | None = None
         self._memory = memory
         self._known: KnownSpeeds | None = known
         self._speed_cache = speed_cache
-        self._cached_split = (0,) * ranks if known is not None else None
-        self._name = name
+        self._overwrites_cache = known is not None
+        self._history = history
+        self._workload: Workload | None = None
+        self._is_resumed = False
+        self._store_after = STORED_AFTER
+        self.name = name
         self._notify = notify
         self._own_limit = math.inf
         self._limits = [math.inf] * ranks
@@ -127,6 +155,7 @@ class LoadBalancer:
         self._manual_shares = None if isinstance(setting, str) else list(setting)
         adapts = is_adaptive_split(setting) and ranks > 1
         self._policy = BatchSplitPolicy(ranks, name=name, may_idle=may_idle) if adapts else None
+        self._tracker: SpeedTracker | None = self._policy
         self._loader: SplittableLoader | None = None
         self._warned = False
         self._counts: tuple[int, ...] | None = None
@@ -135,7 +164,7 @@ class LoadBalancer:
     @property
     def width(self) -> int:
         """The number of slots that load balancing needs in each step's control all-reduce."""
-        return 0 if self._policy is None else self._ranks * VALUES_PER_RANK
+        return 0 if self._tracker is None else self._ranks * len(self._own_values)
 
     @property
     def adapts(self) -> bool:
@@ -161,7 +190,7 @@ class LoadBalancer:
         if self._policy is not None and len(counts) == self._ranks:
             self._counts = give_one_sample([int(count) for count in counts], range(self._ranks))
         if saved is not None:
-            self._known = None
+            self._known, self._is_resumed = None, True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the current split, or an empty dict if it was never changed."""
@@ -170,6 +199,19 @@ class LoadBalancer:
     def take_over(self, previous: LoadBalancer) -> None:
         """Keep what remains true of this worker after the other members have changed."""
         self.restart_s = previous.restart_s
+        self.set_workload(previous._workload)
+
+    def set_workload(self, workload: Workload | None) -> None:
+        """Describe the model and the data before the first step, so that runs with other models can inform this one."""
+        self._workload = workload
+        if workload is None or self._history is None or self._is_resumed:
+            return
+        if (speeds := self._history.predict(workload)) is not None:
+            fitting = self._known.fitting_sizes if self._known is not None else (0.0,) * self._ranks
+            self._known = KnownSpeeds(speeds, EARLIER_RUNS, fitting)
+
+    def record_hidden_exchange(self, intervals: Sequence[tuple[str, float, float]]) -> None:
+        """Receive `SyncStats.intervals` of a hidden step before `record_step`. Fixed batch sizes have no use for it."""
 
     def wrap_loader(
         self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
@@ -188,9 +230,7 @@ class LoadBalancer:
         splittable = (
             (loader, loader) if isinstance(loader, SplittableLoader) else with_unequal_batches(loader, self._ranks)
         )
-        loaders_match = self._policy is None or _equal_on_all_ranks(
-            prefetched_batches(loader) if splittable is not None else -1, group
-        )
+        loaders_match = self._policy is None or self._agree_on_start(loader if splittable is not None else None, group)
         if splittable is None or not loaders_match:  # A new split would start at a different batch on each rank.
             if not self._warned:
                 self._notify("balance", UNSUPPORTED_LOADER if loaders_match else LOADERS_DIFFER)
@@ -200,6 +240,29 @@ class LoadBalancer:
         if self._memory is not None:
             self._memory.begin()
         return loader, self._initial_split(self._loader)
+
+    def _agree_on_start(self, loader: Iterable[Any] | None, group: dist.ProcessGroup | None) -> bool:
+        """Adopt rank 0's known speeds, and return whether all ranks' loaders prefetch equally far."""
+        known, ahead = self._known, -1 if loader is None else prefetched_batches(loader)
+        fitting = list(known.fitting_sizes) if known is not None else [0.0] * self._ranks
+        if self._workload is not None and self._memory is not None:
+            fitting[self._rank] = max(fitting[self._rank], self._memory.expected_batch_size(self._workload))
+        speeds, (most, negated_least, *fitting) = self._broadcast_speeds(
+            None if known is None else known.speeds, [ahead, -ahead, *fitting], group
+        )
+        source = known.source if known is not None else EARLIER_RUNS
+        self._known = None if speeds is None else KnownSpeeds(speeds, source, tuple(fitting))
+        return most == -negated_least
+
+    def _broadcast_speeds(
+        self, speeds: Sequence[Speed] | None, values: Sequence[float], group: dist.ProcessGroup | None
+    ) -> tuple[tuple[Speed, ...] | None, list[float]]:
+        """Return rank 0's `speeds`, and the maximum of each of `values` over all ranks, from a single collective."""
+        width = len(astuple(Speed(1.0)))
+        own = [value for each in speeds for value in astuple(each)] if speeds and self._rank == 0 else None
+        maxima = max_over_ranks(group, [*values, *(own or [-math.inf] * (width * self._ranks))])
+        rows = [maxima[at : at + width] for at in range(len(values), len(maxima), width)]
+        return tuple(Speed(*row) for row in rows) if rows[0][0] > 0 else None, maxima[: len(values)]
 
     def _initial_split(self, loader: SplittableLoader) -> SplitChange | None:
         samples = loader.global_batch
@@ -221,11 +284,10 @@ class LoadBalancer:
 
     def control_values(self) -> list[float]:
         """Return this rank's timings of the previous step, with zeros in the other ranks' slots."""
-        if self._policy is None:
+        if self._tracker is None:
             return []
-        values = [0.0] * self.width
-        values[self._rank * VALUES_PER_RANK : (self._rank + 1) * VALUES_PER_RANK] = self._own_values
-        return values
+        before, after = (len(self._own_values) * ranks for ranks in (self._rank, self._ranks - self._rank - 1))
+        return [0.0] * before + self._own_values + [0.0] * after
 
     def record_step(
         self,
@@ -249,19 +311,12 @@ class LoadBalancer:
         """
         if self._policy is None or self._loader is None:
             return None
-        growing = [phases.get(kind, 0.0) for kind in SCALING_PHASES]
-        fixed_s = sum(phases.get(phase, 0.0) for phase in FIXED_PHASES)
         count = self._loader.counts[self._rank]
         if ran_out:
             self._own_limit = count // 2
         max_batch = self._memory.max_batch_size(count) if self._memory is not None else math.inf
-        self._own_values = [
-            float(count),
-            *growing,
-            fixed_s,
-            min(max_batch, self._own_limit, float(self._loader.global_batch)),
-        ]
-        rows = [agreed[at : at + VALUES_PER_RANK] for at in range(0, self.width, VALUES_PER_RANK)]
+        limit = min(max_batch, self._own_limit, float(self._loader.global_batch))
+        rows = self._swap_rows(agreed, count, phases, limit)
         if sum(row[0] for row in rows) != self._loader.global_batch:
             return None  # This is the first step, or the short last batch of an epoch.
         limits = [min(limit, row[-1]) for limit, row in zip(self._limits, rows, strict=True)]
@@ -278,8 +333,40 @@ class LoadBalancer:
         change = self._policy.begin(known, counts, limits) if known is not None else None
         timings = [StepTiming(step - 1, int(size), tuple(scaling), fixed) for size, *scaling, fixed, _limit in rows]
         change = change or self._policy.observe(timings, left=left, limits=limits)
-        self._cache_speeds(counts)
+        self._conclude_step(counts, is_equal=self._counts is None)
         return self._apply_split(change)
+
+    def _swap_rows(
+        self, agreed: Sequence[float], size: float, phases: Mapping[str, float], *more: float
+    ) -> list[Sequence[float]]:
+        """Keep this rank's row for the next `control_values`, and return every rank's row of the previous step."""
+        self.straggler = None
+        fixed_s = sum(phases.get(phase, 0.0) for phase in FIXED_PHASES)
+        self._own_values = own = [float(size), *(phases.get(kind, 0.0) for kind in SCALING_PHASES), fixed_s, *more]
+        return [agreed[at : at + len(own)] for at in range(0, len(agreed), len(own))]
+
+    def _conclude_step(self, counts: Sequence[int], *, is_equal: bool) -> None:
+        """Publish a straggler, and store the speeds if they have settled further.
+
+        Args:
+            counts: The batch sizes that have fit in memory.
+            is_equal: Whether the ranks count as equally fast. Their timing noise is then not stored.
+        """
+        assert self._tracker is not None
+        self.straggler, self._tracker.straggler = self._tracker.straggler, None
+        history, workload = self._history, self._workload
+        cache = self._speed_cache if self._overwrites_cache or not is_equal else None
+        if not self._store_after or (cache is None and (history is None or workload is None)):
+            return
+        if (speeds := self._tracker.settled_speeds(self._store_after[0])) is None:
+            return
+        self._store_after = self._store_after[1:]
+        speeds = [median_speed(speeds)] * self._ranks if is_equal else speeds
+        if cache is not None:
+            cache.store(speeds, counts)
+            self._overwrites_cache = True
+        if history is not None and workload is not None:
+            history.store(speeds[self._rank], workload)
 
     def shrink_after_out_of_memory(self, ran_out: bool, group: dist.ProcessGroup | None) -> SplitChange | None:
         """After an aborted step, halve the batch of each rank that ran out of memory and rewind the loader.
@@ -330,22 +417,11 @@ class LoadBalancer:
         return f"{self._format_rank_names(oom_ranks)} ran out of memory: its batch size is halved, and {consequence}"
 
     def _format_rank_names(self, ranks: Sequence[int]) -> str:
-        return " and ".join(self._name(rank) for rank in ranks)
-
-    def _cache_speeds(self, counts: Sequence[int]) -> None:
-        """Cache the ranks' speeds once per batch split. If all are equally fast, only overwrite an existing entry."""
-        if self._speed_cache is None or self._policy is None or self._cached_split == tuple(counts):
-            return
-        if self._counts is None and self._cached_split is None:
-            return
-        speeds = self._policy.settled_speeds()
-        if speeds is not None:
-            self._speed_cache.store(speeds, counts)
-            self._cached_split = tuple(counts)
+        return " and ".join(self.name(rank) for rank in ranks)
 
     def _apply_split(self, change: SplitChange | None) -> SplitChange | None:
         if change is not None and self._loader is not None:
-            self._counts = change.counts
+            self._counts, self._store_after = change.counts, STORED_AFTER
             self._loader.deal(change.counts)
         return change
 
@@ -397,6 +473,12 @@ class MemoryHeadroom:
             self._max_batch = self._largest_batch + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) // sample_bytes
         return max(self._max_batch, samples)
 
+    def expected_batch_size(self, workload: Workload) -> float:
+        """Return a batch size that should fit before any step has run, or 0 under a budget, which must be measured."""
+        if self._budget is not None:
+            return 0.0
+        return max(0.0, USABLE_FREE_FRACTION * self.free_bytes() - workload.state_bytes) // workload.sample_bytes
+
     def headroom_factor(self) -> float:
         """Return the factor by which this process's peak memory could grow and still fit."""
         return 1.0 + max(0.0, USABLE_FREE_FRACTION * self.free_bytes()) / max(1, self._peak_so_far())
@@ -426,9 +508,3 @@ def free_memory(device: torch.device) -> None:
     """Release the memory that a failed step left behind."""
     gc.collect()
     empty_cache(device)
-
-
-def _equal_on_all_ranks(value: int, group: dist.ProcessGroup | None) -> bool:
-    """Return whether every rank passed the same value."""
-    maximum, negated_minimum = max_over_ranks(group, [value, -value])
-    return maximum == -negated_minimum

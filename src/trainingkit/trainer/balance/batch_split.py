@@ -1,16 +1,17 @@
-"""Estimate each rank's speed from its recent steps, and split a batch so that the slowest finishes soonest.
+"""Model each rank's step time from its recent steps, and split a batch so that the slowest finishes soonest.
 
-A rank is timed up to its own last gradient, because the all-reduce would add the wait for slower ranks. The estimate is
+    seconds = update + sample_s * (overhead + samples + label * extra labels + attention * extra attention)
+
+A rank is timed up to its own last gradient, because the all-reduce would add the wait for slower ranks. `sample_s` is
 the median over the longest window that is consistent with the newest steps (intersection of confidence intervals,
-Goldenshluger and Nemirovski 1997). It is therefore precise for a steady speed and adapts quickly to a new one.
-
-Forward and backward also have a fixed overhead, which becomes measurable when a rank's batch size changes. It is
-expressed as an equivalent number of samples, so that one value applies to fast and slow ranks alike.
+Goldenshluger and Nemirovski 1997). It is therefore precise for a steady speed and adapts quickly to a new one. The
+three coefficients in parentheses are fitted to the ratios between nearby steps, which a change of speed leaves intact.
 
 In the split, each sample goes to the rank that would finish it first. This greedy rule is optimal when time increases
 with batch size. To save work, the search starts from the fractional optimum, rounded down.
 
-The arithmetic is deterministic, so ranks that see the same timings compute the same speeds and the same split.
+The arithmetic uses only correctly rounded operations, so ranks that see the same timings compute the same speeds and
+the same split on any hardware.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
 
 from trainingkit.core.plainsum import plain_sum
 
@@ -31,14 +35,19 @@ MIN_STEPS = 4
 """The number of steps at one batch size that an estimate requires."""
 HISTORY_STEPS = 63
 """The number of recent steps that are kept."""
-MIN_BATCH_CHANGE = 0.2
-"""The smallest relative change in batch size from which the overhead is estimated."""
+MIN_BATCH_CHANGE = 0.1
+"""Two steps inform the fit if their work differs by at least this fraction."""
 MAX_OVERHEAD = 8.0
 """Upper bound on the overhead, as a multiple of the smaller batch size."""
-OVERHEAD_PRIOR = 0.1
-"""Standard deviation of the overhead's zero-mean prior, as a fraction of the larger batch size."""
+OVERHEAD_PRIOR = 0.15
+"""Standard deviation of the overhead's prior, as a fraction of the larger batch size."""
+MIX_PRIOR, MIX_BOUNDS = 0.5, (-0.8, 4.0)
+"""Standard deviation of the zero-mean prior of the label and attention coefficients, and their range."""
+MIN_WEIGHT = 0.1
+"""No sample is predicted to take less than this fraction of the time that its FLOPs suggest."""
 TIMING_NOISE = 0.05
-"""The assumed relative noise when comparing the timings of two batch sizes."""
+"""The assumed relative noise when comparing two timings. Larger deviations get less weight (Huber's loss)."""
+MAX_PAIRS, FIT_SWEEPS = 192, 3
 SAME_SPEED_RATIO = 1.25
 """Times per sample that differ by less than this factor count as the same speed."""
 MEDIAN_ERROR_FACTOR = 1.31
@@ -51,23 +60,39 @@ SIGNIFICANCE = 2.0
 MIN_SECONDS = 1e-7
 
 
+class Work(NamedTuple):
+    """The matmul FLOPs of one or more samples, in multiples of the mean sample's.
+
+    Attributes:
+        samples: All FLOPs.
+        labels, attention: The FLOPs in the head and in attention beyond their share in the mean sample.
+    """
+
+    samples: float
+    labels: float = 0.0
+    attention: float = 0.0
+
+
 @dataclass(frozen=True)
 class Speed:
     """A linear model of a rank's compute time per step.
 
     Args:
-        sample_s: Seconds per sample. Must be positive.
+        sample_s: Seconds per mean sample. Must be positive.
         fixed_s: Seconds that do not depend on the batch size.
         error: The relative uncertainty of the estimate.
         pass_s: The part of `fixed_s` that belongs to forward and backward, which a rank without samples skips.
+        label, attention: How much longer than other FLOPs those of the head and of attention take. 0 means equal.
     """
 
     sample_s: float
     fixed_s: float = 0.0
     error: float = 0.0
     pass_s: float = 0.0
+    label: float = 0.0
+    attention: float = 0.0
 
-    def seconds(self, samples: int) -> float:
+    def seconds(self, samples: float) -> float:
         """Return the predicted time for a batch of `samples`."""
         return self.fixed_s + self.sample_s * samples if samples else self.fixed_s - self.pass_s
 
@@ -124,7 +149,19 @@ def ideal_step_seconds(samples: int, speeds: Sequence[Speed]) -> float:
     return (samples + busy) / plain_sum([1.0 / speed.sample_s for speed in speeds])
 
 
-def step_s(counts: Sequence[int], speeds: Sequence[Speed]) -> float:
+def ideal_shares(samples: int, speeds: Sequence[Speed]) -> list[float]:
+    """Return the fractional batch sizes with which all ranks finish together, and 0 for those that cannot.
+
+    >>> ideal_shares(8, [Speed(1.0), Speed(3.0), Speed(1.0, fixed_s=7.0)])
+    [6.0, 2.0, 0.0]
+    """
+    active = sorted(speeds, key=lambda speed: speed.fixed_s)
+    while (end_s := ideal_step_seconds(samples, active)) < active[-1].fixed_s and len(active) > 1:
+        active.pop()
+    return [round(max(0.0, end_s - speed.fixed_s) / speed.sample_s, 9) for speed in speeds]
+
+
+def step_s(counts: Sequence[float], speeds: Sequence[Speed]) -> float:
     """Return the time until the slowest rank finishes."""
     return max(speed.seconds(count) for count, speed in zip(counts, speeds, strict=True))
 
@@ -135,15 +172,22 @@ class StepTiming:
 
     Args:
         step: The step number.
-        samples: The rank's micro-batch size.
+        samples: The rank's micro-batch size. Under `batch.global`, it is 1 if the rank had samples.
         growing_s: Seconds in each phase of `SCALING_PHASES`.
         fixed_s: Seconds in the optimizer update and other phases that do not depend on the batch size.
+        dealt: The work that the rank was dealt under `batch.global`.
     """
 
     step: int
     samples: int
     growing_s: tuple[float, ...]
     fixed_s: float
+    dealt: Work | None = None
+
+    @property
+    def work(self) -> Work:
+        """The work of this step."""
+        return self.dealt or Work(self.samples)
 
     @property
     def samples_s(self) -> float:
@@ -155,92 +199,122 @@ class StepTiming:
 
 
 class Overhead:
-    """The fixed cost of forward and backward, expressed as an equivalent number of samples.
+    """What one rank's forward and backward cost beyond their FLOPs, by robust regression on pairs of nearby steps.
+
+    Args:
+        samples: The expected fixed cost.
 
     Attributes:
-        samples: The mean estimate over all batch size changes so far, weighted by their precision.
+        samples: The fixed cost, expressed as an equivalent number of samples.
+        label, attention: See `Speed`.
     """
 
-    def __init__(self) -> None:
-        self.samples = 0.0
-        self._weight = 0.0
+    def __init__(self, samples: float = 0.0) -> None:
+        self.samples, self.label, self.attention = samples, 0.0, 0.0
+        self._expected = samples
+        self._pairs: deque[tuple[float, ...]] = deque(maxlen=MAX_PAIRS)
+
+    def weigh(self, work: Work) -> float:
+        """Return the time of a pass over `work`, in mean samples."""
+        weighted = work.samples + self.label * work.labels + self.attention * work.attention
+        return self.samples + max(weighted, MIN_WEIGHT * work.samples)
+
+    def compare(self, one: tuple[Work, float], other: tuple[Work, float]) -> bool:
+        """Keep the (work, seconds) of two steps for the next `fit`, and return whether they are informative."""
+        (work, seconds), (other_work, other_s) = one, other
+        change = max(abs(each - theirs) for each, theirs in zip(work, other_work, strict=True))
+        if change < MIN_BATCH_CHANGE * max(work.samples, other_work.samples) or min(seconds, other_s) <= 0:
+            return False
+        self._pairs.append((*work, seconds, *other_work, other_s))
+        return True
 
     def learn(self, one: tuple[int, float], other: tuple[int, float]) -> None:
-        """Update the overhead h from one rank's (samples n, seconds t) at two batch sizes: (n1+h)/(n2+h) = t1/t2."""
-        (fewer, shorter_s), (more, longer_s) = min(one, other), max(one, other)
-        if more - fewer < MIN_BATCH_CHANGE * more or longer_s <= shorter_s:
-            return  # The batch size barely changed, or the speed changed as well.
-        estimate = (more * shorter_s - fewer * longer_s) / (longer_s - shorter_s)
-        estimate = min(max(0.0, estimate), MAX_OVERHEAD * fewer)
-        times = longer_s / max(shorter_s, MIN_SECONDS)
-        precision = (times - 1.0) * (times - 1.0) / (times * (more - fewer))  # Inverse sensitivity to noise.
-        weight = precision * precision
-        if not self._weight:
-            self._weight = (TIMING_NOISE / (OVERHEAD_PRIOR * more)) ** 2
-        self._weight += weight
-        self.samples += (estimate - self.samples) * (weight / self._weight)
+        """Update the fit from one rank's (samples, seconds) at two batch sizes."""
+        if self.compare((Work(one[0]), one[1]), (Work(other[0]), other[1])):
+            self.fit()
+
+    def fit(self) -> None:
+        """Make both steps of each pair imply the same speed, by Gauss-Newton steps on one coefficient at a time."""
+        samples, labels, attention, seconds = np.array(self._pairs, np.float64).reshape(-1, 2, 4).T  # [2, pairs] each
+        largest, smaller = float(samples.max()), math.fsum(samples.min(0).tolist()) / len(self._pairs)
+        values = [self.samples, self.label, self.attention]
+        terms = [(0, np.ones_like(samples), self._expected, OVERHEAD_PRIOR * largest, (0.0, MAX_OVERHEAD * smaller))]
+        terms += [(at, each, 0.0, MIX_PRIOR, MIX_BOUNDS) for at, each in ((1, labels), (2, attention)) if each.any()]
+        for at, feature, mean, spread, (lowest, highest) in terms * FIT_SWEEPS:
+            size = values[0] + np.maximum(samples + values[1] * labels + values[2] * attention, MIN_WEIGHT * samples)
+            rates, shares = seconds / size, feature / size
+            residual, slope = 2 * (rates[0] - rates[1]) / (rates[0] + rates[1]), shares[0] - shares[1]
+            # Each step is part of MIN_STEPS pairs with earlier ones.
+            pull = slope / (MIN_STEPS * TIMING_NOISE * np.maximum(TIMING_NOISE, np.abs(residual)))
+            prior = 1.0 / (spread * spread)
+            gradient = math.fsum((pull * residual).tolist()) - prior * (values[at] - mean)
+            values[at] = min(max(lowest, values[at] + gradient / (math.fsum((pull * slope).tolist()) + prior)), highest)
+        self.samples, self.label, self.attention = values
 
 
 class SpeedEstimate:
     """A running estimate of one rank's speed.
 
     Args:
-        overhead: The overhead estimate that all ranks share and update.
+        overhead: What is already known about this rank. It is updated.
+
+    Attributes:
+        steps: The number of steps recorded at the current batch size.
     """
 
     def __init__(self, overhead: Overhead | None = None) -> None:
-        self._overhead = overhead or Overhead()
-        self._recent: deque[StepTiming] = deque(maxlen=HISTORY_STEPS)
-        self._before: tuple[int, float] | None = None
-        self._since: int | None = None
+        self.overhead = overhead or Overhead()
         self.steps = 0
-        """The number of steps recorded at the current batch size."""
+        self._recent: deque[StepTiming] = deque(maxlen=HISTORY_STEPS)
+        self._sample_s: deque[float] = deque(maxlen=HISTORY_STEPS)
+        self._since: int | None = None
+        self._unfitted = 0
 
     def add(self, timing: StepTiming) -> None:
         """Record the timing of the next step."""
         if self._recent and timing.samples != self._recent[-1].samples:
-            self._before = (
-                self._recent[-1].samples,
-                _median_seconds(list(self._recent)[-min(MIN_STEPS, self.steps) :]),
-            )
             self.steps = 0
+        latest = timing.work, timing.samples_s
+        if timing.dealt is not None or self.steps < MIN_STEPS:
+            earlier = [(each.work, each.samples_s) for each in list(self._recent)[-MIN_STEPS:]]
+            self._unfitted += sum(self.overhead.compare(latest, each) for each in earlier)
         self._recent.append(timing)
+        self._sample_s.append(latest[1] / self.overhead.weigh(latest[0]))
         self.steps += 1
-        if self.steps == MIN_STEPS and self._before is not None:
-            self._overhead.learn(self._before, (timing.samples, _median_seconds(list(self._recent)[-MIN_STEPS:])))
+        if self._unfitted and not self.steps % MIN_STEPS:
+            self.overhead.fit()
+            self._sample_s.clear()
+            self._sample_s.extend(each.samples_s / self.overhead.weigh(each.work) for each in self._recent)
+            self._unfitted = 0
 
     def speed(self, steps: int) -> Speed | None:
         """Estimate the speed over a window of `steps` or more. Returns None until `MIN_STEPS` steps are recorded."""
         if self.steps < MIN_STEPS:
             return None
-        times = self._seconds_per_sample()
+        times = list(self._sample_s)
         length, noise_s = self._steady_window(times, steps)
         sample_s = max(statistics.median(times[-length:]), MIN_SECONDS)
         fixed_s = statistics.median([timing.fixed_s for timing in list(self._recent)[-length:]])
-        pass_s = self._overhead.samples * sample_s
-        return Speed(sample_s, fixed_s + pass_s, error=noise_s / math.sqrt(length) / sample_s, pass_s=pass_s)
+        fitted, error = self.overhead, noise_s / math.sqrt(length) / sample_s
+        pass_s = fitted.samples * sample_s
+        return Speed(sample_s, fixed_s + pass_s, error, pass_s, fitted.label, fitted.attention)
 
     def phases(self, steps: int) -> tuple[float, ...]:
         """Return the seconds per sample in each phase of `SCALING_PHASES`."""
-        seen = list(self._recent)[-self._steady_window(self._seconds_per_sample(), steps)[0] :]
+        seen = list(self._recent)[-self._steady_window(list(self._sample_s), steps)[0] :]
         return tuple(
-            statistics.median([timing.growing_s[kind] / (timing.samples + self._overhead.samples) for timing in seen])
+            statistics.median([timing.growing_s[kind] / self.overhead.weigh(timing.work) for timing in seen])
             for kind in range(len(SCALING_PHASES))
         )
 
     def since(self, steps: int) -> int | None:
         """Return the step at which the current speed began, or None if the speed never changed."""
-        times = self._seconds_per_sample()
+        times = list(self._sample_s)
         usual_s = statistics.median(times[-steps:])
         same = [usual_s / SAME_SPEED_RATIO <= seconds <= usual_s * SAME_SPEED_RATIO for seconds in times]
         if not all(same) and same[-1]:
             self._since = self._recent[len(same) - same[::-1].index(False)].step
         return self._since
-
-    def _seconds_per_sample(self) -> list[float]:
-        """Return the seconds per sample of each recent step."""
-        overhead = self._overhead.samples
-        return [timing.samples_s / (timing.samples + overhead) for timing in self._recent]
 
     def _steady_window(self, times: Sequence[float], steps: int) -> tuple[int, float]:
         """Return how many recent steps match the current speed, and the noise of a single step."""
@@ -269,7 +343,3 @@ def _assign_greedily(samples: int, counts: list[int], speeds: Sequence[Speed], l
             heapq.heapreplace(free, (speeds[rank].seconds(counts[rank] + 1), rank))
         else:
             heapq.heappop(free)
-
-
-def _median_seconds(timings: Sequence[StepTiming]) -> float:
-    return statistics.median([timing.samples_s for timing in timings])

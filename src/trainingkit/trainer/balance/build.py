@@ -4,25 +4,36 @@ from __future__ import annotations
 
 import hashlib
 import json
+import secrets
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 
+import torch
 from torch import nn
 
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE, is_adaptive_split
 from trainingkit.core.errors import ConfigError
+from trainingkit.device import is_gpu
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
 from trainingkit.trainer.balance.dealer import Dealer
-from trainingkit.trainer.balance.known_speeds import SpeedCache, gather_rank_hardware, known_speeds, name_workers
-from trainingkit.trainer.balance.split_policy import SplitChange
+from trainingkit.trainer.balance.history import SpeedHistory, WorkerFile
+from trainingkit.trainer.balance.known_speeds import (
+    SpeedCache,
+    gather_rank_hardware,
+    known_speeds,
+    local_hardware,
+    name_workers,
+)
+from trainingkit.trainer.balance.split_policy import SplitChange, Straggler
 from trainingkit.trainer.balance.stages import StageBalancer
 from trainingkit.trainer.session.session import Session
 
 PARTITION_CHOICE = "blocks by stage"
+DROPS_NOTHING = "membership.drop_slow has no effect, because this run does not balance batches by measured speed."
 
 
 def make_balance(
@@ -45,6 +56,9 @@ def make_balance(
     """
     setting: str | Sequence[float] = config.balance
     ranks = session.world_size
+    can_measure = is_adaptive_split(setting) and session.mesh is None and not session.data_per_host
+    if config.membership.drop_slow and not can_measure:
+        notify("balance", DROPS_NOTHING)
     if stages is not None:
         return _pipeline_balance(session, setting, stages, notify)
     if session.mesh is not None or session.data_per_host:
@@ -61,30 +75,69 @@ def make_balance(
         notify("balance", f"`balance` has {len(setting)} shares for {ranks} ranks, so batches are split equally.")
         setting = NO_BALANCE
     deals = isinstance(config, Recipe) and config.batch.global_size is not None and session.mesh is None
-    if deals and (not is_adaptive_split(setting) or ranks == 1):
+    if can_measure and (ranks > 1 or (deals and setting == AUTO_BALANCE)):
+        return _adaptive_balance(session, config, notify, may_idle, deals=deals)
+    if deals:
         return Dealer(setting, rank=session.rank, ranks=ranks, may_idle=may_idle, notify=notify)
-    if not is_adaptive_split(setting) or ranks == 1:
-        return LoadBalancer(setting, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
-    places = gather_rank_hardware(session)
-    hosts = [host for host, _ in places]
-    budget = config.memory.budget_bytes
-    memory = MemoryHeadroom(session.device, sharing=hosts.count(hosts[session.rank]), budget=budget)
-    free = on_all_ranks(session.snapshot_group, memory.free_bytes, doing="comparing memory")
-    speed_cache = SpeedCache(name_workers(places), _workload_hash(config), free)
-    known = known_speeds(session, setting, hosts, speed_cache)
-    if known is not None and budget is not None and setting != AUTO_BALANCE:
-        known = replace(known, fitting_sizes=(0.0,) * ranks)  # A cluster file has no memory measurements.
+    return LoadBalancer(setting, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
+
+
+def _adaptive_balance(
+    session: Session, config: KitConfig, notify: Callable[[str, str], None], may_idle: Collection[int], *, deals: bool
+) -> LoadBalancer:
+    """Create a balancer that measures speeds. With "auto", it takes one collective, because members may be waiting."""
+    (host, device), place, budget = local_hardware(session), session.place, config.memory.budget_bytes
+    kind = device if is_gpu(session.device) else f"{device}, {torch.get_num_threads()} threads"
+    file = WorkerFile(f"{host}, {kind}, {place.local_rank}")
+    memory = MemoryHeadroom(session.device, budget=budget)
+    own = host, device, kind, memory.free_bytes(), file.load(), secrets.token_hex(8)
+    rows = on_all_ranks(session.snapshot_group, lambda: own, doing="comparing machines")
+    hosts, devices, kinds, free, records, tokens = zip(*rows, strict=True)
+    if not is_gpu(session.device):
+        free = [each / hosts.count(name) for each, name in zip(free, hosts, strict=True)]
+    speed_cache = SpeedCache(name_workers(list(zip(hosts, devices, strict=True))), _workload_hash(config), free)
+    if config.balance == AUTO_BALANCE:
+        known = speed_cache.load() if session.rank == 0 and len(hosts) > 1 else None
+    else:
+        known = known_speeds(session, config.balance, hosts, speed_cache)
+        if known is not None and budget is not None:
+            known = replace(known, fitting_sizes=(0.0,) * len(hosts))  # A cluster file has no memory measurements.
+        records = [()] * len(hosts)  # The file takes precedence.
+    memory = MemoryHeadroom(session.device, sharing=hosts.count(host), budget=budget)
     make = Dealer if deals else partial(LoadBalancer, accumulate=config.step.accumulate, memory=memory)
     return make(
-        setting,
+        config.balance,
         rank=session.rank,
-        ranks=ranks,
+        ranks=len(hosts),
         known=known,
-        speed_cache=speed_cache if session.rank == 0 else None,
+        speed_cache=speed_cache if session.rank == 0 and len(hosts) > 1 else None,
+        history=SpeedHistory(tokens[0], records, kinds, file),
         may_idle=may_idle,
         name=lambda rank: f"rank {rank} ({hosts[rank]})",
         notify=notify,
     )
+
+
+def handle_straggler(
+    session: Session, config: KitConfig, straggler: Straggler, name: str, drop: Callable[[int, str], str | None]
+) -> str | None:
+    """Drop the host of a straggler if `membership.drop_slow` allows it, and otherwise return a message about it.
+
+    Args:
+        name: The straggler's rank and host.
+        drop: `Loop.drop_host`.
+    """
+    delay = f"makes each step's computation {straggler.delay - 1:.0%} longer, even with as few samples as possible"
+    members = session.membership.roster.members if session.membership is not None else ()
+    if not config.membership.drop_slow:
+        advice = "Stop that host, or set membership.drop_slow = true" if session.is_elastic else "Train without it"
+    elif members and any(members[rank].host_id == members[straggler.rank].host_id for rank in straggler.contributing):
+        advice = "Its host stays, because its other workers contribute"
+    elif refusal := drop(straggler.rank, f"{name} {delay}"):
+        advice = f"It stays despite membership.drop_slow, because {refusal}"
+    else:
+        return None
+    return f"{name[0].upper()}{name[1:]} {delay}. {advice}."
 
 
 def ranks_that_may_idle(model: nn.Module, ranks: int, *, is_script: bool = False, policy: object = None) -> range:

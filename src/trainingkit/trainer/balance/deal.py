@@ -3,11 +3,15 @@
 Samples go to the rank that would finish them first, most expensive first (longest processing time, Graham 1969). The
 slowest rank then gives away or swaps samples for as long as that shortens the step. The arithmetic is deterministic, so
 ranks with the same costs and speeds reach the same deal without communicating.
+
+With a hidden exchange, a rank that finishes early starts the next step early. That lead is carried into the next deal,
+so the ranks are balanced over several steps even if whole samples cannot balance a single one.
 """
 
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -15,11 +19,12 @@ import numpy as np
 from torch import nn
 
 from trainingkit.models.parameters import embeddings, head, parameter_ids
-from trainingkit.trainer.balance.batch_split import Speed
+from trainingkit.trainer.balance.batch_split import MIN_WEIGHT, Speed, Work
 
 MAX_REFINED_SHARE = 64
 """With more samples per rank, the greedy deal is within about 1% of the best, and is not refined."""
 REFINEMENTS_PER_RANK = 4
+Costs = Sequence[Work] | Sequence[float]
 
 
 @dataclass(frozen=True)
@@ -59,6 +64,10 @@ class CostModel:
         """Return the work for a sample of `tokens` tokens, of which `labels` have a label."""
         return self.token * max(1, tokens - self.prefix) + self.label * labels + self.attention * tokens * tokens
 
+    def parts(self, tokens: int, labels: int) -> tuple[float, float, float]:
+        """Return the `cost`, and the parts of it that are due to labels and to attention."""
+        return self.cost(tokens, labels), self.label * labels, self.attention * tokens * tokens
+
 
 def body_matrices(model: nn.Module) -> list[nn.Parameter]:
     """Return the weight matrices that every token passes through, which excludes the embeddings and the head."""
@@ -66,29 +75,34 @@ def body_matrices(model: nn.Module) -> list[nn.Parameter]:
     return [each for each in model.parameters() if each.dim() > 1 and id(each) not in outside]
 
 
-def deal(costs: Sequence[float], speeds: Sequence[Speed], required: Collection[int] = ()) -> list[list[int]]:
+def deal(
+    costs: Costs, speeds: Sequence[Speed], required: Collection[int] = (), leads: Sequence[float] = ()
+) -> list[list[int]]:
     """Return the increasing sample numbers of each rank, chosen so that the slowest rank finishes early.
 
     Args:
         costs: The work for each sample, in the unit of `Speed.sample_s`.
         required: Ranks that get a sample even if that delays the step, as long as there are enough samples.
+        leads: The seconds by which each rank starts early.
 
     >>> deal([3, 3, 2, 2, 2], [Speed(1.0), Speed(1.0)])
     [[2, 3, 4], [0, 1]]
     """
-    ranks = range(len(speeds))
+    ranks, table = range(len(speeds)), _sample_seconds(costs, speeds)
+    by_sample = table.T.tolist()
     shares: list[list[int]] = [[] for _ in ranks]
-    ends = [speed.fixed_s for speed in speeds]
-    for sample in sorted(range(len(costs)), key=lambda each: -costs[each]):
-        end, rank = min((ends[each] + speeds[each].sample_s * costs[sample], each) for each in ranks)
+    ends = [speed.fixed_s - lead for speed, lead in zip(speeds, leads or [0.0] * len(speeds), strict=True)]
+    for sample in sorted(range(len(costs)), key=lambda each: -by_sample[each][0]):
+        after = list(map(operator.add, ends, by_sample[sample]))
+        rank = after.index(min(after))
         shares[rank].append(sample)
-        ends[rank] = end
+        ends[rank] = after[rank]
     if len(speeds) > 1 and len(set(costs)) > 1 and len(costs) <= MAX_REFINED_SHARE * len(speeds):
         for _ in range(REFINEMENTS_PER_RANK * len(speeds)):
-            if not _relieve_slowest(shares, ends, costs, speeds):
+            if not _relieve_slowest(shares, ends, table):
                 break
     for rank in sorted(required):
-        spare = [(costs[each], each, r) for r in ranks if len(shares[r]) > (r in required) for each in shares[r]]
+        spare = [(table[0, n], n, r) for r in ranks if len(shares[r]) > (r in required) for n in shares[r]]
         if spare and not shares[rank]:
             _, sample, donor = min(spare)
             shares[donor].remove(sample)
@@ -96,38 +110,56 @@ def deal(costs: Sequence[float], speeds: Sequence[Speed], required: Collection[i
     return [sorted(share) for share in shares]
 
 
-def deal_seconds(shares: Sequence[Sequence[int]], costs: Sequence[float], speeds: Sequence[Speed]) -> float:
+def deal_seconds(shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequence[Speed]) -> float:
     """Return the predicted time until the slowest rank has finished its share."""
-    return max(
-        speed.fixed_s + speed.sample_s * math.fsum(costs[each] for each in share)
-        for share, speed in zip(shares, speeds, strict=True)
-    )
+    return max(_rank_seconds(shares, costs, speeds))
 
 
-def _relieve_slowest(
-    shares: list[list[int]], ends: list[float], costs: Sequence[float], speeds: Sequence[Speed]
-) -> bool:
+def next_leads(
+    shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequence[Speed], leads: Sequence[float], slack_s: float
+) -> tuple[float, ...]:
+    """Return how long before the slowest each rank starts the next step, if none can lead by more than `slack_s`."""
+    ends = list(map(operator.sub, _rank_seconds(shares, costs, speeds), leads))
+    return tuple(min(slack_s, max(ends) - end) for end in ends)
+
+
+def _sample_seconds(costs: Costs, speeds: Sequence[Speed]) -> np.ndarray:
+    """Return the predicted seconds of each sample on each rank, with the shape [ranks, samples]."""
+    work = np.array(costs, np.float64)
+    samples, labels, attention = work.T if work.ndim == 2 else (work, 0.0, 0.0)
+    weighted = (samples + each.label * labels + each.attention * attention for each in speeds)
+    return np.array([s.sample_s * np.maximum(w, MIN_WEIGHT * samples) for s, w in zip(speeds, weighted, strict=True)])
+
+
+def _rank_seconds(shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequence[Speed]) -> list[float]:
+    return [
+        speed.fixed_s + math.fsum(seconds[each] for each in share) if share else speed.seconds(0)
+        for share, speed, seconds in zip(shares, speeds, _sample_seconds(costs, speeds).tolist(), strict=True)
+    ]
+
+
+def _relieve_slowest(shares: list[list[int]], ends: list[float], table: np.ndarray) -> bool:
     """Make the best move or swap of one sample of the slowest rank. Return False if none finishes sooner."""
-    slowest = max(range(len(shares)), key=lambda rank: ends[rank] if shares[rank] else 0.0)
-    own = np.array([costs[each] for each in shares[slowest]], np.float64)
-    best_s, best = ends[slowest] * (1 - 1e-9), None
+    slowest = max(range(len(shares)), key=lambda rank: ends[rank] if shares[rank] else -math.inf)
+    best_s, best = ends[slowest] - 1e-9 * abs(ends[slowest]), None
     for other in (rank for rank in range(len(shares)) if rank != slowest):
         # The last column swaps for nothing, which moves the sample.
-        moved = own[:, None] - np.array([*(costs[each] for each in shares[other]), 0.0], np.float64)
-        after = np.maximum(
-            ends[slowest] - speeds[slowest].sample_s * moved, ends[other] + speeds[other].sample_s * moved
+        saved, added = (
+            table[rank, shares[slowest]][:, None] - np.append(table[rank, shares[other]], 0.0)
+            for rank in (slowest, other)
         )
-        given, taken = divmod(int(after.argmin()), after.shape[1])
-        if after[given, taken] < best_s:
-            best_s, best = float(after[given, taken]), (other, given, taken, float(moved[given, taken]))
+        after = np.maximum(ends[slowest] - saved, ends[other] + added)
+        at = divmod(int(after.argmin()), after.shape[1])
+        if after[at] < best_s:
+            best_s, best = float(after[at]), (other, *at, float(saved[at]), float(added[at]))
     if best is None:
         return False
-    other, given, taken, work = best
+    other, given, taken, saved_s, added_s = best
     if taken < len(shares[other]):
         shares[slowest].append(shares[other].pop(taken))
     shares[other].append(shares[slowest].pop(given))
-    ends[slowest] -= speeds[slowest].sample_s * work
-    ends[other] += speeds[other].sample_s * work
+    ends[slowest] -= saved_s
+    ends[other] += added_s
     return True
 
 

@@ -1,15 +1,17 @@
-"""Load balancing under `batch.global`: measure the ranks' speeds, and shrink micro-batches that do not fit in memory.
+"""Load balancing under `batch.global`: choose the speeds for the deal, and shrink micro-batches that do not fit.
 
-A rank's work differs from step to step, so its speed is its time per unit of predicted work (`deal.CostModel`). As in
-`balancer.py`, the timings are exchanged in the control all-reduce, and all ranks reach the same decisions from them.
-New speeds are adopted only if they clearly shorten the step, so that equal machines always get the same deal.
+Timings are exchanged and fitted as under `batch.size` (`balancer.py`), but a rank's work differs from step to step.
+The ranks count as equally fast unless their fitted speeds clearly shorten the step, so that equal machines always get
+the same deal. Only unequal ranks follow the fit, and use the slack of a hidden exchange.
 """
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import astuple, replace
 from typing import Any
 
 import torch.distributed as dist
@@ -17,80 +19,66 @@ import torch.distributed as dist
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import ConfigError
 from trainingkit.sync.control import max_over_ranks
-from trainingkit.trainer.balance.balancer import FIXED_PHASES, LoadBalancer
+from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, VALUES_PER_RANK, LoadBalancer
 from trainingkit.trainer.balance.batch_split import (
     MIN_STEPS,
-    SCALING_PHASES,
+    TIMING_NOISE,
     Speed,
-    SpeedEstimate,
     StepTiming,
-    ideal_step_seconds,
+    Work,
+    ideal_shares,
+    step_s,
 )
 from trainingkit.trainer.balance.deal import deal, deal_seconds
 from trainingkit.trainer.balance.global_loader import GlobalLoader
-from trainingkit.trainer.balance.known_speeds import KnownSpeeds, SpeedCache
 from trainingkit.trainer.balance.split_policy import (
     CHANGE_COST_S,
-    DECISION_INTERVAL_S,
     ERROR_MARGIN,
-    HORIZON_STEPS,
     MAX_WINDOW,
     MIN_GAIN,
     MIN_LATER_GAIN,
-    WARMUP_STEPS,
+    MIN_WINDOW,
     IdleRank,
+    SpeedTracker,
     SplitChange,
+    is_worthwhile,
     window_length,
 )
 
-SPEEDS_KEY, TOKENS_KEY = "deal_speeds", "micro_batch_tokens"
-"""The snapshot keys of the speeds that the deal assumes, and of this rank's limit after it ran out of memory."""
-VALUES_PER_RANK = 3
-"""The work, the seconds that scale with it, and the fixed seconds."""
+SPEEDS_KEY, SLACK_KEY, TOKENS_KEY = "deal_speeds", "deal_slack_s", "micro_batch_tokens"
+"""The snapshot keys of what the deal assumes, and of this rank's limit after it ran out of memory."""
+USED_SLACK, MAX_SLACK = 0.7, 0.5
+"""The deal uses this share of the time that a hidden exchange leaves of a step, and at most this share of the step."""
+FIRST_REFRESH, MAX_REFRESH = 4, 64
+"""Unequal ranks adopt the latest fit silently, at intervals that double between these numbers of steps."""
 OTHER_LOADER = "batch.global has no effect, and batches are not balanced, because this loop has a loader of its own."
 
 
 class Dealer(LoadBalancer):
     """Tells a `GlobalLoader` how fast the ranks are, and how large this rank's micro-batches may be.
 
-    The arguments are those of `LoadBalancer`.
+    The arguments are those of `LoadBalancer`. A single rank is timed too, for later runs with other hosts.
 
     Attributes:
         speeds: The speeds that the deal assumes. They are the same on all ranks, and equal until `wrap_loader`.
     """
 
     def __init__(
-        self,
-        setting: str | Sequence[float],
-        *,
-        rank: int,
-        ranks: int,
-        known: KnownSpeeds | None = None,
-        speed_cache: SpeedCache | None = None,
-        may_idle: Collection[int] = (),
-        name: Callable[[int], str] = "rank {}".format,
-        notify: Callable[[str, str], None] = lambda event, text: None,
+        self, setting: str | Sequence[float], *, rank: int, ranks: int, may_idle: Collection[int] = (), **options: Any
     ) -> None:
-        super().__init__(
-            setting, rank=rank, ranks=ranks, known=known, speed_cache=speed_cache, name=name, notify=notify
-        )
+        super().__init__(setting, rank=rank, ranks=ranks, **options)
         self.speeds = (Speed(1.0),) * ranks
-        self._measures = is_adaptive_split(setting) and ranks > 1
+        self._policy, self._tracker = None, SpeedTracker(ranks, may_idle) if is_adaptive_split(setting) else None
+        self._own_values = [0.0] * (VALUES_PER_RANK + 2)  # The work has three parts, and the limit is the exchange.
         self._required = frozenset(each for each in range(ranks) if each not in may_idle)
         self._dealt: GlobalLoader | None = None
         self._restored: Sequence[Speed] | None = None
         self._tokens: int | None = None
-        self._estimates = [SpeedEstimate() for _ in range(ranks)]
-        self._idle: dict[int, IdleRank] = {}
         self._on_trial: set[int] = set()
-        self._seen = 0
-        self._is_cached = False
-        self._own_values = [0.0] * VALUES_PER_RANK
-
-    @property
-    def width(self) -> int:
-        """The number of slots in each step's control all-reduce."""
-        return self._ranks * VALUES_PER_RANK if self._measures else 0
+        self._slack_s = self._exchange_s = 0.0
+        self._spare_s: deque[float] = deque(maxlen=MIN_WINDOW)
+        self._batches: deque[tuple[Work, ...]] = deque(maxlen=2)
+        self._age, self._refresh_at = 0, FIRST_REFRESH
 
     @property
     def adapts(self) -> bool:
@@ -100,7 +88,7 @@ class Dealer(LoadBalancer):
     @property
     def is_idle(self) -> bool:
         """Whether this rank has no samples in the current step."""
-        return self._dealt is not None and self._dealt.latest is not None and not self._dealt.latest.work
+        return self._dealt is not None and self._dealt.latest is not None and self._dealt.latest.work is None
 
     @property
     def can_repeat(self) -> bool:
@@ -111,13 +99,13 @@ class Dealer(LoadBalancer):
         """Restore the speeds and this rank's limit, if they were saved with the same number of ranks."""
         speeds = (saved or {}).get(SPEEDS_KEY) or ()
         if saved is not None and len(speeds) == self._ranks:
-            self._restored = [Speed(float(sample_s), float(fixed_s)) for sample_s, fixed_s in speeds]
-            self._tokens = saved.get(TOKENS_KEY)
+            self._restored = [Speed(*map(float, values)) for values in speeds]
+            self._slack_s, self._tokens = float(saved.get(SLACK_KEY, 0.0)), saved.get(TOKENS_KEY)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the speeds that the deal assumes, and this rank's limit."""
-        speeds = [[each.sample_s, each.fixed_s] for each in self._restored or self.speeds]
-        return {SPEEDS_KEY: speeds, TOKENS_KEY: self._tokens}
+        speeds = [list(astuple(each)) for each in self._restored or self.speeds]
+        return {SPEEDS_KEY: speeds, SLACK_KEY: self._slack_s, TOKENS_KEY: self._tokens}
 
     def take_over(self, previous: LoadBalancer) -> None:
         """Also keep this rank's limit on its micro-batches."""
@@ -148,19 +136,19 @@ class Dealer(LoadBalancer):
         self._dealt, change = loader, None
         if self._tokens is not None:
             loader.limit_tokens(self._tokens)
+        if self._tracker is None:
+            self._slack_s = 0.0
         if self._manual_shares is not None:
             self.speeds = tuple(Speed(1.0 / share) for share in self._manual_shares)
-        elif self._measures:
+        elif self._tracker is not None:
             change = self._adopt_initial_speeds(group)
-        loader.deal_by(self.speeds, self._required)
+        loader.deal_by(self.speeds, self._required, self._slack_s)
         return loader, change
 
-    def control_values(self) -> list[float]:
-        """Return this rank's work and timings of the previous step, with zeros in the other ranks' slots."""
-        values = [0.0] * self.width
-        if self._measures:
-            values[self._rank * VALUES_PER_RANK : (self._rank + 1) * VALUES_PER_RANK] = self._own_values
-        return values
+    def record_hidden_exchange(self, intervals: Sequence[tuple[str, float, float]]) -> None:
+        """Note how long the exchange took on this rank, including any wait for ranks that began it later."""
+        if intervals:
+            self._exchange_s = max(end for _, _, end in intervals) - min(begin for _, begin, _ in intervals)
 
     def record_step(
         self,
@@ -177,21 +165,26 @@ class Dealer(LoadBalancer):
         if ran_out:
             self._halve_micro_batches()
             self._notify("memory", self._describe_shrinking([self._rank], "its gradients were discarded"))
-        if not self._measures:
+        if (tracker := self._tracker) is None:
             return None
-        seconds = [sum(phases.get(each, 0.0) for each in kinds) for kinds in (SCALING_PHASES, FIXED_PHASES)]
-        self._own_values = [self._dealt.latest.work, *seconds]
-        rows = [agreed[at : at + VALUES_PER_RANK] for at in range(0, self.width, VALUES_PER_RANK)]
-        self._seen += 1
-        if self._seen <= WARMUP_STEPS or not any(work for work, _, _ in rows):
-            return None
-        step_s = max(scaling_s + fixed_s for _, scaling_s, fixed_s in rows)
-        for rank, (work, scaling_s, fixed_s) in enumerate(rows):
-            self._record_timing(rank, StepTiming(step - 1, 1, (scaling_s / (work or 1.0),), fixed_s), work, step_s)
-        change = None
-        if not self._seen % math.ceil(DECISION_INTERVAL_S * self._ranks / max(step_s, 1e-3)):
-            change = self._adopt_better_speeds(self._dealt.latest.costs, window_length(step_s), left)
-        self._dealt.deal_by(self.speeds, self._required | self._on_trial)
+        work, exchange_s, self._exchange_s = self._dealt.latest.work or Work(0.0), self._exchange_s, 0.0
+        rows = self._swap_rows(agreed, work.samples, phases, work.labels, work.attention, exchange_s)
+        if not any(row[0] for row in rows):
+            return None  # This is the first step.
+        timings = [
+            StepTiming(step - 1, int(size > 0), tuple(scaling), fixed_s, Work(size, labels, attention))
+            for size, *scaling, fixed_s, labels, attention, _ in rows
+        ]
+        is_due, change = tracker.record(timings), None
+        if self._ranks > 1 and tracker.step_s:
+            exchange_s = min(row[-1] for row in rows)  # The last rank to begin it waits for no other.
+            self._spare_s.append(max(0.0, tracker.step_s - exchange_s) if exchange_s > 0 else 0.0)
+            self._batches.append(self._dealt.latest.costs)
+            self._age += 1
+            self._schedule_trials(tracker, timings)
+            change = self._follow_fit(tracker, left) if is_due else None
+            self._dealt.deal_by(self.speeds, self._required | self._on_trial, self._slack_s)
+        self._conclude_step([0] * self._ranks, is_equal=self._is_equal)
         return change
 
     def shrink_after_out_of_memory(self, ran_out: bool, group: dist.ProcessGroup | None) -> SplitChange | None:
@@ -219,70 +212,105 @@ class Dealer(LoadBalancer):
     def _describe_shrinking(self, ranks: Sequence[int], consequence: str) -> str:
         return f"Out of memory on {self._format_rank_names(ranks)}: its micro-batches are halved, and {consequence}."
 
+    @property
+    def _is_equal(self) -> bool:
+        return len(set(self.speeds)) == 1
+
     def _adopt_initial_speeds(self, group: dist.ProcessGroup | None) -> SplitChange | None:
         """Start from rank 0's restored or known speeds. Ranks that assumed different speeds would repeat samples."""
+        assert self._tracker is not None
         known, speeds, is_known = self._known, self._restored or self.speeds, False
         if known is not None and self._restored is None:
-            rates = [each.sample_s for each in known.speeds]
-            error = max(each.error for each in known.speeds)
-            is_known = max(rates) / statistics.harmonic_mean(rates) > 1 + MIN_GAIN + error
-            speeds = [Speed(rate) for rate in rates] if is_known else speeds  # Fixed times depend on the model.
+            # Without a workload, nothing says what the fixed times of another model mean for this one.
+            expected = known.speeds if known.source == EARLIER_RUNS else [Speed(each.sample_s) for each in known.speeds]
+            is_known = self._gain(self.speeds, expected) > MIN_GAIN + max(each.error for each in known.speeds)
+            speeds = expected if is_known else speeds
         self._known = self._restored = None
-        own = [float(is_known), *(each.sample_s for each in speeds), *(each.fixed_s for each in speeds)]
-        from_known, *values = max_over_ranks(group, [value * (self._rank == 0) for value in own])
-        self.speeds = tuple(map(Speed, values[: self._ranks], values[self._ranks :]))
-        return self._describe_speeds(f" {known.source}") if from_known and known is not None else None
+        own = [float(is_known), self._slack_s] if self._rank == 0 else [0.0, 0.0]
+        agreed, (from_known, self._slack_s) = self._broadcast_speeds(speeds, own, group)
+        self.speeds = agreed or self.speeds
+        self._tracker.expect(self.speeds)
+        return self._describe_speeds(f" {known.source if known else EARLIER_RUNS}") if from_known else None
 
-    def _record_timing(self, rank: int, timing: StepTiming, work: float, step_s: float) -> None:
-        """Update a rank's speed. A rank that stays without samples gets a trial now and then, as in `split_policy`."""
-        estimate = self._estimates[rank]
-        if work:
-            estimate.add(timing)
-            self._idle.pop(rank, None)
-            if estimate.steps >= MIN_STEPS:
-                self._on_trial.discard(rank)
-            return
+    def _schedule_trials(self, tracker: SpeedTracker, timings: Sequence[StepTiming]) -> None:
+        """Give a rank that stays without samples a trial now and then, as in `split_policy`."""
         assert self._dealt is not None
-        if rank in self._on_trial or self._dealt.global_batch < self._ranks:
-            return
-        if rank not in self._idle:
-            self._idle[rank] = IdleRank(estimate.speed(MAX_WINDOW) or Speed(step_s, timing.fixed_s), CHANGE_COST_S)
-        self._idle[rank].add(timing.fixed_s, step_s)
-        if self._idle[rank].trial_due:
-            del self._idle[rank]
-            self._estimates[rank] = SpeedEstimate()
-            self._on_trial.add(rank)
+        for rank, timing in enumerate(timings):
+            if timing.samples:
+                tracker.idle.pop(rank, None)
+                if tracker.estimates[rank].steps >= MIN_STEPS:
+                    self._on_trial.discard(rank)
+            elif rank in self._on_trial or self._dealt.global_batch < self._ranks:
+                continue
+            elif rank not in tracker.idle:
+                speed = tracker.estimates[rank].speed(MAX_WINDOW) or Speed(tracker.step_s, timing.fixed_s)
+                tracker.idle[rank] = IdleRank(speed, CHANGE_COST_S)
+            elif tracker.idle[rank].trial_due:
+                del tracker.idle[rank]
+                tracker.begin_trial(rank)
+                self._on_trial.add(rank)
 
-    def _adopt_better_speeds(self, costs: Sequence[float], window: int, left: int | None) -> SplitChange | None:
-        """Switch to the measured speeds if they would have dealt the latest global batch clearly better."""
-        measured = {rank: speed for rank, each in enumerate(self._estimates) if (speed := each.speed(window))}
-        if not measured:
+    def _follow_fit(self, tracker: SpeedTracker, left: int | None) -> SplitChange | None:
+        """Adopt the fitted speeds if they deal clearly better, if a refresh is due, or if they have become equal."""
+        if (speeds := self._fitted_speeds(tracker)) is None:
             return None
-        # A rank that has had too few samples keeps its speed relative to the others.
-        scale = statistics.median([each.sample_s / self.speeds[rank].sample_s for rank, each in measured.items()])
-        fixed_s = statistics.median([each.fixed_s for each in measured.values()])
-        speeds = [measured.get(rank) or Speed(scale * each.sample_s, fixed_s) for rank, each in enumerate(self.speeds)]
-        is_equal = len(set(self.speeds)) == 1
-        if not (self._is_cached or is_equal) and all(each.steps >= MAX_WINDOW for each in self._estimates):
-            self._is_cached = True
-            if self._speed_cache is not None:
-                self._speed_cache.store(speeds, [0] * self._ranks)
-        now_s = deal_seconds(deal(costs, self.speeds, self._required), costs, speeds)
-        gain_s = now_s - deal_seconds(deal(costs, speeds, self._required), costs, speeds)
-        margin = (MIN_GAIN if is_equal else MIN_LATER_GAIN) + ERROR_MARGIN * max(each.error for each in speeds)
-        if gain_s <= margin * now_s or gain_s * min(left or HORIZON_STEPS, HORIZON_STEPS) <= CHANGE_COST_S:
+        equal = (Speed(1.0),) * self._ranks
+        fewest = max(MIN_STEPS, min(each.steps for each in tracker.estimates))  # A few steps may agree by chance.
+        error = max(TIMING_NOISE / math.sqrt(fewest), *(each.error for each in speeds))
+        margin = (MIN_GAIN if self._is_equal else MIN_LATER_GAIN) + ERROR_MARGIN * error
+        gain = self._gain(self.speeds, speeds)
+        is_better = is_worthwhile(gain * tracker.step_s, tracker.step_s, margin, left)
+        if is_better and not self._slack_s:  # Without slack, whole samples decide.
+            gain = self._gain_on_recent_batches(speeds)
+            is_better = gain > margin
+        if not is_better and (self._is_equal or self._age < self._refresh_at):
             return None
-        self.speeds, self._is_cached = tuple(Speed(each.sample_s, each.fixed_s) for each in speeds), False
-        return self._describe_speeds(f", and the step gets about {gain_s / now_s:.0%} shorter")
+        if not self._is_equal and self._gain(equal, speeds) < MIN_GAIN / 2 + error:
+            self.speeds, self._slack_s, self._store_after = equal, 0.0, STORED_AFTER
+            text = "the ranks are equally fast now"
+            return SplitChange((round(100 / self._ranks),) * self._ranks, text, message=f"Equal shares, as {text}.")
+        self.speeds = speeds
+        self._slack_s = min(USED_SLACK * statistics.median(self._spare_s), MAX_SLACK * tracker.step_s)
+        self._age, self._refresh_at = 0, FIRST_REFRESH if is_better else min(2 * self._refresh_at, MAX_REFRESH)
+        if not is_better:
+            return None
+        self._store_after = STORED_AFTER
+        return self._describe_speeds(f", and the step gets about {gain:.0%} shorter")
+
+    def _fitted_speeds(self, tracker: SpeedTracker) -> tuple[Speed, ...] | None:
+        """Return every rank's speed. A rank that has had too few samples keeps its speed relative to the others."""
+        window = window_length(tracker.step_s)
+        fitted = {rank: speed for rank, each in enumerate(tracker.estimates) if (speed := each.speed(window))}
+        if not fitted:
+            return None
+        scale = statistics.median([each.sample_s / self.speeds[rank].sample_s for rank, each in fitted.items()])
+        least = min(fitted.values(), key=lambda each: each.fixed_s)
+
+        def scaled(speed: Speed) -> Speed:
+            fixed = replace(speed, fixed_s=scale * speed.fixed_s, pass_s=scale * speed.pass_s)
+            return replace(fixed if fixed.fixed_s else least, sample_s=scale * speed.sample_s, error=0.0)
+
+        return tuple(fitted.get(rank) or scaled(each) for rank, each in enumerate(self.speeds))
+
+    def _gain(self, assumed: Sequence[Speed], speeds: Sequence[Speed]) -> float:
+        """Return the fraction of a step that dealing by `speeds` would save, if samples could be divided."""
+        assert self._dealt is not None
+        now_s, then_s = (step_s(ideal_shares(self._dealt.global_batch, each), speeds) for each in (assumed, speeds))
+        return 1 - then_s / now_s
+
+    def _gain_on_recent_batches(self, speeds: Sequence[Speed]) -> float:
+        now_s, then_s = (
+            math.fsum(deal_seconds(deal(costs, each, self._required), costs, speeds) for costs in set(self._batches))
+            for each in (self.speeds, speeds)
+        )
+        return 1 - then_s / now_s
 
     def _describe_speeds(self, detail: str) -> SplitChange:
         """Describe the ranks' shares of the work in percent, and the slowest rank."""
         assert self._dealt is not None
-        end_s = ideal_step_seconds(self._dealt.global_batch, self.speeds)
-        work = [max(0.0, end_s - each.fixed_s) / each.sample_s for each in self.speeds]
-        shares = tuple(round(100 * each / math.fsum(work)) for each in work)
-        rates = [each.sample_s for each in self.speeds]
+        samples, rates = self._dealt.global_batch, [each.sample_s for each in self.speeds]
+        shares = tuple(round(100 * each / samples) for each in ideal_shares(samples, self.speeds))
         slowest = rates.index(max(rates))
-        reason = f"{self._name(slowest)} takes {max(rates) / min(rates):.1f}x the time of the fastest rank{detail}"
+        reason = f"{self.name(slowest)} takes {max(rates) / min(rates):.1f}x the time of the fastest rank{detail}"
         listed = ", ".join(f"{each}%" for each in shares) if self._ranks <= 16 else f"{min(shares)}% to {max(shares)}%"
         return SplitChange(shares, reason, message=f"New shares of the work: {listed}. R{reason[1:]}.")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,13 +19,16 @@ import numpy as np
 from trainingkit.data.batch import RankBatch, collate_for, read_samples, sample_length, select_indices
 from trainingkit.data.contract import Source
 from trainingkit.data.loader import HostLoader, Loader, Prefetcher
-from trainingkit.trainer.balance.batch_split import Speed
-from trainingkit.trainer.balance.deal import MAX_REFINED_SHARE, CostModel, MicroBatchLimit, deal
+from trainingkit.trainer.balance.batch_split import Speed, Work
+from trainingkit.trainer.balance.deal import MAX_REFINED_SHARE, CostModel, MicroBatchLimit, deal, next_leads
 
 REFERENCE_SAMPLES = 64
 """The mean cost of this many evenly spaced samples is the unit of work."""
 PREFETCHED_SAMPLES = 8
 """`batch.depth` counts batches of this many samples, so that a large global batch is not read many steps ahead."""
+CARRY_STEPS = 16
+"""The ranks' leads return to zero at every multiple of this step, so that a deal needs no state but the position."""
+ShareFunction = Callable[[int], tuple[tuple[Work, ...], list[int]]]
 
 
 @dataclass(frozen=True)
@@ -34,12 +37,12 @@ class DealtBatch(RankBatch):
 
     Attributes:
         costs: The work for every sample of the global batch, in mean samples.
-        work: The sum of this rank's costs, which is 0 without samples.
+        work: The sum of this rank's costs, or None if it has no samples.
         divisible_tokens: The padded size of the largest micro-batch that has several samples, or 0 if none has.
     """
 
-    costs: Sequence[float]
-    work: float
+    costs: tuple[Work, ...]
+    work: Work | None
     divisible_tokens: int
 
 
@@ -83,12 +86,17 @@ class GlobalLoader(Loader):
         super().resize(rank, world_size)
         self._speeds: tuple[Speed, ...] = (Speed(1.0),) * world_size
         self._required: frozenset[int] = frozenset()
+        self._slack_s = 0.0
 
-    def deal_by(self, speeds: Sequence[Speed], required: frozenset[int]) -> None:
-        """Deal by these speeds from the next step on. All ranks must call this at the same step, with equal values."""
-        if (tuple(speeds), required) != (self._speeds, self._required):
+    def deal_by(self, speeds: Sequence[Speed], required: frozenset[int], slack_s: float = 0.0) -> None:
+        """Deal by these speeds from the next step on. All ranks must call this at the same step, with equal values.
+
+        Args:
+            slack_s: The seconds by which a rank can run ahead of the slowest without waiting for it.
+        """
+        if (tuple(speeds), required, slack_s) != (self._speeds, self._required, self._slack_s):
             self.close()
-            self._speeds, self._required = tuple(speeds), required
+            self._speeds, self._required, self._slack_s = tuple(speeds), required, slack_s
 
     def limit_tokens(self, tokens: int) -> None:
         """Lower the size of this rank's micro-batches from the next step on."""
@@ -112,17 +120,18 @@ class GlobalLoader(Loader):
                 yield from _read_micro_batches(source, part[own], [0] * len(own), micro_batches)[0]
 
     def _start_prefetcher(self) -> Prefetcher[Any]:
-        source, order, costs_of, limit = self.source, self.order, self._costs, self.limit
+        source, order, limit = self.source, self.order, self.limit
         (first, stride), own_share = self._window(), self._share_function()
 
         def fetch(number: int) -> DealtBatch:  # It must not reference the loader, which can thus be garbage-collected.
             position = first + number * stride
-            indices = order.indices(position, stride)
-            costs = costs_of(indices)
-            if not (own := own_share(costs)):
-                return DealtBatch([{}], costs, 0.0, 0)
-            micro_batches, tokens = _read_micro_batches(source, indices[own], [position + each for each in own], limit)
-            return DealtBatch(micro_batches, costs, math.fsum(costs[each] for each in own), tokens)
+            costs, own = own_share(position)
+            if not own:
+                return DealtBatch([{}], costs, None, 0)
+            indices = order.indices(position, stride)[own]
+            micro_batches, tokens = _read_micro_batches(source, indices, [position + each for each in own], limit)
+            work = Work(*map(math.fsum, zip(*(costs[each] for each in own), strict=True)))
+            return DealtBatch(micro_batches, costs, work, tokens)
 
         depth = max(1, min(self.depth, self.depth * PREFETCHED_SAMPLES // self.batch_size))
         return Prefetcher(fetch, threads=self.threads, depth=depth)
@@ -131,10 +140,24 @@ class GlobalLoader(Loader):
         """Return the position of the next step in the sample order, and the positions per step."""
         return self._samples, self.global_batch
 
-    def _share_function(self) -> Any:
-        """Return a function from the costs of a step's samples to the numbers of this rank's samples."""
-        speeds, required, rank = self._speeds, self._required, self.rank
-        return functools.lru_cache(1)(lambda costs: deal(costs, speeds, required)[rank])  # Equal samples: one deal.
+    def _share_function(self) -> ShareFunction:
+        """Return a function from a step's position to its costs and the numbers of this rank's samples."""
+        speeds, required, rank, samples = self._speeds, self._required, self.rank, self.global_batch
+        order, costs_of, level = self.order, self._costs, (0.0,) * len(speeds)
+        slack_s = self._slack_s if samples <= MAX_REFINED_SHARE * len(speeds) else 0.0
+
+        @functools.lru_cache(CARRY_STEPS if slack_s else 1)  # Equal samples repeat their deals.
+        def deal_step(costs: tuple[Work, ...], leads: tuple[float, ...]) -> tuple[list[int], tuple[float, ...]]:
+            shares = deal(costs, speeds, required, leads)
+            return shares[rank], next_leads(shares, costs, speeds, leads, slack_s) if slack_s else level
+
+        @functools.lru_cache(CARRY_STEPS if slack_s else 1)
+        def deal_at(position: int) -> tuple[tuple[Work, ...], list[int], tuple[float, ...]]:
+            leads = deal_at(position - samples)[2] if slack_s and position // samples % CARRY_STEPS else level
+            costs = costs_of(order.indices(position, samples))
+            return costs, *deal_step(costs, leads)
+
+        return lambda position: deal_at(position)[:2]
 
 
 class HostGlobalLoader(GlobalLoader, HostLoader):
@@ -148,28 +171,39 @@ class HostGlobalLoader(GlobalLoader, HostLoader):
     def _window(self) -> tuple[int, int]:
         return self._host_samples_consumed(), self._local_world_size * self.batch_size
 
-    def _share_function(self) -> Any:
+    def _share_function(self) -> ShareFunction:
         own = list(range(self._local_rank * self.batch_size, (self._local_rank + 1) * self.batch_size))
-        return lambda _costs: own
+        order, costs_of, samples = self.order, self._costs, self._window()[1]
+        return lambda position: (costs_of(order.indices(position, samples)), own)
 
 
 class SampleCosts:
-    """Predicts the work for samples without reading them, as a multiple of the work for the source's mean sample."""
+    """Predicts the work for samples without reading them, as a multiple of the work for the source's mean sample.
+
+    Attributes:
+        sizes: The tokens and labels of some evenly spaced samples. It is empty if the source does not know them.
+    """
 
     def __init__(self, source: Source, model: CostModel) -> None:
         self.model = model
         self._size: Any = getattr(source, "sample_size", None)
-        self._unit = 1.0
-        if self._size is not None and len(source):
-            reference = self(select_indices(len(source), REFERENCE_SAMPLES))
-            self._unit = math.fsum(reference) / len(reference)
+        self.sizes = self._sizes(select_indices(len(source), REFERENCE_SAMPLES)) if self._size is not None else []
+        parts = [model.parts(*size) for size in self.sizes]
+        self._mean = [math.fsum(column) / len(parts) for column in zip(*parts, strict=True)]
 
-    def __call__(self, indices: np.ndarray) -> tuple[float, ...]:
+    def __call__(self, indices: np.ndarray) -> tuple[Work, ...]:
         """Return the positive cost of each sample."""
-        if self._size is None:
-            return (1.0,) * len(indices)
-        sizes = (self._size(int(index)) for index in indices)
-        return tuple(self.model.cost(max(1, int(tokens)), int(labels)) / self._unit for tokens, labels in sizes)
+        if not self._mean:
+            return (Work(1.0),) * len(indices)
+        return tuple(self._work(*self.model.parts(*size)) for size in self._sizes(indices))
+
+    def _sizes(self, indices: np.ndarray) -> list[tuple[int, int]]:
+        return [(max(1, int(tokens)), int(labels)) for tokens, labels in map(self._size, indices.tolist())]
+
+    def _work(self, cost: float, labels: float, attention: float) -> Work:
+        unit, usual_labels, usual_attention = self._mean
+        samples = cost / unit
+        return Work(samples, (labels - samples * usual_labels) / unit, (attention - samples * usual_attention) / unit)
 
 
 def _read_micro_batches(

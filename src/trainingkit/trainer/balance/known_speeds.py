@@ -2,9 +2,9 @@
 
     ~/.cache/trainingkit/speeds/KEY.json    one file for each set of workers, written by rank 0
 
-A worker is identified by its host, device and local index. Cached speeds are reused for other models, assuming that a
-slow machine is slow at everything. Cached memory limits apply only to the same model and data, and only if about as
-much memory is free.
+A worker is identified by its host, device and local index. This file serves pipelines and scripts, whose FLOPs are not
+counted; other runs prefer `history.py`. Cached memory limits apply only to the same model and data, and only if about
+as much memory is free.
 """
 
 from __future__ import annotations
@@ -88,12 +88,12 @@ def known_speeds(
 
 def gather_rank_hardware(session: Session) -> list[tuple[str, str]]:
     """Gather the host name and device model of each rank. Every rank must call this."""
+    return on_all_ranks(session.snapshot_group, lambda: local_hardware(session), doing="comparing machines")
 
-    def local_hardware() -> tuple[str, str]:
-        device = session.device
-        return socket.gethostname(), gpu_name(device) if device.type == "cuda" else cpu_name()
 
-    return on_all_ranks(session.snapshot_group, local_hardware, doing="comparing machines")
+def local_hardware(session: Session) -> tuple[str, str]:
+    """Return this rank's host name and device model."""
+    return socket.gethostname(), gpu_name(session.device) if session.device.type == "cuda" else cpu_name()
 
 
 def name_workers(places: Sequence[tuple[str, str]]) -> list[str]:

@@ -6,7 +6,7 @@ change. Brief slowdowns are ignored: a new speed must last about a second, or mo
 A rank that delays the step even with one sample gets none, but still exchanges and applies the gradients. If that work
 becomes much faster, its machine has probably recovered, and it gets a trial. Other causes, such as a slow disk, show
 only in a real step. The rank therefore also gets a trial whenever the time since the last one is long enough to make
-the trial's cost negligible.
+the trial's cost negligible. A rank that delays the step even so is reported as a `Straggler`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dataclasses import dataclass
 
 from trainingkit.core.units import format_seconds
 from trainingkit.trainer.balance.batch_split import (
+    MIN_SECONDS,
     MIN_STEPS,
     SCALING_PHASES,
     Overhead,
@@ -60,6 +61,8 @@ DECISION_INTERVAL_S = 0.05
 """Training seconds per rank between two decisions. A decision takes about 0.1 ms per rank."""
 MIN_WINDOW, MAX_WINDOW = 7, 15
 """The smallest and largest window, in steps, for detecting a change of speed."""
+STRAGGLER_WINDOW_S, STRAGGLER_SHARE, STRAGGLER_DELAY = 30.0, 0.7, 1.1
+"""A straggler lengthens at least this share of the steps by this factor, over that time and `MAX_WINDOW` steps."""
 
 
 @dataclass(frozen=True)
@@ -79,8 +82,102 @@ class SplitChange:
     message: str | None = None
 
 
-class BatchSplitPolicy:
-    """Chooses the batch split. It is deterministic, so ranks that see the same timings agree.
+@dataclass(frozen=True)
+class Straggler:
+    """A rank that delays the others, although it has as few samples as it can.
+
+    Args:
+        delay: How many times as long the computation of a step takes because of it.
+        contributing: The ranks that have more than their minimum of samples.
+    """
+
+    rank: int
+    delay: float
+    contributing: frozenset[int]
+
+
+class SpeedTracker:
+    """Maintains the model of every rank's step time. It is deterministic, so ranks that see the same timings agree.
+
+    Args:
+        may_idle: The ranks that can take a step without samples.
+
+    Attributes:
+        idle: The ranks that get no samples because they are too slow.
+        step_s: The longest compute time in the latest step.
+        straggler: The finding of the latest step, if it has one. Each rank is reported only once.
+    """
+
+    def __init__(self, ranks: int, may_idle: Collection[int] = ()) -> None:
+        self.estimates = [SpeedEstimate() for _ in range(ranks)]
+        self.idle: dict[int, IdleRank] = {}
+        self.step_s = 0.0
+        self.straggler: Straggler | None = None
+        self._may_idle = may_idle
+        self._seen = 0
+        self._delays: dict[int, list[float]] = {}
+        self._watched_steps, self._watched_s = 0, 0.0
+        self._reported: set[int] = set()
+
+    def expect(self, speeds: Sequence[Speed]) -> None:
+        """Start the fits from the overheads that are known before the first step."""
+        if not self._seen:
+            self.estimates = [SpeedEstimate(Overhead(each.pass_s / each.sample_s)) for each in speeds]
+
+    def record(self, timings: Sequence[StepTiming]) -> bool:
+        """Record every rank's timing of one step, and return whether it is time for a decision."""
+        self._seen += 1
+        if self._seen <= WARMUP_STEPS:
+            return False
+        seconds = [timing.samples_s + timing.fixed_s for timing in timings]
+        self.step_s = max(seconds)
+        for rank, timing in enumerate(timings):
+            if timing.samples:
+                self.estimates[rank].add(timing)
+            elif rank in self.idle:
+                self.idle[rank].add(timing.fixed_s, self.step_s)
+        self.straggler = self._find_straggler(timings, seconds) if len(timings) > 1 else None
+        return not self._seen % math.ceil(DECISION_INTERVAL_S * len(timings) / max(self.step_s, 1e-3))
+
+    def begin_trial(self, rank: int) -> None:
+        """Discard the timings of an idle rank whose speed is about to be measured again."""
+        self.estimates[rank] = SpeedEstimate(self.estimates[rank].overhead)
+
+    def settled_speeds(self, steps: int = MAX_WINDOW) -> list[Speed] | None:
+        """Return every rank's speed, or None until the current split has lasted `steps` steps."""
+        if any(each.steps < steps for rank, each in enumerate(self.estimates) if rank not in self.idle):
+            return None
+        speeds = [speed for each in self.estimates if (speed := each.speed(MAX_WINDOW)) is not None]
+        return speeds if len(speeds) == len(self.estimates) else None
+
+    def _find_straggler(self, timings: Sequence[StepTiming], seconds: Sequence[float]) -> Straggler | None:
+        """Compare the step with one in which the other ranks share the work of the slowest."""
+        work = [timing.work.samples for timing in timings]
+        contributing = frozenset(rank for rank, each in enumerate(work) if each > (rank not in self._may_idle))
+        last, total = seconds.index(self.step_s), math.fsum(work)
+        if last not in contributing and work[last] < total:
+            without_s = max(MIN_SECONDS, sorted(seconds)[-2] * total / (total - work[last]))
+            if self.step_s > STRAGGLER_DELAY * without_s:
+                self._delays.setdefault(last, []).append(self.step_s / without_s)
+        self._watched_steps, self._watched_s = self._watched_steps + 1, self._watched_s + self.step_s
+        if self._watched_steps < MAX_WINDOW or self._watched_s < STRAGGLER_WINDOW_S:
+            return None
+        delays, needed = self._delays, STRAGGLER_SHARE * self._watched_steps
+        self._delays, self._watched_steps, self._watched_s = {}, 0, 0.0
+        for rank, ratios in delays.items():
+            if len(ratios) >= needed and rank not in contributing and rank not in self._reported:
+                self._reported.add(rank)
+                return Straggler(rank, statistics.median(ratios), contributing)
+        return None
+
+
+def is_worthwhile(gain_s: float, now_s: float, margin: float, left: int | None) -> bool:
+    """Return whether a step that is `gain_s` shorter exceeds the relative `margin`, and repays a change in time."""
+    return gain_s > margin * now_s and gain_s * min(left or HORIZON_STEPS, HORIZON_STEPS) > CHANGE_COST_S
+
+
+class BatchSplitPolicy(SpeedTracker):
+    """Chooses the batch split under `batch.size`.
 
     Args:
         name: Formats a rank for messages.
@@ -90,12 +187,8 @@ class BatchSplitPolicy:
     def __init__(
         self, ranks: int, *, name: Callable[[int], str] = "rank {}".format, may_idle: Collection[int] = ()
     ) -> None:
-        self._overhead = Overhead()
-        self._estimates = [SpeedEstimate(self._overhead) for _ in range(ranks)]
-        self._may_idle = may_idle
-        self._idle: dict[int, IdleRank] = {}
+        super().__init__(ranks, may_idle)
         self._name = name
-        self._seen = 0
         self._pending: tuple[int, ...] | None = None
 
     def observe(
@@ -108,31 +201,23 @@ class BatchSplitPolicy:
             left: The number of remaining steps, if known.
             limits: Each rank's memory limit in samples.
         """
-        self._seen += 1
-        if self._seen <= WARMUP_STEPS:
-            return None
-        step_now_s = max(timing.samples_s + timing.fixed_s for timing in timings)
-        for rank, timing in enumerate(timings):
-            if timing.samples:
-                self._estimates[rank].add(timing)
-            elif rank in self._idle:
-                self._idle[rank].add(timing.fixed_s, step_now_s)
+        is_due = self.record(timings)
         counts = tuple(timing.samples for timing in timings)
         if self._pending not in (None, counts):
             return None  # These timings predate the latest split.
         self._pending = None
-        if self._seen % math.ceil(DECISION_INTERVAL_S * len(timings) / max(step_now_s, 1e-3)):
+        if not is_due:
             return None
-        self._idle = {rank: idle for rank, idle in self._idle.items() if counts[rank] <= 1}
-        return self._try_idle_ranks(counts) or self._better_split(counts, window_length(step_now_s), left, limits)
+        self.idle = {rank: idle for rank, idle in self.idle.items() if counts[rank] <= 1}
+        return self._try_idle_ranks(counts) or self._better_split(counts, window_length(self.step_s), left, limits)
 
     def _try_idle_ranks(self, counts: tuple[int, ...]) -> SplitChange | None:
         """Give one sample to each idle rank whose speed is due to be measured again, and discard its old timings."""
-        due = [rank for rank, idle in self._idle.items() if not counts[rank] and idle.trial_due]
+        due = [rank for rank, idle in self.idle.items() if not counts[rank] and idle.trial_due]
         if not due:
             return None
         for rank in due:
-            self._estimates[rank] = SpeedEstimate(self._overhead)
+            self.begin_trial(rank)
         self._pending = give_one_sample(counts, due)
         return SplitChange(self._pending, f"checking whether {' and '.join(map(self._name, due))} recovered")
 
@@ -140,7 +225,7 @@ class BatchSplitPolicy:
         self, counts: tuple[int, ...], steps: int, left: int | None, limits: Sequence[float] | None
     ) -> SplitChange | None:
         """Return a split that clearly beats `counts`, judged by at least the last `steps` steps."""
-        speeds = [speed for each in self._estimates if (speed := each.speed(steps)) is not None]
+        speeds = [speed for each in self.estimates if (speed := each.speed(steps)) is not None]
         if len(speeds) < len(counts):
             return None
         samples = sum(counts)
@@ -152,14 +237,13 @@ class BatchSplitPolicy:
         limits = limits or [math.inf] * len(new)
         fits = all(count <= max(limit, now) for count, limit, now in zip(new, limits, counts, strict=True))
         slowest = max(range(len(counts)), key=lambda rank: speeds[rank].seconds(counts[rank]))
-        gain_s = now_s - step_s(new, speeds)
-        is_significant = gain_s > (min_gain + ERROR_MARGIN * speeds[slowest].error) * now_s
-        if not (fits and is_significant and gain_s * min(left or HORIZON_STEPS, HORIZON_STEPS) > CHANGE_COST_S):
+        margin = min_gain + ERROR_MARGIN * speeds[slowest].error
+        if not (fits and is_worthwhile(now_s - step_s(new, speeds), now_s, margin, left)):
             return None
         self._pending = new
         for rank in range(len(new)):
             if counts[rank] and not new[rank]:
-                self._idle.setdefault(rank, IdleRank(speeds[rank], CHANGE_COST_S)).restart(speeds[rank])
+                self.idle.setdefault(rank, IdleRank(speeds[rank], CHANGE_COST_S)).restart(speeds[rank])
         return SplitChange(new, self._explain_split(speeds, steps, now_s, new))
 
     def _best_split(
@@ -181,6 +265,7 @@ class BatchSplitPolicy:
             limits: Each rank's memory limit in samples.
         """
         speeds = known.speeds
+        self.expect(speeds)
         new = split_batch(sum(counts), speeds, limits)
         now_s = step_s(counts, speeds)
         slowest = max(range(len(speeds)), key=lambda rank: speeds[rank].sample_s)
@@ -192,13 +277,6 @@ class BatchSplitPolicy:
         self._pending = new
         times = f"{speeds[slowest].sample_s / usual_s:.1f}x slower (± {100 * error:.0f} %)"
         return SplitChange(new, f"{self._name(slowest)}: {times} {known.source}")
-
-    def settled_speeds(self) -> list[Speed] | None:
-        """Return every rank's speed, or None until the current split has lasted `MAX_WINDOW` steps."""
-        if any(each.steps < MAX_WINDOW for rank, each in enumerate(self._estimates) if rank not in self._idle):
-            return None
-        speeds = [speed for each in self._estimates if (speed := each.speed(MAX_WINDOW)) is not None]
-        return speeds if len(speeds) == len(self._estimates) else None
 
     def register_split(self, counts: tuple[int, ...]) -> None:
         """Register a batch split that this policy did not choose, and propose no other until the timings reflect it."""
@@ -225,13 +303,13 @@ class BatchSplitPolicy:
         rank = max(range(len(speeds)), key=lambda each: speeds[each].sample_s)
         others = [each for each in range(len(speeds)) if each != rank]
         usual_s = statistics.median([speeds[each].sample_s for each in others])
-        phases = [estimate.phases(steps) for estimate in self._estimates]
+        phases = [estimate.phases(steps) for estimate in self.estimates]
         more = [
             phases[rank][kind] - statistics.median([phases[o][kind] for o in others])
             for kind in range(len(SCALING_PHASES))
         ]
         times = speeds[rank].sample_s / usual_s
-        since = self._estimates[rank].since(steps)
+        since = self.estimates[rank].since(steps)
         onset = "" if since is None else f" since step {since}"
         return f"{self._name(rank)}: {times:.1f}x slower in {SCALING_PHASES[more.index(max(more))]}{onset}"
 

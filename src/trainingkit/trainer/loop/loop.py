@@ -21,7 +21,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.outcome import Outcome, write_failure
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.recovery.diskspace import NotWritten
-from trainingkit.trainer.balance.build import record_split
+from trainingkit.trainer.balance.build import handle_straggler, record_split
 from trainingkit.trainer.balance.split_policy import SplitChange
 from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
@@ -363,10 +363,16 @@ class Loop:
         state = self.state
         if state.balance.adapts:
             ran_out, speeds = attempt.out_of_memory and attempt.is_local, result.control.speeds
+            if result.is_hidden:
+                state.balance.record_hidden_exchange(result.stats.intervals)
             change = state.balance.record_step(
                 state.step, metrics.phases, speeds, left=state.steps_left, ran_out=ran_out
             )
             self.report_split(change)
+            if (slow := state.balance.straggler) is not None and not state.all_done:
+                name = state.balance.name(slow.rank)
+                if text := handle_straggler(self.session, state.config, slow, name, self.drop_host):
+                    self.events.notify("balance", text)
             if state.balance.wants_restart and state.stopped is None and not state.finished_early:
                 state.stopped = RestartReason.REPARTITION
         if isinstance(state.rate, PlateauSchedule):

@@ -7,21 +7,25 @@ exactly. The estimate is rough. If a step runs out of memory, `trainer/balance/d
 from __future__ import annotations
 
 import math
+import statistics
 from dataclasses import dataclass, replace
 from functools import partial
 
+import numpy as np
 import torch
 from torch import nn
 
 from trainingkit.config.recipe import Recipe
-from trainingkit.data.batch import eval_batches
+from trainingkit.core.errors import DataError
+from trainingkit.data.batch import eval_batches, read_samples, sample_length
 from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu, total_bytes
 from trainingkit.models.chunked_loss import LARGE_VOCABULARY
 from trainingkit.models.packing.layout import shared_prefix
 from trainingkit.models.parameters import head, parameter_ids
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, body_matrices
-from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader
+from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader, SampleCosts
+from trainingkit.trainer.balance.history import Workload
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.packing_and_fusion import wants_fused_kernels
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
@@ -36,6 +40,8 @@ STATE_BYTES = 20
 CHECKPOINTED_SHARE = 0.25
 """The share of the activations that is assumed to remain with full activation checkpointing."""
 PREFIX_SAMPLES = 8
+ACTIVATION_MARGIN = 4
+"""Before any step has run, a rank gets a larger batch only if this multiple of its estimated activations is free."""
 
 
 @dataclass(frozen=True)
@@ -44,10 +50,13 @@ class ModelCosts:
 
     Args:
         token_bytes: The activations of one token in fp32: the inputs and outputs of all matmuls, and its logits.
+        tensors, trained: The number of parameter tensors, and of trained parameters.
     """
 
     time: CostModel
     token_bytes: int
+    tensors: int = 1
+    trained: int = 1
 
     @classmethod
     def of_model(cls, model: nn.Module, recipe: Recipe) -> ModelCosts:
@@ -63,7 +72,23 @@ class ModelCosts:
         # All ranks must predict the same times, so these ignore `[memory]`, which each host sets for itself.
         skips_unlabeled = classes >= LARGE_VOCABULARY and wants_fused_kernels(recipe)
         time = CostModel.of_model(model, head_skips_unlabeled=skips_unlabeled)
-        return cls(time, 4 * max(1, values + (0 if is_chunked else 3 * classes)))
+        sizes = [each.numel() * each.requires_grad for each in model.parameters()]
+        token_bytes = 4 * max(1, values + (0 if is_chunked else 3 * classes))
+        return cls(time, token_bytes, max(1, len(sizes)), max(1, sum(sizes)))
+
+    def workload(self, recipe: Recipe, corpus: Corpus) -> Workload | None:
+        """Describe a step for load balancing, or return None if the size of the samples cannot be read."""
+        sizes, is_text = SampleCosts(corpus.train, self.time).sizes, corpus.info.task == "language"
+        if not sizes:
+            try:
+                sizes = [(sample_length(read_samples(corpus.train, np.zeros(1), [0])[0]),) * 2]
+            except (DataError, ZeroDivisionError):  # The loader reports it.
+                return None
+        passes = recipe.step.accumulate
+        flops = statistics.fmean(self.time.cost(*size) for size in sizes)
+        flops *= passes if recipe.batch.global_size is None else 1
+        sample_bytes = ACTIVATION_MARGIN * self.token_bytes * max(sizes)[0] if is_text else math.inf
+        return Workload(flops, passes * self.tensors, self.trained, sample_bytes, STATE_BYTES * self.trained)
 
 
 def micro_batch_limit(recipe: Recipe, costs: ModelCosts, model: nn.Module, device: torch.device) -> MicroBatchLimit:

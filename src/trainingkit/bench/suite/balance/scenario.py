@@ -1,0 +1,212 @@
+"""The options of `bench balance`, its contenders, and the measurements of one scenario."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+
+from pydantic import Field, field_validator
+
+from trainingkit.bench.benchmark import Settings, one_of
+from trainingkit.bench.scales import BALANCE_SCALES
+from trainingkit.bench.stats import Interval, median_ratio
+from trainingkit.core.errors import ConfigError
+
+EQUAL, AUTO, LOCAL, HIDDEN = CONTENDERS = "off", "auto", "every", "hidden"
+"""The contenders: equal batches, automatic balancing, and that with local steps or with a hidden exchange."""
+WITHOUT_SLOWEST = {name: f"{name} without slowest" for name in (AUTO, LOCAL, HIDDEN)}
+"""The rival of each balanced contender: the same settings and global batch, on all workers but the slowest."""
+TEXT, CHATS = "text", "chats"
+LOCAL_STEPS = 4
+TRIAL_STEPS = {EQUAL: 1, AUTO: 4, LOCAL: LOCAL_STEPS, HIDDEN: 6}
+ADAPTING_STEPS, CHAT_ADAPTING_STEPS = 12, 7
+TEACHING_STEPS = 20
+"""The length of the run on another model from which the workers' speeds are known."""
+MAX_ROUNDS = 8
+ALONE_S = 4.0
+"""The minimum time for measuring a worker on its own."""
+STARTING_S = 20.0
+"""Time reserved for worker startup and the last round, since the time limit covers the whole command."""
+EVEN_BATCH, EVEN_TRIAL_STEPS = 4, {EQUAL: 2, AUTO: 2}
+"""The batch size per worker and the trials at equal speeds. Short steps expose the overhead of balancing."""
+EVEN_WEIGHT = 0.5
+"""The time given to a scenario with equal speeds, relative to one with unequal speeds."""
+
+# The comparison of pipeline partitions.
+STAGES_SHARE = 0.08
+"""The fraction of the time limit that is reserved for it."""
+STAGE_SPEEDS = (2.0, 1.0)
+MAX_STAGE_CORES = 0.9
+"""The CPU limit of the faster stage is at most this, because workers are single-threaded."""
+STAGE_MODEL = {"layers": 12, "hidden": 128, "feed_forward": 352, "heads": 4, "kv_heads": 4}
+STAGE_SEQ = 128
+MICRO_BATCHES = 8
+"""Micro-batches per step. Each holds one sample."""
+MAX_MEASURING_STEPS, STAGE_ROUNDS = 40, 7
+
+
+class BalanceSettings(Settings):
+    """The options of `bench balance`."""
+
+    speeds: tuple[str, ...] = Field(default=("1:1:1:1", "4:4:4:1", "4:3:2:1"), min_length=1)
+    """Relative worker speeds, such as 3:1. Separate successive scenarios with commas."""
+    cores: float = Field(default=1.2, gt=0)
+    """CPU cores shared by all workers. Leave some of the host's capacity free."""
+    codec: str = "none"
+    """Gradient codec. On chats, the contenders off and auto use the finetune recipe's instead."""
+    scale: Annotated[str, one_of(BALANCE_SCALES)] = "full"
+    """"full": a decoder of 0.9 M parameters, 24 x 64 bytes for each worker. "tiny": for a quick test."""
+    minutes: float = Field(default=7.5, gt=0)
+    """Total time limit."""
+    stages: bool = True
+    """Also compare pipeline partitions on two workers with speeds 2:1."""
+    workload: Annotated[str, one_of([TEXT, CHATS])] = TEXT
+    """"text": the decoder of --scale. "chats": the finetune recipe with --model and --data."""
+    model: str = "EleutherAI/pythia-14m"
+    """The pretrained model for chats: a folder or a Hub name."""
+    data: str | None = None
+    """A file of chats. By default, chats of realistic lengths are generated."""
+    contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] = Field(default=CONTENDERS, min_length=1)
+    """The contenders at unequal speeds: off, auto, every and hidden. Each balanced one brings its rival."""
+    rounds: int = Field(default=MAX_ROUNDS, ge=1)
+    """The most trials per contender at unequal speeds. Intervals need five."""
+
+    @field_validator("speeds")
+    @classmethod
+    def _validate_speeds(cls, speeds: tuple[str, ...]) -> tuple[str, ...]:
+        rows = parse_speeds(speeds)
+        if min(len(row) for row in rows) < 2 or len({len(row) for row in rows}) > 1:
+            raise ValueError("the same number of workers in each scenario, two or more")
+        if not all(0 < speed < float("inf") for row in rows for speed in row):
+            raise ValueError("worker speeds above 0")
+        return speeds
+
+    @property
+    def ranks(self) -> int:
+        """The number of worker processes."""
+        return len(parse_speeds(self.speeds)[0])
+
+    @property
+    def scenario_minutes(self) -> float:
+        """The time limit of all scenarios together."""
+        return self.minutes * (1 - STAGES_SHARE if self.stages else 1)
+
+    def caps(self, speeds: Sequence[float], contender: str) -> list[float]:
+        """Return each worker's CPU limit in cores. If `contender` omits the slowest worker, its limit comes last."""
+        caps = [self.cores * speed / sum(speeds) for speed in speeds]
+        if contender in WITHOUT_SLOWEST.values():
+            caps.append(caps.pop(caps.index(min(caps))))
+        return caps
+
+    def trial_steps(self) -> dict[str, int]:
+        """Return the steps per trial of each selected contender, followed by its rival."""
+        chosen = [name for name in CONTENDERS if name in self.contenders]
+        return {each: TRIAL_STEPS[name] for name in chosen for each in (name, WITHOUT_SLOWEST.get(name, name))}
+
+    def overrides(self, contender: str) -> list[str]:
+        """Return a contender's overrides of the default recipe, or on chats of the finetune recipe."""
+        scale, kind = BALANCE_SCALES[self.scale], contender.partition(" ")[0]
+        workers = self.ranks - 1 if contender in WITHOUT_SLOWEST.values() else self.ranks
+        values: dict[str, Any] = {"workers": workers, "balance": repr("off" if contender == EQUAL else "auto")}
+        if self.workload == TEXT:
+            samples = scale.batch_size * self.ranks
+            values |= scale.recipe_settings() | {"batch.size": round(samples / workers), "sync.codec": repr(self.codec)}
+            values |= {"batch.size": samples, "batch.global": samples} if kind == HIDDEN else {}
+        else:
+            values |= {"run.device": "cpu", "run.threads": 1}
+        if prefix := {LOCAL: f"every({LOCAL_STEPS})", HIDDEN: HIDDEN}.get(kind):
+            values["sync.codec"] = repr(f"{prefix}|{self.codec}")
+        values |= {"eval.every": 0, "snapshot.every": 0, "run.log_every": 0}
+        return [f"{name}={value}" for name, value in values.items()]
+
+
+def parse_speeds(scenarios: Sequence[str]) -> list[list[float]]:
+    """Parse ratios such as "4:4:4:1", or raise ConfigError."""
+    try:
+        return [[float(speed) for speed in scenario.split(":")] for scenario in scenarios]
+    except ValueError:
+        raise ConfigError(
+            "`--speeds` cannot be parsed.",
+            field="--speeds",
+            found=",".join(scenarios),
+            expected="one speed per worker separated by colons, with commas between scenarios",
+            next_step="For example: --speeds 4:4:4:1,4:3:2:1",
+        ) from None
+
+
+@dataclass
+class Scenario:
+    """The measurements at one ratio of CPU limits.
+
+    Attributes:
+        alone: Each worker's samples per second while the others are idle. Empty if all speeds are equal.
+        apart: The same while all workers train concurrently without communication.
+        rates: Total samples per second, by contender and timing trial.
+        idle: The fraction of a step spent waiting, by contender and timing trial.
+        first_step: The step of the "auto" contender at which the speeds changed.
+        shares: Each later rebalancing, as the step and the per-worker batch sizes.
+        first_split, final_split: Each worker's share of a step in mean samples, by contender.
+    """
+
+    speeds: list[float]
+    alone: list[float] = field(default_factory=list)
+    apart: list[float] = field(default_factory=list)
+    rates: dict[str, list[float]] = field(default_factory=dict)
+    idle: dict[str, list[float]] = field(default_factory=dict)
+    first_step: int = 0
+    shares: list[tuple[int, list[int]]] = field(default_factory=list)
+    first_split: dict[str, list[float]] = field(default_factory=dict)
+    final_split: dict[str, list[float]] = field(default_factory=dict)
+
+    @property
+    def name(self) -> str:
+        """The ratio of the CPU limits, such as "4:4:4:1"."""
+        return ":".join(f"{speed:g}" for speed in self.speeds)
+
+    @property
+    def ideal(self) -> float:
+        """Total samples per second without any waiting."""
+        return sum(self.alone)
+
+    @property
+    def measured_speeds(self) -> str:
+        """The ratio of the workers' measured speeds, in multiples of the slowest."""
+        return ":".join(f"{rate / min(self.alone):.1f}" for rate in self.alone)
+
+    def speedup(self, contender: str, rival: str) -> Interval:
+        """Return the median ratio of `contender`'s throughput to `rival`'s, over paired timing trials."""
+        return median_ratio(self.rates[contender], self.rates[rival])
+
+    def steps_to_balance(self) -> int:
+        """Count the steps after worker speeds change until the batch split reaches 90 % of its final throughput."""
+        if not self.shares:
+            return 0
+        wanted = 0.9 * self._throughput(self.shares[-1][1])
+        return next(step for step, shares in self.shares if self._throughput(shares) >= wanted) - self.first_step
+
+    def first_split_error(self, contender: str) -> float:
+        """Return the largest difference between a worker's first and final share, relative to an equal share."""
+        first, final = self.first_split[contender], self.final_split[contender]
+        return max(abs(one - other) for one, other in zip(first, final, strict=True)) / statistics.fmean(final)
+
+    def _throughput(self, batch_sizes: list[int]) -> float:
+        """Predict the samples per second for given batch sizes from the workers' individual speeds."""
+        return sum(batch_sizes) / max(count / rate for count, rate in zip(batch_sizes, self.alone, strict=True))
+
+
+@dataclass
+class StageTimes:
+    """The measurements of the equal and the balanced pipeline partition.
+
+    Attributes:
+        partitions: Both partitions, as the tables of `StagePartition`.
+        equal_s, balanced_s: The step time in each timing trial.
+        compute_s: Each worker's compute time per step in the equal partition.
+    """
+
+    partitions: list[dict[str, Any]]
+    equal_s: list[float]
+    balanced_s: list[float]
+    compute_s: list[float]
