@@ -65,6 +65,22 @@ def test_the_rival_leaves_out_the_slowest_worker_and_keeps_the_global_batch() ->
     assert {"batch.size=32", "workers=3", "balance='auto'"} <= set(settings.overrides("auto without slowest"))
 
 
+def test_selected_contenders_bring_their_rivals_and_their_own_checks() -> None:
+    settings = BalanceSettings(workload="chats", contenders=("hidden",))
+    assert list(settings.trial_steps()) == ["hidden", "hidden without slowest"]
+    assert set(settings.overrides("hidden")) ^ set(settings.overrides("hidden without slowest")) == {
+        "workers=4",
+        "workers=3",
+    }
+    rates = {"hidden": [12.2] * 6, "hidden without slowest": [11.5] * 6}
+    speeds, splits = [4.0, 4.0, 4.0, 1.0], ({"hidden": [5, 5, 5, 1]}, {"hidden": [5.1, 5.1, 5.1, 0.7]})
+    measured = Scenario(speeds, speeds, speeds, rates, {name: [0.01] * 6 for name in rates}, 0, [], *splits)
+    result = summarize(settings, Measurements(TimeLimit(None), [measured]))
+    values = {each.name.removesuffix("@4:4:4:1, chats, hidden"): each.value for each in result.checks}
+    expected = {"vs_dropping_slowest": 12.2 / 11.5, "of_ideal": 12.2 / 13, "of_apart": 12.2 / 13, "mean_idle": 0.01}
+    assert values == pytest.approx(expected | {"first_split": 0.3 / 4}) and result.holds
+
+
 def test_stages_have_a_check_and_a_row() -> None:
     """Rank 1 needs 2 s for six blocks, rank 0 one: 9 blocks a second, and never waiting 12 would take 1.33 s."""
     cuts = [StagePartition((1.0,) * 12, blocks, "1f1b", 8).to_table() for blocks in ((6, 6), (8, 4))]

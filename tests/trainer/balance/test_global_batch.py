@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from pathlib import Path
 from typing import Any
@@ -24,11 +25,13 @@ from support.clocks import shifted_step_clock
 from support.pretrained import tiny_chat_model, write_chats
 from support.small_runs import events, losses, open_rank
 from trainingkit.config.recipe import load_recipe
+from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.order import SampleOrder
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit
 from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader
+from trainingkit.trainer.balance.history import Workload
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.state.skipped_batches import write_skips
@@ -168,6 +171,7 @@ def train(context: Context, folder: str, steps: int, options: dict[str, Any]) ->
         contextlib.closing(loader),
         Kit(open_rank(context, Path(folder)), model, optimizer, load_recipe("default", settings), data=info) as kit,
     ):
+        kit.parts()[1].state.balance.set_workload(options.get("workload"))
         for batch in kit.batches(loader):
             kit.step(timed_loss, batch)
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
@@ -197,6 +201,30 @@ def test_the_next_run_starts_from_the_cached_speeds(pool: Pool, tmp_path: Path) 
     pool.run(train, 2, str(tmp_path / "first"), 20, options)
     fast, slow = (sum(each["tokens"]) for each in pool.run(train, 2, str(tmp_path / "next"), 3, options))
     assert fast > 2 * slow
+
+
+def test_other_workers_and_another_model_start_from_what_each_worker_has_learned(pool: Pool, tmp_path: Path) -> None:
+    options = {"slowdown": 3, "cache": str(tmp_path / "cache")}
+    pool.run(train, 2, str(tmp_path / "first"), 14, options | {"workload": Workload(1e6, 3, 100)})
+    results = pool.run(train, 3, str(tmp_path / "next"), 3, options | {"workload": Workload(5e7, 30, 4000)})
+    fast, slow, new = (sum(each["tokens"]) for each in results)
+    assert fast > 2 * slow and fast > 2 * new, "the new worker counts as the slower of the two that are known"
+
+
+@pytest.mark.long
+def test_a_recipe_with_a_batch_size_starts_balanced_on_a_new_model(pool: Pool, chats, tmp_path: Path) -> None:
+    """A first run writes each worker's record, in which the second worker is then made three times as slow."""
+    settings, env = [each for each in chats[0] if "batch." not in each], {"XDG_CACHE_HOME": str(tmp_path)}
+    pool.run(finetune, 2, [*settings, "batch.size=4", "run.steps=19", f"run.folder={tmp_path / 'first'}"], env=env)
+    for path in tmp_path.glob("trainingkit/speeds/worker-*.json"):
+        entry = json.loads(path.read_text())
+        entry["runs"][0] |= {"flop_s": 1e-9 * (1 + 2 * int(entry["worker"][-1])), "operation_s": 0, "parameter_s": 0}
+        entry["runs"][0]["error"] = 0
+        path.write_text(json.dumps(entry))
+    other = ["batch.size=4", "lora.rank=2", "run.steps=1", f"run.folder={tmp_path / 'next'}"]
+    pool.run(finetune, 2, [*settings, *other], env=env)
+    rows = decisions.read(RunFolder(tmp_path / "next").decisions)
+    assert [(row["step"], row["value"]) for row in rows if row["choice"] == "balance"] == [(0, [6, 2])]
 
 
 def test_a_very_slow_rank_gets_no_samples_until_it_recovers(pool: Pool, tmp_path: Path) -> None:

@@ -35,6 +35,24 @@ with trainingkit.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), conf
 print(f"ended after step {kit.step_number}")
 sys.exit(kit.exit_code)
 """
+SLOW_SCRIPT = """
+import sys, time, torch, trainingkit
+from torch.utils.data import DataLoader, DistributedSampler
+from trainingkit.device.clocks import HostClock
+model, offset_s = torch.nn.Linear(4, 1), [0.0]
+HostClock.now = HostClock.mark = lambda self, again=None: time.perf_counter() + offset_s[0]
+def loss_fn(model, batch):
+    offset_s[0] += len(batch) * (1000 if kit.rank == 1 else 10)
+    return model(batch).mean()
+config = {"run": {"steps": 50, "tune": False, "folder": "runs/job"}, "balance": "auto"}
+config["membership"] = {"min_hosts": 1, "drop_slow": sys.argv[1] == "drop"}
+with trainingkit.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), config) as kit:
+    data = torch.ones(1000, 4)
+    for batch in kit.batches(DataLoader(data, 4, sampler=DistributedSampler(data, kit.world_size, kit.rank))):
+        kit.step(loss_fn, batch)
+print(f"ended after step {kit.step_number}")
+sys.exit(kit.exit_code)
+"""
 
 
 def invite(hosts, count, *overrides, strikes=None):
@@ -166,6 +184,20 @@ def test_a_launched_script_leaves_in_mid_epoch_and_still_evaluates(hosts):
     hosts.finish(0, 0)
     assert "left the run after step 4. To return" in hosts.commands[1].stdout()
     assert final_weights(hosts.run(0))[0] == 4 + 16 + 24
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "code", "text"), [("drop", 75, "Dropping "), ("keep", 0, "membership.drop_slow = true")]
+)
+def test_a_host_that_slows_the_run_is_named_or_dropped(hosts, tmp_path, mode, code, text):
+    (script := tmp_path / "script.py").write_text(SLOW_SCRIPT)
+    hosts.start(0, "launch", "--hosts", "1:2", *INVITE, str(script), mode)
+    hosts.start(1, "launch", "--join", hosts.expect(0, JOIN_LINE)[1], str(script), mode)
+    hosts.finish(code, 1)
+    hosts.finish(0, 0)
+    output = hosts.commands[0].stdout()
+    assert text in output and "even with as few samples as possible" in output and "ended after step 50" in output
 
 
 @pytest.mark.slow

@@ -67,7 +67,8 @@ class RunRecord:
     def of_speed(cls, run: str, speed: Speed, workload: Workload) -> RunRecord:
         """Divide a speed by the size of its workload."""
         operation_s, parameter_s = speed.pass_s / workload.operations, max(0.0, speed.seconds(0)) / workload.parameters
-        return cls(run, workload.flops, speed.sample_s / workload.flops, operation_s, parameter_s, speed.error)
+        values = workload.flops, speed.sample_s / workload.flops, operation_s, parameter_s, speed.error
+        return cls(run, *(float(f"{value:.4g}") for value in values))  # All ranks exchange their records.
 
     def speed(self, workload: Workload) -> Speed:
         """Predict the speed on a workload."""
