@@ -21,7 +21,8 @@ WITHOUT_SLOWEST = {name: f"{name} without slowest" for name in (AUTO, LOCAL, HID
 TEXT, CHATS = "text", "chats"
 LOCAL_STEPS = 4
 TRIAL_STEPS = {EQUAL: 1, AUTO: 4, LOCAL: LOCAL_STEPS, HIDDEN: 6}
-ADAPTING_STEPS, CHAT_ADAPTING_STEPS = 12, 7
+CHAT_TRIAL_STEPS = 4
+ADAPTING_STEPS, WARM_UP_STEPS = 12, 4
 TEACHING_STEPS = 20
 """The length of the run on another model from which the workers' speeds are known."""
 MAX_ROUNDS = 8
@@ -103,7 +104,9 @@ class BalanceSettings(Settings):
     def trial_steps(self) -> dict[str, int]:
         """Return the steps per trial of each selected contender, followed by its rival."""
         chosen = [name for name in CONTENDERS if name in self.contenders]
-        return {each: TRIAL_STEPS[name] for name in chosen for each in (name, WITHOUT_SLOWEST.get(name, name))}
+        most = CHAT_TRIAL_STEPS if self.workload == CHATS else max(TRIAL_STEPS.values())
+        steps = {name: min(most, TRIAL_STEPS[name]) for name in chosen}
+        return {each: steps[name] for name in chosen for each in (name, WITHOUT_SLOWEST.get(name, name))}
 
     def overrides(self, contender: str) -> list[str]:
         """Return a contender's overrides of the default recipe, or on chats of the finetune recipe."""

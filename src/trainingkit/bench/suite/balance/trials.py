@@ -16,7 +16,6 @@ from trainingkit.bench.suite.balance.scenario import (
     ADAPTING_STEPS,
     ALONE_S,
     AUTO,
-    CHAT_ADAPTING_STEPS,
     CHATS,
     CONTENDERS,
     EQUAL,
@@ -24,7 +23,6 @@ from trainingkit.bench.suite.balance.scenario import (
     EVEN_TRIAL_STEPS,
     EVEN_WEIGHT,
     HIDDEN,
-    LOCAL,
     LOCAL_STEPS,
     MAX_MEASURING_STEPS,
     MAX_STAGE_CORES,
@@ -36,6 +34,7 @@ from trainingkit.bench.suite.balance.scenario import (
     STARTING_S,
     TEACHING_STEPS,
     TEXT,
+    WARM_UP_STEPS,
     BalanceSettings,
     Scenario,
     StageTimes,
@@ -126,11 +125,12 @@ class _BalancedRank:
         self._run_rounds(scenario, self._trainings, steps, cap, end_s, max_rounds=self._settings.rounds)
 
     def _adapting_steps(self, contender: str, speeds: Sequence[float]) -> int:
-        """Return the untimed steps of a contender. On chats, a rival takes as many, so that both get the same chats."""
-        if self._on_chats:
-            return 1 if contender == EQUAL else ADAPTING_STEPS if contender.startswith(LOCAL) else CHAT_ADAPTING_STEPS
-        has_equal_workers = contender not in CONTENDERS and len(set(sorted(speeds)[1:])) == 1
-        return LOCAL_STEPS if has_equal_workers and len(self.scenarios) == 1 else ADAPTING_STEPS
+        """Return the untimed steps of a contender. On chats, its rival takes as many, so both get the same chats."""
+        if contender == EQUAL:
+            return 1
+        rivals_are_balanced = len(set(sorted(speeds)[1:])) == 1 and len(self.scenarios) == 1
+        is_balanced = contender.partition(" ")[0] in self._taught if self._on_chats else contender not in CONTENDERS
+        return WARM_UP_STEPS if rivals_are_balanced and is_balanced else ADAPTING_STEPS
 
     def _start_taught_runs(self, scenario: Scenario, cap: CpuCap) -> None:
         """Train another model at this scenario's speeds, then start the contenders and record their first split."""
