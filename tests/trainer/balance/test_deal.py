@@ -5,11 +5,14 @@ from __future__ import annotations
 import itertools
 import tomllib
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from test_global_batch import Sentences
 from torch import nn
 
 from trainingkit.config.changed_settings import resumed_recipe
@@ -108,6 +111,18 @@ def test_hosts_with_different_memory_settings_predict_the_same_times() -> None:
     recipes = [read_recipe("finetune", [f"memory.chunked_loss={each}"]) for each in ("auto", "on", "off")]
     (time,) = {ModelCosts.of_model(model, recipe).time for recipe in recipes}
     assert time.label > 0
+
+
+def test_the_workload_counts_accumulation_and_the_trial_step_of_a_hidden_exchange() -> None:
+    model = nn.Sequential(nn.Embedding(50, 4), nn.Linear(4, 8, bias=False), nn.Linear(8, 50, bias=False))
+    corpus: Any = SimpleNamespace(train=Sentences(), info=SimpleNamespace(task="language"))
+    plain, hidden = (
+        ModelCosts.of_model(model, recipe).workload(recipe, corpus)
+        for recipe in (load_recipe("default", each) for each in ([], ["step.accumulate=3", "sync.codec=hidden"]))
+    )
+    assert plain is not None and hidden is not None and (plain.operations, plain.parameters) == (3, 632)
+    assert plain.flops == pytest.approx(6 * 432 * 7, rel=0.05), "a sample has about 7 tokens"
+    assert (hidden.flops, hidden.operations, hidden.parameters) == pytest.approx((3 * plain.flops, 9, 2 * 632))
 
 
 def test_a_smaller_micro_batch_outlasts_a_change_of_members() -> None:

@@ -33,7 +33,7 @@ class Workload:
     Args:
         flops: The matmul FLOPs of a step, per sample in a rank's batch.
         operations: Parameter tensors times passes per step, on which the fixed cost of the passes depends.
-        parameters: The number of trained parameters, on which the cost of the update depends.
+        parameters: Trained parameters times optimizer steps per step, on which the cost of the update depends.
         sample_bytes: A generous estimate of the activations of one sample, or infinity if there is none.
         state_bytes: The memory for gradients and optimizer state, which the first step allocates.
     """

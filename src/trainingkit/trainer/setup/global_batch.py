@@ -23,6 +23,7 @@ from trainingkit.device import is_gpu, total_bytes
 from trainingkit.models.chunked_loss import LARGE_VOCABULARY
 from trainingkit.models.packing.layout import shared_prefix
 from trainingkit.models.parameters import head, parameter_ids
+from trainingkit.sync.every import HIDDEN
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit, body_matrices
 from trainingkit.trainer.balance.global_loader import GlobalLoader, HostGlobalLoader, SampleCosts
 from trainingkit.trainer.balance.history import Workload
@@ -88,7 +89,8 @@ class ModelCosts:
         flops = statistics.fmean(self.time.cost(*size) for size in sizes)
         flops *= passes if recipe.batch.global_size is None else 1
         sample_bytes = ACTIVATION_MARGIN * self.token_bytes * max(sizes)[0] if is_text else math.inf
-        return Workload(flops, passes * self.tensors, self.trained, sample_bytes, STATE_BYTES * self.trained)
+        updates = 2 if recipe.sync.codec.startswith(HIDDEN) else 1  # A hidden exchange adds a trial step.
+        return Workload(flops, passes * self.tensors, updates * self.trained, sample_bytes, STATE_BYTES * self.trained)
 
 
 def micro_batch_limit(recipe: Recipe, costs: ModelCosts, model: nn.Module, device: torch.device) -> MicroBatchLimit:
