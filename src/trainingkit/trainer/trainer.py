@@ -196,6 +196,7 @@ class Trainer:
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
         is_balanced = session.world_size > 1 and is_adaptive_split(recipe.balance) and not recipe.parallel.spreads
         costs = ModelCosts.of_model(model, recipe) if is_balanced or recipe.batch.global_size is not None else None
+        workload = costs.workload(recipe, corpus) if costs else None  # It may read a sample, so it precedes seeding.
         prepared = prepare_model(model, recipe, session, corpus)
         model, parallel, session = prepared.module, prepared.parallel, prepared.session
         optimizer = recipe.optimizer_section().build(model)
@@ -223,8 +224,7 @@ class Trainer:
             save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
             kit.event("finetuning", finetuning)
-        if costs is not None and parallel is None:
-            kit.parts()[1].state.balance.set_workload(costs.workload(recipe, corpus))
+        kit.parts()[1].state.balance.set_workload(workload)
         if costs is not None and recipe.batch.global_size is not None:
             if parallel is None:
                 self._global_loader = make_global_loader(recipe, corpus, kit.session, costs, model)

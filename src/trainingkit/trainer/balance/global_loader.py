@@ -187,7 +187,7 @@ class SampleCosts:
     def __init__(self, source: Source, model: CostModel) -> None:
         self.model = model
         self._size: Any = getattr(source, "sample_size", None)
-        self.sizes = self._sizes(select_indices(len(source), REFERENCE_SAMPLES)) if self._size is not None else []
+        self.sizes = self._sizes(select_indices(len(source), REFERENCE_SAMPLES)) if callable(self._size) else []
         parts = [model.parts(*size) for size in self.sizes]
         self._mean = [math.fsum(column) / len(parts) for column in zip(*parts, strict=True)]
 

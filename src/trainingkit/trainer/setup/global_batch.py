@@ -153,7 +153,7 @@ def describe_global_batch(recipe: Recipe, corpus: Corpus, session: Session, load
         equal = recipe.with_equal_batches(ranks)
         text += f": {equal.step.accumulate} x {equal.batch.size} per data-parallel rank"
     elif ranks > 1 and not session.data_per_host:
-        by = "length" if getattr(corpus.train, "sample_size", None) is not None else "count"
+        by = "length" if callable(getattr(corpus.train, "sample_size", None)) else "count"
         text += f", dealt to {ranks} workers by {by}"
     if loader is not None and loader.limit.samples < math.inf:
         text += f", in micro-batches of at most {loader.limit.samples:,} (batch.size)"
