@@ -53,6 +53,13 @@ def test_one_process_has_no_network_and_no_ranks_to_compare(tmp_path):
         assert words not in outside_scripts(page)
 
 
+def test_the_loss_plot_marks_what_happened_during_training_only(tmp_path):
+    rows: list[Record] = [runs.event(0, "packing", "Samples are packed."), runs.step(1), runs.event(1, "rung")]
+    page = render(read_run(runs.make_run(tmp_path / "run", {0: rows})))
+    assert [trace["name"] for trace in figures_in(page)["loss-step"]["data"]] == ["training", "compression level (1)"]
+    assert "Samples are packed." in outside_scripts(page)
+
+
 def test_answers_are_escaped_and_bounded(tmp_path):
     run = runs.make_run(tmp_path / "run", {0: [runs.start(), runs.step(1)]})
     Answers(7, (Answer(NASTY, "start " + "x" * 10**6 + " end", "\ud800" + NASTY, NASTY),) * 50, NASTY).write(

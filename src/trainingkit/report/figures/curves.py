@@ -33,7 +33,7 @@ _STYLES = {
     "error": ("#d55e00", "x"),
     "loss not finite": ("#d55e00", "cross"),
 }
-
+_LEGEND_NAMES = {"rung": "compression level"}
 _MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}
 
 
@@ -128,8 +128,9 @@ class Mark:
 
 def event_marks(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
     """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
+    shown = [e for e in events if e.step > 0 or str(e.event) in _STYLES]  # Notices of the setup are only listed.
     marks = [
-        Mark(str(e.event), e.step, elapsed_after(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in events
+        Mark(str(e.event), e.step, elapsed_after(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in shown
     ]
     reported_steps = {e.step for e in events if e.event == "abort"}
     for row in (~table.committed).nonzero()[0]:
@@ -163,7 +164,7 @@ def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, A
     return {
         "type": "scatter",
         "mode": "markers" if kind == _SNAPSHOT else "lines+markers",
-        "name": f"{label(kind.replace('_', ' '), 24)} ({len(marks)})",
+        "name": f"{label(_LEGEND_NAMES.get(kind, kind.replace('_', ' ')), 24)} ({len(marks)})",
         "x": xs,
         "y": ys,
         "text": texts,
