@@ -8,18 +8,11 @@ from __future__ import annotations
 import tempfile
 
 import torch
-from accelerate import Accelerator, DistributedDataParallelKwargs
+from accelerate import Accelerator
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-import trainingkit
-
-
-class SkipInitialBroadcast(DistributedDataParallelKwargs):
-    """Passes `init_sync=False` to DDP. `compress` then sends only the weights that differ between ranks."""
-
-    def to_kwargs(self) -> dict:
-        return {**super().to_kwargs(), "init_sync": False}
+from trainingkit.integrations.accelerate import SkipInitialBroadcast, compress
 
 
 def main(codec: str = "every(4)|all|int4") -> None:
@@ -32,8 +25,8 @@ def main(codec: str = "every(4)|all|int4") -> None:
     data = DataLoader(TensorDataset(x, x[:, :4].argmax(1)), batch_size=16, shuffle=True)
 
     model, optimizer, data = accelerator.prepare(model, optimizer, data)
-    sync = trainingkit.compress(model, codec, optimizer=optimizer)
-    # accelerator.load_state(folder)  # to resume from a checkpoint
+    sync = compress(accelerator, model, codec, optimizer=optimizer)
+    # accelerator.load_state(folder)  # resumes exactly from accelerator.save_state(folder)
 
     losses = []
     for inputs, labels in data:

@@ -7,29 +7,10 @@ from __future__ import annotations
 
 import lightning
 import torch
-from lightning.pytorch.strategies import DDPStrategy
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-import trainingkit
-
-
-class Compress(lightning.Callback):
-    """Compresses the traffic between ranks once Lightning has wrapped the model."""
-
-    def __init__(self, codec: str) -> None:
-        self.codec = codec
-
-    def on_train_start(self, trainer: lightning.Trainer, pl_module: lightning.LightningModule) -> None:
-        self.sync = trainingkit.compress(trainer.strategy.model, self.codec, optimizer=trainer.optimizers[0])
-
-    def on_train_batch_end(self, trainer: lightning.Trainer, *_) -> None:
-        # Under every(H), merge the latest local steps before Lightning validates and saves at the end of an epoch.
-        if trainer.is_last_batch or trainer.global_step == trainer.max_steps:
-            self.sync.settle()
-
-    def on_train_end(self, trainer: lightning.Trainer, pl_module: lightning.LightningModule) -> None:
-        self.sync.settle()  # after local steps, "every(H)": one model on all ranks
+from trainingkit.integrations.lightning import Compress
 
 
 class Classifier(lightning.LightningModule):
@@ -54,7 +35,7 @@ def main(codec: str = "every(4)|all|int4") -> None:
     model, callback = Classifier(), Compress(codec)
     trainer = lightning.Trainer(
         accelerator="cpu",
-        strategy=DDPStrategy(init_sync=False),  # compress sends only the weights that differ
+        strategy="ddp",
         devices=2,
         max_epochs=1,
         callbacks=[callback],

@@ -8,38 +8,9 @@ from __future__ import annotations
 import tempfile
 
 import torch
-from accelerate import DistributedDataParallelKwargs
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
-import trainingkit
-
-
-class SkipInitialBroadcast(DistributedDataParallelKwargs):
-    """Passes `init_sync=False` to DDP. `compress` then sends only the weights that differ between ranks."""
-
-    def to_kwargs(self) -> dict:
-        return {**super().to_kwargs(), "init_sync": False}
-
-
-class Compress(TrainerCallback):
-    """Compresses the traffic between the ranks of a Trainer. Create it before calling `trainer.train()`."""
-
-    def __init__(self, trainer: Trainer, codec: str) -> None:
-        self.trainer = trainer
-        self.codec = codec
-        options = trainer.accelerator.ddp_handler or DistributedDataParallelKwargs()
-        trainer.accelerator.ddp_handler = SkipInitialBroadcast(**vars(options))
-
-    def on_train_begin(self, *_, **__) -> None:
-        self.sync = trainingkit.compress(self.trainer.model_wrapped, self.codec, optimizer=self.trainer.optimizer)
-
-    def on_step_end(self, args, state, control, **_) -> None:
-        # Under every(H), merge the latest local steps before the Trainer saves or evaluates the model.
-        if control.should_save or control.should_evaluate:
-            self.sync.settle()
-
-    def on_epoch_end(self, *_, **__) -> None:
-        self.sync.settle()  # the Trainer also calls this when it stops in the middle of an epoch
+from trainingkit.integrations.transformers import Compress
 
 
 def main(codec: str = "all|int4(block=64)") -> None:

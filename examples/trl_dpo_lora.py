@@ -3,7 +3,7 @@
     torchrun --nproc-per-node 2 examples/trl_dpo_lora.py HuggingFaceTB/SmolLM2-135M-Instruct preferences.jsonl adapter
 
 Each line of the data file has the keys "prompt", "chosen" and "rejected". Only adapter updates cross the link.
-Needs `pip install trl`, and transformers_trainer.py in the same folder. The callback also fits TRL's SFTTrainer.
+Needs `pip install trl`. The callback also fits TRL's SFTTrainer.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import torch
 from datasets import Dataset
 from peft import LoraConfig
 from transformers import set_seed
-from transformers_trainer import Compress
 from trl import DPOConfig, DPOTrainer
+
+from trainingkit.integrations.transformers import Compress
 
 
 def main() -> None:

@@ -20,6 +20,7 @@ from trainingkit.sync.build import build_sync, unused_codec_notice
 from trainingkit.sync.contract import Sync
 from trainingkit.sync.every import split_hidden, takes_local_steps
 from trainingkit.sync.local_steps.build import build_for_script
+from trainingkit.sync.resume.checkpoints import add_replica_checkpoints
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.sync.transport import check_residuals
 
@@ -45,9 +46,9 @@ def compress(
 ) -> Sync:
     """Compress the gradient exchange of a DDP or FSDP2 model. Call it once on every rank.
 
-    The rest of the script stays unchanged. Include the returned object in your checkpoints (`state_dict`,
+    The rest of the script stays unchanged. Include the returned object in every rank's checkpoint (`state_dict`,
     `load_state_dict`). If you use a GradScaler, set `sync.scaler = scaler`. With FSDP2, the exchange between replicas
-    is compressed.
+    is compressed. `trainingkit.integrations` has callbacks for transformers' Trainer, TRL and Lightning.
 
     A step that your loop skips, by zeroing the gradients without `optimizer.step()`, is detected. If you update the
     parameters without a PyTorch optimizer, call `sync.abort()` after the backward of a skipped step.
@@ -111,6 +112,8 @@ def compress(
         sync = build_for_script(model, optimizer, codec, **settings)
     else:
         sync = build_sync(model, codec, optimizer=optimizer, auto=AutoSettings(for_script=True), **settings)
+    if not sharded:
+        add_replica_checkpoints(sync, model, optimizer)
     if codec == AUTO_CODEC and sync.ranks > 1 and torch.distributed.get_rank() == 0:
         limit = {Feature.SHARD} if sharded else {Feature.NO_OPTIMIZER} if optimizer is None else set()
         for notice in check_features({Feature.COMPRESS, Feature.AUTO_CODEC, *limit}):

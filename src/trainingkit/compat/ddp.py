@@ -162,6 +162,11 @@ def rebuild_reducer(ddp: DistributedDataParallel, known: Collection[nn.Parameter
         _distributed_c10d._register_comm_hook(ddp.reducer, state, hook)
 
 
+def lightning_ddp_arguments(strategy: object) -> dict[str, Any]:
+    """Return the dict of arguments that a Lightning strategy will pass to DDP. It has no public accessor."""
+    return getattr(strategy, "_ddp_kwargs", {})
+
+
 def remove_reducer(module: nn.Module) -> None:
     """Detach a DDP wrapper from its parameters now, instead of when it is garbage collected. Ignore other modules."""
     if isinstance(module, DistributedDataParallel):

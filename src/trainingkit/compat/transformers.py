@@ -55,6 +55,11 @@ def parallel_plans(model: Any, distributed_config: Any) -> tuple[dict[str, str],
     return tensor_plan, expert_plan
 
 
+def trainer_output_dir(trainer: Any, trial: object) -> str:
+    """Return the folder of a Trainer's checkpoints. In a hyperparameter search, it is not `args.output_dir`."""
+    return trainer._get_output_dir(trial=trial)
+
+
 def plain_tokenizer(implementation: Any) -> Any:
     """Return the `tokenizers.Tokenizer` inside a class of `tokenizers.implementations`, which has no accessor."""
     return implementation._tokenizer

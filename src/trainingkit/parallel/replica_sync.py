@@ -66,7 +66,7 @@ class ReplicaSync(Sync):
         """Return the description of the exchange and its running totals."""
         return self._inner.stats()
 
-    def state_dict(self) -> dict[str, Any]:
+    def _copy_state(self) -> dict[str, Any]:
         """Return the exchange state for this rank's shards."""
         return self._inner.state_dict()
 
@@ -74,7 +74,7 @@ class ReplicaSync(Sync):
         """Return the exchange state without copying its tensors."""
         return self._inner.state_views()
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore the state that `state_dict` returned."""
         self._inner.load_state_dict(state_dict)
 

@@ -25,7 +25,7 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.cluster.groups import new_group
 from trainingkit.compat.ddp import after_backward
 from trainingkit.compat.distributed import root_mesh
-from trainingkit.compat.parallel import local_shard, scale_reductions
+from trainingkit.compat.parallel import dtensor_like, local_shard, scale_reductions
 from trainingkit.compat.tensors import current_backward
 from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.local_shards import LocalShards, embedding_and_head_names
@@ -37,6 +37,7 @@ from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.parameters import parameter_names
+from trainingkit.sync.resume.checkpoints import add_checkpoints
 from trainingkit.sync.script.loop_checks import check_weight
 from trainingkit.sync.script.steps import BeforeGradient, ScriptModel
 
@@ -75,7 +76,7 @@ def compress_sharded(
         ddp = wrap_in_ddp(shards, group, bucket_mb=None, kind=StepDDP, bucket_views=False)
         inner = build_sync(ddp, codec, **settings)
     inner.follow_script(status_group, script_model)
-    return ShardedSync(script_model, shards, inner)
+    return add_checkpoints(ShardedSync(script_model, shards, inner), script_model, group)
 
 
 class ShardedScriptModel(ScriptModel):
@@ -123,6 +124,10 @@ class ShardedScriptModel(ScriptModel):
         for module in self.module.modules():
             if isinstance(module, FSDPModule):
                 module.reshard()
+
+    def from_shard(self, shard: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+        """Wrap a local shard in a DTensor with the placement of `like`."""
+        return dtensor_like(shard.to(like.device), like) if isinstance(like, DTensor) else shard
 
     def union_over_shards(self, names: set[str]) -> set[str]:
         """Return the union of `names` over all ranks of this replica."""
@@ -216,10 +221,10 @@ class ShardedSync(ReplicaSync):
             finally:
                 self._model.after_write()
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore the state, which includes this rank's shards under local steps."""
         self._model.before_read()
-        super().load_state_dict(state_dict)
+        super()._restore(state_dict)
 
     def detach(self) -> None:
         """Switch permanently to an uncompressed, unweighted mean."""

@@ -3,6 +3,7 @@
 Each line imports only from the lines below it.
 
     build, replay          Build a synchronizer for a codec, and decode recorded messages outside a run.
+    resume/                Checkpoints of a script: each rank's own state, and its conversion for other ranks.
     local_steps/           Local steps with a sync round every H steps, and the switch to and from them.
     gradients/             Gradient exchange at every step, compressed or plain.
     contract, protocols    `Sync`, the interface for scripts, and the members that only the trainer uses.

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import collective_device, combined_digest, send_tensors, tensor_digest
 from trainingkit.compat.ddp import broadcast_coalesced, ignored_names, replace_buffer_broadcast, stock_buffer_broadcast
+from trainingkit.compat.modules import non_persistent_buffers
 from trainingkit.compat.tensors import sparse_parts
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
@@ -46,6 +47,19 @@ def align_model(model: nn.Module, group: dist.ProcessGroup, *, buffers: bool) ->
     align_tensors({name: tensor for name, tensor in named if name not in ignored}, group)
 
 
+def persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the dense, unsharded buffers that the model's `state_dict` includes, without running its hooks."""
+    return {
+        name: buffer
+        for prefix, module in model.named_modules()
+        for name, buffer in module.named_buffers(prefix, recurse=False)
+        if name.rpartition(".")[2] not in non_persistent_buffers(module)
+        and type(buffer) is torch.Tensor
+        and buffer.layout == torch.strided
+        and not buffer.is_meta
+    }
+
+
 def align_tensors(named: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -> set[str]:
     """Overwrite each tensor that differs from rank 0's, and return the names of those that differed on any rank.
 
@@ -58,7 +72,7 @@ def align_tensors(named: Mapping[str, torch.Tensor], group: dist.ProcessGroup) -
         return set()
     tensors = [(name, plain) for name, tensor in named.items() for plain in _plain_tensors(tensor)]
     own = [_TensorSummary(name, _describe_layout(named[name]), tensor_digest(plain)) for name, plain in tensors]
-    if _same_on_all_ranks(combined_digest(entry.layout + entry.digest for entry in own), group):
+    if same_on_all_ranks(combined_digest(entry.layout + entry.digest for entry in own), group):
         return set()
     tables = [[_TensorSummary(*entry) for entry in table] for table in all_gather_json(own, group)]
     _check_layouts_match(tables)
@@ -88,7 +102,8 @@ def _describe_layout(tensor: torch.Tensor) -> str:
     return f"{list(tensor.shape)} {str(tensor.dtype).removeprefix('torch.')}{frozen}"
 
 
-def _same_on_all_ranks(digest: str, group: dist.ProcessGroup) -> bool:
+def same_on_all_ranks(digest: str, group: dist.ProcessGroup) -> bool:
+    """Return whether all ranks passed the same digest. All ranks of the group must call this."""
     number = int(digest, 16) >> 1
     extremes = torch.tensor([number, -number], device=collective_device(group))
     dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)

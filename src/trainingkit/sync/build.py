@@ -54,6 +54,7 @@ from trainingkit.sync.gradients.compressed import CompressedSync
 from trainingkit.sync.gradients.hidden import HiddenSync, can_hide, check_hiding, has_room_to_hide, has_stateful_buffers
 from trainingkit.sync.gradients.hidden_script import ScriptHiddenSync
 from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
+from trainingkit.sync.gradients.resumed_buckets import REBUILD_STEPS, ResumedBuckets
 from trainingkit.sync.gradients.step_ddp import StepDDP, VectorsLastDDP
 from trainingkit.sync.local_steps.switching import ScriptSwitchingSync, SwitchingSync
 from trainingkit.sync.parameters import (
@@ -76,9 +77,6 @@ from trainingkit.sync.transport import (
     set_up_exchange,
 )
 from trainingkit.tuning import Tuner
-
-REBUILD_STEPS = 2
-"""The initial steps that are sent uncompressed, because DDP rebuilds its buckets during them."""
 
 NOTHING_COMPRESSED = (
     "Gradients of this model are sent in bf16 and not compressed further: outside embeddings and the head it has no "
@@ -159,6 +157,8 @@ def build_sync(
         group = new_group(dist.get_process_group_ranks(ddp_process_group(model)), timeout_s)
         kind = HiddenSync if isinstance(model, StepDDP) else ScriptHiddenSync
         make = partial(kind, optimizer=optimizer, group=group, always=hidden)
+    elif auto.for_script:
+        make = partial(CompressedSync, resumed=ResumedBuckets(ddp_process_group(model)))
     builder = _CompressionBuilder(
         model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner, make
     )
@@ -372,10 +372,10 @@ def _wrapping_advice(model: nn.Module) -> str:
     if any(name.endswith("FullyShardedDataParallel") for name in kinds):
         return "Shard it with fully_shard (FSDP2) in place of FullyShardedDataParallel, or train it without compress."
     if kinds & {"lightning.LightningModule", "pytorch_lightning.LightningModule"}:
-        return "Lightning wraps it later: call compress(trainer.strategy.model) in a callback's on_train_start."
+        return "Lightning wraps it later: add the callback trainingkit.integrations.lightning.Compress instead."
     if "transformers.PreTrainedModel" in kinds:
         return (
-            "Under transformers' Trainer call compress(trainer.model_wrapped) in a callback's on_train_begin. In "
+            "Under transformers' Trainer add the callback trainingkit.integrations.transformers.Compress instead. In "
             "a loop of your own wrap it first: model = DistributedDataParallel(model)."
         )
     if isinstance(compiled_source(model), DistributedDataParallel):

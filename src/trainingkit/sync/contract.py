@@ -1,8 +1,8 @@
 """`Sync`, the base class of all synchronizers, which keep the gradients or weights of all ranks in agreement.
 
 The class defines what a script needs. It inherits what only the trainer uses from the protocols in `sync.protocols`.
-A subclass implements `describe` and overrides `micro_batch`, `commit`, `abort` and `state_dict` as needed. The other
-members do nothing by default. `tests/sync/test_sync_contract.py` tests the shared behavior.
+A subclass implements `describe` and overrides `micro_batch`, `commit`, `abort`, `_copy_state` and `_restore` as needed.
+The other members do nothing by default. `tests/sync/test_sync_contract.py` tests the shared behavior.
 
 The functions at the end clip gradients, and tell which kind of synchronizer saved a state.
 """
@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -57,6 +57,20 @@ UNFINISHED, UNSENT = "unfinished", "unsent"
 """A step whose exchange a lost rank has interrupted, and one rank's gradients in that step."""
 
 
+class Checkpoints(Protocol):
+    """Converts between a synchronizer's state and the state that a script stores (`sync.resume`)."""
+
+    rank_name: str
+
+    def pack(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Add everything else that belongs to this rank."""
+        ...
+
+    def load(self, state_dict: dict[str, Any], restore: Callable[[dict[str, Any]], None]) -> None:
+        """Load a result of `pack`, and pass the synchronizer's part to `restore`."""
+        ...
+
+
 class _FormerNames:
     """The names that earlier releases used for members of `Sync`."""
 
@@ -88,6 +102,8 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
         module: The module to call for a forward pass.
         ranks: Number of synchronized ranks.
     """
+
+    _checkpoints: Checkpoints | None = None
 
     def __init__(self, module: nn.Module, *, ranks: int) -> None:
         self._module = module
@@ -170,11 +186,42 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
         return self.describe()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state to store in a checkpoint."""
-        return {}
+        """Return a copy of this rank's state in host memory, to store in a checkpoint.
+
+        After `compress`, it includes whatever else differs between ranks, such as the optimizer state under local
+        steps. Save it on every rank, in a file per rank or with `torch.distributed.checkpoint`.
+        """
+        state = self._copy_state()
+        return state if self._checkpoints is None else self._checkpoints.pack(state)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore a state from `state_dict`."""
+        """Restore a state from `state_dict`. All ranks must call this.
+
+        After `compress`, the state of another rank or of another number of ranks is converted, with a warning.
+
+        Raises:
+            CheckpointError: If the state belongs to a different model.
+        """
+        if self._checkpoints is None:
+            self._restore(state_dict)
+        else:
+            self._checkpoints.load(state_dict, self._restore)
+
+    def use_checkpoints(self, checkpoints: Checkpoints) -> None:
+        """Pass `state_dict` and `load_state_dict` through `checkpoints`. The trainer saves the other state itself."""
+        self._checkpoints = checkpoints
+
+    @property
+    def rank_name(self) -> str:
+        """After `compress`, the key of this rank's entry in `state_dict`, such as "rank-1-of-2". Otherwise empty."""
+        return "" if self._checkpoints is None else self._checkpoints.rank_name
+
+    def _copy_state(self) -> dict[str, Any]:
+        """Return a copy of the synchronizer's own state."""
+        return {}
+
+    def _restore(self, state_dict: dict[str, Any]) -> None:
+        """Restore the synchronizer's own state."""
 
     def detach(self) -> None:
         """Switch permanently to plain DDP."""

@@ -87,8 +87,8 @@ def test_one_rank_that_compresses_alone_is_told(pool: Pool) -> None:
     ("module", "name", "advice"),
     [
         ("torch.distributed.fsdp", "FullyShardedDataParallel", "without compress"),
-        ("lightning.pytorch.core.module", "LightningModule", "on_train_start"),
-        ("transformers.modeling_utils", "PreTrainedModel", "on_train_begin"),
+        ("lightning.pytorch.core.module", "LightningModule", "integrations.lightning"),
+        ("transformers.modeling_utils", "PreTrainedModel", "integrations.transformers"),
         ("mine", "Net", "Wrap it first"),
     ],
 )

@@ -34,6 +34,7 @@ from trainingkit.sync.contract import Sync, SyncStats, is_local_steps, log_detac
 from trainingkit.sync.gradients.bucket_exchange import CompressedBuckets, PlainBuckets
 from trainingkit.sync.gradients.buckets import Buckets, BucketShape, Codecs, PolicyReporter, decode_mean_gradients
 from trainingkit.sync.gradients.residuals import extract_residuals, on_host
+from trainingkit.sync.gradients.resumed_buckets import ResumedBuckets
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.hooks import register_bucket_hook
 from trainingkit.sync.parameters import (
@@ -65,6 +66,7 @@ class CompressedSync(Sync):
         formats: Chooses per-bucket codecs if `sync.adaptive` is set.
         plain_steps: Number of initial uncompressed steps. Two are needed if DDP will rebuild its buckets.
         residuals: Where residuals are kept if the model is on a GPU (see `sync.transport`).
+        resumed: Lets a script's DDP resume with the buckets of its checkpoint, and without uncompressed steps.
 
     Attributes:
         weight: This rank's weight in the mean. Equal weights give DDP's mean. A residual is sent with the next step's
@@ -89,6 +91,7 @@ class CompressedSync(Sync):
         formats: BucketFormats,
         plain_steps: int = 0,
         residuals: str = "auto",
+        resumed: ResumedBuckets | None = None,
     ) -> None:
         register_bucket_hook(ddp, self._on_bucket)
         super().__init__(ddp, ranks=dist.get_world_size(ddp_process_group(ddp)))
@@ -103,6 +106,7 @@ class CompressedSync(Sync):
         self._meter = meter
         self._network = network
         self._plain_left = plain_steps
+        self._resumed = resumed
         self.detached = False
         self._names = parameter_names(ddp.module)
         self.step_tracker = StepTracker()
@@ -243,7 +247,7 @@ class CompressedSync(Sync):
             "detached": self.detached,
         }
 
-    def state_dict(self) -> dict[str, Any]:
+    def _copy_state(self) -> dict[str, Any]:
         """Return a copy of `state_views` in host memory."""
         return on_host(self.state_views(), copy=True)
 
@@ -263,9 +267,10 @@ class CompressedSync(Sync):
         formats = self.formats.state_dict()
         chosen = {**({"pilot": policy} if policy else {}), **({"values": formats} if formats else {})}
         rounding = {"plain_reference": self._plain_reference} if self._plain_reference else {}
-        return {"steps": self.steps, "detached": self.detached, **chosen, **rounding}
+        layout = {} if self._resumed is None else self._resumed.state(self._policy_feed.shapes, self._plain_left)
+        return {"steps": self.steps, "detached": self.detached, **chosen, **rounding, **layout}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state saved by the same rank. A state of plain DDP or local steps resets this synchronizer.
 
         Raises:
@@ -288,6 +293,8 @@ class CompressedSync(Sync):
         self.formats.load_state_dict(progress.get("values", {}))
         self.detached = progress.get("detached", False)
         self._plain_reference = progress.get("plain_reference", 0.0)
+        if self._resumed is not None:
+            self._resumed.load(progress)
 
     @property
     def wire_format(self) -> list[Any]:
@@ -378,11 +385,16 @@ class CompressedSync(Sync):
         if any(parameter not in self._names for parameter in bucket.parameters()):
             self._register_new_parameters()
         shape = BucketShape.from_ddp_bucket(bucket, self._names)
+        if self._resumed is not None and self._resumed.must_regroup(bucket, shape):
+            return self._resumed.regroup(bucket, shape, self._send_bucket)
+        return self._send_bucket(bucket.buffer(), shape)
+
+    def _send_bucket(self, buffer: torch.Tensor, shape: BucketShape) -> Future[torch.Tensor]:
         self._policy_feed.shapes.append(shape)
         self._timer.bucket_ready()
         if self._is_plain:
-            return self._plain.send(bucket.buffer(), shape, scale=self._scale, add_residuals=self._adds_residuals)
-        return self._compressed_buckets.send(bucket.buffer(), shape, scale=self._scale)
+            return self._plain.send(buffer, shape, scale=self._scale, add_residuals=self._adds_residuals)
+        return self._compressed_buckets.send(buffer, shape, scale=self._scale)
 
     def _follow_embeddings(self) -> None:
         """Apply the policy's choice of whether to compress embeddings, which loading a checkpoint can change."""
@@ -408,6 +420,8 @@ class CompressedSync(Sync):
         self.commit_open_step()
         self._open_step = True
         check_weight(self.weight)
+        if self._resumed is not None:
+            self._plain_left = self._resumed.begin_exchange(self.steps, self._plain_left)
         self._sent_weight = self.weight
         self._policy_feed.shapes = []
         previous, self.level = self.level, self.policy.at(self.steps)

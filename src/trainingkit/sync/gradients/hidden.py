@@ -340,12 +340,12 @@ class HiddenSync(CompressedSync):
         self.finish_update()
         return self._state_with_trial_weights()
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state. One from `salvage` may restart an exchange, so all ranks must call this."""
         self.wait()
         self._pending = None
         self._trial.discard()
-        super().load_state_dict(state_dict)
+        super()._restore(state_dict)
         self._trial.weights = {p: self._trial.buffer(p).copy_(y) for p, y in self._by_parameter(state_dict, AHEAD)}
         if UNFINISHED in state_dict:
             self._resend(state_dict[UNFINISHED], state_dict.get(UNSENT) or {})

@@ -182,9 +182,9 @@ class ScriptHiddenSync(HiddenSync, StepListener):
             state["pending"] = {"means": means, "settings": pending.settings}
         return state
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state from `state_dict`."""
-        super().load_state_dict(state_dict)
+        super()._restore(state_dict)
         self._own, self._previous, self._limit = None, None, state_dict.get("limit")
         self._is_wanted, self._trains_in_eval_mode = True, state_dict.get("eval_mode", False)
         if "pending" in state_dict:

@@ -80,7 +80,7 @@ class PlainDDP(Sync):
         """Remove the hooks that check the training loop."""
         self._step_tracker.close()
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Warn if the state has residuals from a compressed run, which plain DDP drops."""
         if state_dict.get("own"):
             LOG.warning("the snapshot's residuals were dropped: plain DDP has no use for them")
@@ -98,7 +98,7 @@ class SingleProcess(Sync):
         """Return the name and the bytes per step for the report."""
         return {"name": "one process", "fp32_bytes": 0}
 
-    def state_dict(self) -> dict[str, Any]:
+    def _copy_state(self) -> dict[str, Any]:
         """Return a copy of `state_views` in host memory."""
         return on_host(self.state_views(), copy=True)
 
@@ -106,7 +106,7 @@ class SingleProcess(Sync):
         """Return the residuals of a multi-rank run that have not been applied yet."""
         return {"own": dict(self._pending), "answer": {}} if self._pending is not None else {}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Load residuals from `redistribute_residuals`, and add each once to its parameter's next gradient.
 
         Raises:
@@ -132,7 +132,7 @@ class SingleProcess(Sync):
     def salvage(self) -> dict[str, Any]:
         """Also remove the hooks that would apply the residuals. See `Sync.salvage`."""
         state = self.state_views()
-        self.load_state_dict({})
+        self._restore({})
         return state
 
     def _add_residual(self, name: str, parameter: torch.Tensor) -> None:

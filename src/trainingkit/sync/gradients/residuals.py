@@ -141,6 +141,16 @@ def redistribute_residuals(states: Sequence[ResidualState], world_size: int) -> 
     ]
 
 
+def without_residuals(sync_state: Any) -> Any:
+    """Return a sync state with zero error-feedback residuals, for a rank that borrows it from another."""
+    if not isinstance(sync_state, Mapping):
+        return sync_state
+    if "own" in sync_state and "answer" in sync_state:
+        zeros = {name: torch.zeros((), dtype=t.dtype).expand(t.shape) for name, t in sync_state["own"].items()}
+        return {**sync_state, "own": zeros, "answer": {}}
+    return {key: without_residuals(item) for key, item in sync_state.items()}
+
+
 def sum_pending_error(states: Sequence[ResidualState]) -> dict[str, torch.Tensor]:
     """Return the compression error that has not been sent yet, by name: the mean of `own` plus the sum of `answer`.
 

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import send_tensors, tensor_digest
-from trainingkit.core.errors import PeerLost, StepError
+from trainingkit.core.errors import CheckpointError, PeerLost, StepError
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.sync.contract import SyncStats
@@ -34,8 +34,6 @@ from trainingkit.sync.local_steps.bucket import ModelBucket, all_finite
 from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
-
-STATUS_BYTES = 24
 
 FINAL_ROUND_ATTEMPTS = 2
 """Number of attempts at the final round in `settle`."""
@@ -74,10 +72,17 @@ class StatusExchange:
         self.group = group
         self.sent_bytes = 0
 
-    def announce(self, *, replaced: bool, training: bool = True, steps: int = 0) -> Callable[[], GroupStatus]:
-        """Start exchanging this rank's status, and return a function that waits for it. All ranks must call this."""
-        self.sent_bytes += STATUS_BYTES
-        values = torch.tensor([training, steps, replaced], dtype=torch.int64)
+    def announce(
+        self, rounds: int, *, replaced: bool, training: bool = True, steps: int = 0
+    ) -> Callable[[], GroupStatus]:
+        """Start exchanging this rank's status, and return a function that waits for it. All ranks must call this.
+
+        Args:
+            rounds: The number of earlier sync rounds. It differs between ranks only if they loaded different states,
+                in which case the returned function raises CheckpointError.
+        """
+        values = torch.tensor([training, steps, replaced, rounds, -rounds], dtype=torch.int32)
+        self.sent_bytes += values.nbytes
         work = dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True)
 
         @functools.cache
@@ -85,7 +90,15 @@ class StatusExchange:
             assert work is not None
             with detect_lost_peers():
                 work.wait()
-            any_training, max_steps, any_replaced = values.tolist()
+            any_training, max_steps, any_replaced, most, negated_fewest = values.tolist()
+            if most != -negated_fewest:
+                raise CheckpointError(
+                    "The ranks resumed from different states, so their global models differ.",
+                    field="sync.rounds",
+                    found=f"between {-negated_fewest} and {most} sync rounds",
+                    expected="the same number on all ranks",
+                    next_step="Call sync.load_state_dict() on every rank, with states from the same checkpoint.",
+                )
             return GroupStatus(bool(any_training), max_steps, bool(any_replaced))
 
         return wait
@@ -230,10 +243,12 @@ class Rounds:
         covered = (parameter for each in self.fragments for parameter in each.parameters())
         check_all_synchronized(self._optimizer, self._module, covered)
         since = fragment.since
-        self.started += 1
         if self.status_exchange is not None:
             early, self.next_status = self.next_status, None
-            self._statuses[fragment] = early or self.status_exchange.announce(replaced=bool(fragment.replaced))
+            self._statuses[fragment] = early or self.status_exchange.announce(
+                self.started, replaced=bool(fragment.replaced)
+            )
+        self.started += 1
         if not fragment.launch():
             self._report_reset(fragment, since)
 

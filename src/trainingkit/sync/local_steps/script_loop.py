@@ -16,9 +16,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.compat.ddp import ignored_names
 from trainingkit.compat.tensors import local_tensor
 from trainingkit.core.logging import LOG
+from trainingkit.sync.alignment import align_tensors, persistent_buffers
 from trainingkit.sync.contract import SyncStats
+from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.local_steps.bucket import ModelBucket
@@ -113,7 +116,9 @@ class ScriptLoop:
             return
         while True:
             replaced = any(fragment.replaced for fragment in self._rounds.fragments)
-            pending = self._status_exchange.announce(training=False, steps=self._sync.steps, replaced=replaced)
+            pending = self._status_exchange.announce(
+                self._rounds.started, training=False, steps=self._sync.steps, replaced=replaced
+            )
             status = pending()
             if not status.training:
                 break
@@ -124,6 +129,14 @@ class ScriptLoop:
             self._sync.end_step(taken=False)
         if status.replaced:
             self._rounds.align()
+
+    def align_buffers(self) -> None:
+        """Give all replicas the buffers of the first one, as DDP does before a forward pass. All must call this."""
+        ignored = ignored_names(self._model.module)
+        buffers = {name: each for name, each in persistent_buffers(self._model.module).items() if name not in ignored}
+        if buffers and self._status_exchange is not None:
+            with detect_lost_peers():
+                align_tensors(buffers, self._status_exchange.group)
 
     def record_weights(self) -> None:
         """Record weights that the synchronizer wrote, so that they are not mistaken for a loaded checkpoint."""

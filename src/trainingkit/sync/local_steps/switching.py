@@ -91,7 +91,7 @@ class SwitchingSync(Sync):
     @property
     def scaler(self) -> Any:
         """The loop's GradScaler. Local steps use it only to detect a script's skipped steps."""
-        return self.gradients.scaler
+        return self.gradients.scaler if self.rounds is None else self.rounds.scaler or self.gradients.scaler
 
     @scaler.setter
     def scaler(self, scaler: Any) -> None:
@@ -206,7 +206,7 @@ class SwitchingSync(Sync):
         texts = {str(_local_steps_spec(level)) for level in self.gradients.policy.levels if level.local_steps}
         return is_local_steps(state_dict) and state_dict["spec"] in texts and not was_detached(state_dict)
 
-    def state_dict(self) -> dict[str, Any]:
+    def _copy_state(self) -> dict[str, Any]:
         """Return a copy of `state_views` in host memory."""
         return on_host(self.state_views(), copy=True)
 
@@ -216,7 +216,7 @@ class SwitchingSync(Sync):
             return self.gradients.state_views()
         return {**self.rounds.state_views(), GRADIENTS_KEY: self.gradients.state_views()}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state and its mode. All ranks must call this.
 
         A detached state of local steps is ignored, and training continues from the current weights.
@@ -391,7 +391,7 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
             return stats
         return {**stats, "steps": stats["steps"] + self.rounds.steps, "rounds": self.rounds.rounds}
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state and its mode. All ranks must call this.
 
         Raises:
@@ -400,7 +400,7 @@ class ScriptSwitchingSync(SwitchingSync, StepListener):
         if self.rounds is not None:
             self.rounds.rest()
             self.rounds.leave_script()
-        super().load_state_dict(state_dict)
+        super()._restore(state_dict)
 
     def close(self) -> None:
         """Remove the hooks and stop the exchange threads."""

@@ -165,7 +165,8 @@ class LocalStepsSync(Sync):
 
         This applies the sync rounds in flight, and runs a final round for the steps since. In a script, a rank that
         runs out of batches early waits here, and takes part in the other ranks' rounds with weight zero. If the final
-        round fails twice, its steps are lost and a warning is logged.
+        round fails twice, its steps are lost and a warning is logged. A script's ranks also get rank 0's buffers,
+        unless DDP's buffer broadcast is off. Each rank keeps its own optimizer state.
 
         Returns:
             Whether there was anything to merge.
@@ -177,6 +178,8 @@ class LocalStepsSync(Sync):
         self._loop.pause()
         self._loop.join_remaining_rounds()
         merged = self._rounds.finish()
+        if not isinstance(self.module, DistributedDataParallel) or self.module.broadcast_buffers:
+            self._loop.align_buffers()
         self._loop.record_weights()
         return merged
 
@@ -288,7 +291,7 @@ class LocalStepsSync(Sync):
         totals = {"steps": self.steps, "rounds": self.rounds, "sent_bytes": sent_bytes, "decayed": decayed}
         return {**self.describe(), **totals}
 
-    def state_dict(self) -> dict[str, Any]:
+    def _copy_state(self) -> dict[str, Any]:
         """Return a copy of `state_views` in host memory."""
         return on_host(self.state_views(), copy=True)
 
@@ -301,6 +304,8 @@ class LocalStepsSync(Sync):
         if self._detached:
             self._rounds.copy_local_to_global()
         counts = {"steps": self.steps, "rounds": self.rounds, "detached": self._detached}
+        if self._loop is not None and self._loop.steps.unreported:
+            counts["unreported"] = self._loop.steps.unreported
         return {**counts, **collect_state_views(self.fragments, self.spec, self.owner)}
 
     def rest(self) -> None:
@@ -355,7 +360,7 @@ class LocalStepsSync(Sync):
         self.steps, self._rounds.started = progress["steps"], progress["rounds"]
 
     @cpu_default_device()
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+    def _restore(self, state_dict: dict[str, Any]) -> None:
         """Restore a state saved by the same rank, including its local weights. All ranks must call this.
 
         Rounds in flight are discarded. A state from gradient exchange makes the current weights the global model.
@@ -384,6 +389,7 @@ class LocalStepsSync(Sync):
         else:
             disable_gradient_sync(self.module)
         if self._loop is not None:
+            self._loop.steps.restart(unreported=state_dict.get("unreported", 0))
             self._loop.record_weights()
 
     def close(self) -> None:

@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from trainingkit.compat.checkpoint import is_initializing_optimizer
 from trainingkit.compat.tensors import current_backward, local_tensor, version
 from trainingkit.sync.hooks import ModuleHook
 from trainingkit.sync.parameters import parameter_names
@@ -63,6 +64,10 @@ class ScriptModel:
 
     def after_write(self) -> None:
         """Make weights that the synchronizer wrote visible to the next forward pass."""
+
+    def from_shard(self, shard: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
+        """Return the tensor that is distributed like `like`, and of which this rank holds `shard`."""
+        return shard
 
     def union_over_shards(self, names: set[str]) -> set[str]:
         """Return the parameter names that any rank of this replica passed. All of those ranks must call this."""
@@ -347,9 +352,18 @@ class StepCounter:
 
         scaler.update = update_and_end_step
 
+    @property
+    def unreported(self) -> int:
+        """The number of steps that `flush` would report."""
+        return self._skipped + self._is_unfinished()
+
+    def restart(self, *, unreported: int) -> None:
+        """Forget the current step, and continue from a checkpoint that has this many unreported steps."""
+        self._skipped, self._forwards, self._backwards, self._current_reported = unreported, 0, 0, False
+
     def flush(self) -> None:
         """Report all skipped steps when the loop pauses or ends. An unfinished step counts as skipped."""
-        if (self._backwards and not self._current_reported) or self._loss_was_unused(steps=1):
+        if self._is_unfinished():
             self.skip()
         self._report_skipped_steps()
 
@@ -381,6 +395,8 @@ class StepCounter:
 
     def on_optimizer_step(self) -> None:
         """Report the step as taken, unless a GradScaler is set, whose `update()` reports it instead."""
+        if not self._backwards and is_initializing_optimizer():
+            return
         if self.scaler is None:
             self.set_scaler(calling_scaler())
         if self.scaler is None:
@@ -399,6 +415,9 @@ class StepCounter:
         skipped, self._skipped = self._skipped, 0
         for _ in range(skipped):
             self._on_step_end(False)
+
+    def _is_unfinished(self) -> bool:
+        return bool(self._backwards and not self._current_reported) or self._loss_was_unused(steps=1)
 
     def _loss_was_unused(self, *, steps: int) -> bool:
         """Return whether the forward passes of `steps` steps have run without a backward pass."""

@@ -30,7 +30,13 @@ from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.reading import read_state
 from trainingkit.sync.contract import AHEAD, is_local_steps
-from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, moments, redistribute_residuals
+from trainingkit.sync.gradients.residuals import (
+    ResidualState,
+    extract_residuals,
+    moments,
+    redistribute_residuals,
+    without_residuals,
+)
 from trainingkit.sync.local_steps.state import final_model, gradient_state, redistribute
 from trainingkit.sync.protocols import LoopHooks
 from trainingkit.trainer.session.session import Session
@@ -170,16 +176,6 @@ def _mean_residuals(states: list[ResidualState]) -> ResidualState:
 def residuals_of(state: Mapping[str, Any], name: str) -> ResidualState:
     """Select one parameter's residuals, so that converting them needs no model-sized temporaries."""
     return extract_residuals({kind: {name: values[name]} for kind, values in state.items() if name in values})
-
-
-def without_residuals(sync_state: Any) -> Any:
-    """Return a sync state with zero error-feedback residuals, for a rank that borrows it from another."""
-    if not isinstance(sync_state, Mapping):
-        return sync_state
-    if "own" in sync_state and "answer" in sync_state:
-        zeros = {name: torch.zeros((), dtype=t.dtype).expand(t.shape) for name, t in sync_state["own"].items()}
-        return {**sync_state, "own": zeros, "answer": {}}
-    return {key: without_residuals(item) for key, item in sync_state.items()}
 
 
 def read_rank(snapshot: LocatedSnapshot, rank: int) -> tuple[dict[str, Tensor], dict[str, Any]]:

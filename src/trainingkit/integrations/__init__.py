@@ -1,0 +1,7 @@
+"""`compress` for other training frameworks, with exact saving and resuming. Each module imports only its framework.
+
+transformers    `Compress`, a callback for transformers' Trainer and TRL's trainers
+lightning       `Compress`, a callback for Lightning
+accelerate      `compress`, for a loop that uses Accelerate
+rank_files      the files in which these store each rank's state
+"""

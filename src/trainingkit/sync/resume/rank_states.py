@@ -1,0 +1,230 @@
+"""The state that `compress` gives a script to store, and its conversion for other ranks.
+
+`RankStates` has the entries of the synchronizer's state, as in earlier releases, and one more, such as "rank-1-of-2".
+That entry holds everything that the rank saves, and only it is loaded. `torch.distributed.checkpoint` (DCP) keeps one
+copy of entries with the same name, and loads only the entries that a new object already has. The name is therefore
+unique to the rank, and the value is a tuple, which DCP stores as a whole.
+
+    sync           the synchronizer's state
+    optimizer      under local steps, the optimizer's class, parameter shapes and state by position
+    scaler         under local steps, the state of the GradScaler
+    buffers        the module buffers that have changed, and whether they differ between ranks (`own_buffers`)
+    fingerprints   digests that recognize the weights in the same checkpoint
+
+A state is converted without communication, and each conversion leaves the shared parts equal on all ranks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import OrderedDict
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from trainingkit.compat.checkpoint import find_stored_entries, register_dict_subclass
+from trainingkit.sync.contract import AHEAD, is_local_steps
+from trainingkit.sync.gradients.residuals import without_residuals
+from trainingkit.sync.local_steps.state import GRADIENTS_KEY, final_model, gradient_state, redistribute
+
+State = dict[str, Any]
+
+NAME = re.compile(r"rank-(\d+)-of-(\d+)(?:-shard-(\d+)-of-(\d+))?")
+OLD_CHECKPOINT = "old_checkpoint"
+"""Marks a state that DCP loads from a checkpoint without rank entries. Its value says whether ranks had own names."""
+SAVE_ON_EVERY_RANK = "Save sync.state_dict() on every rank, in a file per rank or with torch.distributed.checkpoint."
+
+
+class Place(NamedTuple):
+    """Which replica a process belongs to (`rank`), and which part of the model it holds (`shard`)."""
+
+    rank: int = 0
+    ranks: int = 1
+    shard: int = 0
+    shards: int = 1
+
+    @staticmethod
+    def in_group(group: dist.ProcessGroup | None) -> Place:
+        """Return this process's place, given the ranks that hold the same part of the model."""
+        if group is None:
+            return Place()
+        members = dist.get_process_group_ranks(group)
+        first, size = min(members), len(members)
+        shard = first // size if max(members) - first == size - 1 else first
+        return Place(group.rank(), size, shard, dist.get_world_size() // size)
+
+    @staticmethod
+    def parse(name: object) -> Place | None:
+        """Return the place with this name, or None if it names none."""
+        match = NAME.fullmatch(str(name))
+        return Place(*(int(number) for number in match.groups() if number is not None)) if match else None
+
+    def __str__(self) -> str:
+        shard = f"-shard-{self.shard}-of-{self.shards}" if (self.shard, self.shards) != (0, 1) else ""
+        return f"rank-{self.rank}-of-{self.ranks}{shard}"
+
+    def has_same_shard(self, other: Place) -> bool:
+        """Return whether both processes hold the same part of the model."""
+        return (self.shard, self.shards) == (other.shard, other.shards)
+
+    def select(self, stored: Collection[Place]) -> list[Place]:
+        """Return the stored states that this process needs: its own, or else all of its shard, or else any one."""
+        if self in stored:
+            return [self]
+        return sorted(filter(self.has_same_shard, stored)) or sorted(stored)[:1]
+
+
+class RankStates(dict[str, Any]):
+    """A dict that, when DCP loads into it, asks for the entries that the checkpoint has and this rank needs."""
+
+    _is_adapted = False
+
+    def items(self):  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the entries. DCP calls this to plan a load."""
+        if not self._is_adapted and (stored := find_stored_entries(self)) is not None:
+            self._is_adapted = True
+            self._adapt(*stored)
+        return super().items()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle as a standard dict, which `torch.load(weights_only=True)` accepts."""
+        return OrderedDict, (), None, None, iter(super().items())
+
+    def _adapt(self, name: str, entries: State) -> None:
+        own, stored = next(iter(rank_entries(self)), Place()), rank_entries(entries)
+        self.clear()
+        if stored:
+            self.update(dict.fromkeys(map(str, own.select(stored))))
+        else:
+            # Only empty dicts can be added, because DCP would look for any other value in the checkpoint.
+            has_own_name = str(dist.get_rank() if dist.is_initialized() else 0) in re.findall(r"\d+", name)
+            self.update(entries | {OLD_CHECKPOINT: {"own_name": {}} if has_own_name else {}})
+
+
+register_dict_subclass(RankStates)
+
+
+def rank_entries(state_dict: Mapping[str, Any]) -> dict[Place, Any]:
+    """Return the entries that belong to a rank. States of earlier releases have none."""
+    return {place: state_dict[name] for name in state_dict if (place := Place.parse(name)) is not None}
+
+
+class Converted(NamedTuple):
+    """What one rank loads.
+
+    Attributes:
+        sync: The state for the synchronizer.
+        saved: The entry from which the optimizer state, the scaler and the buffers come. It may be empty.
+        is_borrowed: Whether that entry is another rank's, and so must not replace what the script has loaded.
+        warning: What differs from an uninterrupted run, or "".
+    """
+
+    sync: State
+    saved: State
+    is_borrowed: bool = False
+    warning: str = ""
+
+
+def convert(state_dict: Mapping[str, Any], own: Place, weights: Mapping[str, torch.Tensor]) -> Converted:
+    """Return what the process at `own` loads from a stored state.
+
+    Args:
+        weights: This rank's current trainable weights, flat and by name.
+    """
+    entries = {place: value[0] for place, value in rank_entries(state_dict).items()}
+    if not entries:
+        return _convert_released(dict(state_dict), own, weights)
+    places = own.select(entries)
+    source = places[0]
+    saved, lost = entries[source], _list_own_parts(entries[source])
+    if source == own:
+        return Converted(saved["sync"], saved)
+    if not source.has_same_shard(own):
+        warning = (
+            f"The resume is not exact: {own} loaded the state of {source}, which has another part of the model. It "
+            "continues from the model's loaded weights, without residuals, outer momentum or steps since the last "
+            f"sync round. {SAVE_ON_EVERY_RANK} Call sync.settle() before a save that will be resharded."
+        )
+        return Converted(_keep_counters(saved["sync"], weights), {}, warning=warning if saved["sync"] else "")
+    if len(places) == source.ranks != own.ranks:
+        state = _resize([entries[place]["sync"] for place in places], own.ranks)
+        warning = f"The checkpoint was saved by {source.ranks} ranks, and {own.ranks} continue. All start from its "
+        warning += "global model, and share the updates that had not reached it."
+        if saved.get("optimizer"):
+            warning += f" Rank r gets the optimizer state of rank (r mod {source.ranks})."
+        return Converted(state, entries[places[own.rank % len(places)]], warning=warning * bool(lost and not own.rank))
+    warning = (
+        f"The resume is not exact: {own} loaded the state of {source}, and lacks its own {', '.join(lost)}. It "
+        f"continues without residuals, and takes the rest from that state. {SAVE_ON_EVERY_RANK}"
+    )
+    return Converted(without_residuals(saved["sync"]), saved, True, warning if lost else "")
+
+
+def _resize(states: list[State], ranks: int) -> State:
+    """Return the state that every new rank loads, given the states of all old ranks."""
+    if not is_local_steps(states[0]):
+        state = gradient_state([{GRADIENTS_KEY: each} for each in states], None)
+        return {key: value for key, value in state.items() if key != AHEAD}
+    state = redistribute(states, alone=ranks == 1)
+    return state | {"merged": final_model(states)} if ranks == 1 else state
+
+
+def _keep_counters(state: State, weights: Mapping[str, torch.Tensor]) -> State:
+    """Return a state with the same step counts, in which the current weights are the global model."""
+    if not is_local_steps(state):
+        return {key: value for key, value in state.items() if key not in ("own", "answer", "moment", AHEAD, "pending")}
+    current = {name: values.to("cpu", copy=True) for name, values in weights.items()}
+    return {key: value for key, value in state.items() if key != GRADIENTS_KEY} | {
+        "update": {"own": {}, "answer": {}},
+        "local": current,
+        "launched": current if any(each["flying"] for each in state["fragments"]) else {},
+        "agreed": {"parameters": {name: each.float() for name, each in current.items()}, "momentum": {}, "mean": {}},
+    }
+
+
+def _convert_released(state: State, own: Place, weights: Mapping[str, torch.Tensor]) -> Converted:
+    """Return a state of an earlier release. If DCP stored it, each entry is that of an unknown rank."""
+    if OLD_CHECKPOINT not in state:
+        return Converted(state, {})
+    is_own = bool(state.pop(OLD_CHECKPOINT)) or own == Place()
+    _add_empty_dicts(state)
+    if is_own or not state:
+        return Converted(state, {})
+    warning = (
+        "The resume is not exact: this distributed checkpoint is from an earlier release, and kept the synchronizer's "
+        "state of only one rank. Training continues from the global model, without residuals."
+    )
+    if own.shards > 1:
+        return Converted(_keep_counters(state, weights), {}, warning=warning)
+    if is_local_steps(state):
+        state["local"] = state["agreed"]["parameters"]
+        state["launched"] = {name: state["local"][name] for name in state["launched"]}
+    return Converted(without_residuals(state), {}, warning=warning)
+
+
+def _add_empty_dicts(state: State) -> None:
+    """Add the entries that DCP has omitted because they were empty."""
+    if is_local_steps(state):
+        state["update"] = {"own": {}, "answer": {}} | state.get("update", {})
+        state["agreed"] = {"momentum": {}, "mean": {}} | state["agreed"]
+        state.setdefault("launched", {})
+        _add_empty_dicts(state.get(GRADIENTS_KEY, {}))
+    elif "own" in state:
+        state.setdefault("answer", {})
+
+
+def _list_own_parts(saved: State) -> list[str]:
+    """Name the parts of a rank's entry that differ between ranks."""
+    state = saved["sync"]
+    holders = (state, state.get("update", {}), state.get(GRADIENTS_KEY, {}))
+    parts = {
+        "residuals": any(bool(values.any()) for each in holders for values in each.get("own", {}).values()),
+        "local steps": any(each["since"] or each["flying"] for each in state.get("fragments", ())),
+        "trial weights": AHEAD in state,
+        "optimizer state": saved.get("optimizer"),
+        "loss scale": saved.get("scaler"),
+        "buffers": saved["buffers"] and saved["own_buffers"],
+    }
+    return [name for name, differs in parts.items() if differs]
