@@ -125,6 +125,29 @@ def test_other_shards_continue_from_the_last_sync_round(pool: Pool, tmp_path: Pa
     assert first[1] == second[1] and "another part of the model" in first[2]
 
 
+def shards_from_rank_0(context: Context, codec: str) -> tuple[str, str]:
+    script = Script(codec, shards=2)
+    script.train(range(3))
+    script.save_distributed(context.tmp / "all")
+    if context.rank == 0:
+        torch.save(script.sync.state_dict(), context.tmp / "sync.pt")
+    script.finish()
+    script = Script(codec, shards=2)
+    script.load_distributed(context.tmp / "all")
+    with logged_warnings() as warnings:
+        script.sync.load_state_dict(torch.load(context.tmp / "sync.pt"))
+    script.train(range(3, 7))
+    return script.finish()[0], " ".join(warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", [DILOCO, INT4])
+def test_shards_that_load_the_state_of_rank_0_warn_and_stay_equal(pool: Pool, codec: str):
+    weights, warnings = zip(*pool.run(shards_from_rank_0, 4, codec), strict=True)
+    assert len(set(weights)) == 1
+    assert ["not exact" in each for each in warnings] == [False, True, True, True]
+
+
 def from_a_release(context: Context, codec: str, shards: int, name: str) -> tuple[float, str]:
     """Releases stored the same entries without the rank's own. Return the error as a fraction of the update."""
     script, name = Script(codec, shards=shards, sgd=True), name.format(context.rank)

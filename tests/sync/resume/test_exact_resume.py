@@ -73,7 +73,7 @@ def test_each_codec_resumes_from_files_and_distributed_checkpoints(pool: Pool, r
 @pytest.mark.slow
 @pytest.mark.parametrize("save_at", [0, 1, 2])
 def test_a_checkpoint_from_before_ddp_rebuilt_its_buckets(pool: Pool, save_at: int):
-    pool.run(resumes, 2, INT4, {}, save_at)
+    pool.run(resumes, 2, INT4, {"sgd": True}, save_at)
 
 
 def skips_before_saving(context: Context) -> None:
@@ -141,7 +141,10 @@ def loads_another_model(context: Context) -> None:
     script = Script(DILOCO)
     initial = {name: value.clone() for name, value in script.model.state_dict().items()}
     script.train(range(4))
-    script.sync.load_state_dict(script.sync.state_dict())
+    state = script.sync.state_dict()
+    script.finish()
+    script = Script("every(3)|none")
+    script.sync.load_state_dict(state)
     script.model.load_state_dict(initial)
     script.finish()
     torch.testing.assert_close(script.model.state_dict(), initial, rtol=0, atol=1e-6)
