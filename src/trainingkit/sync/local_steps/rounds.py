@@ -35,6 +35,8 @@ from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit.sync.protocols import FragmentMessages, RoundTap
 from trainingkit.sync.transport import RoundTransport
 
+STATUS_BYTES = 20
+
 FINAL_ROUND_ATTEMPTS = 2
 """Number of attempts at the final round in `settle`."""
 
@@ -82,7 +84,7 @@ class StatusExchange:
                 in which case the returned function raises CheckpointError.
         """
         values = torch.tensor([training, steps, replaced, rounds, -rounds], dtype=torch.int32)
-        self.sent_bytes += values.nbytes
+        self.sent_bytes += STATUS_BYTES
         work = dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True)
 
         @functools.cache
