@@ -17,16 +17,18 @@ from support.slow_link import pretend_link
 
 DILOCO = "every(3, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|none"
 STREAMING = f"every(4, fragments=2, delay=1)|{INT4}"
-SAVE_AT, STEPS = 5, 9
+SAVE_AT = 5
 
 
 def resumes(context: Context, codec: str, options: dict[str, Any], save_at: int = SAVE_AT) -> bool:
     """Compare each way to save and load, with the synchronizer loaded first and last. Return `local_steps`."""
     files, distributed = context.tmp / "files", context.tmp / "distributed"
+    save_at += 4 * (codec == "auto")  # by then it has measured enough steps, and has made its last choice
+    steps = save_at + 4
     link = pretend_link(context, 1e3) if codec == "auto" else contextlib.nullcontext()
     with link:
         script = Script(codec, **options)
-        script.train(range(STEPS))
+        script.train(range(steps))
         local_steps, expected = script.sync.local_steps, script.finish()
         script = Script(codec, **options)
         script.train(range(save_at))
@@ -35,14 +37,14 @@ def resumes(context: Context, codec: str, options: dict[str, Any], save_at: int 
         if not options.get("shards"):
             loads.append((Script.load_files, files))
             script.save_files(files)
-        script.train(range(save_at, STEPS))
+        script.train(range(save_at, steps))
         assert script.finish() == expected, "saving changed the run"
         for load, folder in loads:
             for sync_first in (False, True):
                 script = Script(codec, **options)
                 with logged_warnings() as warnings:
                     load(script, folder, sync_first=sync_first)
-                    script.train(range(save_at, STEPS))
+                    script.train(range(save_at, steps))
                 assert script.finish() == expected, (load.__name__, sync_first)
                 assert codec == "auto" or not warnings
     return local_steps

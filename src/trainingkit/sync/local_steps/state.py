@@ -1,6 +1,7 @@
 """Save, load and convert the state of local steps. Tensors are flat and keyed by parameter name.
 
     spec         the codec string
+    replaced     in a converted state, the parameters that may differ between ranks; the next round aligns them
     unreported   the steps that a script has skipped on this rank, and that `steps` does not count yet
     fragments    per fragment: its parameter names, the weight and steps since its last round, the round in flight,
                  and the residual lost to decay

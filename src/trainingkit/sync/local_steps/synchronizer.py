@@ -381,6 +381,8 @@ class LocalStepsSync(Sync):
             check_model(state_dict, self.fragments)
             load_fragments(state_dict, self.fragments, self.spec, self.owner)
             self.steps, self._rounds.started = state_dict["steps"], state_dict["rounds"]
+            if "replaced" in state_dict:
+                self._rounds.adopt_replaced(set(state_dict["replaced"]))
         if was_detached(state_dict) and not local_steps:
             log_detached(state_dict)
         self._detached = was_detached(state_dict) and local_steps

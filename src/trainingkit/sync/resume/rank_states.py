@@ -179,6 +179,7 @@ def _keep_counters(state: State, weights: Mapping[str, torch.Tensor]) -> State:
     return {key: value for key, value in state.items() if key != GRADIENTS_KEY} | {
         "update": {"own": {}, "answer": {}},
         "local": current,
+        "replaced": list(current),
         "launched": current if any(each["flying"] for each in state["fragments"]) else {},
         "agreed": {"parameters": {name: each.float() for name, each in current.items()}, "momentum": {}, "mean": {}},
     }
