@@ -283,7 +283,7 @@ def with_islands(cluster: Cluster, links: Sequence[Mapping[str, Any]], host_of_r
     place = {name: index for index, name in enumerate(dict.fromkeys(host_of_rank))}
     chain: dict[int, list[tuple[float, float]]] = {}
     for link in links:
-        first, second = sorted(place[host_of_rank[link[end]]] for end in ("source", "target"))
+        first, second = sorted(place[host_of_rank[int(link[end])]] for end in ("source", "target"))
         if second == first + 1:
             chain.setdefault(second, []).append((link["latency_s"], link["bandwidth_bps"]))
     count = cluster.devices

@@ -24,20 +24,22 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.models.deferred import materialize
-from trainingkit.parallel.blocks import outline_model
+from trainingkit.parallel.blocks import count_parameters, outline_model
 from trainingkit.precision.frozen_base import cast_frozen_base
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
-from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
 
 CHOICE = "compute type"
 MIN_GAIN = 0.1
 """The speedup that bf16 needs. The margin also covers the per-layer checks that only a bf16 run makes."""
 MIN_TIMED_WIDTH, MIN_UNTIMED_WIDTH = 128, 512
 """Models below the first width always use fp32. Without a timing, bf16 needs the second width."""
+LARGE_PARAMETERS = 10_000_000
+"""A model of this size is timed even with `run.tune = false`, which the `finetune` recipe sets."""
 TRIAL_TOKENS = 512
 """A longer micro-batch is shortened to about this. bf16 gains more with more tokens, so the error favors fp32."""
 _RUN_KEY = {"choice": CHOICE}
@@ -103,10 +105,11 @@ def _vote(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus 
     width = _width(model)
     # A budget was checked against the predicted dtype, and a worker that joins must reach the members' choice alone.
     may_time = width >= MIN_TIMED_WIDTH and config.memory.budget is None and not session.is_elastic
-    if may_time and session.tuner is not None and corpus is not None and isinstance(config, Recipe):
+    may_time &= session.tuner is not None or count_parameters(model) >= LARGE_PARAMETERS
+    if may_time and corpus is not None and isinstance(config, Recipe):
         try:
             batch = _trial_batch(config, session, corpus)
-            return _time_dtypes(FirstBatch(config, session, model, batch), session.tuner)
+            return _time_dtypes(FirstBatch(config, session, model, batch), session.tuner or Tuner(users_cache()))
         except Exception:  # Training may work where a trial does not, for example if the block cannot be copied.
             LOG.warning("bf16 could not be timed against fp32, so the model's width decides", exc_info=True)
     if width >= MIN_UNTIMED_WIDTH:
