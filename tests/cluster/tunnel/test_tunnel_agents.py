@@ -26,10 +26,10 @@ from trainingkit.cluster import interface, network
 from trainingkit.cluster.network import Address, ThreadedServer
 from trainingkit.cluster.tunnel.fan_out import FanOut
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
-from trainingkit.cluster.tunnel.links import POOL_SIZE
+from trainingkit.cluster.tunnel.links import POOL_SIZE, Downlink
 from trainingkit.cluster.tunnel.local import LocalAgent
 from trainingkit.cluster.tunnel.protocol import encode
-from trainingkit.cluster.tunnel.streams import MAX_HANDSHAKES, tls_context
+from trainingkit.cluster.tunnel.streams import MAX_HANDSHAKES, Stream, tls_context
 from trainingkit.cluster.tunnel.tunnel import Tunnel, TunnelEvent
 from trainingkit.core.errors import ClusterError, ConfigError
 
@@ -367,6 +367,26 @@ class Proxy:
                 sink.sendall(data)
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)
+
+
+def test_a_host_that_keeps_an_idle_connection_does_not_look_killed() -> None:
+    async def close(spares: int, still_open: int) -> bool:
+        link, pairs = Downlink(Stream()), [socket.socketpair() for _ in range(spares)]
+        streams = [(await asyncio.get_running_loop().connect_accepted_socket(Stream, near))[1] for near, _ in pairs]
+        for stream in streams:
+            link.add_spare(stream)
+        link.close()
+        for stream, (_, far) in list(zip(streams, pairs, strict=True))[still_open:]:
+            far.close()
+            await stream.closed.wait()
+        looks_killed = link.has_lost_all_spares()
+        link.close_spares()
+        for stream, (_, far) in zip(streams, pairs, strict=True):
+            await stream.closed.wait()
+            far.close()
+        return looks_killed
+
+    assert [asyncio.run(close(*case)) for case in ((3, 0), (3, 1), (0, 0))] == [True, False, False]
 
 
 def test_the_wire_is_encrypted_and_a_host_learns_that_it_was_reported_as_ended(hosts) -> None:

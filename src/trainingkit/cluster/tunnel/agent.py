@@ -44,6 +44,11 @@ from trainingkit.cluster.tunnel.streams import (
 
 RETURN_S, RETURN_ROUND_TRIPS, MAX_RETURN_S = 3.0, 6, 20.0
 """A living host reconnects in three round trips. It gets twice that, and time for a lost packet and a retry."""
+KILLED_S, KILLED_ROUND_TRIPS = 0.25, 4
+"""The shorter wait if all of a host's connections have closed together, as they do when its processes are killed.
+
+No wait is needed for safety. A host notices a silent hub (`GAP_S`) before its shortest `membership.grace_s` has passed.
+"""
 GOODBYE_S = 1.0
 HUB_RETRY_S, DIRECT_RETRY_S = 0.5, 10.0
 REMINDER_S = 60.0
@@ -98,6 +103,7 @@ class Agent:
         self._uplinks: dict[str, Uplink] = {}
         self._downlinks: dict[str, Downlink] = {}
         self._ended: set[str] = set()
+        self._closed_at: dict[str, float] = {}
         self._replaced_hubs: list[str] = []
         self._times_reported_ended = 0
         self._fan_out_port = 0
@@ -217,8 +223,9 @@ class Agent:
                 del self._hosts[ip]
                 self._update_host(self._own)
                 self._report("host_left", f"The host at {real_address} has disconnected.")
-                if ending == "goodbye" or (ending == "closed" and await self._fails_to_return(ip, link.round_trip_s)):
+                if ending == "goodbye" or (ending == "closed" and await self._fails_to_return(ip, link)):
                     self._ended.add(ip)
+        link.close_spares()
 
     def _rejection_reason(self, version: int, ip: str) -> str | None:
         if version != protocol.VERSION:
@@ -229,16 +236,24 @@ class Agent:
             return f"it has reached its limit of {MAX_HOSTS} hosts"
         return None
 
-    async def _fails_to_return(self, ip: str, round_trip_s: float) -> bool:
+    async def _fails_to_return(self, ip: str, link: Downlink) -> bool:
         """Return whether a host whose control connection has just been closed may be reported as ended.
 
         A proxy in front of a relay closes the connections of all hosts at once. Reporting all of them would leave the
-        run without members, so a relay needs one other host whose connection has survived.
+        run without members, so a relay needs one other host whose connection has survived. Any hub waits longer
+        in that case, and also if the host still has an idle connection, because it is then probably alive.
         """
-        closed_at = time.monotonic()
-        await asyncio.sleep(min(RETURN_S + RETURN_ROUND_TRIPS * round_trip_s, MAX_RETURN_S))
-        has_survivor = not self._settings.is_relay or any(link.since < closed_at for link in self._downlinks.values())
-        return has_survivor and ip not in self._downlinks
+        closed_at = self._closed_at[ip] = time.monotonic()
+        deadline = closed_at + min(RETURN_S + RETURN_ROUND_TRIPS * link.round_trip_s, MAX_RETURN_S)
+
+        def has_survivor() -> bool:
+            return any(each.since < closed_at for each in self._downlinks.values())
+
+        await asyncio.sleep(min(KILLED_S + KILLED_ROUND_TRIPS * link.fastest_round_trip_s, deadline - closed_at))
+        is_alone = all(each == ip or at < closed_at - RETURN_S for each, at in self._closed_at.items())
+        if not (link.has_lost_all_spares() and (is_alone or has_survivor())):
+            await asyncio.sleep(deadline - time.monotonic())
+        return (has_survivor() or not self._settings.is_relay) and ip not in self._downlinks
 
     def _update_host(self, host: Host) -> None:
         """On the hub, store a host's entry, decide which launch may train, and tell all hosts."""

@@ -226,13 +226,15 @@ class Downlink(Link):
     Attributes:
         since: When the other agent registered, as a `time.monotonic` value.
         round_trip_s: The round-trip time as of the last ping.
+        fastest_round_trip_s: The shortest round trip so far, which has waited in no queue.
     """
 
     def __init__(self, control: Stream) -> None:
         super().__init__()
         self.control = control
         self.since = time.monotonic()
-        self.round_trip_s = 0.0
+        self.round_trip_s = self.fastest_round_trip_s = 0.0
+        self._last_spares: list[Stream] = []
         self._spares: asyncio.Queue[Stream | None] = asyncio.Queue()
 
     @property
@@ -253,7 +255,7 @@ class Downlink(Link):
             while (message := await control.receive("ping", "offer", "goodbye"))[0] != "goodbye":
                 self._record_contact()
                 if message[0] == "ping":
-                    has_pinged, self.round_trip_s = True, control.round_trip_s()
+                    has_pinged, (self.round_trip_s, self.fastest_round_trip_s) = True, control.round_trips_s()
                     control.send("ping")
                 else:
                     on_offer(message[1:])
@@ -271,13 +273,22 @@ class Downlink(Link):
             self._spares.put_nowait(stream)
 
     def close(self) -> None:
-        """Close the control connection and the spares. Forwarded connections stay open."""
+        """Close the control connection. Forwarded connections stay open, and the spares until `close_spares`."""
         if self.control is not None:
             self.control.close()
             self.control = None
             while not self._spares.empty():
-                (self._spares.get_nowait() or Stream()).close()
+                self._last_spares.append(self._spares.get_nowait() or Stream())
             self._spares.put_nowait(None)
+
+    def has_lost_all_spares(self) -> bool:
+        """Return whether the other side has closed the idle connections too, after `close`."""
+        return bool(self._last_spares) and not any(each.is_open for each in self._last_spares)
+
+    def close_spares(self) -> None:
+        """Close the idle connections, after `close`."""
+        while self._last_spares:
+            self._last_spares.pop().close()
 
     async def _take_connection(self) -> Stream:
         while True:

@@ -36,8 +36,8 @@ _VALIDITY = datetime.datetime(1950, 1, 1), datetime.datetime(9999, 12, 31)
 """The widest range that a certificate can have, so that a wrong clock does no harm."""
 _KEEPALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 60}
 """Refreshes the NAT entries of idle connections, and gives up after 15 minutes, as TCP does for busy ones."""
-_TCP_INFO = struct.Struct("68xII")
-"""The smoothed round-trip time and its variation in Linux's `tcp_info`, in microseconds."""
+_TCP_INFO = struct.Struct("68xII72xI")
+"""The smoothed round-trip time, its variation and the shortest one in Linux's `tcp_info`, in microseconds."""
 _TASKS: set[asyncio.Task[None]] = set()
 
 
@@ -78,13 +78,13 @@ class Stream(asyncio.Protocol):
             raise ConnectionResetError
         return value
 
-    def round_trip_s(self) -> float:
-        """Return a high estimate of the round-trip time under the current load, or 0 if it is unknown."""
+    def round_trips_s(self) -> tuple[float, float]:
+        """Return a high estimate of the round-trip time under the current load, and the shortest one, or zeros."""
         with contextlib.suppress(OSError, struct.error):
             info = self.extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            mean_us, variation_us = _TCP_INFO.unpack(info)
-            return (mean_us + 4 * variation_us) / 1e6
-        return 0.0
+            mean_us, variation_us, shortest_us = _TCP_INFO.unpack(info)
+            return (mean_us + 4 * variation_us) / 1e6, min(mean_us, shortest_us) / 1e6
+        return 0.0, 0.0
 
     def send(self, kind: str, *fields: Any) -> None:
         """Send a message, unless the connection has ended."""
