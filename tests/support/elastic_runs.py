@@ -128,6 +128,12 @@ def changes(run: RunFolder, *kinds: str) -> list[EventRecord]:
     return [each for each in records_of(run, EventRecord) if each.event in (kinds or ("leave", "join", "regroup"))]
 
 
+def check_catch_up(hosts: Hosts, host: int) -> None:
+    """Check that the host that joined last reached the members' state by replay, so that they waited for no tensor."""
+    joined = max(changes(hosts.run(host), "join"), key=lambda each: (each.attempt, each.detail["received_bytes"]))
+    assert joined.detail["copied_bytes"] == 0 and joined.detail["received_bytes"] > 0, hosts.output()
+
+
 def final_weights(run: RunFolder) -> tuple[int, dict[str, torch.Tensor]]:
     snapshot, _ = newest_good(run.snapshots)
     assert snapshot is not None

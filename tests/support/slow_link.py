@@ -21,7 +21,7 @@ def pretend_link(context: Context, rate: float, compute_s: float = 0.5) -> Itera
     """Replace the probe and the timings. `rate` is in bytes per second. Yields the list of the real measurements."""
     measured: list[Measurement] = []
 
-    def probe(_group: object, _control: object, gradient_bytes: int, _device: object) -> Network:
+    def probe(_group: object, _control: object, gradient_bytes: int, *_rest: object) -> Network:
         return Network(tuple(range(context.world_size)), ring_bytes(gradient_bytes, context.world_size), Link(rate))
 
     def row(real: Measurement) -> list[float]:

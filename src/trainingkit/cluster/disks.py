@@ -7,6 +7,7 @@ Each rank therefore creates a probe file and looks for the probe files of the ot
 from __future__ import annotations
 
 import uuid
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -71,6 +72,11 @@ def detect_disks(folder: Path, store: Store, rank: int, world_size: int) -> Disk
         store.set(f"disks/{key}/{rank}", value)
         return [raw.decode() for raw in store.multi_get([f"disks/{key}/{each}" for each in range(world_size)])]
 
+    return find_disks(folder, rank, all_gather)
+
+
+def find_disks(folder: Path, rank: int, all_gather: Callable[[str, str], Sequence[str]]) -> Disks:
+    """Do the work of `detect_disks`, with a function that takes a key and this rank's value, and returns all values."""
     # A new name each time: a network file system cannot have cached its absence, and a copied folder cannot hold it.
     probe = folder / f".probe-{uuid.uuid4().hex}"
     probe.touch()
@@ -79,6 +85,6 @@ def detect_disks(folder: Path, store: Store, rank: int, world_size: int) -> Disk
         leader_of = [int(text) for text in all_gather("lowest", str(lowest))]
     finally:
         probe.unlink(missing_ok=True)
-    for each in range(world_size):
+    for each in range(len(leader_of)):
         leader_of[each] = leader_of[leader_of[each]]
     return Disks(rank, tuple(leader_of))

@@ -46,6 +46,14 @@ def freeze_gc() -> None:
     gc.freeze()
 
 
+def collect_garbage(*, freeze: bool) -> None:
+    """Run a full collection, which skips frozen objects such as the imported ones. `freeze` selects `freeze_gc`."""
+    if freeze:
+        freeze_gc()
+    else:
+        gc.collect()
+
+
 def unfreeze_gc() -> None:
     """Make frozen objects collectable again."""
     gc.unfreeze()

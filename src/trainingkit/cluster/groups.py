@@ -12,33 +12,35 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import os
 import socket
-import stat
 import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.network import connect_default_group, connect_group
+from trainingkit.cluster.gloo_batch import GlooBatch
+from trainingkit.cluster.network import borrowed_socket, connect_default_group, connect_group, open_sockets
 from trainingkit.compat.distributed import (
     Store,
     naming_group,
     nccl_backends,
     nccl_group_call,
     reset_group_names,
+    reusing_gloo_backends,
     set_group_timeout,
 )
 from trainingkit.core.errors import PeerLost
 
 _TRACKED: list[dist.ProcessGroup] = []
 _CONNECT_S: list[float] = []
+_BATCHES: list[GlooBatch] = []
+_CONNECTED: list[dist.ProcessGroup] = []
+"""Gloo backends of all ranks that no group has taken yet."""
 _CREATED: weakref.WeakKeyDictionary[Any, Counter[str]] = weakref.WeakKeyDictionary()
 """For each default group, how many groups of each set of its ranks have been created."""
 _Socket = tuple[int, int]
@@ -61,12 +63,12 @@ class GroupSockets:
         if not self.enabled:
             yield
             return
-        self._before = _list_open_sockets()
+        self._before = open_sockets()
         try:
             yield
         finally:
             with self._lock:
-                self._recorded |= _list_open_sockets() - self._before
+                self._recorded |= open_sockets() - self._before
                 self._before = None
             if self._is_cut:
                 self.cut()
@@ -75,7 +77,7 @@ class GroupSockets:
         """Shut down all recorded connections, and any new ones until `reset` is called. This is thread-safe."""
         with self._lock:
             self._is_cut = True
-            opening = _list_open_sockets() - self._before if self._before is not None else set[_Socket]()
+            opening = open_sockets() - self._before if self._before is not None else set[_Socket]()
             for descriptor, inode in self._recorded | opening:
                 _shut_down_socket(descriptor, inode)
             self._recorded.clear()
@@ -119,6 +121,26 @@ def connecting_within(seconds: float) -> Iterator[None]:
         raise _not_connected_error(error) from error
     finally:
         _CONNECT_S.pop()
+        _CONNECTED.clear()
+
+
+def is_reconnecting() -> bool:
+    """Return whether groups are being rebuilt in mid-run, in `connecting_within`. That is the same on all ranks."""
+    return bool(_CONNECT_S)
+
+
+def use_connected(batch: GlooBatch) -> None:
+    """Build the next groups of all ranks on a batch's backends, until `connecting_within` ends. All ranks call this.
+
+    Raises:
+        PeerLost: If a backend could not be connected.
+    """
+    try:
+        _CONNECTED[:] = [backend.result() for backend in batch.backends]
+    except RuntimeError as error:
+        raise _not_connected_error(error) from error
+    batch.backends.clear()
+    _BATCHES[:] = [batch]
 
 
 def abort_collectives(device: torch.device) -> None:
@@ -158,7 +180,7 @@ def close_groups() -> None:
 
 def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist.ProcessGroup:
     try:
-        with GROUP_SOCKETS.recording():
+        with GROUP_SOCKETS.recording(), reusing_gloo_backends(_CONNECTED) if _CONNECTED else contextlib.nullcontext():
             group = connect(timeout_s=min([timeout_s, *_CONNECT_S]))
     except RuntimeError as error:  # Gloo has no error class for a failed connection.
         if _CONNECT_S:
@@ -178,23 +200,7 @@ def _not_connected_error(error: Exception) -> PeerLost:
     )
 
 
-def _list_open_sockets() -> set[_Socket]:
-    sockets = set()
-    for path in Path("/dev/fd").iterdir():
-        with contextlib.suppress(OSError):
-            status = os.fstat(int(path.name))
-            if stat.S_ISSOCK(status.st_mode):
-                sockets.add((int(path.name), status.st_ino))
-    return sockets
-
-
 def _shut_down_socket(descriptor: int, inode: int) -> None:
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        copy = os.dup(descriptor)
-        stack.callback(os.close, copy)
-        if os.fstat(copy).st_ino != inode:
-            return
-        connection = socket.socket(fileno=copy)
-        stack.callback(connection.detach)
+    with contextlib.suppress(OSError), borrowed_socket(descriptor, inode) as connection:
         if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getpeername():  # listeners have none
             connection.shutdown(socket.SHUT_RDWR)

@@ -28,6 +28,8 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 NUMERIC_PACKAGES = ("trainingkit", "torch", "transformers", "numpy")
 CPU_STAGING_BYTES = 64 << 20
 """The default limit of `snapshot.staging` on a CPU, where staging competes with training for memory."""
+ELASTIC_STAGING_BYTES = 256 << 20
+"""The same in an elastic run, which takes a snapshot after each change of its members."""
 AVAILABLE_FRACTION = 0.5
 """The part of a host's available memory that its ranks together may use by default."""
 
@@ -122,6 +124,7 @@ def staging_limit(
     *,
     on_gpu: bool,
     budgeted: bool = False,
+    elastic: bool = False,
     local_ranks: int = 1,
     available_bytes: int | None = None,
 ) -> int:
@@ -130,6 +133,7 @@ def staging_limit(
     Args:
         setting: The value of `snapshot.staging`.
         budgeted: Whether `memory.budget` is set. On a CPU, training then gets the whole budget.
+        elastic: Whether the members may change.
         local_ranks: The number of ranks on this host.
         available_bytes: Host memory that training leaves free. By default it is measured, within cgroup limits.
     """
@@ -137,7 +141,8 @@ def staging_limit(
         return parse_bytes(setting, field="snapshot.staging")
     available = available_memory() if available_bytes is None else max(0, available_bytes)
     share = int(AVAILABLE_FRACTION * available / local_ranks)
-    return share if on_gpu else min(share, 0 if budgeted else CPU_STAGING_BYTES)
+    cpu_bytes = ELASTIC_STAGING_BYTES if elastic else CPU_STAGING_BYTES
+    return share if on_gpu else min(share, 0 if budgeted else cpu_bytes)
 
 
 @dataclass(frozen=True)

@@ -17,13 +17,24 @@ from trainingkit.core.errors import ClusterError
 
 MAX_MESSAGE_BYTES = 64 << 20
 """Default size limit of one rank's message."""
+INLINE_BYTES = 1024
+SIZE_BYTES = 8
+MAX_DIRECT_RANKS = 16
+MAX_DIRECT_BYTES = 1 << 20
 
 
-def all_gather_json(value: Any, group: dist.ProcessGroup | None, *, max_bytes: int = MAX_MESSAGE_BYTES) -> list[Any]:
+def all_gather_json(
+    value: Any,
+    group: dist.ProcessGroup | None,
+    *,
+    max_bytes: int = MAX_MESSAGE_BYTES,
+    inline_bytes: int = INLINE_BYTES,
+) -> list[Any]:
     """Return the values of all ranks of `group` in rank order.
 
     Args:
         group: None means a single process, not the default group.
+        inline_bytes: Messages up to this size, which is the same on all ranks, take one round trip instead of two.
 
     Raises:
         ClusterError: On every rank, if a message exceeds `max_bytes` or is not JSON.
@@ -31,14 +42,31 @@ def all_gather_json(value: Any, group: dist.ProcessGroup | None, *, max_bytes: i
     payload = _encode(value)
     if group is None:
         return [_decode(payload, 0)]
-    own_size = torch.tensor([len(payload)], device=_device(group))
-    gathered = [torch.empty_like(own_size) for _ in range(dist.get_world_size(group))]
-    dist.all_gather(gathered, own_size, group=group)
-    sizes = [_checked_size(int(size), rank, max_bytes) for rank, size in enumerate(gathered)]
-    own = _to_tensor(payload.ljust(max(sizes)), group)  # JSON ignores trailing spaces
-    messages = [torch.empty_like(own) for _ in sizes]
-    dist.all_gather(messages, own, group=group)
-    return [_decode(_to_bytes(message), rank) for rank, message in enumerate(messages)]
+
+    def gather(data: bytes) -> list[bytes]:
+        return [_to_bytes(row) for row in all_gather_rows(_to_tensor(data, group), group)]
+
+    # JSON ignores trailing spaces.
+    frames = gather(len(payload).to_bytes(SIZE_BYTES) + payload[:inline_bytes].ljust(inline_bytes))
+    sizes = [_checked_size(int.from_bytes(frame[:SIZE_BYTES]), rank, max_bytes) for rank, frame in enumerate(frames)]
+    if max(sizes) > inline_bytes:
+        rests = gather(payload.ljust(max(sizes))[inline_bytes:])
+        frames = [frame + rest for frame, rest in zip(frames, rests, strict=True)]
+    return [_decode(frame[SIZE_BYTES:], rank) for rank, frame in enumerate(frames)]
+
+
+def all_gather_rows(row: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
+    """Return each rank's `row` [n] as a tensor [ranks, n].
+
+    Gloo's ring passes a row through ranks - 1 links in turn. Small rows are therefore sent to all ranks directly.
+    """
+    ranks = group.size()
+    rows = row.new_empty(ranks, len(row))
+    if 2 < ranks <= MAX_DIRECT_RANKS and row.is_cpu and row.nbytes <= MAX_DIRECT_BYTES:
+        dist.all_to_all_single(rows, row.repeat(ranks, 1), group=group)
+    else:
+        dist.all_gather(list(rows.unbind()), row, group=group)
+    return rows
 
 
 def broadcast_json(

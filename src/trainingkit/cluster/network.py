@@ -14,14 +14,14 @@ from __future__ import annotations
 import contextlib
 import datetime
 import json
+import os
 import re
 import socket
+import stat
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
-
-import psutil
 
 from trainingkit.cluster.interface import reachable_interface, select_nccl_interface
 from trainingkit.cluster.tunnel.local import LocalAgent, active_agent, agent_for
@@ -39,6 +39,7 @@ DEFAULT_PORT = 29400
 ACCEPT_POLL_S = 0.05
 MAX_SERVED_CONNECTIONS = 256
 STORE_RETRY_S = 0.2
+_NEW_DEVICE = threading.Lock()
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[0-9a-fA-F:.]+)\]|(?P<host>[\w.-]*))(?::(?P<port>[0-9]{1,5}))?")
 
 
@@ -301,9 +302,11 @@ def _tunneled_gloo_device(store: Store, rank: int, ranks: int, timeout: datetime
 
     if (agent := active_agent()) is None:
         return None
-    before = _listening_ports(agent.ip)
-    device = gloo_device(agent.ip)
-    store.set(f"tunnel/{rank}", json.dumps([agent.ip, sorted(_listening_ports(agent.ip) - before)]))
+    with _NEW_DEVICE:
+        before = _listening_ports(agent.ip)
+        device = gloo_device(agent.ip)
+        opened = _listening_ports(agent.ip) - before
+    store.set(f"tunnel/{rank}", json.dumps([agent.ip, sorted(opened)]))
     keys = [f"tunnel/{each}" for each in range(ranks)]
     store.wait(keys, timeout)
     for ip, ports in map(json.loads, store.multi_get(keys)):
@@ -316,8 +319,38 @@ def _tunneled_gloo_device(store: Store, rank: int, ranks: int, timeout: datetime
 
 
 def _listening_ports(ip: str) -> set[int]:
-    connections = psutil.Process().net_connections("tcp4")
-    return {each.laddr.port for each in connections if each.status == psutil.CONN_LISTEN and each.laddr.ip == ip}
+    """Return the ports at `ip` on which this process listens. psutil would read the kernel's whole table of sockets."""
+    ports = set()
+    for descriptor, inode in open_sockets():
+        with contextlib.suppress(OSError), borrowed_socket(descriptor, inode) as each:
+            is_listener = each.family == socket.AF_INET and each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+            if is_listener and (address := bound_address(each)).host == ip:
+                ports.add(address.port)
+    return ports
+
+
+def open_sockets() -> set[tuple[int, int]]:
+    """Return the file descriptor of each socket of this process, with the inode that tells whether it was reused."""
+    sockets = set()
+    for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208  Paths would take longer than the system calls.
+        with contextlib.suppress(OSError):
+            status = os.fstat(descriptor)
+            if stat.S_ISSOCK(status.st_mode):
+                sockets.add((descriptor, status.st_ino))
+    return sockets
+
+
+@contextlib.contextmanager
+def borrowed_socket(descriptor: int, inode: int) -> Iterator[socket.socket]:
+    """Yield an entry of `open_sockets` as a socket, which stays open. Raise OSError if its owner has closed it."""
+    copy = os.dup(descriptor)
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, copy)
+        if os.fstat(copy).st_ino != inode:
+            raise OSError("the file descriptor has been reused")
+        connection = socket.socket(fileno=copy)
+        stack.callback(connection.detach)
+        yield connection
 
 
 def _interface_to(store: Store, backend: str) -> contextlib.AbstractContextManager[None]:

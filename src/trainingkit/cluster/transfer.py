@@ -2,7 +2,7 @@
 
 A process group's timeout applies to one collective, so a single large broadcast fails on a slow link even while data
 is flowing. Here data is sent in chunks that take about `CHUNK_S` seconds each. After every chunk all ranks of the
-group, including those that only wait, join a small all-reduce that acknowledges it and sets the size of the next one.
+group, including those that only wait, join a small collective that acknowledges it and sets the size of the next one.
 A transfer therefore times out only when it stalls.
 """
 
@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 import xxhash
 
+from trainingkit.cluster.messages import MAX_DIRECT_RANKS, SIZE_BYTES, all_gather_rows
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import format_bytes, format_seconds
@@ -63,6 +64,7 @@ def send_tensors(
     receivers: Collection[int] | None = None,
     label: str = "Transferring tensors",
     after_chunk: Callable[[], None] = lambda: None,
+    first_chunk_bytes: int = MIN_CHUNK_BYTES,
 ) -> int:
     """Copy the source's tensors into those of the receivers, in place, and return their size in bytes.
 
@@ -72,8 +74,9 @@ def send_tensors(
         tensors: Tensors of matching shapes and dtypes on the source and the receivers. Ignored on other ranks.
         source: The sender's rank within `group`.
         receivers: Ranks within `group` that receive. By default, all but the source.
-        label: Title of the progress bar.
+        label: Title of the progress bar. An empty one shows no progress.
         after_chunk: Called after each chunk, for example to release the pages of memory-mapped tensors.
+        first_chunk_bytes: The same on all ranks. A larger one saves round trips, but must arrive within the timeout.
 
     Raises:
         PeerLost: If a rank fails or the link stalls for the group's timeout. The tensors may be partly overwritten.
@@ -81,8 +84,8 @@ def send_tensors(
     transfer = _Transfer(group, source, receivers, label)
     targets = [tensor.detach() for tensor in tensors] if transfer.sends or transfer.receives else []
     dense = [tensor.contiguous() for tensor in targets]
-    n_bytes = transfer.announce(sum(tensor.nbytes for tensor in dense))
-    transfer.run([_as_bytes(tensor) for tensor in dense], n_bytes, after_chunk)
+    n_bytes, _ = transfer.announce(sum(tensor.nbytes for tensor in dense))
+    transfer.run([_as_bytes(tensor) for tensor in dense], n_bytes, after_chunk, first_chunk_bytes)
     for target, received in zip(targets, dense, strict=True):
         if transfer.receives and received is not target:
             target.copy_(received)
@@ -97,8 +100,12 @@ def send_bytes(
     receivers: Collection[int] | None = None,
     label: str = "Transferring data",
     max_bytes: int | None = None,
+    inline_bytes: int = 0,
 ) -> bytearray:
     """Send the source's `data` to the receivers, which need not know its length. See `send_tensors` for the arguments.
+
+    Args:
+        inline_bytes: Data up to this size, which is the same on all ranks, is sent together with its length.
 
     Returns:
         The data on the source and the receivers, and an empty array on other ranks.
@@ -108,9 +115,11 @@ def send_bytes(
     """
     transfer = _Transfer(group, source, receivers, label)
     buffer = bytearray(data or b"") if transfer.sends else bytearray()
-    n_bytes = transfer.announce(len(buffer))
+    n_bytes, inline = transfer.announce(len(buffer), bytes(buffer[:inline_bytes]).ljust(inline_bytes))
     if max_bytes is not None and n_bytes > max_bytes:
         raise ValueError(f"a message of {n_bytes} bytes exceeds the limit of {max_bytes}")
+    if n_bytes <= inline_bytes:
+        return bytearray(inline[:n_bytes]) if transfer.receives else buffer
     if transfer.receives:
         buffer = bytearray(n_bytes)
     transfer.run([torch.frombuffer(buffer, dtype=torch.uint8)] if buffer else [], n_bytes)
@@ -134,18 +143,26 @@ class _Transfer:
         self.sends = group.rank() == source
         self.receives = group.rank() in self._receivers
 
-    def announce(self, n_bytes: int) -> int:
-        """Return the source's byte count on every rank."""
+    def announce(self, n_bytes: int, inline: bytes = b"") -> tuple[int, bytes]:
+        """Return the source's byte count and `inline` on every rank. The latter has the same length on all ranks."""
         with self._raising_peer_lost():
-            message = torch.tensor([n_bytes], device=self._device)
+            frame = bytearray(n_bytes.to_bytes(SIZE_BYTES) + inline)
+            message = torch.frombuffer(frame, dtype=torch.uint8).to(self._device)
             dist.broadcast(message, group=self._group, group_src=self._source)
-            return int(message)
+            received = message.cpu().numpy().tobytes()
+            return int.from_bytes(received[:SIZE_BYTES]), received[SIZE_BYTES:]
 
-    def run(self, parts: list[torch.Tensor], n_bytes: int, after_chunk: Callable[[], None] = lambda: None) -> None:
+    def run(
+        self,
+        parts: list[torch.Tensor],
+        n_bytes: int,
+        after_chunk: Callable[[], None] = lambda: None,
+        chunk_bytes: int = MIN_CHUNK_BYTES,
+    ) -> None:
         """Transfer flat uint8 tensors as one stream, so that small tensors share a chunk."""
         assert not self.receives or sum(map(len, parts)) == n_bytes, "the tensors differ in size between ranks"
         remaining = parts[::-1]
-        done, chunk_bytes = 0, MIN_CHUNK_BYTES
+        done = 0
         with self._raising_peer_lost(), transfer_progress(self._label, n_bytes) as show:
             while self._receivers and done < n_bytes:
                 started_s = time.monotonic()
@@ -180,7 +197,10 @@ class _Transfer:
         """Wait until every rank has the chunk, and return the next chunk size, which the slowest rank determines."""
         growth = CHUNK_S / max(elapsed_s, CHUNK_S / 2)
         proposal = torch.tensor([int(size * growth)], device=self._device)
-        dist.all_reduce(proposal, dist.ReduceOp.MIN, group=self._group)
+        if self._group.size() <= MAX_DIRECT_RANKS:
+            proposal = all_gather_rows(proposal, self._group).min()
+        else:
+            dist.all_reduce(proposal, dist.ReduceOp.MIN, group=self._group)
         return min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(proposal)))
 
     @contextlib.contextmanager
@@ -191,7 +211,7 @@ class _Transfer:
             raise
         except RuntimeError as error:
             raise PeerLost(
-                f"{self._label} failed: another rank exited or the link stalled.",
+                f"{self._label or 'A transfer'} failed: another rank exited or the link stalled.",
                 found=str(error).partition("\n")[0],
                 next_step="Check the other hosts and the network, then run the command again.",
             ) from error
@@ -228,7 +248,7 @@ def transfer_progress(label: str, n_bytes: int) -> Iterator[Callable[[int], None
     def show(done: int) -> None:
         nonlocal shown_s
         elapsed_s = time.monotonic() - started_s
-        if not prints or elapsed_s < SHOW_AFTER_S or (done == n_bytes and shown_s is None):
+        if not (prints and label) or elapsed_s < SHOW_AFTER_S or (done == n_bytes and shown_s is None):
             return
         status = f"{format_bytes(done)} of {format_bytes(n_bytes)}"
         if 0 < done < n_bytes:

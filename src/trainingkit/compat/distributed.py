@@ -146,6 +146,33 @@ def naming_group(name: str) -> Iterator[None]:
         names["_process_group_name"] = original
 
 
+@contextlib.contextmanager
+def reusing_gloo_backends(connected: list[Any]) -> Iterator[None]:
+    """Make the groups created in the context take their Gloo backends from the end of `connected`, while any fit.
+
+    `init_process_group` and `new_group` accept no backend, so the class that they construct is replaced.
+    """
+    from torch.distributed import distributed_c10d
+
+    names: Any = vars(distributed_c10d)
+    original = names["ProcessGroupGloo"]
+
+    class Reusing(type):
+        def __call__(cls, store: Store, rank: int, size: int, *arguments: Any, **keywords: Any) -> Any:
+            if connected and (connected[-1].rank(), connected[-1].size()) == (rank, size):
+                return connected.pop()
+            return original(store, rank, size, *arguments, **keywords)
+
+        def __instancecheck__(cls, instance: Any) -> bool:
+            return isinstance(instance, original)
+
+    names["ProcessGroupGloo"] = Reusing("ProcessGroupGloo", (), {})
+    try:
+        yield
+    finally:
+        names["ProcessGroupGloo"] = original
+
+
 def nccl_backends(device: torch.device) -> list[Any]:
     """Return the NCCL backends of all process groups in this process, newest first."""
     from torch.distributed.distributed_c10d import _world

@@ -227,7 +227,8 @@ class SnapshotSection(Section):
     staging: str = Field(
         default="auto",
         description="host memory per worker for writing snapshots in the background, such as '4GB'; training waits for "
-        "the rest; 'auto': half of the available memory with GPUs, 64 MiB on a CPU (0 with memory.budget)",
+        "the rest; 'auto': half of the available memory with GPUs, 64 MiB on a CPU (256 MiB in an elastic run, 0 "
+        "with memory.budget)",
     )
 
     @field_validator("staging", mode="before")

@@ -129,15 +129,21 @@ EXCHANGES: Registry[type[Round]] = Registry("exchange", "trainingkit.exchange.ki
 HIERARCHICAL = "hierarchical"
 
 
-def pick_exchange(world_size: int, islands: Islands | None = None, *, low_rank: bool = False) -> str:
+def pick_exchange(
+    world_size: int, islands: Islands | None = None, *, low_rank: bool = False, sharded: bool = False
+) -> str:
     """Choose the best exchange algorithm for the topology.
 
     Two ranks use all-gather, which sends as many bytes as the sharded exchange but saves one collective and one
     rounding. Islands use the hierarchical exchange if their sizes allow it. Low-rank factors cannot be sharded, so
     they always use all-gather.
+
+    Args:
+        sharded: Use the sharded exchange for two ranks too. Its result is one message instead of two, which halves what
+            a worker must download to catch up.
     """
     if low_rank:
         return "gather"
     if islands is not None and EXCHANGES.get(HIERARCHICAL).fits(islands):
         return HIERARCHICAL
-    return "gather" if world_size == 2 else "sharded"
+    return "gather" if world_size == 2 and not sharded else "sharded"

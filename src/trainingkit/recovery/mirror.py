@@ -5,6 +5,7 @@ Records only grow, so a disk receives just the compressed bytes that it lacks.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import re
 import socket
@@ -17,6 +18,7 @@ from typing import NamedTuple
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.disks import Disks
+from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.transfer import send_bytes
 from trainingkit.core.errors import ConfigError, PeerLost
 from trainingkit.core.files import write_atomic
@@ -31,6 +33,8 @@ from trainingkit.recovery.writing import explained_write_errors
 _COMPARING = "comparing the hosts' run folders"
 TAIL_BYTES = 1 << 16
 """Two copies of a file count as equal up to a position if this many bytes before it are equal."""
+INLINE_BYTES, MAX_GATHERED_BYTES = 4096, 1 << 16
+"""Updates up to the second size go to all ranks in one collective, which takes one round trip up to the first."""
 _ATTEMPT = re.compile(rb'"attempt": ?(\d+)')
 
 
@@ -51,11 +55,18 @@ class _FileState(NamedTuple):
     tail_crc32: int = 0
 
 
+class _Transfer(NamedTuple):
+    path: Path
+    source: int
+    outdated: Mapping[int, _FileState]
+
+
 def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None, *, mid_run: bool = False) -> None:
     """Bring every disk's run folder up to date before training, except for snapshots. All ranks must call this.
 
     Args:
         mid_run: Keep the run's ID even if no disk here has a snapshot yet, because a host that has left may have one.
+            The records are then left to the caller, which copies them in the background.
 
     Raises:
         ConfigError: If the folders hold snapshots of different runs.
@@ -82,7 +93,8 @@ def reconcile_folders(run: RunFolder, disks: Disks, group: ProcessGroup | None, 
     known_id = next((state.history.run for state in started or (states if mid_run else ()) if state.history.run), "")
     run_id = known_id or on_all_ranks(group, lambda: uuid.uuid4().hex, doing=_COMPARING)[0]
     on_all_ranks(group, lambda: _adopt_folder_state(run, newest, run_id) if disks.is_leader else None, doing=_COMPARING)
-    mirror_records(run, disks, group, training=False)
+    if not mid_run:
+        mirror_records(run, disks, group, training=False)
 
 
 def _folder_state(run: RunFolder) -> _FolderState:
@@ -129,29 +141,45 @@ def _adopt_folder_state(run: RunFolder, newest: _FolderState, run_id: str) -> No
             write_history(run, agreed)
 
 
-def mirror_records(run: RunFolder, disks: Disks, group: ProcessGroup | None, *, training: bool = True) -> None:
+def mirror_records(
+    run: RunFolder, disks: Disks, group: ProcessGroup | None, *, training: bool = True, barrier: bool = True
+) -> None:
     """Copy the files that the report needs to every disk. All ranks must call this.
 
     A disk that cannot be written is skipped and catches up at the next call.
 
     Args:
         training: Take each file from the disk of the rank that is writing it. Otherwise take the most recent copy.
+        barrier: Return only when all disks have been written.
     """
     if disks.shared or group is None:
         return
-    ranks = len(disks.leader_of)
-    if not training:  # earlier attempts may have had more ranks
-        ranks = max(on_all_ranks(group, lambda: _count_recorded_ranks(run), doing=_COMPARING))
-    writers = {run.decisions: 0, run.formats: 0}
-    writers |= {path: rank for rank in range(ranks) for path in (run.metrics(rank), run.timeline(rank))}
-    states = on_all_ranks(group, lambda: [_file_state(path) for path in writers if disks.is_leader], doing=_COMPARING)
-    for number, (path, writer) in enumerate(writers.items()):
-        copies = {leader: states[leader][number] for leader in disks.leaders}
+
+    def describe() -> list[_FileState]:
+        ranks = len(disks.leader_of) if training else _count_recorded_ranks(run)  # earlier attempts may have had more
+        return [_file_state(path) for path, _ in _list_records(run, ranks) if disks.is_leader]
+
+    states = on_all_ranks(group, describe, doing=_COMPARING)
+    transfers: list[_Transfer] = []
+    for number, (path, writer) in enumerate(_list_records(run, max(map(len, states)) // 2 - 1)):
+        copies = {leader: (states[leader][number:] or [_FileState()])[0] for leader in disks.leaders}
         source = disks.leader_of[writer] if training else max(copies, key=copies.__getitem__)
         outdated = {leader: copy for leader, copy in copies.items() if copy != copies[source]}
         if outdated and copies[source].size:
-            _send_update(path, group, source, outdated)
-    on_all_ranks(group, lambda: None, doing=_COMPARING)
+            transfers.append(_Transfer(path, source, outdated))
+    try:
+        if transfers:
+            _send_updates(transfers, group)
+    except (PeerLost, RuntimeError) as error:
+        raise peer_lost(_COMPARING, error) from error
+    if barrier:
+        on_all_ranks(group, lambda: None, doing=_COMPARING)
+
+
+def _list_records(run: RunFolder, ranks: int) -> list[tuple[Path, int]]:
+    """Return the run's two files and then two files per rank, each with the rank that writes it."""
+    per_rank = [(path, rank) for rank in range(ranks) for path in (run.metrics(rank), run.timeline(rank))]
+    return [(run.decisions, 0), (run.formats, 0), *per_rank]
 
 
 def _count_recorded_ranks(run: RunFolder) -> int:
@@ -169,14 +197,26 @@ def _file_state(path: Path, size: int | None = None) -> _FileState:
     return _FileState()
 
 
-def _send_update(path: Path, group: ProcessGroup, source: int, outdated: Mapping[int, _FileState]) -> None:
-    update = _read_update(path, list(outdated.values())) if group.rank() == source else None
-    try:
-        update = send_bytes(update, group, source=source, receivers=list(outdated), label=f"Copying {path.name}")
-    except PeerLost as error:
-        raise peer_lost(_COMPARING, error) from error
-    if not update or group.rank() == source:
-        return
+def _send_updates(transfers: Sequence[_Transfer], group: ProcessGroup) -> None:
+    rank = group.rank()
+    own = {
+        str(number): _read_update(path, list(outdated.values()))
+        for number, (path, source, outdated) in enumerate(transfers)
+        if source == rank
+    }
+    small = {key: base64.b64encode(update).decode() for key, update in own.items() if len(update) <= MAX_GATHERED_BYTES}
+    gathered = all_gather_json(small, group, inline_bytes=INLINE_BYTES)
+    for number, (path, source, outdated) in enumerate(transfers):
+        if (text := gathered[source].get(str(number))) is not None:
+            update = base64.b64decode(text)
+        else:
+            label = f"Copying {path.name}"
+            update = send_bytes(own.get(str(number)), group, source=source, receivers=list(outdated), label=label)
+        if update and rank in outdated:
+            _apply_update(path, update, source)
+
+
+def _apply_update(path: Path, update: bytes | bytearray, source: int) -> None:
     try:
         path.parent.mkdir(exist_ok=True)
         with open(path, "ab") as handle:

@@ -1,7 +1,7 @@
 """Give every rank the weights and buffers of rank 0, sending only the tensors that differ.
 
 DDP broadcasts the whole model when it is constructed and all buffers before every forward. Ranks that loaded the same
-checkpoint need neither, so they compare digests first. If everything matches, that costs one all-reduce of 16 bytes.
+checkpoint need neither, so they compare digests first. If everything matches, that costs one collective of 16 bytes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.messages import MAX_DIRECT_RANKS, all_gather_json, all_gather_rows
 from trainingkit.cluster.transfer import collective_device, combined_digest, send_tensors, tensor_digest
 from trainingkit.compat.ddp import broadcast_coalesced, ignored_names, replace_buffer_broadcast, stock_buffer_broadcast
 from trainingkit.compat.modules import non_persistent_buffers
@@ -106,6 +106,8 @@ def same_on_all_ranks(digest: str, group: dist.ProcessGroup) -> bool:
     """Return whether all ranks passed the same digest. All ranks of the group must call this."""
     number = int(digest, 16) >> 1
     extremes = torch.tensor([number, -number], device=collective_device(group))
+    if group.size() <= MAX_DIRECT_RANKS:
+        return bool((all_gather_rows(extremes, group) == extremes).all())
     dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)
     return int(extremes.sum()) == 0
 

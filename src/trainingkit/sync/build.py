@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 
 import torch
@@ -100,6 +100,7 @@ def build_sync(
     tuner: Tuner | None = None,
     embeddings: bool | None = None,
     residuals: str = "auto",
+    sharded: bool = False,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
 
@@ -121,6 +122,7 @@ def build_sync(
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Also compress embeddings and the output head. By default, only "auto" does.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
+        sharded: Use the sharded exchange even for two ranks (`exchange.registry.pick_exchange`).
 
     Raises:
         ConfigError: If the model is not wrapped in DDP, has sparse gradients or already has a communication hook, or if
@@ -162,7 +164,7 @@ def build_sync(
     builder = _CompressionBuilder(
         model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner, make
     )
-    compressed = builder.build(optimizer)
+    compressed = replace(builder, sharded=sharded).build(optimizer)
     if optimizer is None or not any(level.local_steps for level in compressed.policy.levels):
         return compressed
     if auto.for_script:
@@ -207,6 +209,7 @@ class _CompressionBuilder:
     residuals: str
     tuner: Tuner | None
     make: Callable[..., CompressedSync]
+    sharded: bool = False
     _codecs: dict[str, Codec] = field(default_factory=dict)
     _compiled: set[tuple[str, bool]] = field(default_factory=set)
 
@@ -232,7 +235,7 @@ class _CompressionBuilder:
         control = new_group(dist.get_process_group_ranks(group), self.timeout_s)
         gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(ddp))
         with detect_lost_peers():
-            network = probe_network(group, control, gradient_bytes, model_device(ddp))
+            network = probe_network(group, control, gradient_bytes, model_device(ddp), self.auto.link)
         costs = estimate_costs(
             ddp.module,
             control,
@@ -313,7 +316,9 @@ class _CompressionBuilder:
         """The exchange and its communicators, which all ranks create together on first use."""
         low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
         group = ddp_process_group(self.ddp)
-        return set_up_exchange(group, self.islands, timeout_s=self.timeout_s, meter=self._meter, low_rank=low_rank)
+        return set_up_exchange(
+            group, self.islands, timeout_s=self.timeout_s, meter=self._meter, low_rank=low_rank, sharded=self.sharded
+        )
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:
         """Return the distinct codecs that buckets may use at these compression levels."""

@@ -14,10 +14,9 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.messages import MAX_DIRECT_RANKS, all_gather_rows
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import PeerLost
-
-MAX_DIRECT_RANKS = 16
 
 
 class ControlSum:
@@ -69,7 +68,10 @@ def max_over_ranks(group: dist.ProcessGroup | None, values: Sequence[float]) -> 
     maxima = torch.tensor(values, dtype=torch.float64)
     if group is not None:
         with detect_lost_peers():
-            dist.all_reduce(maxima, op=dist.ReduceOp.MAX, group=group)
+            if len(values) and group.size() <= MAX_DIRECT_RANKS:
+                maxima = all_gather_rows(maxima, group).amax(0)
+            else:
+                dist.all_reduce(maxima, op=dist.ReduceOp.MAX, group=group)
     return maxima.tolist()
 
 

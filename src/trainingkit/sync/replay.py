@@ -67,6 +67,8 @@ def apply_round(
     wire_format: Sequence[Any],
     fragment: int,
     rows: Sequence[torch.Tensor],
+    *,
+    embeddings: bool = False,
 ) -> None:
     """Apply a recorded sync round to the global weights and outer momentum in `agreed`, in place.
 
@@ -74,10 +76,11 @@ def apply_round(
         agreed: The entry of that name in a saved state (see `sync.local_steps.state`).
         wire_format: The `wire_format` of the `LocalStepsSync` that exchanged the messages.
         rows: The messages of each of the fragment's buckets, as [ranks, bytes] uint8.
+        embeddings: Whether "auto" has compressed the embeddings, which its codec strings do not say.
     """
     exchange, matrices, exempt, spec, fragments = wire_format
     every, parameters = parse_every(spec).every, {name: each for each, name in parameter_names(model).items()}
-    compressed = compressed_names(model, with_embeddings=every.embeddings)
+    compressed = compressed_names(model, with_embeddings=every.embeddings or embeddings)
     for names, messages in zip(fragments[fragment], rows, strict=True):
         wire = RoundTransport(
             Codec(matrices),

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import nn
 
 from trainingkit.cluster.backends import GLOO, WITH_NCCL, backends_in_use
-from trainingkit.cluster.groups import new_group
+from trainingkit.cluster.groups import is_reconnecting, new_group
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands
 from trainingkit.cluster.probe.collectives import probe_islands
 from trainingkit.codec import Codec
@@ -113,7 +113,13 @@ class RoundTransport:
 
 
 def set_up_exchange(
-    group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float, meter: WireMeter | None, low_rank: bool = False
+    group: dist.ProcessGroup,
+    choice: IslandChoice,
+    *,
+    timeout_s: float,
+    meter: WireMeter | None,
+    low_rank: bool = False,
+    sharded: bool = False,
 ) -> ExchangeSetup:
     """Find the islands, choose the exchange and create its communicators. All ranks must call this.
 
@@ -122,12 +128,13 @@ def set_up_exchange(
         timeout_s: Timeout of one collective.
         meter: Measures the compressed traffic. Traffic within an island is not counted.
         low_rank: Whether a codec sends low-rank factors. They cannot be sharded, so every rank gathers them all.
+        sharded: See `pick_exchange`.
 
     Raises:
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
     detected = _require_flat_topology(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
-    exchange = pick_exchange(detected.islands.ranks, detected.islands, low_rank=low_rank)
+    exchange = pick_exchange(detected.islands.ranks, detected.islands, low_rank=low_rank, sharded=sharded)
     if len(detected.islands.groups) > 1 and exchange != HIERARCHICAL:
         reason = f"the islands {detected.islands} are of different sizes or of one rank each, so there is one level"
         detected = DetectedIslands(Islands.flat(detected.islands.ranks), f"{reason} ({detected.reason})")
@@ -224,10 +231,10 @@ def compile_on_one_rank(
         tuner: Times the kernels on one rank. Other ranks on that host reuse its choices.
         device: Where the codecs will run. GPU kernels are also compared with the reference there.
     """
-    ranks = dist.get_process_group_ranks(group)
-    key = next_group_key("compiled", ranks)
     load_kernels(codecs, moments=moments, tuner=tuner, device=device)
-    _wait_for_compilers(key, ranks)
+    if not is_reconnecting():  # in mid-run, all ranks have compiled most of their kernels already
+        ranks = dist.get_process_group_ranks(group)
+        _wait_for_compilers(next_group_key("compiled", ranks), ranks)
 
 
 def first_rank_first(group: dist.ProcessGroup, task: Callable[[], object]) -> None:

@@ -5,7 +5,7 @@ import signal
 import pytest
 import torch
 
-from support.elastic_runs import ENDLESS, INT4, LR, check_replicas
+from support.elastic_runs import ENDLESS, INT4, LR, check_catch_up, check_replicas
 
 
 def check_no_step_is_lost(runs, momentum=0.0):
@@ -27,7 +27,7 @@ def test_survivors_repeat_an_interrupted_exchange_and_a_host_joins(hosts):
     hosts.commands[0].signal(signal.SIGTERM)
     hosts.finish(75, 0, 1, 2)
     check_no_step_is_lost([hosts.run(host) for host in range(3)], momentum=0.5)
-    assert not any("could not be replayed" in log.read_text() for log in hosts.run(2).root.glob("logs/*.log"))
+    check_catch_up(hosts, 2)
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from support.elastic_runs import (
     INT4,
     LR,
     changes,
+    check_catch_up,
     check_each_sample_once,
     check_replicas,
     expected_seen,
@@ -20,7 +21,9 @@ from support.elastic_runs import (
     global_batches,
     records_of,
 )
+from trainingkit.core import decisions
 from trainingkit.core.records import StepRecord
+from trainingkit.sync.auto.levels import LEVEL_KEY
 from trainingkit.trainer.checkpoint import backlog
 from trainingkit.trainer.membership.regroup import resized_hosts
 
@@ -59,6 +62,8 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
     stop(hosts, 1, 2, 0)
     sizes = check_each_sample_once([hosts.run(host) for host in range(3)])
     assert sizes[0] == sizes[-1] == 3 and sizes.count(2) > 1
+    if codec == INT4:
+        check_catch_up(hosts, 0)
     assert "trainingkit resume runs/job --hosts 1:3" in hosts.commands[0].stdout()
     assert "Run it on one host only" in hosts.commands[0].stdout()
     assert hosts.commands[2].stdout().count("is preparing to join") == 1
@@ -138,6 +143,20 @@ def test_a_host_joins_under_local_steps(hosts, every):
     hosts.join(1, via=0)
     stop(hosts, 0, 2, 1)
     check_replicas([hosts.run(host) for host in range(3)])
+
+
+@pytest.mark.slow
+def test_a_host_catches_up_from_the_rounds_of_local_steps_that_auto_has_chosen(hosts, tmp_path):
+    levels = [{"codec": INT4, "normalise": False, "embeddings": True, "every": every} for every in (1, 2)]
+    for step, level in zip((0, 2), levels, strict=True):
+        decisions.record(tmp_path / "levels.jsonl", step=step, choice=LEVEL_KEY, value=level, reason="for the test")
+    overrides = "sync.codec=auto", f"sync.replay={tmp_path / 'levels.jsonl'}"
+    hosts.train("1:3", *ENDLESS, *overrides, strikes={1: "forward:6:SIGKILL"})
+    hosts.finish(1, 1)
+    hosts.join(1, via=0)
+    stop(hosts, 0, 2, 1)
+    check_replicas([hosts.run(host) for host in range(3)])
+    check_catch_up(hosts, 1)
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import Future
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -169,7 +170,7 @@ class Membership:
         self._silent_ids: set[str] = set()
         self._downloads: set[tuple[str, int]] = set()
         self._agent = agent_for(ip)
-        self._times_reported_ended = 0
+        self._times_reported_ended = self._times_at_last_check = 0
         use_tunnel()
         self._heartbeats = self._start_heartbeats()
 
@@ -190,6 +191,7 @@ class Membership:
             self._heartbeats.watch(*members)
             status = replace(self._heartbeats.status, phase=Phase.TRAINING, generation=1, pending=(first,))
             self._heartbeats.publish(status)
+            self._reset_times_reported_ended()
             self.confirm()
 
     def introduce(self, addresses: Iterable[Address]) -> None:
@@ -218,10 +220,10 @@ class Membership:
         self._heartbeats.watch(*known)
 
     def confirm(self) -> None:
-        """Mark the current member list as adopted by all members. A first successful collective proves this."""
+        """Mark the current member list as adopted by all members. A first successful all-gather proves this."""
         with self._heartbeats.changed:
             self._heartbeats.publish(replace(self._heartbeats.status, confirmed=self.roster, pending=()))
-        self._reset_times_reported_ended()
+        self._times_reported_ended = self._times_at_last_check  # a report since the adoption still counts
         if self.elastic is not None:
             self.elastic.report("members", [self.roster.generation, [asdict(each) for each in self.roster.members]])
 
@@ -279,12 +281,71 @@ class Membership:
             )
         return members
 
-    def request_download(self, donor: Member) -> int:
-        """Ask a member for the training state, and return the number of the request."""
+    def request_download(self, donors: Sequence[Member]) -> int:
+        """Ask members for the training state, and return the number of the request."""
         with self._heartbeats.changed:
-            status = self._heartbeats.status
-            self._heartbeats.publish(replace(status, donor=donor.id, request=status.request + 1))
+            status, ids = self._heartbeats.status, tuple(each.id for each in donors)
+            self._heartbeats.publish(replace(status, phase=Phase.STARTING, donors=ids, request=status.request + 1))
             return status.request + 1
+
+    def ask_for_admission(self) -> None:
+        """Tell the members that this worker is ready to join. It must call `agree` once it `is_proposed`."""
+        with self._heartbeats.changed:
+            self._heartbeats.publish(replace(self._heartbeats.status, phase=Phase.READY))
+
+    def is_proposed(self) -> bool:
+        """Return whether some member has adopted a roster that includes this worker."""
+        with self._heartbeats.changed:
+            rosters = [roster for peer in self._heartbeats.heard().values() for roster in peer.pending[-1:]]
+            return any(self.member in roster.members for roster in rosters)
+
+    def is_lost(self, member: Member) -> bool:
+        """Return whether a worker has exited or exceeded the grace period."""
+        peer = self._heartbeats.peers.get(member.id)
+        return peer is None or self._heartbeats.is_lost(peer)
+
+    def all_gather(self, roster: Roster, text: str, *, timeout_s: float) -> list[str]:
+        """Return each member's `text`, which travels with its status and needs no group. All members must call this.
+
+        Args:
+            roster: The result of `agree`.
+
+        Raises:
+            PeerLost: If a member is lost, or has given up that roster.
+        """
+        heartbeats = self._heartbeats
+
+        def greetings_of(member: Member) -> Sequence[str]:
+            peer = heartbeats.peers.get(member.id)
+            status = heartbeats.status if member == heartbeats.status.member else peer and peer.status
+            return status.greetings if status and status.rosters[-1:] == (roster,) else ()
+
+        def is_complete() -> bool:
+            return all(len(greetings_of(member)) > len(own) for member in roster.members)
+
+        with heartbeats.changed:
+            own = heartbeats.status.greetings
+            if heartbeats.status.rosters[-1:] == (roster,):
+                heartbeats.publish(replace(heartbeats.status, greetings=(*own, text)))
+                heartbeats.changed.wait_for(lambda: self.interrupted or is_complete(), timeout_s)
+            if not is_complete():
+                raise _not_connected_error()
+            return [greetings_of(member)[len(own)] for member in roster.members]
+
+    def wait_for(self, futures: Collection[Future[Any]]) -> None:
+        """Wait until all futures are done. Raise PeerLost at once if the collectives are interrupted."""
+        changed = self._heartbeats.changed
+
+        def wake(_done: Future[Any]) -> None:
+            with changed:
+                changed.notify_all()
+
+        for future in futures:
+            future.add_done_callback(wake)
+        with changed:
+            changed.wait_for(lambda: self.interrupted or all(future.done() for future in futures))
+            if self.interrupted:
+                raise _not_connected_error()
 
     def agree(self, phase: Phase, *, patience_s: float, check: Callable[[float], None]) -> Roster:
         """Wait until the workers have agreed on a roster that includes this one, and return it.
@@ -357,14 +418,16 @@ class Membership:
         return None
 
     def _reset_times_reported_ended(self) -> None:
-        """Disregard earlier reports that this host had ended, because this worker is new or all members hear it."""
+        """Disregard earlier reports that this host had ended, because this worker is new."""
         if state := self._agent_state():
-            self._times_reported_ended = state.times_reported_ended
+            self._times_reported_ended = self._times_at_last_check = state.times_reported_ended
 
     def _consult_hub(self, heard: dict[str, Status], exited: Collection[str]) -> HubVerdict:
         if self._agent is None:
             return HubVerdict(exited)
-        return consult_hub(self._heartbeats.status, heard, exited, self._agent_state(), self._times_reported_ended)
+        if state := self._agent_state():
+            self._times_at_last_check = state.times_reported_ended
+        return consult_hub(self._heartbeats.status, heard, exited, state, self._times_reported_ended)
 
     def _is_blocked(self, heard: dict[str, Status], hub: HubVerdict) -> bool:
         if self._agent is None or hub.is_hub_lost or not hub.may_continue or self._awaits_first_status():
@@ -391,7 +454,7 @@ class Membership:
         if any(self._blocks_collectives(peer) for peer in members):
             self._interrupt_collectives()
         for peer in self._heartbeats.heard().values() if self.on_download else ():
-            if peer.donor == status.member.id and (peer.member.id, peer.request) not in self._downloads:
+            if status.member.id in peer.donors and (peer.member.id, peer.request) not in self._downloads:
                 self._downloads.add((peer.member.id, peer.request))
                 assert self.on_download is not None
                 self.on_download(peer)
@@ -450,6 +513,13 @@ class Membership:
     def _notify_about(self, template: str, peers: Sequence[Peer]) -> None:
         members = [peer.member for peer in peers]
         self.notify(template.format(describe_members(members, self.roster)), host_names(members))
+
+
+def _not_connected_error() -> PeerLost:
+    return PeerLost(
+        "A worker was lost while the new members were connecting.",
+        next_step="If the run does not continue by itself, use `trainingkit resume`.",
+    )
 
 
 def host_names(members: Iterable[Member]) -> list[str]:

@@ -74,8 +74,9 @@ class Status:
         pending: The rosters that it has adopted since `confirmed`.
         leader: The member whose proposal it would adopt.
         hears: The workers whose heartbeats reach it.
-        donor: The member from which it wants to download the training state.
+        donors: The members from which it wants to download the training state.
         request: The sequence number of its latest download request.
+        greetings: What it has told the other members since it adopted its latest roster, before they had any group.
     """
 
     member: Member
@@ -85,8 +86,9 @@ class Status:
     pending: tuple[Roster, ...] = ()
     leader: str = ""
     hears: frozenset[str] = frozenset()
-    donor: str = ""
+    donors: tuple[str, ...] = ()
     request: int = 0
+    greetings: tuple[str, ...] = ()
 
     @property
     def rosters(self) -> tuple[Roster, ...]:
@@ -189,4 +191,5 @@ def _is_connected_to_all(peer: Status, others: Sequence[Status]) -> bool:
 
 
 def _adopt_roster(own: Status, roster: Roster) -> Status:
-    return replace(own, phase=Phase.TRAINING, generation=roster.generation, pending=(*own.pending, roster), donor="")
+    pending = (*own.pending, roster)
+    return replace(own, phase=Phase.TRAINING, generation=roster.generation, pending=pending, donors=(), greetings=())

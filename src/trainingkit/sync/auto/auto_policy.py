@@ -134,6 +134,11 @@ class AutoPolicy(Policy):
         """The link that decisions assume."""
         return self._monitor.link
 
+    @property
+    def measured_link(self) -> Link | None:
+        """The link that decisions assume, or None if all ranks are on one host."""
+        return self._network.link and self.link
+
     def first_change(self, step: int) -> LevelChange:
         """Return the record of the initial compression level, which a replay starts from."""
         link, reason = self._network.link, "all ranks are on one host"

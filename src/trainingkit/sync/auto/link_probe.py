@@ -54,7 +54,11 @@ class Network:
 
 
 def probe_network(
-    group: dist.ProcessGroup, control: dist.ProcessGroup, gradient_bytes: int, device: torch.device
+    group: dist.ProcessGroup,
+    control: dist.ProcessGroup,
+    gradient_bytes: int,
+    device: torch.device,
+    known: Link | None = None,
 ) -> Network:
     """Count the hosts and measure the link between them. All ranks must call this.
 
@@ -63,6 +67,7 @@ def probe_network(
         control: A Gloo group of the same ranks.
         gradient_bytes: The size of the model's gradients, which no transfer exceeds.
         device: The device of the gradients.
+        known: Is returned in place of a measurement.
     """
     values = RowExchange(control, 1)
     hosts = tuple(map(int, _gather_scalar(values, zlib.crc32(host_key().encode()))))
@@ -70,6 +75,8 @@ def probe_network(
     plain_bytes = ring_bytes(gradient_bytes, ranks)
     if len(set(hosts)) == 1:
         return Network(hosts, plain_bytes)
+    if known is not None:
+        return Network(hosts, plain_bytes, known)
     size, seconds, latency_s = measure_growing_all_reduces(
         group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather_scalar(values, own_s))
     )

@@ -13,7 +13,7 @@ from typing import Any
 
 from trainingkit.codec import Spec, parse
 from trainingkit.core.errors import ConfigError
-from trainingkit.sync.auto.forecast import PredictLoad
+from trainingkit.sync.auto.forecast import Link, PredictLoad
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
     PLAIN,
@@ -50,6 +50,11 @@ class Policy:
     @property
     def embeddings(self) -> bool | None:
         """Whether to compress embeddings and the output head, or None if the policy leaves that to the settings."""
+        return None
+
+    @property
+    def measured_link(self) -> Link | None:
+        """The link between the hosts, if the policy has measured it."""
         return None
 
     @property
@@ -193,6 +198,7 @@ class AutoSettings:
         may_hide: Whether the rule may hide the exchange. That takes two more copies of the trainable weights, and a
             loop that neither reads nor writes the weights between steps.
         local_workers: The number of workers that share this host's memory.
+        link: The link as measured earlier in this run. It replaces the probe.
     """
 
     max_ratio: float | None = None
@@ -203,6 +209,7 @@ class AutoSettings:
     for_script: bool = False
     may_hide: bool = True
     local_workers: int = 1
+    link: Link | None = None
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:

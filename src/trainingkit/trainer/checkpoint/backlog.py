@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from trainingkit.recovery import detach_tensors
+from trainingkit.sync.local_steps.switching import SwitchingSync
 from trainingkit.sync.protocols import BucketTap, FragmentMessages, GradientMessages, JournalHooks, RoundMessages
 from trainingkit.trainer.checkpoint.journal import GradientCollector
 from trainingkit.trainer.checkpoint.optimizer_settings import PARAMETERS
@@ -34,45 +35,57 @@ Entry = dict[str, Any]
 
 
 class Backlog:
-    """The latest entries, up to `limit_bytes`. Only `since` and `bytes_per_s` may be called from another thread.
+    """The latest entries, up to `limit_bytes`. Only `since`, `wait` and `bytes_per_s` are for other threads.
 
     Attributes:
         downloads: While this is not empty, the limit is its largest value if that is higher.
+        added: The number of entries so far, including those that have been dropped.
+        is_listening: False while the members change.
     """
 
     def __init__(self, limit_bytes: int) -> None:
         self.downloads: dict[str, int] = {}
+        self.added = 0
+        self.is_listening = False
         self._limit_bytes = limit_bytes
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()
         self._entries: deque[tuple[Cursor, int, Entry]] = deque()
         self._recent: deque[tuple[float, int]] = deque(maxlen=RECENT_ENTRIES)
         self._bytes = 0
         self._latest: Cursor | None = None
         self._gradients: GradientCollector | None = None
         self._rounds: RoundMessages | None = None
+        self._switching: SwitchingSync | None = None
         self._ranks = 0
 
     def listen(self, sync: JournalHooks, state: TrainState, ranks: int) -> bool:
         """Start collecting a synchronizer's messages. Return whether `add` needs each step's optimizer checksums."""
-        self._gradients, self._rounds, self._ranks = None, None, ranks
+        self._gradients, self._rounds, self._switching, self._ranks = None, None, None, ranks
         with self._lock:
             self._recent.clear()
+            self.is_listening = True
         if not self._limit_bytes:
             return False
         if (rounds := sync.round_messages) is not None:
-            journal, self._rounds = rounds.tap, rounds
-            rounds.tap = lambda landed: _call_both_listeners(journal, self._add_sync_round, landed)
+            self._listen_to_rounds(rounds)
         elif (gradients := sync.gradient_messages) is not None:
             shared: Any = _SharedTap(gradients)
             self._gradients = GradientCollector(shared, state.model, range(ranks), state.clip_norm)
+            self._switching = sync if isinstance(sync, SwitchingSync) else None
         return self._gradients is not None
 
     def release(self) -> None:
         """Stop referring to the synchronizer, and keep the entries."""
-        self._gradients = self._rounds = None
+        self._gradients = self._rounds = self._switching = None
+        with self._lock:
+            self.is_listening = False
+            self._lock.notify_all()
 
     def add(self, step: int, result: StepResult) -> None:
         """Record a finished step. If it cannot be replayed, earlier entries are useless and are dropped."""
+        if self._switching is not None and self._switching.rounds is not self._rounds:
+            self._follow_switch(self._switching)
+            return
         if self._rounds is not None:
             self._latest = self._latest or self._global_cursor()
             return
@@ -111,6 +124,11 @@ class Backlog:
         fits = sum(size for _, size, _ in entries[first:]) <= max_bytes
         return [entry for _, _, entry in entries[first:]] if fits else None
 
+    def wait(self, added: int, timeout_s: float) -> None:
+        """Wait until the attribute `added` exceeds this value, or the members change."""
+        with self._lock:
+            self._lock.wait_for(lambda: self.added > added or not self.is_listening, timeout_s)
+
     def bytes_per_s(self) -> float:
         """Return how fast the backlog has recently grown with the current workers, or 0 if that is unknown."""
         with self._lock:
@@ -118,13 +136,26 @@ class Backlog:
         seconds = time.monotonic() - recent[0][0] if recent else 0.0
         return sum(size for _, size in recent[1:]) / seconds if seconds else 0.0
 
+    def _listen_to_rounds(self, rounds: RoundMessages) -> None:
+        journal, self._rounds = rounds.tap, rounds
+        rounds.tap = lambda landed: _call_both_listeners(journal, self._add_sync_round, landed)
+
+    def _follow_switch(self, sync: SwitchingSync) -> None:
+        """Start again when "auto" has begun, changed or ended its local steps, which no message describes."""
+        self.clear()
+        self.discard_step()
+        self._rounds = None
+        if sync.rounds is not None and (rounds := sync.rounds.round_messages) is not None:
+            self._listen_to_rounds(rounds)
+
     def _add_sync_round(self, fragment_messages: FragmentMessages) -> None:
         assert self._rounds is not None
-        rows = [each.to("cpu", copy=True) for each in fragment_messages.rows]
+        rows = {str(bucket): each.to("cpu", copy=True) for bucket, each in enumerate(fragment_messages.rows)}
         if fragment_messages.loaded_age is not None:  # a snapshot has its mean, but not its messages
             self.clear()
             return
-        entry = {"wire": self._rounds.wire_format, "fragment": fragment_messages.fragment, "rows": rows}
+        entry = {"wire": self._rounds.wire_format, "fragment": fragment_messages.fragment, "blobs": rows}
+        entry["embeddings"] = self._switching is not None and self._switching.describe().get("embeddings", False)
         self._append_entry(self._global_cursor(), entry, latest=None)
 
     def _global_cursor(self) -> Cursor:
@@ -133,8 +164,10 @@ class Backlog:
         return global_cursor({name: each.global_weights[span] for each in buckets for name, span in each.spans.items()})
 
     def _append_entry(self, before: Cursor, entry: Entry, *, latest: Cursor | None) -> None:
-        size = tensor_bytes(entry.get("blobs") or entry.get("rows"))
+        size = tensor_bytes(entry["blobs"])
         with self._lock:
+            self.added += 1
+            entry["before"] = before
             if before[0] != GLOBAL_MODEL_STEP and self._latest != (before[0], None):
                 # An interrupted step left no entry, so the earlier ones no longer lead to the present.
                 self._entries.clear()
@@ -145,6 +178,7 @@ class Backlog:
             limit_bytes = max([self._limit_bytes, *self.downloads.copy().values()])
             while self._bytes > limit_bytes:
                 self._bytes -= self._entries.popleft()[1]
+            self._lock.notify_all()
 
 
 def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:

@@ -219,7 +219,8 @@ class Checkpointer:
         """The byte limit from `snapshot.staging`. Free memory is measured on first use, once training has started."""
         on_gpu, local_ranks = is_gpu(self._session.device), self._session.place.local_world_size
         budgeted = self._config.memory.budget is not None
-        return staging_limit(self._config.snapshot.staging, on_gpu=on_gpu, budgeted=budgeted, local_ranks=local_ranks)
+        setting, elastic = self._config.snapshot.staging, self._session.is_elastic
+        return staging_limit(setting, on_gpu=on_gpu, budgeted=budgeted, elastic=elastic, local_ranks=local_ranks)
 
     def _report_staging_limit(self, needed_bytes: int, blocked_s: float) -> None:
         """Tell the user if a snapshot exceeded `snapshot.staging`, which makes training wait for the disk."""

@@ -23,6 +23,7 @@ from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import make_updates
+from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
 from trainingkit.sync.contract import Sync
@@ -36,6 +37,7 @@ from trainingkit.sync.local_steps.fragment import AllAgree, decide_alone
 from trainingkit.sync.parameters import parameter_names, trainable_elements
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
@@ -122,19 +124,20 @@ def _make_scaler(model: nn.Module) -> LossScaler:
 
 
 def make_replica_sync(
-    state: TrainState, session: Session, *, islands: str | None = None
+    state: TrainState, session: Session, *, islands: str | None = None, link: Link | None = None
 ) -> tuple[Sync, dist.ProcessGroup | None]:
     """Return the synchronizer between replicas, and the group of ranks that hold the same buffers as this one.
 
     Args:
         islands: Replaces `sync.islands`.
+        link: Replaces the probe of the codec "auto".
     """
     model, optimizer, config, parallel = state.local_model, state.optimizer, state.config, state.parallel
     if islands is not None:
         config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
     if parallel is None:
         is_script = state.data is None  # `attach` has no dataset of its own
-        sync = make_sync(model, optimizer, session, config, group=session.group, is_script=is_script)
+        sync = make_sync(model, optimizer, session, config, group=session.group, is_script=is_script, link=link)
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
@@ -154,6 +157,7 @@ def make_sync(
     group: dist.ProcessGroup | None,
     all_agree: AllAgree | None = None,
     is_script: bool = False,
+    link: Link | None = None,
 ) -> Sync:
     """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
 
@@ -201,8 +205,11 @@ def make_sync(
                 replay=Path(section.replay) if section.replay else None,
                 may_hide=config.memory.budget is None and not is_script,
                 local_workers=session.place.local_world_size,
+                link=link,
             )
             switching = optimizer if all_agree is None else None
+            # A journal must stay readable if the run is resumed with another range of hosts.
+            common["sharded"] = session.has_room_for_third_host and config.journal.steps == JOURNAL_OFF
             sync = build_sync(
                 ddp, section.codec, embeddings=section.embeddings, optimizer=switching, auto=auto, **common
             )

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from trainingkit.cluster.garbage_collection import freeze_gc
+from trainingkit.cluster.garbage_collection import collect_garbage
 from trainingkit.cluster.membership.membership import LEAVES, describe_members
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.core import exitcodes
@@ -333,7 +333,7 @@ class Loop:
         state, session, stats = self.state, self.runtime.session, result.stats
         if state.step == state.start_step + STEPS_BEFORE_GC_FREEZE:
             with state.clock.excluded():
-                freeze_gc()
+                collect_garbage(freeze=not session.is_elastic)  # a frozen runtime could not be freed after a change
         loss, tokens = result.loss, result.tokens
         if session.control_group is not None:
             control, every = result.control, state.config.run.log_every

@@ -13,6 +13,7 @@ from typing import Any
 from trainingkit.compat.ddp import remove_reducer
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery.journal import slots
+from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
@@ -45,6 +46,7 @@ class Handover:
         checkpointer: See `Checkpointer.state_dict`.
         islands: Replaces `sync.islands`, after the members have changed.
         members_changed: Whether workers may have left or joined.
+        link: The link that the codec "auto" assumes instead of probing it.
     """
 
     sync: dict[str, Any]
@@ -53,6 +55,7 @@ class Handover:
     checkpointer: dict[str, Any]
     islands: str | None = None
     members_changed: bool = False
+    link: Link | None = None
 
 
 class Runtime:
@@ -78,7 +81,8 @@ class Runtime:
         self._state = state
         self._events = events
         self.collectives = Collectives(lambda: session.control_group)
-        self.sync, buffer_group = make_replica_sync(state, session, islands=handover.islands if handover else None)
+        islands, link = (handover.islands, handover.link) if handover else (None, None)
+        self.sync, buffer_group = make_replica_sync(state, session, islands=islands, link=link)
         self.buffers = ModelBuffers(state.model, buffer_group)
         self.backlog = backlog
         with contextlib.ExitStack() as on_error:  # a rank may be lost now, and another runtime be built later

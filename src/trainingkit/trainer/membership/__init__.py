@@ -1,6 +1,7 @@
 """Continue training in the same processes when workers leave or join (docs/decisions/hosts.md).
 
     changes    runs the loop's operations, and recovers when a lost worker interrupts one
+    donor      sends the state and recent messages to a joining worker, from a background thread
     regroup    opens the process groups of the new members, and gives them all the same state
     download   serves the state to a joining worker while training continues
     replica    holds a worker's state while it has no runtime

@@ -11,20 +11,23 @@ pauses there while the run has fewer workers than its minimum.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import gc
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from concurrent import futures
+from functools import partial
 from typing import Any, TypeVar
 
 from torch.utils.data import DistributedSampler
 
 from trainingkit.cluster import groups
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.cluster.garbage_collection import unfreeze_gc
 from trainingkit.cluster.membership.membership import BLOCKED, JOIN_VARIABLE, POLL_S, REMINDER_S, Dropped, Membership
-from trainingkit.cluster.membership.roster import Member, Phase, Roster
+from trainingkit.cluster.membership.roster import Phase, Roster
 from trainingkit.cluster.network import Address
+from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_bytes, format_seconds
@@ -32,12 +35,15 @@ from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.data.script_loaders import iter_samplers
 from trainingkit.device import is_gpu
 from trainingkit.recovery.diskspace import NotWritten
+from trainingkit.recovery.mirror import mirror_records
 from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
+from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
 from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
 from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.membership import download, leaving
+from trainingkit.trainer.membership.donor import Donor
 from trainingkit.trainer.membership.lost_hub import HubLost, is_hub_lost, save_alone, writes_alone
 from trainingkit.trainer.membership.regroup import (
     CONNECT_S,
@@ -64,6 +70,18 @@ T = TypeVar("T")
 _END = object()
 
 
+class _StageClock:
+    """Divides the time of a change among its stages, for the records."""
+
+    def __init__(self, began_s: float) -> None:
+        self.seconds: dict[str, float] = {}
+        self._last_s = began_s
+
+    def end(self, stage: str) -> None:
+        before_s, self._last_s = self._last_s, time.monotonic()
+        self.seconds[stage] = self.seconds.get(stage, 0.0) + self._last_s - before_s
+
+
 class MembershipChanges:
     """Keeps one worker's loop running while the members change.
 
@@ -82,7 +100,7 @@ class MembershipChanges:
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
         self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
         self.is_in_lockstep = True
-        self._donor = download.Donor(self.backlog, timeout_s=self._timeout_s)
+        self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
         self._progress = LoopProgress(0, state.position.state_dict(), is_current=False)
         self._extras: dict[str, Any] = {}
         self._pretrained: Mapping[str, str] = {}
@@ -198,6 +216,8 @@ class MembershipChanges:
             self._failures = 0
             if state.step == state.start_step + 1:
                 self._donor.hello["state_bytes"] = download.state_bytes(state)
+            if state.config.sync.codec == AUTO_CODEC:
+                self._donor.hello["level"] = download.current_level(self._loop.runtime)
 
     def _check_recoverable(self, error: Exception) -> None:
         """Raise `error` again unless a lost worker has caused it."""
@@ -217,7 +237,8 @@ class MembershipChanges:
         state, runtime = self._state, self._loop.runtime
         if not runtime.engine.between_steps or state.stopped or state.finished_early or state.all_done:
             return
-        self._donor.between_steps(self._state_views)
+        with state.clock.excluded():
+            self._donor.between_steps(state.step, self._state_views)
         is_changing = state.admitting or self._loop.is_leave_due
         if not is_changing and (shortage := self._elastic.shortage(self._membership.roster.members)):
             self._wait_for_workers(shortage)
@@ -272,7 +293,7 @@ class MembershipChanges:
                     text = f"Only {shortage} remain. {saved} Waiting up to {left} for one to join."
                     events.notify("waiting", text)
                 time.sleep(POLL_S)
-                self._donor.between_steps(self._state_views)
+                self._donor.between_steps(state.step, self._state_views, is_waiting=True)
                 flags = stop.poll() and not stop.leaves, stop.leaves, waited_s > wait_s, runtime.session.has_joiner()
                 stops, leaves, expired, ready = runtime.collectives.sum(*flags)
                 state.admitting = bool(ready and not stops)
@@ -312,16 +333,20 @@ class MembershipChanges:
 
     def _change_members(self, replica: Replica, phase: Phase, began_s: float) -> MergeResult:
         """Agree on the new set of workers and install a runtime for them, retrying if further workers fail."""
-        membership, seen = self._membership, self._roster
+        membership, seen, stages = self._membership, self._roster, _StageClock(began_s)
+        stages.end("close")
         while True:
             try:
-                if phase == Phase.READY:
-                    self._download(replica)
-                    began_s = time.monotonic()
-                roster = self._agree(replica, phase)
-                if seen is None or roster.ids != seen.ids:
-                    seen, self._failures = roster, 0
-                runtime, merged = self._rebuild(replica)
+                with contextlib.ExitStack() as stack:
+                    incoming = None
+                    if phase == Phase.READY:
+                        incoming = self._download(replica, stack)
+                        stages = _StageClock(time.monotonic())
+                    roster = self._agree(replica, phase)
+                    stages.end("agree")
+                    if seen is None or roster.ids != seen.ids:
+                        seen, self._failures = roster, 0
+                    runtime, merged = self._rebuild(replica, incoming, stages)
                 break
             except Dropped:
                 self._notify("The other workers have continued without this one. It joins them again.")
@@ -333,11 +358,11 @@ class MembershipChanges:
                 if membership.has_roster:
                     membership.abandon()
                     phase = Phase.REGROUPING
+                stages.end("failed")
         self._install(runtime)
-        seconds, per_host = time.monotonic() - began_s, runtime.session.data_per_host
-        report_change(
-            self._events, membership, self._roster, replica, merged, self._progress, seconds, data_per_host=per_host
-        )
+        stages.end("install")
+        change = self._roster, replica, merged, self._progress
+        report_change(self._events, membership, *change, stages.seconds, data_per_host=runtime.session.data_per_host)
         self._events.flush_if_started()
         self._roster = roster
         return merged
@@ -379,50 +404,73 @@ class MembershipChanges:
                 "`trainingkit join INVITE`. Otherwise continue with `trainingkit resume`.",
             )
 
-    def _download(self, replica: Replica) -> None:
-        members, own = self._membership.running_members(), self._membership.member
-        donor: Member = next((each for each in members if each.host_id == own.host_id), members[-1])
-        connection = download.Download(self._membership, donor, timeout_s=self._timeout_s)
-        try:
-            hello = connection.hello()
-            download.check_and_prepare(hello, donor, self._state, self._loop.session)
-            self._pretrained = replica.omitted = hello[PRETRAINED]
-            size = format_bytes(hello["state_bytes"])
-            if connection.can_catch_up(hello["state_bytes"]):
-                self._notify(
-                    f"Catching up with {donor.host} while the run continues. The full training state is {size}."
-                )
-                connection.update(replica, self._progress)
-            else:
-                self._notify(
-                    f"The link to {donor.host} is too slow to catch up while the run continues. "
-                    f"The run pauses to send up to about {size}."
-                )
-        finally:
-            with contextlib.suppress(PeerLost):
-                connection.close()
+    def _download(self, replica: Replica, stack: contextlib.ExitStack) -> download.Download:
+        """Catch up as far as the link allows, until the members propose this worker. `stack` closes the result."""
+        members = download.choose_donors(self._membership.running_members(), self._membership.member)
+        incoming = download.Download(self._membership, members, timeout_s=self._timeout_s)
+        stack.callback(incoming.close)
+        hello = incoming.hello()
+        download.check_and_prepare(hello, members[0], self._state, self._loop.session)
+        self._pretrained = replica.omitted = hello[PRETRAINED]
+        size = format_bytes(hello["state_bytes"])
+        if incoming.can_catch_up(hello["state_bytes"], measures_upload=self._state.config.sync.codec == AUTO_CODEC):
+            self._notify(
+                f"Catching up with {incoming.hosts} while the run continues. The full training state is {size}."
+            )
+            incoming.update(replica, self._progress, should_stop=self._stop.poll)
+        else:
+            self._notify(
+                f"The link to {incoming.hosts} is too slow to catch up while the run continues. "
+                f"The run pauses to send up to about {size}."
+            )
+        return incoming
 
-    def _rebuild(self, replica: Replica) -> tuple[Runtime, MergeResult]:
-        state, loop = self._state, self._loop
-        is_new = not self._extras
+    def _rebuild(
+        self, replica: Replica, incoming: download.Download | None, stages: _StageClock
+    ) -> tuple[Runtime, MergeResult]:
+        state, loop, was_current = self._state, self._loop, self._progress.is_current
         replica.use_global_weights()
-        unfreeze_gc()
         if is_gpu(loop.session.device) or state.config.memory.budget is not None:
             gc.collect()  # elsewhere the old buckets are freed a few steps later, which keeps the pause short
         groups.discard_groups()
         with groups.connecting_within(CONNECT_S):
-            codec, timeout_s = state.config.sync.codec, self._timeout_s
-            session = loop.session = reopen_session(loop.session, self._membership, codec=codec, timeout_s=timeout_s)
-            assert session.control_group is not None
-            was_current = self._progress.is_current
-            merged = merge(replica, self._progress, self.backlog, session.control_group, self._extras, is_new=is_new)
-            self._extras = merged.leader_progress["extras"]
-            if not was_current:
-                self.is_in_lockstep = False
-                state.position.move_to(self._progress.position)
-                seed_new_rank(state.config.run.seed, session.rank, state.step)
+            settings: dict[str, Any] = {"codec": state.config.sync.codec, "timeout_s": self._timeout_s}
+            session = loop.session = reopen_session(loop.session, self._membership, is_current=was_current, **settings)
+            stages.end("connect")
+            with self._mirroring_records(session):
+                merged = self._merge(replica, incoming, session)
+            stages.end("merge")
             handover = resize_state(replica, merged, session, self._events, was_current=was_current)
-            return loop.build_runtime(handover, self.backlog), merged
+            runtime = loop.build_runtime(handover, self.backlog)
+        stages.end("runtime")
+        return runtime, merged
+
+    @contextlib.contextmanager
+    def _mirroring_records(self, session: Session) -> Iterator[None]:
+        """Give all disks the newest records meanwhile, because the ranks are about to write to each other's files."""
+        disks = session.run, session.disks, session.snapshot_group
+        mirrored = in_background(partial(mirror_records, *disks, training=False, barrier=False), name="mirror")
+        try:
+            yield
+        finally:
+            futures.wait([mirrored])
+        mirrored.result()
+
+    def _merge(self, replica: Replica, incoming: download.Download | None, session: Session) -> MergeResult:
+        state, progress, group = self._state, self._progress, session.control_group
+        assert group is not None
+        was_current, link = progress.is_current, 0.0
+        if incoming is not None:
+            incoming.finish(replica)
+            link = incoming.bytes_per_s
+        extras = self._extras
+        merged = merge(replica, progress, self.backlog, group, extras, is_new=not extras, link_bytes_per_s=link)
+        self._extras = merged.leader_progress["extras"]
+        if not was_current:
+            self.is_in_lockstep = False
+            state.position.move_to(progress.position)
+            seed_new_rank(state.config.run.seed, session.rank, state.step)
+        return merged
 
     def _install(self, runtime: Runtime) -> None:
         state, session, config = self._state, runtime.session, self._state.config
@@ -441,17 +489,21 @@ class MembershipChanges:
         """Record the values that the next runtime inherits from `runtime`, and that joining workers receive."""
         checkpointer = {key: value for key, value in runtime.checkpointer.state_dict().items() if key != "memory"}
         self._pretrained = checkpointer[PRETRAINED]
+        ranks, has_islands = runtime.session.world_size, len(runtime.sync.describe().get("islands", ())) > 1
+        link = runtime.sync.policy and runtime.sync.policy.measured_link
         self._extras = {
             "checkpointer": checkpointer,
-            "has_islands": len(runtime.sync.describe().get("islands", ())) > 1,
-            "world_size": runtime.session.world_size,
+            "has_islands": has_islands,
+            "flat_sizes": sorted({*self._extras.get("flat_sizes", ()), ranks} - ({ranks} if has_islands else set())),
+            "link": list(dataclasses.astuple(link)) if link else self._extras.get("link"),
+            "world_size": ranks,
             "tracker_id": download.read_tracker_id(runtime.session),
         }
 
     def _offer_downloads(self, runtime: Runtime) -> None:
         self._save_handover_values(runtime)
         self._donor.hello = download.describe_run(self._state, runtime, self._pretrained)
-        self._membership.on_download = self._donor.start
+        self._membership.on_download = lambda joiner: self._donor.start(joiner, self._membership.member)
 
     def _notify(self, text: str) -> None:
         self._membership.notify(text, ())

@@ -1,191 +1,302 @@
-"""Bring a joining worker nearly up to date while the members keep training.
+"""Bring a joining worker up to date while the members keep training.
 
-The joiner and one member, its donor, form a Gloo group of their own, which the donor serves from a background thread:
+The joiner asks a few members, its donors (`donor.py`), for equal parts of everything, so that no single uplink limits
+it. It compares its settings with theirs, measures the link, and loads a copy of the state unless replaying the messages
+since its own state is cheaper. It then replays messages until it is admitted, so that `merge` finds nothing to send.
 
-    hello      the donor's settings and inputs, which the joiner compares with its own before it downloads anything
-    messages   the backlog since the joiner's state, if it exists and is smaller than the state
-    probe      filler bytes that measure the link, and the rate at which the backlog grows
-    state      the tensors that differ, from a copy that the donor's training thread takes between two steps
-
-The joiner asks for messages until it is a few steps behind. `merge` closes that gap when it is admitted. If the
-run produces messages faster than the link can deliver them, a copy would be outdated on arrival, so none is requested.
+If the run produces messages faster than the link can deliver them, a copy would be outdated on arrival, so none is
+requested.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
-import queue
 import socket
-import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from concurrent import futures
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.backends import required_versions
 from trainingkit.cluster.channel import printable
-from trainingkit.cluster.machine import available_memory
-from trainingkit.cluster.membership.membership import Membership, own_store
-from trainingkit.cluster.membership.roster import Member, Status
-from trainingkit.cluster.network import Address, connect_detached_group, connect_store
+from trainingkit.cluster.membership.membership import POLL_S, Membership
+from trainingkit.cluster.membership.roster import Member
+from trainingkit.cluster.network import Address, connect_store
 from trainingkit.cluster.transfer import combined_digest
 from trainingkit.codec import Codec
 from trainingkit.codec.loading import load_kernels
-from trainingkit.compat.distributed import PrefixStore, Store
 from trainingkit.config.recipe import Recipe
+from trainingkit.core.background import in_background
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.files import write_atomic
-from trainingkit.core.logging import LOG
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretrained_digests
-from trainingkit.sync.auto.levels import PLAIN
+from trainingkit.sync.auto.auto_policy import AutoPolicy
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.gradients.residuals import on_host
 from trainingkit.sync.section import AUTO_CODEC, NO_CODEC
 from trainingkit.sync.transport import EXEMPT_CODEC, codec_device
 from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE, stored_run_id
-from trainingkit.trainer.checkpoint.backlog import Backlog, tensor_bytes
+from trainingkit.trainer.checkpoint.backlog import tensor_bytes
 from trainingkit.trainer.loop.runtime import Runtime
+from trainingkit.trainer.membership.donor import DONOR, JOINER, MAX_PROBE_BYTES, connect_pair, join_parts, send_filler
 from trainingkit.trainer.membership.regroup import CONNECT_S, catch_up, send_value
-from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState
+from trainingkit.trainer.membership.replica import LoopProgress, Replica
 from trainingkit.trainer.session.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.train_state import TrainState
 
-DONOR, JOINER = 0, 1
+MAX_DONORS = 4
+WAIT_S = 0.02
+MIN_DONOR_RATE_SHARE = 1 / 3
+"""A donor whose link is slower than this share of the fastest one's is not used, because all send equal parts."""
 MAX_STEPS_BEHIND = 2
-"""A joiner asks to be admitted once a reply has at most this many entries, or no fewer than the one before."""
-MAX_COPY_MEMORY_SHARE = 0.5
-"""The donor copies its state only if that takes at most this share of its host's available memory."""
+"""A joiner asks to be admitted once it is at most this many entries behind."""
+MAX_STALLED_REQUESTS = 6
+"""It also does so after this many requests in a row that have not brought it closer than before."""
+MAX_READY_REQUESTS = 30
+"""After this many further requests it stops following, because the run may have no free place."""
 MIN_PROBED_STATE_BYTES = 16 << 20
-"""A smaller state is downloaded without a probe, which would measure little but latency."""
-PROBE_DIVISOR, MAX_PROBE_BYTES = 32, 256 << 20
-"""A probe is this fraction of the state, up to a limit."""
-MAX_MESSAGE_SHARE = 2 / 3
-"""The share of the link above which replay cannot catch up, because the donor also sends its own gradients."""
+"""A smaller state is downloaded whatever the link's rate."""
+FIRST_PROBE_BYTES, PROBE_DIVISOR, PROBE_S = 256 << 10, 8, 1.0
+"""Probes grow until one takes this much longer than an empty one, or the next would exceed this part of the state."""
+MAX_MESSAGE_SHARE = 1.0
+"""Replay cannot catch up if the run's messages exceed this share of what training leaves of the link."""
+COPY_NOTICE_S = 0.1
+"""Donors copy their state after the same step. They must learn of it this long before, plus a few round trips."""
 
-_StateCopy = tuple[SharedState, dict[str, Any]]
 
+class _Connection:
+    """The joiner's group with one donor. Only one request may be in flight."""
 
-class Donor:
-    """Runs on a training worker, and sends the training state to workers that are joining the run.
+    def __init__(self, donor: Member, group: dist.ProcessGroup) -> None:
+        self.donor = donor
+        self._group = group
 
-    Attributes:
-        hello: The reply to "hello". Its `state_bytes` is the size of the shared state.
-    """
-
-    def __init__(self, backlog: Backlog, *, timeout_s: float) -> None:
-        self.hello: dict[str, Any] = {}
-        self._backlog = backlog
-        self._timeout_s = timeout_s
-        self._pending_copies: queue.SimpleQueue[Future[_StateCopy | None]] = queue.SimpleQueue()
-
-    def start(self, joiner: Status) -> None:
-        """Serve one download in a new thread."""
-        threading.Thread(target=self._serve, args=(joiner,), name="donor", daemon=True).start()
-
-    def between_steps(self, views: Callable[[], _StateCopy]) -> None:
-        """Copy the training state if a download is waiting. `views` returns that state and the loop's progress."""
-        if self._pending_copies.empty():
-            return
-        shared, loop = views()
-        fits = tensor_bytes(shared.tensors) <= MAX_COPY_MEMORY_SHARE * available_memory()
-        copy = (SharedState(on_host(shared.tensors, copy=True), shared.outline), loop) if fits else None
-        while not self._pending_copies.empty():
-            self._pending_copies.get().set_result(copy)
-
-    def _serve(self, joiner: Status) -> None:
-        member = joiner.member
-        self._backlog.downloads[member.id] = 2 * self.hello["state_bytes"]
-        try:
-            store = connect_store(Address(member.ip, member.store_port), timeout_s=CONNECT_S)
-            group = _connect(store, member, joiner.request, DONOR, self._timeout_s)
-            while (request := send_value(None, group, source=JOINER, allow_tensors=False)) is not None:
-                send_value(self._reply_to(request), group, source=DONOR, label=f"Sending the state to {member.host}")
-        except Exception as error:
-            LOG.warning("the download of %s has ended: %s", member.host, error)
-        finally:
-            self._backlog.downloads.pop(member.id, None)
-
-    def _reply_to(self, request: Mapping[str, Any]) -> Any:
-        if request["kind"] == "hello":
-            return self.hello
-        if request["kind"] == "messages":
-            return self._backlog.since(request["cursor"], max_bytes=self.hello["state_bytes"])
-        if request["kind"] == "probe":
-            filler = torch.zeros(min(MAX_PROBE_BYTES, self.hello["state_bytes"] // PROBE_DIVISOR), dtype=torch.uint8)
-            return {"filler": filler, "bytes_per_s": self._backlog.bytes_per_s()}
-        copied: Future[_StateCopy | None] = Future()
-        self._pending_copies.put(copied)
-        if (copy := copied.result(self._timeout_s)) is None:
+    def request(self, request: Mapping[str, Any] | None) -> Any:
+        send_value(request, self._group, source=JOINER)
+        if request is None:
             return None
-        shared, loop = copy
-        return {"outline": shared.outline, "tensors": shared.missing_from(request, shared.digests()), "loop": loop}
+        if request["kind"] == "probe":
+            send_filler(self._group, request)
+        label = ""
+        if request["kind"] == "tensors" and request["part"][0] == 0:  # the parts take about equally long
+            parts = request["part"][1]
+            label = f"Downloading the state from {self.donor.host}" + (f" (one of {parts} parts)" if parts > 1 else "")
+        return send_value(None, self._group, source=DONOR, label=label)
+
+    def measure(self, source: int, limit_bytes: int) -> tuple[float, dict[str, Any]]:
+        """Return the bytes per second that `source` can send, and the donor's last reply with its `round_trip_s`."""
+
+        def probe(n_bytes: int) -> tuple[float, dict[str, Any]]:
+            began_s = time.monotonic()
+            reply = self.request({"kind": "probe", "bytes": n_bytes, "source": source})
+            return time.monotonic() - began_s, reply
+
+        (empty_s, _), n_bytes = probe(1), FIRST_PROBE_BYTES
+        while True:
+            seconds, reply = probe(n_bytes)
+            if seconds > empty_s + PROBE_S or 4 * n_bytes > limit_bytes:
+                return n_bytes / max(seconds - empty_s, seconds / 2), reply | {"round_trip_s": empty_s}
+            n_bytes *= 4
 
 
 class Download:
-    """A joining worker's connection to the worker that sends it the state. Methods raise PeerLost if that one fails."""
+    """A joining worker's connections to its donors. Methods raise PeerLost if one of them fails.
 
-    def __init__(self, membership: Membership, donor: Member, *, timeout_s: float) -> None:
-        own = membership.member
-        self._label = f"Downloading the state from {donor.host}"
-        try:
-            self._group = _connect(own_store(own.ip), own, membership.request_download(donor), JOINER, timeout_s)
-        except RuntimeError as error:
-            raise PeerLost(
-                f"{donor.host} did not connect to this host for the download.",
-                found=str(error).partition("\n")[0],
-                next_step="Allow all TCP ports between the hosts, and check the link with `trainingkit doctor`.",
-            ) from error
+    Requests run on background threads, one per donor, so that replay overlaps with the next transfer.
+
+    Attributes:
+        bytes_per_s: The measured rate of this worker's link, in its slower direction if both were measured.
+    """
+
+    def __init__(self, membership: Membership, donors: Sequence[Member], *, timeout_s: float) -> None:
+        self.bytes_per_s = 0.0
+        self._membership = membership
+        self._round_trip_s = 0.0
+        self._in_flight: dict[_Connection, Future[Any]] = {}
+        self._position: dict[str, Any] | None = None
+        own, number = membership.member, membership.request_download(donors)
+
+        def connect(donor: Member) -> _Connection:
+            try:  # each thread has its own client, because one that waits for a key blocks all its other calls
+                store = connect_store(Address(own.ip, own.store_port), timeout_s=CONNECT_S)
+                return _Connection(donor, connect_pair(store, own, donor, number, JOINER, timeout_s))
+            except RuntimeError as error:
+                raise PeerLost(
+                    f"{donor.host} did not connect to this host for the download.",
+                    found=str(error).partition("\n")[0],
+                    next_step="Allow all TCP ports between the hosts, and check the link with `trainingkit doctor`.",
+                ) from error
+
+        connecting = [in_background(partial(connect, donor), name="download") for donor in donors]
+        self._connections = [each.result() for each in connecting if each.exception() is None]
+        if not self._connections:
+            connecting[0].result()
+
+    @property
+    def hosts(self) -> str:
+        """The names of the donors' hosts."""
+        return " and ".join(printable(each.donor.host) for each in self._connections)
 
     def hello(self) -> dict[str, Any]:
-        """Return the sending worker's description of the run: its settings, inputs and state size."""
-        return self._request({"kind": "hello"})
+        """Return the first donor's description of the run: its settings, inputs and state size."""
+        return self._ask(self._connections[:1], {"kind": "hello"})[0]
 
-    def can_catch_up(self, state_bytes: int) -> bool:
-        """Return whether the link is fast enough to replay the steps that the run takes during a download."""
-        if state_bytes < MIN_PROBED_STATE_BYTES:
-            return True
-        began_s = time.monotonic()
-        probe = self._request({"kind": "probe"})
-        link_bytes_per_s = probe["filler"].nbytes / (time.monotonic() - began_s)
-        return probe["bytes_per_s"] < MAX_MESSAGE_SHARE * link_bytes_per_s
+    def can_catch_up(self, state_bytes: int, *, measures_upload: bool) -> bool:
+        """Return whether the link is fast enough to replay the steps that the run takes during a download.
 
-    def update(self, replica: Replica, progress: LoopProgress) -> None:
-        """Download messages or tensors until `replica` is as close to the members' state as it can get."""
-        has_copied, before = False, math.inf
-        while True:
-            entries = self._request({"kind": "messages", "cursor": replica.cursor()}) if replica.has_optimizer else None
-            if entries is not None and catch_up(replica, entries):
-                if len(entries) <= MAX_STEPS_BEHIND or len(entries) >= before:
-                    break
-                before = len(entries)
-                continue
-            copy = None if has_copied else self._request({"kind": "state", **replica.request()})
-            if copy is None:
-                break
-            replica.load(copy["outline"], copy["tensors"])
-            replica.received_bytes += tensor_bytes(copy["tensors"])
-            progress.follow(replica.state, copy["loop"])
-            has_copied, before = True, math.inf
+        This also releases the donors that are much slower than the others.
+        """
+        limit_bytes = max(4 * FIRST_PROBE_BYTES, min(MAX_PROBE_BYTES, state_bytes // PROBE_DIVISOR))
+        self._start(self._connections, lambda each, _: each.measure(DONOR, limit_bytes))
+        rates, replies = zip(*self._collect(), strict=True)
+        self._keep([rate >= MIN_DONOR_RATE_SHARE * max(rates) for rate in rates])
+        self.bytes_per_s = download_rate = sum(rates)
+        self._round_trip_s = max(reply["round_trip_s"] for reply in replies)
+        if measures_upload:
+            self._start(self._connections[:1], lambda each, _: each.measure(JOINER, limit_bytes))
+            self.bytes_per_s = min(download_rate, self._collect()[0][0])
+        return state_bytes < MIN_PROBED_STATE_BYTES or replies[0]["bytes_per_s"] < MAX_MESSAGE_SHARE * download_rate
+
+    def update(self, replica: Replica, progress: LoopProgress, *, should_stop: Callable[[], bool]) -> None:
+        """Download messages or tensors, and return when the members propose this worker or nothing more would help."""
+        if replica.has_optimizer and self._follow(replica, should_stop, is_cheapest_only=True):
+            return
+        if self._copy_state(replica, progress):
+            self._follow(replica, should_stop, is_cheapest_only=False)
+
+    def finish(self, replica: Replica) -> None:
+        """Replay the last messages, once the members have stopped for this worker. `merge` makes up for any failure."""
+        with contextlib.suppress(PeerLost):
+            for _ in range(MAX_READY_REQUESTS):
+                if not (replies := self._collect(until=lambda: self._membership.interrupted)):
+                    return
+                has_more = any(reply["later"] or not reply["is_changing"] for reply in filter(None, replies))
+                self._replay(replica, replies, asks_again=has_more)
 
     def close(self) -> None:
-        """Tell the donor that the download is over."""
-        send_value(None, self._group, source=JOINER)
+        """Tell the donors that the download is over, without waiting for them."""
+        self._keep([False] * len(self._connections))
 
-    def _request(self, request: Mapping[str, Any]) -> Any:
-        send_value(request, self._group, source=JOINER)
-        return send_value(None, self._group, source=DONOR, label=self._label)
+    def _follow(self, replica: Replica, should_stop: Callable[[], bool], *, is_cheapest_only: bool) -> bool:
+        """Replay messages until this worker is proposed. Return False if they do not lead to the members' state.
+
+        Args:
+            is_cheapest_only: Give up if the messages are larger than the state.
+        """
+        self._position = {"cursor": replica.cursor(), "skip": 0}
+        self._request_messages(is_first=True, is_cheapest_only=is_cheapest_only)
+        closest, stalled, ready = math.inf, 0, 0
+        while ready < MAX_READY_REQUESTS and not should_stop():
+            try:
+                if not (replies := self._collect(until=self._membership.is_proposed)):
+                    return True
+            except PeerLost:
+                if not ready:
+                    raise
+                break  # the members may be admitting this worker already
+            behind = min((len(reply["entries"]) + reply["later"] for reply in replies if reply), default=math.inf)
+            closest, stalled = min(closest, behind), 0 if behind < closest else stalled + 1
+            if behind == 0 and ready:
+                time.sleep(POLL_S / 5)  # donors reply at once while the members change
+            if not self._replay(replica, replies, asks_again=True):
+                if not ready:
+                    return False
+                break
+            if ready or behind <= MAX_STEPS_BEHIND or stalled >= MAX_STALLED_REQUESTS:
+                ready += 1
+                self._membership.ask_for_admission()
+        self.close()
+        return True
+
+    def _replay(self, replica: Replica, replies: Sequence[Any], *, asks_again: bool) -> bool:
+        """Apply the entries whose parts have all arrived, while the next ones are on their way."""
+        if not any(replies):
+            return False
+        self._keep([reply is not None for reply in replies])  # a member that has joined lately lacks older entries
+        parts = [reply["entries"] if reply else [] for reply in replies]
+        entries = [join_parts(each) for each in zip(*parts, strict=False)]
+        if entries:
+            self._position = {"cursor": entries[-1]["before"], "skip": 1}
+        if asks_again or len(entries) < max(map(len, parts)):
+            self._request_messages()
+        if entries and not catch_up(replica, entries):
+            self._collect()
+            return False
+        return True
+
+    def _request_messages(self, *, is_first: bool = False, is_cheapest_only: bool = False) -> None:
+        assert self._position is not None
+        request = {"kind": "messages", "waits": not is_first, "is_cheapest_only": is_cheapest_only, **self._position}
+        self._start(self._connections, lambda each, part: each.request(request | {"part": part}))
+
+    def _copy_state(self, replica: Replica, progress: LoopProgress) -> bool:
+        """Load the tensors that differ, from the donors' copies of one step. Return False if none has memory for it."""
+        request = {"kind": "tensors", **replica.request()}
+        (clock,) = self._ask(self._connections[:1], {"kind": "step"})
+        step = clock["step"] + 1 + math.floor((COPY_NOTICE_S + 2 * self._round_trip_s) / clock["step_s"])
+        copies = self._ask(self._connections, {"kind": "copy", "step": step})
+        if (first := next(filter(None, copies), None)) is None:
+            return False
+        same = [each for each, copy in zip(self._connections, copies, strict=True) if copy and _is_same(copy, first)]
+        self._start(same, lambda each, part: each.request(request | {"part": part}))
+        tensors = {name: tensor for part in self._collect() for name, tensor in part.items()}
+        replica.load(first["outline"], tensors)
+        replica.received_bytes += tensor_bytes(tensors)
+        progress.follow(replica.state, first["loop"])
+        return True
+
+    def _ask(self, connections: Sequence[_Connection], request: Mapping[str, Any]) -> list[Any]:
+        self._start(connections, lambda each, _: each.request(request))
+        return self._collect()
+
+    def _start(self, connections: Sequence[_Connection], call: Callable[[_Connection, tuple[int, int]], Any]) -> None:
+        """Run `call` with each connection and its part, which is its index and the number of connections."""
+        assert not self._in_flight
+        for index, each in enumerate(connections):
+            self._in_flight[each] = in_background(partial(call, each, (index, len(connections))), name="download")
+
+    def _collect(self, until: Callable[[], bool] = bool) -> list[Any]:
+        """Return the results of `_start`. If `until` holds first, return none, and leave the requests in flight."""
+        while not until():
+            if not futures.wait(self._in_flight.values(), WAIT_S).not_done:
+                done, self._in_flight = self._in_flight, {}
+                return [each.result() for each in done.values()]
+            for donor in (each.donor for each in self._in_flight if self._membership.is_lost(each.donor)):
+                raise PeerLost(
+                    f"{printable(donor.host)} was lost during the download.", next_step="Join the run again."
+                )
+        return []
+
+    def _keep(self, flags: Sequence[bool]) -> None:
+        """Keep the connections whose flag is set, and close the others in the background."""
+
+        def close(connection: _Connection, pending: Future[Any] | None) -> None:
+            if pending is not None:
+                pending.result()
+            connection.request(None)
+
+        for each in (each for each, keeps in zip(self._connections, flags, strict=True) if not keeps):
+            in_background(partial(close, each, self._in_flight.pop(each, None)), name="download")
+        self._connections = list(itertools.compress(self._connections, flags))
 
 
-def _connect(store: Store, joiner: Member, request: int, rank: int, timeout_s: float) -> dist.ProcessGroup:
-    keys = PrefixStore(f"download/{joiner.id}/{request}", store)
-    return connect_detached_group(keys, rank, 2, connect_s=2 * CONNECT_S, timeout_s=timeout_s)
+def choose_donors(members: Sequence[Member], own: Member) -> list[Member]:
+    """Return a member on this worker's host if there is one, and otherwise one member each of several hosts."""
+    by_host = {member.host_id: member for member in members}
+    return [by_host[own.host_id]] if own.host_id in by_host else list(by_host.values())[:MAX_DONORS]
+
+
+def _is_same(copy: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    return copy["loop"]["step"] == other["loop"]["step"] and copy["outline"]["names"] == other["outline"]["names"]
 
 
 def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, str]) -> dict[str, Any]:
@@ -195,8 +306,16 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
         "run": read_history(runtime.session.run).run,
         "rollbacks": len(read_history(runtime.session.run).rollbacks),
         "state_bytes": state_bytes(state),
+        "level": current_level(runtime),
         PRETRAINED: dict(pretrained),
     }
+
+
+def current_level(runtime: Runtime) -> tuple[str, bool]:
+    """Return the codec that "auto" has last chosen, and whether it is normalized. This runs no collective."""
+    policy = runtime.sync.policy
+    level = policy.first_change(0).level if isinstance(policy, AutoPolicy) else Level(PLAIN)
+    return level.codec, level.normalise
 
 
 def state_bytes(state: TrainState) -> int:
@@ -227,9 +346,12 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
     check_pretrained(pretrained_digests(state.model), hello[PRETRAINED])
     section = state.config.sync
     codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.message_codec
-    if codec not in (None, NO_CODEC, PLAIN, AUTO_CODEC):  # "auto" chooses its codec once the new members have met
-        codecs, device = [Codec(codec), Codec(EXEMPT_CODEC)], codec_device(state.model, section.residuals)
-        load_kernels(codecs, moments=section.normalise, tuner=session.tuner, device=device)
+    names, moments = [codec], section.normalise
+    if codec == AUTO_CODEC:  # it may choose another level for the new members
+        names, moments = [hello["level"][0], START_CODEC], hello["level"][1]
+    if codecs := [Codec(name) for name in dict.fromkeys(names) if name not in (None, NO_CODEC, PLAIN)]:
+        device = codec_device(state.model, section.residuals)
+        load_kernels([*codecs, Codec(EXEMPT_CODEC)], moments=moments, tuner=session.tuner, device=device)
 
 
 def share_tracker_id(runtime: Runtime, *, has_trackers: bool) -> None:
@@ -264,6 +386,7 @@ def _fingerprint(state: TrainState, session: Session) -> dict[str, Any]:
     layouts = (f"{name}{list(p.shape)}{p.dtype}{p.requires_grad}" for name, p in state.model.named_parameters())
     return fingerprint | {
         "device": session.device.type,
+        "whether --hosts allows for more than two": session.has_room_for_third_host,
         "optimizer": type(state.optimizer).__name__,
         "the model's parameters": combined_digest(layouts),
     }

@@ -80,7 +80,7 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     if session.data_per_host:
         sequel += " With data.per_host, the leaving host's data is no longer trained on."
     loop.events.notify("handover", f"{names} leaves after step {state.step} because of {reason}. {sequel}")
-    mirror_records(session.run, session.disks, session.snapshot_group)
+    mirror_records(session.run, session.disks, session.snapshot_group, barrier=False)
     runtime.collectives.barrier()
     return Departure(leaving, reason)
 

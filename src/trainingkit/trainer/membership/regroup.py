@@ -8,6 +8,8 @@
 In a merge, members that are at the same step only compare a digest. One that is behind replays the messages that it has
 missed, if the source still has them. Whatever differs after that is sent (`send_value`: JSON followed by the raw bytes
 of the tensors), so the result never depends on the replay.
+
+Training waits meanwhile, so round trips count. Survivors at the same step need about two to connect, and two to merge.
 """
 
 from __future__ import annotations
@@ -15,10 +17,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
+import json
+import math
 import zlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -26,15 +31,18 @@ from torch.distributed import ProcessGroup
 
 from trainingkit.cluster import groups
 from trainingkit.cluster.backends import agree_backends
-from trainingkit.cluster.disks import detect_disks
+from trainingkit.cluster.disks import Disks, find_disks
+from trainingkit.cluster.gloo_batch import GlooBatch
 from trainingkit.cluster.groups import GROUP_SOCKETS
+from trainingkit.cluster.interface import reachable_interface
 from trainingkit.cluster.membership.membership import Membership, describe_members, host_names
 from trainingkit.cluster.membership.roster import Member, Roster
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.network import Address, connect_store
 from trainingkit.cluster.transfer import send_bytes, send_tensors
-from trainingkit.compat.distributed import PrefixStore
+from trainingkit.compat.distributed import PrefixStore, TCPStore
 from trainingkit.config.recipe import Recipe
+from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.logging import LOG, restore_stdout
 from trainingkit.core.units import format_bytes, format_seconds
@@ -42,8 +50,9 @@ from trainingkit.device import is_gpu
 from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate
 from trainingkit.recovery.all_ranks import MAX_RESULT_BYTES
 from trainingkit.recovery.mirror import reconcile_folders
-from trainingkit.sync.every import parse_every, takes_local_steps
-from trainingkit.sync.section import AUTO_ISLANDS, NO_ISLANDS
+from trainingkit.sync.auto.forecast import Link
+from trainingkit.sync.every import parse_every, split_hidden, takes_local_steps
+from trainingkit.sync.section import AUTO_CODEC, AUTO_ISLANDS, NO_CODEC, NO_ISLANDS
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
@@ -57,26 +66,38 @@ from trainingkit.trainer.state.train_state import PLAIN, TENSORS
 CONNECT_S = 10.0
 """How long new groups may take to connect. All members are ready by then, so a longer wait means another failure."""
 COPY_LABEL = "Copying the training state"
+INLINE_BYTES, FIRST_CHUNK_BYTES = 8 << 10, 8 << 20
+"""How much of a value's JSON and of its tensors is sent at once. The first fits into a new TCP connection's window."""
+MIN_JOINER_LINK_SHARE = 0.25
+"""The codec "auto" probes the link again only if a joiner, which competes with training, measures a smaller share."""
 
 
-def reopen_session(old: Session, membership: Membership, *, codec: str, timeout_s: float) -> Session:
-    """Open a session for the newly agreed set of workers, with a new attempt number. All of them must call this."""
+def reopen_session(old: Session, membership: Membership, *, is_current: bool, codec: str, timeout_s: float) -> Session:
+    """Open a session for the newly agreed set of workers, with a new attempt number. All of them must call this.
+
+    The caller copies the records between the disks (`mirror_records`) before any is written.
+
+    Args:
+        is_current: Whether this worker was training with the others.
+    """
     roster, own = membership.roster, membership.member
     first, rank, ranks = roster.members[0], roster.members.index(own), len(roster.members)
-    with GROUP_SOCKETS.recording():
-        client = connect_store(Address(first.ip, first.store_port), timeout_s=CONNECT_S)
+    past = _PastSession(0 if old.joins else old.attempt, old.disks.leader if is_current and not old.joins else None)
+    client, pasts = _connect(membership, past, count=_count_groups(codec, on_gpu=is_gpu(old.device)))
+    membership.confirm()
     store = PrefixStore(f"roster/{first.id}/{roster.generation}", client)
     backends = agree_backends(store, rank, ranks, old.device, codec) if is_gpu(old.device) else None
     client.set_timeout(datetime.timedelta(seconds=timeout_s))
     group = groups.open_default(store, rank, ranks, timeout_s, backend=backends.default if backends else "gloo")
     if backends is not None:
         backends.use()
-    attempt = 1 + max(all_gather_json(0 if old.joins else old.attempt, group))
-    membership.confirm()
-    run = old.joins or old.run
-    with run.written():
-        disks = detect_disks(run.root, store, rank, ranks)
-    reconcile_folders(run, disks, group, mid_run=True)
+    attempt, leaders, run = 1 + max(each.attempt for each in pasts), [each.disk for each in pasts], old.joins or old.run
+    if None not in leaders and len({each.attempt for each in pasts}) == 1:  # all come from one session
+        disks = Disks(rank, tuple(map(leaders.index, leaders)))
+    else:
+        with run.written():
+            disks = find_disks(run.root, rank, lambda _key, value: all_gather_json(value, group))
+        reconcile_folders(run, disks, group, mid_run=True)
     with contextlib.suppress(OSError):
         clear_outcomes(run, disks)
     here = [member for member in roster.members if member.host_id == own.host_id]
@@ -107,6 +128,38 @@ def reopen_session(old: Session, membership: Membership, *, codec: str, timeout_
     )
 
 
+class _PastSession(NamedTuple):
+    attempt: int
+    disk: int | None
+    """The rank that led this worker's disk, or None if it has not been training."""
+
+
+def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple[TCPStore, list[_PastSession]]:
+    """Connect to the first member's store, and `count` Gloo backends, all at once. Also gather each member's `past`."""
+    roster, pasts = membership.roster, [past]
+    first, rank, ranks = roster.members[0], roster.members.index(membership.member), len(roster.members)
+
+    def all_gather(addresses: str) -> list[str]:
+        greetings = membership.all_gather(roster, json.dumps([past, addresses]), timeout_s=CONNECT_S)
+        pairs = [json.loads(each) for each in greetings]
+        pasts[:] = [_PastSession(*each) for each, _ in pairs]
+        return [each for _, each in pairs]
+
+    with GROUP_SOCKETS.recording(), reachable_interface(first.ip):
+        connect = partial(connect_store, Address(first.ip, first.store_port), timeout_s=CONNECT_S)
+        client = in_background(connect, name="store-connect")
+        batch = GlooBatch(count if ranks > 1 else 0, rank, ranks, all_gather, timeout_s=CONNECT_S)
+        membership.wait_for([client, *batch.backends])
+    groups.use_connected(batch)
+    return client.result(), pasts
+
+
+def _count_groups(codec: str, *, on_gpu: bool) -> int:
+    """Return how many Gloo groups of all ranks a runtime may need. Any further one would only connect more slowly."""
+    session, exchange = 3 + on_gpu, 0 if codec == NO_CODEC else 2
+    return session + exchange + (2 if codec == AUTO_CODEC else split_hidden(codec)[1])
+
+
 class _MemberProgress(NamedTuple):
     is_current: bool
     step: int
@@ -115,6 +168,8 @@ class _MemberProgress(NamedTuple):
     landed: int
     cursor: Sequence[Any]
     is_new: bool
+    summary: Sequence[Any] | None
+    link_bytes_per_s: float | None
 
 
 @dataclass(frozen=True)
@@ -126,28 +181,39 @@ class MergeResult:
         steps_ahead: See `Replica.sync_state`.
         digest: Identifies this worker's shared state.
         skipped: The ranks that were a local step behind, and now skip that batch.
+        joiners_bytes_per_s: The slowest link that a joining worker has measured. It is 0 if one has measured nothing.
     """
 
     leader_progress: Mapping[str, Any]
     steps_ahead: int
     digest: str
     skipped: list[int]
+    joiners_bytes_per_s: float
 
 
 def merge(
-    replica: Replica, progress: LoopProgress, backlog: Backlog, group: ProcessGroup, extras: Any, *, is_new: bool
+    replica: Replica,
+    progress: LoopProgress,
+    backlog: Backlog,
+    group: ProcessGroup,
+    extras: Any,
+    *,
+    is_new: bool,
+    link_bytes_per_s: float = 0.0,
 ) -> MergeResult:
     """Bring this worker up to date. All members must call this. If it is interrupted, it can be called again.
 
     Args:
         extras: JSON values that all members take from the most advanced one.
         is_new: Whether this worker has never been a member, and therefore lacks the state of callbacks and `kit.keep`.
+        link_bytes_per_s: What this worker has measured, if it is joining.
 
     Raises:
         ClusterError: If no member has the training state.
         PeerLost: If a member is lost.
     """
     state, rank = replica.state, group.rank()
+    request = replica.request() if progress.is_current else None
     own = _MemberProgress(
         progress.is_current,
         progress.step,
@@ -156,14 +222,17 @@ def merge(
         replica.landed,
         replica.cursor(),
         is_new,
+        request and _summarize(request),
+        None if progress.is_current else link_bytes_per_s,
     )
     members = [_MemberProgress(*each) for each in all_gather_json(own, group)]
     leader, source = _choose_leader_and_source(members)
-    leader_progress = send_value(
-        progress.describe(state) | {"extras": extras} if rank == leader else None, group, source=leader
-    )
+    described = (progress.describe(state) | {"extras": extras}, replica.shared().outline) if rank == leader else None
+    leader_progress, outline = send_value(described, group, source=leader)
+    summaries = [member.summary for member in members]
     for receiver, member in enumerate(members):
         if receiver != source and list(member.cursor) != list(members[source].cursor):
+            summaries[receiver], request = None, None if rank == receiver else request
             state_bytes = tensor_bytes(replica.shared().tensors) if rank == source else 0
             entries = backlog.since(member.cursor, max_bytes=state_bytes) if rank == source else None
             entries = send_value(entries, group, source=source, receivers=[receiver], label=COPY_LABEL)
@@ -173,7 +242,14 @@ def merge(
     is_behind = own.step != leader_progress["step"] and list(own.cursor) != list(members[source].cursor)
     if not own.is_current or (is_behind and not own.takes_local_steps):
         replica.forget_own_work()
-    digest = _copy_differences(replica, group, source)
+    if source != leader:
+        if rank == source:
+            progress.follow(state, leader_progress)  # the outline holds the optimizer's settings
+        outline = send_value(replica.shared().outline, group, source=source)
+    request = request or replica.request()
+    if None in summaries:
+        summaries = all_gather_json(_summarize(request), group)
+    digest = _copy_differences(replica, group, source, request, summaries, outline)
     progress.follow(state, leader_progress)
     if own.cursor != replica.cursor():
         backlog.clear()
@@ -184,12 +260,13 @@ def merge(
     progress.is_current, replica.landed = True, members[source].landed
     behind = [index for index, each in enumerate(members) if each.is_current and each.step < leader_progress["step"]]
     skipped = behind if replica.takes_local_steps else []
-    return MergeResult(leader_progress, leader_progress["step"] - members[source].step, digest, skipped)
+    link = min((each.link_bytes_per_s for each in members if each.link_bytes_per_s is not None), default=math.inf)
+    return MergeResult(leader_progress, leader_progress["step"] - members[source].step, digest, skipped, link)
 
 
 def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
     """Replay the steps that this worker missed, and return whether that worked. If not, it must download tensors."""
-    replica.received_bytes += sum(tensor_bytes(entry.get("blobs") or entry.get("rows")) for entry in entries)
+    replica.received_bytes += sum(tensor_bytes(entry["blobs"]) for entry in entries)
     try:
         replica.replay(entries)
     except Exception:
@@ -213,12 +290,26 @@ def _choose_leader_and_source(members: Sequence[_MemberProgress]) -> tuple[int, 
     return leader, max(newest, key=newest.__getitem__)
 
 
-def _copy_differences(replica: Replica, group: ProcessGroup, source: int) -> str:
-    """Load the source's shared state, receiving only the tensors that differ. Return the digest of the result."""
-    rank, request = group.rank(), replica.request()
-    summaries = all_gather_json([state_digest(request["digests"]), replica.has_optimizer], group)
-    shared = replica.shared()
-    outline = send_value(shared.outline, group, source=source)
+def _summarize(request: Mapping[str, Any]) -> list[Any]:
+    return [state_digest(request["digests"]), request["has_optimizer"]]
+
+
+def _copy_differences(
+    replica: Replica,
+    group: ProcessGroup,
+    source: int,
+    request: Mapping[str, Any],
+    summaries: Sequence[Any],
+    outline: Mapping[str, Any],
+) -> str:
+    """Load the source's shared state, receiving only the tensors that differ. Return the digest of the result.
+
+    Args:
+        request: This rank's `Replica.request`.
+        summaries: The summary of each rank's request.
+        outline: That of the source's shared state.
+    """
+    rank, shared = group.rank(), replica.shared()
     received: Any = {}
     for receiver in (each for each, summary in enumerate(summaries) if summary != summaries[source]):
         wanted = send_value(request, group, source=receiver, receivers=[source])
@@ -227,6 +318,7 @@ def _copy_differences(replica: Replica, group: ProcessGroup, source: int) -> str
         received = missing if rank == receiver else received
     replica.load(outline, received)
     replica.received_bytes += tensor_bytes(received)
+    replica.copied_bytes += tensor_bytes(received)
     return state_digest((request if summaries[rank] == summaries[source] else replica.request())["digests"])
 
 
@@ -250,9 +342,20 @@ def resize_state(
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
     balance.take_over(state.balance)
     state.balance = balance
-    probes = state.config.sync.islands != NO_ISLANDS and (extras["has_islands"] or ranks > extras["world_size"])
-    islands = AUTO_ISLANDS if probes else NO_ISLANDS
-    return Handover(sync_state, 0.0, random_state(), extras["checkpointer"], islands, members_changed=True)
+    islands = (
+        AUTO_ISLANDS if state.config.sync.islands != NO_ISLANDS and _may_have_islands(ranks, extras) else NO_ISLANDS
+    )
+    link = Link(*extras["link"]) if extras["link"] else None
+    if link is not None and merged.joiners_bytes_per_s < MIN_JOINER_LINK_SHARE * link.bytes_per_s:
+        link = None
+    return Handover(sync_state, 0.0, random_state(), extras["checkpointer"], islands, members_changed=True, link=link)
+
+
+def _may_have_islands(ranks: int, extras: Mapping[str, Any]) -> bool:
+    """Return whether to probe the links. Islands are of equal size, and a replaced host seldom creates any."""
+    is_divisible = any(ranks % size == 0 for size in range(2, ranks))
+    is_new_size = ranks > extras["world_size"] and ranks not in extras["flat_sizes"]
+    return extras["has_islands"] or (is_divisible and is_new_size)
 
 
 def report_change(
@@ -262,7 +365,7 @@ def report_change(
     replica: Replica,
     merged: MergeResult,
     progress: LoopProgress,
-    seconds: float,
+    stages_s: Mapping[str, float],
     *,
     data_per_host: bool,
 ) -> None:
@@ -270,7 +373,7 @@ def report_change(
 
     The text is the same on all members, so that the HTML report shows it once.
     """
-    now = membership.roster
+    now, seconds = membership.roster, sum(stages_s.values())
     old = before.members if before else [each for each in now.members if each != membership.member]
     left, joined = [each for each in old if each not in now.members], [each for each in now.members if each not in old]
     count, step = len(now.members), progress.step
@@ -283,7 +386,9 @@ def report_change(
         "world_size": count,
         "members": [member.host for member in now.members],
         "recovery_s": seconds,
+        "stages_s": {name: round(each, 3) for name, each in stages_s.items()},
         "received_bytes": replica.received_bytes,
+        "copied_bytes": replica.copied_bytes,
         "replayed_steps": replica.replayed_steps,
         "samples": _samples_consumed(progress),
         "digest": merged.digest,
@@ -341,13 +446,19 @@ def send_value(
         tensors, plain = detach_tensors(value, "")
         specs = {name: [str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in tensors.items()}
         header = zlib.compress(jsonstate.dumps([specs, plain], where="message").encode())
-    header = send_bytes(header, group, source=source, receivers=receivers, label=label, max_bytes=MAX_RESULT_BYTES)
+    route: dict[str, Any] = {"source": source, "receivers": receivers, "label": label}
+    header = send_bytes(header, group, max_bytes=MAX_RESULT_BYTES, inline_bytes=INLINE_BYTES, **route)
+
+    def transfer(tensors: Mapping[str, torch.Tensor]) -> None:
+        if tensors or receivers is not None:  # otherwise all ranks know that there are none
+            send_tensors(list(tensors.values()), group, first_chunk_bytes=FIRST_CHUNK_BYTES, **route)
+
     if sends or not header:
-        send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
+        transfer(tensors)
         return value if sends else None
     specs, plain = jsonstate.loads(zlib.decompressobj().decompress(header, MAX_RESULT_BYTES), where="message")
     if specs and not allow_tensors:
         raise ValueError("a request must not contain tensors")
     tensors = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in specs.items()}
-    send_tensors(list(tensors.values()), group, source=source, receivers=receivers, label=label)
+    transfer(tensors)
     return attach_tensors(plain, tensors)

@@ -159,6 +159,7 @@ class Replica:
         landed: Under local steps, the number of rounds in the global model. It is -1 if the last step was hidden and
             could not be applied.
         received_bytes, replayed_steps: What bringing it up to date has taken so far.
+        copied_bytes: The part of `received_bytes` that was copied as tensors while training waited.
     """
 
     def __init__(
@@ -168,7 +169,7 @@ class Replica:
         self.omitted = omitted
         self.has_optimizer = has_optimizer
         self.landed: int = sync_state.get("landed", 0)
-        self.received_bytes = self.replayed_steps = 0
+        self.received_bytes = self.copied_bytes = self.replayed_steps = 0
         local = on_host(sync_state.get("local", {}), copy=True)
         sync_state = on_host({key: value for key, value in sync_state.items() if key != "local"}, copy=False)
         self._shared = _shared_part(sync_state)
@@ -221,7 +222,7 @@ class Replica:
         """Apply entries of a backlog, or steps of the journal."""
         model = unwrap_model(self.state.model)
         recorded = (
-            each if isinstance(each, Step) or "rows" in each else _BacklogStep.from_entry(each) for each in entries
+            each if isinstance(each, Step) or "fragment" in each else _BacklogStep.from_entry(each) for each in entries
         )
         for wire, group in itertools.groupby(recorded, key=_wire_of):
             decoder = None if wire is None else GradientDecoder(model, *wire, self._shared.get("moment", {}))
@@ -233,7 +234,8 @@ class Replica:
                     self._shared["moment"], self.state.step = decoder.moment, each.step
                     self._shared.pop(UNFINISHED, None)
                 else:
-                    apply_round(model, self._shared[AGREED], each["wire"], each["fragment"], each["rows"])
+                    recorded_round = each["wire"], each["fragment"], list(each["blobs"].values())
+                    apply_round(model, self._shared[AGREED], *recorded_round, embeddings=each["embeddings"])
                     self._finish_abandoned_rounds({each["fragment"]})
                     self.landed += 1
                 self.replayed_steps += 1

@@ -138,6 +138,12 @@ class Session:
         """Whether the members may change while this process trains."""
         return self.membership is not None and self.membership.elastic is not None
 
+    @property
+    def has_room_for_third_host(self) -> bool:
+        """Whether this is an elastic run whose range of hosts goes beyond two."""
+        elastic = self.membership and self.membership.elastic
+        return elastic is not None and elastic.max_hosts > 2
+
     def has_joiner(self) -> bool:
         """Return whether this is rank 0 of an elastic run, and a worker is ready to be admitted."""
         return self.rank == 0 and self.membership is not None and self.is_elastic and self.membership.has_joiner()

@@ -1,0 +1,106 @@
+"""Connect several Gloo backends at once, so that together they take two round trips.
+
+Gloo publishes a backend's address in a store, reads the other ranks' addresses with two round trips each, and then
+connects to one rank after another. Here each backend is constructed on a thread of its own, with a store that lives in
+this process. Once all of them have published their addresses, the ranks exchange these in a single message.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import threading
+import zlib
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+
+from torch.distributed import ProcessGroup
+
+from trainingkit.cluster.network import connect_detached_group
+from trainingkit.compat.distributed import Store
+from trainingkit.core.background import in_background
+
+MAX_ADDRESS_BYTES = 1 << 20
+
+AllGather = Callable[[str], Sequence[str]]
+"""Takes this rank's text, and returns the texts of all ranks."""
+
+
+class GlooBatch:
+    """Starts connecting `count` Gloo backends of all ranks. Every rank must create one with the same count.
+
+    Keep this object for as long as the backends, which may read from its stores later.
+
+    Args:
+        all_gather: Is called from a background thread, equally often on all ranks.
+
+    Attributes:
+        backends: The future of each backend, in the same order on all ranks.
+    """
+
+    def __init__(self, count: int, rank: int, ranks: int, all_gather: AllGather, *, timeout_s: float) -> None:
+        table = _AddressTable(count, all_gather)
+        self._stores = [_AddressStore(table, str(number)) for number in range(count)]
+
+        def connect(store: Store) -> ProcessGroup:
+            try:
+                return connect_detached_group(store, rank, ranks, connect_s=timeout_s, timeout_s=timeout_s)
+            except threading.BrokenBarrierError:
+                raise RuntimeError("Another process group of the batch could not be connected") from table.error
+            except BaseException as error:
+                table.fail(error)
+                raise
+
+        self.backends: list[Future[ProcessGroup]] = [
+            in_background(partial(connect, store), name="gloo-connect") for store in self._stores
+        ]
+
+
+class _AddressTable:
+    """What the backends of all ranks have published, by key."""
+
+    def __init__(self, count: int, all_gather: AllGather) -> None:
+        self.values: dict[str, str] = {}
+        self.error: BaseException | None = None
+        self._unsent: dict[str, str] = {}
+        self._all_gather = all_gather
+        self._barrier = threading.Barrier(max(1, count), action=self._exchange)
+
+    def publish(self, key: str, value: bytes) -> None:
+        """Wait until every backend of every rank has published its next value."""
+        self._unsent[key] = base64.b64encode(value).decode()
+        self._barrier.wait()
+
+    def fail(self, error: BaseException) -> None:
+        """Release the threads that wait for a backend which has failed."""
+        self.error = self.error or error
+        self._barrier.abort()
+
+    def _exchange(self) -> None:
+        own, self._unsent = self._unsent, {}
+        for text in self._all_gather(base64.b64encode(zlib.compress(json.dumps(own).encode())).decode()):
+            self.values |= json.loads(zlib.decompressobj().decompress(base64.b64decode(text), MAX_ADDRESS_BYTES))
+
+
+class _AddressStore(Store):
+    """One backend's view of the table. `set` is collective, so that nothing else has to wait."""
+
+    def __init__(self, table: _AddressTable, prefix: str) -> None:
+        super().__init__()
+        self._table = table
+        self._prefix = prefix
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._table.publish(f"{self._prefix}/{key}", value.encode() if isinstance(value, str) else value)
+
+    def get(self, key: str) -> bytes:
+        if (value := self._table.values.get(f"{self._prefix}/{key}")) is None:
+            raise RuntimeError(f"No rank has published the address {key}. Check that GLOO_SOCKET_IFNAME is the same.")
+        return base64.b64decode(value)
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        return [self.get(key) for key in keys]
+
+    def wait(self, *_keys_and_timeout: object, **_settings: object) -> None:
+        pass

@@ -1,0 +1,242 @@
+"""Serve a joining worker's download (`download.py`) while this member keeps training.
+
+The joiner and each of its donors form a Gloo group of their own, which the donor serves from a background thread:
+
+    hello      the donor's settings and inputs, which the joiner compares with its own before it downloads anything
+    probe      filler bytes that measure the link, and the rate at which the backlog grows
+    step       the latest step and its duration, from which the joiner chooses a step for `copy`
+    copy       has the training thread copy the state after that step
+    tensors    this donor's part of the tensors of that copy that the joiner lacks
+    messages   this donor's part of the next entries of the backlog
+
+While the joiner replays messages, the donor delays its steps if that is necessary for the joiner to gain on the run.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from trainingkit.cluster.machine import available_memory
+from trainingkit.cluster.membership.roster import Member, Status
+from trainingkit.cluster.network import Address, connect_detached_group, connect_store
+from trainingkit.cluster.transfer import send_tensors
+from trainingkit.compat.distributed import PrefixStore, Store
+from trainingkit.core.logging import LOG
+from trainingkit.sync.gradients.residuals import on_host
+from trainingkit.trainer.checkpoint.backlog import Backlog, Entry, tensor_bytes
+from trainingkit.trainer.checkpoint.rank_state import OPTIMIZER
+from trainingkit.trainer.membership.regroup import CONNECT_S, send_value
+from trainingkit.trainer.membership.replica import SharedState
+
+DONOR, JOINER = 0, 1
+MAX_COPY_MEMORY_SHARE = 0.5
+"""The donor copies its state only if that takes at most this share of its host's available memory."""
+MAX_PROBE_BYTES = 64 << 20
+REPLY_BYTES = 12 << 20
+"""The size of one donor's reply to "messages", unless its part of a single entry is larger."""
+LONG_POLL_S = 2.0
+"""How long "messages" waits for a new entry."""
+GAIN_PER_ENTRY = 0.5
+"""With each new entry, a joiner must come closer by this many entries, or training waits for it."""
+MIN_DELAY_S, MAX_DELAYS = 1.0, 3
+"""A step is delayed by this long or by half its duration at most, and only this often without news from the joiner."""
+
+_StateCopy = tuple[SharedState, dict[str, Any]]
+
+
+@dataclass
+class _Joiner:
+    """One download in progress.
+
+    Attributes:
+        wanted: The step after which the state is to be copied, and the future that receives the copy.
+        received: The value of `Backlog.added` up to which the joiner has the entries.
+        first_lag: That attribute at the joiner's first request for messages, and how far it could be behind then.
+    """
+
+    wanted: tuple[int, Future[_StateCopy | None]] | None = None
+    copy: _StateCopy | None = None
+    received: float = math.inf
+    first_lag: tuple[int, int] | None = None
+    delays_left: int = 0
+
+    def is_too_far_behind(self, added: int) -> bool:
+        if self.first_lag is None:
+            return False
+        added_then, lag_then = self.first_lag
+        return added - self.received > max(1.0, lag_then - GAIN_PER_ENTRY * (added - added_then))
+
+
+class Donor:
+    """Runs on a training worker, and sends the training state to workers that are joining the run.
+
+    Attributes:
+        hello: The reply to "hello". Its `state_bytes` is the size of the shared state.
+    """
+
+    def __init__(self, backlog: Backlog, *, timeout_s: float) -> None:
+        self.hello: dict[str, Any] = {}
+        self._backlog = backlog
+        self._timeout_s = timeout_s
+        self._joiners: list[_Joiner] = []
+        self._changed = threading.Condition()
+        self._step, self._step_s, self._stepped_at = 0, math.inf, -math.inf
+
+    def start(self, joiner: Status, own: Member) -> None:
+        """Serve one download in a new thread."""
+        threading.Thread(target=self._serve, args=(joiner, own), name="donor", daemon=True).start()
+
+    def between_steps(self, step: int, views: Callable[[], _StateCopy], *, is_waiting: bool = False) -> None:
+        """Copy the training state if a download is waiting for it, and give joiners that are behind time to catch up.
+
+        Args:
+            views: Returns that state and the loop's progress.
+            is_waiting: Whether no further step will follow until a worker joins.
+        """
+        if step != self._step:
+            self._step, self._step_s = step, time.monotonic() - self._stepped_at
+        if self._joiners:
+            with self._changed:
+                due = [each for each in self._joiners if each.wanted and (is_waiting or each.wanted[0] <= step)]
+            if due:
+                self._copy_for(due, views)
+            self._leave_the_link()
+        self._stepped_at = time.monotonic()
+
+    def _copy_for(self, joiners: Sequence[_Joiner], views: Callable[[], _StateCopy]) -> None:
+        shared, loop = views()
+        fits = tensor_bytes(shared.tensors) <= MAX_COPY_MEMORY_SHARE * available_memory()
+        copy = (SharedState(on_host(shared.tensors, copy=True), shared.outline), loop) if fits else None
+        for joiner in joiners:
+            wanted, joiner.wanted = joiner.wanted, None
+            assert wanted is not None
+            wanted[1].set_result(copy)
+
+    def _leave_the_link(self) -> None:
+        def list_behind() -> list[_Joiner]:
+            return [each for each in self._joiners if each.delays_left and each.is_too_far_behind(self._backlog.added)]
+
+        delay_s = max(MIN_DELAY_S, self._step_s / 2 if math.isfinite(self._step_s) else 0.0)
+        with self._changed:
+            self._changed.wait_for(lambda: not list_behind(), delay_s)
+            for joiner in list_behind():
+                joiner.delays_left -= 1
+
+    def _serve(self, status: Status, own: Member) -> None:
+        member, joiner = status.member, _Joiner()
+        key = f"{member.id}/{status.request}"
+        self._backlog.downloads[key] = 2 * self.hello["state_bytes"]
+        with self._changed:
+            self._joiners.append(joiner)
+        try:
+            store = connect_store(Address(member.ip, member.store_port), timeout_s=CONNECT_S)
+            group = connect_pair(store, member, own, status.request, DONOR, self._timeout_s)
+            while (request := send_value(None, group, source=JOINER, allow_tensors=False)) is not None:
+                if request["kind"] == "probe":
+                    send_filler(group, request)
+                label = f"Sending the state to {member.host}" if request["kind"] == "tensors" else ""
+                send_value(self._reply_to(request, joiner), group, source=DONOR, label=label)
+        except Exception as error:
+            LOG.warning("the download of %s has ended: %s", member.host, error)
+        finally:
+            self._backlog.downloads.pop(key, None)
+            with self._changed:
+                self._joiners = [each for each in self._joiners if each is not joiner]
+                self._changed.notify_all()
+
+    def _reply_to(self, request: Mapping[str, Any], joiner: _Joiner) -> Any:
+        kind, copy, joiner.copy = request["kind"], joiner.copy, None
+        if kind == "hello":
+            return self.hello
+        if kind == "probe":
+            return {"bytes_per_s": self._backlog.bytes_per_s()}
+        if kind == "step":
+            return {"step": self._step, "step_s": max(self._step_s, 1e-3)}
+        if kind == "messages":
+            return self._next_entries(request, joiner)
+        if kind == "copy":
+            copied: Future[_StateCopy | None] = Future()
+            with self._changed:
+                joiner.wanted, joiner.first_lag = (request["step"], copied), None
+                self._changed.notify_all()
+            joiner.copy = copy = copied.result(self._timeout_s)
+            return copy and {"outline": copy[0].outline, "loop": copy[1]}
+        assert copy is not None
+        shared = copy[0]
+        # Under local steps each donor has its own optimizer, and the moments of different ones do not belong together.
+        own = [name for name in shared.tensors if shared.outline["local_steps"] and name.startswith(OPTIMIZER)]
+        names = select_part(shared.tensors, *request["part"], first=own)
+        part = SharedState({name: shared.tensors[name] for name in names}, shared.outline)
+        return part.missing_from(request, part.digests())
+
+    def _next_entries(self, request: Mapping[str, Any], joiner: _Joiner) -> dict[str, Any] | None:
+        backlog, (index, parts) = self._backlog, request["part"]
+        max_bytes = self.hello["state_bytes"] if request["is_cheapest_only"] else math.inf
+
+        def list_entries() -> tuple[int, list[Entry] | None]:
+            added, entries = backlog.added, backlog.since(request["cursor"], max_bytes=max_bytes)
+            return added, entries and entries[request["skip"] :]
+
+        def count_in_reply(entries: Sequence[Entry]) -> int:
+            fitting = REPLY_BYTES * parts // max(1, tensor_bytes(entries[-1]["blobs"])) if entries else 0
+            return min(len(entries), max(1, fitting))
+
+        is_changing, (added, entries) = not backlog.is_listening, list_entries()
+        with self._changed:
+            joiner.received = math.inf if entries is None else added - len(entries)
+            joiner.delays_left = MAX_DELAYS
+            if entries is not None:  # only the next request acknowledges a reply, so that much slack is allowed
+                joiner.first_lag = joiner.first_lag or (added, len(entries) + count_in_reply(entries))
+            self._changed.notify_all()
+        if entries == [] and request["waits"]:
+            backlog.wait(added, LONG_POLL_S)
+            is_changing, (_, entries) = not backlog.is_listening, list_entries()
+        if entries is None:
+            return None
+        sent = [_part_of(entry, index, parts) for entry in entries[: count_in_reply(entries)]]
+        return {"entries": sent, "later": len(entries) - len(sent), "is_changing": is_changing}
+
+
+def connect_pair(
+    store: Store, joiner: Member, donor: Member, request: int, rank: int, timeout_s: float
+) -> dist.ProcessGroup:
+    """Create the group of a joiner and a donor, through the joiner's store."""
+    keys = PrefixStore(f"download/{joiner.id}/{request}/{donor.id}", store)
+    return connect_detached_group(keys, rank, 2, connect_s=2 * CONNECT_S, timeout_s=timeout_s)
+
+
+def send_filler(group: dist.ProcessGroup, probe: Mapping[str, Any]) -> None:
+    """Transfer the bytes of a "probe" request. Both sides call this."""
+    filler = torch.zeros(min(MAX_PROBE_BYTES, probe["bytes"]), dtype=torch.uint8)
+    send_tensors([filler], group, source=probe["source"], label="", first_chunk_bytes=len(filler))
+
+
+def select_part(tensors: Mapping[str, torch.Tensor], index: int, parts: int, *, first: Sequence[str] = ()) -> set[str]:
+    """Divide tensors into parts of about equal size, and return the names in one. Those in `first` go to part 0."""
+    names: list[set[str]] = [set(first), *(set() for _ in range(parts - 1))]
+    sizes = [sum(tensors[name].nbytes for name in part) for part in names]
+    for name in sorted(tensors.keys() - names[0], key=lambda name: (-tensors[name].nbytes, name)):
+        smallest = sizes.index(min(sizes))
+        names[smallest].add(name)
+        sizes[smallest] += tensors[name].nbytes
+    return names[index]
+
+
+def join_parts(parts: Sequence[Entry]) -> Entry:
+    """Put the donors' parts of an entry together again."""
+    blobs = {name: blob for part in parts for name, blob in part["blobs"].items() if blob is not None}
+    return {**parts[0], "blobs": {name: blobs.get(name) for name in parts[0]["blobs"]}}
+
+
+def _part_of(entry: Entry, index: int, parts: int) -> Entry:
+    names = select_part(entry["blobs"], index, parts)
+    return {**entry, "blobs": {name: blob if name in names else None for name, blob in entry["blobs"].items()}}

@@ -1,0 +1,52 @@
+"""Process groups on Gloo backends that were connected together."""
+
+import itertools
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from trainingkit.cluster import groups
+from trainingkit.cluster.gloo_batch import GlooBatch
+from trainingkit.compat.distributed import default_store
+from trainingkit.core.errors import PeerLost
+
+
+def connect_together(context):
+    exchanges = itertools.count()
+
+    def all_gather(text):
+        number = next(exchanges)
+        context.store.set(f"{number}/{context.rank}", text)
+        return [context.store.get(f"{number}/{rank}").decode() for rank in range(3)]
+
+    with groups.connecting_within(60):
+        groups.use_connected(GlooBatch(2, context.rank, 3, all_gather, timeout_s=60))
+        dist.barrier()
+        keys_before = default_store().num_keys()
+        created = [groups.new_group(range(3), 60) for _ in range(2)]
+        new_keys = default_store().num_keys() - keys_before
+        dist.barrier()
+        created.append(groups.new_group(range(3), 60))  # the batch is used up
+    values = [torch.tensor([10**number * (context.rank + 1)]) for number in range(3)]
+    pairs = list(zip(values, created, strict=True))
+    order = pairs[context.rank :] + pairs[: context.rank]  # which works only if the groups are independent
+    for work in [dist.all_reduce(value, group=group, async_op=True) for value, group in order]:
+        work.wait()
+    dist.barrier()
+    groups.close_groups()
+    return [int(value) for value in values], next(exchanges), new_keys
+
+
+def test_groups_are_independent_and_share_one_exchange_of_addresses(pool):
+    assert pool.run(connect_together, 3) == [([6, 60, 600], 1, 0)] * 3
+
+
+def test_a_failed_exchange_ends_all_backends_of_the_batch():
+    def all_gather(_text):
+        raise PeerLost("A member was lost.")
+
+    batch = GlooBatch(3, 0, 2, all_gather, timeout_s=60)
+    assert all(each.exception(60) is not None for each in batch.backends)
+    with pytest.raises(PeerLost):
+        groups.use_connected(batch)
