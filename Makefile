@@ -153,6 +153,7 @@ bench-parallel-links: BENCH = parallel --links
 bench-chaos-kills: BENCH = chaos --parts kills,local-kills,torchrun
 bench-chaos-kills: JSON = --json $(RESULTS)/chaos.json
 bench-chaos-joins: BENCH = chaos --parts goodput,loss,faults,torchft
+bench-chaos-delay: BENCH = chaos --parts kills,leaves,goodput --delay 20ms
 bench-chaos-tunnel: BENCH = chaos --parts tunnel,relay
 bench-network-auto-%: BENCH = network --codec auto --link $(*:network-auto-%=%) --contenders plain --rounds 8 --minutes 3 --loss-steps 0
 

@@ -106,7 +106,24 @@ def test_findings_become_checks_that_ignore_the_rivals() -> None:
     assert not summarize(ChaosSettings(), (Findings(hangs=["kills: no step"]), TimeLimit(None))).holds
 
 
-@pytest.mark.parametrize("words", [["--parts", "kils"], ["--link", "fast"], ["--kills", "0"], ["--folder", "."]])
+def test_the_longest_pause_of_a_join_and_of_a_leave_is_checked_for_each_route() -> None:
+    pauses = {
+        ("goodput", "rejoin"): 1.0,
+        ("faults", "return after the freeze"): 2.5,
+        ("leaves", "leave"): 0.5,
+        ("leaves", "leave of the first host"): 1.0,
+        ("tunnel", "join of a new host"): 1.5,
+        ("tunnel", "hub killed"): 20.0,
+    }
+    findings = Findings([Outcome(*fault, 3, pause_s, 1.0, 0) for fault, pause_s in pauses.items()])
+    checks = summarize(ChaosSettings(), (findings, TimeLimit(None))).checks
+    holds = {check.name: check.holds for check in checks if check.unit == "s"}
+    assert holds == {"join_pause_s": False, "leave_pause_s": True, "join_pause_s@tunnel": True}
+
+
+@pytest.mark.parametrize(
+    "words", [["--parts", "kils"], ["--link", "fast"], ["--delay", "far"], ["--kills", "0"], ["--folder", "."]]
+)
 def test_bad_options_are_refused_before_anything_starts(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         cli.main(["bench", "chaos", *words])

@@ -1,4 +1,4 @@
-"""Measure the training time lost when hosts are killed, freeze, disconnect, fill their disk or join.
+"""Measure the training time lost when hosts are killed, leave, freeze, disconnect, fill their disk or join.
 
 It runs `trainingkit train --hosts MIN:MAX` and `trainingkit join` on simulated hosts with separate disks, beside a
 torchrun restart and, if it is installed, torchft. It needs Linux, and root or user namespaces.
@@ -6,6 +6,7 @@ torchrun restart and, if it is installed, torchft. It needs Linux, and root or u
 Examples:
   trainingkit bench chaos --json chaos.json
   trainingkit bench chaos --parts kills,torchrun --kills 4 --scale tiny
+  trainingkit bench chaos --parts kills,leaves,goodput --delay 20ms
   trainingkit bench chaos --parts tunnel,relay
 """
 
@@ -21,7 +22,16 @@ from typing import Any
 from trainingkit.bench.benchmark import Benchmark, Context
 from trainingkit.bench.result import Check, Result, make_check, make_result
 from trainingkit.bench.stats import Interval, median_interval
-from trainingkit.bench.suite.chaos.settings import DEFAULT_PARTS, PARTS, ChaosSettings, Findings, Outcome
+from trainingkit.bench.suite.chaos.settings import (
+    DEFAULT_PARTS,
+    INVITED_PARTS,
+    JOINS,
+    LEAVE,
+    PARTS,
+    ChaosSettings,
+    Findings,
+    Outcome,
+)
 from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.errors import ConfigError
 
@@ -94,6 +104,7 @@ def _build_checks(findings: Findings) -> list[Check]:
         checks.append(make_check("pause_median_s", median_interval(pauses["kills"]), "<= 1.5", unit="s"))
     if pauses["local-kills"]:
         checks.append(_range_check("pause_median_s@local steps", pauses["local-kills"], "<= 1.5", "s"))
+    checks += _change_checks(ours)
     if ours or findings.hangs:
         checks.append(_zero_count_check("steps_lost", sum(outcome.steps_lost for outcome in ours)))
         checks.append(_zero_count_check("hangs", len(findings.hangs)))
@@ -113,6 +124,17 @@ def _build_checks(findings: Findings) -> list[Check]:
     if findings.loss is not None and len(set(losses := findings.seed_losses)) > 1:
         gap = abs(findings.loss - losses[0]) / (max(losses) - min(losses))
         checks.append(_range_check("loss_gap", [gap], "<= 1", "ratio"))
+    return checks
+
+
+def _change_checks(outcomes: Sequence[Outcome]) -> list[Check]:
+    """Check the pauses of joins and leaves, separately for hosts behind NAT."""
+    checks = []
+    for suffix, is_invited in (("", False), ("@tunnel", True)):
+        own = [each for each in outcomes if (each.series in INVITED_PARTS) == is_invited]
+        for name, prefixes, goal in (("join_pause_s", JOINS, "<= 2"), ("leave_pause_s", LEAVE, "<= 1.5")):
+            if pauses := [each.pause_s for each in own if each.fault.startswith(prefixes)]:
+                checks.append(_range_check(name + suffix, pauses, goal, "s"))
     return checks
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from trainingkit.bench.suite.chaos.lab_run import LabRun
-from trainingkit.bench.suite.chaos.settings import HOSTS
+from trainingkit.bench.suite.chaos.settings import HOSTS, LEAVE
 
 ANY, FIRST, EXCHANGE, RECOVERY = "kill", "kill of the first host", "kill mid-exchange", "kill during a recovery"
 SENDING_BYTES, SAMPLE_S = 10_000, 0.005
@@ -36,6 +36,14 @@ def kill_and_record(run: LabRun, rng: random.Random, host: int, kind: str) -> No
     """Kill a host, and wait for the others to continue."""
     killed_s = kill_at_random(run, rng, host, kind)
     run.record(kind, killed_s, run.wait_for_steps(killed_s), run.alive)
+
+
+def leave_and_record(run: LabRun, rng: random.Random, host: int) -> None:
+    """Ask a host to leave at a random moment, and wait for the others to continue."""
+    fault = f"{LEAVE} of the first host" if host == run.first_host() else LEAVE
+    sleep_part_of_a_step(run, rng)
+    asked_s = run.ask_to_leave(host)
+    run.record(fault, asked_s, run.wait_for_steps(asked_s), run.alive)
 
 
 def _is_sending(run: LabRun, host: int) -> bool:

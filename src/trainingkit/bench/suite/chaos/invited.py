@@ -1,6 +1,6 @@
 """The parts of the chaos benchmark whose hosts are behind NAT: through the first host as the hub, and through a relay.
 
-Both runs have a minimum of one host, so only the rules for partitions keep each host from continuing alone.
+All runs have a minimum of one host, so only the rules for partitions keep each host from continuing alone.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from trainingkit.bench.suite.chaos.faults import (
     disconnect_host,
     freeze_host,
     kill_and_record,
+    leave_and_record,
     rejoin_host,
 )
 from trainingkit.bench.suite.chaos.lab_run import Experiment, LabRun
@@ -26,6 +27,15 @@ from trainingkit.recovery import newest_good
 
 OUTAGE_S = GRACE_S + 5.0
 """Long enough for a host to drop the others, regroup and complete a step, if it were going to."""
+
+
+def measure_changes(experiment: Experiment) -> None:
+    """Kill a joiner, let it return, and ask the other one to leave."""
+
+    def faults(run: LabRun, rng: random.Random) -> dict[str, Callable[[], None]]:
+        return {"kill": partial(_restart_host, run, rng, HOSTS - 1), "leave": partial(leave_and_record, run, rng, 1)}
+
+    _run_faults(experiment, "tunnel-changes", HUB, faults)
 
 
 def measure_hub(experiment: Experiment) -> None:

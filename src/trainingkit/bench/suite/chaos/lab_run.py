@@ -320,6 +320,13 @@ class LabRun:
         self.alive.discard(host)
         return time_s
 
+    def ask_to_leave(self, host: int) -> float:
+        """Send SIGTERM to a host's command, as a preemption does, and return the time."""
+        time_s = time.time()
+        self._processes[host].send_signal(signal.SIGTERM)
+        self.alive.discard(host)
+        return time_s
+
     def names(self, hosts: Collection[int]) -> list[str]:
         """Return the names of hosts."""
         return [self.lab.name(host) for host in hosts]
@@ -424,7 +431,8 @@ class Experiment:
         folder, own = self.folder / (name or series), [self.settings.link] * hosts
         links = {DIRECT: own, HUB: [HUB_LINK, *own[1:]], RELAY: [*own, HUB_LINK]}[route]
         try:
-            with open_lab_run(lab_spec(route, links), recipe, folder, series, self.findings, route) as run:
+            spec = lab_spec(route, links, delay_s=self.settings.delay_s)
+            with open_lab_run(spec, recipe, folder, series, self.findings, route) as run:
                 yield run
         except Hang as error:
             self.findings.hangs.append(f"{series}: {error}")

@@ -32,10 +32,11 @@ from trainingkit.bench.suite.chaos.faults import (
     disconnect_host,
     freeze_host,
     kill_at_random,
+    leave_and_record,
     rejoin_host,
     sleep_part_of_a_step,
 )
-from trainingkit.bench.suite.chaos.invited import measure_hub, measure_relay
+from trainingkit.bench.suite.chaos.invited import measure_changes, measure_hub, measure_relay
 from trainingkit.bench.suite.chaos.lab_run import RECIPE, CommandWrapper, Experiment, LabRun
 from trainingkit.bench.suite.chaos.settings import (
     BATCH_SIZE,
@@ -126,6 +127,20 @@ def _kill_host(run: LabRun, rng: random.Random, kind: str, *, twice: bool) -> No
         faults.append("kill just after a recovery" if run.history.changed_between(killed_s, last_s) else RECOVERY)
     for fault in faults:
         run.record(fault, killed_s, resumed, run.alive)
+
+
+def measure_leaves(experiment: Experiment) -> None:
+    """Send SIGTERM to one host after another, until one is left. The second to leave has rank 0."""
+    settings = experiment.settings
+    rng, recipe = random.Random(f"{settings.seed}/leaves"), settings.recipe()
+    experiment.show(Status("leaves", 0.0, text="starting"))
+    with experiment.open_run("leaves", recipe, hosts=HOSTS + 1) as run:
+        run.train(fewest=1, wraps=[lambda argv: [*argv, "--set", "membership.on_signal=leave"]] * (HOSTS + 1))
+        for number in range(HOSTS):
+            experiment.show(Status("leaves", number / HOSTS, text=f"{len(run.alive)} hosts"))
+            first = run.first_host()
+            leave_and_record(run, rng, first if number == 1 else rng.choice(sorted(run.alive - {first})))
+        run.compare_replicas(run.alive)
 
 
 def measure_faults(experiment: Experiment) -> None:
@@ -363,11 +378,13 @@ def _kill_once(
 MEASURE: dict[str, Callable[[Experiment], None]] = {
     "kills": partial(measure_kills, local=False),
     "local-kills": partial(measure_kills, local=True),
+    "leaves": measure_leaves,
     "faults": measure_faults,
     "goodput": measure_goodput,
     "loss": measure_seeds,
     "torchrun": measure_torchrun,
     "torchft": measure_torchft,
+    "tunnel-changes": measure_changes,
     "tunnel": measure_hub,
     "relay": measure_relay,
 }

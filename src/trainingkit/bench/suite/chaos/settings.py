@@ -10,10 +10,12 @@ from pydantic import Field, field_validator
 
 from trainingkit.bench.benchmark import Settings, one_of
 from trainingkit.bench.scales import SCALES
-from trainingkit.netlab import parse_rate
+from trainingkit.core.units import parse_seconds
+from trainingkit.netlab import LabSpec, parse_rate
 
-DEFAULT_PARTS = ("kills", "local-kills", "goodput", "loss", "torchrun", "faults", "torchft")
-PARTS = (*DEFAULT_PARTS, "tunnel", "relay")
+DEFAULT_PARTS = ("kills", "local-kills", "leaves", "goodput", "loss", "torchrun", "faults", "torchft")
+INVITED_PARTS = ("tunnel-changes", "tunnel", "relay")
+PARTS = (*DEFAULT_PARTS, *INVITED_PARTS)
 """The parts of the benchmark, in the order in which they run."""
 DIRECT, HUB, RELAY = "direct", "hub", "relay"
 """How hosts reach each other: directly, or from behind NAT through the first host or through a relay."""
@@ -25,6 +27,8 @@ HOSTS = 3
 BATCH_SIZE = 2
 GRACE_S = 8.0
 """How long the others wait for a host that is frozen or cut off."""
+LEAVE, JOINS = "leave", ("rejoin", "join", "return")
+"""How the names of the faults begin in which a host leaves, and in which one joins."""
 ENDLESS = 100_000
 RUN_FOLDER = "runs/chaos"
 
@@ -35,8 +39,8 @@ class ChaosSettings(Settings):
     UNRECORDED = (*Settings.UNRECORDED, "folder")
 
     parts: tuple[Annotated[str, one_of(PARTS)], ...] | None = Field(default=None, min_length=1)
-    """Separated by commas: kills, local-kills, faults, goodput, loss (includes goodput), torchrun, torchft,
-    tunnel, relay. Default: all but the last two, which need nftables."""
+    """Separated by commas: kills, local-kills, leaves, faults, goodput, loss (includes goodput), torchrun, torchft,
+    tunnel-changes, tunnel, relay. Default: all but the last three, which need nftables."""
     kills: int = Field(default=20, ge=1, le=1000)
     """Kills with a gradient exchange in every step."""
     local_kills: int = Field(default=3, ge=1, le=1000)
@@ -49,6 +53,8 @@ class ChaosSettings(Settings):
     """Seed of the victims and of the moments at which they are killed."""
     link: str = "100mbit"
     """Rate of each host's link."""
+    delay: str = "0ms"
+    """One-way delay between two hosts, such as 20ms."""
     scale: Annotated[str, one_of(SCALES)] = "full"
     """"full": a decoder of 10.8 M parameters. "tiny": for a quick test."""
     minutes: float = Field(default=20.0, gt=0)
@@ -62,10 +68,22 @@ class ChaosSettings(Settings):
         parse_rate(link, field="--link")
         return link
 
+    @field_validator("delay")
+    @classmethod
+    def _validate_delay(cls, delay: str) -> str:
+        LabSpec(hosts=HOSTS, delay_s=parse_seconds(delay, field="--delay"))
+        return delay
+
+    @property
+    def delay_s(self) -> float:
+        """The delay in seconds."""
+        return parse_seconds(self.delay, field="--delay")
+
     def facts(self) -> dict[str, Any]:
         """Describe the workload for the result."""
         batch = f"{BATCH_SIZE} x {SCALES[self.scale].seq_len} per host"
         workload = {"link": self.link, "scale": self.scale, "batch": batch, "codec": CODEC, "local_codec": LOCAL_CODEC}
+        workload |= {"delay_s": self.delay_s} if self.delay_s else {}
         return workload | {"grace_s": GRACE_S, "seed": self.seed, "steps": self.steps}
 
     def recipe(self, **sections: Any) -> dict[str, Any]:
