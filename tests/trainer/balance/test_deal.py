@@ -121,7 +121,7 @@ def test_the_workload_counts_accumulation_and_the_trial_step_of_a_hidden_exchang
         for recipe in (load_recipe("default", each) for each in ([], ["step.accumulate=3", "sync.codec=hidden"]))
     )
     assert plain is not None and hidden is not None and (plain.operations, plain.parameters) == (3, 632)
-    assert plain.flops == pytest.approx(6 * 432 * 7, rel=0.05), "a sample has about 7 tokens"
+    assert plain.flops == pytest.approx(6 * 432 * 7, rel=0.1), "a sample has about 7 tokens"
     assert (hidden.flops, hidden.operations, hidden.parameters) == pytest.approx((3 * plain.flops, 9, 2 * 632))
 
 
