@@ -106,7 +106,7 @@ def _pads_at_the_end(sampler: Any) -> bool:
 def _find_padding(sampler: Any) -> Counter[int]:
     """Return the indices that this rank gets only to fill up its share."""
     own = len(range(sampler.rank, len(sampler.dataset), sampler.num_replicas))
-    return Counter(index for index in list(sampler)[own:] if isinstance(index, Integral))
+    return Counter(int(index) for index in list(sampler)[own:] if isinstance(index, Integral))
 
 
 def _remove_indices(loader: DataLoader[Any], unwanted: Counter[int]) -> DataLoader[Any]:
