@@ -65,7 +65,7 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
             "With `trainingkit relay` as the hub, any host can leave."
         )
         loop.events.notify("handover", text)
-    if needs_hub or not staying:
+    if needs_hub or not staying or not reasons:  # without reasons, a request to stop has replaced the leave
         state.stopped = loop.stop.requested or OTHER_RANK
         return None
     with detect_lost_peers():
