@@ -33,7 +33,7 @@ class GlooBatch:
     Keep this object for as long as the backends, which may read from its stores later.
 
     Args:
-        all_gather: Is called from a background thread, equally often on all ranks.
+        all_gather: Called from a background thread, equally often on all ranks.
 
     Attributes:
         backends: The future of each backend, in the same order on all ranks.

@@ -304,7 +304,7 @@ class Kit:
         """
         for epoch in self._state.position.epochs(count, lambda: self.finished):
             self._rewind_random_state(is_final=not self._state.position.is_in_pass)
-            if self._runtime.saving.is_due:  # of an evaluation after the previous epoch's last batch
+            if self._runtime.saving.is_due:  # deferred by an evaluation at the end of the previous epoch
                 self._run_collective(self._save_due, otherwise=lambda: None)
             yield epoch
             if isinstance(self._state.rate, PlateauSchedule) and not self.finished:
@@ -564,7 +564,7 @@ class Kit:
         self.close()
 
     def _end_alone(self) -> None:
-        """Leave a run right after joining it. The other workers treat this one as failed, and continue."""
+        """End without collectives, after leaving a run or right after joining it. The other workers continue."""
         self._runtime.abort()
         self._events.end("stopped")
         self.session.fail()

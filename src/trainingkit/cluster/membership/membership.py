@@ -305,7 +305,7 @@ class Membership:
         return peer is None or self._heartbeats.is_lost(peer)
 
     def all_gather(self, roster: Roster, text: str, *, timeout_s: float) -> list[str]:
-        """Return each member's `text`, which travels with its status and needs no group. All members must call this.
+        """Return each member's `text`, which is sent with its status and needs no group. All members must call this.
 
         Args:
             roster: The result of `agree`.

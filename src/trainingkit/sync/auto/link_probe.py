@@ -67,7 +67,7 @@ def probe_network(
         control: A Gloo group of the same ranks.
         gradient_bytes: The size of the model's gradients, which no transfer exceeds.
         device: The device of the gradients.
-        known: Is returned in place of a measurement.
+        known: A link measured earlier, which replaces the measurement.
     """
     values = RowExchange(control, 1)
     hosts = tuple(map(int, _gather_scalar(values, zlib.crc32(host_key().encode()))))

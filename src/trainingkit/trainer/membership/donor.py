@@ -109,7 +109,7 @@ class Donor:
                 due = [each for each in self._joiners if each.wanted and (is_waiting or each.wanted[0] <= step)]
             if due:
                 self._copy_for(due, views)
-            self._leave_the_link()
+            self._wait_for_lagging_joiners()
         self._stepped_at = time.monotonic()
 
     def _copy_for(self, joiners: Sequence[_Joiner], views: Callable[[], _StateCopy]) -> None:
@@ -121,7 +121,7 @@ class Donor:
             assert wanted is not None
             wanted[1].set_result(copy)
 
-    def _leave_the_link(self) -> None:
+    def _wait_for_lagging_joiners(self) -> None:
         def list_behind() -> list[_Joiner]:
             return [each for each in self._joiners if each.delays_left and each.is_too_far_behind(self._backlog.added)]
 

@@ -46,7 +46,7 @@ _RUN_KEY = {"choice": CHOICE}
 
 
 def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> Session:
-    """Return the session, with fp32 instead of a CPU's bf16 if that does not pay. Every rank must call this.
+    """Return the session, with fp32 instead of a CPU's bf16 unless bf16 is faster. Every rank must call this.
 
     Args:
         model: The whole model, before its weights are cast. They may be deferred.
