@@ -64,6 +64,7 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
     assert sizes[0] == sizes[-1] == 3 and sizes.count(2) > 1
     if codec == INT4:
         check_catch_up(hosts, 0)
+        assert " of 2 donors have copied" in "".join(log.read_text() for log in hosts.run(0).root.glob("logs/*.log"))
     assert "trainingkit resume runs/job --hosts 1:3" in hosts.commands[0].stdout()
     assert "Run it on one host only" in hosts.commands[0].stdout()
     assert hosts.commands[2].stdout().count("is preparing to join") == 1

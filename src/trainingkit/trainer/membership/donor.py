@@ -4,7 +4,7 @@ The joiner and each of its donors form a Gloo group of their own, which the dono
 
     hello      the donor's settings and inputs, which the joiner compares with its own before it downloads anything
     probe      filler bytes that measure the link, and the rate at which the backlog grows
-    step       the latest step and its duration, from which the joiner chooses a step for `copy`
+    step       the steps so far, with a fraction, and their duration, from which the joiner chooses a step for `copy`
     copy       has the training thread copy the state after that step
     tensors    this donor's part of the tensors of that copy that the joiner lacks
     messages   this donor's part of the next entries of the backlog
@@ -160,7 +160,9 @@ class Donor:
         if kind == "probe":
             return {"bytes_per_s": self._backlog.bytes_per_s()}
         if kind == "step":
-            return {"step": self._step, "step_s": max(self._step_s, 1e-3)}
+            step_s = max(self._step_s, 1e-3)
+            elapsed = min(1.0, (time.monotonic() - self._stepped_at) / step_s) if math.isfinite(step_s) else 0.0
+            return {"step": self._step + elapsed, "step_s": step_s}
         if kind == "messages":
             return self._next_entries(request, joiner)
         if kind == "copy":

@@ -35,6 +35,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.files import write_atomic
+from trainingkit.core.logging import LOG
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.pretrained import PRETRAINED, check_pretrained, pretrained_digests
@@ -69,8 +70,8 @@ FIRST_PROBE_BYTES, PROBE_DIVISOR, PROBE_S = 256 << 10, 8, 1.0
 """Probes grow until one takes this much longer than an empty one, or the next would exceed this part of the state."""
 MAX_MESSAGE_SHARE = 1.0
 """Replay cannot catch up if the run's messages exceed this share of what training leaves of the link."""
-COPY_NOTICE_S = 0.1
-"""Donors copy their state after the same step. They must learn of it this long before, plus a few round trips."""
+COPY_NOTICE_S, COPY_MARGIN = 0.1, 0.25
+"""Donors copy their state after the same step. They learn of it this long and this part of a step before it ends."""
 
 
 class _Connection:
@@ -242,11 +243,12 @@ class Download:
         """Load the tensors that differ, from the donors' copies of one step. Return False if none has memory for it."""
         request = {"kind": "tensors", **replica.request()}
         (clock,) = self._ask(self._connections[:1], {"kind": "step"})
-        step = clock["step"] + 1 + math.floor((COPY_NOTICE_S + 2 * self._round_trip_s) / clock["step_s"])
+        step = 1 + math.floor(COPY_MARGIN + clock["step"] + (COPY_NOTICE_S + self._round_trip_s) / clock["step_s"])
         copies = self._ask(self._connections, {"kind": "copy", "step": step})
         if (first := next(filter(None, copies), None)) is None:
             return False
         same = [each for each, copy in zip(self._connections, copies, strict=True) if copy and _is_same(copy, first)]
+        LOG.info("%d of %d donors have copied step %d", len(same), len(copies), first["loop"]["step"])
         self._start(same, lambda each, part: each.request(request | {"part": part}))
         tensors = {name: tensor for part in self._collect() for name, tensor in part.items()}
         replica.load(first["outline"], tensors)
@@ -296,7 +298,8 @@ def choose_donors(members: Sequence[Member], own: Member) -> list[Member]:
 
 
 def _is_same(copy: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-    return copy["loop"]["step"] == other["loop"]["step"] and copy["outline"]["names"] == other["outline"]["names"]
+    has_same_names = set(copy["outline"]["names"]) == set(other["outline"]["names"])
+    return has_same_names and copy["loop"]["step"] == other["loop"]["step"]
 
 
 def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, str]) -> dict[str, Any]:
