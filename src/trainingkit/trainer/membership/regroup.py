@@ -222,7 +222,7 @@ def merge(
         replica.landed,
         replica.cursor(),
         is_new,
-        request and _summarize(request),
+        _summarize(request) if request else None,
         None if progress.is_current else link_bytes_per_s,
     )
     members = [_MemberProgress(*each) for each in all_gather_json(own, group)]
