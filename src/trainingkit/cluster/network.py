@@ -348,7 +348,8 @@ def borrowed_socket(descriptor: int, inode: int) -> Iterator[socket.socket]:
         stack.callback(os.close, copy)
         if os.fstat(copy).st_ino != inode:
             raise OSError("the file descriptor has been reused")
-        connection = socket.socket(fileno=copy)
+        # The type is only a label. Without the flag, a default timeout would make the owner's socket non-blocking.
+        connection = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=copy)
         stack.callback(connection.detach)
         yield connection
 
