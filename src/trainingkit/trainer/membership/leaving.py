@@ -53,12 +53,13 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     runtime.engine.wait_for_control()
     own = loop.stop.requested if loop.stop.leaves else None, *_find_routes(roster.members, membership.member)
     answers = runtime.collectives.gather(own, doing="letting a host leave")
-    reasons = {member: reason for member, (reason, *_) in zip(roster.members, answers, strict=True) if reason}
+    requests, hub_ips, relayed = zip(*answers, strict=True)
+    reasons = {member: reason for member, reason in zip(roster.members, requests, strict=True) if reason}
     hosts = {member.host_id for member in reasons} if elastic.host_id else ()  # a launcher's workers leave together
     leaving = [member for member in roster.members if member in reasons or member.host_id in hosts]
     staying = {rank: member for rank, member in enumerate(roster.members) if member not in leaving}
-    names, hub_leaves = describe_members(leaving, roster), any(member.ip == answers[0][1] for member in leaving)
-    needs_hub = hub_leaves and any(other in staying for rank in staying for other in answers[rank][2])
+    names, hub_leaves = describe_members(leaving, roster), any(member.ip == hub_ips[0] for member in leaving)
+    needs_hub = hub_leaves and any(other in staying for rank in staying for other in relayed[rank])
     if needs_hub:
         text = (
             f"The other hosts reach each other only through {names}, which is leaving, so all hosts save and stop. "

@@ -48,7 +48,8 @@ def with_total_steps(recipe: Recipe, info: DataInfo, session: Session, *, step: 
     batch = recipe.samples_per_step(session.data_ranks)
     first = [0, batch, epoch_samples] if session.data_per_host else [0, batch]
     history = [entry for entry in history if entry[0] < resume_step] or [first]
-    samples = max(1, round(recipe.run.epochs * (history[0][2] if history[0][2:] else epoch_samples)))
+    _, _, *stored_samples = history[0]
+    samples = max(1, round(recipe.run.epochs * (stored_samples[0] if stored_samples else epoch_samples)))
     if history[-1][1] != batch:
         history.append([resume_step, batch])
     if session.disks.is_leader:
