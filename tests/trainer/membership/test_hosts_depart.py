@@ -18,13 +18,18 @@ JOIN_LINE = r"trainingkit (?:join|launch --join) (tk\S+)\s"
 THREE_STEPS = r".*(\nstep +\d+/.*){3}"
 ELASTIC_SCRIPT = str(Path(__file__).parents[2] / "support" / "elastic_script.py")
 SCRIPT = """
-import os, signal, sys, torch, trainingkit
+import itertools, os, signal, sys, torch, trainingkit
 model, mode = torch.nn.Linear(4, 1), sys.argv[1]
 run = {"steps": 8, "tune": False, "folder": "runs/job"}
 config = {"run": run, "membership": {"min_hosts": 1, "on_signal": "leave"}}
 with trainingkit.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), config) as kit:
     batches = [torch.ones(2, 4)] * 100
-    for batch in batches if mode == "own loop" else kit.batches(batches):
+    source = batches if mode == "own loop" else kit.batches(batches)
+    if mode == "two steps per batch":
+        source = (batch for batch in source for _ in range(2))
+    elif mode == "short passes":
+        source = (batch for _ in range(3) for batch in itertools.islice(kit.batches(batches), 3))
+    for batch in source:
         if kit.step_number == 2 and mode == "drop":
             print("refusals:", [kit.parts()[1].drop_host(rank, "it is slow") for rank in range(2)])
         elif kit.step_number == 2 and kit.rank == 1:
@@ -212,7 +217,15 @@ def test_a_dropped_host_leaves_but_the_hub_is_never_dropped(hosts, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("mode", "codes", "steps"), [("batches", (0, 75), (8, 3)), ("own loop", (75, 75), (4, 4))])
+@pytest.mark.parametrize(
+    ("mode", "codes", "steps"),
+    [
+        ("batches", (0, 75), (8, 3)),
+        ("short passes", (0, 75), (8, 3)),
+        ("two steps per batch", (0, 75), (8, 4)),
+        ("own loop", (75, 75), (4, 4)),
+    ],
+)
 def test_a_script_without_a_launcher_leaves_or_stops_if_it_cannot(hosts, tmp_path, mode, codes, steps):
     (script := tmp_path / "script.py").write_text(SCRIPT)
     job = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}

@@ -314,8 +314,9 @@ class Loop:
 
     def _handle_control_requests(self, attempt: Attempt, verdict: Verdict, result: StepResult) -> None:
         state, control = self.state, result.control
-        # A request to leave stops the run if all ranks make it, or if the script has not called `kit.batches` since.
-        stops = control.stop or (control.leave and (self.is_leave_due or control.leave == self.session.world_size))
+        # Only `kit.batches` lets a host leave. The run stops instead if the script bypasses it, or if all ranks ask.
+        was_bypassed = self.is_leave_due and not state.in_loop_body
+        stops = control.stop or (control.leave and (was_bypassed or control.leave == self.session.world_size))
         if isinstance(verdict, Rollback):
             state.stopped = RestartReason.ROLLBACK  # a pending signal applies to the restarted loop
         elif stops:
