@@ -130,7 +130,7 @@ HIERARCHICAL = "hierarchical"
 
 
 def pick_exchange(
-    world_size: int, islands: Islands | None = None, *, low_rank: bool = False, sharded: bool = False
+    world_size: int, islands: Islands | None = None, *, low_rank: bool = False, shard_two_ranks: bool = False
 ) -> str:
     """Choose the best exchange algorithm for the topology.
 
@@ -139,11 +139,11 @@ def pick_exchange(
     they always use all-gather.
 
     Args:
-        sharded: Use the sharded exchange for two ranks too. Its result is one message instead of two, which halves what
-            a worker must download to catch up.
+        shard_two_ranks: Use the sharded exchange for two ranks too. Its result is one message instead of two, which
+            halves what a worker must download to catch up.
     """
     if low_rank:
         return "gather"
     if islands is not None and EXCHANGES.get(HIERARCHICAL).fits(islands):
         return HIERARCHICAL
-    return "gather" if world_size == 2 and not sharded else "sharded"
+    return "gather" if world_size == 2 and not shard_two_ranks else "sharded"

@@ -100,7 +100,7 @@ def build_sync(
     tuner: Tuner | None = None,
     embeddings: bool | None = None,
     residuals: str = "auto",
-    sharded: bool = False,
+    shard_two_ranks: bool = False,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
 
@@ -122,7 +122,7 @@ def build_sync(
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Also compress embeddings and the output head. By default, only "auto" does.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
-        sharded: Use the sharded exchange even for two ranks (`exchange.registry.pick_exchange`).
+        shard_two_ranks: Use the sharded exchange even for two ranks (`exchange.registry.pick_exchange`).
 
     Raises:
         ConfigError: If the model is not wrapped in DDP, has sparse gradients or already has a communication hook, or if
@@ -164,7 +164,7 @@ def build_sync(
     builder = _CompressionBuilder(
         model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner, make
     )
-    compressed = replace(builder, sharded=sharded).build(optimizer)
+    compressed = replace(builder, shard_two_ranks=shard_two_ranks).build(optimizer)
     if optimizer is None or not any(level.local_steps for level in compressed.policy.levels):
         return compressed
     if auto.for_script:
@@ -209,7 +209,7 @@ class _CompressionBuilder:
     residuals: str
     tuner: Tuner | None
     make: Callable[..., CompressedSync]
-    sharded: bool = False
+    shard_two_ranks: bool = False
     _codecs: dict[str, Codec] = field(default_factory=dict)
     _compiled: set[tuple[str, bool]] = field(default_factory=set)
 
@@ -317,7 +317,12 @@ class _CompressionBuilder:
         low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
         group = ddp_process_group(self.ddp)
         return set_up_exchange(
-            group, self.islands, timeout_s=self.timeout_s, meter=self._meter, low_rank=low_rank, sharded=self.sharded
+            group,
+            self.islands,
+            timeout_s=self.timeout_s,
+            meter=self._meter,
+            low_rank=low_rank,
+            shard_two_ranks=self.shard_two_ranks,
         )
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:

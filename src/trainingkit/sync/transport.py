@@ -119,7 +119,7 @@ def set_up_exchange(
     timeout_s: float,
     meter: WireMeter | None,
     low_rank: bool = False,
-    sharded: bool = False,
+    shard_two_ranks: bool = False,
 ) -> ExchangeSetup:
     """Find the islands, choose the exchange and create its communicators. All ranks must call this.
 
@@ -128,13 +128,15 @@ def set_up_exchange(
         timeout_s: Timeout of one collective.
         meter: Measures the compressed traffic. Traffic within an island is not counted.
         low_rank: Whether a codec sends low-rank factors. They cannot be sharded, so every rank gathers them all.
-        sharded: See `pick_exchange`.
+        shard_two_ranks: See `pick_exchange`.
 
     Raises:
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
     detected = _require_flat_topology(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
-    exchange = pick_exchange(detected.islands.ranks, detected.islands, low_rank=low_rank, sharded=sharded)
+    exchange = pick_exchange(
+        detected.islands.ranks, detected.islands, low_rank=low_rank, shard_two_ranks=shard_two_ranks
+    )
     if len(detected.islands.groups) > 1 and exchange != HIERARCHICAL:
         reason = f"the islands {detected.islands} are of different sizes or of one rank each, so there is one level"
         detected = DetectedIslands(Islands.flat(detected.islands.ranks), f"{reason} ({detected.reason})")

@@ -8,6 +8,7 @@ import os
 import signal
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -22,6 +23,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import find, read_shared
 from trainingkit.recovery.reading import IMPROVEMENTS
 from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.session.session import Session
 
 AT, EPOCH, EPOCHS = 4, 4, 3
 """The events happen at every second step, so step 4 has them all, ends an epoch, and is followed by more."""
@@ -183,6 +185,34 @@ def test_a_resumed_script_equals_an_uninterrupted_one(
 def test_a_run_that_has_finished_on_request_continues_when_it_is_started_again(pool: Pool, tmp_path: Path) -> None:
     assert pool.run(script, 1, tmp_path, {"finish request at 3"}, "snapshot", False)[0]["step"] == AT
     assert pool.run(script, 1, tmp_path, set(), "snapshot", False)[0]["step"] == EPOCHS * EPOCH
+
+
+def train_to(context: Context, folder: Path, steps: int, happens: set[str], has_room: bool = False) -> tuple[int, str]:
+    torch.manual_seed(1)
+    model = nn.Sequential(nn.Linear(FEATURES, 64), nn.Linear(64, 64), nn.Linear(64, 3))
+    optimizer, session = torch.optim.SGD(model.parameters(), lr=0.01), open_rank(context, folder)
+    settings = config(run={"steps": steps}, sync={"codec": INT4}, snapshot={"every": AT})
+    with (
+        mock.patch.object(Session, "has_room_for_third_host", has_room),
+        Kit(session, model, optimizer, settings, callbacks=[Observer(happens)]) as kit,
+    ):
+        for batch in kit.batches(batches(EPOCH, rank=context.rank)):
+            kit.step(loss_fn, batch)
+    return kit.step_number, digest(model.state_dict())
+
+
+@pytest.mark.parametrize("step", [AT - 1, AT])
+def test_a_request_to_finish_at_the_end_does_not_stop_an_extended_run(pool: Pool, tmp_path: Path, step: int) -> None:
+    pool.run(train_to, 1, tmp_path, AT, {f"finish request at {step}"})
+    assert pool.run(train_to, 1, tmp_path, 2 * AT, set())[0][0] == 2 * AT
+
+
+def test_a_run_keeps_its_exchange_when_it_is_resumed_with_another_range_of_hosts(pool: Pool, tmp_path: Path) -> None:
+    whole = {room: pool.run(train_to, 2, tmp_path / f"whole-{room}", 2 * AT, set(), room) for room in (False, True)}
+    assert whole[False] != whole[True]
+    for room, expected in whole.items():
+        pool.run(train_to, 2, tmp_path / f"cut-{room}", AT, set(), room)
+        assert pool.run(train_to, 2, tmp_path / f"cut-{room}", 2 * AT, set(), not room) == expected
 
 
 class Interrupter(tk.Callback):

@@ -13,6 +13,7 @@ from torch import nn
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.config.recipe import KitConfig
+from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.device import device_clock
@@ -23,6 +24,7 @@ from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.precision.build import build_compute
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import make_updates
+from trainingkit.recovery.layout import published_paths
 from trainingkit.sync.auto.forecast import Link
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
@@ -46,6 +48,9 @@ from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import CLIPPERS
+
+PAIR_CHOICE = "exchange of two ranks"
+"""Label of that choice in `decisions.jsonl`, from which a resumed run reads it."""
 
 
 def build_state(
@@ -135,13 +140,14 @@ def make_replica_sync(
     model, optimizer, config, parallel = state.local_model, state.optimizer, state.config, state.parallel
     if islands is not None:
         config = config.model_copy(update={"sync": config.sync.model_copy(update={"islands": islands})})
+    make = partial(make_sync, model, optimizer, session, config, shard_two_ranks=state.shard_two_ranks)
     if parallel is None:
         is_script = state.data is None  # `attach` has no dataset of its own
-        sync = make_sync(model, optimizer, session, config, group=session.group, is_script=is_script, link=link)
+        sync = make(group=session.group, is_script=is_script, link=link)
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
-        replicas = make_sync(model, optimizer, session, config, group=group, all_agree=parallel.all_agree)
+        replicas = make(group=group, all_agree=parallel.all_agree)
         sync = MeshSync(parallel, replicas, embeddings=config.sync.embeddings is True)
         buffer_group = parallel.mesh.new_buffer_group()
     sync.scaler = state.scaler
@@ -158,6 +164,7 @@ def make_sync(
     all_agree: AllAgree | None = None,
     is_script: bool = False,
     link: Link | None = None,
+    shard_two_ranks: bool = False,
 ) -> Sync:
     """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
 
@@ -167,6 +174,7 @@ def make_sync(
             together.
         is_script: Whether a script's code runs between the steps. It may keep `.grad` tensors, so they are not views of
             DDP's buckets. It may also read and write the weights, so "auto" does not hide the exchange.
+        shard_two_ranks: See `agree_on_two_rank_exchange`.
     """
     section, is_local = config.sync, takes_local_steps(config.sync.codec)
     is_alone = group is None or dist.get_world_size(group) == 1
@@ -208,8 +216,7 @@ def make_sync(
                 link=link,
             )
             switching = optimizer if all_agree is None else None
-            # A journal must stay readable if the run is resumed with another range of hosts.
-            common["sharded"] = session.has_room_for_third_host and config.journal.steps == JOURNAL_OFF
+            common["shard_two_ranks"] = shard_two_ranks
             sync = build_sync(
                 ddp, section.codec, embeddings=section.embeddings, optimizer=switching, auto=auto, **common
             )
@@ -217,6 +224,24 @@ def make_sync(
     if session.world_size >= MIN_RANKS_FOR_ISLANDS and "islands" in facts:  # fewer ranks leave no choice of islands
         session.record_decision(0, "islands", facts["islands"], facts["islands_reason"])
     return sync
+
+
+def agree_on_two_rank_exchange(session: Session, config: KitConfig) -> bool:
+    """Return whether the run uses the sharded exchange even for two ranks. All ranks call this before restoring.
+
+    A new run does so if a third host may join it and it has no journal. A resumed run keeps its choice whatever its
+    hosts are now, because the two exchanges round differently and have different residuals.
+    """
+    choices = [row.get("value") for row in decisions.read(session.run.decisions) if row.get("choice") == PAIR_CHOICE]
+    stored = choices[-1:] == ["sharded"]
+    own = bool(published_paths(session.run.snapshots)), stored, session.has_room_for_third_host
+    with detect_lost_peers():
+        resumes, was_sharded, has_room = map(any, zip(*all_gather_json(own, session.control_group), strict=True))
+    is_sharded = (was_sharded if resumes else has_room) and config.journal.steps == JOURNAL_OFF
+    if is_sharded != stored:
+        reason = "a third host would catch up faster" if is_sharded else "it takes one collective less"
+        session.record_decision(0, PAIR_CHOICE, "sharded" if is_sharded else "gather", reason)
+    return is_sharded
 
 
 def agree_on_muon_form(optimizer: torch.optim.Optimizer, session: Session, events: Dispatcher) -> None:

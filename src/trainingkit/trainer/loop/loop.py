@@ -27,7 +27,7 @@ from trainingkit.trainer.callbacks.base import StepMetrics
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.resume import StartPoint
-from trainingkit.trainer.loop.build import agree_on_muon_form
+from trainingkit.trainer.loop.build import agree_on_muon_form, agree_on_two_rank_exchange
 from trainingkit.trainer.loop.guards import Rollback, Verdict
 from trainingkit.trainer.loop.notices import report_formats, watch_compression
 from trainingkit.trainer.loop.runtime import Handover, Runtime
@@ -93,6 +93,7 @@ class Loop:
 
     def restore(self, backlog: Backlog | None) -> StartPoint:
         """Build the first runtime, and resume from the run folder if it has a snapshot. All ranks call it."""
+        self.state.shard_two_ranks = agree_on_two_rank_exchange(self.session, self.state.config)
         self.runtime = self.build_runtime(None, backlog)
         start = self.runtime.restore()
         agree_on_muon_form(self.state.optimizer, self.session, self.events)

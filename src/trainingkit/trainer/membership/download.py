@@ -310,6 +310,7 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
         "rollbacks": len(read_history(runtime.session.run).rollbacks),
         "state_bytes": state_bytes(state),
         "level": current_level(runtime),
+        "shard_two_ranks": state.shard_two_ranks,
         PRETRAINED: dict(pretrained),
     }
 
@@ -328,7 +329,7 @@ def state_bytes(state: TrainState) -> int:
 
 
 def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState, session: Session) -> None:
-    """Compare this worker with the donor, then compile the codecs, for which the members would otherwise wait.
+    """Compare this worker with the donor, adopt its exchange, and compile the codecs before the members must wait.
 
     Raises:
         ConfigError: If the settings, the model, the data or the run folder do not match.
@@ -347,6 +348,7 @@ def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState
         ],
     )
     check_pretrained(pretrained_digests(state.model), hello[PRETRAINED])
+    state.shard_two_ranks = hello["shard_two_ranks"]
     section = state.config.sync
     codec = parse_every(section.codec).codec if takes_local_steps(section.codec) else section.message_codec
     names, moments = [codec], section.normalise
@@ -389,7 +391,6 @@ def _fingerprint(state: TrainState, session: Session) -> dict[str, Any]:
     layouts = (f"{name}{list(p.shape)}{p.dtype}{p.requires_grad}" for name, p in state.model.named_parameters())
     return fingerprint | {
         "device": session.device.type,
-        "whether --hosts allows for more than two": session.has_room_for_third_host,
         "optimizer": type(state.optimizer).__name__,
         "the model's parameters": combined_digest(layouts),
     }

@@ -68,6 +68,7 @@ class TrainState:
         finished_early: Whether the ranks have agreed to a `kit.request_stop`.
         finish_request: The reason that this rank gave to `kit.request_stop`, or None.
         finish_request_step: The number of completed steps at that call.
+        shard_two_ranks: Whether this run uses the sharded exchange even while it has only two ranks.
         save_request: Whether this rank has a pending `kit.request_save`.
         in_loop_body: Whether a script is handling a batch of `kit.batches`.
         can_restart: Whether the caller starts a new loop if this one stops for a `RestartReason`.
@@ -99,6 +100,7 @@ class TrainState:
     finished_early: bool = False
     finish_request: str | None = None
     finish_request_step: int = 0
+    shard_two_ranks: bool = False
     save_request: bool = False
     in_loop_body: bool = False
     can_restart: bool = False
@@ -150,6 +152,7 @@ class TrainState:
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's JSON state. `Checkpointer` adds the model, the optimizer and the schedule."""
         precision = self.compute.state_dict()
+        request = None if self.all_done else self.finish_request  # it must not end a run that is extended later
         requested_at = self.finish_request_step - self.finished_early  # an earlier step means that all ranks know
         return {
             **self.position.state_dict(),
@@ -157,7 +160,7 @@ class TrainState:
             **self.history.state_dict(),
             PLAIN: self.kept.plain(),
             SKIPS_KEY: [self.skipped_in_a_row, self.skipped_means_in_a_row],
-            FINISH_KEY: None if self.finish_request is None else [self.finish_request, requested_at],
+            FINISH_KEY: None if request is None else [request, requested_at],
             **({PRECISION_KEY: precision} if precision else {}),
         }
 
