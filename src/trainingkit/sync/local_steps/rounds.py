@@ -167,9 +167,12 @@ class Rounds:
             fragment.adopt_replaced(names)
 
     def align(self) -> None:
-        """Send weights that the script overwrote on any rank to all ranks. All ranks must call this."""
-        self.rest()
+        """Send weights that the script overwrote on any rank to all ranks. All ranks must call this.
+
+        A round in flight is applied first. Otherwise only the sender would apply its mean to these weights.
+        """
         for fragment in self.fragments:
+            self._wait_and_apply(fragment)
             self._align_replaced_weights(fragment)
 
     def rest(self) -> None:

@@ -127,6 +127,7 @@ class ScriptLoop:
                 self._sync.end_step(taken=False)
         while self._sync.steps < status.steps:
             self._sync.end_step(taken=False)
+        self._rounds.rest()  # the shards of a replica wait together, even if only some have replaced weights
         if status.replaced:
             self._rounds.align()
 
