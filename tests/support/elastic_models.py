@@ -9,6 +9,7 @@ recovery).
 At `spike`, which is reached with each `forward`, the loss is multiplied by 100 instead.
 At `late`, backward starts only after a peer was lost, and the process is killed if it still reaches the first layer.
 At `slow_link`, a joining process finds its link too slow to catch up while the others train.
+At `t4`, the process has the number formats of a GPU without bf16.
 At `last_bucket`, the process loses the end of an exchange that the other ranks complete, and falls one step behind.
 """
 
@@ -89,11 +90,15 @@ def counting(pause_s: float = 0.0) -> nn.Module:
 
 def _install_faults() -> None:
     from trainingkit.core.errors import PeerLost
+    from trainingkit.precision import build, matmuls
     from trainingkit.trainer.loop.step import StepEngine
     from trainingkit.trainer.membership import download, regroup
 
     if is_due("slow_link") is not None:
         download.MIN_PROBED_STATE_BYTES = download.MAX_MESSAGE_SHARE = 0
+    if is_due("t4") is not None:
+        options = [matmuls.FormatOption("fp16", matmuls.Autocast("cpu", torch.float16)), matmuls.FormatOption("fp32")]
+        build.available_formats = lambda *_, **__: options
     copy_differences, weight_and_clip = regroup._copy_differences, StepEngine.weight_and_clip
 
     def struck_merge(*arguments: Any) -> str:

@@ -39,6 +39,7 @@ def build_compute(
     max_reduce: MaxReduce,
     gather: Callable[[Any], list[Any]],
     resumed: bool = False,
+    offers: list[Any] | None = None,
 ) -> ComputePrecision:
     """Set up mixed precision for `model`. All ranks must call this together.
 
@@ -46,6 +47,7 @@ def build_compute(
         default: The default compute format.
         gather: All-gathers one value per rank.
         resumed: Whether the formats will come from a snapshot, in which case the policy file may be missing.
+        offers: The `ComputePrecision.offers` of a run that this rank joins. They decide instead of the gathered ones.
 
     Raises:
         ConfigError: If the device lacks the requested format, or the policy file cannot be read.
@@ -63,8 +65,8 @@ def build_compute(
         for each in overrides.values():
             each.product = option.product
         return compute(overrides=overrides)
-    if section.compute != "auto":
-        return compute()
+    if section.compute != "auto":  # Hosts may differ in whether they set bf16 or fp32.
+        return compute(offers=offers or _distinct(gather([[default], []])))
     initial = _initial_formats(section.policy, gather, resumed=resumed) if section.policy is not None else {}
     options = available_formats(device, default, emulate=section.emulate, fp8=section.fp8)
     formats = [option.format for option in options]
@@ -73,14 +75,14 @@ def build_compute(
     if formats == WITHOUT_BF16 and section.fp16_base:
         layers |= {name: each for name, each in model.named_modules() if isinstance(each, QuantizedLinear)}
         heads = _frozen_heads(model)
-    offers = gather([formats, list(layers)])
-    if any(rank_formats == WITHOUT_BF16 for rank_formats, _ in offers):
-        # Newer GPUs keep their default format. They run the policy without layers, to share the loss scale.
-        offers = [offer for offer in offers if offer[0] == WITHOUT_BF16]
-        if formats != WITHOUT_BF16:
-            options, layers, default = [FormatOption(name) for name in WITHOUT_BF16], {}, "fp32"
-    if len(options) == 1 or any(rank_formats != offers[0][0] for rank_formats, _ in offers):
-        return compute(peers_use_low_precision=any(rank_formats != ["fp32"] for rank_formats, _ in offers))
+    offers = offers or _distinct(gather([formats, list(layers)]))
+    offers = [offer for offer in offers if offer[0] == WITHOUT_BF16] or offers
+    shared = offers[0][0]
+    if len(shared) == 1 or any(rank_formats != shared for rank_formats, _ in offers):
+        return compute(offers=offers)
+    if formats != shared:
+        # Keep the default format, but run the policy without layers, to share its collectives and the loss scale.
+        options, layers, heads, default = [FormatOption(name) for name in shared], {}, {}, "fp32"
     names = list(dict.fromkeys(name for _, rank_layers in offers for name in rank_layers))
     overrides = {name: FormatOverride(layer, device) for name, layer in layers.items()}
     policy = MeasuredPolicy(
@@ -89,7 +91,11 @@ def build_compute(
     fixed = {name: FormatOverride(layer, device) for name, layer in heads.items()}
     for each in fixed.values():
         each.always_fp16 = True
-    return compute(overrides=overrides | fixed, policy=policy)
+    return compute(overrides=overrides | fixed, policy=policy, offers=offers)
+
+
+def _distinct(offers: list[Any]) -> list[Any]:
+    return [offer for index, offer in enumerate(offers) if offer not in offers[:index]]
 
 
 def _frozen_heads(model: Any) -> dict[str, nn.Module]:

@@ -6,7 +6,7 @@ Parameters, gradients and optimizer state keep their dtypes.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -58,11 +58,11 @@ class ComputePrecision:
         model: The model whose modules can be pinned to fp32. May be None if only `forward` is used.
         overrides: Per-module overrides, by module name.
         policy: Changes formats during the run.
-        peers_use_low_precision: Whether another rank uses reduced precision.
+        offers: The formats and the layer names of each kind of rank, from which the run's policy was chosen.
         weights: The value of `precision.weights`.
 
     Attributes:
-        uses_low_precision: Whether any rank may use reduced precision, so that a retry in fp32 can help.
+        uses_low_precision: Whether the run uses reduced precision, so that a retry in fp32 can help. All ranks agree.
     """
 
     def __init__(
@@ -73,11 +73,13 @@ class ComputePrecision:
         *,
         overrides: Mapping[str, FormatOverride] | None = None,
         policy: Policy | None = None,
-        peers_use_low_precision: bool = False,
+        offers: Sequence[Any] = (),
         weights: str | None = None,
     ) -> None:
         self.policy = policy
-        self.uses_low_precision = peers_use_low_precision or kind != "fp32" or bool(overrides) or policy is not None
+        self.offers = list(offers)
+        is_low = any(formats != ["fp32"] for formats, _ in offers) if offers else kind != "fp32"
+        self.uses_low_precision = is_low or bool(overrides) or policy is not None
         self._kind = kind
         self._device = device
         self._model = model

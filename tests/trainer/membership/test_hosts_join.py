@@ -161,6 +161,16 @@ def test_a_host_catches_up_from_the_rounds_of_local_steps_that_auto_has_chosen(h
 
 
 @pytest.mark.slow
+def test_a_host_adopts_the_loss_scale_of_members_without_bf16(hosts):
+    strikes = {0: "t4:1:SIGKILL", 1: "t4:1:SIGKILL,forward:2:SIGKILL"}
+    hosts.train("1:2", *ENDLESS, "precision.compute=auto", f"sync.codec={INT4}", strikes=strikes)
+    hosts.finish(1, 1)
+    hosts.join(2, via=0)
+    stop(hosts, 0, 2)
+    check_each_sample_once([hosts.run(0), hosts.run(2)])
+
+
+@pytest.mark.slow
 def test_a_host_with_other_settings_or_one_that_dies_while_joining_does_not_harm_the_run(hosts):
     hosts.train("1:2", *ENDLESS, strikes={1: "forward:2:SIGKILL"})
     hosts.finish(1, 1)

@@ -114,6 +114,28 @@ def build_state(
     )
 
 
+def adopt_precision(state: TrainState, session: Session, collectives: Collectives, offers: list[Any]) -> None:
+    """Replace a joining worker's own precision policy with that of the run, so that their collectives match.
+
+    Args:
+        offers: The members' `ComputePrecision.offers`.
+    """
+    if offers == state.compute.offers:
+        return
+    state.compute.close()
+    compute = build_compute(
+        state.config.precision,
+        session.compute,
+        session.device,
+        state.model,
+        max_reduce=collectives.max,
+        gather=lambda own: [own],
+        resumed=True,
+        offers=offers,
+    )
+    state.set_precision(compute, _make_scaler(state.model) if compute.needs_scaling else None)
+
+
 def _make_scaler(model: nn.Module) -> LossScaler:
     """Create the loss scaler. Refuse fp16 parameters, whose gradients would underflow when they are unscaled."""
     fp16_name = next((name for name, parameter in model.named_parameters() if parameter.dtype == torch.float16), None)

@@ -81,7 +81,8 @@ class Loop:
         self.session = session
         self.events = events
         self.stop = stop
-        self.state = build_state(Collectives(lambda: self.session.control_group), events)
+        self.collectives = Collectives(lambda: self.session.control_group)
+        self.state = build_state(self.collectives, events)
         self.budget: MemoryBudget | None = None
         self.is_running = self.is_leave_due = False
         self._chunked_heads = chunked_heads(self.state.model)

@@ -40,6 +40,7 @@ from trainingkit.recovery.pretrained import PRETRAINED, pretrained_digests
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.rank_state import seed_new_rank
+from trainingkit.trainer.loop.build import adopt_precision
 from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
 from trainingkit.trainer.loop.runtime import Runtime
 from trainingkit.trainer.membership import download, leaving
@@ -411,6 +412,7 @@ class MembershipChanges:
         stack.callback(incoming.close)
         hello = incoming.hello()
         download.check_and_prepare(hello, members[0], self._state, self._loop.session)
+        adopt_precision(self._state, self._loop.session, self._loop.collectives, hello["formats"])
         self._pretrained = replica.omitted = hello[PRETRAINED]
         size = format_bytes(hello["state_bytes"])
         if incoming.can_catch_up(hello["state_bytes"], measures_upload=self._state.config.sync.codec == AUTO_CODEC):

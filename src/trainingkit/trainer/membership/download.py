@@ -311,6 +311,7 @@ def describe_run(state: TrainState, runtime: Runtime, pretrained: Mapping[str, s
         "state_bytes": state_bytes(state),
         "level": current_level(runtime),
         "shard_two_ranks": state.shard_two_ranks,
+        "formats": state.compute.offers,
         PRETRAINED: dict(pretrained),
     }
 

@@ -108,6 +108,11 @@ class TrainState:
     admitting: bool = False
 
     def __post_init__(self) -> None:
+        self.set_precision(self.compute, self.scaler)
+
+    def set_precision(self, compute: ComputePrecision, scaler: LossScaler | None) -> None:
+        """Replace the precision and the loss scaler. A runtime that was built before must be rebuilt."""
+        self.compute, self.scaler = compute, scaler
         self.history = StepHistory(scaler=self.scaler, clip=self.clipper, spikes=self.spikes, updates=self.bf16_updates)
 
     @property

@@ -1,0 +1,41 @@
+"""A rank that joins a run takes part in the same collectives as the members, whatever its device supports."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import nn
+
+from trainingkit.precision import build
+from trainingkit.precision.matmuls import FormatOption
+from trainingkit.precision.section import PrecisionSection
+
+DEVICES = {"bf16": ("bf16", ["bf16", "fp32"]), "t4": ("fp32", ["fp16", "fp32"]), "plain": ("fp32", ["fp32"])}
+
+
+def behavior(device: str, peers: list[Any], offers: list[Any] | None = None, compute: str = "auto") -> tuple[Any, Any]:
+    """Return a rank's offers, and everything about its precision that the other ranks depend on."""
+    default, formats = DEVICES[device]
+    model, reduce = nn.Sequential(*(nn.Linear(2, 2) for _ in range(3))), mock.Mock(side_effect=list)
+    section, cpu = PrecisionSection.model_validate({"compute": compute}), torch.device("cpu")
+    with mock.patch.object(build, "available_formats", return_value=[FormatOption(name) for name in formats]):
+        built = build.build_compute(
+            section, default, cpu, model, max_reduce=reduce, gather=lambda own: [own, *peers], offers=offers
+        )
+    built.after_step(1.0, committed=True)
+    lengths = [len(call.args[0]) for call in reduce.call_args_list]
+    return built.offers, (lengths, built.needs_scaling, built.uses_low_precision)
+
+
+def test_a_joiner_behaves_like_the_members() -> None:
+    for first, second, joiner in itertools.product(DEVICES, repeat=3):
+        offers, expected = behavior(first, behavior(second, [])[0])
+        assert behavior(joiner, [], offers) == (offers, expected), (first, second, joiner)
+
+
+def test_ranks_that_set_bf16_and_fp32_both_retry_in_fp32() -> None:
+    offers, expected = behavior("bf16", [], compute="bf16")
+    assert behavior("plain", offers, compute="fp32")[1] == expected == ([], False, True)
