@@ -186,7 +186,7 @@ def test_threads_are_measured_and_a_resumed_run_goes_on_with_them(
     monkeypatch.setattr(cluster_threads, "physical_cores", lambda: 2)
     monkeypatch.setattr(thread_choice, "MIN_RUN_S", 0.0)
     monkeypatch.setattr(compiled_blocks, "MIN_TRIAL_RUN_S", 1e9)
-    words = ("workers=1", "run.steps=4000", "run.threads=0", f"run.folder={tmp_path / 'run'}")
+    words = ("workers=1", "run.steps=4000", "run.threads=0", "precision.compute=fp32", f"run.folder={tmp_path / 'run'}")
     kit, _ = Trainer(str(TINY), words).begin()
     kit.close()
     chosen = tuned(tmp_path / "run")["threads per worker"]
