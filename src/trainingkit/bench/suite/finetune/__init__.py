@@ -236,7 +236,8 @@ def _launch(case: Case, name: str, machine: Machine, context: Context, position:
 def _contender_command(case: Case, name: str, machine: Machine, run: RunFolder) -> list[str]:
     """Return the contender's command line, which writes its steps to the metrics file of `run`."""
     if name == OURS:
-        settings = [*case.overrides, *as_overrides({"run.folder": str(run.root), "run.threads": machine.threads})]
+        own = {"run.folder": str(run.root), "run.threads": machine.threads, **machine.settings}
+        settings = [*case.overrides, *as_overrides(own)]
         start = ["-c", REPORT_GPU_PEAK] if machine.on_gpu else ["-m", "trainingkit"]
         return [sys.executable, *start, "train", "finetune", *(word for each in settings for word in ("--set", each))]
     return trl_command(case, name, machine, run)

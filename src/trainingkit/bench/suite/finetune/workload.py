@@ -170,6 +170,11 @@ class Machine:
     peak_flops: float
     environment: dict[str, str] = field(repr=False)
 
+    @property
+    def settings(self) -> dict[str, str]:
+        """The recipe settings that keep our precision equal to the rivals'. On a CPU, "auto" may prefer fp32."""
+        return {"precision.compute": self.compute} if self.compute == "bf16" and not self.on_gpu else {}
+
 
 def measure_machine(recipe: Recipe, wanted_threads: int | None, *, on_gpu: bool) -> Machine:
     """Choose the threads, the precision and the contenders' environment, and measure the matmul peak."""

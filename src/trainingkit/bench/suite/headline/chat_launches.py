@@ -190,7 +190,7 @@ def _command(work: Work, name: str, lab: Lab, host: int) -> list[str]:
     if name == OURS and host > 0:
         return [sys.executable, "-m", "trainingkit", "join", first_host, "--folder", str(run.root)]
     if name in (OURS, OURS_ALONE):
-        overrides = [*work.prepared.overrides, *as_overrides({"run.folder": str(run.root)})]
+        overrides = [*work.prepared.overrides, *as_overrides({"run.folder": str(run.root), **work.machine.settings})]
         hosts = ["--hosts", str(case.hosts), "--listen", first_host] if name == OURS else []
         return [sys.executable, *train_arguments("finetune", overrides), *hosts]
     exchange = {
