@@ -147,7 +147,7 @@ class Tuner:
         cache: Where results are stored, or None for no caching.
         anew: Measure again even if a result is cached.
         on_winner: Called with the result of each choice.
-        before_measuring: Called with a choice's name before it is measured.
+        before_measuring: Called with a choice's name before it is measured, by this process or one that it waits for.
 
     Attributes:
         winners: The results so far, by the name of the choice.
@@ -174,6 +174,7 @@ class Tuner:
         """Return the name of the candidate to use, or None if none produces the correct result."""
         result = self.find(choice)
         if result is None:
+            self._before_measuring(choice.name)
             with self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext():
                 # Another rank may have measured while this one waited for the lock.
                 result = self.find(choice) or self._measure_and_cache(choice)
@@ -201,7 +202,6 @@ class Tuner:
         self.winners[winner.choice] = winner
 
     def _measure_and_cache(self, choice: Choice) -> Winner | None:
-        self._before_measuring(choice.name)
         winner = measure(choice)
         if winner is not None:
             self.measured_s += winner.measured_s

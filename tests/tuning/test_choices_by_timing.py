@@ -78,6 +78,19 @@ def test_a_second_start_measures_nothing(cache: ChoiceCache) -> None:
     assert second.calls > 0
 
 
+def test_a_process_that_waits_for_another_ones_measurement_announces_it(cache: ChoiceCache) -> None:
+    own, asked = Counted(), []
+
+    @contextlib.contextmanager
+    def lose_the_race() -> Iterator[None]:
+        Tuner(ChoiceCache(cache.path)).choose(Counted().choice)
+        yield
+
+    with mock.patch.object(cache, "measurement_lock", lose_the_race):
+        assert Tuner(cache, before_measuring=asked.append).choose(own.choice) == "fast"
+    assert (asked, own.calls) == (["sum"], 0)
+
+
 def new_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuning.platform, "release", lambda: "another")
 
@@ -132,13 +145,13 @@ def test_the_driver_of_a_gpu_is_read_from_the_system(tmp_path: Path, monkeypatch
 @simulated_cost()
 def choose_at_once(context: Any) -> tuple[str | None, bool]:
     """One choice that all ranks have, and one of each rank's own."""
-    measured: list[str] = []
-    tuner = Tuner(ChoiceCache(context.tmp / "choices.json"), before_measuring=measured.append)
+    tuner = Tuner(ChoiceCache(context.tmp / "choices.json"))
     context.at_step(0)
     shared = Counted()
     taken = tuner.choose(shared.choice)
+    has_measured = shared.calls > 0
     tuner.choose(Choice(f"own {context.rank}", shared.choice.candidates, usual="slow"))
-    return taken, "sum" in measured
+    return taken, has_measured
 
 
 def test_racing_ranks_write_one_good_cache(pool: Any, tmp_path: Path) -> None:
