@@ -158,13 +158,11 @@ def test_what_the_loop_changed_itself_ends_the_replay_before_the_next_step(
 
 
 @pytest.mark.long
-def test_what_the_loop_changed_right_after_the_snapshot_leaves_nothing_to_replay(pool: Pool, tmp_path: Path) -> None:
-    """It also comes from the snapshot, which was taken before."""
+def test_a_snapshot_holds_what_the_loop_changed_at_its_step_so_replay_continues(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    run(pool, folder, {}, ranks=2, meddles=(OLDER, "parameters"))
+    before = run(pool, folder, {}, ranks=2, meddles=(OLDER, "parameters"))
     lose_newest(folder)
-    assert run(pool, folder, {}, ranks=2, only=True)[0][1]["step"] == OLDER
-    assert not any(event == "replay" for _, event, _ in events(folder))
+    assert check_same(run(pool, folder, {}, ranks=2, only=True), before, folder) == STEPS
 
 
 @pytest.mark.parametrize("other", [False, True], ids=["gone", "another run's"])
