@@ -174,7 +174,7 @@ class Tuner:
         """Return the name of the candidate to use, or None if none produces the correct result."""
         result = self.find(choice)
         if result is None:
-            self._before_measuring(choice.name)
+            self.announce(choice.name)
             with self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext():
                 # Another rank may have measured while this one waited for the lock.
                 result = self.find(choice) or self._measure_and_cache(choice)
@@ -182,6 +182,10 @@ class Tuner:
             return None
         self.take(result)
         return result.taken
+
+    def announce(self, name: str) -> None:
+        """Report that a choice is about to be measured, by this process or one that it waits for."""
+        self._before_measuring(name)
 
     def find(self, choice: Choice) -> Winner | None:
         """Return the cached tuning result, or None if there is none or its implementation is no longer offered."""

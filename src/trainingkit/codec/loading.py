@@ -54,6 +54,9 @@ def load_kernels(
 
     markers = _markers([str(codec.spec) for codec in codecs] + ["moments"] * moments, device)
     if not markers or not all(map(os.path.exists, markers)):
+        # The process that gets the lock first measures, and it need not be the one whose output is shown.
+        if tuner is not None and device.type == "cpu" and not all(codec.use_cached_choice(tuner) for codec in codecs):
+            tuner.announce("codec kernels")
         with _compiler_lock(markers):
             warm(tuner)
     elif _imports_numba(device) and (tuner is None or all(codec.use_cached_choice(tuner) for codec in codecs)):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import json
 import shutil
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,10 +21,12 @@ from support.small_runs import losses, open_alone, open_rank
 from support.system import require_compiler
 from trainingkit import tuning as measuring
 from trainingkit.cluster import machine as cluster_threads
+from trainingkit.codec import Codec, loading
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.precision.updates import cast_weights
+from trainingkit.trainer.session.session import make_tuner
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.tuning import choose
 from trainingkit.trainer.tuning.compiling import CompiledForward
@@ -54,13 +58,27 @@ def test_a_second_run_measures_nothing_and_the_page_names_what_was_chosen(tmp_pa
         )
         assert done.code == 0, done.stderr
         texts.append(done.stdout)
-    assert [MEASURING in text for text in texts] == [True, False, False]
+    # The first run has no notice if rank 1 finishes measuring before rank 0 gets there.
+    assert [MEASURING in text for text in texts[1:]] == [False, False]
     first, second, third = (tuned(tmp_path / name) for name in ("first", "second", "third"))
     assert f"codec {codec}" in first and not third
     assert second and all(first[name] == row for name, row in second.items())
     page = (tmp_path / "second" / "report.html").read_text()
     assert "Chosen by timing" in page and "times as fast" in page
     assert "Chosen by timing" not in (tmp_path / "third" / "report.html").read_text()
+
+
+def test_rank_zero_announces_tuning_while_another_rank_holds_the_compiler_lock(tmp_path, monkeypatch, capsys) -> None:
+    @contextlib.contextmanager
+    def lose_the_race(markers):
+        Codec("all|int4(block=64)").warm(Tuner(measuring.users_cache()))
+        yield
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(loading, "_compiler_lock", lose_the_race)
+    tuner = make_tuner(RunFolder(tmp_path), SimpleNamespace(rank=0, local_rank=0), shown=True)
+    loading.load_kernels([Codec("all|int4(block=64)")], tuner=tuner, device=torch.device("cpu"))
+    assert MEASURING in capsys.readouterr().out and tuner.measured_s == 0
 
 
 def test_tune_measures_ahead_for_later_runs(tmp_path: Path) -> None:
