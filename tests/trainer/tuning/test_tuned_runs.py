@@ -58,8 +58,7 @@ def test_a_second_run_measures_nothing_and_the_page_names_what_was_chosen(tmp_pa
         )
         assert done.code == 0, done.stderr
         texts.append(done.stdout)
-    # The first run has no notice if rank 1 finishes measuring before rank 0 gets there.
-    assert [MEASURING in text for text in texts[1:]] == [False, False]
+    assert [MEASURING in text for text in texts] == [True, False, False]
     first, second, third = (tuned(tmp_path / name) for name in ("first", "second", "third"))
     assert f"codec {codec}" in first and not third
     assert second and all(first[name] == row for name, row in second.items())
