@@ -9,7 +9,7 @@ from typing import Any
 from generators.tables import table
 from trainingkit.bench.render import markdown_table, pictures, render_markdown
 from trainingkit.bench.result import Result, read
-from trainingkit.bench.suite.headline.render import headline_svg, rows_of, time_table
+from trainingkit.bench.suite.headline.render import chats_svg, headline_svg, rows_of, time_table
 from trainingkit.core.units import format_bytes
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
@@ -56,6 +56,7 @@ def if_current(name: str) -> str:
 def plots() -> dict[str, str]:
     """Return the plots of the benchmark pages by file name."""
     files = pictures([load("frontier-3-seeds"), load("frontier")]) | {"headline.svg": headline_svg(load("headline"))}
+    files["headline-chats.svg"] = chats_svg(load("headline-chats"), ("chat-lora", "chat-full"))
     return files | (pictures([load("efficiency")]) if (RESULTS / "efficiency.json").exists() else {})
 
 

@@ -1,8 +1,9 @@
-"""Present the headline result: tables of ratios, of times and of tuning trials, and a bar chart of the times."""
+"""Present the headline result: tables of ratios, of times and of tuning trials, and bar charts."""
 
 from __future__ import annotations
 
 import html
+from collections.abc import Sequence
 
 from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table
 from trainingkit.bench.result import Result
@@ -38,6 +39,8 @@ LEGEND = (
 )
 CHART_LINK = "10mbit"
 CHART_LEGEND = "Solid: by the clock. Pale, (c): composed. >: a lower bound. Pointed bars are cut off."
+CHAT_CHART_LINK, CHAT_LEFT = "2.5mbit", 210
+CHAT_CHART_LEGEND = "Simulated CPU hosts, one short launch each, without start-up. Pale, <: an upper bound, not run."
 METHODS = ("ours", "one-host", "local-sgd", "powersgd", "ddp", "plain")
 WIDTH, LEFT, LONGEST_BAR, ROW_HEIGHT = 760, 150, 480, 21
 FULL_SCALE = 4.0
@@ -176,13 +179,44 @@ def headline_svg(result: Result) -> str:
         for row in rows:
             parts += _svg_bar(row, y + 3, FULL_SCALE * rows[0]["seconds"])
             y += ROW_HEIGHT
-    height = y + 36
+    return _svg(parts, y, CHART_LEGEND)
+
+
+def chats_svg(result: Result, cases: Sequence[str]) -> str:
+    """Render the throughput of each chat case's contenders, on one host and on the slowest link."""
+    link = f"{CHAT_LINKS[CHAT_CHART_LINK]} link with {1000 * result.facts['delay_s']:.0f} ms of delay"
+    parts, y = [svg_text(12, 24, f"Tokens per second when fine-tuning over a {link}", size=15, weight="bold")], 34
+    for case in cases:
+        facts = result.facts["chats"][case]
+        rows = [
+            row for row in rows_of(result, "chat-launch", case=case) if row["link"] in (CHAT_CHART_LINK, "unshaped")
+        ]
+        rows.sort(key=lambda row: -row["tokens_per_s"])
+        y += ROW_HEIGHT + 6
+        title = f"{facts['model'].rpartition('/')[2]}, {'LoRA' if 'lora' in case else 'all weights'}"
+        parts.append(svg_text(12, y - 4, title, weight="bold"))
+        for row in rows:
+            label = CHAT_LABELS[row["contender"]] + ("" if row["link"] == "unshaped" else f", {facts['hosts']} hosts")
+            length = LONGEST_BAR * row["tokens_per_s"] / rows[0]["tokens_per_s"]
+            color = OUR_COLOR if row["contender"].startswith("trainingkit") else RIVAL_COLOR
+            style = f'fill="{color}" fill-opacity="{0.4 if row["is_bound"] else 1}"'
+            parts += [
+                svg_text(CHAT_LEFT - 8, y + 15, label, anchor="end"),
+                f'<rect x="{CHAT_LEFT}" y="{y + 3}" width="{length:.1f}" height="16" {style}/>',
+                svg_text(CHAT_LEFT + length + 6, y + 15, "< " * row["is_bound"] + f"{row['tokens_per_s']:.0f}"),
+            ]
+            y += ROW_HEIGHT
+    return _svg(parts, y, CHAT_CHART_LEGEND)
+
+
+def _svg(parts: list[str], bottom_y: int, legend: str) -> str:
+    height = bottom_y + 36
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',
             f'<rect width="{WIDTH}" height="{height}" fill="#ffffff"/>',
             *parts,
-            svg_text(12, height - 10, CHART_LEGEND, size=11),
+            svg_text(12, height - 10, legend, size=11),
             "</svg>\n",
         ]
     )
