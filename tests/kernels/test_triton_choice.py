@@ -35,7 +35,7 @@ def test_triton_by_name_says_how_to_get_it(monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "triton" else find(name))
     with pytest.raises(ConfigError) as caught:
         Codec("all|int4", kernel="triton")
-    for words in ("triton is not installed", "field:     kernel", "pip install 'trainingkit[triton]'"):
+    for words in ("triton is not installed", "field:     kernel", "pip install triton"):
         assert words in str(caught.value)
 
 

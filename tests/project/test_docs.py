@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import trainingkit
 from ranks.cli import run_cli
 
 ROOT = Path(__file__).parents[2]
@@ -113,6 +114,17 @@ def test_pages_named_in_messages_and_docstrings_exist() -> None:
     texts = {file: file.read_text(encoding="utf-8") for file in [*SOURCES, *ROOT.glob("recipes/*.toml")]}
     named = {(_name(file), path) for file, text in texts.items() for path in re.findall(r"docs/[\w/-]+\.md", text)}
     assert named and [(file, path) for file, path in named if not (ROOT / path).exists()] == []
+
+
+def test_nothing_installs_the_package_by_name_because_it_is_on_no_index() -> None:
+    by_name = re.compile(r"""pip install (?:-\S+ )*['"]?trainingkit(?![\w./-]| @)""")
+    assert [_name(file) for file in [*PAGES, *SOURCES] if by_name.search(file.read_text(encoding="utf-8"))] == []
+
+
+def test_the_package_and_the_changelog_have_the_same_version() -> None:
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    newest = re.findall(r"(?m)^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))[0]
+    assert trainingkit.__version__ == declared == newest
 
 
 def test_the_diagram_of_packages_shows_the_enforced_order() -> None:

@@ -127,7 +127,7 @@ def _load_dataset(path: str) -> Any:
             field="data.kind",
             found=str(error),
             expected="the package datasets",
-            next_step="Run: pip install 'trainingkit[datasets]'",
+            next_step="Run: pip install datasets",
         ) from error
     saved = any((folder / name).is_file() for name in ("dataset_dict.json", "state.json"))
     shards = [] if saved else _table_files(folder)

@@ -39,7 +39,7 @@ def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
     if obstacle is None and device_type == "cuda":
         obstacle = codec_check(plan, device_name(device)).result(KERNELS.find(name) or name).detail or None
     if obstacle is not None:
-        install = f"Run: pip install 'trainingkit[{name}]', or choose 'auto'."
+        install = f"Run: pip install {name}, or choose 'auto'."
         raise ConfigError(
             f"The {name} kernel cannot be used here: {obstacle}.",
             field="kernel",

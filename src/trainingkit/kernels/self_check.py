@@ -90,7 +90,7 @@ class SelfCheck(Generic[K]):
             else:
                 warn_once(
                     f"Using slower PyTorch operations on the GPU, with the same results, because {result.detail}. "
-                    f"Fused kernels need a C compiler, Python's headers and: pip install 'trainingkit[{name}]'"
+                    f"Fused kernels need a C compiler, Python's headers and: pip install {name}"
                 )
         return None
 

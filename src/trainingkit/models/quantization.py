@@ -72,7 +72,7 @@ def import_bitsandbytes() -> Any:
             "4-bit weights require bitsandbytes.",
             field="model.quantization",
             found=str(error),
-            next_step="Install it: pip install 'trainingkit[bitsandbytes]'",
+            next_step="Run: pip install bitsandbytes",
         ) from error
     return bitsandbytes
 

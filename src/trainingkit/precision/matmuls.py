@@ -220,7 +220,7 @@ class TorchaoFloat8:
                 field="precision.compute",
                 found="no torchao",
                 expected="an installed torchao",
-                next_step="pip install 'trainingkit[float8]', or set precision.compute = 'bf16'.",
+                next_step="Run: pip install torchao, or set precision.compute = 'bf16'.",
             ) from error
         e4m3 = CastConfig(target_dtype=torch.float8_e4m3fn)
         self._config = Float8LinearConfig(

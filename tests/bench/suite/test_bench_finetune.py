@@ -79,10 +79,10 @@ def test_useful_flops_match_the_count_of_pytorch(tmp_path: Path) -> None:
 def test_without_trl_it_says_how_to_install_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     code = "import sys; sys.modules['trl'] = None; from trainingkit.cli import main; main()"
     done = run_cli(["bench", "finetune"], cwd=tmp_path, command=(sys.executable, "-c", code))
-    assert (done.code, "pip install 'trainingkit[bench]'" in done.stderr) == (2, True), done.stderr
+    assert (done.code, "pip install trl" in done.stderr) == (2, True), done.stderr
     monkeypatch.setitem(sys.modules, "trl.trainer.sft_trainer", None)
     check = compare_with_trl(quick=False)
-    assert (check.status, "trainingkit[bench]" in check.summary) == ("skipped", True)
+    assert (check.status, "pip install trl" in check.summary) == ("skipped", True)
 
 
 @pytest.mark.parametrize("option", [("--cases", "qlora"), ("--contenders", "unsloth"), ("--steps", "1")])

@@ -108,7 +108,7 @@ def test_the_package_is_asked_for_by_name(saved: Path, monkeypatch) -> None:
         return real(name, *args, **kwargs)
 
     monkeypatch.setattr(builtins, "__import__", without_datasets)
-    with pytest.raises(DataError, match=r"pip install 'trainingkit\[datasets\]'"):
+    with pytest.raises(DataError, match="pip install datasets"):
         open_data(saved / "one", text_column="text")
 
 

@@ -257,7 +257,7 @@ def test_pillow_is_asked_for_by_name(tmp_path: Path, monkeypatch) -> None:
         return real(name, *args, **kwargs)
 
     monkeypatch.setattr(builtins, "__import__", without_pillow)
-    with pytest.raises(DataError, match=r"pip install 'trainingkit\[images\]'"):
+    with pytest.raises(DataError, match="pip install pillow"):
         open_data(path=str(tmp_path))
 
 

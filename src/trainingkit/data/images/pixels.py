@@ -117,7 +117,7 @@ def import_pillow() -> Any:
             field="data.kind",
             found=str(error),
             expected="the package pillow",
-            next_step="Run: pip install 'trainingkit[images]'",
+            next_step="Run: pip install pillow",
         ) from error
     return Image
 

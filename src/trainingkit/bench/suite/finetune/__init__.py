@@ -1,7 +1,7 @@
 """Time `trainingkit train finetune` against TRL's defaults and its fastest settings, on the same batches.
 
 Reports real tokens per second, start-up, peak memory and the share of the measured matmul peak. Runs on the first
-GPU if there is one. Takes about 10 minutes on two idle CPU cores. Needs TRL: pip install 'trainingkit[bench]'.
+GPU if there is one. Takes about 10 minutes on two idle CPU cores. Needs TRL: pip install trl.
 
 Examples:
   trainingkit bench finetune --json finetune.json
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
 OURS, DEFAULT = "trainingkit", "trl-default"
 CONTENDERS = (OURS, DEFAULT, "trl-unpadded", "trl-padding-free", "trl-padded")
-INSTALL = "pip install 'trainingkit[bench]'"
+INSTALL = "pip install trl"
 POLL_S = 0.25
 REPORT_GPU_PEAK = (
     "import atexit, torch; from trainingkit.cli import main; "
