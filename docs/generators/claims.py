@@ -220,6 +220,7 @@ CLAIMS = (
         "100%, if communication is hidden and encoding is free.",
         "network",
         _compute_share,
+        note="This is a result of version 0.1.0, whose exchange overlapped only with backward.",
     ),
     Claim(
         "94% utilization and +37% from automatic 3-D parallelism (256 A100)",

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from generators.tables import table
-from trainingkit.bench.render import markdown_table, pictures, render_markdown
+from trainingkit.bench.render import pictures, render_markdown
 from trainingkit.bench.result import Result, read
-from trainingkit.bench.suite.headline.render import chats_svg, headline_svg, rows_of, time_table
+from trainingkit.bench.suite.headline.render import chats_svg, headline_svg
 from trainingkit.core.units import format_bytes
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
@@ -46,13 +46,6 @@ def if_stored(*names: str) -> str:
     return "\n\n".join([full(*stored), *missing] if stored else missing)
 
 
-def if_current(name: str) -> str:
-    """Render a result, unless it measures code of the first release that has been replaced."""
-    if load(name).versions["trainingkit"] != "0.1.0":
-        return full(name)
-    return f"The result in `{name}.json` is from version 0.1.0, and is not shown because the measured code has changed."
-
-
 def plots() -> dict[str, str]:
     """Return the plots of the benchmark pages by file name."""
     files = pictures([load("frontier-3-seeds"), load("frontier")]) | {"headline.svg": headline_svg(load("headline"))}
@@ -63,15 +56,6 @@ def plots() -> dict[str, str]:
 def headline() -> str:
     """Render the headline result with its chart."""
     return f"![Seconds from launch to the target loss](headline.svg)\n\n{full('headline')}"
-
-
-def headline_times(name: str) -> str:
-    """Render only the times of a partial headline result, if it is stored."""
-    if not (RESULTS / f"{name}.json").exists():
-        return if_stored(name)
-    result = load(name)
-    tables = [time_table(result, case) for case in result.facts["cases"] if rows_of(result, "time", case=case)]
-    return "\n\n".join([*(f"**{each.title}**\n\n{markdown_table(each)}" for each in tables), _sources([result])])
 
 
 def optimizer_advice() -> str:

@@ -54,11 +54,11 @@ def rows_of(result: Result, kind: str, **values: object) -> list[Row]:
 
 
 def tables(result: Result) -> list[Table]:
-    """Build the table of ratios, and each case's tables of times and trials, or of launches."""
+    """Build the table of ratios, and each case's table of times or launches. `--part tune` adds the trials."""
     if "chats" in result.facts:
         return [chat_ratio_table(result), *(launch_table(result, case) for case in result.facts["chats"])]
-    cases = result.facts["cases"]
-    return [ratio_table(result), *(table(result, case) for table in (time_table, trial_table) for case in cases)]
+    kinds = (time_table, trial_table) if "tune" in result.settings.get("part", ()) else (time_table,)
+    return [ratio_table(result), *(table(result, case) for table in kinds for case in result.facts["cases"])]
 
 
 def chat_ratio_table(result: Result) -> Table:
