@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from generators.results import RESULTS, find_row, hardware, load
 from generators.tables import table
 from trainingkit.bench.result import Result
-from trainingkit.bench.suite.efficiency.render import describe_setting, format_factor, waterfalls
+from trainingkit.bench.suite.efficiency.render import describe_bounds, describe_setting, format_factor, waterfalls
 
 A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
@@ -176,8 +176,7 @@ def _cost(result: Result) -> tuple[str, str]:
         [
             "Machine-seconds to the same loss, against tuned fp32 DDP with AdamW on two unequal CPU hosts.",
             *lines,
-            f"The times are composed from measured parts. The ranges cover {result.facts['seeds']} seeds and the "
-            "errors of the step times.",
+            f"The times are composed from measured parts. {describe_bounds(result)}",
         ]
     )
 

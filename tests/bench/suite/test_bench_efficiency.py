@@ -35,16 +35,20 @@ RARELY = 1e6
 BEST_LR = 6.3e-4
 
 
-def formula(trial: Trial, *, codec: str = "hidden|all|int4", muon_speed: float = 2.0) -> Measurement:
+def formula(
+    trial: Trial, *, codec: str = "hidden|all|int4", muon_speed: float = 2.0, muon_s: float = 0.0, rejoined: bool = True
+) -> Measurement:
     """Measure a cluster whose baseline computes for 4 s and sends 40 Mbit, and whose loss falls by 0.05 per step."""
     if trial.kind == "curve":
         speed = 0.05 / (1 + abs(math.log(trial.lr / BEST_LR))) * (muon_speed if trial.muon_lr else 1.0)
         return Measurement(losses=[[step, 5.0 - speed * step] for step in range(trial.steps + 1)])
     if trial.kind == "whole":
-        return Measurement(whole_s=9.0, losses=[[trial.steps, 4.0]], failure_s=30.0, failure_steps=30, rejoined=True)
+        failure = {"failure_s": 30.0, "failure_steps": 30, "rejoined": rejoined}
+        return Measurement(whole_s=9.0, losses=[[trial.steps, 4.0]], **failure)
     if trial.codec == "auto":
         return Measurement(codec=codec)
     compute_s = {"none": 4.0, "plain": 4.0, "trainer": 2.0}.get(trial.method, 3.0) / (2 if trial.balance else 1)
+    compute_s += muon_s if trial.muon_lr else 0.0
     bits = {"plain": 40e6, "bf16": 20e6, "trainer": 40e6 if trial.codec == "none" else 5e6}.get(trial.method, 1e6)
     wire_s = bits / parse_rate(trial.link, field="link") if trial.link else 0.0
     step_s = max(compute_s, wire_s) if trial.codec.startswith("hidden") else compute_s + wire_s
@@ -114,6 +118,11 @@ def test_a_technique_that_loses_is_shown_and_left_out(muon_speed: float, verdict
     assert verdict in (page := render_markdown("", [result])) and "(efficiency.svg)" in page
 
 
+def test_one_host_keeps_adamw_if_muon_pays_only_on_a_slow_link() -> None:
+    rows = rows_on(summary(run_formula(muon_s=5.0)[1]), HEADLINE)
+    assert rows["Optimizer"]["kept"] and (rows["One host"]["note"], rows["One host"]["step_s"]) == ("AdamW", 3.0)
+
+
 def test_local_steps_count_whole_rounds() -> None:
     rows = rows_on(summary(run_formula(codec="every(8, tau=1)|all|int4")[1]), HALF)
     assert (rows["Compression"]["note"], rows["Compression"]["steps"]) == ("every(8)|all|int4", 16)
@@ -138,10 +147,11 @@ def test_restarts_cost_what_a_simulation_loses() -> None:
     assert restart_slowdown(step_s, save_s, restart_s, mtbf_s) == pytest.approx(total_s / (saved * step_s), rel=0.01)
 
 
-def test_a_host_that_is_not_back_slows_the_whole_run() -> None:
+def test_recovery_is_charged_its_lost_time_and_gains_nothing_until_the_host_is_back() -> None:
     failure = Measurement(failure_s=90.0, failure_steps=60, rejoined=True)
     assert elastic_slowdown(1.0, 0.0, failure, 600.0) == pytest.approx(600 / 570)
-    assert elastic_slowdown(1.0, 0.0, failure.model_copy(update={"rejoined": False}), 600.0) == pytest.approx(1.5)
+    back, away = (rows_on(summary(run_formula(rejoined=each)[1]), HALF)["Recovery"] for each in (True, False))
+    assert back["kept"] and not away["kept"] and "factor" not in away
 
 
 def test_a_stored_result_is_summarized_again_and_never_mixed_with_other_work(tmp_path: Path) -> None:

@@ -38,6 +38,7 @@ from trainingkit.bench.suite.efficiency.stages import (
     Trial,
     Waterfall,
     Workload,
+    fastest,
 )
 from trainingkit.bench.workers import TimeLimit
 from trainingkit.cluster.machine import cpu_name, has_fast_bf16
@@ -229,15 +230,11 @@ def summarize(settings: EfficiencySettings, progress: Progress) -> Result:
 
 
 def _checks(waterfall: Waterfall, name: str) -> list[Check]:
-    final, rival = waterfall.final, _strongest_rival(waterfall)
+    final, rival = waterfall.final, fastest(waterfall.rivals)
     return [
         make_check(f"total_factor@{name}", final.gain_over(waterfall.baseline), ">= 20", bounds=BOUNDS),
         make_check(f"vs_best_stock@{name}", final.gain_over(rival), ">= 1", bounds=BOUNDS),
     ]
-
-
-def _strongest_rival(waterfall: Waterfall) -> Cost:
-    return min(waterfall.rivals, key=lambda cost: (not cost.reached, cost.seconds * cost.machines))
 
 
 def _rows(waterfall: Waterfall, settings: EfficiencySettings) -> Iterator[dict[str, Any]]:
@@ -268,7 +265,8 @@ def _rows(waterfall: Waterfall, settings: EfficiencySettings) -> Iterator[dict[s
         total |= {"whole_s": whole.whole_s, "composed_s": steps * final.step_s.value, "whole_loss": loss}
     yield total
     for rival in waterfall.rivals:
-        yield row("rival", RIVALS[rival.trial.method], rival, baseline) | {"best": rival is _strongest_rival(waterfall)}
+        about = {"best": rival is fastest(waterfall.rivals), "note": "Muon" if rival.trial.muon_lr else "AdamW"}
+        yield row("rival", RIVALS[rival.trial.method], rival, baseline) | about
 
 
 BENCHMARK = Benchmark(

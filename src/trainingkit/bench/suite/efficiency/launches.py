@@ -158,13 +158,14 @@ def _chat_sources(model: str, chats: Path, samples: int, folder: Path) -> tuple[
     pretrained = recipe.model_section().pretrained_folder()
     assert pretrained is not None
     rows = sorted(filter(bytes.strip, chats.read_bytes().splitlines()), key=len)
-    typical = folder / "typical.jsonl"
+    typical, held_out = folder / "typical.jsonl", folder / "held_out.jsonl"
     typical.write_bytes(b"".join(rows[(2 * n + 1) * len(rows) // (2 * samples)] + b"\n" for n in range(samples)))
+    shutil.copyfile(typical, held_out)  # Otherwise validation would take a chat, or the whole file, from training.
     sources = {
         "model": {"kind": "hf", "path": str(pretrained.absolute())},
         "data": {"kind": "auto", "path": str(chats)},
     }
-    return sources, sources | {"data": {"kind": "auto", "path": str(typical), "validation_path": str(typical)}}
+    return sources, sources | {"data": {"kind": "auto", "path": str(typical), "validation_path": str(held_out)}}
 
 
 @contextlib.contextmanager

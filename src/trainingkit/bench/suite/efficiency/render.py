@@ -13,10 +13,7 @@ from trainingkit.report.tables import Table
 CHART = "efficiency.svg"
 PANEL_WIDTH, LEFT, PLOT_WIDTH, ROW_HEIGHT, PANEL_HEIGHT, TOP = 520, 150, 215, 21, 292, 40
 GAIN_COLOR, LOSS_COLOR = "#009e73", "#d55e00"
-LEGEND = (
-    "Times are composed from measured loss curves, step times and recovery times. The axes are logarithmic.",
-    "In parentheses: the range over seeds, widened by the 90% intervals of the step times. Pale bars: not kept.",
-)
+METHOD = "Times are composed from measured loss curves, step times and recovery times. The axes are logarithmic."
 
 
 def waterfalls(result: Result) -> list[list[Row]]:
@@ -30,6 +27,13 @@ def waterfalls(result: Result) -> list[list[Row]]:
 def describe_setting(baseline: Row) -> str:
     """Name a waterfall's workload and link."""
     return f"{baseline['title']} at {baseline['rate'].removesuffix('mbit')} Mbit/s"
+
+
+def describe_bounds(result: Result) -> str:
+    """Say what the bounds of the factors cover."""
+    if (seeds := result.facts["seeds"]) == 1:
+        return "There is one seed, so the ranges cover only the 90% intervals of the step times."
+    return f"The ranges cover {seeds} seeds and the 90% intervals of the step times."
 
 
 def format_factor(row: Row) -> str:
@@ -110,7 +114,8 @@ def waterfall_svg(result: Result) -> str:
     for number, rows in enumerate(panels):
         shift = f"translate({PANEL_WIDTH * (number % 2)} {TOP + PANEL_HEIGHT * (number // 2)})"
         parts += [f'<g transform="{shift}">', *_panel(rows), "</g>"]
-    parts += [svg_text(12, height - 26 + 16 * line, text, size=12) for line, text in enumerate(LEGEND)]
+    legend = (METHOD, f"{describe_bounds(result)} A technique with a pale bar or none was not kept.")
+    parts += [svg_text(12, height - 26 + 16 * line, text, size=12) for line, text in enumerate(legend)]
     return "\n".join([*parts, "</svg>\n"])
 
 

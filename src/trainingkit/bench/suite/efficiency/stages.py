@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import re
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
@@ -160,9 +160,9 @@ def restart_slowdown(step_s: float, save_s: float, restart_s: float, mtbf_s: flo
 
 
 def elastic_slowdown(step_s: float, save_s: float, failure: Measurement, mtbf_s: float) -> float:
-    """Return the slowdown of an elastic run that saves as often. A host that had not rejoined counts as never back."""
+    """Return the slowdown of an elastic run that saves as often, from one failure after which the host rejoined."""
     lost_s = max(0.0, failure.failure_s - failure.failure_steps * step_s)
-    lost_share = lost_s / max(failure.failure_s, mtbf_s if failure.rejoined else 0.0)
+    lost_share = lost_s / max(failure.failure_s, mtbf_s)
     return (1 + save_s / _checkpoint_interval_s(step_s, save_s, mtbf_s)) / max(0.01, 1 - lost_share)
 
 
@@ -212,6 +212,11 @@ class Waterfall:
         return self._tune(Trial(), "lr", self.workload.lr)
 
     @cached_property
+    def muon_lr(self) -> float:
+        """Muon's tuned rate. The parameters that it leaves to AdamW keep AdamW's."""
+        return self._tune(self.adamw, "muon_lr", self.workload.muon_lr).muon_lr
+
+    @cached_property
     def target(self) -> float:
         """The validation loss that all stages must reach."""
         losses = self.measure(self._tuning_trial(self.adamw)).losses
@@ -245,7 +250,7 @@ class Waterfall:
             add("Mixed precision", "bf16", compute="bf16")
         else:
             add("Mixed precision", "this CPU has no fast bf16")
-        add("Optimizer", "Muon", muon_lr=self._tune(self.adamw, "muon_lr", self.workload.muon_lr).muon_lr)
+        add("Optimizer", "Muon", muon_lr=self.muon_lr)
         chosen = self.measure(_last_kept(stages).trial.using(codec="auto", balance=True, link=self.link)).codec
         exposed = chosen.removeprefix("hidden|").replace(", tau=1", "")
         overlapped = exposed.replace(")", ", tau=1)", 1) if exposed.startswith("every(") else f"hidden|{exposed}"
@@ -255,9 +260,11 @@ class Waterfall:
         before = _last_kept(stages)
         if (whole := self.whole_run(before)) is None:
             return [*stages, Stage("Recovery", before, None, False, "too slow to run whole")]
+        if not whole.rejoined:  # The pause for admitting the host is still to come, so no gain can be claimed.
+            return [*stages, Stage("Recovery", before, None, False, "the host was not back in time")]
         slowdown = elastic_slowdown(before.step_s.value, max(self.free.save_s), whole, self.mtbf_s)
-        cost, note = replace(before, slowdown=slowdown), "" if whole.rejoined else "the host had not rejoined"
-        return [*stages, Stage("Recovery", before, cost, _gains(cost, before), note)]
+        cost = replace(before, slowdown=slowdown)
+        return [*stages, Stage("Recovery", before, cost, _gains(cost, before))]
 
     @property
     def final(self) -> Cost:
@@ -266,9 +273,10 @@ class Waterfall:
 
     @cached_property
     def rivals(self) -> list[Cost]:
-        """The stock rivals, with the final precision and optimizer."""
+        """The stock rivals, with the final precision and optimizer. One host takes the optimizer that suits it."""
         stock = self.final.trial.using(codec="none", balance=False)
-        return [self._cost(stock.using(method=method)) for method in ("one-host", "bf16", self.workload.rival)]
+        alone = fastest(self._cost(stock.using(method="one-host", muon_lr=rate)) for rate in (0.0, self.muon_lr))
+        return [alone, *(self._cost(stock.using(method=method)) for method in ("bf16", self.workload.rival))]
 
     def whole_run(self, cost: Cost) -> Measurement | None:
         """Run the first seed's steps to the target on the link, and then kill a host. Return None if that is slow."""
@@ -330,6 +338,11 @@ class Waterfall:
         if trial.method == "plain":
             trial = Trial(method="plain")  # It was timed in the search for the link, and its rate does not matter.
         return mean_interval([seconds + extra_s for seconds in self.measure(trial.using(link=link)).step_s])
+
+
+def fastest(costs: Iterable[Cost]) -> Cost:
+    """Return the configuration that reaches the target in the fewest machine-seconds."""
+    return min(costs, key=lambda cost: (not cost.reached, cost.seconds * cost.machines))
 
 
 def _last_kept(stages: list[Stage]) -> Cost:
