@@ -121,7 +121,9 @@ def test_the_workload_counts_accumulation_and_the_trial_step_of_a_hidden_exchang
         for recipe in (load_recipe("default", each) for each in ([], ["step.accumulate=3", "sync.codec=hidden"]))
     )
     assert plain is not None and hidden is not None and (plain.operations, plain.parameters) == (3, 632)
-    assert plain.flops == pytest.approx(6 * 432 * 7, rel=0.1), "a sample has about 7 tokens"
+    # Only 64 evenly spaced samples of the 100 are measured. They average 7.44 tokens, and all of them 6.95.
+    tokens = [len(Sentences().sample(100 * number // 64)["input_ids"]) for number in range(64)]
+    assert plain.flops == pytest.approx(6 * 432 * np.mean(tokens))
     assert (hidden.flops, hidden.operations, hidden.parameters) == pytest.approx((3 * plain.flops, 9, 2 * 632))
 
 
