@@ -81,6 +81,19 @@ def test_selected_contenders_bring_their_rivals_and_their_own_checks() -> None:
     assert values == pytest.approx(expected | {"first_split": 0.3 / 4}) and result.holds
 
 
+@pytest.mark.parametrize(
+    ("name", "codec"), [("hidden-int4", "hidden|all|int4"), ("overlapped", "every(4, tau=2)|none")]
+)
+def test_further_contenders_and_their_rivals_change_only_the_codec(name: str, codec: str) -> None:
+    settings, speeds = BalanceSettings(contenders=(name,)), [4.0, 4.0, 4.0, 1.0]
+    for contender in settings.trial_steps():
+        hidden = settings.overrides(contender.replace(name, "hidden"))
+        assert set(settings.overrides(contender)) - set(hidden) == {f"sync.codec={codec!r}"}
+    rates = {name: [12.2] * 6, f"{name} without slowest": [11.5] * 6}
+    checks = result_of([Scenario(speeds, speeds, speeds, rates, rates)]).checks
+    assert {each.name: each.value for each in checks}[f"of_ideal@4:4:4:1, {name}"] == pytest.approx(12.2 / 13)
+
+
 def test_stages_have_a_check_and_a_row() -> None:
     """Rank 1 needs 2 s for six blocks, rank 0 one: 9 blocks a second, and never waiting 12 would take 1.33 s."""
     cuts = [StagePartition((1.0,) * 12, blocks, "1f1b", 8).to_table() for blocks in ((6, 6), (8, 4))]

@@ -1,9 +1,9 @@
 """Measure the speedup from splitting batches by worker speed on unequal machines.
 
-Local workers are limited to fractions of a core, which needs root and cgroups v1 or v2. Four contenders alternate in
-the same processes: an equal batch split, a split by measured speed, and the latter with local steps or with a hidden
-exchange. The balanced ones are also timed without the slowest worker. Worker speeds change during the run. On two
-cores, confidence intervals need about seven minutes per scenario, or less with fewer contenders.
+Local workers are limited to fractions of a core, which needs root and cgroups v1 or v2. By default, four contenders
+alternate in the same processes: an equal batch split, a split by measured speed, and the latter with local steps or
+with a hidden exchange. The balanced ones are also timed without the slowest worker. Worker speeds change during the
+run. On two cores, confidence intervals need about seven minutes per scenario, or less with fewer contenders.
 
 Examples:
   trainingkit bench balance --json balance.json
@@ -23,8 +23,8 @@ from trainingkit.bench.stats import median_interval, median_ratio
 from trainingkit.bench.suite.balance.scenario import (
     AUTO,
     CHATS,
+    DEALT,
     EQUAL,
-    HIDDEN,
     LOCAL,
     LOCAL_STEPS,
     MICRO_BATCHES,
@@ -52,9 +52,11 @@ NOTES = [
     "first_split is the largest difference between a worker's share in the first step and its final share, divided "
     "by an equal share. Before that step, the workers have trained only another model.",
 ]
-HIDDEN_NOTE = (
-    "The hidden contender and its rival deal the same samples per step with batch.global. Their trials start after "
-    "one step, so that they contain as many exchanges as steps."
+LABELS = {EQUAL: "equal", AUTO: "balanced", LOCAL: f"every({LOCAL_STEPS})"} | {name: name for name in DEALT}
+DEALT_NOTE = (
+    "Hidden and overlapped contenders and their rivals deal the same samples per step with batch.global. A hidden "
+    "trial starts after one step, so that it contains as many exchanges as steps. An overlapped trial contains one "
+    "whole sync round."
 )
 CHATS_NOTE = "Throughput counts mean chats: each chat is weighted by its matmul FLOPs."
 STAGES_NOTE = (
@@ -92,9 +94,8 @@ def summarize(settings: BalanceSettings, measured: Measurements) -> Result:
     rows = [_scenario_row(scenario) for scenario in scenarios]
     label = "{0.name} is the ratio of the CPU limits. The measured speeds were {0.measured_speeds}."
     notes = [*(label.format(scenario) for scenario in scenarios if scenario.alone), *NOTES]
-    notes += [HIDDEN_NOTE] * any(HIDDEN in each.rates for each in scenarios) + [CHATS_NOTE] * (
-        settings.workload == CHATS
-    )
+    notes += [DEALT_NOTE] * any(name in each.rates for each in scenarios for name in DEALT)
+    notes += [CHATS_NOTE] * (settings.workload == CHATS)
     if (stages := measured.stages) is not None:
         rows.append(_stages_row(stages))
         speedup = median_ratio(stages.equal_s, stages.balanced_s)
@@ -112,9 +113,10 @@ def _scenario_checks(scenario: Scenario, workload: str) -> list[Check]:
     checks = []
     if EQUAL in rates and AUTO in rates and scenario.ideal > MIN_IDEAL_GAIN * len(scenario.alone) * min(scenario.alone):
         checks.append(make_check(f"vs_equal_split@{name}", scenario.speedup(AUTO, EQUAL), ">= 2.3"))
-    for contender, suffix in ((AUTO, ""), (LOCAL, f", every({LOCAL_STEPS})"), (HIDDEN, f", {HIDDEN}")):
+    for contender in WITHOUT_SLOWEST:
+        suffix = "" if contender == AUTO else f", {LABELS[contender]}"
         if contender in rates:
-            goal = ">= 0.93" if contender == HIDDEN or workload == CHATS else ">= 0.95"
+            goal = ">= 0.93" if contender in DEALT or workload == CHATS else ">= 0.95"
             checks += _throughput_checks(scenario, contender, name + suffix, goal)
         if contender == AUTO and scenario.shares:
             checks.append(make_check(f"steps_to_balance@{name}", scenario.steps_to_balance(), "<= 10", unit="steps"))
@@ -143,7 +145,7 @@ def _scenario_row(scenario: Scenario) -> dict[str, Any]:
         "ideal_per_s": round(scenario.ideal, 3) if scenario.alone else "",
         "apart_per_s": round(sum(scenario.apart), 3) if scenario.apart else "",
     }
-    for name, label in {EQUAL: "equal", AUTO: "balanced", LOCAL: f"every({LOCAL_STEPS})", HIDDEN: HIDDEN}.items():
+    for name, label in LABELS.items():
         if name in rates:
             row |= {f"{label}_per_s": rates[name], f"idle_{label}": idle[name]}
         prefix = "" if name == AUTO else f"{label}_"

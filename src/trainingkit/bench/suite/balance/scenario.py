@@ -14,13 +14,22 @@ from trainingkit.bench.scales import BALANCE_SCALES
 from trainingkit.bench.stats import Interval, median_ratio
 from trainingkit.core.errors import ConfigError
 
-EQUAL, AUTO, LOCAL, HIDDEN = CONTENDERS = "off", "auto", "every", "hidden"
-"""The contenders: equal batches, automatic balancing, and that with local steps or with a hidden exchange."""
-WITHOUT_SLOWEST = {name: f"{name} without slowest" for name in (AUTO, LOCAL, HIDDEN)}
+EQUAL, AUTO, LOCAL = "off", "auto", "every"
+"""The contenders with `batch.size`: equal batches, automatic balancing, and that with local steps."""
+HIDDEN, COMPRESSED, OVERLAPPED = DEALT = "hidden", "hidden-int4", "overlapped"
+"""The contenders with `batch.global`: a hidden exchange, that in 4 bits, and local steps that overlap their rounds."""
+CONTENDERS = (EQUAL, AUTO, LOCAL, *DEALT)
+WITHOUT_SLOWEST = {name: f"{name} without slowest" for name in CONTENDERS if name != EQUAL}
 """The rival of each balanced contender: the same settings and global batch, on all workers but the slowest."""
 TEXT, CHATS = "text", "chats"
 LOCAL_STEPS = 4
-TRIAL_STEPS = {EQUAL: 1, AUTO: 4, LOCAL: LOCAL_STEPS, HIDDEN: 6}
+CODECS = {
+    LOCAL: f"every({LOCAL_STEPS})|{{codec}}",
+    HIDDEN: "hidden|{codec}",
+    COMPRESSED: "hidden|all|int4",
+    OVERLAPPED: f"every({LOCAL_STEPS}, tau=2)|{{codec}}",
+}
+TRIAL_STEPS = {EQUAL: 1, AUTO: 4, LOCAL: LOCAL_STEPS, HIDDEN: 6, COMPRESSED: 6, OVERLAPPED: LOCAL_STEPS}
 CHAT_TRIAL_STEPS = 4
 ADAPTING_STEPS, WARM_UP_STEPS = 12, 4
 TEACHING_STEPS = 20
@@ -69,8 +78,10 @@ class BalanceSettings(Settings):
     """The pretrained model for chats: a folder or a Hub name."""
     data: str | None = None
     """A file of chats. By default, chats of realistic lengths are generated."""
-    contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] = Field(default=CONTENDERS, min_length=1)
-    """The contenders at unequal speeds: off, auto, every and hidden. Each balanced one brings its rival."""
+    contenders: tuple[Annotated[str, one_of(CONTENDERS)], ...] = Field(
+        default=(EQUAL, AUTO, LOCAL, HIDDEN), min_length=1
+    )
+    """Contenders at unequal speeds: off, auto, every, hidden, hidden-int4, overlapped. All but off bring a rival."""
     rounds: int = Field(default=MAX_ROUNDS, ge=1)
     """The most trials per contender at unequal speeds. Intervals need five."""
 
@@ -116,11 +127,11 @@ class BalanceSettings(Settings):
         if self.workload == TEXT:
             samples = scale.batch_size * self.ranks
             values |= scale.recipe_settings() | {"batch.size": round(samples / workers), "sync.codec": repr(self.codec)}
-            values |= {"batch.size": samples, "batch.global": samples} if kind == HIDDEN else {}
+            values |= {"batch.size": samples, "batch.global": samples} if kind in DEALT else {}
         else:
             values |= {"run.device": "cpu", "run.threads": 1}
-        if prefix := {LOCAL: f"every({LOCAL_STEPS})", HIDDEN: HIDDEN}.get(kind):
-            values["sync.codec"] = repr(f"{prefix}|{self.codec}")
+        if kind in CODECS:
+            values["sync.codec"] = repr(CODECS[kind].format(codec=self.codec))
         values |= {"eval.every": 0, "snapshot.every": 0, "run.log_every": 0}
         return [f"{name}={value}" for name, value in values.items()]
 

@@ -72,8 +72,14 @@ class BalancedTraining:
         return samples
 
     def time_steps(self, steps: int) -> Trial:
-        """Time some steps, and leave no exchange in flight. Hidden steps follow one that is not timed."""
-        hidden = self._loop.runtime.sync.hidden
+        """Time some steps, and leave no exchange in flight.
+
+        Hidden steps follow one that is not timed. Local steps start once a sync round has been applied, and must be a
+        multiple of its period, so that they contain whole rounds.
+        """
+        sync = self._loop.runtime.sync
+        self.train_steps(sync.sync_period()[1])
+        hidden = sync.hidden
         if hides := hidden is not None and hidden.hides:
             self.train_steps(1)
         began_s = time.perf_counter()

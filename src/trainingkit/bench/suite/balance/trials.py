@@ -18,11 +18,11 @@ from trainingkit.bench.suite.balance.scenario import (
     AUTO,
     CHATS,
     CONTENDERS,
+    DEALT,
     EQUAL,
     EVEN_BATCH,
     EVEN_TRIAL_STEPS,
     EVEN_WEIGHT,
-    HIDDEN,
     LOCAL_STEPS,
     MAX_MEASURING_STEPS,
     MAX_STAGE_CORES,
@@ -90,7 +90,8 @@ class _BalancedRank:
             write_default_chats(own := worker.folder / f"chats-{worker.rank}.jsonl")
             own.replace(self._chats)
         self._session = open_session(self._recipe(EQUAL), run=RunFolder(worker.folder / "meeting"))
-        self._taught = [name for name in (AUTO, HIDDEN)[0 if self._on_chats else 1 :] if name in settings.contenders]
+        self._with_first_split = [name for name in (AUTO, *DEALT) if name in settings.contenders]
+        self._taught = [name for name in self._with_first_split if self._on_chats or name != AUTO]
         names = [name for name in settings.trial_steps() if name not in self._taught]
         self._trainings = {name: self._make_run(name, name) for name in names if name in CONTENDERS}
         if worker.rank < settings.ranks - 1:
@@ -112,7 +113,7 @@ class _BalancedRank:
                 training.train_steps(ADAPTING_STEPS)
             self._run_rounds(scenario, short, EVEN_TRIAL_STEPS, cap, end_s, max_rounds=None)
             return
-        if {AUTO, HIDDEN} & set(self._settings.contenders):
+        if self._with_first_split:
             self._worker.report(f"training another model at {scenario.name}", 0.0)
             self._start_taught_runs(scenario, cap)
         self._worker.report(f"each worker alone at {scenario.name}", 0.0)
@@ -144,7 +145,7 @@ class _BalancedRank:
         teacher.train_steps(TEACHING_STEPS)
         cap.change(1.0)
         teacher.close()
-        for name in (each for each in (AUTO, HIDDEN) if each in self._settings.contenders):
+        for name in self._with_first_split:
             training = self._make_run(name, f"taught-{number}-{name}")
             scenario.first_split[name] = training.first_split()
             if name not in self._taught:
