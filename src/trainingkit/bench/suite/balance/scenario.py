@@ -29,8 +29,7 @@ CODECS = {
     COMPRESSED: "hidden|all|int4",
     OVERLAPPED: f"every({LOCAL_STEPS}, tau=2)|{{codec}}",
 }
-TRIAL_STEPS = {EQUAL: 1, AUTO: 4, LOCAL: LOCAL_STEPS, HIDDEN: 6, COMPRESSED: 6, OVERLAPPED: LOCAL_STEPS}
-CHAT_TRIAL_STEPS = 4
+TRIAL_STEPS = {name: 1 if name == EQUAL else LOCAL_STEPS for name in CONTENDERS}
 ADAPTING_STEPS, WARM_UP_STEPS = 12, 4
 TEACHING_STEPS = 20
 """The length of the run on another model from which the workers' speeds are known."""
@@ -115,9 +114,7 @@ class BalanceSettings(Settings):
     def trial_steps(self) -> dict[str, int]:
         """Return the steps per trial of each selected contender, followed by its rival."""
         chosen = [name for name in CONTENDERS if name in self.contenders]
-        most = CHAT_TRIAL_STEPS if self.workload == CHATS else max(TRIAL_STEPS.values())
-        steps = {name: min(most, TRIAL_STEPS[name]) for name in chosen}
-        return {each: steps[name] for name in chosen for each in (name, WITHOUT_SLOWEST.get(name, name))}
+        return {each: TRIAL_STEPS[name] for name in chosen for each in (name, WITHOUT_SLOWEST.get(name, name))}
 
     def overrides(self, contender: str) -> list[str]:
         """Return a contender's overrides of the default recipe, or on chats of the finetune recipe."""
