@@ -32,6 +32,7 @@ from torch._subclasses import FakeTensorMode
 from ranks.context import Context
 from ranks.job import STACKS, Job
 from trainingkit.cluster.groups import forget_groups
+from trainingkit.cluster.rendezvous import forget_jobs
 from trainingkit.compat.distributed import forget_meshes
 from trainingkit.kernels import self_check
 
@@ -130,6 +131,7 @@ def _default_group(job: Job) -> Iterator[Context]:
     if dist.is_initialized():
         dist.destroy_process_group()
     forget_groups()
+    forget_jobs()
     if "torch.distributed.tensor" in sys.modules:
         forget_meshes()
     if _count_threads() > MOST_THREADS:

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -67,7 +68,9 @@ def test_ranks_may_have_opened_different_numbers_of_sessions(pool: Any) -> None:
 
 
 def train_twice(context: Context) -> list[float]:
-    """Rank 0 serves the store, as under srun; between the runs the script uses the port itself."""
+    """Rank 0 serves the store, as under srun. An earlier run has failed, and the script also uses the port itself."""
+    with pytest.raises(ZeroDivisionError), open_kit(context.tmp / "failed", 0):
+        raise ZeroDivisionError
     if context.rank == 0:
         (context.tmp / "port").write_text(str(reserve_port()))
     dist.barrier()

@@ -117,6 +117,7 @@ class Rendezvous:
                 groups.forget_groups()
             group = groups.new_group(range(ranks), timeout_s, backend=backend)
         else:
+            forget_jobs()  # a run that failed never left its job, whose groups have since been destroyed
             group = groups.open_default(self.store, rank, ranks, timeout_s, backend=backend)
         joined = JoinedRanks(group, self.store, rank, self.job_store)
         _JOINED_JOBS.append(joined)
@@ -204,6 +205,11 @@ def leave() -> None:
     """Leave every job that this process has joined. Safe to call twice."""
     for joined in tuple(_JOINED_JOBS):
         joined.leave()
+
+
+def forget_jobs() -> None:
+    """Forget the jobs whose process groups have been destroyed, so that they keep no later job's groups open."""
+    _JOINED_JOBS.clear()
 
 
 def _match_default_group(place: Place) -> Place:
