@@ -96,6 +96,14 @@ def test_the_rank_is_lowered_no_further_than_needed() -> None:
     assert ranks == sorted(ranks, reverse=True) and set(ranks) == {48, 40, 32, 24, 16, 8}
 
 
+def test_hidden_bf16_is_chosen_only_if_int8_is_not_allowed() -> None:
+    bf16 = Level("all|bf16")
+    assert replace(bf16, hidden=True) not in {choose(SMOLLM2_LORA, 2, mbit).level for mbit in range(2, 40)}
+    loads = {level: load_of(level, SMOLLM2_LORA, 2) for level in (Level(PLAIN), bf16)}
+    chosen = choose_level(loads, link_of(10), ComputeWindow(10.0, 1.5, 1.0), trial_s=0.1)
+    assert chosen.level == replace(bf16, hidden=True)
+
+
 def test_an_expensive_trial_step_is_avoided() -> None:
     assert not choose(SMOLLM2_LORA, 2, 2.5, trial_s=6.0).level.hidden
 

@@ -37,6 +37,7 @@ HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on compressed messages, which pass through the host and Gloo."""
 
 _INT4_RATIO = Level(START_CODEC).ratio
+_HIDDEN_BF16, _HIDDEN_INT8 = Level("all|bf16", hidden=True), Level("all|int8(block=64)", hidden=True)
 
 
 @dataclass(frozen=True)
@@ -79,6 +80,9 @@ def choose_level(
     options = list_choices(loads, link, window, trial_s)
     if options[0].level.codec == PLAIN and options[0].step_s <= window.compute_s + MIN_WAIT_S:
         return options[0]
+    if any(each.level == _HIDDEN_INT8 for each in options):
+        # Hiding loses more than rounding to int8 does, so bf16 would only leave the exchange less time to spare.
+        options = [each for each in options if each.level != _HIDDEN_BF16]
     cost_s = partial(_handicapped_s, local_steps_margin=local_steps_margin)
     best = _choose_gradient_level([each for each in options if not is_last_resort(each.level)])
     if best is None or not best.forecast.fits:
