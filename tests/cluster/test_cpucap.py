@@ -86,9 +86,9 @@ def test_a_simulated_host_sees_its_limits_and_is_killed_beyond_them() -> None:
         "print(machine.cpu_quota(), machine.total_memory(), flush=True); data = b'x' * (128 << 20)"
     )
     with host_limits(0.5, 64 << 20) as limits:
-        assert not limits.ran_out_of_memory()
+        assert limits.oom_kills() == 0
         ended = subprocess.run(
             [sys.executable, "-c", code, limits.memory, limits.cpu], capture_output=True, check=False
         )
-        assert ended.stdout.decode().split() == ["0.5", str(64 << 20)] and limits.ran_out_of_memory()
+        assert ended.stdout.decode().split() == ["0.5", str(64 << 20)] and limits.oom_kills() == 1
     assert not limits.cpu.exists() and not limits.memory.exists()

@@ -102,10 +102,10 @@ class HostLimits:
     cpu: Path
     memory: Path
 
-    def ran_out_of_memory(self) -> bool:
-        """Return whether the kernel has killed a process for exceeding the memory limit."""
-        counters = (self.memory / name for name in ("memory.events", "memory.oom_control"))
-        return any(re.search(r"oom_kill [1-9]", each.read_text()) for each in counters if each.exists())
+    def oom_kills(self) -> int:
+        """Return how many processes the kernel has killed for exceeding the memory limit."""
+        files = (self.memory / name for name in ("memory.events", "memory.oom_control"))
+        return sum(map(int, re.findall(r"oom_kill (\d+)", "".join(f.read_text() for f in files if f.exists()))))
 
 
 def enter_cgroup(folder: Path) -> None:

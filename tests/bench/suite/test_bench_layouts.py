@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
-from trainingkit.bench.suite.layouts import AUTO, OUT_OF_MEMORY, LayoutsSettings, Timing, list_layouts, summarize
+import math
+
+import pytest
+
+from trainingkit.bench.suite.layouts import (
+    AUTO,
+    OUT_OF_MEMORY,
+    LayoutsSettings,
+    Timing,
+    list_layouts,
+    speedup,
+    summarize,
+)
 from trainingkit.bench.workers import TimeLimit
 
 
-def checks(step_s: dict[str, float]) -> dict[str, float]:
+def checks(step_s: dict[str, float], crashed: str = "") -> dict[str, float]:
     """Score four hosts on which only the named layouts fit."""
-    timings = {name: Timing(layout=name, failure=OUT_OF_MEMORY) for name in list_layouts(4)}
-    timings |= {name: Timing(layout=name, step_s=[each] * 3) for name, each in step_s.items()}
+    timings = {name: Timing(layout=name, failure=OUT_OF_MEMORY) for name in list_layouts([1.0] * 4)}
+    timings |= {name: Timing(layout=name, step_s=[99.0, each, each]) for name, each in step_s.items()}
+    timings |= {crashed: Timing(layout=crashed, failure="RuntimeError")} if crashed else {}
     result = summarize(LayoutsSettings(), ({"islands": timings}, TimeLimit(None)))
     assert len(result.rows) == 1 + 10
     return {check.name: check.value for check in result.checks}
@@ -23,3 +36,20 @@ def test_the_rule_shards_over_the_fewest_ranks_that_fit() -> None:
 
 def test_auto_scores_nothing_if_its_layout_does_not_fit() -> None:
     assert checks({"4 x shard": 6.0}) == {"vs_rule[islands]": 0.0, "of_best[islands]": 0.0}
+
+
+def test_a_mesh_that_crashes_is_not_replaced_by_a_weaker_rival() -> None:
+    assert checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x replicate") == {}
+    assert checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x tensor") == {"vs_rule[islands]": 3.0}
+
+
+def test_a_speedup_uses_all_steady_steps_of_both_launches() -> None:
+    auto = Timing(layout=AUTO, step_s=[9.0, 9.0, 9.0, 1.0, 2.0, 3.0])
+    found = speedup(auto, Timing(layout="2 x shard", step_s=[9.0, 6.0, 6.0]))
+    assert found.value == pytest.approx(3.0) and 0 < found.low < 3.0 < found.high
+    assert math.isnan(speedup(auto, Timing(layout="2 x shard", step_s=[9.0, 6.0])).low)
+
+
+def test_only_a_pipeline_on_unequal_hosts_is_given_their_speeds() -> None:
+    assert [name for name, each in list_layouts((0.9, 0.3)).items() if "balance" in each] == ["2 x pipeline"]
+    assert not any("balance" in each for each in list_layouts((0.9, 0.9)).values())

@@ -1,8 +1,8 @@
 """Measure `parallel = "auto"` against a rule of thumb and against every mesh, on three emulated clusters.
 
 The clusters have islands, unequal hosts and memory limits. Each layout is a launch of its own, which the kernel kills
-if it exceeds a host's memory. The default takes about 11 minutes on two cores, and needs root and 6 GB of memory. Each
-launch is cached, so an interrupted call resumes.
+if it exceeds a host's memory. The default takes about 10 minutes on two cores, and needs root and 6 GB of memory. Each
+launch is cached, so an interrupted call resumes. After a change to the source, choose another --cache.
 
 Examples:
   trainingkit bench layouts --json layouts.json
@@ -13,8 +13,11 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import tempfile
-from collections.abc import Mapping
+import math
+import multiprocessing
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean
@@ -22,30 +25,24 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
-from trainingkit.bench.result import (
-    Result,
-    hash_settings,
-    make_check,
-    make_result,
-    read_cached,
-    require_writable,
-    write_cached,
-)
-from trainingkit.bench.stats import Interval, total_ratio
+from trainingkit.bench.benchmark import Benchmark, Context, one_of
+from trainingkit.bench.cache import CachedSettings, MeasurementCache
+from trainingkit.bench.result import Result, make_check, make_result, read_cached, write_cached
+from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.bench.workers import TimeLimit, Worker, run_in_lab
 from trainingkit.cluster.cpucap import HostLimits, enter_cgroup, host_limits
-from trainingkit.cluster.machine import cpu_name, describe_versions
-from trainingkit.core.errors import ClusterError
-from trainingkit.core.files import cache_folder
+from trainingkit.cluster.garbage_collection import defer_full_collections, freeze_imports
+from trainingkit.core import decisions
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Status
 
 AUTO, OUT_OF_MEMORY = "auto", "out of memory"
-SLOW_STEP_S = 20.0
-"""A first step this long ends its launch."""
-DEADLINE_S = 150.0
+DEADLINE_S = 120.0
 """The time that a launch may take in addition to its timed steps."""
+POLL_S = 0.1
+PRELOADED = ("trainingkit.bench.training", "transformers.models.llama.modeling_llama")
+TIMING_FILE, ERRORS_FILE = "timing.json", "errors.txt"
 
 
 @dataclass(frozen=True)
@@ -102,75 +99,121 @@ NOTES = [
     "vs_rule is the throughput of auto divided by that of the rule of thumb: replicate the model if it fits, and "
     "otherwise shard it over the fewest ranks with which it does. What fits is found by trying.",
     "of_best compares auto with the fastest of all meshes. These keep the default schedule and micro-batches, which "
-    "auto may change, so the figure can exceed 1.",
-    "All layouts train on the same global batch, with the same codec between replicas and with load balancing. The "
-    "second half of each launch's steps is timed. The intervals cover those steps, but not auto's own measurement.",
+    "auto may change, so the figure can exceed 1. On unequal hosts, their pipeline is given the true speeds.",
+    "All layouts train on the same global batch, with int4 between replicas and with load balancing. The second half "
+    "of each launch's steps is timed, and the intervals cover only their variation. setup s precedes the first step, "
+    "and includes auto's measurement of the cluster.",
 ]
 
 
-class LayoutsSettings(Settings):
+class LayoutsSettings(CachedSettings):
     """The options of `bench layouts`."""
 
     clusters: tuple[Annotated[str, one_of(SCENARIOS)], ...] = Field(default=tuple(SCENARIOS), min_length=1)
     """The clusters to emulate."""
     seconds: float = Field(default=10.0, gt=0, le=3600)
     """How long each layout trains after its first step."""
-    minutes: float = Field(default=12.0, gt=0, le=1440)
+    minutes: float = Field(default=15.0, gt=0, le=1440)
     """Total time limit. Call again to measure what did not fit."""
-    cache: Path | None = None
-    """Where finished launches are kept. Default: the user's cache folder."""
 
 
 class Timing(Section):
-    """The layout of one launch and its step times, or why it has none."""
+    """The layout of one launch and the times of all its steps, or why it has none. `reason` is that of "auto"."""
 
     layout: str
+    setup_s: float | None = None
     step_s: list[float] = Field(default=[])
+    reason: str = ""
     failure: str = ""
+
+    @property
+    def steady_s(self) -> list[float]:
+        """The second half of the step times. The first half includes warm-up and the start of load balancing."""
+        return self.step_s[len(self.step_s) // 2 :]
 
 
 @dataclass(frozen=True)
-class Launch:
-    """A job for the hosts. `parallel` holds the recipe's settings for the layout."""
+class Job:
+    """What the hosts of one cluster launch. `layouts` holds the recipe settings of each launch, by name."""
 
     scenario: Scenario
-    parallel: dict[str, Any]
+    layouts: dict[str, dict[str, Any]]
     seconds: float
     limits: list[HostLimits]
 
 
-class _Finished(Exception):
-    """Ends a launch that has timed enough steps, without the evaluation and the snapshot of a regular stop."""
+def run_host(job: Job, worker: Worker) -> None:
+    """Launch each layout on this host, as a fork that skips the imports. Rank 0 reports each start and result."""
+    if job.scenario.memory_bytes is not None:
+        enter_cgroup(job.limits[worker.rank].memory)  # The libraries count toward the limit.
+    defer_full_collections()
+    for module in PRELOADED:
+        importlib.import_module(module)
+    freeze_imports()  # Otherwise a collection in a fork would copy the pages of these objects.
+    for number, name in enumerate(job.layouts):
+        worker.report(name)
+        (folder := worker.folder / str(number)).mkdir(exist_ok=True)
+        os.environ["MASTER_PORT"] = str(int(os.environ["MASTER_PORT"]) + 1)
+        os.environ["XDG_CACHE_HOME"] = str(folder / "cache")  # A shared cache would remember the hosts' speeds.
+        worker.report(name, timing=_launch(job, name, worker, folder).model_dump())
 
-    def __init__(self, timing: Timing) -> None:
-        self.timing = timing
+
+def _launch(job: Job, name: str, worker: Worker, folder: Path) -> Timing:
+    """Train in a fork until that of any host has ended, and wait until all hosts have stopped theirs."""
+    kills, end_s = sum(each.oom_kills() for each in job.limits), time.monotonic() + DEADLINE_S + job.seconds
+    ended = [folder / f"ended-{rank}" for rank in range(worker.world_size)]
+    fork = multiprocessing.get_context("fork").Process(target=_train, args=(job, name, worker.rank, folder))
+    fork.start()
+    while fork.is_alive() and time.monotonic() < end_s and not any(map(Path.exists, ended)):
+        fork.join(POLL_S)
+    fork.kill()
+    fork.join()
+    ended[worker.rank].touch()
+    while not all(map(Path.exists, ended)):
+        time.sleep(POLL_S)
+    if timing := read_cached(folder / TIMING_FILE, Timing):
+        return timing
+    if sum(each.oom_kills() for each in job.limits) > kills:
+        return Timing(layout=name, failure=OUT_OF_MEMORY)
+    errors = (folder / ERRORS_FILE).read_text(encoding="utf-8") if (folder / ERRORS_FILE).exists() else ""
+    return Timing(layout=name, failure=errors.partition("\n")[0] or "timed out or crashed")
 
 
-def train(launch: Launch, worker: Worker) -> None:
-    """Train within this host's limits until the launch is ended. Rank 0 reports when it has timed enough steps."""
-    enter_cgroup(launch.limits[worker.rank].memory)
+def _train(job: Job, name: str, rank: int, folder: Path) -> None:
+    """Train within this host's limits. Rank 0 writes the timing and exits, which skips the final evaluation."""
     from trainingkit.bench.training import decoder_recipe, quiet_worker
     from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
     from trainingkit.trainer.trainer import Trainer
 
-    importlib.import_module("transformers.models.llama.modeling_llama")
-    enter_cgroup(launch.limits[worker.rank].cpu)  # Imports are not timed, so they may use a whole core.
-    scenario, seconds = launch.scenario, list[float]()
+    enter_cgroup(job.limits[rank].cpu)
+    scenario, began_s, seconds = job.scenario, time.monotonic(), list[float]()
 
     class Timer(Callback):
+        setup_s = 0.0
+
         def on_train_start(self, kit: RunContext) -> None:
+            self.setup_s = time.monotonic() - began_s
             seconds.clear()  # A pipeline may restart with another partition.
 
         def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
             seconds.append(metrics.seconds)
-            if sum(seconds[1:]) >= launch.seconds or seconds[0] >= SLOW_STEP_S:
-                worker.report("finished", layout=_describe(kit.config, kit.world_size), step_s=seconds)
+            if rank == 0 and sum(seconds[1:]) >= job.seconds:
+                chosen = decisions.read(RunFolder(kit.folder).decisions)
+                reason = next((each["reason"] for each in chosen if each["choice"] == "parallel"), "")
+                layout = _describe(kit.config, kit.world_size)
+                timing = Timing(layout=layout, setup_s=self.setup_s, step_s=seconds, reason=reason)
+                write_cached(folder / TIMING_FILE, timing)
+                os._exit(0)
 
     overrides = {"batch.global": scenario.samples, "batch.size": scenario.samples, "eval.first_step": "off"}
-    overrides |= {"eval.every": 0, "run.tune": "false", "sync.codec": "all|int4(block=64)", **launch.parallel}
-    recipe = decoder_recipe(worker.folder, "run", overrides, model=scenario.model, seq=scenario.seq)
-    with quiet_worker():
-        Trainer(recipe, callbacks=[Timer()]).fit()
+    overrides |= {"eval.every": 0, "run.tune": "false", "sync.codec": "all|int4(block=64)", **job.layouts[name]}
+    try:
+        recipe = decoder_recipe(folder, "run", overrides, model=scenario.model, seq=scenario.seq)
+        with quiet_worker():
+            Trainer(recipe, callbacks=[Timer()]).fit()
+    except Exception as error:  # The other hosts fail in turn, so the first line names the cause.
+        with open(folder / ERRORS_FILE, "a", encoding="utf-8") as errors:
+            errors.write(f"{type(error).__name__}: {error}\n")
 
 
 def _describe(recipe: Any, ranks: int) -> str:
@@ -181,71 +224,81 @@ def _describe(recipe: Any, ranks: int) -> str:
     return "; ".join(parts)
 
 
-def time_layout(scenario: Scenario, name: str, parallel: dict[str, Any], seconds: float) -> Timing:
-    """Launch one layout on new hosts, and return its steady step times.
+def list_layouts(cores: Sequence[float]) -> dict[str, dict[str, Any]]:
+    """Return the recipe settings of "auto" and of every mesh by name, with the rule of thumb's candidates in order."""
+    from trainingkit.parallel.section import possible_meshes
+
+    layouts: dict[str, dict[str, Any]] = {AUTO: {"parallel.auto": "true"}}
+    for mesh in sorted(possible_meshes(len(cores)), key=lambda mesh: (mesh.tensor, mesh.pipeline, mesh.shard)):
+        layouts[str(mesh)] = {f"parallel.{axis}": degree for axis, degree in asdict(mesh).items()}
+        if mesh.pipeline == len(cores) and len(set(cores)) > 1:  # A launch ends before the stages would be rebalanced.
+            layouts[str(mesh)]["balance"] = list(cores)
+    return layouts
+
+
+def time_cluster(cluster: str, settings: LayoutsSettings, show: Callable[[Status], None]) -> dict[str, Timing]:
+    """Launch each layout of a cluster that is not cached, and return the timings of all.
 
     Raises:
         ClusterError: If the hosts or their limits cannot be created.
     """
     from trainingkit.netlab import Lab, LabSpec
 
-    def finish(layout: str, step_s: list[float], **_: object) -> None:
-        raise _Finished(Timing(layout=layout, step_s=step_s[len(step_s) // 2 :]))
+    scenario = SCENARIOS[cluster]
+    layouts = list_layouts(scenario.cores)
+    cache = MeasurementCache(settings.cache_folder("layouts"), Timing, asdict(scenario), settings.seconds)
+    timings = {name: timing for name in layouts if (timing := cache.read(layouts[name]))}
 
-    with contextlib.ExitStack() as stack:
-        limits = [stack.enter_context(host_limits(share, scenario.memory_bytes)) for share in scenario.cores]
-        env = {"XDG_CACHE_HOME": stack.enter_context(tempfile.TemporaryDirectory())}  # It would remember the speeds.
-        lab = stack.enter_context(Lab(LabSpec(hosts=len(limits), **scenario.network)))
-        launch, failure = Launch(scenario, parallel, seconds, limits), "The run ended early."
-        try:
-            run_in_lab(lab, train, launch, deadline_s=DEADLINE_S + seconds, on_report=finish, env=env)
-        except _Finished as finished:
-            return finished.timing
-        except ClusterError as error:
-            failure = OUT_OF_MEMORY if any(each.ran_out_of_memory() for each in limits) else error.problem
-        return Timing(layout=name, failure=failure)
+    def on_report(part: str, timing: dict[str, Any] | None = None, **_: object) -> None:
+        if timing is None:
+            show(Status(f"{cluster}: {part}", len(timings) / len(layouts)))
+            return
+        timings[part] = Timing(**timing)
+        if timings[part].failure in ("", OUT_OF_MEMORY):
+            cache.write(layouts[part], timings[part])
 
-
-def list_layouts(ranks: int) -> dict[str, dict[str, Any]]:
-    """Return the recipe settings of "auto" and of every mesh by name, with the rule of thumb's candidates in order."""
-    from trainingkit.parallel.section import possible_meshes
-
-    meshes = sorted(possible_meshes(ranks), key=lambda mesh: (mesh.tensor, mesh.pipeline, mesh.shard))
-    settings = {str(mesh): {f"parallel.{axis}": degree for axis, degree in asdict(mesh).items()} for mesh in meshes}
-    return {AUTO: {"parallel.auto": "true"}, **settings}
+    if missing := {name: each for name, each in layouts.items() if name not in timings}:
+        show(Status(f"{cluster}: starting the hosts", len(timings) / len(layouts)))
+        with contextlib.ExitStack() as stack:
+            limits = [stack.enter_context(host_limits(share, scenario.memory_bytes)) for share in scenario.cores]
+            lab = stack.enter_context(Lab(LabSpec(hosts=len(limits), **scenario.network)))
+            job = Job(scenario, missing, settings.seconds, limits)
+            deadline_s = (1 + len(missing)) * (DEADLINE_S + settings.seconds)
+            run_in_lab(lab, run_host, job, deadline_s=deadline_s, on_report=on_report, env={"OMP_NUM_THREADS": "1"})
+    return {name: timings[name] for name in layouts}
 
 
 def measure(settings: LayoutsSettings, context: Context) -> tuple[dict[str, dict[str, Timing]], TimeLimit]:
-    """Launch each layout that is not cached, and return the timings of the clusters that are complete."""
-    require_writable(folder := (settings.cache or cache_folder("layouts")).expanduser().absolute())
+    """Return the timings of the clusters that are complete within the time limit."""
     complete: dict[str, dict[str, Timing]] = {}
     with TimeLimit(settings.minutes) as limit:
         for cluster in settings.clusters:
-            scenario, timings = SCENARIOS[cluster], dict[str, Timing]()
-            layouts = list_layouts(len(scenario.cores))
-            for name, parallel in layouts.items():
-                context.show(Status(f"{cluster}: {name}", len(timings) / len(layouts)))
-                key = hash_settings([asdict(scenario), parallel, settings.seconds, cpu_name(), describe_versions()])
-                path = folder / f"{key[:24]}.json"
-                timings[name] = read_cached(path, Timing) or time_layout(scenario, name, parallel, settings.seconds)
-                if timings[name].failure in ("", OUT_OF_MEMORY):
-                    write_cached(path, timings[name])
-            complete[cluster] = timings
+            complete[cluster] = time_cluster(cluster, settings, context.show)
     return complete, limit
 
 
 def speedup(auto: Timing, other: Timing) -> Interval:
     """Return the throughput of "auto" relative to that of another layout, which is 0 if "auto" failed."""
-    count = min(len(auto.step_s), len(other.step_s))
-    return total_ratio(other.step_s[-count:], auto.step_s[-count:]) if count else Interval.exact(0.0)
+    if not auto.step_s:
+        return Interval.exact(0.0)
+    ours, theirs = mean_interval(auto.steady_s), mean_interval(other.steady_s)
+    ratio = theirs.value / ours.value
+    error = math.hypot(ours.high / ours.value - 1, theirs.high / theirs.value - 1)  # The launches are independent.
+    return Interval(ratio, ratio / (1 + error), ratio * (1 + error))
 
 
 def find_rivals(timings: Mapping[str, Timing]) -> dict[str, str]:
-    """Return the rule of thumb's mesh and the fastest mesh, by the names of their checks. Either may be missing."""
-    ran = [name for name, timing in timings.items() if timing.step_s and name != AUTO]
-    by_rule = next((name for name in ran if "tensor" not in name and "pipeline" not in name), None)
-    best = min(ran, key=lambda name: fmean(timings[name].step_s), default=None)
-    return {check: name for check, name in (("vs_rule", by_rule), ("of_best", best)) if name is not None}
+    """Return the rule of thumb's mesh and the fastest mesh, by the names of their checks.
+
+    A rival is missing if no mesh fits, or if one that might have been the rival failed for another reason.
+    """
+    fitting = [name for name, timing in timings.items() if name != AUTO and timing.failure != OUT_OF_MEMORY]
+    by_rule = [name for name in fitting if "tensor" not in name and "pipeline" not in name][:1]
+    return {
+        check: min(names, key=lambda name: fmean(timings[name].steady_s))
+        for check, names in (("vs_rule", by_rule), ("of_best", fitting))
+        if names and all(timings[name].step_s for name in names)
+    }
 
 
 def summarize(settings: LayoutsSettings, measured: tuple[dict[str, dict[str, Timing]], TimeLimit]) -> Result:
@@ -255,14 +308,15 @@ def summarize(settings: LayoutsSettings, measured: tuple[dict[str, dict[str, Tim
     for cluster, timings in clusters.items():
         rivals = find_rivals(timings)
         notes.append(f"{cluster}: {SCENARIOS[cluster].about}.")
+        if timings[AUTO].reason:
+            notes[-1] += f" Auto's reason: {timings[AUTO].reason}."
         for check, name in rivals.items():
             checks.append(make_check(f"{check}[{cluster}]", speedup(timings[AUTO], timings[name]), ">= 0.9"))
+        roles = {AUTO: AUTO, "rule of thumb": rivals.get("vs_rule"), "best mesh": rivals.get("of_best")}
         for name, timing in timings.items():
-            roles = {AUTO: AUTO, "rule of thumb": rivals.get("vs_rule"), "best mesh": rivals.get("of_best")}
-            remarks = [role for role, holder in roles.items() if holder == name]
-            remarks += timing.failure.splitlines()[:1]
-            step_s = fmean(timing.step_s) if timing.step_s else None
-            rows.append({"cluster": cluster, "layout": timing.layout, "step_s": step_s, "remark": ", ".join(remarks)})
+            remarks = [role for role, holder in roles.items() if holder == name] + timing.failure.splitlines()
+            times = {"step_s": fmean(timing.steady_s) if timing.step_s else None, "setup_s": timing.setup_s}
+            rows.append({"cluster": cluster, "layout": timing.layout, **times, "remark": ", ".join(remarks)})
     facts = {"timings": {key: {name: each.model_dump() for name, each in own.items()} for key, own in clusters.items()}}
     return limit.annotate(make_result("layouts", checks=checks, rows=rows, facts=facts, notes=notes), "whole clusters")
 

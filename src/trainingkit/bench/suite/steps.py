@@ -16,25 +16,16 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field
 
-from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
-from trainingkit.bench.result import (
-    Result,
-    finite_or_none,
-    hash_settings,
-    make_check,
-    make_result,
-    read_cached,
-    require_writable,
-    write_cached,
-)
+from trainingkit.bench.benchmark import Benchmark, Context, one_of
+from trainingkit.bench.cache import CachedSettings, MeasurementCache
+from trainingkit.bench.result import Result, finite_or_none, make_check, make_result
 from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.bench.workers import Worker, gather_here
-from trainingkit.cluster.machine import cpu_name, describe_versions, usable_cores
+from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.files import cache_folder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Status
@@ -63,7 +54,7 @@ NOTES = [
 ]
 
 
-class StepsSettings(Settings):
+class StepsSettings(CachedSettings):
     """The options of `bench steps`."""
 
     tasks: tuple[Annotated[str, one_of(WORKLOADS)], ...] = Field(default=tuple(WORKLOADS), min_length=1)
@@ -74,8 +65,6 @@ class StepsSettings(Settings):
     """Learning rates that each optimizer may try."""
     length: float = Field(default=1.0, gt=0, le=1000)
     """A factor on the steps of all runs, and below 1 also on the validation samples."""
-    cache: Path | None = None
-    """Where finished runs are kept. Default: the user's cache folder."""
 
 
 class Run(Section):
@@ -182,21 +171,16 @@ def _cached_trainer(settings: StepsSettings, name: str, worker: Worker) -> tuple
     """Return the function that trains a task or reads the result from the cache, and the steps of a full run."""
     task, job = _open_task(name)
     samples = math.ceil(WORKLOADS[name][2] * min(1.0, settings.length))
-    about = [task.model_dump(), job.facts, samples, cpu_name(), describe_versions()]
+    runs = MeasurementCache(settings.cache_folder("steps"), Run, task.model_dump(), job.facts, samples)
 
     def train(optimizer: str, exponent: float, seed: int, steps: int) -> Run:
         planned = Run(task=name, optimizer=optimizer, exponent=exponent, seed=seed, steps=steps)
-        path = _cache_folder(settings) / f"{hash_settings([planned.model_dump(), about])[:24]}.json"
-        if (run := read_cached(path, Run)) is None:
+        if (run := runs.read(planned.model_dump())) is None:
             worker.files.report(part=f"{name} with {optimizer}, seed {seed}, {steps} steps")
-            write_cached(path, run := _train(planned, samples))
+            runs.write(planned.model_dump(), run := _train(planned, samples))
         return run
 
     return train, max(2, round(task.steps * settings.length))
-
-
-def _cache_folder(settings: StepsSettings) -> Path:
-    return (settings.cache or cache_folder("steps")).expanduser().absolute()
 
 
 def _claim(worker: Worker, *unit: object) -> bool:
@@ -231,7 +215,7 @@ def compare_tasks(settings: StepsSettings, worker: Worker) -> list[Comparison]:
 
 def measure(settings: StepsSettings, context: Context) -> tuple[list[list[Run]], list[Comparison]]:
     """Tune both optimizers and then compare them, with one worker per core."""
-    require_writable(_cache_folder(settings))
+    settings.cache_folder("steps")  # An unwritable folder fails here, and not in a worker.
     context.show(Status("opening the data"))
     for name in settings.tasks:
         _open_task(name)  # Downloads happen once, and their errors reach the user.
