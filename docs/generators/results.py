@@ -60,15 +60,21 @@ def headline() -> str:
 
 def optimizer_advice() -> str:
     """Recommend an optimizer for each model of `bench steps`, where an interval excludes a tie."""
-    if not (RESULTS / "steps.json").exists():
-        return if_stored("steps")
     result = load("steps")
-    winners = {
-        check.name: "Muon" if check.holds else "AdamW" if (check.high or 0) < 0 else "either" for check in result.checks
-    }
-    tasks = dict.fromkeys(row["task"] for row in result.rows)
-    rows = [(task, winners[f"steps_saved[{task}]"], winners[f"time_saved[{task}]"]) for task in tasks]
-    return table(("Model", "For the fewest steps, as on a slow link", "For the least time on one CPU"), rows)
+    checks = {check.name: check for check in result.checks}
+
+    def winner(name: str) -> str:
+        saved = checks[name].value
+        if checks[name].holds:
+            return f"Muon, by {saved:.0%}"
+        return f"AdamW, by {1 - 1 / (1 - saved):.0%}" if (checks[name].high or 0) < 0 else "either"
+
+    rows = [
+        (task, winner(f"steps_saved[{task}]"), winner(f"time_saved[{task}]"), f"{row['lr']:.2g}, {row['muon_lr']:.2g}")
+        for row in result.rows
+        if row["optimizer"] == "Muon" and (task := row["task"])
+    ]
+    return table(("Model", "Fewest steps, as on a slow link", "Least time on one CPU", "Best `lr`, `muon_lr`"), rows)
 
 
 def network_codecs(*names: str) -> str:

@@ -1,7 +1,7 @@
 """Measure the steps and time that Muon saves over AdamW at equal validation loss, with equal tuning.
 
 A decoder and a ResNet train from scratch, and a pretrained encoder is fine-tuned. The data and weights are those of
-`bench frontier`. The default takes about 10 minutes on two cores. Each run is cached, so an interrupted call resumes.
+`bench frontier`. The default takes about 14 minutes on two cores. Each run is cached, so an interrupted call resumes.
 
 Examples:
   trainingkit bench steps --json steps.json
