@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from trainingkit.planner.cluster import cluster_of
+from trainingkit.planner.cluster.spec import typical_workers
 from trainingkit.planner.layout import Layout, Recompute, Software, TrainingJob
-from trainingkit.planner.memory import layer_bytes, peak_memory, stage_memory
+from trainingkit.planner.memory import PROCESS_BYTES, layer_bytes, peak_memory, stage_memory
 from trainingkit.planner.models import Transformer, find_model
 
 CLASSIC = Software(flash=False, fp32_grads=False)
@@ -61,6 +62,14 @@ def test_the_first_stage_holds_most_micro_batches_and_the_last_the_logits() -> N
 def test_the_bar_is_around_the_estimate_and_fits_by_its_upper_end() -> None:
     memory = peak_memory(JOB, WHERE, Layout(tp=8, pp=8, dp=16, recompute="full"))
     assert memory.low < memory.total < memory.high
+
+
+def test_the_bar_of_a_cpu_worker_does_not_widen_its_measured_libraries() -> None:
+    cluster = WHERE.model_copy(update={"workers": typical_workers("fp32")})
+    memory = peak_memory(TrainingJob(find_model("gpt2"), 64, 16, "fp32"), cluster, Layout(pp=4))
+    tensors = memory.total - PROCESS_BYTES
+    assert memory.high - memory.total == pytest.approx((memory.bar.high - 1) * tensors)
+    assert memory.total - memory.low == pytest.approx((1 - memory.bar.low) * tensors)
 
 
 def test_published_sizes_of_gpt3() -> None:

@@ -36,7 +36,7 @@ CONTEXT_BYTES = 1.0 * GIB
 GROUP_BYTES = 0.65 * GIB
 """The buffer memory of one process group."""
 PROCESS_BYTES = 0.45 * GIB
-"""The memory of a CPU worker without its model: Python, PyTorch and transformers."""
+"""The memory of a CPU worker without its model: Python, PyTorch and transformers. Up to 440 MB were measured."""
 FRAGMENTATION = {"modern": (0.04, 0.02), "plain": (0.12, 0.06), "classic": (0.14, 0.12)}
 """Allocator overhead as a fraction of temporary tensors and of persistent tensors."""
 BUCKET_BYTES = 2.0 * GIB
@@ -47,7 +47,10 @@ CODEC_BYTES, LOCAL_STEPS_BYTES = 12, 16
 
 @dataclass(frozen=True)
 class Memory:
-    """A breakdown of one rank's memory in bytes, with the error bar of its total."""
+    """A breakdown of one rank's memory in bytes, with the error bar of its total.
+
+    `measured` is the part of `outside` that is not an estimate, so the error bar does not apply to it.
+    """
 
     weights: float
     gradients: float
@@ -57,6 +60,7 @@ class Memory:
     buffers: float
     outside: float
     bar: ErrorBar
+    measured: float = 0.0
 
     @property
     def total(self) -> float:
@@ -67,12 +71,12 @@ class Memory:
     @property
     def low(self) -> float:
         """The lower end of the estimate."""
-        return self.bar.low * self.total
+        return self.measured + self.bar.low * (self.total - self.measured)
 
     @property
     def high(self) -> float:
         """The upper end of the estimate."""
-        return self.bar.high * self.total
+        return self.measured + self.bar.high * (self.total - self.measured)
 
     def verdict(self, capacity_bytes: float) -> Verdict:
         """Return "fits", "does not fit", or "tight" if the estimate fits but its upper end does not."""
@@ -124,6 +128,7 @@ def stage_memory(job: TrainingJob, cluster: Cluster, layout: Layout, stage: int)
         buffers=buffers + temporary_overhead * temporary + persistent_overhead * persistent,
         outside=CONTEXT_BYTES + groups * GROUP_BYTES if cluster.workers is None else PROCESS_BYTES,
         bar=error_bar("memory", run_kind(job, layout)),
+        measured=0.0 if cluster.workers is None else PROCESS_BYTES,
     )
 
 
