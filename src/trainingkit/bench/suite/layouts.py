@@ -1,7 +1,7 @@
 """Measure `parallel = "auto"` against a rule of thumb and against every mesh, on three emulated clusters.
 
 The clusters have islands, unequal hosts and memory limits. Each layout is a launch of its own, which the kernel kills
-if it exceeds a host's memory. The default takes about 10 minutes on two cores, and needs root and 6 GB of memory. Each
+if it exceeds a host's memory. The default takes about 7 minutes on two cores, and needs root and 5 GB of memory. Each
 launch is cached, so an interrupted call resumes. After a change to the source, choose another --cache.
 
 Examples:
@@ -26,8 +26,8 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, one_of
-from trainingkit.bench.cache import CachedSettings, MeasurementCache
 from trainingkit.bench.result import Result, make_check, make_result, read_cached, write_cached
+from trainingkit.bench.resumable import CachedSettings, MeasurementCache
 from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.bench.workers import TimeLimit, Worker, run_in_lab
 from trainingkit.cluster.cpucap import HostLimits, enter_cgroup, host_limits
@@ -40,6 +40,8 @@ from trainingkit.core.status import Status
 AUTO, OUT_OF_MEMORY = "auto", "out of memory"
 DEADLINE_S = 120.0
 """The time that a launch may take in addition to its timed steps."""
+BALANCED_STEPS = 14
+"""The fewest steps of replicas on unequal hosts, so that load balancing has settled in the second half."""
 POLL_S = 0.1
 PRELOADED = ("trainingkit.bench.training", "transformers.models.llama.modeling_llama")
 TIMING_FILE, ERRORS_FILE = "timing.json", "errors.txt"
@@ -65,13 +67,13 @@ class Scenario:
 
 
 _SMALL = {"layers": 8, "hidden": 192, "feed_forward": 528, "heads": 4, "kv_heads": 4}
-_LARGE = {"layers": 10, "hidden": 640, "feed_forward": 1728, "heads": 8, "kv_heads": 8}
+_LARGE = {"layers": 8, "hidden": 512, "feed_forward": 1408, "heads": 8, "kv_heads": 8}
 SCENARIOS = {
     "islands": Scenario(
-        "two islands of two hosts, with 2 Gbit/s inside, 200 Mbit/s between and 1.2 GB each, train 50M parameters",
+        "two islands of two hosts, with 2 Gbit/s inside, 200 Mbit/s between and 950 MB each, train 26M parameters",
         network={"islands": (2, 2), "link": "2gbit", "between": "200mbit"},
         cores=(0.45,) * 4,
-        memory_bytes=1_200_000_000,
+        memory_bytes=950_000_000,
         model=_LARGE,
         samples=16,
         seq=32,
@@ -86,10 +88,10 @@ SCENARIOS = {
         seq=64,
     ),
     "memory": Scenario(
-        "two hosts with 1.2 GB each, at 1 Gbit/s, train 50M parameters",
+        "two hosts with 950 MB each, at 1 Gbit/s, train 26M parameters",
         network={"link": "1gbit"},
         cores=(0.9, 0.9),
-        memory_bytes=1_200_000_000,
+        memory_bytes=950_000_000,
         model=_LARGE,
         samples=16,
         seq=32,
@@ -111,7 +113,7 @@ class LayoutsSettings(CachedSettings):
 
     clusters: tuple[Annotated[str, one_of(SCENARIOS)], ...] = Field(default=tuple(SCENARIOS), min_length=1)
     """The clusters to emulate."""
-    seconds: float = Field(default=10.0, gt=0, le=3600)
+    seconds: float = Field(default=6.0, gt=0, le=3600)
     """How long each layout trains after its first step."""
     minutes: float = Field(default=15.0, gt=0, le=1440)
     """Total time limit. Call again to measure what did not fit."""
@@ -197,10 +199,12 @@ def _train(job: Job, name: str, rank: int, folder: Path) -> None:
 
         def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
             seconds.append(metrics.seconds)
-            if rank == 0 and sum(seconds[1:]) >= job.seconds:
+            recipe: Any = kit.config
+            is_settling = len(set(scenario.cores)) > 1 and not recipe.parallel.spreads and len(seconds) < BALANCED_STEPS
+            if rank == 0 and sum(seconds[1:]) >= job.seconds and not is_settling:
                 chosen = decisions.read(RunFolder(kit.folder).decisions)
                 reason = next((each["reason"] for each in chosen if each["choice"] == "parallel"), "")
-                layout = _describe(kit.config, kit.world_size)
+                layout = _describe(recipe, kit.world_size)
                 timing = Timing(layout=layout, setup_s=self.setup_s, step_s=seconds, reason=reason)
                 write_cached(folder / TIMING_FILE, timing)
                 os._exit(0)
@@ -208,9 +212,9 @@ def _train(job: Job, name: str, rank: int, folder: Path) -> None:
     overrides = {"batch.global": scenario.samples, "batch.size": scenario.samples, "eval.first_step": "off"}
     overrides |= {"eval.every": 0, "run.tune": "false", "sync.codec": "all|int4(block=64)", **job.layouts[name]}
     try:
-        recipe = decoder_recipe(folder, "run", overrides, model=scenario.model, seq=scenario.seq)
+        given = decoder_recipe(folder, "run", overrides, model=scenario.model, seq=scenario.seq)
         with quiet_worker():
-            Trainer(recipe, callbacks=[Timer()]).fit()
+            Trainer(given, callbacks=[Timer()]).fit()
     except Exception as error:  # The other hosts fail in turn, so the first line names the cause.
         with open(folder / ERRORS_FILE, "a", encoding="utf-8") as errors:
             errors.write(f"{type(error).__name__}: {error}\n")

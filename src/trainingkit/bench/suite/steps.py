@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import Field
 
 from trainingkit.bench.benchmark import Benchmark, Context, one_of
-from trainingkit.bench.cache import CachedSettings, MeasurementCache
 from trainingkit.bench.result import Result, finite_or_none, make_check, make_result
+from trainingkit.bench.resumable import CachedSettings, MeasurementCache
 from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.bench.workers import Worker, gather_here
 from trainingkit.cluster.machine import usable_cores
