@@ -148,14 +148,14 @@ def _layouts(result: Result) -> tuple[str, str]:
 def _steps(result: Result) -> tuple[str, str]:
     tasks = list(dict.fromkeys(row["task"] for row in result.rows))
     parts = [
-        f"{task}: {_figure(result, f'steps_saved[{task}]', '.0%')} of the steps and "
+        f"{task.replace('resnet', 'ResNet')}, {_figure(result, f'steps_saved[{task}]', '.0%')} of the steps and "
         f"{_figure(result, f'time_saved[{task}]', '.0%')} of the time"
         for task in tasks
     ]
     reached = all((check.low or 0) >= 0.83 for check in result.checks if check.name.startswith("steps_saved"))
     return REPRODUCED if reached else PARTLY, (
         f"What Muon saves over AdamW at equal validation loss, with {result.facts['trials']} learning rates tried for "
-        f"each, over {result.facts['seeds']} seeds. {'; '.join(parts).capitalize()}. Negative figures favor AdamW."
+        f"each, over {result.facts['seeds']} seeds: {'; '.join(parts)}. Negative figures favor AdamW."
     )
 
 
