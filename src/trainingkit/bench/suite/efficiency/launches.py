@@ -23,7 +23,7 @@ from trainingkit.bench.result import read_cached
 from trainingkit.bench.suite.chaos.lab_run import Hang, LabRun, open_lab_run
 from trainingkit.bench.suite.chaos.settings import DIRECT, ENDLESS, RUN_FOLDER, Findings
 from trainingkit.bench.suite.efficiency import training
-from trainingkit.bench.suite.efficiency.stages import SPEEDS, Measurement, Trial, Workload
+from trainingkit.bench.suite.efficiency.stages import FAILURE_WINDOW_S, SPEEDS, Measurement, Trial, Workload
 from trainingkit.bench.suite.efficiency.training import Job
 from trainingkit.bench.suite.finetune.workload import Batches
 from trainingkit.bench.suite.headline.cases import DATA, DELAY_S, FREE
@@ -37,8 +37,6 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.job import rank_variables
 
 PORT, POLL_S = 29500, 0.1
-FAILURE_WINDOW_S = 90.0
-"""How long a whole run is observed after the kill, unless the host is back earlier."""
 DEADLINE_S = 900.0
 
 
@@ -128,7 +126,7 @@ class Launcher:
                 whole_s = records[steps - 1].time_s - (records[0].time_s - records[0].step_s)
                 evaluation = run.history.last_eval
                 assert evaluation is not None
-                failure = _observe_failure(run, wraps[1], job.trial.period)
+                failure = _observe_failure(run, wraps[1], job.trial.period) if job.trial.kill else Measurement()
             except Hang as error:
                 raise _failure(str(error)) from error
         return failure.model_copy(update={"whole_s": whole_s, "losses": [[float(steps), evaluation.metrics["loss"]]]})

@@ -33,6 +33,10 @@ MAX_LENGTH = 4
 """A loss curve is given up after this multiple of the tuning trials' steps."""
 MAX_WHOLE_S = 600.0
 """A configuration that would take longer is not run whole, so its recovery is not measured."""
+FAILURE_WINDOW_S = 90.0
+"""How long a whole run is observed after the kill, unless the host is back earlier."""
+MIN_STATE_BITS = 64
+"""What a returning host needs for each parameter: its weight, and at least one moment of the optimizer."""
 Method = Literal["trainer", "none", "plain", "one-host", "bf16", "powersgd", "local-sgd"]
 
 
@@ -66,6 +70,7 @@ class Trial(Section):
     codec: str = "none"
     balance: bool = False
     link: str = ""
+    kill: bool = Field(default=True, description="whether a whole run is followed by a failure")
     seed: int = 0
     steps: int = Field(default=0, description="the most steps of a curve, or the steps of a whole run")
     target: float | None = Field(default=None, description="the loss at which a curve ends")
@@ -260,6 +265,8 @@ class Waterfall:
         before = _last_kept(stages)
         if (whole := self.whole_run(before)) is None:
             return [*stages, Stage("Recovery", before, None, False, "too slow to run whole")]
+        if not self._can_rejoin:
+            return [*stages, Stage("Recovery", before, None, False, "not run: state too large")]
         if not whole.rejoined:  # The pause for admitting the host is still to come, so no gain can be claimed.
             return [*stages, Stage("Recovery", before, None, False, "the host was not back in time")]
         slowdown = elastic_slowdown(before.step_s.value, max(self.free.save_s), whole, self.mtbf_s)
@@ -280,8 +287,13 @@ class Waterfall:
 
     def whole_run(self, cost: Cost) -> Measurement | None:
         """Run the first seed's steps to the target on the link, and then kill a host. Return None if that is slow."""
-        trial = cost.trial.using(kind="whole", link=self.link, steps=math.ceil(cost.steps[0]))
+        trial = cost.trial.using(kind="whole", link=self.link, steps=math.ceil(cost.steps[0]), kill=self._can_rejoin)
         return self.measure(trial) if trial.steps * cost.step_s.value <= MAX_WHOLE_S else None
+
+    @property
+    def _can_rejoin(self) -> bool:
+        """Whether the link can deliver the state to a returning host while the run is observed."""
+        return MIN_STATE_BITS * self.free.parameters < FAILURE_WINDOW_S * parse_rate(self.link, field="--links")
 
     def _tuning_trial(self, trial: Trial) -> Trial:
         return trial.using(kind="curve", steps=self.workload.steps)
