@@ -104,7 +104,7 @@ def test_a_diverged_trial_is_recorded_and_misses_the_target(cache):
     write_cached(cache.curve_path(Job(case=CASE, trial=LOCAL)), made_run(math.nan))
     result = result_of(cache)
     assert not rows_of(result, "time", method="local-sgd")[0]["reached"]
-    assert "diverged" in render_bench(result)
+    assert "diverged" in render_bench(result.model_copy(update={"settings": {"part": ["tune"]}}))
 
 
 def test_what_was_not_measured_is_named_and_fails_the_command(tmp_path, capsys):
