@@ -66,7 +66,9 @@ def with_trainer(codec: str, folder: Path, checkpoint: Path | None) -> tuple[nn.
     return trainer.model, folder / "checkpoint-4"
 
 
-def with_lightning(codec: str, folder: Path, checkpoint: Path | None) -> tuple[nn.Module, Path]:
+def with_lightning(
+    codec: str, folder: Path, checkpoint: Path | None, validated: Path | None = None
+) -> tuple[nn.Module, Path]:
     import lightning
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -91,6 +93,8 @@ def with_lightning(codec: str, folder: Path, checkpoint: Path | None) -> tuple[n
     trainer = lightning.Trainer(
         accelerator="cpu", strategy="ddp", devices=2, max_epochs=3, callbacks=callbacks, **quiet
     )
+    if validated is not None:
+        trainer.validate(model, DataLoader(ROWS[:4], batch_size=2), ckpt_path=validated, verbose=False)
     trainer.fit(model, DataLoader(ROWS, batch_size=4), DataLoader(ROWS[:4], batch_size=2), ckpt_path=checkpoint)
     dist.barrier()
     if checkpoint is not None:
@@ -168,6 +172,22 @@ def test_a_resume_is_exact(pool: Pool, tmp_path: Path, train: Train):
         assert "ranks [0, 1] found no state" in pool.run(resumes_inexactly, 2, checkpoint)[0]
     finally:
         pool.close()  # the frameworks keep global state
+
+
+def fits_after_validating(context: Context) -> list[str]:
+    as_under_torchrun(context)
+    _, checkpoint = with_lightning(INT4, context.tmp / "first", None)
+    with logged_warnings() as messages:
+        with_lightning(INT4, context.tmp / "second", None, validated=checkpoint)
+    return messages
+
+
+@pytest.mark.slow
+def test_lightning_does_not_resume_from_a_checkpoint_that_it_has_only_validated(pool: Pool):
+    try:
+        assert pool.run(fits_after_validating, 2, deadline_s=180) == [[], []]
+    finally:
+        pool.close()
 
 
 @pytest.mark.slow

@@ -51,6 +51,7 @@ class Compress(Callback):
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Turn off DDP's initial broadcast, and take part in saving and removing checkpoints."""
+        self._resumed_from = None  # `validate` and `test` also load checkpoints, which a later `fit` does not resume
         if stage == "fit" and trainer is not self._trainer:
             self._trainer = trainer
             lightning_ddp_arguments(trainer.strategy).setdefault("init_sync", False)
