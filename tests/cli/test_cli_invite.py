@@ -158,7 +158,8 @@ def test_a_host_without_data_trains_resumes_and_exports_while_strangers_get_noth
     ],
 )
 def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, overrides):
-    hosts.start(0, "train", "job.toml", *settings(*ENDLESS, *overrides), "--hosts", span, "--invite", *LOCAL)
+    listen = ("--listen", f"127.0.0.1:{reserve_port()}")  # The hub needs the same port again.
+    hosts.start(0, "train", "job.toml", *settings(*ENDLESS, *overrides), "--hosts", span, "--invite", *listen)
     text = hosts.expect(0, JOIN_LINE)[1]
     hosts.start(1, "join", text, "--allow-code")
     hosts.expect_steps(1, 6)

@@ -13,12 +13,12 @@ from trainingkit.core.errors import PeerLost
 
 
 def connect_together(context):
-    exchanges = itertools.count()
+    exchanges, store, own = itertools.count(), context.store, context.rank
 
-    def all_gather(text):
+    def all_gather(text):  # The process keeps its latest batch, which must not keep this job's process group.
         number = next(exchanges)
-        context.store.set(f"{number}/{context.rank}", text)
-        return [context.store.get(f"{number}/{rank}").decode() for rank in range(3)]
+        store.set(f"{number}/{own}", text)
+        return [store.get(f"{number}/{rank}").decode() for rank in range(3)]
 
     with groups.connecting_within(60):
         groups.use_connected(GlooBatch(2, context.rank, 3, all_gather, timeout_s=60))

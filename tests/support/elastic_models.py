@@ -83,6 +83,9 @@ def strike(where: str) -> None:
 
 def counting(pause_s: float = 0.0) -> nn.Module:
     """For `[model] kind = "python"`."""
+    from trainingkit.trainer.membership import download
+
+    download.MIN_DONOR_RATE_SHARE = 0  # On loopback, the measured rates of the donors differ only by chance.
     if "STRIKE" in os.environ:
         _install_faults()
     return Counting(pause_s)

@@ -62,7 +62,8 @@ sys.exit(kit.exit_code)
 
 def invite(hosts, count, *overrides, strikes=None):
     """Start an invited run. The cache holds each host's invitation."""
-    words = ("train", "job.toml", *settings(*overrides), "--hosts", str(count), *INVITE)
+    listen = ("--listen", f"127.0.0.1:{reserve_port()}")  # A hub that returns needs the same port again.
+    words = ("train", "job.toml", *settings(*overrides), "--hosts", str(count), "--invite", *listen)
     for host in range(count):
         cache = {"XDG_CACHE_HOME": str(hosts.run(host).root.parents[1] / "cache")}
         hosts.start(host, *words, env=cache, strike=(strikes or {}).get(host, ""))
