@@ -1,9 +1,10 @@
 """Continue training in the same processes when workers leave or join (docs/decisions/hosts.md).
 
     changes    runs the loop's operations, and recovers when a lost worker interrupts one
-    donor      sends the state and recent messages to a joining worker, from a background thread
     regroup    opens the process groups of the new members, and gives them all the same state
-    download   serves the state to a joining worker while training continues
+    leaving    lets a host hand over its work and exit between two steps
+    download   brings a joining worker up to date while training continues
+    donor      sends the state and recent messages to that worker, from a background thread
     replica    holds a worker's state while it has no runtime
 
 `cluster.membership` decides who the members are, and `trainer/checkpoint/backlog.py` keeps the recent messages from
