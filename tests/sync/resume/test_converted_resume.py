@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -75,6 +76,20 @@ def test_loading_on_rank_0_alone_is_reported_on_all_ranks(pool: Pool, codec: str
 
 def test_resuming_without_the_state_is_reported(pool: Pool):
     assert "no state of the synchronizer was loaded" in pool.run(loads_on_some_ranks, 2, LOCAL_SGD, ())[0]
+
+
+def steps_with_a_counter(_context: Context) -> list[str]:
+    script = Script(INT4)
+    state: Any = script.optimizer.state
+    state["k"] = torch.tensor([3])
+    with logged_warnings() as warnings:
+        script.train(range(1))
+    script.finish()
+    return warnings
+
+
+def test_an_optimizer_may_keep_a_counter_beside_the_states_of_its_parameters(pool: Pool):
+    assert pool.run(steps_with_a_counter, 2) == [[], []]
 
 
 def saves(context: Context, codec: str, folder: Path, shards: int) -> torch.Tensor:

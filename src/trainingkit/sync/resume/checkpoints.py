@@ -141,7 +141,9 @@ class ScriptCheckpoints:
         if not is_new or self._place.rank or self._place.shard:
             return
         is_plain = self._sync.describe()["name"] == f"{AUTO_CODEC}: {PLAIN}"
-        if not is_plain and any(each and float(each.get("step", 1)) for each in optimizer.state.values()):
+        # Some optimizers, such as MADGRAD, keep a counter beside the states of the parameters.
+        states = [each for each in optimizer.state.values() if isinstance(each, dict)]
+        if not is_plain and any(each and float(each.get("step", 1)) for each in states):
             LOG.warning(NOT_LOADED)
 
 
