@@ -6,6 +6,7 @@ import json
 import math
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from transformers import optimization
 
 import trainingkit as tk
 from ranks import Context, Pool
+from support.pretrained import tiny_chat_model, write_rows
 from support.small_runs import Net, config, loss_fn, open_rank, samples
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
@@ -231,3 +233,43 @@ def test_a_recipe_resumes_on_its_cosine(pool: Pool, tmp_path: Path, batch: str, 
     assert len(first) == 4 and total - 1 <= positions[-1] + pace <= total + 1
     expected = [0.1 + 0.45 * (1 + math.cos(math.pi * position / total)) for position in positions]
     assert first + second == pytest.approx(expected, abs=1e-9 if pace >= 1 else 0.01)
+
+
+class Tokens(tk.Callback):
+    """Records the tokens that the model trains on, however they are packed."""
+
+    def __init__(self) -> None:
+        self.seen: list[int] = []
+
+    def on_train_start(self, kit: Any) -> None:
+        embedding = next(module for module in kit.model.modules() if isinstance(module, torch.nn.Embedding))
+        embedding.register_forward_pre_hook(self._record)
+
+    def _record(self, module: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
+        if module.training:
+            self.seen += inputs[0].flatten().tolist()
+
+
+def run_finetune(context: Context, settings: list[str], stop_at: int | None) -> tuple[list[float], list[int]]:
+    tk.Trainer("finetune", settings, callbacks=[rates := Rates(stop_at), tokens := Tokens()]).fit()
+    return [rate / 1e-3 for rate in rates.seen], tokens.seen
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [None, 4], ids=["defaults", "batch.size"])
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1)])
+def test_a_resized_finetune_uses_each_sample_once_per_epoch_and_stays_on_its_cosine(
+    pool: Pool, tmp_path: Path, size: int | None, before: int, after: int
+) -> None:
+    """This is huggingface/transformers#22580. Each of the 48 training rows starts with a token of its own."""
+    rows = [dict.fromkeys(("input_ids", "labels"), [token] + [9] * 7) for token in range(10, 60)]
+    settings = [f"model.path={tiny_chat_model(tmp_path / 'base', vocab_size=512)}", f"run.folder={tmp_path / 'run'}"]
+    settings += [f"data.path={write_rows(tmp_path / 'train.jsonl', rows[:48])}", "run.epochs=2", "optimizer.lr=1e-3"]
+    settings += [f"data.validation_path={write_rows(tmp_path / 'validation.jsonl', rows[48:])}", "run.device=cpu"]
+    settings += ["schedule.warmup_steps=0", *[f"batch.size={size}"] * bool(size)]
+    first, second = (pool.run(run_finetune, n, settings, stop) for n, stop in ((before, 2), (after, None)))
+    uses = Counter(token for _, seen in first + second for token in seen if token > 9)
+    assert uses == dict.fromkeys(range(10, 58), 2)
+    old, new = (size * workers if size else 16 for workers in (before, after))
+    expected = [0.1 + 0.45 * (1 + math.cos(math.pi * samples / 96)) for samples in (0, old, *range(2 * old, 96, new))]
+    assert first[0][0] + second[0][0] == pytest.approx(expected, abs=1e-9 if new >= old else 0.01)
