@@ -191,7 +191,10 @@ def _layout_filter(recipe: Recipe, model: nn.Module) -> Callable[[Layout], bool]
     def accepts(layout: Layout) -> bool:
         if layout.every > 1 and needs_gradients:
             return False
-        trained = SCHEDULES.get(layout.schedule).trained
+        schedule = SCHEDULES.get(layout.schedule)
+        if schedule.splits and {layout.recompute, recipe.parallel.recompute} != {"none"}:
+            return False  # PyTorch's split backward would recompute a block once for each of its weights.
+        trained = schedule.trained
         return allowed(layout.shard_over, layout.tp, layout.pp, layout.ep, trained.name if trained else "1f1b")
 
     return accepts
