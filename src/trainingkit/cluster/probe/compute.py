@@ -82,7 +82,8 @@ def measure_host(
         threads=torch.get_num_threads(),
         ram_bytes=total_memory(),
         gemm_fp32_gflops=gemm_gflops(torch.float32, side, try_s),
-        gemm_bf16_gflops=gemm_gflops(torch.bfloat16, side, try_s),
+        # Emulated bf16 would take seconds at the full size.
+        gemm_bf16_gflops=gemm_gflops(torch.bfloat16, side if has_fast_bf16() else side // 3, try_s),
         copy_gb_per_s=copy_bytes / copy_s / 1e9,
     )
 

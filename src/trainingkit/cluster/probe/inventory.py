@@ -109,7 +109,8 @@ def probe_cluster(
     links, skipped = measure_links(group, budget_s=budget_s)
     collectives = measure_collectives(group)
     hosts = _gather_rates(group, host)
-    fast_links = collectives[-1].rate_bps > FAST_BPS
+    # The planner uses the measured costs of messages only within one host.
+    fast_links = collectives[-1].rate_bps > FAST_BPS and len({each.name for each in hosts}) == 1
     own = measure_training(rank, group, fast_links=fast_links, try_s=try_s)
     odd = tuple(describe_outliers(hosts, links))
     return ProbeResult(hosts, tuple(links), tuple(collectives), tuple(skipped), odd, _gather_rates(group, own))
