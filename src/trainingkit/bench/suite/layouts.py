@@ -1,7 +1,7 @@
 """Measure `parallel = "auto"` against a rule of thumb and against every mesh, on three emulated clusters.
 
 The clusters have islands, unequal hosts and memory limits. Each layout is a launch of its own, which the kernel kills
-if it exceeds a host's memory. The default takes about 7 minutes on two cores, and needs root and 5 GB of memory. Each
+if it exceeds a host's memory. The default takes about 9 minutes on two cores, and needs root and 5 GB of memory. Each
 launch is cached, so an interrupted call resumes. After a change to the source, choose another --cache.
 
 Examples:
@@ -201,7 +201,8 @@ def _train(job: Job, name: str, rank: int, folder: Path) -> None:
             seconds.append(metrics.seconds)
             recipe: Any = kit.config
             is_settling = len(set(scenario.cores)) > 1 and not recipe.parallel.spreads and len(seconds) < BALANCED_STEPS
-            if rank == 0 and sum(seconds[1:]) >= job.seconds and not is_settling:
+            needs_interval = len(seconds) < 3 and metrics.seconds < 2 * job.seconds  # An interval takes two steps.
+            if rank == 0 and sum(seconds[1:]) >= job.seconds and not is_settling and not needs_interval:
                 chosen = decisions.read(RunFolder(kit.folder).decisions)
                 reason = next((each["reason"] for each in chosen if each["choice"] == "parallel"), "")
                 layout = _describe(recipe, kit.world_size)

@@ -142,7 +142,7 @@ def measure_training(
 
     Args:
         group: None for a single process.
-        fast_links: On slow links, parallel blocks are skipped because they could take minutes.
+        fast_links: Whether to time messages and parallel blocks, which could take minutes on slow links.
         try_s: Seconds per measurement. Five measurements are taken, or eleven with a group.
     """
     precision = "bf16" if has_fast_bf16() else "fp32"
