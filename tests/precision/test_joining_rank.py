@@ -34,6 +34,8 @@ def test_a_joiner_behaves_like_the_members() -> None:
     for first, second, joiner in itertools.product(DEVICES, repeat=3):
         offers, expected = behavior(first, behavior(second, [])[0])
         assert behavior(joiner, [], offers) == (offers, expected), (first, second, joiner)
+        is_only_t4 = joiner == "t4" and "t4" not in (first, second)
+        assert build.loses_fp16(behavior(joiner, [])[0], offers) == is_only_t4, (first, second, joiner)
 
 
 def test_ranks_that_set_bf16_and_fp32_both_retry_in_fp32() -> None:

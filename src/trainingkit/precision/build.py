@@ -94,6 +94,12 @@ def build_compute(
     return compute(overrides=overrides | fixed, policy=policy, offers=offers)
 
 
+def loses_fp16(own: list[Any], offers: list[Any]) -> bool:
+    """Return whether a rank that would use fp16 alone must use fp32 in a run. Both are `ComputePrecision.offers`."""
+    alone, in_run = (any(formats == WITHOUT_BF16 for formats, _ in each) for each in (own, offers))
+    return alone and not in_run
+
+
 def _distinct(offers: list[Any]) -> list[Any]:
     return [offer for index, offer in enumerate(offers) if offer not in offers[:index]]
 

@@ -187,16 +187,23 @@ def test_a_run_that_has_finished_on_request_continues_when_it_is_started_again(p
     assert pool.run(script, 1, tmp_path, set(), "snapshot", False)[0]["step"] == EPOCHS * EPOCH
 
 
-def train_to(context: Context, folder: Path, steps: int, happens: set[str], has_room: bool = False) -> tuple[int, str]:
+def train_to(
+    context: Context, folder: Path, steps: int, happens: set[str], has_room: bool = False, journal: str = "off"
+) -> tuple[int, str]:
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(FEATURES, 64), nn.Linear(64, 64), nn.Linear(64, 3))
     optimizer, session = torch.optim.SGD(model.parameters(), lr=0.01), open_rank(context, folder)
-    settings = config(run={"steps": steps}, sync={"codec": INT4}, snapshot={"every": AT})
+    settings = config(run={"steps": steps}, sync={"codec": INT4}, snapshot={"every": AT}, journal={"steps": journal})
     with (
+        contextlib.suppress(Crash),
         mock.patch.object(Session, "has_room_for_third_host", has_room),
         Kit(session, model, optimizer, settings, callbacks=[Observer(happens)]) as kit,
     ):
         for batch in kit.batches(batches(EPOCH, rank=context.rank)):
+            if f"crash after {kit.step_number}" in happens:
+                kit._runtime.checkpointer.wait()
+                kit._runtime.collectives.barrier()
+                raise Crash
             kit.step(loss_fn, batch)
     return kit.step_number, digest(model.state_dict())
 
@@ -213,6 +220,14 @@ def test_a_run_keeps_its_exchange_when_it_is_resumed_with_another_range_of_hosts
     for room, expected in whole.items():
         pool.run(train_to, 2, tmp_path / f"cut-{room}", AT, set(), room)
         assert pool.run(train_to, 2, tmp_path / f"cut-{room}", 2 * AT, set(), not room) == expected
+
+
+def test_a_run_keeps_its_exchange_when_it_is_resumed_with_a_journal(pool: Pool, tmp_path: Path) -> None:
+    whole = pool.run(train_to, 2, tmp_path / "whole", AT + 2, set(), True)
+    pool.run(train_to, 2, tmp_path / "cut", AT, set(), True)
+    for replays in (0, 1):
+        assert pool.run(train_to, 2, tmp_path / "cut", 2 * AT, {f"crash after {AT + 2}"}, True, "squeezed") == whole
+        assert [event for _, event, _ in events(tmp_path / "cut")].count("replay") == replays
 
 
 class Interrupter(tk.Callback):

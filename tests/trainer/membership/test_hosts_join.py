@@ -171,6 +171,15 @@ def test_a_host_adopts_the_loss_scale_of_members_without_bf16(hosts):
 
 
 @pytest.mark.slow
+def test_a_host_without_bf16_says_that_it_joins_in_fp32(hosts):
+    hosts.train("1:2", *ENDLESS, "precision.compute=auto", strikes={1: "forward:2:SIGKILL"})
+    hosts.finish(1, 1)
+    hosts.join(2, via=0, strike="t4:1:SIGKILL")
+    stop(hosts, 0, 2)
+    assert [hosts.commands[host].stdout().count("This host computes in fp32") for host in (0, 2)] == [0, 1]
+
+
+@pytest.mark.slow
 def test_a_host_with_other_settings_or_one_that_dies_while_joining_does_not_harm_the_run(hosts):
     hosts.train("1:2", *ENDLESS, strikes={1: "forward:2:SIGKILL"})
     hosts.finish(1, 1)

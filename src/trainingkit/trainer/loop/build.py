@@ -21,7 +21,7 @@ from trainingkit.optim import muon_adamw
 from trainingkit.optim.muon_adamw import MuonAdamW
 from trainingkit.parallel.mesh_sync import MeshSync
 from trainingkit.parallel.parallel_model import ParallelModel
-from trainingkit.precision.build import build_compute
+from trainingkit.precision.build import build_compute, loses_fp16
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.precision.updates import make_updates
 from trainingkit.recovery.layout import published_paths
@@ -51,6 +51,10 @@ from trainingkit.trainer.state.update import CLIPPERS
 
 PAIR_CHOICE = "exchange of two ranks"
 """Label of that choice in `decisions.jsonl`, from which a resumed run reads it."""
+JOINS_IN_FP32 = (
+    "This host computes in fp32, which is slower, because its GPU lacks bf16 and the run started without fp16. "
+    "To use fp16 here, stop the run and resume it with this host."
+)
 
 
 def build_state(
@@ -114,7 +118,9 @@ def build_state(
     )
 
 
-def adopt_precision(state: TrainState, session: Session, collectives: Collectives, offers: list[Any]) -> None:
+def adopt_precision(
+    state: TrainState, session: Session, collectives: Collectives, events: Dispatcher, offers: list[Any]
+) -> None:
     """Replace a joining worker's own precision policy with that of the run, so that their collectives match.
 
     Args:
@@ -122,6 +128,8 @@ def adopt_precision(state: TrainState, session: Session, collectives: Collective
     """
     if offers == state.compute.offers:
         return
+    if loses_fp16(state.compute.offers, offers):
+        events.defer("precision", JOINS_IN_FP32)
     state.compute.close()
     compute = build_compute(
         state.config.precision,
@@ -252,14 +260,14 @@ def agree_on_two_rank_exchange(session: Session, config: KitConfig) -> bool:
     """Return whether the run uses the sharded exchange even for two ranks. All ranks call this before restoring.
 
     A new run does so if a third host may join it and it has no journal. A resumed run keeps its choice whatever its
-    hosts are now, because the two exchanges round differently and have different residuals.
+    hosts and its journal are now, because the two exchanges round differently and have different residuals.
     """
     choices = [row.get("value") for row in decisions.read(session.run.decisions) if row.get("choice") == PAIR_CHOICE]
     stored = choices[-1:] == ["sharded"]
     own = bool(published_paths(session.run.snapshots)), stored, session.has_room_for_third_host
     with detect_lost_peers():
         resumes, was_sharded, has_room = map(any, zip(*all_gather_json(own, session.control_group), strict=True))
-    is_sharded = (was_sharded if resumes else has_room) and config.journal.steps == JOURNAL_OFF
+    is_sharded = was_sharded if resumes else has_room and config.journal.steps == JOURNAL_OFF
     if is_sharded != stored:
         reason = "a third host would catch up faster" if is_sharded else "it takes one collective less"
         session.record_decision(0, PAIR_CHOICE, "sharded" if is_sharded else "gather", reason)

@@ -412,7 +412,7 @@ class MembershipChanges:
         stack.callback(incoming.close)
         hello = incoming.hello()
         download.check_and_prepare(hello, members[0], self._state, self._loop.session)
-        adopt_precision(self._state, self._loop.session, self._loop.collectives, hello["formats"])
+        adopt_precision(self._state, self._loop.session, self._loop.collectives, self._events, hello["formats"])
         self._pretrained = replica.omitted = hello[PRETRAINED]
         size = format_bytes(hello["state_bytes"])
         if incoming.can_catch_up(hello["state_bytes"], measures_upload=self._state.config.sync.codec == AUTO_CODEC):
