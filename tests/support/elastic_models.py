@@ -10,11 +10,14 @@ At `spike`, which is reached with each `forward`, the loss is multiplied by 100 
 At `late`, backward starts only after a peer was lost, and the process is killed if it still reaches the first layer.
 At `slow_link`, a joining process finds its link too slow to catch up while the others train.
 At `t4`, the process has the number formats of a GPU without bf16.
+At `census`, the process collects no garbage by itself, and appends the number of its compressing synchronizers to
+`census.txt` at each update.
 At `last_bucket`, the process loses the end of an exchange that the other ranks complete, and falls one step behind.
 """
 
 from __future__ import annotations
 
+import gc
 import itertools
 import os
 import signal
@@ -91,12 +94,23 @@ def counting(pause_s: float = 0.0) -> nn.Module:
     return Counting(pause_s)
 
 
+def _count_synchronizers(*_: Any) -> None:
+    from trainingkit.sync.gradients.compressed import CompressedSync
+
+    with open("census.txt", "a") as file:
+        print(sum(issubclass(type(each), CompressedSync) for each in gc.get_objects()), file=file)
+
+
 def _install_faults() -> None:
     from trainingkit.core.errors import PeerLost
     from trainingkit.precision import build, matmuls
     from trainingkit.trainer.loop.step import StepEngine
     from trainingkit.trainer.membership import download, regroup
 
+    if is_due("census") is not None:
+        gc.disable()
+        register_optimizer_step_pre_hook(_count_synchronizers)
+        return
     if is_due("slow_link") is not None:
         download.MIN_PROBED_STATE_BYTES = download.MAX_MESSAGE_SHARE = 0
     if is_due("t4") is not None:

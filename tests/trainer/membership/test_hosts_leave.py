@@ -127,6 +127,16 @@ def test_a_global_batch_keeps_its_samples_when_a_host_is_killed(hosts):
 
 
 @pytest.mark.slow
+def test_the_old_runtime_is_freed_before_the_first_step_after_a_kill_and_after_a_leave(hosts):
+    strikes = {0: "census:1:SIGKILL", 1: "backward:3:SIGKILL", 2: "update:5:SIGTERM"}
+    hosts.train("1:3", f"sync.codec={INT4}", "membership.on_signal=leave", strikes=strikes)
+    hosts.finish(0, 0)
+    counts = [int(each) for each in (hosts.run(0).root.parents[1] / "census.txt").read_text().split()]
+    sizes = check_each_sample_once([hosts.run(0)])
+    assert set(sizes) == {1, 2, 3} and counts == [int(size > 1) for size in sizes]
+
+
+@pytest.mark.slow
 def test_epochs_are_counted_in_samples(hosts):
     hosts.train("1:2", "run.epochs=0.01", strikes={0: "forward:4:SIGKILL"})
     hosts.finish(0, 1)

@@ -103,7 +103,7 @@ class CompressedBuckets:
         first = first_stage(round_, partial(self._read_bucket, sent), partial(self._after_encode, sent), buffer.device)
         self._queue.put((first, *round_.stages[1:-1], partial(self._decode, sent)), partial(self._finish, sent))
         # DDP would try to cast an exception from `set_exception` to a tensor. One raised in a callback fails properly.
-        return sent.future.then(lambda done: done.wait())
+        return sent.future.then(_unwrap_result)
 
     def commit(self, unapplied: Container[str] = ()) -> None:
         """Keep the step's new residuals. Parameters named in `unapplied` retain their old ones."""
@@ -169,6 +169,18 @@ class CompressedBuckets:
     def _record_messages(self, sent: _InFlightBucket) -> None:
         if self.tap is not None and isinstance(sent.round, Replayable):
             self.tap(BucketMessages(sent.shape.key, self._level, sent.codec, sent.scale(), sent.round.result_messages))
+
+
+def _unwrap_result(done: Future[torch.Tensor]) -> torch.Tensor:
+    """Return a future's result, or raise a copy of its exception.
+
+    The original's traceback would refer to the future. The garbage collector cannot see that cycle through C++, so the
+    buckets and the activations of a failed step would never be freed.
+    """
+    try:
+        return done.wait()
+    except RuntimeError as error:
+        raise RuntimeError(*error.with_traceback(None).args) from None
 
 
 def create_bucket_future(buffer: torch.Tensor) -> Future[torch.Tensor]:

@@ -106,7 +106,7 @@ class MembershipChanges:
         self._extras: dict[str, Any] = {}
         self._pretrained: Mapping[str, str] = {}
         self._roster: Roster | None = None
-        self._in_pass = self._must_reopen = self._has_changed = self._has_left = False
+        self._in_pass = self._must_reopen = self._has_changed = self._has_left = self._has_old_runtime = False
         self._failures = 0
 
     def begin(self) -> None:
@@ -152,6 +152,8 @@ class MembershipChanges:
 
     def step(self, micro_batch: Callable[[], float]) -> float:
         """Run one micro-batch. If it is interrupted, return NaN, and the next batch starts a step."""
+        if self._has_old_runtime:
+            self._free_old_runtime()
         try:
             loss = micro_batch()
         except Exception as error:
@@ -209,6 +211,15 @@ class MembershipChanges:
         batches = open_pass()
         self._must_reopen = False
         return batches
+
+    def _free_old_runtime(self) -> None:
+        """Free the old buckets and residuals, so that the first step after a change reuses their memory.
+
+        Reference cycles hold them, and the loop's own frames refer to the old runtime until its next step.
+        """
+        self._has_old_runtime = False
+        with self._state.clock.excluded():
+            gc.collect()
 
     def _record_completed_step(self) -> None:
         state = self._state
@@ -433,7 +444,7 @@ class MembershipChanges:
         state, loop, was_current = self._state, self._loop, self._progress.is_current
         replica.use_global_weights()
         if is_gpu(loop.session.device) or state.config.memory.budget is not None:
-            gc.collect()  # elsewhere the old buckets are freed a few steps later, which keeps the pause short
+            gc.collect()  # the new buckets may not fit beside the activations of an interrupted step
         groups.discard_groups()
         with groups.connecting_within(CONNECT_S):
             settings: dict[str, Any] = {"codec": state.config.sync.codec, "timeout_s": self._timeout_s}
@@ -481,7 +492,7 @@ class MembershipChanges:
         # The snapshot waits until after the next step, to keep the pause short. The journal continues from it.
         state.save_request = state.save_request or config.snapshot.every != 0 or runtime.journal is not None
         state.clock.restart()
-        self._must_reopen = self._has_changed = True
+        self._must_reopen = self._has_changed = self._has_old_runtime = True
         download.store_tracker_id(session, self._extras["tracker_id"])
         self._events.start_attempt(session.run, session.attempt)
         self._loop.install(runtime)
