@@ -174,8 +174,8 @@ class CompressedBuckets:
 def _unwrap_result(done: Future[torch.Tensor]) -> torch.Tensor:
     """Return a future's result, or raise a copy of its exception.
 
-    The original's traceback would refer to the future. The garbage collector cannot see that cycle through C++, so the
-    buckets and the activations of a failed step would never be freed.
+    The original's traceback would refer to the future. The garbage collector cannot see such a cycle through C++, and
+    the traceback's frames hold the buckets of the failed step.
     """
     try:
         return done.wait()
