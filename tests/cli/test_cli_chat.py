@@ -1,6 +1,7 @@
 """`trainingkit chat` gives the answers that transformers generates from the same model."""
 
 import io
+import shutil
 import sys
 
 import pytest
@@ -11,8 +12,10 @@ from support.exports import finetune
 from support.pretrained import tiny_chat_model, tiny_encoder, tiny_tokenizer
 from trainingkit.cli.chat import _escape_text
 from trainingkit.cli.export import export
-from trainingkit.cli.next_step import command_after_training
+from trainingkit.cli.next_step import command_after_training, warn_if_unfinished
+from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.host_record import HostRecord
 from trainingkit.trainer.trained.generate import _Stream
 
 GREEDY = ("--temperature", 0, "--max-new-tokens", 6)
@@ -109,6 +112,37 @@ def test_bad_input_is_refused(command, folder, words, message):
         tiny_encoder(folder / "encoder")
     ended = command("chat", folder / words[0], "Hi", *words[1:])
     assert ended.code == 2 and message in ended.stderr
+
+
+@pytest.mark.parametrize("words", [("chat", "Hi", *GREEDY), ("export", "out"), ("eval", "--samples", 1)])
+def test_a_host_that_left_is_warned_and_a_terminal_is_told_what_loads(command, folder, tmp_path, monkeypatch, words):
+    run = RunFolder(shutil.copytree(folder / "run", tmp_path / "run"))
+    HostRecord(hosts=2, invited=True).write(run)
+    Outcome(0, "preempted", 75, 1).write(run)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    ended = command(words[0], run.root, *words[1:])
+    warning, loading = ended.stderr.splitlines()[:2]
+    assert ended.code == 0 and "has not finished on this machine" in warning
+    assert loading == "Loading PyTorch and the model."
+
+
+def test_a_host_that_finished_is_not_warned(tmp_path, capsys):
+    run = RunFolder(tmp_path)
+    run.create()
+    HostRecord(hosts=2, invited=True).write(run)
+    Outcome(0, "done", 0, 9).write(run)
+    Outcome(1, "preempted", 75, 4).write(run)
+    warn_if_unfinished(run)
+    assert capsys.readouterr().err == ""
+
+
+def test_a_run_that_waits_for_hosts_is_not_called_a_wrong_folder(command, tmp_path):
+    run = RunFolder(tmp_path / "run")
+    run.create()
+    HostRecord(launch_id="first").write(run)
+    with run.locked(shared=True):
+        assert "waiting for its hosts" in command("watch", run.root).stderr
+    assert "not a run folder" in command("watch", run.root).stderr
 
 
 def test_the_hint_after_training_names_chat(folder):

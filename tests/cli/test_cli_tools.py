@@ -25,6 +25,7 @@ def run(command: Command, tmp_path: Path) -> RunFolder:
     ended = command("train", TINY, *ALONE, "--set", "run.steps=6", "--set", f"run.folder={folder.root}", *SMALL)
     assert ended.code == 0, ended.stderr
     assert ended.stdout.splitlines()[-2:] == ["Run:  run", "Page: run/report.html"]
+    assert ended.stdout.index("  trainingkit watch run\n") < ended.stdout.index("step 1/6")
     return folder
 
 

@@ -147,4 +147,6 @@ def stderr_of_compress(_context: Context) -> str:
 
 
 def test_compress_prints_its_notice_on_rank_zero(pool: Any) -> None:
-    assert [text.count("pass optimizer= to compress") for text in pool.run(stderr_of_compress, 2)] == [1, 0]
+    texts = pool.run(stderr_of_compress, 2)
+    assert [text.count("pass optimizer= to compress") for text in texts] == [1, 0]
+    assert "sync.codec" not in texts[0]

@@ -117,7 +117,8 @@ def compress(
     if codec == AUTO_CODEC and sync.ranks > 1 and torch.distributed.get_rank() == 0:
         limit = {Feature.SHARD} if sharded else {Feature.NO_OPTIMIZER} if optimizer is None else set()
         for notice in check_features({Feature.COMPRESS, Feature.AUTO_CODEC, *limit}):
-            LOG.warning("%s", notice)
+            # A script has no recipe, so the recipe's key for "auto" would mean nothing to its author.
+            LOG.warning("%s", notice.replace(Feature.AUTO_CODEC.value, 'The codec "auto"'))
     unused_codec = unused_codec_notice(sync, model)
     if unused_codec and torch.distributed.get_rank() == 0:
         LOG.warning("%s", unused_codec)

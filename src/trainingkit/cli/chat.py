@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from trainingkit.cli.next_step import warn_if_unfinished
 from trainingkit.cli.options import Flag, run_folder
+from trainingkit.cli.output import announce_loading
 from trainingkit.core.errors import ConfigError, ModelError
 
 if TYPE_CHECKING:
@@ -85,6 +87,9 @@ def chat(
                 f"`{field}` is invalid.", field=field, found=found, expected=expected, next_step="Change or omit it."
             )
     is_run = _is_run(model, selects_snapshot=step is not None or best)
+    if is_run and step is None:
+        warn_if_unfinished(run_folder(model))
+    announce_loading("PyTorch and the model")
     import torch
 
     from trainingkit.trainer.trained import generate

@@ -9,7 +9,9 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.next_step import warn_if_unfinished
 from trainingkit.cli.options import Flag, run_folder
+from trainingkit.cli.output import announce_loading
 from trainingkit.cli.progress import display_progress
 from trainingkit.core.errors import ConfigError
 
@@ -44,8 +46,6 @@ def evaluate(
     json_
         Print one JSON object instead of a line.
     """
-    from trainingkit.trainer.trained.load import evaluate_run
-
     if samples is not None and samples < 1:
         raise ConfigError(
             "There is nothing to evaluate on.",
@@ -54,9 +54,14 @@ def evaluate(
             expected="1 or more",
             next_step="Omit it to use all validation samples.",
         )
+    folder = run_folder(run)
+    if step is None:
+        warn_if_unfinished(folder)
+    announce_loading("PyTorch and the model")
+    from trainingkit.trainer.trained.load import evaluate_run
 
     with display_progress() as show:
-        result = evaluate_run(run_folder(run).root, step=step, best=best, samples=samples, device=device, show=show)
+        result = evaluate_run(folder.root, step=step, best=best, samples=samples, device=device, show=show)
     if json_:
         sys.stdout.write(json.dumps(result) + "\n")
     else:

@@ -8,7 +8,9 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
+from trainingkit.cli.next_step import warn_if_unfinished
 from trainingkit.cli.options import Flag, run_folder
+from trainingkit.cli.output import announce_loading
 from trainingkit.cli.progress import display_progress
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
@@ -65,9 +67,12 @@ def export(
     public
         Create a public repository, or upload to one that exists.
     """
-    root = run_folder(run).root
+    folder = run_folder(run)
     if public and push_to_hub is None:
         raise ConfigError("`--public` needs a repository.", field="--public", next_step="Add --push-to-hub NAME.")
+    if step is None:
+        warn_if_unfinished(folder)
+    announce_loading("PyTorch and the model")
     from trainingkit.models.export import ADAPTER_MODEL_CONFIG, output_folder
     from trainingkit.models.gguf import find_llama_cpp, write_gguf
     from trainingkit.trainer.trained.export import export_model
@@ -75,9 +80,9 @@ def export(
     from trainingkit.trainer.trained.publish import create_repository, upload, withheld_files
 
     programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
-    target = output or root / "export"
+    target = output or folder.root / "export"
     with output_folder(target):
-        trained = load_trained(root, step=step, best=best, deferred=True)
+        trained = load_trained(folder.root, step=step, best=best, deferred=True)
         repository = None if push_to_hub is None else create_repository(push_to_hub, public=public)
         merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
         is_adapter = export_model(trained, target, merge=merge, dtype=dtype, notify=print_line)

@@ -1,10 +1,11 @@
-"""Suggest the command to run after training ends."""
+"""Suggest the command to run after training ends, and say if a run has not ended on this host."""
 
 from __future__ import annotations
 
 import shlex
+import sys
 
-from trainingkit.core import toml
+from trainingkit.core import outcome, toml
 from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
 
@@ -30,6 +31,18 @@ def command_after_training(run: RunFolder) -> str:
     info = saved_data_info(run)
     generates = recipe.get("model", {}).get("kind") == "llama" or (info and info.objective in ("sft", "causal_lm"))
     return f"{export}\nTry it: trainingkit chat {folder}" if generates else export
+
+
+def warn_if_unfinished(run: RunFolder) -> None:
+    """Warn that the folder of a host that has left a run, or has not trained to its end, may lack the final model."""
+    from trainingkit.launch.host_record import HostRecord
+
+    record = HostRecord.read(run)
+    if (record.hosts > 1 or record.invited) and all(each.status != "done" for each in outcome.read(run).values()):
+        sys.stderr.write(
+            "Note: The run has not finished on this machine, so an earlier step is used. If it has finished on another "
+            "machine, run this command there.\n"
+        )
 
 
 def next_step(run: RunFolder, otherwise: str) -> str:

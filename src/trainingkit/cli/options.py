@@ -50,6 +50,13 @@ def run_folder(path: Path) -> RunFolder:
     run = RunFolder(path.resolve())
     if run.recipe.is_file():
         return run
+    if run.hosts.is_file() and run.is_in_use():
+        raise RunFolderError(
+            "This run has not started training: it is waiting for its hosts.",
+            field="RUN",
+            found=str(run.root),
+            next_step="Try again once all hosts have joined.",
+        )
     raise RunFolderError(
         f"This is not a run folder: it {'holds no recipe.toml' if path.exists() else 'does not exist'}.",
         field="RUN",

@@ -36,6 +36,12 @@ def print_text(text: str) -> None:
     print_line(printable(text))
 
 
+def announce_loading(what: str = "PyTorch") -> None:
+    """Tell a user at a terminal why the command is about to be silent. Call it before importing torch."""
+    if sys.stderr.isatty() and _find_place_or_alone().local_rank == 0:
+        sys.stderr.write(f"Loading {what}.\n")
+
+
 def print_table(table: Table) -> None:
     """Print a table with its title and note, at the terminal's width or at `PLAIN_WIDTH` in a pipe."""
     from rich import box

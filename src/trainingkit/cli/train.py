@@ -19,6 +19,7 @@ from trainingkit.cli.host_options import (
     prepare_multi_host,
 )
 from trainingkit.cli.options import Flag, run_folder
+from trainingkit.cli.output import announce_loading
 from trainingkit.cli.recipe_options import DataPaths, Settings, path_overrides, recipe_overrides, workers_overrides
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import parse_bytes
@@ -114,6 +115,7 @@ def train(
         hosts, listen, invite=invite, invite_file=invite_file, public=public, share_data=share_data
     )
     count = multi_host.count if multi_host else 1
+    announce_loading()
     from trainingkit.launch.start import load_for_host, start_or_resume, start_run
 
     overrides = recipe_overrides(
@@ -254,6 +256,7 @@ def resume(
     multi_host = parse_host_options(
         hosts, listen, invite=invite, invite_file=invite_file, public=public, share_data=share_data
     )
+    announce_loading()
     from trainingkit.launch.start import resume_run
 
     return _run_launcher(partial(resume_run, folder, [*workers_overrides(workers), *(set_ or [])], multi_host))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shlex
 import sys
 from collections.abc import Sequence
 
@@ -18,6 +19,7 @@ from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, ModelError, RunFolderError
+from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import newest_good
@@ -78,6 +80,13 @@ def announce_checks() -> None:
     """Print once per host that checks are starting, because checking data and downloading a model can be slow."""
     if find_place().local_rank == 0:
         print_line("Checking the data and the model, and downloading what is missing.")
+
+
+def announce_folder(run: RunFolder) -> None:
+    """Print the run folder when training starts, because `watch` and `stop` need it before the run ends."""
+    folder = shlex.quote(short_path(run.root))
+    print_line(printable(f"The run folder is {folder}. For live charts, run this in another terminal:"))
+    print_line(printable(f"  trainingkit watch {folder}"))
 
 
 def show_warnings(info: DataInfo) -> None:

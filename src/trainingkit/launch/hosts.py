@@ -38,7 +38,14 @@ from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_plural, format_seconds
 from trainingkit.launch.access import Access, AlreadyTraining, InvitedAccess, first_host, joining_host
-from trainingkit.launch.checks import announce_checks, check_host, has_snapshots, report_changes, show_warnings
+from trainingkit.launch.checks import (
+    announce_checks,
+    announce_folder,
+    check_host,
+    has_snapshots,
+    report_changes,
+    show_warnings,
+)
 from trainingkit.launch.fork_server import preload_workers
 from trainingkit.launch.host_group import HostGroup, require_reachable
 from trainingkit.launch.host_record import HostOptions, HostRecord
@@ -319,6 +326,7 @@ def _train(
         with run.written():
             save_recipe(run, recipe)
     report_changes(run, hosts[0].changes, record=order[0] == group.index)  # the other disks get a copy of rank 0's
+    announce_folder(run)
     _announce_start(recipe, group, order, hosts)
     restarts = max(host.restarts for host in hosts)
     if offer.min_hosts and not continues_in_process(recipe):  # each lost host costs a restart
@@ -366,6 +374,7 @@ def _join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: O
     if owns_folder:
         with run.written():
             save_recipe(run, recipe)
+    announce_folder(run)
     print_line("The run is already training. This host starts alone, catches up, and is then admitted.")
     supervisor = Supervisor(recipe, run, HostGroup.alone(ip), offer, owns_folder=owns_folder, access=access)
     return supervisor.train([0] * recipe.workers, restarts=0)

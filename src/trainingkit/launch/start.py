@@ -33,6 +33,7 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
 from trainingkit.launch.checks import (
     announce_checks,
+    announce_folder,
     check_resume,
     check_start,
     has_snapshots,
@@ -177,6 +178,7 @@ def run_recipe(
     with run.locked(wait_s=RELEASE_WAIT_S, shared=True):
         outcome.clear(run)
         _record_start(recipe, run, resuming=resuming, changes=changes)
+        announce_folder(run)
         if recipe.workers == 1:
             return conclude(run, _train_in_process(recipe, run))
         supervisor = Supervisor(recipe, run, HostGroup.alone())

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 import torch
+from rich.console import Console
 
 import trainingkit as tk
 from ranks import Context, Pool
@@ -29,7 +30,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.sync.control import ControlSum, detect_lost_peers
 from trainingkit.trainer.batch import count_tokens, to_device
-from trainingkit.trainer.callbacks.progress import LineProgress, StepSummary, format_evaluation
+from trainingkit.trainer.callbacks.progress import BarProgress, LineProgress, StepSummary, format_evaluation
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loss import find_loss
 from trainingkit.trainer.state.control import StopRequest
@@ -269,6 +270,20 @@ def test_progress_lines(capsys: pytest.CaptureFixture[str]) -> None:
     assert [line.split()[1] for line in shown[:-1]] == ["2/6", "3/6", "6/6"]
     assert all("loss 1.2500" in line and "2 k tokens/s" in line and "network wait 50%" in line for line in shown[:-1])
     assert shown[-1] == "step 6  validation loss 1.5000  bits per byte 2.0000  (8 samples, 250 ms)"
+
+
+@pytest.mark.parametrize("columns", [60, 80, 100])
+def test_the_bar_shows_all_figures_of_slow_steps_in_a_narrow_terminal(capsys, monkeypatch, columns: int) -> None:
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr("rich._console", Console(width=columns, force_terminal=False, get_time=lambda: clock.now_s))
+    bar = BarProgress(10, start_step=0)
+    for step in range(1, 4):
+        clock.now_s = 40.0 * step
+        bar.step(StepSummary(step, 1.5, 4000, 40.0, 4.0, 2_620_000, 9_770_000))
+    bar.close()
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "3/10 0:02:00 < 0:04:40" in shown
+    assert "loss 1.5000 100 tokens/s network wait 10% sent 2.62 MB/step (3.7x less than fp32)" in shown
 
 
 def test_the_time_estimate_omits_the_initial_evaluation_and_the_first_step(capsys, monkeypatch) -> None:

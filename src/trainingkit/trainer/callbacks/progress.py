@@ -6,7 +6,7 @@ import collections
 import errno
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from trainingkit.core.records import EvalRecord
@@ -16,6 +16,8 @@ from trainingkit.trainer.callbacks.base import Callback, EndStatus, RunContext, 
 
 BAR_STEPS = 50
 """The number of steps that the bar averages over, because with `every(H)` only every H-th step sends data."""
+ESTIMATE_S = 600.0
+"""The period from which the bar estimates the remaining time. It must span two steps, or there is no estimate."""
 
 
 @dataclass(frozen=True)
@@ -168,20 +170,27 @@ class LineProgress:
 
 
 class BarProgress:
-    """A progress bar that summarizes the last `BAR_STEPS` steps."""
+    """A progress bar, with a summary of the last `BAR_STEPS` steps below it, where a narrow terminal can wrap it."""
 
     def __init__(self, total: int | None, *, start_step: int) -> None:
+        from rich.console import RenderableType
         from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn, TimeRemainingColumn
         from rich.progress import Progress as RichProgress
+        from rich.text import Text
 
-        self._bar = RichProgress(
+        class BarAboveSummary(RichProgress):
+            def get_renderables(self) -> Iterator[RenderableType]:
+                yield from super().get_renderables()
+                yield from (Text(task.fields["figures"]) for task in self.tasks)
+
+        self._bar = BarAboveSummary(
             TextColumn("[bold]{task.description}"),
             BarColumn(bar_width=24),
             MofNCompleteColumn(),
-            TextColumn("{task.fields[figures]}"),
             TimeElapsedColumn(),
             TextColumn("<"),
             TimeRemainingColumn(),
+            speed_estimate_period=ESTIMATE_S,
         )
         self._task = self._bar.add_task("train", total=total, completed=start_step, figures="starting")
         self._last: collections.deque[StepSummary] = collections.deque(maxlen=BAR_STEPS)
