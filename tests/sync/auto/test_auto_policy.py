@@ -47,6 +47,12 @@ def test_the_check_corrects_a_probe_that_was_a_little_too_fast() -> None:
     assert job.run(10).policy.link == link_of(1.5)
 
 
+def test_a_change_to_a_slower_level_gives_its_reason() -> None:
+    job = Job(100, SMOLLM2_LORA, cold=0.1).run(10)
+    assert job.used[1].codec != PLAIN and job.used[-1] == Level(PLAIN)
+    assert job.policy.changes[-1].reason.startswith("its better accuracy is worth a longer step; at ")
+
+
 def test_a_fast_link_is_never_compressed() -> None:
     job = Job(10_000, spread=0.3).run(50)
     assert set(job.used) == {Level(PLAIN)} and not job.compiled

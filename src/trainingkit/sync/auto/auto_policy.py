@@ -365,6 +365,8 @@ class AutoPolicy(Policy):
         if choice.level == current and not (is_news or refusal):
             return
         if choice.level != current:
+            if last_gain is not None and not cause and choice.step_s > self.step_s(self.link):
+                cause = "its better accuracy is worth a longer step"
             self._schedule.change(step, choice.level)
             self._unprepared, self._code_scales = choice.level, []
         self._gain = gain
