@@ -154,6 +154,14 @@ def test_recovery_is_charged_its_lost_time_and_gains_nothing_until_the_host_is_b
     assert back["kept"] and not away["kept"] and "factor" not in away
 
 
+def test_a_waterfall_without_its_whole_run_is_shown_and_says_so() -> None:
+    trials, progress = run_formula()
+    del trials.measurements[next(key for key in trials.measurements if '"whole"' in key)]
+    result = summary(progress)
+    assert result.notes == ["Not measured: the whole run and the recovery of finetune,half."]
+    assert rows_on(result, HALF)["Recovery"]["note"] == "not run" and len(result.checks) == 4
+
+
 def test_a_stored_result_is_summarized_again_and_never_mixed_with_other_work(tmp_path: Path) -> None:
     first, path = summary(run_formula((HALF,))[1]), tmp_path / "result.json"
     assert first.notes == ["Not measured: finetune,2.5mbit."]

@@ -35,6 +35,7 @@ from trainingkit.bench.suite.efficiency.stages import (
     SPEEDS,
     Cost,
     Measurement,
+    NotMeasured,
     Trial,
     Waterfall,
     Workload,
@@ -120,10 +121,6 @@ class Trials(Section):
                 raise NotMeasured
             self.measurements[key] = measure(trial)
         return self.measurements[key]
-
-
-class NotMeasured(Exception):
-    """A waterfall needs a trial that has not run."""
 
 
 @dataclass(frozen=True)
@@ -220,6 +217,8 @@ def summarize(settings: EfficiencySettings, progress: Progress) -> Result:
             waterfall = Waterfall(trials.workload, link, settings.seeds, 60 * settings.failure_minutes, trials.find)
             rows += [{"case": case, "link": link, **row} for row in list(_rows(waterfall, settings))]
             checks += _checks(waterfall, f"{case},{link}")
+            if waterfall.whole_run(waterfall.final) is None:
+                notes.append(f"Not measured: the whole run and the recovery of {case},{link}.")
         except NotMeasured:
             notes += [f"Not measured: {case},{link}."] if case in settings.cases and link in settings.links else []
     facts = settings.model_dump(include={"seeds", "failure_minutes", "price_per_hour", "watts"})

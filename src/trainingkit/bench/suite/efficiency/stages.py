@@ -40,6 +40,10 @@ MIN_STATE_BITS = 64
 Method = Literal["trainer", "none", "plain", "one-host", "bf16", "powersgd", "local-sgd"]
 
 
+class NotMeasured(Exception):
+    """A waterfall needs a trial that has not run."""
+
+
 class Workload(Section):
     """What all trials of a case share."""
 
@@ -82,9 +86,11 @@ class Trial(Section):
         return int(local_steps[1]) if local_steps else LOCAL_SGD_PERIOD if self.method == "local-sgd" else 1
 
     @property
-    def is_dense(self) -> bool:
-        """Whether all gradients are sent in every step."""
-        return self.method in ("plain", "bf16") or (self.method, self.codec) == ("trainer", "none")
+    def dense_bits(self) -> float:
+        """The bits per parameter and step of an exchange that sends all values as floats, or 0 for any other."""
+        if (self.method, self.codec) == ("trainer", "none"):
+            return 32
+        return {"plain": 32, "bf16": 16, "local-sgd": 16 / LOCAL_SGD_PERIOD}.get(self.method, 0)
 
     def using(self, **changes: Any) -> Trial:
         """Return a copy with other settings."""
@@ -264,7 +270,7 @@ class Waterfall:
         add("Load balancing", "", balance=True)
         before = _last_kept(stages)
         if (whole := self.whole_run(before)) is None:
-            return [*stages, Stage("Recovery", before, None, False, "too slow to run whole")]
+            return [*stages, Stage("Recovery", before, None, False, "not run")]
         if not self._can_rejoin:
             return [*stages, Stage("Recovery", before, None, False, "not run: state too large")]
         if not whole.rejoined:  # The pause for admitting the host is still to come, so no gain can be claimed.
@@ -286,9 +292,15 @@ class Waterfall:
         return [alone, *(self._cost(stock.using(method=method)) for method in ("bf16", self.workload.rival))]
 
     def whole_run(self, cost: Cost) -> Measurement | None:
-        """Run the first seed's steps to the target on the link, and then kill a host. Return None if that is slow."""
+        """Run the first seed's steps to the target on the link, and then kill a host.
+
+        Return None if that would be too slow, or if a stored result lacks it. The other stages do not depend on it.
+        """
         trial = cost.trial.using(kind="whole", link=self.link, steps=math.ceil(cost.steps[0]), kill=self._can_rejoin)
-        return self.measure(trial) if trial.steps * cost.step_s.value <= MAX_WHOLE_S else None
+        try:
+            return self.measure(trial) if trial.steps * cost.step_s.value <= MAX_WHOLE_S else None
+        except NotMeasured:
+            return None
 
     @property
     def _can_rejoin(self) -> bool:
@@ -344,9 +356,8 @@ class Waterfall:
             return mean_interval(self.measure(trial).step_s)
         link, extra_s = self.link, 0.0
         bit_s, half_bit_s = (1 / parse_rate(each, field="--links") for each in (link, self.half_link))
-        if trial.is_dense and bit_s > half_bit_s:
-            link, extra_s = self.half_link, (16 if trial.method == "bf16" else 32) * self.free.parameters
-            extra_s *= bit_s - half_bit_s
+        if trial.dense_bits and bit_s > half_bit_s:
+            link, extra_s = self.half_link, trial.dense_bits * self.free.parameters * (bit_s - half_bit_s)
         if trial.method == "plain":
             trial = Trial(method="plain")  # It was timed in the search for the link, and its rate does not matter.
         return mean_interval([seconds + extra_s for seconds in self.measure(trial.using(link=link)).step_s])
