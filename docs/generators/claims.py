@@ -163,6 +163,8 @@ def _cost(result: Result) -> tuple[str, str]:
     if not result.rows:
         return NOT_MEASURED, "The stored result is incomplete."
     lines, reached = [], []
+    whole = [row["whole_s"] / row["composed_s"] for row in result.rows if "whole_s" in row]
+    as_whole = f", and ours took up to {max(whole):.1f} times as long when run whole" if whole else ""
     for rows in waterfalls(result):
         total = next(row for row in rows if row["kind"] == "total")
         rival = next(row for row in rows if row.get("best"))
@@ -176,7 +178,7 @@ def _cost(result: Result) -> tuple[str, str]:
         [
             "Machine-seconds to the same loss, against tuned fp32 DDP with AdamW on two unequal CPU hosts.",
             *lines,
-            f"The times are composed from measured parts. {describe_bounds(result)}",
+            f"The times are composed from measured parts{as_whole}. {describe_bounds(result)}",
         ]
     )
 
@@ -188,7 +190,7 @@ def _energy(result: Result) -> tuple[str, str]:
     return PARTLY, (
         f"Energy was not metered. At constant power, the machine-seconds of the previous section give an estimated "
         f"saving of {min(savings):.1%} to {max(savings):.1%}, depending on the workload and the link. A host that "
-        "waits for the link draws less, so the real saving is smaller."
+        "waits for the link draws less, so the real saving is smaller. It is relative to DDP, not to one host."
     )
 
 
