@@ -16,8 +16,10 @@ from support.exports import edit_json, finetune, read_json, tensors_in
 from support.families import tiny_checkpoint
 from support.pretrained import CHATML, chat, tiny_chat_model, tiny_encoder, tiny_image_model, tiny_tokenizer, write_rows
 from support.task_oracles import write_data
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.models import export_files
 from trainingkit.models.gguf import ollama_template
+from trainingkit.trainer.trained.export import is_rounding_notable
 from trainingkit.trainer.trained.load import load_trained
 
 IDS = torch.arange(3, 15)[None]
@@ -401,3 +403,23 @@ def test_new_tokens_templates_and_quantized_bases_reach_the_export(command, tmp_
     answers = [command("chat", folder, *options) for folder in (run, out, "adapter")]
     assert [each.code for each in answers] == [0, 0, 0], [each.stderr for each in answers]
     assert kind == "4-bit" or len({each.stdout for each in answers}) == 1
+
+
+@pytest.mark.parametrize(
+    ("losses", "rounded", "is_notable"),
+    [
+        ([1.03, 1.0], 1.015, True),  # half of a short fine-tune's gain
+        ([2.0, 1.0], 1.015, False),
+        ([1.03, 1.0, 0.5], 1.015, True),  # a later step is not exported
+        ([0.9, 1.0], 1.001, False),
+        ([], 1.015, False),
+        ([], 1.03, True),
+    ],
+)
+def test_rounding_is_judged_against_what_training_gained(tmp_path, losses, rounded, is_notable):
+    run = RunFolder(tmp_path)
+    run.create()
+    common = {"kind": "eval", "attempt": 1, "time_s": 0.0, "samples": 4, "seconds": 1.0}
+    rows = [common | {"step": step, "metrics": {"loss": loss}} for step, loss in enumerate(losses)]
+    run.metrics(0).write_text("".join(json.dumps(row) + "\n" for row in rows))
+    assert is_rounding_notable(run, 1, exact=1.0, rounded=rounded) == is_notable

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from pathlib import Path
 
 from ranks import until
@@ -18,6 +19,15 @@ def test_a_signal_before_the_agent_runs_starts_no_worker(tmp_path: Path) -> None
         signal.raise_signal(signal.SIGTERM)
         assert pool.run_together(bool) == LaunchResult(signal=signal.SIGTERM)
     assert not started.exists()
+
+
+def test_the_leave_notice_is_out_of_reach_of_the_progress_bar(capsys, monkeypatch) -> None:
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    with WorkerPool(WAIT_FOREVER, 1, threads=1, grace_s=1) as pool:
+        pool.leave_notice = "Leaving."
+        signal.raise_signal(signal.SIGTERM)
+    screen = ("the last line of the bar" + capsys.readouterr().out).split("\n")
+    assert "Leaving." in screen[:-3], "a bar of three lines erases the cursor's line and the two above it"
 
 
 def test_a_signal_is_forwarded_to_workers_that_were_started_singly() -> None:

@@ -31,7 +31,7 @@ from trainingkit.launch.pool import Worker, WorkerPool, describe_exit
 POLL_S = 0.1
 HUB_POLL_S = 1.0
 LEAVE_NOTICE = (
-    "This host finishes its step and leaves the run. A second signal exits immediately. "
+    "This host leaves the run after this step or the next. A second signal exits immediately. "
     "To stop all hosts instead, use `trainingkit stop RUN`."
 )
 

@@ -39,6 +39,8 @@ POLL_S = 0.25
 REAP_S = 5.0
 REPEAT_S = 0.5
 """A SIGTERM within this time of the first signal is a duplicate, as `timeout` sends, and not a second request."""
+BAR_LINES = 3
+"""The height of a worker's progress bar, whose second line wraps in a terminal of 80 columns."""
 AGENT_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 """The signals that are forwarded, besides SIGINT. While torchrun's agent runs, it handles them."""
 
@@ -217,7 +219,7 @@ class WorkerPool:
         if self.leave_notice and received in (signal.SIGINT, signal.SIGTERM):
             self._leaving_since = time.monotonic()
             with contextlib.suppress(OSError, RuntimeError):  # the terminal may be gone, or a write be in progress
-                print_line(self.leave_notice)
+                print_notice(self.leave_notice)
         elif received == signal.SIGINT:
             signal.signal(signal.SIGINT, _on_second_interrupt)
             self._on_interrupt()
@@ -227,6 +229,11 @@ class WorkerPool:
             raise SignalException("interrupted", sigval=received)  # the agent then signals its workers
         self.signal = self.signal or received
         self.stop(received)
+
+
+def print_notice(text: str) -> None:
+    """Print a line while workers run. On a terminal, leave room for their progress bar, which redraws upward."""
+    print_line("\n" + text + "\n" * (BAR_LINES - 1) if sys.stdout.isatty() else text)
 
 
 def launch(

@@ -40,7 +40,7 @@ from trainingkit.launch.elastic import ElasticJob, accepting_joins
 from trainingkit.launch.fork_server import WORKER_MODULE
 from trainingkit.launch.host_group import GATHER_S, HostGroup
 from trainingkit.launch.offer import Offer, shared_table
-from trainingkit.launch.pool import WorkerPool
+from trainingkit.launch.pool import WorkerPool, print_notice
 from trainingkit.trainer.setup.open_data import open_data
 
 
@@ -332,7 +332,7 @@ class Supervisor:
                 threads=threads_per_worker(workers, wanted=recipe.run.threads),
                 grace_s=recipe.run.grace_s,
                 slot=slot,
-                on_interrupt=lambda: print_line(INTERRUPT_NOTICE),
+                on_interrupt=lambda: print_notice(INTERRUPT_NOTICE),
             )
             yield stack.enter_context(pool)
 

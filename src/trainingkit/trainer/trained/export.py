@@ -13,6 +13,8 @@ from torch import nn
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
 from trainingkit.core.files import user_path
+from trainingkit.core.records import EvalRecord, read_records
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models import export
 from trainingkit.models import export_files as files
@@ -37,6 +39,8 @@ ROUNDING_CHECK_S = 5.0
 Notify = Callable[[str], object]
 NOTABLE_LOSS_RATIO = 1.02
 """A warning is printed if rounding the weights raises the validation loss by more than this factor."""
+NOTABLE_SHARE_OF_GAIN = 0.25
+"""It is also printed if the rise exceeds this share of what training gained, which is little in a short fine-tune."""
 
 
 def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify) -> bool:
@@ -114,6 +118,15 @@ def run_preprocessor(trained: TrainedModel) -> Any:
     return load_preprocessor(trained.run)
 
 
+def is_rounding_notable(run: RunFolder, step: int, *, exact: float, rounded: float) -> bool:
+    """Return whether the rounded model's validation loss has lost much of what training had gained by `step`."""
+    records, _ = read_records(run.metrics(0))
+    evals = [each for each in records if isinstance(each, EvalRecord) and each.step <= step]
+    losses = {each.step: loss for each in evals if isinstance(loss := each.metrics.get("loss"), float)}
+    gain = losses[min(losses)] - losses[max(losses)] if losses else 0.0
+    return rounded > NOTABLE_LOSS_RATIO * exact or 0 < NOTABLE_SHARE_OF_GAIN * gain < rounded - exact
+
+
 def _merge_adapters(trained: TrainedModel, notify: Notify) -> Any:
     model: Any = trained.model
     if trained.recipe.lora.rank:
@@ -186,7 +199,7 @@ def _cast(trained: TrainedModel, targets: dict[nn.Parameter, torch.dtype], notif
             samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
             losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
             notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
-            if after["loss"] > NOTABLE_LOSS_RATIO * before["loss"]:
+            if is_rounding_notable(trained.run, trained.step, exact=before["loss"], rounded=after["loss"]):
                 notify("Warning: Rounding has undone a notable part of the training. Export with --dtype fp32.")
     for parameter, dtype in targets.items():
         parameter.data = parameter.data.to(dtype)
