@@ -38,6 +38,22 @@ def test_no_share_grows_beyond_a_memory_budget(monkeypatch: pytest.MonkeyPatch) 
     assert memory.max_batch_size(8) == most[-1]
 
 
+def test_the_memory_estimate_outlasts_a_change_of_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    meter, module = TensorMeter(), MemoryHeadroom.__module__
+    monkeypatch.setattr(f"{module}.peak_bytes", meter.peak_bytes)
+    monkeypatch.setattr(f"{module}.reset_peak", meter.reset_peak)
+    monkeypatch.setattr(f"{module}.process_bytes", lambda: {"VmRSS": meter.live_bytes()})
+    old, new = (MemoryHeadroom(CPU, budget=13 * SAMPLE_BYTES) for _ in range(2))
+    with meter:
+        _model = torch.ones(SAMPLE_BYTES, dtype=torch.uint8)
+        old.begin()
+        torch.ones(8 * SAMPLE_BYTES, dtype=torch.uint8)
+    old.max_batch_size(8)
+    LoadBalancer("auto", rank=0, ranks=2, memory=new).take_over(LoadBalancer("auto", rank=0, ranks=3, memory=old))
+    new.begin()
+    assert [new.max_batch_size(4) for _ in range(BUDGET_WARMUP_STEPS + 1)][-1] == 11
+
+
 def served(context: Context, unlike: bool) -> tuple[bool, list[str]]:
     """Whether this rank's loader can be dealt, and what the run says."""
     said: list[str] = []

@@ -200,6 +200,8 @@ class LoadBalancer:
         """Keep what remains true of this worker after the other members have changed."""
         self.restart_s = previous.restart_s
         self.set_workload(previous._workload)
+        if self._memory is not None and previous._memory is not None:
+            self._memory.take_over(previous._memory)
 
     def set_workload(self, workload: Workload | None) -> None:
         """Describe the model and the data before the first step, so that runs with other models can inform this one."""
@@ -459,6 +461,10 @@ class MemoryHeadroom:
             return
         reset_peak(self._device)
         self._baseline = process_bytes().get("VmRSS", 0)
+
+    def take_over(self, previous: MemoryHeadroom) -> None:
+        """Continue an earlier measurement. A new one would release the free heap, which the next step needs again."""
+        self._baseline, self._peak, self._largest_batch = previous._baseline, previous._peak, previous._largest_batch
 
     def max_batch_size(self, samples: int) -> float:
         """Return the largest batch that should fit, given that a step with `samples` samples just ran."""
