@@ -141,7 +141,7 @@ def test_a_nearly_full_gpu_keeps_the_fused_kernels(tmp_path, base, monkeypatch, 
     recipe = read_recipe("finetune", run_settings(tmp_path, base))
     with only_free(free):
         line = packing_and_fusion.apply_fused_kernels(model, recipe, session)
-    assert line == "Fused kernels: LoRA, gated MLP, RMSNorm, rotary embeddings."
+    assert line == "Fused kernels: LoRA, merged projections, gated MLP, RMSNorm, rotary embeddings."
     assert not any(row["winner"]["refused"] for row in json.loads(run.choices.read_text()).values())
 
 

@@ -41,6 +41,7 @@ class Replica:
 
     def gradients(self, ids=IDS):
         self.model.zero_grad()
+        torch.manual_seed(0)
         with self.compute.weights():
             with self.compute.forward():
                 self.loss = self.model(input_ids=ids.to(self.device), labels=ids.to(self.device), use_cache=False).loss
@@ -79,6 +80,7 @@ def test_streaming_keeps_the_gradients_of_each_family(tmp_path, family):
         (["precision.frozen=fp32"], "none"),
         (["precision.compute=bf16"], "full"),
         ([NF4], "full"),
+        ([NF4, "lora.dropout=0.2"], "full"),
         (["lora.dora=true", "run.fused_kernels=off"], "selective"),
         (["data.added_tokens=['<new>']"], "full"),
     ],

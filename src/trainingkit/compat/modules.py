@@ -72,6 +72,11 @@ def has_output_hooks(module: nn.Module) -> bool:
     return bool(module._forward_hooks or module._backward_hooks)
 
 
+def has_call_hooks(module: nn.Module) -> bool:
+    """Return whether calling the module runs a hook on its input, its output or their gradients."""
+    return bool(module._forward_pre_hooks or module._forward_hooks or module._backward_hooks)
+
+
 def compiled_source(module: object) -> nn.Module | None:
     """Return the module that `torch.compile` wrapped to make `module`, or None if it is no such wrapper."""
     source = getattr(module, "_orig_mod", None)

@@ -38,7 +38,7 @@ CLUSTER_FILE = ".toml"
 class RunSection(Section):
     """The `[run]` table: run folder, length, seed, device and restarts."""
 
-    OLDER_DEFAULTS: ClassVar = {"fused_kernels": "off"}
+    OLDER_DEFAULTS: ClassVar = {"fused_kernels": "off", "fused_version": 1}
 
     folder: Path | None = Field(default=None, strict=False, description="run folder; default: a new one below runs/")
     steps: int | None = Field(default=None, ge=1, description="optimizer steps; default in `attach`: one epoch")
@@ -63,6 +63,12 @@ class RunSection(Section):
         default="auto",
         description="fused LoRA, RMSNorm, rotary embeddings, gated MLP and loss; 'auto' uses those that are faster on "
         "this device in a pretrained model; default in `attach`: 'off'",
+    )
+    fused_version: int = Field(
+        default=2,
+        ge=1,
+        le=2,
+        description="the set of fused kernels, which a resumed run keeps; 1 rounds as release 0.3 did, and is slower",
     )
     device: Literal["auto", "cpu", "cuda"] = Field(default="auto", description="'auto' uses CUDA if available")
     deterministic: bool = Field(

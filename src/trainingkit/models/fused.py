@@ -10,41 +10,43 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
-from torch.nn.functional import gelu, linear, silu
 
-from trainingkit.compat.modules import forward_pre_hooks, has_output_hooks
+from trainingkit.compat.modules import child_table
 from trainingkit.compat.transformers import undecorated_function
 from trainingkit.models.deferred import values_of
-from trainingkit.models.forward_wrappers import (
-    Forward,
-    Slot,
-    Wrapper,
-    get_wrapper,
-    unwrap_forward,
-    wrap_forward,
-    wrapped_slots,
+from trainingkit.models.forward_wrappers import Forward, Slot, Wrapper, unwrap_forward, wrap_forward
+from trainingkit.models.fused_linear import (
+    Operands,
+    can_bypass,
+    fused_linear,
+    is_plain,
+    maybe_compiled,
+    operands_of,
+    without_autocast,
 )
+from trainingkit.models.quantization import QuantizedLinear
 
 __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
 
 REFERENCE, FUSED, COMPILED = "reference", "fused", "compiled"
 """The implementations of a layer: its own code, the fused form, and the fused form with compiled elementwise parts."""
 
-F = TypeVar("F", bound=Callable[..., Any])
-Observer = Callable[[Tensor, Tensor, Tensor], None]
-"""Receives a linear layer's input, weight and output gradient. A precision wrapper offers one as `observer`."""
+VERSION = 2
+"""The newest `run.fused_version`. A wrapper's default is 1, for models that an earlier release pickled."""
 
-LORA, GATED_MLP, FP16_LINEAR = "LoRA", "gated MLP", "fp16 linear layers"
+LORA, GATED_MLP, FP16_LINEAR, MERGED = "LoRA", "gated MLP", "fp16 linear layers", "merged projections"
+ATTENTION_INPUTS, MLP_INPUTS = ("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")
 ACTIVATIONS = {"SiLU": "silu", "SiLUActivation": "silu", "GELUTanh": "gelu", "NewGELUActivation": "gelu"}
 """The activation of a gated MLP, by class name. "gelu" is the tanh approximation."""
 MLP_NAMES = frozenset(("gate_proj", "up_proj", "down_proj", "act_fn"))
@@ -75,13 +77,16 @@ class Fusion:
         wrapper: Called as `wrapper(module, compiled, forward, *args, **kwargs)`.
         width: The number of input features of the first module.
         can_compile: Whether the fused form has elementwise parts for `torch.compile`.
+        covers_dropout: Whether the layers may have dropout. A trial disables it, since it must be repeatable.
     """
 
+    slot: ClassVar = Slot.FUSED_KERNEL
     name: str
     modules: list[Any]
     wrapper: Wrapper
     width: int
     can_compile: bool = True
+    covers_dropout: bool = False
 
     @property
     def case(self) -> str:
@@ -97,7 +102,9 @@ class Fusion:
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
         """Return a test case that runs `implementation` on a copy of the first layer. Large weights are shared."""
-        original, shared = self.modules[0], {}
+        original, shared = self._trial_layer(), {}
+        for scales in (each.scales for each in original.modules() if isinstance(each, QuantizedLinear)):
+            shared[id(scales)] = scales if scales.device.type == device.type else values_of(scales).to(device)
         for name, parameter in original.named_parameters():
             shared[id(parameter)] = parameter
             if parameter.dim() == 1 or "lora_B" in name:  # Initial values of 0 or 1 would hide errors.
@@ -106,41 +113,32 @@ class Fusion:
             elif parameter.device.type != device.type:
                 shared[id(parameter)] = nn.Parameter(values_of(parameter).to(device), parameter.requires_grad)
         module = copy.deepcopy(original, shared)
+        if self.covers_dropout:
+            module.eval()
         self._install_on(module, implementation)
         x = random_tensor((1, tokens, self.width), device).requires_grad_()
         return Trial(lambda: [module(x)], [x, *(p for p in module.parameters() if p.requires_grad)], module)
 
+    def _trial_layer(self) -> nn.Module:
+        return self.modules[0]
+
     def _install_on(self, module: nn.Module, implementation: str) -> None:
         if implementation == REFERENCE:
-            unwrap_forward(module, Slot.FUSED_KERNEL)
+            unwrap_forward(module, self.slot)
         else:
-            wrap_forward(module, Slot.FUSED_KERNEL, functools.partial(self.wrapper, module, implementation == COMPILED))
+            wrap_forward(module, self.slot, functools.partial(self.wrapper, module, implementation == COMPILED))
 
 
-def find_fusions(model: nn.Module) -> list[Fusion]:
-    """Return the groups of a model's layers that have a fused form, inner layers first."""
-    finders = (_find_fp16_layers, _find_lora_layers, _find_gated_mlps, _find_rms_norms, _find_rotary_embeddings)
-    return [fusion for find in finders for fusion in find(model)]
+def find_fusions(model: nn.Module, version: int = VERSION) -> list[Fusion]:
+    """Return the groups of a model's layers that have a fused form in `version`, inner layers first."""
+    finders = (_find_fp16_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
+    linear = [fusion for find in finders for fusion in find(model, version)]
+    return [*linear, *_find_rms_norms(model), *_find_rotary_embeddings(model)]
 
 
 def random_tensor(shape: Sequence[int], device: torch.device, seed: int = 0) -> Tensor:
     """Return reproducible normal values, without advancing the global generator."""
     return torch.randn(tuple(shape), generator=torch.Generator().manual_seed(seed), device="cpu").to(device)
-
-
-def _maybe_compiled(function: F, compiled: bool) -> F:
-    """Return `function`, compiled for a dynamic number of tokens if `compiled` is set."""
-
-    def call_compiled(*args: Any) -> Any:
-        # Without detaching, each combination of `requires_grad` would be compiled.
-        return _compile(function)(*(each.detach() if isinstance(each, Tensor) else each for each in args))
-
-    return cast(F, call_compiled) if compiled else function
-
-
-@functools.cache
-def _compile(function: Any) -> Any:
-    return torch.compile(function, dynamic=True)
 
 
 def _group_modules(modules: Iterable[Any], key: Callable[[Any], Hashable] = type) -> list[list[Any]]:
@@ -156,182 +154,135 @@ def _forward_code(module: nn.Module) -> Any:
     return getattr(inspect.unwrap(type(module).forward), "__code__", (lambda: None).__code__)
 
 
-def _is_plain(tensor: Any) -> bool:
-    """Return False for a sharded, quantized or deferred tensor, and for a weight in 64 bits."""
-    is_subclass = type(tensor) not in (Tensor, nn.Parameter) and type(tensor).__name__ not in (
-        "FakeTensor",
-        "StreamedTensor",
-    )
-    return not is_subclass and tensor.dtype in (torch.float32, torch.bfloat16, torch.float16)
-
-
-class _Operands(NamedTuple):
-    """The weight [out, in] and bias of a linear layer, and its adapter if it has one.
-
-    `observers` belong to the matmuls with `weight`, `a` and `b`, in that order.
-    """
-
-    weight: Tensor
-    bias: Tensor | None
-    a: Tensor | None = None
-    b: Tensor | None = None
-    scale: float = 0.0
-    observers: tuple[Observer | None, ...] = ()
-
-
-def _find_fp16_layers(model: nn.Module) -> list[Fusion]:
+def _find_fp16_layers(model: nn.Module, version: int) -> list[Fusion]:
     """Return the frozen fp16 linear layers, of which bf16 autocast would otherwise save a copy until backward."""
-    layers: list[Any] = [each for each in model.modules() if type(each) is nn.Linear and _operands(each) is not None]
+    layers: list[Any] = [each for each in model.modules() if type(each) is nn.Linear and operands_of(each, version)]
     layers = [each for each in layers if each.weight.dtype == torch.float16 and not each.weight.requires_grad]
-    return [Fusion(FP16_LINEAR, layers, _linear_forward, layers[0].in_features, can_compile=False)] if layers else []
+    return [Fusion(FP16_LINEAR, layers, _lora_forward, layers[0].in_features, can_compile=False)] if layers else []
 
 
-def _find_lora_layers(model: nn.Module) -> list[Fusion]:
-    """Return the plain LoRA layers. Those with dropout, DoRA or a 4-bit base keep peft's code."""
-    layers = [module for module in model.modules() if hasattr(module, "lora_A") and _operands(module) is not None]
+def _find_lora_layers(model: nn.Module, version: int) -> list[Fusion]:
+    """Return the LoRA layers, with those on a 4-bit base in a group of their own. DoRA keeps peft's code."""
+    layers = [module for module in model.modules() if hasattr(module, "lora_A") and operands_of(module, version)]
+    wrapper = partial(_lora_forward, fused_version=version)
     return [
-        Fusion(LORA, group, _linear_forward, group[0].in_features, can_compile=False)
-        for group in _group_modules(layers)
+        Fusion(LORA, group, wrapper, group[0].in_features, can_compile=False, covers_dropout=version > 1)
+        for group in _group_modules(layers, lambda layer: (type(layer), type(layer.base_layer) is QuantizedLinear))
     ]
 
 
-def _find_gated_mlps(model: nn.Module) -> list[Fusion]:
+def _find_gated_mlps(model: nn.Module, version: int) -> list[Fusion]:
     """Return the MLPs whose forward uses nothing but three projections and a known activation."""
     mlps: list[Any] = [module for module in model.modules() if set(_forward_code(module).co_names) == MLP_NAMES]
-    mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and _operands(mlp.down_proj) is not None]
-    groups = _group_modules(mlps, lambda mlp: (type(mlp), type(mlp.act_fn)))
-    return [Fusion(GATED_MLP, group, _mlp_forward, group[0].gate_proj.in_features) for group in groups]
+    mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and operands_of(mlp.down_proj, version)]
+    wrapper = partial(_mlp_forward, fused_version=version)
+    return [
+        Fusion(GATED_MLP, group, wrapper, group[0].gate_proj.in_features, covers_dropout=version > 1)
+        for group in _group_modules(mlps, lambda mlp: (type(mlp), type(mlp.act_fn)))
+    ]
 
 
-def _linear_forward(layer: Any, _compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    operands = _operands(layer) if len(args) == 1 and not kwargs else None
+def _lora_forward(
+    layer: Any, _compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
+) -> Any:
+    operands = operands_of(layer, fused_version) if len(args) == 1 and not kwargs else None
+    return forward(*args, **kwargs) if operands is None else fused_linear([operands], *args)[0]
+
+
+def _mlp_forward(
+    mlp: Any, compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
+) -> Any:
+    down, activation = mlp.down_proj, mlp.act_fn
+    is_covered = len(args) == 1 and not kwargs and can_bypass(down) and can_bypass(activation)
+    operands = operands_of(down, fused_version) if is_covered else None
     if operands is None:
         return forward(*args, **kwargs)
-    return _FusedLinear.apply(args[0], None, *operands, None, False)
+    merged = _mergeable_operands(mlp, MLP_INPUTS) if fused_version > 1 else None
+    gate, up = fused_linear(merged, *args) if merged else (mlp.gate_proj(*args), mlp.up_proj(*args))
+    return fused_linear([operands], gate, up, ACTIVATIONS[type(activation).__name__], compiled)[0]
 
 
-def _mlp_forward(mlp: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    is_covered = len(args) == 1 and not kwargs and _can_bypass(mlp.down_proj) and _can_bypass(mlp.act_fn)
-    operands = _operands(mlp.down_proj) if is_covered else None
-    if operands is None:
-        return forward(*args, **kwargs)
-    activation = ACTIVATIONS[type(mlp.act_fn).__name__]
-    return _FusedLinear.apply(mlp.gate_proj(*args), mlp.up_proj(*args), *operands, activation, compiled)
-
-
-def _operands(layer: Any) -> _Operands | None:
-    """Return the weights of a linear or LoRA layer, or None if its forward currently does more than matmuls."""
-    if not hasattr(layer, "lora_A"):
-        is_transposed = type(layer).__name__ == "Conv1D"
-        if not ((type(layer) is nn.Linear or is_transposed) and _is_plain(layer.weight)):
+def _mergeable_operands(module: nn.Module, names: Sequence[str]) -> list[Operands] | None:
+    """Return the operands of the named layers if all are frozen. Merging others would keep more gradients alive."""
+    merged = []
+    for layer in map(child_table(module).get, names):
+        operands = operands_of(layer, VERSION) if layer is not None and can_bypass(layer) else None
+        if operands is None or operands.weight.requires_grad:
             return None
-        return _Operands(layer.weight.t() if is_transposed else layer.weight, layer.bias, observers=(_observer(layer),))
-    if type(layer).__name__ != "Linear" or layer.disable_adapters or layer.merged or layer.lora_variant:
-        return None
-    if len(layer.lora_A) != 1 or list(layer.lora_A) != layer.active_adapters:
-        return None
-    name = layer.active_adapters[0]
-    a, b = layer.lora_A[name], layer.lora_B[name]
-    base = _operands(layer.base_layer) if all(map(_can_bypass, (layer.base_layer, a, b))) else None
-    if base is None or not isinstance(layer.lora_dropout[name], nn.Identity) or b.bias is not None:
-        return None
-    observers = (*base.observers, _observer(a), _observer(b))
-    operands = _Operands(base.weight, base.bias, a.weight, b.weight, layer.scaling[name], observers)
-    return operands if _is_plain(a.weight) else None
+        merged.append(operands)
+    return merged
 
 
-def _observer(module: nn.Module) -> Observer | None:
-    return getattr(get_wrapper(module, Slot.PRECISION), "observer", None)
+@dataclass(frozen=True)
+class _ProjectionFusion(Fusion):
+    """Attention modules whose query, key and value projections are computed together, before their forward."""
+
+    slot: ClassVar = Slot.MERGED_PROJECTIONS
+
+    def _trial_layer(self) -> nn.Module:
+        return _Projections({name: getattr(self.modules[0], name) for name in ATTENTION_INPUTS})
 
 
-def _can_bypass(module: nn.Module) -> bool:
-    """Return whether the module's forward can be skipped: it has no hooks, and no wrappers that change its result."""
-    if has_output_hooks(module) or forward_pre_hooks(module):
+class _Projections(nn.ModuleDict):
+    """The input projections of an attention module, without the rest of it."""
+
+    def forward(self, hidden_states: Tensor) -> Tensor:
+        """Return the concatenated outputs."""
+        return torch.cat([getattr(self, name)(hidden_states) for name in self], -1)
+
+
+def _find_projections(model: nn.Module, version: int) -> list[Fusion]:
+    """Return the self-attention modules with three frozen input projections."""
+    modules = [each for each in model.modules() if version > 1 and _mergeable_operands(each, ATTENTION_INPUTS)]
+    options = {"can_compile": False, "covers_dropout": True}
+    return [
+        _ProjectionFusion(MERGED, group, _projections_forward, group[0].q_proj.in_features, **options)
+        for group in _group_modules(modules)
+        if _always_projects_input(group[0])
+    ]
+
+
+def _always_projects_input(attention: nn.Module) -> bool:
+    """Return whether `forward` passes its first argument to all three projections, outside of any branch."""
+    code = _forward_code(attention)
+    try:
+        source = inspect.getsource(code)
+    except OSError:
         return False
-    slots = wrapped_slots(module) - {Slot.FUSED_KERNEL}
-    return not slots or (slots == {Slot.PRECISION} and _observer(module) is not None)
+    calls = re.findall(r"^ {8}\w+ = (?:[\w.]+\()*self\.(\w+)\(hidden_states\)", source, re.MULTILINE)
+    keeps_input = code.co_varnames[1:2] == ("hidden_states",) and not re.search(r"\bhidden_states \S?= ", source)
+    return keeps_input and set(ATTENTION_INPUTS) <= set(calls)
 
 
-def _gated_product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
-    return _activate(gate, activation).mul_(up)
+def _projections_forward(attention: nn.Module, _compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
+    """Run attention with its projections shadowed, for this call only, by their outputs."""
+    x: Any = args[0] if args else kwargs.get("hidden_states")
+    merged = _mergeable_operands(attention, ATTENTION_INPUTS) if is_plain(x) else None
+    if merged is None:
+        return forward(*args, **kwargs)
+    attributes, layers = vars(attention), child_table(attention)
+    try:
+        attributes.update(
+            (name, _Precomputed(layers[name], x, output))
+            for name, output in zip(ATTENTION_INPUTS, fused_linear(merged, x), strict=True)
+        )
+        return forward(*args, **kwargs)
+    finally:
+        for name in ATTENTION_INPUTS:
+            attributes.pop(name, None)
 
 
-def _gate_backward(gradient: Tensor, gate: Tensor, up: Tensor, activation: str) -> tuple[Tensor, Tensor, Tensor]:
-    """Return `activation(gate) * up`, and the gradients of `gate` and `up`. `gradient` is overwritten."""
-    active = _activate(gate, activation)
-    grad_up = gradient * active
-    if activation == "silu":
-        grad_gate = torch.ops.aten.silu_backward(gradient.mul_(up), gate)
-    else:
-        grad_gate = torch.ops.aten.gelu_backward(gradient.mul_(up), gate, approximate="tanh")
-    return active.mul_(up), grad_gate, grad_up
+class _Precomputed:
+    """Stands in for a layer whose output for the input `x` is known. It hands that output over once."""
 
+    def __init__(self, layer: Any, x: Tensor, output: Tensor) -> None:
+        self._layer, self._x, self._unused = layer, x, [output]
 
-def _activate(gate: Tensor, activation: str) -> Tensor:
-    return silu(gate) if activation == "silu" else gelu(gate, approximate="tanh")
+    def __call__(self, x: Tensor) -> Tensor:
+        return self._unused.pop() if self._unused and x is self._x else self._layer(x)
 
-
-class _FusedLinear(torch.autograd.Function):
-    """A linear layer with an optional adapter. Its input is `x`, or `act(x) * up` if `up` is given.
-
-    For x [tokens, in], a LoRA layer computes y = x W^T + s (x A^T) B^T. Here the adapter's matmuls accumulate into y
-    and into the gradient of x, which saves two passes over each and their temporary tensors.
-
-    A gated MLP (Shazeer, "GLU Variants Improve Transformer", 2020) computes down(act(gate(x)) * up(x)). Here backward
-    recomputes the activation and the product, so two tensors of shape [tokens, intermediate] are saved instead of four.
-    """
-
-    @staticmethod
-    def forward(ctx: Any, x: Tensor, up: Tensor | None, *rest: Any) -> Tensor:
-        """Return the layer's output in the dtype of autocast, or else of `x`."""
-        weight, bias, a, b, ctx.scale, ctx.observers, ctx.activation, ctx.compiled = rest
-        device = x.device.type
-        dtype = ctx.dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else x.dtype
-        ctx.shape = x.shape
-        x, up, low_rank = x.flatten(0, -2).to(dtype), None if up is None else up.flatten(0, -2).to(dtype), None
-        with torch.autocast(device, enabled=False):
-            inputs = x if up is None else _maybe_compiled(_gated_product, ctx.compiled)(x, up, ctx.activation)
-            output = inputs.new_empty((*ctx.shape[:-1], len(weight)))
-            rows = output.view(-1, len(weight))
-            if bias is None:
-                torch.mm(inputs, weight.to(dtype).t(), out=rows)
-            else:
-                torch.addmm(bias.to(dtype), inputs, weight.to(dtype).t(), out=rows)
-            if a is not None:
-                low_rank = linear(inputs, a.to(dtype))
-                rows.addmm_(low_rank, b.to(dtype).t(), alpha=ctx.scale)
-        needs_input = up is not None or a is not None or weight.requires_grad
-        ctx.save_for_backward(x if needs_input else None, up, weight, a, b, low_rank)
-        return output
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Return the gradients of `x`, `up`, the weight, the bias and the adapter."""
-        x, up, weight, a, b, low_rank = ctx.saved_tensors
-        needs_x, needs_up, needs_weight, needs_bias, needs_a, needs_b = ctx.needs_input_grad[:6]
-        gradient, grad_x, grad_up = gradients[0].flatten(0, -2), None, None
-        with torch.autocast(gradient.device.type, enabled=False):
-            grad_low_rank: Any = None if a is None else (gradient @ b.to(ctx.dtype)).mul_(ctx.scale)
-            if needs_x or up is not None:
-                grad_x = gradient @ weight.to(ctx.dtype)
-                if a is not None:
-                    grad_x.addmm_(grad_low_rank, a.to(ctx.dtype))
-                if up is not None:
-                    x, grad_x, grad_up = _maybe_compiled(_gate_backward, ctx.compiled)(grad_x, x, up, ctx.activation)
-            matmuls = (x, weight, gradient), (x, a, grad_low_rank), (low_rank, b, gradient)
-            for observe, operands in zip(ctx.observers, matmuls, strict=False):
-                if observe is not None and x is not None:
-                    observe(*operands)
-            return (
-                grad_x.view(ctx.shape) if needs_x and grad_x is not None else None,
-                grad_up.view(ctx.shape) if needs_up and grad_up is not None else None,
-                gradient.t() @ x if needs_weight else None,
-                gradient.sum(0) if needs_bias else None,
-                grad_low_rank.t() @ x if needs_a else None,
-                (low_rank.t() @ gradient).mul_(ctx.scale).t().contiguous() if needs_b else None,
-                *(None,) * 4,
-            )
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._layer, name)
 
 
 def _find_rms_norms(model: nn.Module) -> list[Fusion]:
@@ -351,7 +302,7 @@ def _is_rms_norm(module: Any) -> bool:
 
 
 def _norm_epsilon(module: nn.Module) -> float | None:
-    return getattr(module, "variance_epsilon", getattr(module, "eps", None))
+    return getattr(module, "variance_epsilon" if "variance_epsilon" in vars(module) else "eps", None)
 
 
 def _weight_offset(module: nn.Module) -> float:
@@ -359,9 +310,10 @@ def _weight_offset(module: nn.Module) -> float:
 
 
 def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    if len(args) != 1 or kwargs or not (_is_plain(args[0]) and _is_plain(norm.weight)):
+    weight = norm.weight
+    if len(args) != 1 or kwargs or not (is_plain(args[0]) and is_plain(weight)):
         return forward(*args, **kwargs)
-    weight = norm.weight.float() + offset if offset else norm.weight.float()
+    weight = weight.float() + offset if offset else weight.float()
     return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled)
 
 
@@ -390,7 +342,7 @@ class _FusedNorm(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, compiled: bool) -> Tensor:
         """Return the normalized and scaled input, in its dtype."""
-        output, inverse = _maybe_compiled(_rms_norm, compiled)(x, weight, eps)
+        output, inverse = maybe_compiled(_rms_norm, compiled)(x, weight, eps)
         ctx.save_for_backward(x, weight, inverse)
         ctx.compiled = compiled
         return output
@@ -400,8 +352,8 @@ class _FusedNorm(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the gradients of the input and the weight."""
         x, weight, inverse = ctx.saved_tensors
-        backward = _maybe_compiled(_rms_backward, ctx.compiled)
-        with torch.autocast(x.device.type, enabled=False):
+        backward = maybe_compiled(_rms_backward, ctx.compiled)
+        with without_autocast(x.device.type):
             return *backward(gradients[0], x, weight, inverse, ctx.needs_input_grad[1]), None, None
 
 
@@ -452,15 +404,15 @@ def _attention_forward(attention: nn.Module, compiled: bool, forward: Forward, /
 
 
 def _apply_rotary(original: Forward, compiled: bool, /, *args: Any, **kwargs: Any) -> Any:
-    if len(args) == 4 and not kwargs and all(map(_is_plain, args)):
+    if len(args) == 4 and not kwargs and all(map(is_plain, args)):
         query, key, cos, sin = args
         if query.dim() == 4 and query.shape[2:] == key.shape[2:] and cos.dim() == 3 and not cos.requires_grad:
             if cos.shape[1:] == query.shape[2:]:
-                return tuple(_FusedRotary.apply(x, cos[:, None], sin[:, None], compiled) for x in (query, key))
+                return _FusedRotary.apply(query, key, cos, sin, compiled)
             if cos.shape[1] == query.shape[2] and _is_partial_rotary(original):
-                parts = (x.tensor_split([cos.shape[-1]], -1) for x in (query, key))
-                rotated = [(_FusedRotary.apply(x, cos[:, None], sin[:, None], compiled), rest) for x, rest in parts]
-                return tuple(torch.cat(each, -1) for each in rotated)
+                leading, rest = zip(*(x.tensor_split([cos.shape[-1]], -1) for x in (query, key)), strict=True)
+                rotated: Any = _FusedRotary.apply(*leading, cos, sin, compiled)
+                return tuple(torch.cat(each, -1) for each in zip(rotated, rest, strict=True))
     return original(*args, **kwargs)
 
 
@@ -471,13 +423,14 @@ def _is_partial_rotary(function: Any) -> bool:
 
 def _rotate(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor, sign: int) -> Tensor:
     output, half = x * cos, x.shape[-1] // 2
-    output[..., :half].addcmul_(x[..., half:], first_sin, value=-sign)
-    output[..., half:].addcmul_(x[..., :half], second_sin, value=sign)
+    first, second = x.chunk(2, -1)
+    output[..., :half].addcmul_(second, first_sin, value=-sign)
+    output[..., half:].addcmul_(first, second_sin, value=sign)
     return output
 
 
 class _FusedRotary(torch.autograd.Function):
-    """Rotates x [batch, heads, tokens, dim] by angles whose cosines and sines are [batch, 1, tokens, dim].
+    """Rotates queries and keys [batch, heads, tokens, dim], given cosines and sines [batch, tokens, dim].
 
     For the halves x1 and x2 of a head, the output is (x1 cos - x2 sin, x2 cos + x1 sin) (Su et al., "RoFormer", 2021).
     Accumulating it in place avoids the negated and concatenated copies of transformers' `apply_rotary_pos_emb`, and the
@@ -485,17 +438,19 @@ class _FusedRotary(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, cos: Tensor, sin: Tensor, compiled: bool) -> Tensor:
-        """Return the rotated input."""
+    def forward(ctx: Any, query: Tensor, key: Tensor, cos: Tensor, sin: Tensor, compiled: bool) -> tuple[Tensor, ...]:
+        """Return the rotated inputs."""
+        cos, sin = cos.unsqueeze(1), sin.unsqueeze(1)
         ctx.save_for_backward(cos, sin)
         ctx.compiled = compiled
         first, second = sin.chunk(2, -1)
-        return _maybe_compiled(_rotate, compiled)(x, cos, first, second, 1)
+        return tuple(maybe_compiled(_rotate, compiled)(x, cos, first, second, 1) for x in (query, key))
 
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Rotate the gradient back."""
+        """Rotate the gradients back."""
         cos, sin = ctx.saved_tensors
         first, second = sin.chunk(2, -1)
-        return _maybe_compiled(_rotate, ctx.compiled)(gradients[0], cos, second, first, -1), None, None, None
+        rotate = maybe_compiled(_rotate, ctx.compiled)
+        return *(rotate(each, cos, second, first, -1) for each in gradients), None, None, None

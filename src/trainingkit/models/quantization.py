@@ -8,7 +8,7 @@ snapshots identify the base by its original weights, which are the same on every
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from trainingkit.compat.transformers import fp32_module_names
 from trainingkit.core.errors import ModelError
 from trainingkit.models.deferred import DeferredTensor, stored_values, transform, values_of
+from trainingkit.models.forward_wrappers import FrozenMatmul
 from trainingkit.models.freezing import stored_dtypes
 from trainingkit.models.lora import TASK_MODULES, tied_parameter_ids
 
@@ -58,6 +59,10 @@ class QuantizedLinear(nn.Module):
         bias = None if self.bias is None else self.bias.to(x.dtype)
         return import_bitsandbytes().matmul_4bit(x, self.weight, bias=bias, quant_state=self._state)
 
+    def packed_matmul(self) -> FrozenMatmul:
+        """Return the matmuls with the weight, for a fused layer that bypasses `forward`."""
+        return _PackedMatmul(self.weight, self._state)
+
     def dequantize(self) -> Tensor:
         """Return the weight in fp32, in the layout of the layer that this one replaced."""
         values = import_bitsandbytes().functional.dequantize_4bit(self.weight.data, self._state)
@@ -72,6 +77,21 @@ class QuantizedLinear(nn.Module):
     def W_q(self) -> Tensor:
         """The packed weight. DoRA calls `dequantize` on layers that have this attribute."""
         return self.weight
+
+
+class _PackedMatmul(NamedTuple):
+    """Multiplies by a 4-bit weight, which each pass dequantizes again."""
+
+    weight: Tensor
+    state: Any
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return `x @ weight.T`."""
+        return import_bitsandbytes().matmul_4bit(x, self.weight, quant_state=self.state)
+
+    def backward(self, gradient: Tensor) -> Tensor:
+        """Return `gradient @ weight`."""
+        return gradient @ import_bitsandbytes().functional.dequantize_4bit(self.weight, self.state).to(gradient.dtype)
 
 
 def import_bitsandbytes() -> Any:

@@ -15,7 +15,7 @@ from trainingkit.compat.modules import is_compile_wrapper, is_compiled_in_place,
 from trainingkit.compat.tensors import tree_map_only
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.forward_wrappers import Forward, Slot, is_wrapped, unwrap_forward, wrap_forward
-from trainingkit.models.fused import Observer
+from trainingkit.models.fused_linear import Observer
 from trainingkit.precision.matmuls import LinearFn
 
 MIN_DEFERRED_ELEMENTS = 1 << 18

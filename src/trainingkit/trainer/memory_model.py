@@ -304,7 +304,7 @@ def _estimate_activations(
     norms = sum("Norm" in kind and count_parameters(each) >= hidden for kind, each in layers)
     is_composite = any(kind in COMPOSITE_ACTIVATIONS for kind, _ in layers)
     block = width * sum(map(sum, sides)) / count + max(1, norms - 1) * residual * hidden + 16 * widest * is_composite
-    if not is_fused or sizes.quantized:
+    if not is_fused or (sizes.quantized and config.run.fused_version == 1):
         block += width * widest + (0 if is_fused else 8 * hidden)
 
     # Autocast caches its copies of trainable weights. Those of frozen weights last only while autograd saves them.

@@ -14,8 +14,8 @@ from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ModelError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
-from trainingkit.models import fused as fusion
 from trainingkit.models import fused as norm
+from trainingkit.models import fused_linear
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, find_fusions
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.precision.build import build_compute
@@ -64,12 +64,25 @@ def test_the_defaults_train_like_padded_batches_and_say_what_they_do(train):
         assert run.evaluations[3] == pytest.approx(plain.evaluations[3], rel=1e-4)
     assert not plain.events.keys() & {"packing", "fused_kernels"}
     assert fast.events["packing"].startswith("Samples are packed")
-    assert fast.events["fused_kernels"] == "Fused kernels: LoRA, gated MLP, RMSNorm, rotary embeddings."
+    assert (
+        fast.events["fused_kernels"]
+        == "Fused kernels: LoRA, merged projections, gated MLP, RMSNorm, rotary embeddings."
+    )
     assert ordered.events["packing"] == "Samples are sorted by length to avoid padding."
 
 
 def test_adapters_that_cannot_be_fused_are_reported(train):
-    assert "LoRA is not fused" in train("run", "lora.dropout=0.1").events["fused_kernels"]
+    assert "LoRA is not fused" in train("run", "lora.dora=true").events["fused_kernels"]
+    assert "LoRA is not fused" in train("older", "lora.dropout=0.1", "run.fused_version=1").events["fused_kernels"]
+
+
+def test_fused_qlora_with_dropout_resumes_bitwise(train, tmp_path):
+    tiny_checkpoint(tmp_path / "llama", "llama", hidden_size=64, intermediate_size=64)
+    settings = ["lora.dropout=0.2", "model.quantization=nf4", "schedule.kind=constant", "schedule.warmup_share=0"]
+    settings += ["eval.answers=0", "parallel.recompute=full"]
+    whole, first = train("whole", *settings), train("resumed", *settings, "run.steps=1")
+    assert whole.events["fused_kernels"].startswith("Fused kernels: LoRA, merged projections, gated MLP")
+    assert first.losses + train("resumed", *settings).losses == whole.losses
 
 
 def test_settings_without_effect_are_reported_on_screen(train, capsys):
@@ -169,7 +182,7 @@ def test_the_elementwise_parts_compile_to_one_graph_each(monkeypatch):
     def compiled(function):
         return torch.compile(function, dynamic=True, fullgraph=True, backend="aot_eager")
 
-    monkeypatch.setattr(fusion, "_compile", compiled)
+    monkeypatch.setattr(fused_linear, "_compile", compiled)
     for layers in find_fusions(tiny_model("llama")):
         results = []
         for implementation in (COMPILED, REFERENCE):

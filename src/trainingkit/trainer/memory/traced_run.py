@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from trainingkit.compat.modules import buffer_table, parameter_table
 from trainingkit.compat.tensors import TO_COPY, tree_leaves
 from trainingkit.config.recipe import Recipe
+from trainingkit.models.forward_wrappers import FrozenMatmul
 from trainingkit.models.parameters import modules_of
 from trainingkit.models.quantization import quantizable_layers
 from trainingkit.parallel.blocks import model_blocks, outline_model
@@ -245,24 +246,44 @@ class _PackedLinear(nn.Module):
 
     def __init__(self, layer: Any) -> None:
         super().__init__()
-        self._width = layer.weight.shape[0 if isinstance(layer, nn.Linear) else 1]
+        self.out_features, self.in_features = layer.weight.shape[:: 1 if isinstance(layer, nn.Linear) else -1]
+        self.bias = None
         self.weight = nn.Parameter(torch.empty(0, dtype=torch.uint8), requires_grad=False)
 
     def forward(self, x: Tensor) -> Any:
         """Return zeros of the output's shape."""
-        return _DequantizedMatmul.apply(x, self._width)
+        return _DequantizedMatmul.apply(x, self.packed_matmul())
+
+    def packed_matmul(self) -> FrozenMatmul:
+        """Return the matmuls with the weight, as `QuantizedLinear` does."""
+        return _TemporaryWeight(self.out_features, self.in_features)
+
+
+class _TemporaryWeight:
+    """Allocates a weight for each matmul."""
+
+    def __init__(self, *shape: int) -> None:
+        self._shape = shape
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return `x @ weight.T`."""
+        return x @ x.new_zeros(self._shape).T
+
+    def backward(self, gradient: Tensor) -> Tensor:
+        """Return `gradient @ weight`."""
+        return gradient @ gradient.new_zeros(self._shape)
 
 
 class _DequantizedMatmul(torch.autograd.Function):
     """Allocates a temporary weight in forward and again in backward, and saves no tensor."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, width: int) -> Tensor:
+    def forward(ctx: Any, x: Tensor, matmul: FrozenMatmul) -> Tensor:
         """Multiply by a temporary weight."""
-        ctx.shape = (width, x.shape[-1])
-        return x @ x.new_zeros(ctx.shape).T
+        ctx.matmul = matmul
+        return matmul.forward(x)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> tuple[Tensor, None]:
         """Multiply by a temporary weight."""
-        return gradients[0] @ gradients[0].new_zeros(ctx.shape), None
+        return ctx.matmul.backward(gradients[0]), None

@@ -1,0 +1,290 @@
+"""One autograd function for linear layers that read the same input, with their LoRA adapters and the gate before them.
+
+For x [tokens, in], a LoRA layer computes y = x W^T + s (dropout(x) A^T) B^T (Hu et al., "LoRA", 2021). Here the
+adapter's matmuls accumulate into y and into the gradient of x, which saves two passes over each and their temporary
+tensors. Dropout saves only its mask. Layers with the same input share its cast, its gradient and the matmuls with A.
+
+A gated MLP (Shazeer, "GLU Variants Improve Transformer", 2020) computes down(act(gate(x)) * up(x)). Here backward
+recomputes the activation and the product, so two tensors of shape [tokens, intermediate] are saved instead of four.
+
+This code runs hundreds of times per micro-batch while a GPU may be waiting, so it avoids `nn.Module.__getattr__`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeVar, cast
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.function import once_differentiable
+from torch.nn.functional import gelu, linear, silu
+
+from trainingkit.compat.modules import child_table, has_call_hooks, parameter_table
+from trainingkit.models.forward_wrappers import FrozenMatmul, Slot, frozen_matmul, get_wrapper, wrapped_slots
+
+F = TypeVar("F", bound=Callable[..., Any])
+Observer = Callable[[Tensor, Tensor, Tensor], None]
+"""Receives a linear layer's input, weight and output gradient. A precision wrapper offers one as `observer`."""
+
+_DTYPES = frozenset((torch.float32, torch.bfloat16, torch.float16))
+_TENSOR_CLASSES = frozenset(("Tensor", "Parameter", "FakeTensor", "StreamedTensor"))
+_BYPASSED_SLOTS = frozenset((Slot.FUSED_KERNEL, Slot.FROZEN_MATMUL))
+_NO_CONTEXT = contextlib.nullcontext()
+
+
+class LayerOptions(NamedTuple):
+    """What a layer needs besides its tensors.
+
+    Args:
+        matmul: Multiplies by the weight, if that is quantized.
+        observers: For the matmuls with the weight, A and B, in that order.
+    """
+
+    matmul: FrozenMatmul | None
+    observers: tuple[Observer | None, ...]
+    scale: float = 0.0
+    dropout: float = 0.0
+
+
+class Operands(NamedTuple):
+    """The weight [out, in] and bias of a linear layer, and its adapter if it has one."""
+
+    weight: Tensor
+    bias: Tensor | None
+    a: Tensor | None
+    b: Tensor | None
+    options: LayerOptions
+
+
+def fused_linear(
+    layers: Sequence[Operands], x: Tensor, up: Tensor | None = None, activation: str = "", compiled: bool = False
+) -> tuple[Tensor, ...]:
+    """Return each layer's output for the input `x`, or for `activation(x) * up` if `up` is given."""
+    weights, biases, a, b, options = zip(*layers, strict=True)
+    return cast(Any, _FusedLinear.apply((options, activation, compiled), x, up, *weights, *biases, *a, *b))
+
+
+def operands_of(layer: Any, version: int) -> Operands | None:
+    """Return the weights of a linear or LoRA layer, or None if the fused form does not cover its current forward.
+
+    Args:
+        version: The value of `run.fused_version`. Version 1 covers neither dropout nor 4-bit weights.
+    """
+    return _lora_operands(layer, version) if "lora_A" in child_table(layer) else _base_operands(layer, version)
+
+
+def can_bypass(module: nn.Module) -> bool:
+    """Return whether the module's forward can be skipped: it has no hooks, and no wrappers that change its result."""
+    if has_call_hooks(module):
+        return False
+    slots = "forward" in module.__dict__ and wrapped_slots(module) - _BYPASSED_SLOTS
+    return not slots or (slots == {Slot.PRECISION} and _observer(module) is not None)
+
+
+def is_plain(tensor: Any) -> bool:
+    """Return False for a sharded, quantized or deferred tensor, and for a weight in 64 bits."""
+    return type(tensor).__name__ in _TENSOR_CLASSES and tensor.dtype in _DTYPES
+
+
+def without_autocast(device_type: str) -> contextlib.AbstractContextManager[Any]:
+    """Return a context that disables autocast, and that costs nothing if it is not enabled."""
+    return torch.autocast(device_type, enabled=False) if torch.is_autocast_enabled(device_type) else _NO_CONTEXT
+
+
+def maybe_compiled(function: F, compiled: bool) -> F:
+    """Return `function`, compiled for a dynamic number of tokens if `compiled` is set."""
+
+    def call_compiled(*args: Any) -> Any:
+        # Without detaching, each combination of `requires_grad` would be compiled.
+        return _compile(function)(*(each.detach() if isinstance(each, Tensor) else each for each in args))
+
+    return cast(F, call_compiled) if compiled else function
+
+
+@functools.cache
+def _compile(function: Any) -> Any:
+    return torch.compile(function, dynamic=True)
+
+
+def _lora_operands(layer: Any, version: int) -> Operands | None:
+    children: dict[str, Any] = child_table(layer)
+    if type(layer).__name__ != "Linear" or layer.disable_adapters or layer.merged or layer.lora_variant:
+        return None
+    adapters: dict[str, Any] = child_table(children["lora_A"])
+    if len(adapters) != 1 or [*adapters] != layer.active_adapters:
+        return None
+    ((name, a),) = adapters.items()
+    b: Any = child_table(children["lora_B"])[name]
+    dropout, rate = child_table(children["lora_dropout"])[name], 0.0
+    if version > 1 and type(dropout) is nn.Dropout and dropout.p < 1 and can_bypass(dropout):
+        rate = dropout.p if dropout.training else 0.0
+    elif type(dropout) is not nn.Identity:
+        return None
+    if not (can_bypass(children["base_layer"]) and can_bypass(a) and can_bypass(b)):
+        return None
+    base, a_weight = _base_operands(children["base_layer"], version), _parameter(a, "weight")
+    if base is None or _parameter(b, "bias") is not None or not is_plain(a_weight):
+        return None
+    observers = (*base.options.observers, _observer(a), _observer(b))
+    options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate)
+    return Operands(base.weight, base.bias, a_weight, _parameter(b, "weight"), options)
+
+
+def _base_operands(layer: Any, version: int) -> Operands | None:
+    kind: Any = type(layer)
+    if kind is nn.Linear or kind.__name__ == "Conv1D":
+        weight, matmul = _parameter(layer, "weight"), frozen_matmul(layer)
+        if not is_plain(weight):
+            return None
+        weight = weight if kind is nn.Linear else weight.t()
+    elif version > 1 and hasattr(kind, "packed_matmul"):
+        weight, matmul = _parameter(layer, "weight"), layer.packed_matmul()
+    else:
+        return None
+    return Operands(weight, _parameter(layer, "bias"), None, None, LayerOptions(matmul, (_observer(layer),)))
+
+
+def _parameter(module: nn.Module, name: str) -> Any:
+    """Return `getattr(module, name)`. An attribute, such as an upcast copy, shadows the registered parameter."""
+    table = parameter_table(module)
+    return table[name] if name in table and name not in module.__dict__ else getattr(module, name)
+
+
+def _observer(module: nn.Module) -> Observer | None:
+    return getattr(get_wrapper(module, Slot.PRECISION), "observer", None) if "forward" in module.__dict__ else None
+
+
+class _FusedLinear(torch.autograd.Function):
+    """Implements `fused_linear`. Its last arguments are the weights of all layers, then their biases, As and Bs."""
+
+    @staticmethod
+    def forward(ctx: Any, settings: Any, x: Tensor, up: Tensor | None, *tensors: Any) -> tuple[Tensor, ...]:
+        """Return the layers' outputs in the dtype of autocast, or else of `x`."""
+        options, activation, compiled = ctx.settings = settings
+        count, device = len(options), x.device.type
+        weights, biases, a, b = (tensors[start : start + count] for start in range(0, len(tensors), count))
+        dtype = ctx.dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else x.dtype
+        shape = ctx.shape = x.shape
+        x, up = _cast(x.flatten(0, -2), dtype), None if up is None else _cast(up.flatten(0, -2), dtype)
+        groups = ctx.groups = _adapter_groups(options, a)
+        saved: list[Tensor | None] = []
+        with without_autocast(device):
+            inputs = x if up is None else maybe_compiled(_gated_product, compiled)(x, up, activation)
+            outputs = [_project(inputs, *layer) for layer in zip(weights, biases, options, strict=True)]
+            for group in groups:
+                scale, dropout = options[group[0]][2:]
+                dropped, mask = torch.native_dropout(inputs, dropout, True) if dropout else (inputs, None)
+                low_rank = linear(dropped, _cast(_join([a[index] for index in group], 0), dtype))
+                for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
+                    outputs[index].addmm_(part, _cast(b[index], dtype).t(), alpha=scale)
+                saved += low_rank, mask
+        needs_input = up is not None or groups or any(ctx.needs_input_grad[3 : 3 + count])
+        ctx.save_for_backward(x if needs_input else None, up, *weights, *a, *b, *saved)
+        # Autograd forbids modifying a function's output in place if it knows that it is a view.
+        return tuple(each.view(*shape[:-1], each.shape[1]).detach() for each in outputs)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the gradients of `x`, `up`, the weights, the biases and the adapters."""
+        (options, activation, compiled), dtype, count = ctx.settings, ctx.dtype, len(gradients)
+        x, up, *saved = ctx.saved_tensors
+        weights, a, b = saved[:count], saved[count : 2 * count], saved[2 * count : 3 * count]
+        low_ranks, masks = saved[3 * count :: 2], saved[3 * count + 1 :: 2]
+        _, needs_x, needs_up, *needed = ctx.needs_input_grad
+        rows = [each.flatten(0, -2) for each in gradients]
+        grad_weights, grad_biases, grad_a, grad_b = (cast(list[Any], [None] * count) for _ in range(4))
+        grad_up, grad_low_ranks = None, []
+        with without_autocast(rows[0].device.type):
+            grad_x = _input_gradient(rows, weights, options) if needs_x or up is not None else None
+            for group, mask in zip(ctx.groups, masks, strict=True):
+                scale, dropout = options[group[0]][2:]
+                parts = [torch.mm(rows[index], _cast(b[index], dtype)) for index in group]
+                grad_low_ranks.append(_join(parts, 1).mul_(scale / (1 - dropout)))
+                if grad_x is not None:
+                    operands = grad_low_ranks[-1], _cast(_join([a[index] for index in group], 0), dtype)
+                    grad_x = grad_x.addmm_(*operands) if mask is None else grad_x.addcmul_(torch.mm(*operands), mask)
+            if up is not None and grad_x is not None:
+                x, grad_x, grad_up = maybe_compiled(_gate_backward, compiled)(grad_x, x, up, activation)
+            for index, gradient in enumerate(rows):
+                if x is not None and (observe := options[index].observers[0]):
+                    observe(x, weights[index], gradient)
+                grad_weights[index] = torch.mm(gradient.t(), x) if needed[index] else None
+                grad_biases[index] = gradient.sum(0) if needed[count + index] else None
+            for group, low_rank, mask, grad_low_rank in zip(ctx.groups, low_ranks, masks, grad_low_ranks, strict=True):
+                kept, size = x if mask is None else x * mask, len(group)
+                if any(needed[2 * count + index] for index in group):
+                    grad_a[group.start : group.stop] = _split(torch.mm(grad_low_rank.t(), kept), size, 0)
+                for index, part in zip(group, _split(low_rank.t(), size, 0), strict=True):
+                    _, (_, observe_a, observe_b), scale, _ = options[index]
+                    if observe_a:
+                        observe_a(kept, a[index], _split(grad_low_rank, size, 1)[index - group.start])
+                    if observe_b:
+                        observe_b(part.t(), b[index], rows[index])
+                    if needed[3 * count + index]:
+                        grad_b[index] = torch.mm(part, rows[index]).mul_(scale).t().contiguous()
+        grad_x = grad_x.view(ctx.shape) if needs_x and grad_x is not None else None
+        grad_up = grad_up.view(ctx.shape) if needs_up and grad_up is not None else None
+        return None, grad_x, grad_up, *grad_weights, *grad_biases, *grad_a, *grad_b
+
+
+def _adapter_groups(options: Sequence[LayerOptions], a: Sequence[Tensor | None]) -> list[range]:
+    """Return the ranges of layers whose As are stacked into one matrix. With dropout, each has its own input."""
+    alone = [range(index, index + 1) for index, each in enumerate(a) if each is not None]
+    if len(alone) < max(2, len(a)):
+        return alone
+    kinds = {(each.shape, own.scale, own.dropout) for each, own in zip(a, options, strict=True) if each is not None}
+    return [range(len(a))] if len(kinds) == 1 and not options[0].dropout else alone
+
+
+def _project(x: Tensor, weight: Tensor, bias: Tensor | None, options: LayerOptions) -> Tensor:
+    if options.matmul is None:
+        return linear(x, _cast(weight, x.dtype), None if bias is None else _cast(bias, x.dtype))
+    output = options.matmul.forward(x)
+    return output if bias is None else output.add_(bias)
+
+
+def _input_gradient(gradients: Sequence[Tensor], weights: Sequence[Tensor], options: Sequence[LayerOptions]) -> Tensor:
+    """Return the sum of `gradient @ weight` over the layers."""
+    total: Any = None
+    for gradient, weight, own in zip(gradients, weights, options, strict=True):
+        if own.matmul is not None:
+            total = own.matmul.backward(gradient) if total is None else total.add_(own.matmul.backward(gradient))
+        else:
+            multiply = torch.mm if total is None else total.addmm_
+            total = multiply(gradient, _cast(weight, gradient.dtype))
+    return total
+
+
+def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    return tensor if tensor.dtype is dtype else tensor.to(dtype=dtype)
+
+
+def _join(tensors: list[Tensor], dim: int) -> Tensor:
+    return tensors[0] if len(tensors) == 1 else torch.cat(tensors, dim)
+
+
+def _split(tensor: Tensor, count: int, dim: int) -> Sequence[Tensor]:
+    return (tensor,) if count == 1 else tensor.chunk(count, dim)
+
+
+def _gated_product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
+    return _activate(gate, activation).mul_(up)
+
+
+def _gate_backward(gradient: Tensor, gate: Tensor, up: Tensor, activation: str) -> tuple[Tensor, Tensor, Tensor]:
+    """Return `activation(gate) * up`, and the gradients of `gate` and `up`. `gradient` is overwritten."""
+    active = _activate(gate, activation)
+    grad_up = gradient * active
+    if activation == "silu":
+        grad_gate = torch.ops.aten.silu_backward(gradient.mul_(up), gate)
+    else:
+        grad_gate = torch.ops.aten.gelu_backward(gradient.mul_(up), gate, approximate="tanh")
+    return active.mul_(up), grad_gate, grad_up
+
+
+def _activate(gate: Tensor, activation: str) -> Tensor:
+    return silu(gate) if activation == "silu" else gelu(gate, approximate="tanh")
