@@ -16,6 +16,7 @@ from ranks.cli import run_cli
 from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.bench.result import read
 from trainingkit.bench.suite.finetune import FinetuneSettings, Launch, Measurements, summarize
+from trainingkit.bench.suite.finetune.overhead import python_seconds
 from trainingkit.bench.suite.finetune.workload import CHARACTERS_PER_TOKEN, Batches, write_default_chats
 from trainingkit.bench.suite.gpu.checks import compare_with_trl
 
@@ -52,6 +53,14 @@ def test_one_slow_step_lowers_the_ratio_and_defaults_are_not_called_best() -> No
         FinetuneSettings(), Measurements([replace(OURS, step_s=[*STEP_S[:-1], 12.0]), rival("trl-default", 3.0)], FACTS)
     )
     assert (result.checks[0].name, result.checks[0].value) == ("vs_trl_default[lora]", pytest.approx(1.5))
+
+
+def test_python_time_is_measured_and_reported(tmp_path: Path) -> None:
+    seconds = python_seconds(tiny_chat_model(tmp_path), torch.device("cpu"), "fp32")
+    assert seconds.keys() == {"fused", "unfused"} and min(seconds.values()) > 0
+    launch = replace(OURS, python_s={"fused": 0.04, "unfused": 0.09})
+    notes = summarize(FinetuneSettings(), Measurements([launch], FACTS)).notes
+    assert "Python time per LoRA micro-batch: 40 ms, or 90 ms without fused layers." in notes
 
 
 def test_default_chats_are_distinct_and_as_long_as_real_ones(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -97,6 +97,7 @@ class Launch:
         total_s: From the launch to the exit.
         tokens, flops: The real tokens and the useful FLOPs of the timed steps together.
         peak_flops: The FLOP/s of large matmuls on this device.
+        python_s: For our LoRA launches, the result of `overhead.python_seconds`.
     """
 
     case: str
@@ -112,6 +113,7 @@ class Launch:
     tokens: int
     flops: float
     peak_flops: float
+    python_s: dict[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -138,7 +140,7 @@ def measure(settings: FinetuneSettings, context: Context) -> Measurements:
     store.resume(settings.json_, "finetune", _unpack, lambda: summarize(settings, so_far()))
     context.show(Status("preparing the model and the batches"))
     require_trl()
-    from trainingkit.bench.suite.finetune import workload
+    from trainingkit.bench.suite.finetune import overhead, workload
     from trainingkit.device import find_cuda
 
     on_gpu = find_cuda().count > 0
@@ -156,6 +158,9 @@ def measure(settings: FinetuneSettings, context: Context) -> Measurements:
         try:
             for index, (case, name, number) in enumerate(plan, start=1):
                 launch = launch_contender(case, name, machine, context, f"{index} of {len(plan)}")
+                if (case.name, name) == ("lora", OURS):
+                    python_s = overhead.python_seconds(case.model_folder, machine.device, machine.compute)
+                    launch = replace(launch, python_s=python_s)
                 store.add(CASE, f"{case.name},{name},{number + 1}", launch)
         except KeyboardInterrupt:
             if not store.cases[CASE]:
@@ -326,6 +331,9 @@ def summarize(settings: FinetuneSettings, measured: Measurements) -> Result:
             best = min(rival_step_s, key=lambda name: rival_step_s[name])
             checks += _comparison_checks(case, by_contender, best)
             remarks.append(f"In the case {case}, the fastest TRL contender that ran is {best}.")
+    if timed := [each.python_s for each in launches if each.python_s]:
+        fused, unfused = (1000 * statistics.median(each[name] for each in timed) for name in ("fused", "unfused"))
+        remarks.append(f"Python time per LoRA micro-batch: {fused:.0f} ms, or {unfused:.0f} ms without fused layers.")
     work = "{model} on {data}: {steps} steps of {samples_per_step} samples, with {tokens} real tokens, of which "
     work += "{labeled_tokens} carry a loss. Device {device}, {compute}, threads: {threads}."
     remarks.insert(0, f"{work.format(**facts)} The matmul peak is {peak_flops / 1e9:.0f} GFLOP/s.")
