@@ -23,6 +23,7 @@ from trainingkit.kernels.reference.adamw import encoded_bytes
 from trainingkit.models.chunked_loss import CPU_CHUNK, GPU_CHUNK, LARGE_VOCABULARY, MAX_CPU_ROWS, MAX_GPU_ROWS
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.models.quantization import BLOCK_SIZE, UNUSED_MODULES, QuantizedLinear, quantizable_layers
+from trainingkit.models.streaming import CACHE_BYTES, weight_stream
 from trainingkit.optim.small_states import GPU_CHUNK as STATE_CHUNK
 from trainingkit.optim.small_states import MIN_8BIT_ELEMENTS
 from trainingkit.parallel.blocks import count_parameters, model_blocks, outline_model
@@ -189,6 +190,20 @@ def streams_weights(config: KitConfig) -> bool:
     return config.freezes_weights and config.model_section().is_pretrained()
 
 
+def int8_layers(model: Any, config: KitConfig, *, on_gpu: bool) -> list[Any]:
+    """Return the frozen layers that are offloaded if the run uses int8.
+
+    Embeddings are among them on a CPU, which would otherwise hold them in fp32. A GPU keeps them and the head, since a
+    tied weight would be copied from the host for every lookup.
+    """
+    if not (isinstance(config, Recipe) and streams_weights(config)) or config.quantization:
+        return []
+    has_trained_rows = any(hasattr(type(each), "get_merged_weights") for each in model.modules())
+    kept = parameter_ids([*embeddings(model), *head(model)] if on_gpu or has_trained_rows else [])
+    layers = [m for m in model.modules() if type(m) in (nn.Linear, nn.Embedding) or type(m).__name__ == "Conv1D"]
+    return [layer for layer in layers if not layer.weight.requires_grad and id(layer.weight) not in kept]
+
+
 def initial_codec(section: SyncSection, *, on_gpu: bool) -> Level:
     """Return the compression level with which a run starts."""
     if section.codec == NO_CODEC or (section.codec == AUTO_CODEC and on_gpu and section.residuals != "device"):
@@ -218,6 +233,11 @@ class ParameterBytes:
         if isinstance(config, Recipe) and config.quantization and not packed:
             weights = [model.get_parameter(f"{name}.weight") for name in quantizable_layers(model)]
             self.quantized = {each: each.shape for each in weights}
+        self._widths: dict[torch.Tensor, float] = dict.fromkeys(self.quantized, PACKED_BYTES)
+        if (stream := weight_stream(model)) is not None:
+            self._widths |= dict.fromkeys(stream.cache_sizes(), CACHE_BYTES)
+        elif config.precision.frozen == "int8":  # Only calibration shows whether a CPU's head takes less too.
+            self._widths |= {each.weight: CACHE_BYTES for each in int8_layers(model, config, on_gpu=True)}
         self._elements = {
             p: elements[name] if elements else self.shape(p).numel() for name, p in self.parameters.items()
         }
@@ -228,7 +248,7 @@ class ParameterBytes:
 
     def weights(self, parameters: Iterable[nn.Parameter]) -> int:
         """Return the stored bytes of these parameters."""
-        sizes = (self._elements[p] * (PACKED_BYTES if p in self.quantized else p.element_size()) for p in parameters)
+        sizes = (self._elements[p] * self._widths.get(p, p.element_size()) for p in parameters)
         return round(sum(sizes))
 
     def streamable(self) -> int:
@@ -316,6 +336,8 @@ def _estimate_activations(
         """Return the bytes of a weight's dequantized or cast copy, or of its gradient before accumulation."""
         if weight in sizes.quantized or weight.requires_grad:
             return (4 + width % 4) * sizes.shape(weight).numel()
+        if sizes.weights([weight]) < weight.nbytes:  # An exact pass reads an offloaded weight, and casts it.
+            return (CACHE_BYTES + (0 if weight is output else width)) * weight.numel()
         return 0 if weight.dtype == DTYPES[compute] else width * weight.numel()
 
     mode, rows, logits = config.memory.chunked_loss, MAX_TOKENS, 12 + width
