@@ -11,6 +11,7 @@ from support.families import tiny_model
 from support.lora_runs import IDS
 from trainingkit.compat.tensors import TorchDispatchMode
 from trainingkit.models.fused import FUSED, find_fusions
+from trainingkit.models.fused_linear import apply_dropout
 from trainingkit.models.quantization import quantizable_layers, quantize_layers
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 
@@ -69,13 +70,26 @@ def fused_nodes(model):
     ],
     ids=["dropout", "nf4", "nf4-dropout", "some-targets", "unequal-adapters"],
 )
-def test_fused_lora_matches_peft_in_four_nodes_per_block(options, checkpointing):
+def test_fused_lora_matches_peft_in_four_nodes_per_block(options, checkpointing, monkeypatch):
+    def with_same_mask(layer, x):
+        return x * apply_dropout(x, layer.p)[1] / (1 - layer.p) if layer.training else x
+
+    monkeypatch.setattr(torch.nn.Dropout, "forward", with_same_mask)
     reference = lora_model(**options)
     model = fused_copy(reference)
     checkpoint_blocks(model, model.model.layers, checkpointing)
     assert fused_nodes(model) == 4
     assert_same_gradients(model, reference)
     assert_same_gradients(model.eval(), reference.eval())
+
+
+@pytest.mark.parametrize("rate", [1e-9, 0.05, 0.5, 0.9999999])
+def test_dropout_masks_are_independent_and_have_the_rate(rate):
+    first, second = (apply_dropout(torch.ones(401, 499), rate)[1].flatten().float() for _ in range(2))
+    for lane in range(4):
+        assert first[lane::4].mean().item() == pytest.approx(1 - rate, abs=0.01)
+    for other in (second, first.roll(1)):
+        assert (first * other).mean().item() == pytest.approx((1 - rate) ** 2, abs=0.01)
 
 
 @pytest.mark.gpu

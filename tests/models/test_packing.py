@@ -17,7 +17,7 @@ from support.families import FAMILIES, VOCAB_SIZE, tiny_config, tiny_model
 from trainingkit.compat.transformers import undecorated_function
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.fused import FUSED, find_fusions
-from trainingkit.models.packing import Form, remove_padding
+from trainingkit.models.packing import Form, remove_padding, tiled
 from trainingkit.models.packing.layout import Layout, group_by_length
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 
@@ -101,6 +101,19 @@ def test_adapters_get_the_gradients_of_peft(family):
     speed_up(model, batch)
     assert "LoRA" in [fusion.name for fusion in find_fusions(model)]
     assert_same_step(model, reference, batch)
+
+
+@pytest.mark.parametrize("family", ["llama", "gpt2", "gemma3_text"])
+def test_tiled_attention_matches_transformers(family, monkeypatch):
+    reference, batch, shapes, tiles = tiny_model(family), chat_batch((90, 87, 65, 9)), set(), tiled._tiles
+    monkeypatch.setattr(tiled, "MIN_LENGTH", 10)
+    monkeypatch.setattr(tiled, "_tiles", lambda query, key: shapes.add(key.shape[1]) or tiles(query, key))
+    model = copy.deepcopy(reference)
+    speed_up(model, batch)
+    (fusion,) = tiled.find_tiled_attention(model)
+    fusion.install(FUSED)
+    assert_same_step(model, reference, batch)
+    assert min(shapes) < tiled.TILE < max(shapes)
 
 
 @pytest.mark.parametrize("family", ["llama", "phi3"])

@@ -75,6 +75,11 @@ def current_backward() -> int:
     return torch._C._current_graph_task_id()
 
 
+def softmax_backward(gradient: Tensor, output: Tensor) -> Tensor:
+    """Return the gradient of the input of a softmax over the last dimension, in one pass."""
+    return torch._softmax_backward_data(gradient, output, -1, output.dtype)
+
+
 def norms(tensors: list[torch.Tensor]) -> list[float]:
     """Return the norms of one or more tensors on the same device, using a foreach kernel if available."""
     foreach = getattr(torch, "_foreach_norm", None)

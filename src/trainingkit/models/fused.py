@@ -81,6 +81,7 @@ class Fusion:
     """
 
     slot: ClassVar = Slot.FUSED_KERNEL
+    saves_memory: ClassVar = True
     name: str
     modules: list[Any]
     wrapper: Wrapper

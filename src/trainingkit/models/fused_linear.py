@@ -89,6 +89,20 @@ def is_plain(tensor: Any) -> bool:
     return type(tensor).__name__ in _TENSOR_CLASSES and tensor.dtype in _DTYPES
 
 
+def apply_dropout(x: Tensor, rate: float) -> tuple[Tensor, Tensor]:
+    """Return `x` after dropout, and a mask with one byte per element that is 1 where it was kept.
+
+    PyTorch's CPU kernel takes as long as the layer's matmul. Drawing 16 bits per element instead of 64 is faster, and
+    rounds the rate to a multiple of 2^-16.
+    """
+    if x.device.type != "cpu":
+        return torch.native_dropout(x, rate, True)
+    words = x.new_empty(-(-x.numel() // 4), dtype=torch.int64).random_(-(1 << 63), None)
+    draws = words.view(torch.int16)[: x.numel()].view(x.shape)
+    mask = (draws >= int(rate * (1 << 16)) - (1 << 15)).view(torch.uint8)
+    return (x * mask).mul_(1 / (1 - rate)), mask
+
+
 def without_autocast(device_type: str) -> contextlib.AbstractContextManager[Any]:
     """Return a context that disables autocast, and that costs nothing if it is not enabled."""
     return torch.autocast(device_type, enabled=False) if torch.is_autocast_enabled(device_type) else _NO_CONTEXT
@@ -176,7 +190,7 @@ class _FusedLinear(torch.autograd.Function):
             outputs = [_project(inputs, *layer) for layer in zip(weights, biases, options, strict=True)]
             for group in groups:
                 scale, dropout = options[group[0]][2:]
-                dropped, mask = torch.native_dropout(inputs, dropout, True) if dropout else (inputs, None)
+                dropped, mask = apply_dropout(inputs, dropout) if dropout else (inputs, None)
                 low_rank = linear(dropped, _cast(_join([a[index] for index in group], 0), dtype))
                 for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
                     outputs[index].addmm_(part, _cast(b[index], dtype).t(), alpha=scale)

@@ -26,6 +26,7 @@ from trainingkit.compat.transformers import restrict_grouped_attention
 from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.models.packing.layout import Layout, group_by_length
+from trainingkit.models.packing.tiled import with_tiles
 
 CPU_ATTENTION_COST, GPU_ATTENTION_COST = 8, 1024
 """The cost of another call of the attention function, in padded tokens."""
@@ -193,7 +194,7 @@ def _attend(
 ) -> tuple[Tensor, None]:
     """Return the attention output [1, tokens, heads, dim] for inputs of shape [1, heads, tokens, dim]."""
     mask, *rest = args or (options.pop("attention_mask", None),)
-    attend = base or sys.modules[type(module).__module__].eager_attention_forward
+    attend = with_tiles(base, module) if base else sys.modules[type(module).__module__].eager_attention_forward
     if not isinstance(mask, _PackedMask):
         return attend(module, query, key, value, mask, *rest, **options)
     if options.get("position_bias") is not None:

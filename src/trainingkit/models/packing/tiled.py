@@ -1,0 +1,136 @@
+"""Causal attention on a CPU, in tiles of queries that each read only the keys up to their own position.
+
+PyTorch's CPU kernel skips masked keys in blocks of 512, so it computes the whole square for a typical chat. Tiles of 64
+compute little more than half of it, and heads that share their keys share a matmul. As in FlashAttention (Dao et al.,
+2022), backward recomputes the probabilities, so memory is linear in the length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.function import once_differentiable
+from torch.nn.functional import scaled_dot_product_attention
+
+from trainingkit.compat.tensors import softmax_backward
+from trainingkit.compat.transformers import attention_implementation
+from trainingkit.models.forward_wrappers import Forward
+from trainingkit.models.fused import REFERENCE, Fusion, Trial, random_tensor
+
+TILE = 64
+MIN_LENGTH, MAX_LENGTH, TRIAL_LENGTH = 96, 1024, 192
+"""Outside the first two lengths, PyTorch's kernel is as fast."""
+
+_ATTRIBUTE = "_trainingkit_attention"
+
+
+def find_tiled_attention(model: nn.Module) -> list[Fusion]:
+    """Return the causal attention modules that call PyTorch's kernel through packed attention, as one group."""
+    modules: list[Any] = [each for each in model.modules() if {"is_causal", "head_dim", "config"} <= vars(each).keys()]
+    modules = [m for m in modules if m.is_causal and str(attention_implementation(m.config)).endswith("packed_sdpa")]
+    return [_TiledFusion("attention", modules, _attend, modules[0].head_dim, can_compile=False)] if modules else []
+
+
+def with_tiles(attend: Forward, module: nn.Module) -> Forward:
+    """Return transformers' "sdpa" attention function `attend`, or its tiled form if the module has chosen that."""
+    wrapper = vars(module).get(_ATTRIBUTE)
+    return attend if wrapper is None else partial(wrapper, attend)
+
+
+@dataclass(frozen=True)
+class _TiledFusion(Fusion):
+    """Attention modules. `wrapper` surrounds their attention function, and `width` is the size of a head."""
+
+    saves_memory: ClassVar = False
+
+    def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
+        """Return a test case that runs only the attention function, on one sample of a typical length."""
+        heads = getattr(self.modules[0].config, "num_attention_heads", 1)
+        shared = max(1, heads // getattr(self.modules[0], "num_key_value_groups", 1))
+        inputs = [
+            random_tensor((1, max(tokens, TRIAL_LENGTH), count, self.width), device, seed).requires_grad_()
+            for seed, count in enumerate((heads, shared, shared))
+        ]
+
+        def forward() -> list[Any]:
+            query, key, value = (each.transpose(1, 2) for each in inputs)
+            if implementation != REFERENCE:
+                return [_TiledAttention.apply(query, key, value, self.width**-0.5)]
+            return [scaled_dot_product_attention(query, key, value, is_causal=True, enable_gqa=True).transpose(1, 2)]
+
+        return Trial(forward, inputs)
+
+    def _install_on(self, module: nn.Module, implementation: str) -> None:
+        vars(module)[_ATTRIBUTE] = None if implementation == REFERENCE else self.wrapper
+
+
+def _attend(attend: Forward, module: nn.Module, *args: Any, **options: Any) -> Any:
+    query, key, value, mask, *rest = args
+    is_covered = (
+        MIN_LENGTH <= query.shape[2] == key.shape[2] <= MAX_LENGTH
+        and all(each.is_cpu and each.dtype == torch.float32 for each in (query, key, value))
+        and all(each is None for each in (mask, options.get("softcap"), options.get("position_bias")))
+        and not (rest or options.get("dropout") or torch.is_autocast_enabled("cpu"))
+        and options.get("is_causal") is not False
+    )
+    if not is_covered:
+        return attend(module, *args, **options)
+    return _TiledAttention.apply(query, key, value, options.get("scaling") or query.shape[-1] ** -0.5), None
+
+
+class _TiledAttention(torch.autograd.Function):
+    """Causal attention for inputs [samples, heads, length, dim], where keys and values may have fewer heads."""
+
+    @staticmethod
+    def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor, scale: float) -> Tensor:
+        """Return the output [samples, length, heads, dim]."""
+        ctx.scale, ctx.batch = scale, key.shape[:2]
+        output = query.new_empty((len(query), query.shape[2], query.shape[1], value.shape[3]))
+        outputs = _by_key_head(output, ctx.batch)
+        query = _by_key_head(query.transpose(1, 2), ctx.batch).flatten(2, 3).flatten(0, 1)
+        key, value = key.flatten(0, 1).contiguous() * scale, value.flatten(0, 1).contiguous()
+        for tokens, _, weights in _tiles(query, key):
+            tile = outputs[:, :, tokens]
+            tile.copy_(torch.bmm(weights, value[:, : tokens.stop]).view_as(tile))
+        ctx.save_for_backward(query, key, value)
+        return output
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the gradients of the queries, keys and values."""
+        query, key, value = ctx.saved_tensors
+        gradient = _by_key_head(gradients[0], ctx.batch).flatten(2, 3).flatten(0, 1)
+        grad_query = query.new_empty((*gradients[0].shape[:3], query.shape[2]))
+        grad_queries = _by_key_head(grad_query, ctx.batch)
+        grad_key, grad_value = torch.zeros_like(key), torch.zeros_like(value)
+        for tokens, rows, weights in _tiles(query, key):
+            end, upstream, tile = tokens.stop, gradient[:, rows], grad_queries[:, :, tokens]
+            grad_value[:, :end].add_(torch.bmm(weights.mT, upstream))
+            grad_scores = softmax_backward(torch.bmm(upstream, value[:, :end].mT), weights)
+            tile.copy_(torch.bmm(grad_scores, key[:, :end]).view_as(tile))
+            grad_key[:, :end].add_(torch.bmm(grad_scores.mT, query[:, rows]), alpha=ctx.scale)
+        return grad_query.transpose(1, 2), grad_key.unflatten(0, ctx.batch), grad_value.unflatten(0, ctx.batch), None
+
+
+def _by_key_head(x: Tensor, batch: torch.Size) -> Tensor:
+    """View [samples, length, heads, dim] as [samples, key heads, length, heads per key head, dim]."""
+    return x.unflatten(2, (batch[1], -1)).transpose(1, 2)
+
+
+def _tiles(query: Tensor, key: Tensor) -> Iterator[tuple[slice, slice, Tensor]]:
+    """Yield each tile's tokens, its rows of `query` [batch, length * heads per key head, dim] and its probabilities."""
+    length = key.shape[1]
+    heads = query.shape[1] // length
+    future = query.new_full((TILE, TILE), -torch.inf).triu_(1).repeat_interleave(heads, 0)
+    for start in range(0, length, TILE):
+        end = min(start + TILE, length)
+        rows = slice(start * heads, end * heads)
+        scores = torch.bmm(query[:, rows], key[:, :end].mT)
+        scores[:, :, start:].add_(future[: scores.shape[1], : end - start])
+        yield slice(start, end), rows, scores.softmax(-1)
