@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -37,7 +38,7 @@ def test_all_checks_by_name_with_their_goals(tmp_path: Path, monkeypatch: pytest
     assert 0 < search.value < 60
 
 
-@pytest.mark.parametrize(("name", "count"), [("published_runs.csv", 493), ("unseen_runs.csv", 65)])
+@pytest.mark.parametrize(("name", "count"), [("published_runs.csv", 488), ("unseen_runs.csv", 65)])
 def test_the_measured_runs_are_in_the_repository_and_described(name: str, count: int) -> None:
     file = measured_runs().with_name(name)
     rows = read_rows(file)
@@ -45,3 +46,6 @@ def test_the_measured_runs_are_in_the_repository_and_described(name: str, count:
     described = file.with_name("README.md").read_text(encoding="utf-8")
     assert all(f"`{column}`" in described for column in rows[0].cells)
     assert all(f"| {row.source} |" in described for row in rows)
+    for row in rows:
+        assert re.match(r"[\w-]+/[\w.-]+[@:]", row.text("location")) and row.text("verified") != "no", row.name
+        assert "from memory" not in " ".join(row.cells.values()), row.name
