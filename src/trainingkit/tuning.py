@@ -24,7 +24,7 @@ import math
 import platform
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -40,7 +40,7 @@ from trainingkit.core.folderlock import hold
 from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_name, synchronize
 
-__all__ = ["Choice", "ChoiceCache", "Tuner", "Winner", "users_cache"]
+__all__ = ["Choice", "ChoiceCache", "Tuner", "TuningBudget", "Winner", "users_cache"]
 
 
 MIN_ROUNDS, MAX_ROUNDS = 5, 20
@@ -53,6 +53,8 @@ DROP_RATIO = 2.0
 SCREENING_TRIALS = 3
 MIN_GAIN = 0.03
 """Minimum relative speedup for replacing the default candidate."""
+RUN_SHARE, MIN_TUNING_S = 0.05, 10.0
+"""The share of a run's time that all its tuning may take, and the time that even the shortest run gets."""
 
 Candidate = Callable[[], Any]
 """Runs once on a representative input and returns its result as a pytree of tensors and plain values."""
@@ -142,6 +144,34 @@ class Winner:
         )
 
 
+@dataclass
+class TuningBudget:
+    """The time that all measurements of a run share. None should start once `left_s` is zero.
+
+    Args:
+        run_s: The expected duration of training.
+        min_s: The budget of a short run.
+    """
+
+    run_s: float = math.inf
+    min_s: float = MIN_TUNING_S
+    spent_s: float = 0.0
+
+    @property
+    def left_s(self) -> float:
+        """The seconds that remain."""
+        return max(0.0, max(self.min_s, RUN_SHARE * self.run_s) - self.spent_s)
+
+    @contextlib.contextmanager
+    def spending(self) -> Iterator[float]:
+        """Charge the duration of a block to the budget, and yield the seconds that it may take."""
+        began_s = time.perf_counter()
+        try:
+            yield self.left_s
+        finally:
+            self.spent_s += time.perf_counter() - began_s
+
+
 class Tuner:
     """Selects the fastest correct implementation of each operation, and caches the results.
 
@@ -172,14 +202,23 @@ class Tuner:
         self._before_measuring = before_measuring
         self._environments: dict[tuple[str, tuple[str, ...]], dict[str, str]] = {}
 
-    def choose(self, choice: Choice) -> str | None:
-        """Return the name of the candidate to use, or None if none produces the correct result."""
-        result = self.find(choice)
-        if result is None:
+    def choose(self, choice: Choice, budget: TuningBudget | None = None) -> str | None:
+        """Return the name of the candidate to use, or None if none produces the correct result.
+
+        Args:
+            budget: Limits the measurement. If it is spent and no result is cached, the usual candidate is only
+                verified, and a later run measures.
+        """
+        result, budget = self.find(choice), budget or TuningBudget()
+        if result is None and not budget.left_s:
+            LOG.info("%s is not timed, because tuning has taken its share of the run", choice.name)
+            result = measure(replace(choice, candidates={choice.usual: choice.candidates[choice.usual]}))
+        elif result is None:
             self.announce(choice.name)
-            with self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext():
+            lock = self._cache.measurement_lock() if self._cache is not None else contextlib.nullcontext()
+            with budget.spending() as limit_s, lock:
                 # Another rank may have measured while this one waited for the lock.
-                result = self.find(choice) or self._measure_and_cache(choice)
+                result = self.find(choice) or self._measure_and_cache(choice, limit_s)
         if result is None:
             return None
         self.take(result)
@@ -207,8 +246,8 @@ class Tuner:
             self._on_winner(winner)
         self.winners[winner.choice] = winner
 
-    def _measure_and_cache(self, choice: Choice) -> Winner | None:
-        winner = measure(choice)
+    def _measure_and_cache(self, choice: Choice, limit_s: float) -> Winner | None:
+        winner = measure(choice, limit_s)
         if winner is not None:
             self.measured_s += winner.measured_s
             self.keep(choice, winner)
@@ -221,8 +260,8 @@ class Tuner:
         return {"choice": choice.name, "case": choice.case, **self._environments[key]}
 
 
-def measure(choice: Choice) -> Winner | None:
-    """Verify and time the candidates. Return the tuning result, or None if no candidate is correct."""
+def measure(choice: Choice, limit_s: float = math.inf) -> Winner | None:
+    """Verify the candidates, and time them within about `limit_s`. Return the result, or None if none is correct."""
     begin, wait = time.perf_counter(), partial(synchronize, torch.device(choice.device))
     refused, first_s = _check_candidates(choice, wait)
     valid = {name: choice.candidates[name] for name in first_s}
@@ -232,7 +271,7 @@ def measure(choice: Choice) -> Winner | None:
         return None
     seconds = {name: [first_s[name]] for name in valid}
     if len(valid) > 1:
-        seconds = time_interleaved(valid, wait=wait, budget_s=choice.budget_s)
+        seconds = time_interleaved(valid, wait=wait, budget_s=choice.budget_s, deadline_s=begin + limit_s)
     taken = select_fastest(seconds, choice.usual, choice.min_gain)
     others = sorted(seconds.keys() - {taken}, key=lambda name: median(seconds[name]))
     baseline = choice.usual if choice.usual in others else next(iter(others), "")
@@ -273,12 +312,17 @@ def _check_candidates(choice: Choice, wait: Callable[[], object]) -> tuple[dict[
 
 
 def time_interleaved(
-    candidates: Mapping[str, Callable[[], Any]], *, wait: Callable[[], object], budget_s: float = BUDGET_S
+    candidates: Mapping[str, Callable[[], Any]],
+    *,
+    wait: Callable[[], object],
+    budget_s: float = BUDGET_S,
+    deadline_s: float = math.inf,
 ) -> dict[str, list[float]]:
     """Return each candidate's seconds per call in every trial. The candidates must be warmed up.
 
     Args:
         wait: Synchronizes with the device.
+        deadline_s: Only the screening trials run if further ones would end after this `time.perf_counter`.
     """
 
     def run_trial(name: str, calls: int) -> float:
@@ -295,11 +339,12 @@ def time_interleaved(
             screening[name].append(run_trial(name, 1))
     quickest = min(min(seconds) for seconds in screening.values())
     contenders = [name for name in candidates if min(screening[name]) <= DROP_RATIO * quickest]
-    if len(contenders) < 2:
+    rounds_s = MIN_ROUNDS * sum(min(screening[name]) for name in contenders)
+    if len(contenders) < 2 or time.perf_counter() + rounds_s > deadline_s:
         return screening
     calls = max(1, round(MIN_TRIAL_S / max(quickest, 1e-9)))
     seconds: dict[str, list[float]] = {name: [] if name in contenders else screening[name] for name in candidates}
-    end_s = time.perf_counter() + budget_s
+    end_s = min(time.perf_counter() + budget_s, deadline_s)
     for number in range(MAX_ROUNDS):
         if number >= MIN_ROUNDS and time.perf_counter() > end_s:
             break

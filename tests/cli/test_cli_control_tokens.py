@@ -38,7 +38,7 @@ MEMORIZE = ("run.steps=60", "batch.global=2", "eval.answers=1")
 
 
 def report_row(run):
-    return generate_answers(RunFolder(run), parameters=1, training_s=0).rows[0]
+    return generate_answers(RunFolder(run), parameters=1, training_s=3600).rows[0]
 
 
 def test_reasoning_tool_calls_and_answers_stay_apart(command, tmp_path, monkeypatch):

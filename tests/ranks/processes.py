@@ -53,6 +53,7 @@ class Zygote(Forker):
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         super().__init__(ours)
         one_thread = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+        one_thread["TRAININGKIT_DEFAULT_THREADS"] = "1"  # A trainer chooses as it does in the test's own process.
         path = os.pathsep.join(filter(None, [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]))
         other = {"PYTHONPATH": path, "PYTHONUNBUFFERED": "1", ROOM: "." * ROOM_BYTES}
         place = [str(os.getpid()), str(theirs.fileno()), "." * ROOM_BYTES]

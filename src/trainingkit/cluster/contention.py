@@ -7,6 +7,9 @@ but would round sums differently, so that results would depend on the load. The 
 `OMP_WAIT_POLICY` is read only when PyTorch is loaded, and sleeping is slower on an idle machine. However, GNU OpenMP
 also stops spinning whenever it has more threads than CPUs (see `GOMP_SPINCOUNT` in its manual). An additional team of
 idle threads therefore switches the policy at run time.
+
+A thread that wakes would then still wait until the other process has used up its time slice. Since Linux 6.12, it can
+avoid that by asking for shorter slices, which does not increase its share of the CPU.
 """
 
 from __future__ import annotations
@@ -14,17 +17,23 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import platform
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+THREADS = Path("/proc/self/task")
 POLICY_VARIABLES = ("OMP_WAIT_POLICY", "GOMP_SPINCOUNT")
-POLL_S = 0.5
+POLL_S = 0.25
 BUSY_SHARE = 0.2
 """The CPUs are contended if a thread waits for one during this share of the time."""
-NOTICE_POLLS, CALM_POLLS = 4, 6
+NOTICE_POLLS, CALM_POLLS = 8, 20
 """The consecutive polls with contention before the user is told, and those without it before threads spin again."""
+SHORT_SLICE_NS = 100_000
+SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
+"""The numbers of this system call, for which older C libraries have no function."""
 NOTICE = (
     "Note: Other work is competing for the CPUs. While it does, waiting threads sleep instead of spinning, "
     "which does not change the results."
@@ -53,7 +62,7 @@ class ContentionMonitor:
 
     @contextlib.contextmanager
     def watching(self, threads: int) -> Iterator[None]:
-        """Poll in the background, unless PyTorch has only one of `threads` or their wait policy is fixed."""
+        """Poll in the background, if PyTorch uses several `threads` and their wait policy is not fixed."""
         if threads < 2 or _adjustable_openmp() is None:
             yield
             return
@@ -77,6 +86,8 @@ class ContentionMonitor:
         self._busy_polls, self._calm_polls = (self._busy_polls + 1, 0) if is_busy else (0, self._calm_polls + 1)
         if is_busy and not self.is_backing_off:
             self._backoff.enter_context(sleeping_waits())
+            _request_time_slices(SHORT_SLICE_NS)
+            self._backoff.callback(_request_time_slices, 0)
             self.is_backing_off = True
         elif self._calm_polls == CALM_POLLS:
             self._backoff.close()
@@ -89,7 +100,7 @@ class ContentionMonitor:
 def run_queue_seconds() -> dict[str, float]:
     """Return how long each thread of this process has waited for a CPU, by thread ID, if the kernel reports it."""
     waits_s = {}
-    for path in Path("/proc/self/task").glob("*"):
+    for path in THREADS.glob("*"):
         with contextlib.suppress(OSError, ValueError, IndexError):  # The thread may have ended.
             waits_s[path.name] = int((path / "schedstat").read_bytes().split()[1]) / 1e9
     return waits_s
@@ -116,6 +127,17 @@ def sleeping_waits() -> Iterator[None]:
         yield
 
 
+def _request_time_slices(slice_ns: int) -> None:
+    """Set the time slice of this process's ordinary threads, or the default with 0. Older kernels ignore it."""
+    number, libc = SCHED_SETATTR.get(platform.machine()), ctypes.CDLL(None)
+    for thread in (int(path.name) for path in THREADS.glob("*")):
+        with contextlib.suppress(OSError):  # The thread may have ended.
+            if number is not None and os.sched_getscheduler(thread) == os.SCHED_OTHER:
+                nice = os.getpriority(os.PRIO_PROCESS, thread)
+                sched_attr = struct.pack("IIQiIQQQ", 48, os.SCHED_OTHER, 0, nice, 0, slice_ns, 0, 0)
+                libc.syscall(number, thread, sched_attr, 0)
+
+
 def _adjustable_openmp() -> ctypes.CDLL | None:
     """Return the GNU OpenMP library that PyTorch has loaded, or None if it has another or the user set a policy."""
     if any(map(os.environ.get, POLICY_VARIABLES)):
@@ -124,7 +146,7 @@ def _adjustable_openmp() -> ctypes.CDLL | None:
         lines = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace").splitlines()
         if paths := [line.split(maxsplit=5)[-1] for line in lines if "/libgomp" in line]:
             # Other wheels, such as scikit-learn's, bring their own copies.
-            return ctypes.CDLL(max(paths, key=lambda path: "/torch" in "/".join(["", *path.split("/")[-3:]])))
+            return ctypes.CDLL(max(paths, key=lambda path: "/torch/lib/" in path or "/torch.libs/" in path))
     return None
 
 

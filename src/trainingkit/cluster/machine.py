@@ -6,6 +6,7 @@ oversubscribe them. This module does not import torch.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import platform
@@ -25,6 +26,8 @@ CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+DEFAULT_THREADS = "TRAININGKIT_DEFAULT_THREADS"
+"""The environment variable in which a launcher repeats the `OMP_NUM_THREADS` that it, and not the user, has set."""
 NUMERIC_PACKAGES = ("trainingkit", "torch", "transformers", "numpy")
 CPU_STAGING_BYTES = 64 << 20
 """The default limit of `snapshot.staging` on a CPU, where staging competes with training for memory."""
@@ -95,10 +98,25 @@ def physical_cores() -> int:
 
 
 def threads_per_worker(local_world_size: int, *, wanted: int | None = None) -> int:
-    """Return `wanted` if it is positive, otherwise one worker's share of this host's cores."""
+    """Return `wanted` if it is positive, otherwise one worker's share of the cores, at most `OMP_NUM_THREADS`."""
     if wanted:
         return wanted
+    if limit := thread_limit():  # Job scripts often set it to the cores of all workers together.
+        return min(limit, _srun_cores(os.environ) or max(1, usable_cores() // max(1, local_world_size)))
     return _srun_cores(os.environ) or max(1, physical_cores() // max(1, local_world_size))
+
+
+def thread_limit() -> int | None:
+    """Return the user's `OMP_NUM_THREADS`, or None if it is unset, invalid or only a launcher's default."""
+    value = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()  # Further values are for nested regions.
+    if not value.isdecimal() or value == os.environ.get(DEFAULT_THREADS):
+        return None
+    place = find_place()
+    if value == "1" and place.launcher == "torchrun" and place.local_world_size > 1:
+        with contextlib.suppress(psutil.Error):  # torchrun sets it to 1, unless it was started with the variable.
+            if "OMP_NUM_THREADS" not in psutil.Process(os.getppid()).environ():
+                return None
+    return int(value) or None
 
 
 def total_memory(root: Path = CGROUP_ROOT, own: Path = OWN_CGROUPS) -> int:

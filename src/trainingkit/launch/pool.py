@@ -28,6 +28,7 @@ from typing import Any
 import psutil
 
 from trainingkit.cluster.interface import LOOPBACK, interface_variables
+from trainingkit.cluster.machine import DEFAULT_THREADS
 from trainingkit.cluster.network import serve_store
 from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
 from trainingkit.compat.distributed import launch_config
@@ -279,7 +280,8 @@ def _worker_environment(threads: int, slot: HostSlot | None) -> Iterator[None]:
         os.environ.update(interface_variables(slot.local_addr) | before)
         os.environ[HOST_SLOT] = json.dumps(asdict(slot))
     os.environ[OWN_LAUNCH] = str(os.getpid())
-    os.environ.setdefault("OMP_NUM_THREADS", str(threads))
+    if "OMP_NUM_THREADS" not in os.environ:
+        os.environ["OMP_NUM_THREADS"] = os.environ[DEFAULT_THREADS] = str(threads)
     try:
         yield
     finally:

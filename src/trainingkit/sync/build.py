@@ -244,6 +244,7 @@ class _CompressionBuilder:
             embeddings=self.embeddings is not False,
             trial_s=0.0 if optimizer is None else trial_step_seconds(optimizer),
             can_hide=hides and self._is_safe_to_hide(optimizer),
+            finetuning=self.auto.finetuning,
         )
         return AutoPolicy(
             levels,

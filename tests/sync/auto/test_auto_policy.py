@@ -53,6 +53,23 @@ def test_a_change_to_a_slower_level_gives_its_reason() -> None:
     assert job.policy.changes[-1].reason.startswith("its better accuracy is worth a longer step; at ")
 
 
+def test_finetuning_starts_hiding_without_compiling_another_codec() -> None:
+    from_scratch = Job(6, SMOLLM2_LORA, cold=0.5).run(2)
+    assert from_scratch.used[0].codec != from_scratch.used[1].codec
+    job = Job(6, SMOLLM2_LORA, cold=0.5, settings=AutoSettings(finetuning=True)).run(2)
+    assert job.used == [Level(START_CODEC), Level(START_CODEC, hidden=True)] and job.compiled == {START_CODEC}
+
+
+def test_finetuning_keeps_hiding_the_exchange_until_a_synchronous_one_is_faster() -> None:
+    from_scratch = Job(4.5, SMOLLM2_LORA, cold=0.5).run(10)
+    assert from_scratch.used[1].hidden and not from_scratch.used[-1].hidden
+    job = Job(4.5, SMOLLM2_LORA, cold=0.5, settings=AutoSettings(finetuning=True)).run(10)
+    assert set(job.used[1:]) == {from_scratch.used[1]}
+    assert job.policy.step_s(job.policy.link) < from_scratch.policy.step_s(job.policy.link)
+    job.mbit = 10_000
+    assert job.run(20).used[-1] == Level(PLAIN)
+
+
 def test_a_fast_link_is_never_compressed() -> None:
     job = Job(10_000, spread=0.3).run(50)
     assert set(job.used) == {Level(PLAIN)} and not job.compiled

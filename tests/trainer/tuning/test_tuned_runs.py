@@ -199,6 +199,7 @@ def test_threads_are_measured_and_a_resumed_run_goes_on_with_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr(thread_choice, "usable_cores", lambda: 2)
     monkeypatch.setattr(cluster_threads, "physical_cores", lambda: 2)
     monkeypatch.setattr(thread_choice, "MIN_RUN_S", 0.0)

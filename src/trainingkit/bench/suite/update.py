@@ -6,11 +6,18 @@ Examples:
   trainingkit bench update --json update.json
   trainingkit bench update --models vit-large --minutes 2 --seeds 1
   trainingkit bench update --models none --seeds 0 --minutes 1
+  trainingkit bench update --busy 2 --minutes 2
 """
 
 from __future__ import annotations
 
+import contextlib
+import io
+import itertools
+import os
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -18,11 +25,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+from pydantic import Field
+
 from trainingkit.bench import paired
 from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.paired import Plan, Turns
 from trainingkit.bench.result import Result, describe_aa, make_check, make_result
 from trainingkit.bench.stats import mean_interval
+from trainingkit.cluster.contention import POLICY_VARIABLES
+from trainingkit.cluster.machine import physical_cores
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import choose
 from trainingkit.core.status import ProgressEstimator
@@ -59,6 +70,10 @@ STATES = ("fp32", "fp32_again", "8bit")
 PERTURBATION, TRAINING_STEPS, EVAL_SAMPLES = 1e-6, 160, 256
 NOTES = ["Recipes use torch's fused optimizer kernel, so they can match its speed but not exceed it."]
 
+DEFAULT, DEFAULT_AGAIN = "default threads", "default threads again"
+BUSY_STEPS_PER_MINUTE = 40
+BUSY_LOOP = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(10**6))"
+
 
 class UpdateSettings(Settings):
     """The options of `bench update`."""
@@ -69,6 +84,8 @@ class UpdateSettings(Settings):
     """Total time limit."""
     seeds: int = 3
     """Number of seeds for comparing 8-bit with fp32 optimizer states. 0 skips this comparison."""
+    busy: int = Field(default=0, ge=0, le=256)
+    """Instead of the other parts, compare the default with fixed thread counts beside this many busy processes."""
 
 
 @dataclass(frozen=True)
@@ -96,9 +113,11 @@ class UpdateMeasurements:
     losses: list[dict[str, float]]
 
 
-def measure(settings: UpdateSettings, context: Context) -> UpdateMeasurements:
+def measure(settings: UpdateSettings, context: Context) -> UpdateMeasurements | Turns:
     """Time optimizer steps and `kit.step`, and compare 8-bit with fp32 optimizer states, all in this process."""
     began_s, total_s, pace = time.monotonic(), 60 * settings.minutes, ProgressEstimator(context.show)
+    if settings.busy:
+        return _time_thread_counts(settings.busy, total_s, pace)
     models, updates = [name for name in settings.models if name != NO_MODEL], {}
     for number, name in enumerate(models):
         pace(f"updates of {name}", 0.0)
@@ -295,8 +314,52 @@ def _final_loss(folder: Path, states: str, seed: int) -> float:
         return kit.evaluate(eval_batches(training.corpus.validation, recipe.batch.size, limit=EVAL_SAMPLES))["loss"]
 
 
-def summarize(settings: UpdateSettings, measured: UpdateMeasurements) -> Result:
+def _time_thread_counts(busy: int, budget_s: float, pace: ProgressEstimator) -> Turns:
+    """Time whole runs of the small decoder on the CPU, so that each must notice the busy processes by itself."""
+    from trainingkit.trainer.trainer import Trainer
+
+    cores, steps = physical_cores(), max(2, round(BUSY_STEPS_PER_MINUTE * budget_s / 60))
+    fixed = {f"run.threads={count}": count for count in (1, max(1, cores // 2), max(1, cores - busy), cores)}
+    common = [*SMALL_DECODER, "batch.size=8", "run.device=cpu", "snapshot.every=0", "eval.every=0", "eval.samples=8"]
+    with contextlib.ExitStack() as stack:
+        folder, numbers = stack.enter_context(tempfile.TemporaryDirectory()), itertools.count()
+
+        def trial(name: str, steps: int = steps) -> float:
+            own = [f"run.threads={fixed.get(name, 0)}", f"run.steps={steps}"]
+            trainer = Trainer("default", [*common, *own], run=Path(folder, str(next(numbers))))
+            began_s = time.perf_counter()
+            with contextlib.redirect_stdout(io.StringIO()):
+                trainer.fit()
+            return time.perf_counter() - began_s
+
+        pace("thread counts", 0.0)
+        trial(DEFAULT, steps=2)
+        for _ in range(busy):
+            process = stack.enter_context(subprocess.Popen([sys.executable, "-c", BUSY_LOOP, str(os.getpid())]))
+            stack.callback(process.kill)
+        plan = Plan(DEFAULT, DEFAULT_AGAIN, tuple(fixed), budget_s=budget_s)
+        return paired.measure(
+            plan, trial, after_round=lambda turns: pace("thread counts", min(1.0, turns.total_s() / budget_s))
+        )
+
+
+def _summarize_thread_counts(busy: int, turns: Turns) -> Result:
+    best = min(turns.seconds.keys() - {DEFAULT, DEFAULT_AGAIN}, key=turns.median_s)
+    overriding = [name for name in ("OMP_NUM_THREADS", *POLICY_VARIABLES) if os.environ.get(name)]
+    return make_result(
+        "update",
+        checks=[make_check("default_vs_best_threads", turns.ratio(DEFAULT, best), "<= 1.3")],
+        rows=[{"part": "threads", "way": name, "median_s": turns.median_s(name)} for name in sorted(turns.seconds)],
+        aa=describe_aa(turns.ratio(DEFAULT_AGAIN, DEFAULT), turns.rounds, DEFAULT),
+        facts={"busy_processes": busy, "best_fixed": best},
+        notes=[f"{name} is set, which changes the default. Unset it to measure the default." for name in overriding],
+    )
+
+
+def summarize(settings: UpdateSettings, measured: UpdateMeasurements | Turns) -> Result:
     """Build the checks and rows of all parts."""
+    if isinstance(measured, Turns):
+        return _summarize_thread_counts(settings.busy, measured)
     checks, rows, notes, steps = [], [], list(NOTES), measured.steps
     for name, updates in measured.updates.items():
         checks += [

@@ -194,7 +194,15 @@ class AutoPolicy(Policy):
             allowed = [level for level in allowed if level.local_steps] or [current]
         margin = LOCAL_STEPS_MARGIN if self._settings.max_every is None else REQUESTED_LOCAL_STEPS_MARGIN
         options = {level: self._load_with_codec_time(level) for level in allowed}
-        return choose_level(options, link, window, trial_s=trial_s, local_steps_margin=margin, current=current)
+        return choose_level(
+            options,
+            link,
+            window,
+            trial_s=trial_s,
+            local_steps_margin=margin,
+            current=current,
+            finetuning=self._costs.finetuning,
+        )
 
     def step_s(self, link: Link) -> float:
         """Forecast the seconds per step of the current level on `link`."""

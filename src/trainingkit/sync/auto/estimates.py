@@ -39,12 +39,14 @@ class JobCosts:
         trial_s: The seconds of a trial step, which is about as long as the optimizer's step.
         code_s: Returns a level's seconds of encoding and decoding per exchange.
         can_hide: Whether this training loop can hide its exchange.
+        finetuning: Whether the run starts from pretrained weights. On a resume, only some hosts may know that.
     """
 
     compute_s: float
     trial_s: float
     code_s: Callable[[Level], float]
     can_hide: bool = False
+    finetuning: bool = False
 
 
 def estimate_costs(
@@ -56,6 +58,7 @@ def estimate_costs(
     embeddings: bool,
     trial_s: float,
     can_hide: bool,
+    finetuning: bool = False,
 ) -> JobCosts:
     """Estimate the costs on the slowest rank. All ranks must call this.
 
@@ -63,12 +66,12 @@ def estimate_costs(
         control: A Gloo group of the ranks that exchange gradients.
         device, codec_device: Where the model and the codec run.
         embeddings: Whether embeddings and the output head are compressed.
-        trial_s, can_hide: This rank's values for `JobCosts`.
+        trial_s, can_hide, finetuning: This rank's values for `JobCosts`.
     """
     flops_per_token = 4 * sum(each.numel() for each in model.parameters()) + 2 * trainable_elements(model)
     tokens, flops = (GPU_TOKENS, GPU_FLOPS) if is_gpu(device) else (CPU_TOKENS, CORE_FLOPS * torch.get_num_threads())
     own = [tokens * flops_per_token / flops, trial_s, GPU_CODEC_SHARE if is_gpu(codec_device) else 1.0, not can_hide]
-    compute_s, trial_s, codec_share, cannot_hide = max_over_ranks(control, own)
+    compute_s, trial_s, codec_share, cannot_hide, any_finetunes = max_over_ranks(control, [*own, finetuning])
     compressed = compressed_names(model, with_embeddings=embeddings) & trainable_by_name(model).keys()
     ranks = dist.get_world_size(control)
     shapes = [shape for name, shape in matrix_shapes(model).items() if name in compressed]
@@ -78,4 +81,4 @@ def estimate_costs(
         passes = EXTRA_PASS_FACTOR if level.normalise or level.density < 1.0 else 1.0
         return 0.0 if level.codec == PLAIN else passes * codec_share * cpu_seconds(level.codec, shapes, ranks)
 
-    return JobCosts(max(MIN_COMPUTE_S, compute_s), trial_s, code_s, not cannot_hide)
+    return JobCosts(max(MIN_COMPUTE_S, compute_s), trial_s, code_s, not cannot_hide, bool(any_finetunes))

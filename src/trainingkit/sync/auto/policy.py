@@ -199,6 +199,7 @@ class AutoSettings:
             loop that neither reads nor writes the weights between steps.
         local_workers: The number of workers that share this host's memory.
         link: The link as measured earlier in this run. It replaces the probe.
+        finetuning: Whether the run starts from pretrained weights.
     """
 
     max_ratio: float | None = None
@@ -210,6 +211,7 @@ class AutoSettings:
     may_hide: bool = True
     local_workers: int = 1
     link: Link | None = None
+    finetuning: bool = False
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:

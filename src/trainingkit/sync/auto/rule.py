@@ -66,6 +66,7 @@ def choose_level(
     trial_s: float | None = None,
     local_steps_margin: float = LOCAL_STEPS_MARGIN,
     current: Level | None = None,
+    finetuning: bool = False,
 ) -> Choice:
     """Return the mildest compression level whose exchange fits into a step.
 
@@ -76,6 +77,8 @@ def choose_level(
         trial_s: The seconds of a trial step, or None if the exchange cannot be hidden.
         local_steps_margin: See `LOCAL_STEPS_MARGIN`.
         current: The level in use, which is kept if it is about as good.
+        finetuning: Whether the weights are pretrained. Hiding then costs no measurable loss, so it ends only if
+            that saves time. The same holds for a change between formats of 4 bits and more.
     """
     options = list_choices(loads, link, window, trial_s)
     if options[0].level.codec == PLAIN and options[0].step_s <= window.compute_s + MIN_WAIT_S:
@@ -87,9 +90,15 @@ def choose_level(
     best = _choose_gradient_level([each for each in options if not is_last_resort(each.level)])
     if best is None or not best.forecast.fits:
         best = min((each for each in options if each is best or is_last_resort(each.level)), key=cost_s)
+    if finetuning and current is not None:
+        # An equivalent number format gains nothing, and compiling its kernels may stall training for seconds.
+        twin = next((each for each in options if each.level == replace(current, hidden=best.level.hidden)), best)
+        best = twin if _is_same_kind(twin.level, best.level) and twin.step_s <= best.step_s else best
     held = next((each for each in options if each.level == current), None)
     if held is not None and cost_s(held) <= cost_s(best) * (1.0 + SWITCH_MARGIN):
         is_as_accurate = options.index(held) < options.index(best) or _is_same_kind(held.level, best.level)
+        if finetuning and held.level.hidden and not best.level.hidden and held.step_s <= best.step_s:
+            is_as_accurate |= is_accurate(held.level) or held.level.codec == best.level.codec
         return held if is_as_accurate else best
     return best
 

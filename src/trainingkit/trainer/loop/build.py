@@ -12,7 +12,7 @@ from torch import nn
 
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS
 from trainingkit.cluster.messages import all_gather_json
-from trainingkit.config.recipe import KitConfig
+from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
@@ -244,6 +244,7 @@ def make_sync(
                 may_hide=config.memory.budget is None and not is_script,
                 local_workers=session.place.local_world_size,
                 link=link,
+                finetuning=isinstance(config, Recipe) and config.model_section().is_pretrained(),
             )
             switching = optimizer if all_agree is None else None
             common["shard_two_ranks"] = shard_two_ranks

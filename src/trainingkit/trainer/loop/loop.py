@@ -182,6 +182,8 @@ class Loop:
             events.notify("abort", f"Step {state.step} was aborted: {result.reason}.")
         for text in result.stats.events:
             events.notify("sync", text)
+        if self.session.contention.notices:
+            events.notify("device", self.session.contention.notices.pop())
         self._adapt_for_next_step(attempt, result, metrics)
         if runtime.journal is not None:
             runtime.saving.journal_step(state.step, result)

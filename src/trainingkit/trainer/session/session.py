@@ -18,11 +18,12 @@ import torch.distributed as dist
 
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
 from trainingkit.cluster.backends import WITH_NCCL, agree_backends, check_nccl, keep_survivors_alive
+from trainingkit.cluster.contention import ContentionMonitor
 from trainingkit.cluster.devices import DeviceChoice, agree_device
 from trainingkit.cluster.disks import Disks, detect_disks
 from trainingkit.cluster.groups import GROUP_SOCKETS, close_groups, new_group
 from trainingkit.cluster.interface import own_address
-from trainingkit.cluster.machine import has_fast_bf16, host_key, threads_per_worker
+from trainingkit.cluster.machine import has_fast_bf16, host_key, thread_limit, threads_per_worker
 from trainingkit.cluster.membership.liveness import PeerWatch
 from trainingkit.cluster.membership.membership import Elastic, Membership
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
@@ -50,9 +51,10 @@ from trainingkit.trainer.session.liveness import (
     joining_place,
     start_membership,
 )
-from trainingkit.tuning import Tuner, Winner, users_cache
+from trainingkit.tuning import Tuner, TuningBudget, Winner, users_cache
 
 TUNING_NOTICE = "Autotuning for this machine; the results are cached for later runs."
+THREADS_CHOICE = "threads per worker"
 RUNS = Path("runs")
 _OPENED = itertools.count()
 """Numbers this process's sessions, so that a restarted script gets the same run folder for each."""
@@ -79,6 +81,8 @@ class Session:
         joins: For a worker that has yet to join a running job, its run folder. `run` is a temporary one until then.
         on_close: Releases the log file and the folder lock.
         on_leave: Destroys the process groups.
+        tuning_budget: Limits all measurements before the first step, also those that are made without `tuner`.
+        contention: Notices other work on the CPUs.
     """
 
     place: Place
@@ -101,6 +105,8 @@ class Session:
     joins: RunFolder | None = None
     on_close: Callable[[], None] = lambda: None
     on_leave: Callable[[], None] = lambda: None
+    tuning_budget: TuningBudget = dataclasses.field(default_factory=TuningBudget)
+    contention: ContentionMonitor = dataclasses.field(default_factory=ContentionMonitor)
 
     @property
     def rank(self) -> int:
@@ -242,7 +248,7 @@ def open_session(
         closing.callback(to_file(folder.log(place.rank)))
         if config.run.deterministic:
             closing.enter_context(deterministic_algorithms())
-        session = _set_up(config, folder, joined, place, chosen, disks, capture=capture)
+        session = _set_up(config, folder, joined, place, chosen, disks, closing, capture=capture)
         membership = start_membership(config, elastic, rendezvous, session.device) if rendezvous else None
         if membership is not None:
             closing.callback(membership.close)
@@ -282,7 +288,7 @@ def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *,
             capture_output(log, keep_stdout=place.local_rank == 0)
         if config.run.deterministic:
             closing.enter_context(deterministic_algorithms())
-        session = _set_up(config, scratch, None, place, chosen, Disks.single(), capture=False)
+        session = _set_up(config, scratch, None, place, chosen, Disks.single(), closing, capture=False)
         membership = joining_membership(config, elastic, place, session.device)
         closing.callback(membership.close)
         return dataclasses.replace(
@@ -302,6 +308,7 @@ def _set_up(
     place: Place,
     chosen: DeviceChoice,
     disks: Disks,
+    closing: contextlib.ExitStack,
     *,
     capture: bool,
 ) -> Session:
@@ -314,14 +321,18 @@ def _set_up(
     if capture:
         capture_output(folder.log(place.rank), keep_stdout=place.local_rank == 0)
     threads, cores = _choose_threads(config.run.threads, place)
+    notes = [("device", note) for note in (chosen.note, _thread_note(config.run.threads, threads, folder)) if note]
+    contention = ContentionMonitor()
     if device.type == "cpu":
         keep_freed_memory()
+        if config.run.threads is not None:  # Otherwise the threads are the script's.
+            closing.enter_context(contention.watching(threads))
     compute, why = choose_compute(config.precision, device, cpu_has_bf16=has_fast_bf16())
     attempt = max(all_gather_json(_next_attempt(folder) if disks.is_leader else 1, group))
     reconcile_folders(folder, disks, group)
     if place.rank == 0:
         with folder.written():
-            decisions.record(folder.decisions, step=0, choice="threads per worker", value=threads, reason=cores)
+            decisions.record(folder.decisions, step=0, choice=THREADS_CHOICE, value=threads, reason=cores)
             decisions.record(folder.decisions, step=0, choice="compute type", value=compute, reason=why)
     return Session(
         place=place,
@@ -337,7 +348,8 @@ def _set_up(
         data_per_host=isinstance(config, Recipe) and config.data_section().per_host,
         mesh=build_mesh(config, place, device),
         tuner=make_tuner(folder, place, shown=config.run.log_every > 0) if config.run.tune else None,
-        notes=(("device", chosen.note),) if chosen.note else (),
+        notes=tuple(notes),
+        contention=contention,
         loss_group=own_group() if is_gpu(device) else None,
         on_leave=joined.leave if joined else lambda: None,
     )
@@ -369,8 +381,29 @@ def _choose_threads(wanted: int | None, place: Place) -> tuple[int, str]:
         return torch.get_num_threads(), "set by the script"
     threads = threads_per_worker(place.local_world_size, wanted=wanted)
     torch.set_num_threads(threads)
+    if not wanted and threads == thread_limit():
+        return threads, "set by OMP_NUM_THREADS"
     users = f"{place.local_world_size} workers share" if place.local_world_size > 1 else "1 worker has"
     return threads, "set in the recipe" if wanted else f"{users} this host's cores"
+
+
+def _thread_note(wanted: int | None, threads: int, folder: RunFolder) -> str:
+    """Return a line for the user if `OMP_NUM_THREADS` is too high, or changes the thread count of a resumed run."""
+    limit = thread_limit()
+    if wanted != 0 or limit is None:
+        return ""
+    if threads < limit:
+        return (
+            f"Note: OMP_NUM_THREADS is {limit}, but a worker's share of the CPUs is {threads}. "
+            f"To exceed it, set run.threads={limit}."
+        )
+    earlier = [row.get("value") for row in decisions.read(folder.decisions) if row.get("choice") == THREADS_CHOICE]
+    if not earlier or earlier[-1] == threads:
+        return ""
+    return (
+        f"Note: OMP_NUM_THREADS changes the threads per worker from {earlier[-1]} to {threads}, so sums may be rounded "
+        f"differently. To prevent that, set run.threads={earlier[-1]}."
+    )
 
 
 def _agree_on_run_folder(joined: JoinedRanks | None, number: int, config: KitConfig, place: Place) -> Path:
@@ -484,7 +517,7 @@ def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False)
     def note(winner: Winner) -> None:
         if not is_rank_zero:
             return
-        reason = "no other candidate matches the reference result"
+        reason = "no other candidate " + ("matches the reference result" if winner.refused else "was timed")
         if winner.instead_of:
             reason = f"{winner.speedup:.3g} times as fast as {winner.instead_of}"
         with run.written():

@@ -220,7 +220,8 @@ class _KernelChooser:
 
     def _time(self, fusion: Fusion, tokens: int) -> Winner:
         choice = self._make_tuning_choice(fusion, tokens)
-        return self._tuner.winners[choice.name] if self._tuner.choose(choice) else Winner(fusion.name, REFERENCE)
+        taken = self._tuner.choose(choice, self._session.tuning_budget)
+        return self._tuner.winners[choice.name] if taken else Winner(fusion.name, REFERENCE)
 
     def _verify(self, fusion: Fusion, device: torch.device) -> Winner:
         actual, expected = (self._candidate(fusion, name, CHECKED_TOKENS, device)() for name in (FUSED, REFERENCE))

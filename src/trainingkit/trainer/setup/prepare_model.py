@@ -63,7 +63,7 @@ from trainingkit.trainer.memory_model import MemoryModel, device_capacity, strea
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
 from trainingkit.trainer.state.rng import seed_all
-from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run
+from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run, with_tuning_budget
 from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacle, format_features, missing_compiler
 from trainingkit.trainer.tuning.compute_dtype import choose_compute_dtype, expects_bf16
 
@@ -123,6 +123,8 @@ def prepare_model(
     Raises:
         ConfigError: If the settings are incompatible with each other or with the model.
     """
+    if isinstance(config, Recipe) and corpus is not None and not tune_ahead:
+        session = with_tuning_budget(config, session, model, corpus)
     session = choose_compute_dtype(model, config, session, corpus)
     observed = (
         model_features(model) | format_features(config, session) | ({Feature.ATTACH} if corpus is None else set())

@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
+import torch
 
+from trainingkit.cluster.contention import ContentionMonitor
 from trainingkit.cluster.devices import agree_device
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.answers import Answer, Answers
@@ -29,8 +31,8 @@ MAX_NEW_TOKENS, ANSWER_SECONDS = 64, 10.0
 """The limits of one answer."""
 REASONING_TOKENS, REASONING_CHARS = 448, 240
 """The further tokens for a prompt whose answer in the data has reasoning, and how much reasoning is shown."""
-TIME_SHARE, MIN_SECONDS, MAX_SECONDS = 0.05, 5.0, 30.0
-"""Prompts after the first are answered only within this share of the training time, which has these bounds."""
+TIME_SHARE, MIN_SECONDS, MAX_SECONDS = 0.015, 3.0, 30.0
+"""All answers together get this share of the training time, within these bounds."""
 CANDIDATES, SHORT_PROMPT_TOKENS = 32, 256
 """Among this many validation samples, those with short prompts are used first."""
 TEXT_PROMPT_TOKENS = 32
@@ -70,9 +72,11 @@ def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> A
     left_s = min(max(TIME_SHARE * training_s, MIN_SECONDS), MAX_SECONDS)
     rows: list[Answer] = []
     for prompt in prompts:
-        began_s = time.monotonic()
-        before = _answer(base, _base_ids(prompt, tuned, base), prompt)
-        rows.append(Answer(prompt.text, before, _answer(tuned, list(prompt.ids), prompt), prompt.reference))
+        began_s, limit_s = time.monotonic(), min(ANSWER_SECONDS, left_s / 2)
+        with ContentionMonitor().watching(torch.get_num_threads()):
+            before = _answer(base, _base_ids(prompt, tuned, base), prompt, limit_s)
+            after = _answer(tuned, list(prompt.ids), prompt, limit_s)
+        rows.append(Answer(prompt.text, before, after, prompt.reference))
         spent_s = time.monotonic() - began_s
         left_s -= spent_s
         if left_s < spent_s and len(rows) < len(prompts):
@@ -139,9 +143,9 @@ def _base_ids(prompt: Prompt, tuned: TextModel, base: TextModel) -> list[int]:
     return base.tokenizer.encode(tuned.tokenizer.decode(list(prompt.ids)), add_special_tokens=False)
 
 
-def _answer(model: TextModel, ids: list[int], prompt: Prompt) -> str:
+def _answer(model: TextModel, ids: list[int], prompt: Prompt, limit_s: float) -> str:
     limit = MAX_NEW_TOKENS + REASONING_TOKENS * prompt.has_reasoning
-    text, stopped = model.generate(ids, max_new_tokens=limit, temperature=0.0, max_seconds=ANSWER_SECONDS)
+    text, stopped = model.generate(ids, max_new_tokens=limit, temperature=0.0, max_seconds=limit_s)
     shown = _format_reply(model.parse(ids, text))
     return shown if stopped else f"{shown.rstrip()} …"
 

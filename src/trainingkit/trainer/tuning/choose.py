@@ -25,16 +25,22 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.registry import Registry
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.parallel.blocks import outline_model
+from trainingkit.device import is_gpu
+from trainingkit.parallel.blocks import count_parameters, outline_model
 from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.sync.auto.estimates import CORE_FLOPS, GPU_FLOPS
 from trainingkit.sync.transport import first_rank_first
-from trainingkit.trainer.session.session import Session, print_notice
+from trainingkit.trainer.session.session import THREADS_CHOICE, Session, print_notice
 from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
-from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, describe_environment, measure
+from trainingkit.tuning import Choice, ChoiceCache, Tuner, TuningBudget, Winner, describe_environment, measure
 
 RUN_CHOICES: Registry[type[RunChoice]] = Registry("choice of a run", "trainingkit.trainer.tuning.kinds")
 MIN_MICRO_BATCHES = 200
 """Runs with fewer micro-batches are not tuned, since estimating their duration already costs two."""
+TYPICAL_TOKENS = 256
+"""The assumed mean length of samples that have no fixed length."""
+MIN_GPU_TUNING_S = 60.0
+"""The tuning budget of a short run on a GPU, whose trials include compiling kernels."""
 T = TypeVar("T")
 
 
@@ -64,6 +70,18 @@ class RunChoice(Protocol):
         ...
 
 
+def with_tuning_budget(recipe: Recipe, session: Session, model: nn.Module, corpus: Corpus) -> Session:
+    """Return the session with a tuning budget for the run's duration, which is estimated from FLOP."""
+    tokens = corpus.info.seq_len or TYPICAL_TOKENS
+    tokens = min(tokens, TYPICAL_TOKENS) if corpus.info.variable_length else tokens
+    per_step = recipe.batch.global_size or recipe.samples_per_step(session.data_ranks)
+    samples = (recipe.run.steps or 0) * per_step / session.world_size
+    flop = (4 if recipe.freezes_weights else 6) * count_parameters(model) * tokens * samples
+    if is_gpu(session.device):
+        return dataclasses.replace(session, tuning_budget=TuningBudget(flop / GPU_FLOPS, MIN_GPU_TUNING_S))
+    return dataclasses.replace(session, tuning_budget=TuningBudget(flop / (CORE_FLOPS * session.threads)))
+
+
 def choose_for_run(
     recipe: Recipe, session: Session, model: nn.Module, corpus: Corpus, *, ahead: bool = False
 ) -> Session:
@@ -91,6 +109,7 @@ class _RunTuner:
         self.first = first
         self._session = first.session
         self._tuner = tuner
+        self._budget = first.session.tuning_budget
         self._ahead = ahead
         self._run_s: float | None = math.inf if ahead else None
         self._run_choices = ChoiceCache(first.session.run.choices)
@@ -112,10 +131,12 @@ class _RunTuner:
         winner = self._host_winner(self._tuner.find(choice))
         if winner is None:
             run_s = self._run_seconds()
-            if not self._all_agree(self._ahead or (run_s > 0 and kind.is_worth_benchmarking(run_s))):
+            can_afford = run_s > 0 and self._budget.left_s > 0 and kind.is_worth_benchmarking(run_s)
+            if not self._all_agree(self._ahead or can_afford):
                 self._record_default(name, "the run is too short to repay the time for tuning")
                 return
-            self._apply(kind, choice, self._benchmark(choice))
+            with self._budget.spending() as limit_s:
+                self._apply(kind, choice, self._benchmark(choice, limit_s))
             return
         untuned_run_s = self.first.micro_batches * self.first.repeats * winner.seconds * winner.speedup
         if self._all_agree(self._ahead or kind.repays_startup(winner, untuned_run_s)):
@@ -156,7 +177,7 @@ class _RunTuner:
                 *(choice.name, original.taken, choice.usual, obstacle),
             )
 
-    def _benchmark(self, choice: Choice) -> Winner | None:
+    def _benchmark(self, choice: Choice, limit_s: float) -> Winner | None:
         """Benchmark on all ranks at once, as in training. One rank compiles first to fill the compiler cache."""
         if self._session.rank == 0 and self.first.recipe.run.log_every:
             print_notice(f"Measuring {choice.name} on the first batch ...")
@@ -172,7 +193,7 @@ class _RunTuner:
                 compiled_s = time.perf_counter() - begin_s
 
             first_rank_first(self._session.group, compile_all)
-        own = self._try_trial(lambda: measure(choice))
+        own = self._try_trial(lambda: measure(choice, limit_s - compiled_s))
         if own is not None:
             own = dataclasses.replace(
                 own, first_s=max(own.first_s, compiled_s), measured_s=time.perf_counter() - begin_s
@@ -180,7 +201,9 @@ class _RunTuner:
         winner = self._host_winner(own)
         if winner is not None:
             self._tuner.measured_s += winner.measured_s
-            if self._session.place.local_rank == 0:
+            # The best thread count beside other work would mislead a later run on the idle machine.
+            is_transient = choice.name == THREADS_CHOICE and self._session.contention.is_backing_off
+            if self._session.place.local_rank == 0 and (self._ahead or not is_transient):
                 self._tuner.keep(choice, winner)
         return winner
 
@@ -198,6 +221,7 @@ class _RunTuner:
                 self._gather(self._try_trial(self.first.seconds)) if count >= MIN_MICRO_BATCHES else [None]
             )
             self._run_s = 0.0 if None in seconds else count * float(max(seconds))
+            self._budget.run_s = self._run_s or self._budget.run_s
         return self._run_s
 
     def _try_trial(self, trial: Callable[[], T]) -> T | None:

@@ -134,7 +134,8 @@ def _time_dtypes(first: FirstBatch, tuner: Tuner) -> list[str]:
     trained = sum(each.numel() for each in first.model.parameters() if each.requires_grad)
     case = f"{first.case}, {first.session.threads} threads, {trained} trained, {section.weights}, {section.frozen}"
     candidates = {dtype: _trial_step(first, dtype) for dtype in ("fp32", "bf16")}
-    tuner.choose(Choice(CHOICE, candidates, "fp32", case=case, sources=SOURCES, min_gain=MIN_GAIN, needs_all=True))
+    choice = Choice(CHOICE, candidates, "fp32", case=case, sources=SOURCES, min_gain=MIN_GAIN, needs_all=True)
+    tuner.choose(choice, first.session.tuning_budget)
     winner = tuner.winners[CHOICE]
     if winner.refused:
         return [winner.taken, "the trial of the other dtype failed; see the log"]

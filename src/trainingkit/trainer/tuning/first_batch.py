@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.cluster.contention import sleeping_waits
 from trainingkit.compat.tensors import tree_flatten, tree_leaves, tree_unflatten
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE
@@ -108,11 +109,17 @@ class FirstBatch:
         return loss.detach(), gradients
 
     def seconds(self) -> float:
-        """Time one micro-batch after a warm-up pass."""
-        self.step()
-        begin = time.perf_counter()
-        self.step()[0].item()
-        return (time.perf_counter() - begin) * self.repeats
+        """Time one micro-batch after a warm-up pass.
+
+        On a CPU, this counts only the time in which this thread computes. Other work would make a short run look long
+        enough for a compilation, which that work slows down just as much.
+        """
+        clock = time.thread_time if self.session.device.type == "cpu" else time.perf_counter
+        with sleeping_waits():
+            self.step()
+            begin = clock()
+            self.step()[0].item()
+            return (clock() - begin) * self.repeats
 
     def clean_up_failed_step(self) -> None:
         """Release the gradients and memory of a step that raised an exception."""

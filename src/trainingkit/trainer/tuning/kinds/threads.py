@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from trainingkit.cluster.machine import usable_cores
+from trainingkit.cluster.machine import thread_limit, usable_cores
 from trainingkit.trainer.tuning.choose import RUN_CHOICES
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch
 from trainingkit.tuning import Choice, Winner
@@ -34,6 +34,8 @@ class Threads:
         """Return why the thread count cannot be tuned, or None."""
         if self._first.recipe.run.threads:
             return "run.threads is set"
+        if thread_limit():
+            return "OMP_NUM_THREADS is set"
         if self._first.session.device.type != "cpu":
             return "training runs on a GPU"
         return None if len(self._thread_counts) > 1 else "each worker has one core"
