@@ -168,7 +168,7 @@ def test_timed_choices_are_cached_and_a_resumed_run_keeps_its_own(train, tmp_pat
     stored = tmp_path / "run" / "choices.json"
     for path in (stored, tmp_path / "cache" / "trainingkit" / "tuning" / "choices.json"):
         choices = json.loads(path.read_text())
-        assert {row["winner"]["choice"] for row in choices.values()} >= {"LoRA", "gated MLP", "RMSNorm"}
+        assert {row["winner"]["choice"] for row in choices.values()} >= {"LoRA", "gated MLP", "RMSNorm", "attention"}
         assert not any(row["winner"]["refused"] for row in choices.values())
     choices = json.loads(stored.read_text())
     for row in choices.values():

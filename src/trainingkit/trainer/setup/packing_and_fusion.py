@@ -34,6 +34,7 @@ from trainingkit.models.fused import (
     FUSED,
     GATED_MLP,
     LORA,
+    MERGED,
     REFERENCE,
     Fusion,
     find_fusions,
@@ -41,12 +42,22 @@ from trainingkit.models.fused import (
 )
 from trainingkit.models.packing import Form, remove_padding
 from trainingkit.models.packing.attention import avoid_math_attention
+from trainingkit.models.packing.tiled import find_tiled_attention
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.compiling import format_features, missing_compiler
-from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, describe_environment, max_relative_error, users_cache
+from trainingkit.tuning import (
+    MIN_GAIN,
+    Choice,
+    ChoiceCache,
+    Tuner,
+    Winner,
+    describe_environment,
+    max_relative_error,
+    users_cache,
+)
 
 TOLERANCE = {"fp32": 1e-4, "bf16": 3e-2, "fp16": 5e-3}
 """The relative error of a fused layer's output and gradients that rounding can explain."""
@@ -107,11 +118,13 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
         return None
     if obstacle := _fusion_obstacle(model, config, on_mesh=session.mesh is not None):
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
-    chooser, fusions = _KernelChooser(model, config, session), find_fusions(model)
+    chooser, fusions = _KernelChooser(model, config, session), find_fusions(model, config.run.fused_version)
     has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
     has_layer_formats |= Feature.FP8 in features_of(config, 1)
     if has_layer_formats:  # Those layers replace the matmuls.
-        fusions = [fusion for fusion in fusions if fusion.name not in (LORA, GATED_MLP, FP16_LINEAR)]
+        fusions = [fusion for fusion in fusions if fusion.name not in (LORA, MERGED, GATED_MLP, FP16_LINEAR)]
+    if chooser.is_timed and config.run.fused_version > 1 and session.compute == "fp32" and not is_gpu(session.device):
+        fusions += find_tiled_attention(model)
     used: dict[str, list[str]] = {}
     for fusion in fusions:
         implementation = chooser.choose(fusion)
@@ -122,7 +135,8 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
     if has_layer_formats and lines:
         lines.append("Linear layers are not fused, because each has its own number format.")
     elif any(hasattr(each, "lora_A") for each in model.modules()) and all(each.name != LORA for each in fusions):
-        lines.append("LoRA is not fused, which needs linear layers without dropout, DoRA or quantization.")
+        limits = ", and with run.fused_version = 1 without dropout or quantization" * (config.run.fused_version == 1)
+        lines.append(f"LoRA is not fused, which needs linear layers without DoRA{limits}.")
     if not lines and config.run.fused_kernels == "on":
         return "Note: run.fused_kernels finds no layer in this model that has a fused form."
     return " ".join(lines) or None
@@ -136,7 +150,7 @@ def fuse_unchecked(model: nn.Module, config: KitConfig) -> None:
         and config.run.compile != "on"
         and not _fusion_obstacle(model, config, on_mesh=on_mesh)
     ):
-        for fusion in find_fusions(model):
+        for fusion in find_fusions(model, config.run.fused_version):
             fusion.install(FUSED)
 
 
@@ -178,14 +192,14 @@ class _KernelChooser:
         self._session = session
         self._weights = config.precision.weights
         is_large = sum(each.numel() for each in model.parameters()) >= MIN_TIMED_PARAMETERS
-        self._is_timed = is_large and config.run.fused_kernels == "auto"
+        self.is_timed = is_large and config.run.fused_kernels == "auto"
         self._tuner = session.tuner or Tuner(users_cache())
         self._run_choices = ChoiceCache(session.run.choices)
         self._resumed: dict[tuple[str, type], Winner] = {}
 
     def choose(self, fusion: Fusion) -> str:
         """Return the name of the implementation to install."""
-        if not self._is_timed or fusion.name == FP16_LINEAR:  # That form is for memory, and is never faster.
+        if not self.is_timed or fusion.name == FP16_LINEAR:  # That form is for memory, and is never faster.
             return self._run_trials(fusion, ()).taken
         device = self._session.device
         sizes = (GPU_TIMED_TOKENS, MIN_GPU_TIMED_TOKENS) if is_gpu(device) else (CPU_TIMED_TOKENS,)
@@ -240,14 +254,14 @@ class _KernelChooser:
         return Choice(
             fusion.name,
             candidates,
-            usual=FUSED,
-            min_gain=GPU_MIN_GAIN if is_gpu(device) else CPU_MIN_GAIN,
+            usual=FUSED if fusion.saves_memory else REFERENCE,
+            min_gain=(GPU_MIN_GAIN if is_gpu(device) else CPU_MIN_GAIN) if fusion.saves_memory else MIN_GAIN,
             needs_all=True,
             device=str(device),
             case=f"{fusion.case}, {self._session.compute}, {describe_versions(('transformers', 'peft'))}{size}",
             reference=reference,
             tolerance=self._tolerance(fusion),
-            sources=("trainingkit.models.fused",),
+            sources=(type(fusion).__module__, "trainingkit.models.fused_linear"),
             budget_s=0.05,  # The first step is waiting.
         )
 
