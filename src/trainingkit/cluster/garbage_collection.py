@@ -7,8 +7,10 @@ allocations, for example during a snapshot.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import gc
 import sys
+from collections.abc import Iterator
 
 DEFAULT_THRESHOLD, DEFERRED_THRESHOLD = 10, 1000
 """Values of the generation-2 threshold of `gc.set_threshold`."""
@@ -36,6 +38,17 @@ def resume_full_collections() -> None:
     """Undo `defer_full_collections`. A threshold that the user has set is kept."""
     _replace_threshold(0, IMPORT_THRESHOLD, DEFAULT_YOUNG_THRESHOLD)
     _replace_threshold(2, DEFERRED_THRESHOLD, DEFAULT_THRESHOLD)
+
+
+@contextlib.contextmanager
+def without_full_collections() -> Iterator[None]:
+    """Defer full collections in a block that builds a model."""
+    is_deferred = _replace_threshold(2, DEFAULT_THRESHOLD, DEFERRED_THRESHOLD)
+    try:
+        yield
+    finally:
+        if is_deferred:
+            _replace_threshold(2, DEFERRED_THRESHOLD, DEFAULT_THRESHOLD)
 
 
 def freeze_gc() -> None:

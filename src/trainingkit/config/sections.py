@@ -49,7 +49,7 @@ class RunSection(Section):
     threads: int | None = Field(
         default=0,
         ge=0,
-        description="CPU threads per worker; 0 divides the host's cores among workers; `attach` keeps torch's setting",
+        description="CPU threads per worker; 0 divides the cores, up to `OMP_NUM_THREADS`; `attach` keeps torch's",
     )
     tune: bool = Field(
         default=True,

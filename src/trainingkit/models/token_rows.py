@@ -52,9 +52,13 @@ def rows_to_train(model: Any) -> dict[str, list[int]]:
     if not known | inputs | targets:
         return {}
     embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    unpredictable = _untrained(head.weight, targets) if isinstance(head, nn.Linear) else set()
+    if isinstance(head, nn.Linear) and head.weight is embedding.weight and len(inputs | targets) <= EXACT_TOKENS:
+        untrained = _untrained(head.weight, inputs | targets)  # One pass over a tied matrix serves both.
+        unpredictable, alike = untrained & targets, untrained & inputs
+    else:
+        unpredictable = _untrained(head.weight, targets) if isinstance(head, nn.Linear) else set()
+        alike = _untrained(embedding.weight, inputs)
     # Adapters can tell one untrained input from all trained ones, but not from a second untrained one.
-    alike = _untrained(embedding.weight, inputs)
     tokens = sorted(known | unpredictable | (alike if len(alike) > 1 else set()))
     if not tokens:
         return {}

@@ -38,3 +38,13 @@ def test_all_implementations_compute_the_same_update() -> None:
     assert torch.equal(found[update.RECIPE], found[update.FUSED])
     for name in (update.LOOP, update.RECIPE_8BIT):
         assert (found[name] - found[update.FUSED]).norm() < 1e-3 * moved, name
+
+
+@pytest.mark.slow
+def test_busy_compares_the_default_with_fixed_thread_counts(tmp_path: Path) -> None:
+    argv = ["bench", "update", "--busy", "1", "--minutes", "0.01", "--json", "busy.json"]
+    done = run_cli(argv, cwd=tmp_path, deadline_s=110)
+    assert done.code in (0, 1), done.stderr
+    result = read(tmp_path / "busy.json")
+    assert [check.name for check in result.checks] == ["default_vs_best_threads"]
+    assert {update.DEFAULT, "run.threads=1"} <= {row["way"] for row in result.rows}

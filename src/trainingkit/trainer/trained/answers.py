@@ -16,6 +16,7 @@ import torch
 
 from trainingkit.cluster.contention import ContentionMonitor
 from trainingkit.cluster.devices import agree_device
+from trainingkit.cluster.garbage_collection import without_full_collections
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.answers import Answer, Answers
 from trainingkit.core.errors import ModelError
@@ -33,6 +34,8 @@ REASONING_TOKENS, REASONING_CHARS = 448, 240
 """The further tokens for a prompt whose answer in the data has reasoning, and how much reasoning is shown."""
 TIME_SHARE, MIN_SECONDS, MAX_SECONDS = 0.015, 3.0, 30.0
 """All answers together get this share of the training time, within these bounds."""
+BASE_SHARE = 0.4
+"""The base model's share of the time for a prompt. It generates faster without the adapters."""
 CANDIDATES, SHORT_PROMPT_TOKENS = 32, 256
 """Among this many validation samples, those with short prompts are used first."""
 TEXT_PROMPT_TOKENS = 32
@@ -56,6 +59,11 @@ def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> A
     Raises:
         TrainingKitError: If a model or the data cannot be loaded, or there is no prompt.
     """
+    with without_full_collections(), ContentionMonitor().watching(torch.get_num_threads()):
+        return _answer_prompts(run, parameters, min(max(TIME_SHARE * training_s, MIN_SECONDS), MAX_SECONDS))
+
+
+def _answer_prompts(run: RunFolder, parameters: int, left_s: float) -> Answers:
     recipe = load_run_recipe(run)
     device = agree_device("cpu" if recipe.run.device == "cpu" else "auto", None).device
     if device.type == "cpu":
@@ -69,13 +77,11 @@ def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> A
     with _without_progress_bars():
         base = base_of(tuned, None)
     notes = ["Before training is the base model without `lora.adapter`."] if recipe.lora.adapter else []
-    left_s = min(max(TIME_SHARE * training_s, MIN_SECONDS), MAX_SECONDS)
     rows: list[Answer] = []
     for prompt in prompts:
-        began_s, limit_s = time.monotonic(), min(ANSWER_SECONDS, left_s / 2)
-        with ContentionMonitor().watching(torch.get_num_threads()):
-            before = _answer(base, _base_ids(prompt, tuned, base), prompt, limit_s)
-            after = _answer(tuned, list(prompt.ids), prompt, limit_s)
+        began_s = time.monotonic()
+        before = _answer(base, _base_ids(prompt, tuned, base), prompt, BASE_SHARE * left_s)
+        after = _answer(tuned, list(prompt.ids), prompt, (1 - BASE_SHARE) * left_s)
         rows.append(Answer(prompt.text, before, after, prompt.reference))
         spent_s = time.monotonic() - began_s
         left_s -= spent_s
@@ -145,7 +151,7 @@ def _base_ids(prompt: Prompt, tuned: TextModel, base: TextModel) -> list[int]:
 
 def _answer(model: TextModel, ids: list[int], prompt: Prompt, limit_s: float) -> str:
     limit = MAX_NEW_TOKENS + REASONING_TOKENS * prompt.has_reasoning
-    text, stopped = model.generate(ids, max_new_tokens=limit, temperature=0.0, max_seconds=limit_s)
+    text, stopped = model.generate(ids, max_new_tokens=limit, temperature=0.0, max_seconds=min(ANSWER_SECONDS, limit_s))
     shown = _format_reply(model.parse(ids, text))
     return shown if stopped else f"{shown.rstrip()} …"
 
