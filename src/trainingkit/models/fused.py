@@ -423,10 +423,10 @@ def _is_partial_rotary(function: Any) -> bool:
 
 
 def _rotate(x: Tensor, cos: Tensor, first_sin: Tensor, second_sin: Tensor, sign: int) -> Tensor:
-    output, half = x * cos, x.shape[-1] // 2
-    first, second = x.chunk(2, -1)
-    output[..., :half].addcmul_(second, first_sin, value=-sign)
-    output[..., half:].addcmul_(first, second_sin, value=sign)
+    output = x * cos
+    (first, second), halves = x.chunk(2, -1), output.chunk(2, -1)
+    halves[0].addcmul_(second, first_sin, value=-sign)
+    halves[1].addcmul_(first, second_sin, value=sign)
     return output
 
 

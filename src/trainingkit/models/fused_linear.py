@@ -41,12 +41,14 @@ class LayerOptions(NamedTuple):
     Args:
         matmul: Multiplies by the weight, if that is quantized.
         observers: For the matmuls with the weight, A and B, in that order.
+        scales_in_matmul: Whether backward passes `scale` to its matmuls, which saves kernels and rounds differently.
     """
 
     matmul: FrozenMatmul | None
     observers: tuple[Observer | None, ...]
     scale: float = 0.0
     dropout: float = 0.0
+    scales_in_matmul: bool = True
 
 
 class Operands(NamedTuple):
@@ -111,11 +113,14 @@ def without_autocast(device_type: str) -> contextlib.AbstractContextManager[Any]
 def maybe_compiled(function: F, compiled: bool) -> F:
     """Return `function`, compiled for a dynamic number of tokens if `compiled` is set."""
 
+    if not compiled:
+        return function
+
     def call_compiled(*args: Any) -> Any:
         # Without detaching, each combination of `requires_grad` would be compiled.
         return _compile(function)(*(each.detach() if isinstance(each, Tensor) else each for each in args))
 
-    return cast(F, call_compiled) if compiled else function
+    return cast(F, call_compiled)
 
 
 @functools.cache
@@ -143,7 +148,7 @@ def _lora_operands(layer: Any, version: int) -> Operands | None:
     if base is None or _parameter(b, "bias") is not None or not is_plain(a_weight):
         return None
     observers = (*base.options.observers, _observer(a), _observer(b))
-    options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate)
+    options = LayerOptions(base.options.matmul, observers, layer.scaling[name], rate, version > 1)
     return Operands(base.weight, base.bias, a_weight, _parameter(b, "weight"), options)
 
 
@@ -179,7 +184,8 @@ class _FusedLinear(torch.autograd.Function):
         """Return the layers' outputs in the dtype of autocast, or else of `x`."""
         options, activation, compiled = ctx.settings = settings
         count, device = len(options), x.device.type
-        weights, biases, a, b = (tensors[start : start + count] for start in range(0, len(tensors), count))
+        weights, biases = tensors[:count], tensors[count : 2 * count]
+        a, b = tensors[2 * count : 3 * count], tensors[3 * count :]
         dtype = ctx.dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else x.dtype
         shape = ctx.shape = x.shape
         x, up = _cast(x.flatten(0, -2), dtype), None if up is None else _cast(up.flatten(0, -2), dtype)
@@ -189,7 +195,7 @@ class _FusedLinear(torch.autograd.Function):
             inputs = x if up is None else maybe_compiled(_gated_product, compiled)(x, up, activation)
             outputs = [_project(inputs, *layer) for layer in zip(weights, biases, options, strict=True)]
             for group in groups:
-                scale, dropout = options[group[0]][2:]
+                _, _, scale, dropout, _ = options[group[0]]
                 dropped, mask = apply_dropout(inputs, dropout) if dropout else (inputs, None)
                 low_rank = linear(dropped, _cast(_join([a[index] for index in group], 0), dtype))
                 for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
@@ -210,14 +216,17 @@ class _FusedLinear(torch.autograd.Function):
         low_ranks, masks = saved[3 * count :: 2], saved[3 * count + 1 :: 2]
         _, needs_x, needs_up, *needed = ctx.needs_input_grad
         rows = [each.flatten(0, -2) for each in gradients]
-        grad_weights, grad_biases, grad_a, grad_b = (cast(list[Any], [None] * count) for _ in range(4))
+        unset: list[Any] = [None] * count
+        grad_weights, grad_biases, grad_a, grad_b = unset[:], unset[:], unset[:], unset[:]
         grad_up, grad_low_ranks = None, []
         with without_autocast(rows[0].device.type):
             grad_x = _input_gradient(rows, weights, options) if needs_x or up is not None else None
-            for group, mask in zip(ctx.groups, masks, strict=True):
-                scale, dropout = options[group[0]][2:]
-                parts = [torch.mm(rows[index], _cast(b[index], dtype)) for index in group]
-                grad_low_ranks.append(_join(parts, 1).mul_(scale / (1 - dropout)))
+            for group, low_rank, mask in zip(ctx.groups, low_ranks, masks, strict=True):
+                parts = []
+                for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
+                    grad_part, grad_b[index] = _b_backward(rows[index], part, b[index], options[index])
+                    parts.append(grad_part)
+                grad_low_ranks.append(_join(parts, 1))
                 if grad_x is not None:
                     operands = grad_low_ranks[-1], _cast(_join([a[index] for index in group], 0), dtype)
                     grad_x = grad_x.addmm_(*operands) if mask is None else grad_x.addcmul_(torch.mm(*operands), mask)
@@ -228,18 +237,12 @@ class _FusedLinear(torch.autograd.Function):
                     observe(x, weights[index], gradient)
                 grad_weights[index] = torch.mm(gradient.t(), x) if needed[index] else None
                 grad_biases[index] = gradient.sum(0) if needed[count + index] else None
-            for group, low_rank, mask, grad_low_rank in zip(ctx.groups, low_ranks, masks, grad_low_ranks, strict=True):
-                kept, size = x if mask is None else x * mask, len(group)
-                if any(needed[2 * count + index] for index in group):
-                    grad_a[group.start : group.stop] = _split(torch.mm(grad_low_rank.t(), kept), size, 0)
-                for index, part in zip(group, _split(low_rank.t(), size, 0), strict=True):
-                    _, (_, observe_a, observe_b), scale, _ = options[index]
-                    if observe_a:
-                        observe_a(kept, a[index], _split(grad_low_rank, size, 1)[index - group.start])
-                    if observe_b:
-                        observe_b(part.t(), b[index], rows[index])
-                    if needed[3 * count + index]:
-                        grad_b[index] = torch.mm(part, rows[index]).mul_(scale).t().contiguous()
+            for group, mask, grad_low_rank in zip(ctx.groups, masks, grad_low_ranks, strict=True):
+                kept = x if mask is None else x * mask
+                grad_a[group.start : group.stop] = _split(torch.mm(grad_low_rank.t(), kept), len(group), 0)
+                for position, index in enumerate(group):
+                    if observe := options[index].observers[1]:
+                        observe(kept, a[index], _split(grad_low_rank, len(group), 1)[position])
         grad_x = grad_x.view(ctx.shape) if needs_x and grad_x is not None else None
         grad_up = grad_up.view(ctx.shape) if needs_up and grad_up is not None else None
         return None, grad_x, grad_up, *grad_weights, *grad_biases, *grad_a, *grad_b
@@ -271,6 +274,19 @@ def _input_gradient(gradients: Sequence[Tensor], weights: Sequence[Tensor], opti
             multiply = torch.mm if total is None else total.addmm_
             total = multiply(gradient, _cast(weight, gradient.dtype))
     return total
+
+
+def _b_backward(gradient: Tensor, low_rank: Tensor, b: Tensor, options: LayerOptions) -> tuple[Tensor, Tensor]:
+    """Return the gradient of `low_rank`, which includes dropout's factor, and that of B."""
+    if observe := options.observers[2]:
+        observe(low_rank, b, gradient)
+    b, scale = _cast(b, gradient.dtype), options.scale
+    if not options.scales_in_matmul:
+        return torch.mm(gradient, b).mul_(scale), torch.mm(low_rank.t(), gradient).mul_(scale).t().contiguous()
+    return (  # With a beta of 0, the first argument gives only the shape.
+        torch.addmm(low_rank, gradient, b, beta=0, alpha=scale / (1 - options.dropout)),
+        torch.addmm(b, gradient.t(), low_rank, beta=0, alpha=scale),
+    )
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:

@@ -23,7 +23,7 @@ from trainingkit.models.forward_wrappers import Forward
 from trainingkit.models.fused import REFERENCE, Fusion, Trial, random_tensor
 
 TILE = 64
-MIN_LENGTH, MAX_LENGTH, TRIAL_LENGTH = 96, 1024, 192
+MIN_LENGTH, MAX_LENGTH, TRIAL_LENGTH = 256, 1024, 384
 """Outside the first two lengths, PyTorch's kernel is as fast."""
 
 _ATTRIBUTE = "_trainingkit_attention"
