@@ -32,7 +32,7 @@ from trainingkit.precision.section import PrecisionSection
 from trainingkit.trainer.callbacks import Callback
 from trainingkit.trainer.setup import packing_and_fusion
 from trainingkit.trainer.trainer import Trainer
-from trainingkit.tuning import ChoiceCache, Tuner
+from trainingkit.tuning import ChoiceCache, Tuner, TuningBudget
 
 pytestmark = pytest.mark.gpu(1, simulated=True)
 GPU = torch.device("cuda", 0)
@@ -138,6 +138,7 @@ def test_a_nearly_full_gpu_keeps_the_fused_kernels(tmp_path, base, monkeypatch, 
     model, run = lora_model(), RunFolder(tmp_path)
     tuner, place = Tuner(ChoiceCache(tmp_path / "cache.json")), SimpleNamespace(local_rank=0)
     session = SimpleNamespace(device=GPU, compute="bf16", mesh=None, tuner=tuner, run=run, place=place, attempt=1)
+    session.tuning_budget = TuningBudget()
     recipe = read_recipe("finetune", run_settings(tmp_path, base))
     with only_free(free):
         line = packing_and_fusion.apply_fused_kernels(model, recipe, session)
