@@ -11,7 +11,7 @@ Ranks compare, copy and gather each other's weights, so step 1 must choose the s
 
 Pretrained weights arrive deferred (`models.deferred`). They are read after step 2, so that a rank reads only its own
 part, and under FSDP one block at a time in step 5. `model.quantization` is applied as they are read. Without a mesh,
-frozen weights that do not fit are streamed instead (`models.streaming`).
+frozen weights that do not fit are streamed instead (`models.streaming`), and int8 layers are calibrated (`int8_base`).
 
 Per-layer formats and `memory.budget` are decided during training. Their wrappers take the positions of steps 1 and 3
 whenever they are installed; see `models.forward_wrappers`.
@@ -20,6 +20,7 @@ whenever they are installed; see `models.forward_wrappers`.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
@@ -61,6 +62,7 @@ from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.memory_model import MemoryModel, device_capacity, streams_weights
 from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.setup.int8_base import Int8Base
 from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run, with_tuning_budget
@@ -149,7 +151,10 @@ def prepare_model(
             quantize_layers(chunk.model, quantized, quantization, session.device, deferred=split is None)
         checkpoint_blocks(chunk.model, chunk.blocks, checkpointing_mode(config))
     if split is None:
-        _load_weights(model, session.device, _training_room(model, config, session, corpus))
+        room = _training_room(model, config, session, corpus)
+        int8 = Int8Base(model, recipe, session, corpus, room) if recipe and corpus is not None else None
+        _load_weights(model, session.device, room, int8.offloaded if int8 else ())
+        session = _with_note(session, "frozen", int8.install() if int8 else None)
         if corpus is not None and not is_gpu(session.device) and has_large_compact_base(model, session.compute):
             return_freed_memory()
     if recipe and corpus is not None:
@@ -278,8 +283,11 @@ def _training_room(model: nn.Module, config: KitConfig, session: Session, corpus
     return memory.frozen_room(capacity, corpus.info.seq_len or 1)
 
 
-def _load_weights(model: nn.Module, device: torch.device, room: int | None) -> None:
-    load_within(model, device, room, blocks=_as_single_chunk(model).blocks, frozen=pretrained_digests(model))
+def _load_weights(
+    model: nn.Module, device: torch.device, room: int | None, offloaded: Collection[torch.Tensor] = ()
+) -> None:
+    blocks = _as_single_chunk(model).blocks
+    load_within(model, device, room, blocks=blocks, frozen=pretrained_digests(model), offloaded=offloaded)
 
 
 def _has_frozen_base(config: KitConfig) -> bool:
