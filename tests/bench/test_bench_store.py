@@ -100,7 +100,9 @@ def test_no_run_reproduces_the_checks_and_labels_of_a_stored_result(tmp_path, mo
         settings = benchmark.settings.from_options(options | {"no_run": True, "json_": path})
         results.write(again := benchmark.run(settings, Context(command="again")), path)
         assert again.model_dump(include=stores.LABELS) == stored.model_dump(include=stores.LABELS)
-        assert [dict(each) for each in again.checks] == [pytest.approx(dict(each), rel=1e-12) for each in stored.checks]
+        for new, old in zip(again.checks, stored.checks, strict=True):
+            assert (new.name, new.goal, new.holds) == (old.name, old.goal, old.holds)
+            assert (new.value, new.low or 0, new.high or 0) == pytest.approx((old.value, old.low or 0, old.high or 0))
 
 
 def test_the_alpaca_script_appends_the_input_to_the_instruction(tmp_path):

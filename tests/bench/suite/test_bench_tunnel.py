@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from trainingkit.bench.suite.chaos.settings import DIRECT, HUB
+from trainingkit.bench.launcher import DIRECT, HUB
 from trainingkit.bench.suite.tunnel import Comparison, TunnelSettings, summarize
 from trainingkit.bench.workers import TimeLimit
 
