@@ -66,7 +66,7 @@ def test_the_estimated_loss_increase_matches_the_kl_divergence():
 
 
 def test_the_least_accurate_passes_stay_exact():
-    errors = {"a": (0.01, 0.007), "nan": (0.01, math.nan), "b": (0.01, 0.004), "c": (0.01, 0.001), "large": (0.5, 0)}
+    errors = {"a": (0.01, 0.016), "nan": (0.01, math.nan), "b": (0.01, 0.008), "c": (0.01, 0.001), "large": (0.5, 0)}
     assert accurate_passes({name: PassError(*each) for name, each in errors.items()}) == {"b", "c"}
 
 

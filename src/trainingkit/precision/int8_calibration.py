@@ -28,7 +28,7 @@ from trainingkit.precision.int8 import (
 
 MAX_RELATIVE_ERROR = 0.1
 """The limit on a pass's error, relative to the norm of its result."""
-MAX_LOSS_INCREASE = 0.01
+MAX_LOSS_INCREASE = 0.02
 """The limit on the estimated increase of the loss through all forward passes together, in nats per target."""
 SAMPLED_ROWS, SAMPLED_GRADIENTS = 256, 16
 """The rows of a weight that give its channels' energy, and the tokens on which the error of backward is measured."""

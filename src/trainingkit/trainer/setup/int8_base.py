@@ -37,9 +37,9 @@ from trainingkit.tuning import ChoiceCache, Winner
 CHOICE = "int8 passes"
 MIN_WEIGHTS, MIN_SAMPLES = 50_000_000, 100
 """With fewer frozen weights in linear layers or fewer samples in the run, "auto" stays exact and measures nothing."""
-MIN_MODEL_SPEEDUP, MIN_PASS_SPEEDUP = 1.2, 0.9
+MIN_MODEL_SPEEDUP, MIN_PASS_SPEEDUP = 1.2, 0.7
 """What "auto" requires of all matmuls together, and of each. An exact pass would also have to read its weight."""
-TIMED_TOKENS, MAX_TIMED_WIDTH = 256, 1536
+TIMED_TOKENS, MAX_TIMED_WIDTH = 384, 1536
 CALIBRATION_SAMPLES, CALIBRATION_TOKENS = 4, 128
 
 
