@@ -204,14 +204,14 @@ def _mlp_forward(
 
 
 def _mergeable_operands(module: nn.Module, names: Sequence[str]) -> list[Operands] | None:
-    """Return the operands of the named layers if all are frozen. Merging others would keep more gradients alive."""
+    """Return the operands of the named layers if all are frozen and one has an adapter, which saves their input."""
     merged = []
     for layer in map(child_table(module).get, names):
         operands = operands_of(layer, VERSION) if layer is not None and can_bypass(layer) else None
-        if operands is None or operands.weight.requires_grad:
+        if operands is None or operands.weight.requires_grad:  # Large gradients should not exist all at once.
             return None
         merged.append(operands)
-    return merged
+    return merged if any(each.a is not None for each in merged) else None
 
 
 @dataclass(frozen=True)
