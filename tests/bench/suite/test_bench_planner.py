@@ -1,4 +1,4 @@
-"""The planner's bench: checks by name, goals, rows by source, what was excluded."""
+"""`bench planner`: its checks and goals, and the measured runs that it reads."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from trainingkit.planner.score.rows import read_rows
 
 
 @pytest.mark.long
-def test_all_checks_by_name_with_their_goals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_result_lists_every_check_with_its_goal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     data = tmp_path / "benchmarks" / "data"
     data.mkdir(parents=True)

@@ -76,13 +76,13 @@ def test_a_fast_link_is_never_compressed() -> None:
     assert len(job.policy.changes) == 2 and stated_gain(job) == pytest.approx(2.0, abs=0.05)
 
 
-def test_it_says_when_the_fastest_host_alone_would_be_faster() -> None:
+def test_auto_reports_when_the_fastest_host_alone_would_be_faster() -> None:
     slow_link, slow_host = Job(0.5, compute_s=0.1).run(8), Job(100, SMOLLM2_LORA, slowness=[1, 4]).run(8)
     assert stated_gain(slow_link) < 1.0 and stated_gain(slow_host) == pytest.approx(0.5, abs=0.02)
     assert "One host alone would be faster" in slow_link.policy.changes[-1].reason
 
 
-def test_it_follows_a_link_that_changes_and_ignores_short_dips() -> None:
+def test_auto_follows_link_changes_and_ignores_short_dips() -> None:
     job = Job(10_000).run(10)
     for mbit, steps in ((10, 2), (10_000, 8), (2.5, 20), (10_000, 20)):
         job.mbit = mbit
@@ -97,7 +97,7 @@ def test_small_messages_that_look_fast_do_not_end_compression() -> None:
     assert max(switches(job), default=0) <= 6 and job.used[-1].codec != PLAIN
 
 
-def test_a_burst_that_deceives_it_does_so_ever_more_rarely() -> None:
+def test_false_link_speedups_back_off() -> None:
     job = Job(2.5, SMOLLM2_LORA, burst=2e6).run(1000)
     assert 0 < len(switches(job)) < 20 and sum(level.codec == PLAIN for level in job.used) < 40
 

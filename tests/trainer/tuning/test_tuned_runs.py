@@ -1,4 +1,4 @@
-"""Runs take what timing chose: a second start measures nothing, the page names it, a resumed run goes on with it."""
+"""Tuned choices are cached for later runs, listed in the report and kept on resume."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def tuned(folder: Path) -> dict[str, Any]:
     return {row["value"]["choice"]: row["value"] for row in rows if row["choice"].startswith(decisions.TUNED)}
 
 
-def test_a_second_run_measures_nothing_and_the_page_names_what_was_chosen(tmp_path: Path) -> None:
+def test_second_run_reuses_tuning_and_the_report_lists_the_choices(tmp_path: Path) -> None:
     codec = "all|int4(block=64)"
     words = ["train", str(TINY), "--set", f"sync.codec={codec}", "--set", "run.steps=2"]
     texts = []
@@ -80,7 +80,7 @@ def test_rank_zero_announces_tuning_while_another_rank_holds_the_compiler_lock(t
     assert MEASURING in capsys.readouterr().out and tuner.measured_s == 0
 
 
-def test_tune_measures_ahead_for_later_runs(tmp_path: Path) -> None:
+def test_tune_command_fills_the_cache_for_later_runs(tmp_path: Path) -> None:
     env = {"XDG_CACHE_HOME": str(tmp_path / "cache")}
     more = ["--set", "sync.codec=all|int4(block=64)"]
     done = run_cli(["tune", str(TINY), *more, "--json", "tuned.json"], cwd=tmp_path, deadline_s=90, env=env)
@@ -130,12 +130,12 @@ def choose_unequally(context: Any, folder: str) -> list[str]:
     return taken
 
 
-def test_hosts_that_judge_differently_go_the_same_way(pool: Any, tmp_path: Path) -> None:
+def test_hosts_with_different_verdicts_agree_on_one_choice(pool: Any, tmp_path: Path) -> None:
     assert pool.run(choose_unequally, 2, str(tmp_path)) == [["", ""]] * 2
 
 
 @pytest.mark.parametrize("override", ["precision.weights=bf16", "step.accumulate=2"])
-def test_the_first_batch_runs_in_the_weights_of_the_run(override: str, tmp_path: Path) -> None:
+def test_trial_batch_runs_with_the_weight_dtype_of_the_run(override: str, tmp_path: Path) -> None:
     first = first_batch(tmp_path, override)
     cast_weights(first.model, first.recipe.precision.weights)
     assert first.step()[0].isfinite()
@@ -161,14 +161,16 @@ def first_batch(tmp_path: Path, *overrides: str) -> FirstBatch:
         ("precision.emulate=true", "precision.compute"),
     ],
 )
-def test_what_compiled_code_cannot_see_is_not_compiled(override: str, said: str | None, tmp_path: Path) -> None:
+def test_features_invisible_to_compiled_code_prevent_compilation(
+    override: str, said: str | None, tmp_path: Path
+) -> None:
     if said is None:
         require_compiler()
     obstacle = compiled_blocks.CompiledBlocks(first_batch(tmp_path, "model.layers=2", override)).obstacle()
     assert (said is None and obstacle is None) or said in str(obstacle)
 
 
-def test_without_a_compiler_there_is_no_compiled_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_compiler_disables_compilation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CXX", " ")  # set and empty: the usual one
     assert "( )" not in str(compiled_blocks.CompiledBlocks(first_batch(tmp_path, "model.layers=2")).obstacle())
     monkeypatch.setenv("CXX", str(tmp_path / "missing++"))
@@ -176,7 +178,7 @@ def test_without_a_compiler_there_is_no_compiled_model(tmp_path: Path, monkeypat
     assert obstacle == f"there is no C++ compiler ({tmp_path / 'missing++'})"
 
 
-def test_the_first_batch_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_trial_batch_has_no_side_effects(tmp_path: Path) -> None:
     first = first_batch(tmp_path)
     before, drawn = {k: v.clone() for k, v in first.model.state_dict().items()}, torch.get_rng_state()
     loss, gradients = first.step()
@@ -187,7 +189,7 @@ def test_the_first_batch_leaves_nothing_behind(tmp_path: Path) -> None:
     assert torch.equal(torch.get_rng_state(), drawn)
 
 
-def test_compiled_blocks_pay_only_in_long_runs(tmp_path: Path) -> None:
+def test_blocks_are_compiled_only_for_long_runs(tmp_path: Path) -> None:
     kind = compiled_blocks.CompiledBlocks(first_batch(tmp_path))
     winner = Winner("torch.compile", compiled_blocks.COMPILED, speedup=1.25, first_s=60.0)
     assert [kind.repays_startup(winner, run_s) for run_s in (100.0, 290.0, 310.0)] == [False, False, True]
@@ -195,9 +197,7 @@ def test_compiled_blocks_pay_only_in_long_runs(tmp_path: Path) -> None:
     assert not kind.is_worth_benchmarking(600.0)
 
 
-def test_threads_are_measured_and_a_resumed_run_goes_on_with_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_thread_count_is_tuned_and_kept_on_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr(thread_choice, "usable_cores", lambda: 2)
@@ -234,7 +234,7 @@ class Block(nn.Module):
         return self.inner(x).relu()
 
 
-def test_compiled_code_runs_only_where_it_was_compiled_for() -> None:
+def test_compiled_code_runs_only_for_the_inputs_it_was_compiled_for() -> None:
     block, x = Block(), torch.randn(3, 4)
     expected = block(x)
     stand_in = CompiledForward(block, partial(torch.compile, backend="aot_eager"))
