@@ -117,7 +117,7 @@ def test_gradients_stay_near_the_exact_ones_in_each_family(tmp_path, family):
     assert_near_exact_gradients(tmp_path, tiny_checkpoint(tmp_path / "base", family, initializer_range=0.05))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting",
     [
@@ -144,6 +144,16 @@ def test_int8_takes_two_bytes_per_weight_and_streams_with_equal_gradients(tmp_pa
         if device == "cuda":  # Scales and the allocator's rounding are large beside matrices this small.
             assert before - torch.cuda.memory_allocated() == pytest.approx(2 * frozen, rel=0.15)
         assert torch.equal(gradients(kit), expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("device", DEVICES)
+def test_a_run_that_resumes_without_room_for_its_weights_computes_identically(tmp_path, base, device):
+    settings = (INT8, f"run.device={device}")
+    expected = train(tmp_path / "whole", base, *settings, "run.steps=2")
+    train(tmp_path, base, *settings)
+    with mock.patch.object(MemoryModel, "frozen_room", return_value=0):
+        assert torch.equal(train(tmp_path, base, *settings, "run.steps=2"), expected)
 
 
 def test_evaluation_state_dict_and_copies_use_the_original_weights(tmp_path, base):

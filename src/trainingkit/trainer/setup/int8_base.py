@@ -6,8 +6,10 @@ chosen passes. A resumed run calibrates them again on the same initial model and
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Collection
+import math
+from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any
 
@@ -22,8 +24,9 @@ from trainingkit.core.errors import is_out_of_memory
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu
-from trainingkit.models.forward_wrappers import Slot, unwrap_forward, wrap_forward
-from trainingkit.models.streaming import retry_with_streaming, weight_stream
+from trainingkit.models.forward_wrappers import Slot, preserved_wrapper, unwrap_forward, wrap_forward
+from trainingkit.models.streaming import CACHE_BYTES, retry_with_streaming, weight_stream
+from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
 from trainingkit.precision.compute import DTYPES
 from trainingkit.precision.int8 import BACKWARD, FORWARD, Int8Matmul, matmul_shape, unsupported_reason
 from trainingkit.precision.int8_calibration import Pass, accurate_passes, calibrate, time_matmul
@@ -41,6 +44,8 @@ MIN_MODEL_SPEEDUP, MIN_PASS_SPEEDUP = 1.2, 0.7
 """What "auto" requires of all matmuls together, and of each. An exact pass would also have to read its weight."""
 TIMED_TOKENS, MAX_TIMED_WIDTH = 384, 1536
 CALIBRATION_SAMPLES, CALIBRATION_TOKENS = 4, 128
+AMPLE_BYTES = 8
+"""With less room per frozen weight, calibration uses activation checkpointing."""
 
 
 class Int8Base:
@@ -63,10 +68,12 @@ class Int8Base:
             if not isinstance(layer, nn.Embedding)
             for direction in (FORWARD, BACKWARD)
         ]
+        frozen = sum(each.numel() for each in model.parameters() if not each.requires_grad)
+        self._room_per_weight = math.inf if room is None else room / max(1, frozen)
         self._choices = ChoiceCache(session.run.choices)
         device = "GPU" if is_gpu(session.device) else cpu_name()
         self._key = {"choice": CHOICE, "device": device, "case": f"{recipe.precision.frozen}, {len(self._passes)}"}
-        self._wanted, self._reason = self._plan(room) if self._is_forced or self._is_automatic() else (set(), "")
+        self._wanted, self._reason = self._plan() if self._is_forced or self._is_automatic() else (set(), "")
         self.offloaded: list[Tensor] = [layer.weight for layer in self._layers] if self._wanted else []
 
     def install(self) -> str | None:
@@ -92,7 +99,7 @@ class Int8Base:
             return False
         return hasattr(model, "generate") and not model.config.is_encoder_decoder
 
-    def _plan(self, room: int | None) -> tuple[set[Pass], str]:
+    def _plan(self) -> tuple[set[Pass], str]:
         """Return the passes to calibrate, and the reason."""
         recipe, session = self._recipe, self._session
         used = features_of(recipe, session.world_size) | format_features(recipe, session)
@@ -106,13 +113,13 @@ class Int8Base:
             return stored, "chosen when the run started"
         if self._is_forced:
             return set(self._passes), "set in the recipe"
-        reason = self._automatic_obstacle(used, room)
-        wanted, reason = (set(), reason) if reason else self._faster_passes()
+        reason = self._automatic_obstacle(used)
+        with session.tuning_budget.spending():
+            wanted, reason = (set(), reason) if reason else self._faster_passes()
         return wanted or self._store(wanted), reason
 
-    def _automatic_obstacle(self, used: Collection[Feature], room: int | None) -> str | None:
+    def _automatic_obstacle(self, used: Collection[Feature]) -> str | None:
         recipe = self._recipe
-        frozen = sum(each.numel() for each in self._model.parameters() if not each.requires_grad)
         samples = (recipe.run.steps or 0) * recipe.samples_per_step(self._session.data_ranks)
         obstacles = {
             "run.deterministic rules out a choice by timing": recipe.run.deterministic,
@@ -121,7 +128,10 @@ class Int8Base:
             "DoRA reads the original weights in every pass": any(
                 getattr(each, "lora_variant", None) for each in self._model.modules()
             ),
-            "streamed weights would be quantized again for every pass": room is not None and 2 * frozen > room,
+            "streamed weights would be quantized again for every pass": self._room_per_weight < CACHE_BYTES,
+            "the original weights would need a temporary file": not all(
+                getattr(each.weight, "stored_dtype", None) in DTYPES.values() for each in self._layers
+            ),
             "the run is too short to repay calibration": samples < MIN_SAMPLES,
         }
         return next((reason for reason, applies in obstacles.items() if applies), None)
@@ -151,15 +161,12 @@ class Int8Base:
             wrap_forward(layer, Slot.FROZEN_MATMUL, matmul)
         first = FirstBatch(self._recipe, self._session, model, _calibration_batch(self._corpus))
         measure = partial(calibrate, matmuls, self._wanted, first.step, count_targets(first.batch))
-        modes, failure = {module: module.training for module in model.modules()}, "its error is too large"
-        model.eval()
         try:
-            errors = retry_with_streaming(model, measure)
+            with _calibration_mode(model, first.blocks if self._room_per_weight < AMPLE_BYTES else []):
+                errors, failure = retry_with_streaming(model, measure), "its error is too large"
         except (RuntimeError, MemoryError) as error:
             errors, failure = {}, f"calibration failed ({'out of memory' if is_out_of_memory(error) else error})"
             first.clean_up_failed_step()
-        for module, mode in modes.items():
-            module.training = mode
         chosen = self._store(accurate_passes(errors)) & errors.keys()
         for layer, matmul in matmuls.items():
             for direction in matmul.passes:
@@ -188,6 +195,19 @@ class Int8Base:
 def _size(each: Pass) -> int:
     outputs, inputs = matmul_shape(each[0])
     return outputs * inputs
+
+
+@contextlib.contextmanager
+def _calibration_mode(model: nn.Module, checkpointed: list[nn.Module]) -> Iterator[None]:
+    """Temporarily put the model in evaluation mode, without a KV cache and with these blocks checkpointed."""
+    with contextlib.ExitStack() as undo:
+        for module in model.modules():
+            undo.callback(setattr, module, "training", module.training)
+        undo.callback(disable_kv_cache(model.eval()))
+        for block in checkpointed:
+            undo.enter_context(preserved_wrapper(block, Slot.CHECKPOINTING))
+            wrap_forward(block, Slot.CHECKPOINTING, CheckpointedBlock(block))
+        yield
 
 
 def _calibration_batch(corpus: Corpus) -> Any:
