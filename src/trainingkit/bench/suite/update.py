@@ -71,7 +71,7 @@ PERTURBATION, TRAINING_STEPS, EVAL_SAMPLES = 1e-6, 160, 256
 NOTES = ["Recipes use torch's fused optimizer kernel, so they can match its speed but not exceed it."]
 
 DEFAULT, DEFAULT_AGAIN = "default threads", "default threads again"
-BUSY_STEPS_PER_MINUTE = 40
+BUSY_STEPS_PER_MINUTE = 25
 BUSY_LOOP = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(10**6))"
 
 
@@ -315,7 +315,9 @@ def _final_loss(folder: Path, states: str, seed: int) -> float:
 
 
 def _time_thread_counts(busy: int, budget_s: float, pace: ProgressEstimator) -> Turns:
-    """Time whole runs of the small decoder on the CPU, so that each must notice the busy processes by itself."""
+    """Time the steps of new runs on the CPU, so that each must notice the busy processes by itself."""
+    from trainingkit.bench.workers import run_records
+    from trainingkit.core.records import StepRecord
     from trainingkit.trainer.trainer import Trainer
 
     cores, steps = physical_cores(), max(2, round(BUSY_STEPS_PER_MINUTE * budget_s / 60))
@@ -327,20 +329,21 @@ def _time_thread_counts(busy: int, budget_s: float, pace: ProgressEstimator) -> 
         def trial(name: str, steps: int = steps) -> float:
             own = [f"run.threads={fixed.get(name, 0)}", f"run.steps={steps}"]
             trainer = Trainer("default", [*common, *own], run=Path(folder, str(next(numbers))))
-            began_s = time.perf_counter()
             with contextlib.redirect_stdout(io.StringIO()):
-                trainer.fit()
-            return time.perf_counter() - began_s
+                return sum(record.step_s for record in run_records(trainer.fit().run, StepRecord))
 
         pace("thread counts", 0.0)
         trial(DEFAULT, steps=2)
         for _ in range(busy):
             process = stack.enter_context(subprocess.Popen([sys.executable, "-c", BUSY_LOOP, str(os.getpid())]))
             stack.callback(process.kill)
-        plan = Plan(DEFAULT, DEFAULT_AGAIN, tuple(fixed), budget_s=budget_s)
-        return paired.measure(
-            plan, trial, after_round=lambda turns: pace("thread counts", min(1.0, turns.total_s() / budget_s))
-        )
+        plan, began_s = Plan(DEFAULT, DEFAULT_AGAIN, tuple(fixed), budget_s=budget_s), time.monotonic()
+
+        def has_time(_name: str) -> bool:
+            pace("thread counts", done := min(1.0, (time.monotonic() - began_s) / budget_s))
+            return done < 1.0
+
+        return paired.measure(plan, trial, has_time=has_time)
 
 
 def _summarize_thread_counts(busy: int, turns: Turns) -> Result:
