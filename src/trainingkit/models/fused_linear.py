@@ -201,8 +201,8 @@ class _FusedLinear(torch.autograd.Function):
                 for index, part in zip(group, _split(low_rank, len(group), 1), strict=True):
                     outputs[index].addmm_(part, _cast(b[index], dtype).t(), alpha=scale)
                 saved += low_rank, mask
-        needs_input = up is not None or groups or any(ctx.needs_input_grad[3 : 3 + count])
-        ctx.save_for_backward(x if needs_input else None, up, *weights, *a, *b, *saved)
+        ctx.has_input = up is not None or bool(groups) or any(ctx.needs_input_grad[3 : 3 + count])
+        ctx.save_for_backward(x if ctx.has_input else None, up, *weights, *a, *b, *saved)
         # Autograd forbids modifying a function's output in place if it knows that it is a view.
         return tuple(each.view(*shape[:-1], each.shape[1]).detach() for each in outputs)
 
@@ -233,7 +233,7 @@ class _FusedLinear(torch.autograd.Function):
             if up is not None and grad_x is not None:
                 x, grad_x, grad_up = maybe_compiled(_gate_backward, compiled)(grad_x, x, up, activation)
             for index, gradient in enumerate(rows):
-                if x is not None and (observe := options[index].observers[0]):
+                if ctx.has_input and (observe := options[index].observers[0]):
                     observe(x, weights[index], gradient)
                 grad_weights[index] = torch.mm(gradient.t(), x) if needed[index] else None
                 grad_biases[index] = gradient.sum(0) if needed[count + index] else None
