@@ -41,7 +41,7 @@ class LayerOptions(NamedTuple):
     Args:
         matmul: Multiplies by the weight, if that is quantized.
         observers: For the matmuls with the weight, A and B, in that order.
-        scales_in_matmul: Whether backward passes `scale` to its matmuls, which saves kernels and rounds differently.
+        scales_in_matmul: Whether a GPU passes `scale` to its matmuls, which saves kernels and rounds differently.
     """
 
     matmul: FrozenMatmul | None
@@ -281,10 +281,11 @@ def _b_backward(gradient: Tensor, low_rank: Tensor, b: Tensor, options: LayerOpt
     if observe := options.observers[2]:
         observe(low_rank, b, gradient)
     b, scale = _cast(b, gradient.dtype), options.scale
-    if not options.scales_in_matmul:
-        return torch.mm(gradient, b).mul_(scale), torch.mm(low_rank.t(), gradient).mul_(scale).t().contiguous()
+    factor = scale / (1 - options.dropout)
+    if gradient.device.type == "cpu" or not options.scales_in_matmul:  # A CPU is slow with a transposed gradient.
+        return torch.mm(gradient, b).mul_(factor), torch.mm(low_rank.t(), gradient).mul_(scale).t().contiguous()
     return (  # With a beta of 0, the first argument gives only the shape.
-        torch.addmm(low_rank, gradient, b, beta=0, alpha=scale / (1 - options.dropout)),
+        torch.addmm(low_rank, gradient, b, beta=0, alpha=factor),
         torch.addmm(b, gradient.t(), low_rank, beta=0, alpha=scale),
     )
 
