@@ -326,6 +326,8 @@ def _estimate_activations(
     block = width * sum(map(sum, sides)) / count + max(1, norms - 1) * residual * hidden + 16 * widest * is_composite
     if not is_fused or (sizes.quantized and config.run.fused_version == 1):
         block += width * widest + (0 if is_fused else 8 * hidden)
+    elif sizes.quantized and compute != "fp16" and any(hasattr(each, "gate_proj") for _, each in layers):
+        block -= width * (widest + 3 * hidden)  # The gated product is not saved, and a shared input only once.
 
     # Autocast caches its copies of trainable weights. Those of frozen weights last only while autograd saves them.
     downcast = [p for p in matrices.values() if p.element_size() > width and p not in sizes.quantized]
