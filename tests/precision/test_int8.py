@@ -51,8 +51,9 @@ def test_both_passes_are_accurate_despite_an_outlier_channel(outputs, device):
     expected = layer(x), upstream @ layer.weight
     calibrated(layer.to(device), lambda: layer(sample.to(device)).square().sum())
     output = layer(x.to(device)).cpu()
-    for found, exact in zip((output, *torch.autograd.grad(output, x, upstream)), expected, strict=True):
-        assert 1e-3 < relative_error(found, exact) < 0.04
+    forward, backward = map(relative_error, (output, *torch.autograd.grad(output, x, upstream)), expected)
+    assert 1e-3 < forward < 0.04
+    assert 1e-3 < backward < 0.04 if outputs == 75 else backward < 1e-4, "the gradient of logits is not rounded"
     assert relative_error(layer.eval()(x.to(device)).cpu(), expected[0]) < 1e-5
 
 

@@ -36,5 +36,5 @@ class PackedInt8:
         if codes.device.type == "cpu":
             weight = self._codes, self._scales, self._zero_point
             return _onednn.qlinear_pointwise(codes, 1.0, 128, *weight, None, 1.0, 0, torch.float32, "none", [], "")
-        sums = torch._int_mm(pad(codes, (0, 0, 0, -len(codes) % _GPU_ROWS)), self._codes)
+        sums = torch._int_mm(pad(codes, (0, 0, 0, -len(codes) % _GPU_ROWS)), self._codes)  # pyright: ignore[reportPrivateImportUsage]
         return sums[: len(codes), : len(self._scales)] * self._scales

@@ -30,9 +30,9 @@ from trainingkit.models.streaming import WeightCache
 
 FORWARD, BACKWARD = "forward", "backward"
 MIN_VOCABULARY, VOCABULARY_SLICE = 30_000, 2048
-"""A weight with this many outputs is multiplied in slices, each with its own scales.
+"""A weight with this many outputs is processed in slices, and its backward pass stays exact.
 
-One scale for the gradient of all logits would round the many small probabilities to zero.
+Rounding the gradient of logits drops the many small probabilities. That error is small but biased, and slows learning.
 """
 MIN_CHANNEL_ENERGY = 0.01
 """Smoothing assumes at least this share of the mean energy in a channel, which other inputs may use more."""
@@ -97,30 +97,21 @@ class Int8Copy:
     @classmethod
     def of(cls, weight: Tensor, direction: str, factors: Tensor) -> Int8Copy:
         """Quantize a weight [out, in] for inputs that are multiplied by `factors`."""
-        parts, inverse, slices = _output_slices(weight), factors.reciprocal(), []
+        weight = weight if direction == FORWARD else weight.t()
+        parts, inverse, levels = _output_slices(weight), factors.reciprocal(), WEIGHT_LEVELS[weight.device.type]
         mean = weight[::8].float().mean(0) if len(parts) > 1 else None
-        for rows in parts:
-            part = weight[rows] if mean is None else weight[rows] - mean
-            operands = (part, inverse) if direction == FORWARD else (part.t(), inverse[rows])
-            slices.append(PackedInt8(*quantize_rotated(*operands, WEIGHT_LEVELS[weight.device.type])))
-        return cls(slices, mean)
+        centered = (weight[rows] if mean is None else weight[rows] - mean for rows in parts)
+        return cls([PackedInt8(*quantize_rotated(each, inverse, levels)) for each in centered], mean)
 
-    def multiply(self, x: Tensor, direction: str, quantizer: InputQuantizer, width: int) -> Tensor:
+    def multiply(self, x: Tensor, quantizer: InputQuantizer, width: int) -> Tensor:
         """Return the pass's result [tokens, width] in the dtype of `x`."""
+        codes, scales = quantizer(x)
         if self.mean is None:
-            codes, scales = quantizer(x)
             return self.slices[0].multiply(codes).mul_(scales).to(x.dtype)
-        if direction == FORWARD:
-            (codes, scales), shift = quantizer(x), (x * self.mean).sum(1, keepdim=True)
-            output = x.new_empty((len(x), width))
-            for part, columns in zip(self.slices, output.split(VOCABULARY_SLICE, 1), strict=True):
-                torch.add(part.multiply(codes).mul_(scales), shift, out=columns)
-            return output
-        total = x.sum(1, keepdim=True, dtype=torch.float32) * self.mean
-        inputs = map(_quantize_input, x.split(VOCABULARY_SLICE, 1), quantizer.factors.split(VOCABULARY_SLICE))
-        for part, (codes, scales) in zip(self.slices, inputs, strict=True):
-            total.addcmul_(part.multiply(codes), scales)
-        return total.to(x.dtype)
+        output, shift = x.new_empty((len(x), width)), (x * self.mean).sum(1, keepdim=True)
+        for part, columns in zip(self.slices, output.split(VOCABULARY_SLICE, 1), strict=True):
+            torch.add(part.multiply(codes).mul_(scales), shift, out=columns)
+        return output
 
 
 class Int8Matmul:
@@ -136,7 +127,7 @@ class Int8Matmul:
         self._layer = layer
         self._cache = cache
         self._quantizers: dict[str, InputQuantizer] = {}
-        self._widths = dict(zip((FORWARD, BACKWARD), matmul_shape(layer), strict=True))
+        self._widths: dict[str, int] = dict(zip((FORWARD, BACKWARD), matmul_shape(layer), strict=True))
 
     def __getstate__(self) -> dict[str, Any]:
         """Make a copied or pickled layer exact. oneDNN's packed weights cannot be copied."""
@@ -181,7 +172,7 @@ class Int8Matmul:
         """Run an enabled pass in int8, whatever the layer's mode."""
         quantizer = self._quantizers[direction]
         copy = self._cache.get(quantizer, lambda: Int8Copy.of(self.read_weight(), direction, quantizer.factors))
-        return copy.multiply(x, direction, quantizer, self._widths[direction])
+        return copy.multiply(x, quantizer, self._widths[direction])
 
     def _multiply(self, x: Tensor, direction: str) -> Tensor:
         if direction in self._quantizers and self._layer.training and len(x):

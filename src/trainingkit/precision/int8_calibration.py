@@ -82,7 +82,7 @@ def time_matmul(tokens: int, inputs: int, outputs: int, dtype: torch.dtype, devi
     """Return the seconds of a matmul in `dtype` and in int8 with its quantization, as the best of alternating runs."""
     x, weight = (torch.ones(rows, inputs, dtype=dtype, device=device) for rows in (tokens, outputs))
     quantizer = InputQuantizer(torch.ones(inputs, device=device))
-    in_int8 = partial(Int8Copy.of(weight, FORWARD, quantizer.factors).multiply, x, FORWARD, quantizer, outputs)
+    in_int8 = partial(Int8Copy.of(weight, FORWARD, quantizer.factors).multiply, x, quantizer, outputs)
     best = [math.inf, math.inf]
     for _ in range(TIMED_ROUNDS):
         for index, multiply in enumerate((partial(torch.mm, x, weight.t()), in_int8)):
@@ -141,11 +141,8 @@ class _Calibration:
             error, relative = compare(FORWARD, shared.quantizer, shared.x.float())
             loss = self._targets / 2 * float(error.mul_(gradient).norm()) ** 2
             self.errors[layer, FORWARD] = PassError(relative, loss)
-        if (layer, BACKWARD) in self._wanted:
-            if len(weight) >= MIN_VOCABULARY:  # The tokens of one sample say nothing about those of the next.
-                energies = [torch.ones_like(gradient[0])] * 2
-            else:
-                energies = [channel_energy(gradient), _weight_energy(weight.t())]
+        if (layer, BACKWARD) in self._wanted and len(weight) < MIN_VOCABULARY:
+            energies = channel_energy(gradient), _weight_energy(weight.t())
             largest = gradient[gradient.norm(dim=1).topk(min(SAMPLED_GRADIENTS, len(gradient))).indices]
             _, relative = compare(BACKWARD, InputQuantizer(smoothing_factors(*energies)), largest)
             self.errors[layer, BACKWARD] = PassError(relative)

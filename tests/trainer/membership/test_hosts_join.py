@@ -21,6 +21,7 @@ from support.elastic_runs import (
     global_batches,
     records_of,
 )
+from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.core import decisions
 from trainingkit.core.records import StepRecord
 from trainingkit.sync.auto.levels import LEVEL_KEY
@@ -197,6 +198,20 @@ def test_a_host_with_other_settings_or_one_that_dies_while_joining_does_not_harm
 def test_a_host_whose_launcher_is_killed_leaves_and_rejoins(hosts):
     hosts.train("2:2", *ENDLESS, f"sync.codec={INT4}")
     hosts.expect(0, "step 3/")
+    hosts.commands[1].signal(signal.SIGKILL)
+    hosts.expect(0, r"\(rank 1\) has exited")
+    hosts.join(1, via=0)
+    hosts.expect(1, r"received .* to catch up")
+    stop(hosts, 0, 1)
+    check_replicas([hosts.run(0), hosts.run(1)])
+
+
+@pytest.mark.slow
+def test_a_host_with_an_int8_base_rejoins(hosts, tmp_path):
+    base, data = tiny_chat_model(tmp_path / "base"), write_chats(tmp_path / "chats.jsonl")
+    overrides = ("run.steps=100000", "run.log_every=1", "run.threads=1", "run.folder=runs/job", "precision.frozen=int8")
+    hosts.train("1:2", *overrides, words=("train", "finetune", "--model", str(base), "--data", str(data)))
+    hosts.expect(0, "(?s)Frozen weights use int8.*step 3/")
     hosts.commands[1].signal(signal.SIGKILL)
     hosts.expect(0, r"\(rank 1\) has exited")
     hosts.join(1, via=0)

@@ -99,8 +99,8 @@ class FirstBatch:
         compute = ComputePrecision(
             self.session.compute, self.session.device, self.trial_module, weights=self.recipe.precision.weights
         )
-        with compute.weights():
-            with self._preserve_rng_and_buffers(), compute.forward():
+        with compute.weights(), self._preserve_rng_and_buffers():  # Backward may need the buffers as they are.
+            with compute.forward():
                 torch.manual_seed(0)
                 loss = self._loss()
             loss.backward()

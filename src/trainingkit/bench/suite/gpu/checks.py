@@ -136,7 +136,7 @@ def measure_int8(workload: Workload) -> CheckResult:
     x, weight = torch.randn(tokens + 1, workload.hidden), torch.randn(75, workload.hidden)
     quantizer = InputQuantizer(torch.ones(workload.hidden, device=device))
     copy, exact = Int8Copy.of(weight.to(device), FORWARD, quantizer.factors), x @ weight.t()
-    error = float((copy.multiply(x.to(device), FORWARD, quantizer, len(weight)).cpu() - exact).norm() / exact.norm())
+    error = float((copy.multiply(x.to(device), quantizer, len(weight)).cpu() - exact).norm() / exact.norm())
     dtype, speedups = torch.bfloat16 if gpu_supports(device, torch.bfloat16) else torch.float16, {}
     for width in (2 * workload.hidden, 8 * workload.hidden):
         exact_s, int8_s = time_matmul(tokens, width, width, dtype, device)
