@@ -77,7 +77,7 @@ def test_degraded_settings_get_one_notice(settings: str, effect: str) -> None:
 
 
 def test_compatibility_page_covers_every_feature_pair() -> None:
-    lines = render().replace("`", "").partition("## Every pair")[2].splitlines()
+    lines = render_pairs().replace("`", "").partition("## Every pair")[2].splitlines()
     rows = {cells[0]: cells[1:] for cells in (line[2:-2].split(" | ") for line in lines)}
     assert all(len(rows[feature.value]) == 4 and all(rows[feature.value]) for feature in Feature)
     for rule in RULES:

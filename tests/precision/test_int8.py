@@ -25,7 +25,8 @@ from trainingkit.trainer.setup import int8_base
 from trainingkit.trainer.trained.load import load_trained
 from trainingkit.trainer.trainer import Trainer
 
-INT8, AUTO, USED = "precision.frozen=int8", "precision.compute=auto", "Frozen weights use int8"
+INT8, USED = "precision.frozen=int8", "Frozen weights use int8"
+AUTO = "precision.compute=auto", "precision.auto_int8=true"
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 SIZES = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 6, "head_dim": 16, "initializer_range": 0.05}
 
@@ -179,12 +180,17 @@ def cpu_with(speedup, name="a CPU"):
 
 
 def train(folder, base, *settings):
-    Trainer("finetune", run_settings(folder, base, "batch.global=2", AUTO, *settings)).fit()
+    Trainer("finetune", run_settings(folder, base, "batch.global=2", *AUTO, *settings)).fit()
     return logits(load_trained(folder / "run", deferred=True).model)
 
 
+def test_int8_is_opt_in(tmp_path, base):
+    with cpu_with(2), opened(tmp_path, base, "precision.compute=auto") as kit:
+        assert not any(map(frozen_matmul, kit.model.modules()))
+
+
 def test_auto_leaves_a_small_model_exact_without_timing(tmp_path, base):
-    with mock.patch.object(int8_base, "time_matmul", None), opened(tmp_path, base, AUTO, "run.steps=999") as kit:
+    with mock.patch.object(int8_base, "time_matmul", None), opened(tmp_path, base, *AUTO, "run.steps=999") as kit:
         assert not any(map(frozen_matmul, kit.model.modules()))
 
 
@@ -198,7 +204,7 @@ def test_auto_leaves_a_small_model_exact_without_timing(tmp_path, base):
     ],
 )
 def test_settings_that_rule_out_int8(tmp_path, base, settings, notice):
-    with cpu_with(2), opened(tmp_path, base, AUTO, *settings) as kit:
+    with cpu_with(2), opened(tmp_path, base, *AUTO, *settings) as kit:
         assert not any(map(frozen_matmul, kit.model.modules())) and notice in str(kit.session.notes)
 
 
@@ -226,7 +232,8 @@ def test_a_run_of_an_earlier_release_stays_exact(tmp_path, base):
     train(tmp_path, base)
     recipe.write_text(re.sub(r"\A.*\n|auto_int8 = true\n", "", recipe.read_text()))
     with cpu_with(2):
-        assert torch.equal(train(tmp_path, base, "run.steps=2"), expected)
+        Trainer("finetune", run_settings(tmp_path, base, "batch.global=2", AUTO[0], "run.steps=2")).fit()
+    assert torch.equal(logits(load_trained(tmp_path / "run", deferred=True).model), expected)
 
 
 def train_on_own_cpu(context, settings):
@@ -236,7 +243,7 @@ def train_on_own_cpu(context, settings):
 
 @pytest.mark.long
 def test_hosts_that_choose_differently_train_and_resume_together(tmp_path, base, pool):
-    shared = ("optimizer.kind=sgd", "sync.codec=none", "balance=off", "batch.global=2", AUTO)
+    shared = ("optimizer.kind=sgd", "sync.codec=none", "balance=off", "batch.global=2", *AUTO)
     for name, steps in (("whole", 2), ("resumed", 1), ("resumed", 2)):
         pool.run(train_on_own_cpu, 2, run_settings(tmp_path / name, base, *shared, f"run.steps={steps}"))
     rows = json.loads((tmp_path / "resumed/run/choices.json").read_text()).values()

@@ -92,7 +92,7 @@ class Int8Base:
         )
 
     def _is_automatic(self) -> bool:
-        """Return whether "auto" considers int8. Its quality is established for text decoders."""
+        """Return whether "auto" considers int8. Its quality was measured only on text decoders."""
         section, model = self._recipe.precision, self._model
         is_default = section.frozen == section.compute == "auto" and section.auto_int8 and section.weights is None
         if not is_default or is_gpu(self._session.device) or sum(map(_size, self._passes)) // 2 < MIN_WEIGHTS:
