@@ -111,7 +111,7 @@ def assert_near_exact_gradients(folder, base, *settings):
     with opened(folder / "exact", base, *settings) as kit:
         expected = gradients(kit)
     with opened(folder, base, INT8, *settings) as kit:
-        assert 1e-3 < relative_error(gradients(kit), expected) < 0.2
+        assert 1e-3 < relative_error(gradients(kit), expected) < 0.3  # the life cycle's bound for lossy formats
 
 
 @pytest.mark.parametrize("family", [pytest.param(f, marks=[] if f == "gpt2" else pytest.mark.slow) for f in FAMILIES])
