@@ -51,11 +51,13 @@ def loses_a_peer(context: Context, stage: int) -> dict[str, Any]:
 
 
 def _die_at(sync: Any, stage: int) -> None:
+    """Die in a stage of the first bucket. Later buckets are withheld, or a peer could complete the step first."""
     put = sync._queue.put
 
     def deadly(stages: Any, done: Any) -> None:
         stages = list(stages)
         stages[stage] = lambda: os.kill(os.getpid(), signal.SIGKILL)
+        sync._queue.put = lambda stages, done: None
         put(stages, done)
 
     sync._queue.put = deadly
