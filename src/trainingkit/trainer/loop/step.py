@@ -6,8 +6,7 @@
 3. The guards (`guards.py`) turn the reduced values into one verdict for all ranks: commit, skip, retry or rollback.
 4. `_commit_or_abort` steps the optimizer (`trainer/state/update.py`), or restores the state from before the step.
 
-In a hidden step (`sync/gradients/hidden.py`), backward exchanges nothing. Each rank applies the previous step's mean
-(`late_update.py`), and then clips and judges its own gradient as in a local step. `commit` starts the exchange.
+Local and hidden steps exchange nothing in backward. `step_kinds.py` has what differs for them.
 
 If a pass runs out of memory before the exchange has begun, this rank repeats its micro-batches alone, with less memory
 (`trainer/memory/fitting.py`).
@@ -20,6 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -29,7 +29,7 @@ from trainingkit.data.batch import RankBatch
 from trainingkit.device import is_gpu, keep_host_values
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
-from trainingkit.sync.contract import NULL_CONTEXT, Sync, SyncStats
+from trainingkit.sync.contract import NULL_CONTEXT, Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 from trainingkit.sync.script.loop_checks import check_weight
@@ -41,6 +41,7 @@ from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameter
 from trainingkit.trainer.loop.denominators import DenominatorPredictor
 from trainingkit.trainer.loop.guards import COMMIT, OutOfMemoryCatcher, Retry, StepGuard, Verdict, poison_gradients
 from trainingkit.trainer.loop.late_update import LateUpdate
+from trainingkit.trainer.loop.step_kinds import HiddenStep, LocalStep, SynchronousStep
 from trainingkit.trainer.loss import LossFn, StepWeights, detached_loss_error, find_loss, loss_weight, mean_loss
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
@@ -49,7 +50,7 @@ from trainingkit.trainer.state.control import Collectives, Control, ControlChann
 from trainingkit.trainer.state.phases import GradientClock
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch, StepResult
 from trainingkit.trainer.state.train_state import TrainState
-from trainingkit.trainer.state.update import apply_update, clear_gradients
+from trainingkit.trainer.state.update import clear_gradients
 
 MAX_RETRY_BYTES = 256 << 20
 """The limit on the micro-batches kept for a retry, not counting the last one, which the loop holds anyway."""
@@ -61,6 +62,26 @@ class FinishedStep(NamedTuple):
     attempt: Attempt
     verdict: Verdict
     result: StepResult
+
+
+@dataclass
+class _Accumulation:
+    """The micro-batches that the current step has run. The denominator of each mean loss is its weight in the step."""
+
+    losses: list[torch.Tensor] = field(default_factory=list)
+    denominators: list[float] = field(default_factory=list)
+    tokens: int | torch.Tensor = 0
+    has_gradient: bool = False
+    inputs: list[MicroBatch] = field(default_factory=list)
+    input_bytes: int = 0
+
+    def keep_for_retry(self, micro_batch: MicroBatch) -> None:
+        """Add a micro-batch to `inputs`, or drop them all once they exceed `MAX_RETRY_BYTES`."""
+        if self.input_bytes > MAX_RETRY_BYTES:
+            self.inputs.clear()
+            return
+        self.inputs.append(micro_batch)
+        self.input_bytes += batch_bytes(micro_batch.batch)
 
 
 class _RepeatAlone(Exception):
@@ -78,7 +99,6 @@ class StepEngine:
         notify: Receives notices for the user.
 
     Attributes:
-        is_local_step: Whether the current or latest step is local or hidden, so that each rank decides alone.
         keeps_inputs: Whether micro-batches are kept for a retry.
         unreported: The attempt whose update has been applied, until the caller has reported its step.
     """
@@ -100,8 +120,9 @@ class StepEngine:
         fitter: MemoryFitter | None,
         notify: Callable[[str], object],
     ) -> None:
-        self.is_local_step = self._is_hidden = False
-        self._late_update = late_update
+        self._kind = self._synchronous = SynchronousStep(state, sync, buffers)
+        self._local = LocalStep(state, sync, buffers)
+        self._hidden = None if sync.hidden is None else HiddenStep(state, sync, buffers, late_update)
         self._fitter = fitter
         self.unreported: Attempt | None = None
         # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
@@ -110,7 +131,6 @@ class StepEngine:
         self._state = state
         self._session = session
         self._sync = sync
-        self._hidden = sync.hidden
         self._buffers = buffers
         self._collectives = collectives
         self._guards = guards
@@ -153,7 +173,7 @@ class StepEngine:
         """
         try:
             with self._session.watched():
-                if not self._losses:
+                if not self._done.losses:
                     self._begin_step(is_retry=False)
                 if not self._run_until_it_fits(loss_fn, batch, weight):
                     return None
@@ -170,11 +190,12 @@ class StepEngine:
 
     def _run_until_it_fits(self, loss_fn: LossFn, batch: Any, weight: float | None) -> bool:
         """Run a micro-batch or a `RankBatch`, and return whether the step's gradient is complete."""
-        if self._denominators and len(self._denominators) > len(self._losses):  # the script caught an earlier error
-            del self._denominators[len(self._losses) :]
-            self._weighting.begin(self._denominators)
-        earlier, repeated, self._has_sent_control = list(self._inputs), [], False
-        can_repeat = self._fitter is not None and len(earlier) == len(self._losses)
+        done = self._done
+        if done.denominators and len(done.denominators) > len(done.losses):  # the script caught an earlier error
+            del done.denominators[len(done.losses) :]
+            self._weighting.begin(done.denominators)
+        earlier, repeated, self._has_sent_control = list(done.inputs), [], False
+        can_repeat = self._fitter is not None and len(earlier) == len(done.losses)
         while True:
             try:
                 if isinstance(batch, RankBatch):
@@ -210,8 +231,8 @@ class StepEngine:
         Raises:
             _RepeatAlone: If `can_repeat`, and a pass ran out of memory before the exchange began.
         """
-        state = self._state
-        last = len(self._losses) == self._accumulate - 1  # only the last micro-batch exchanges gradients
+        state, done = self._state, self._done
+        last = len(done.losses) == self._accumulate - 1  # only the last micro-batch exchanges gradients
         is_idle = self._has_peers and state.balance.is_idle  # load balancing gave this rank no samples
         fitter = None if is_idle or self._out_of_memory.caught else self._fitter
         fitted = NULL_CONTEXT if fitter is None else fitter.plan(batch, in_fp32=self._is_retry)
@@ -222,28 +243,28 @@ class StepEngine:
             if loss is None:  # idle or out of memory: use a placeholder, since the other ranks expect the exchange
                 loss = self._nan_loss()
             if is_idle:
-                self._denominators.append(0.0)
+                done.denominators.append(0.0)
             else:
                 self._record_denominator(loss, batch, weight)
             if last:
                 self._set_rank_weight()
             if last and not (self._loss_in_backward or self._has_sent_control):
                 self._start_control_all_reduce(loss)
-            scaled_loss = self._weighting.scale_loss(loss, self._denominators[-1], last=last)
+            scaled_loss = self._weighting.scale_loss(loss, done.denominators[-1], last=last)
             if state.scaler is not None:
                 scaled_loss = scaled_loss.float() * state.scaler.get_scale()
             self._out_of_memory.run(self._backward, scaled_loss)  # if `last`, DDP's hook exchanges the gradients here
             if last and self._loss_in_backward:  # a pipeline knows its loss only after backward
                 self._start_control_all_reduce(loss)
             if self._out_of_memory.caught:
-                if can_repeat and (self.is_local_step or not (last and self._has_peers)):
+                if can_repeat and (self._kind.is_local or not (last and self._has_peers)):
                     raise _RepeatAlone
                 loss = self._nan_loss()
                 if last:
-                    poison_gradients(self._sync, state.model, is_local=self.is_local_step)
-        self._losses.append(loss.detach())
+                    poison_gradients(self._sync, state.model, is_local=self._kind.is_local)
+        done.losses.append(loss.detach())
         if self.keeps_inputs:
-            self._keep_for_retry(MicroBatch(loss_fn, batch, weight))
+            done.keep_for_retry(MicroBatch(loss_fn, batch, weight))
         return last
 
     def _forward(self, loss_fn: LossFn, batch: Any) -> torch.Tensor:
@@ -255,7 +276,7 @@ class StepEngine:
 
     def _backward(self, loss: torch.Tensor) -> None:
         if not (loss.requires_grad or isinstance(self._sync.module, StepDDP)):
-            if not self.is_local_step:
+            if not self._kind.is_local:
                 raise detached_loss_error("this rank")
             return  # in a local step, a missing gradient counts as zero
         with script_default_device():
@@ -283,40 +304,33 @@ class StepEngine:
         Raises:
             PeerLost: If a rank has failed, so that the gradients are incomplete.
         """
-        state = self._state
+        state, done = self._state, self._done
         if self._weighting.weights_ranks:
             with self._clock.phase("stall"):
                 total = self._channel.wait(with_loss=False).weight
             self._weighting.set_total(total)
-        hidden = self._hidden if self._is_hidden else None
-        if hidden is not None:
-            hidden.mark_computed()
-            with self._clock.phase("stall"):
-                hidden.wait()
-        self._update_began = self._clock.mark()
-        if hidden is not None:
-            hidden.end_backward()
-        elif self._journal is not None or self._backlog_probes:
+        self._update_began = self._kind.end_backward()
+        if (self._journal is not None or self._backlog_probes) and not self._kind.is_hidden:
             self._record_optimizer_state()
-        readback = StepReadback(self._losses, self._denominators, self._tokens) if self._on_gpu else None
+        readback = StepReadback(done.losses, done.denominators, done.tokens) if self._on_gpu else None
         norm = state.clipper.clip(self._sync, state.scaler.get_scale() if state.scaler is not None else 1.0)
         if readback is None:
-            loss = mean_loss(self._losses, self._denominators)
+            loss = mean_loss(done.losses, done.denominators)
         else:
-            loss, self._tokens = readback.wait()
-        self._session.check_peers(exchanged=not self.is_local_step)
+            loss, done.tokens = readback.wait()
+        self._session.check_peers(exchanged=not self._kind.is_local)
         attempt = Attempt(
             step=state.step + 1,
             loss=loss,
             grad_norm=norm,
-            is_local=self.is_local_step,
+            is_local=self._kind.is_local,
             is_retry=self._is_retry,
             out_of_memory=self._out_of_memory.caught,
-            micro_batches=self._inputs,
-            tokens=int(self._tokens),
+            micro_batches=done.inputs,
+            tokens=int(done.tokens),
             mispredicted=self._on_gpu and not self._predictor.verify(),
         )
-        if state.spikes is not None and math.isfinite(norm) and not self.is_local_step:
+        if state.spikes is not None and math.isfinite(norm) and not self._kind.is_local:
             control = self.wait_for_control()
             if control.weight and not self._loss_in_backward:
                 attempt.global_loss = control.weighted_loss / control.weight
@@ -328,24 +342,25 @@ class StepEngine:
         Raises:
             StepError: If no rank's loss has a gradient.
         """
-        state, clock, tokens = self._state, self._clock, int(self._tokens)
+        state, clock, tokens = self._state, self._clock, int(self._done.tokens)
         lrs = [float(group["lr"]) for group in state.optimizer.param_groups]
         groups, read_probe = self._probed
-        if self._is_hidden:
-            stats = self._end_hidden_step(attempt, is_skipped=skip_reason is not None)
-        else:
-            stats = self._commit(attempt) if skip_reason is None else self._abort()
+        if self._kind.update(is_skipped=skip_reason is not None):
+            self.unreported = attempt
+        stats = self._sync.commit() if skip_reason is None else self._kind.abort()
         clock.add(("update",), self._update_began, clock.mark())
         if stats.waited_s:
             clock.move("update", "stall", stats.waited_s)
         for phase, seconds in stats.exposed.items():
             clock.move("stall", phase, seconds)
-        self._reset_step()
-        if not (self.is_local_step and self.next_is_local):
+        self._reset_micro_batches()
+        if skip_reason is not None:
+            self._buffers.discard_backup()
+        if not (self._kind.is_local and self.next_is_local):
             self._control = self.wait_for_control()
             if not self._control.has_gradient:
                 raise detached_loss_error("every rank")
-        elif self._is_hidden and self._control.weight and not self._control.has_gradient:
+        elif self._kind.is_hidden and self._control.weight and not self._control.has_gradient:
             raise detached_loss_error("every rank")
         if skip_reason is not None and stats.alone:
             skip_reason += " on this rank; the others continue"
@@ -361,35 +376,8 @@ class StepEngine:
             probe=read_probe(),
             control=self._control,
             factors=state.clipper.factors,
-            is_hidden=self._is_hidden,
+            is_hidden=self._kind.is_hidden,
         )
-
-    def _commit(self, attempt: Attempt) -> SyncStats:
-        state = self._state
-        apply_update(state.optimizer, state.bf16_updates, state.rate)
-        state.clipper.commit()
-        self.unreported = attempt
-        if self._has_peers:  # losing one from here on must not undo the buffers of this step
-            self._buffers.discard_backup()
-        if self.is_local_step and state.config.frees_gradients_early:
-            clear_gradients(state.optimizer)
-        return self._sync.commit()
-
-    def _abort(self) -> SyncStats:
-        self._buffers.restore()
-        stats = self._sync.abort()
-        if stats.alone and self._state.rate is not None:
-            self._state.rate.step()  # the other ranks have advanced their schedules
-        return stats
-
-    def _end_hidden_step(self, attempt: Attempt, *, is_skipped: bool) -> SyncStats:
-        """Start the step's exchange. The schedule advances even if this rank skips, because the others may not."""
-        if is_skipped:
-            self._buffers.restore()
-        self._buffers.discard_backup()
-        self._late_update.advance_schedule()
-        self.unreported = attempt
-        return self._sync.abort() if is_skipped else self._sync.commit()
 
     def _retry(self, retry: Retry) -> FinishedStep | None:
         """Compute a discarded step again. Return None if the loader has to deliver its samples again first."""
@@ -410,14 +398,19 @@ class StepEngine:
             return self._check_and_update()
 
     @property
+    def is_local_step(self) -> bool:
+        """Whether the current or latest step is local or hidden, so that each rank decides alone."""
+        return self._kind.is_local
+
+    @property
     def next_is_local(self) -> bool:
         """Whether each rank decides alone on the next step. All ranks must read this together."""
-        return self._sync.local_steps or (self._hidden is not None and self._hidden.hides)
+        return self._sync.local_steps or (self._hidden is not None and self._hidden.is_next)
 
     @property
     def between_steps(self) -> bool:
         """Whether no gradient accumulation is in progress."""
-        return not self._losses
+        return not self._done.losses
 
     @property
     def previous_weight(self) -> float:
@@ -468,12 +461,7 @@ class StepEngine:
         self._buffers.discard_backup()
 
     def _reset_micro_batches(self) -> None:
-        self._losses: list[torch.Tensor] = []
-        self._denominators: list[float] = []  # of each micro-batch's mean loss: its weight in the step
-        self._inputs: list[MicroBatch] = []
-        self._tokens: int | torch.Tensor = 0
-        self._input_bytes = 0
-        self._has_gradient = False
+        self._done = _Accumulation()
         self._weighting.begin()
 
     def _begin_step(self, *, is_retry: bool) -> None:
@@ -484,19 +472,19 @@ class StepEngine:
         if self._fitter is not None:
             self._fitter.begin_step()
         self._buffers.back_up()
-        was_hidden, self._is_hidden = self._is_hidden, self._hidden is not None and self._hidden.hides
-        if self._buffers.shared and not self._is_hidden:  # the broadcast would queue behind the messages in flight
+        previous, hidden = self._kind, self._hidden if self._hidden is not None and self._hidden.is_next else None
+        if self._buffers.shared and hidden is None:  # the broadcast would queue behind the messages in flight
             with self._clock.phase("stall"):
                 self._buffers.align()
         self._out_of_memory.reset()
         self._has_sent_control = False
-        if was_hidden:  # if this step is not hidden too, `begin` waits for the exchange in flight
+        if previous.is_hidden:  # if this step is not hidden too, `begin` waits for the exchange in flight
             with self._clock.phase("stall"):
                 self._sync.begin()
         else:
             self._sync.begin()
-        was_local, self.is_local_step = self.is_local_step, self._sync.local_steps or self._is_hidden
-        if was_local and not self.is_local_step:
+        self._kind = hidden or (self._local if self._sync.local_steps else self._synchronous)
+        if previous.is_local and not self._kind.is_local:
             self._state.history.broadcast(self._collectives)
 
     def _record_denominator(self, loss: torch.Tensor, batch: Any, weight: float | None) -> None:
@@ -506,11 +494,11 @@ class StepEngine:
         elif weight is None:
             weight = loss_weight(loss, batch) if self._infers_weights else 1.0
         weight = float(weight)
-        self._tokens = self._tokens + count_tokens_on_device(batch)
-        self._denominators.append(weight)
+        self._done.tokens = self._done.tokens + count_tokens_on_device(batch)
+        self._done.denominators.append(weight)
         check_weight(weight)
         self._weighting.add(weight)
-        self._has_gradient = self._has_gradient or loss.requires_grad
+        self._done.has_gradient = self._done.has_gradient or loss.requires_grad
 
     def _set_rank_weight(self) -> None:
         """Set this rank's weight in the gradient average before the exchange starts."""
@@ -521,15 +509,15 @@ class StepEngine:
 
     def _start_control_all_reduce(self, last_loss: torch.Tensor) -> None:
         """Start the all-reduce of this rank's loss and its requests to stop or save, which are read late on purpose."""
-        state = self._state
-        if self.is_local_step:
+        state, done = self._state, self._done
+        if self._kind.is_local:
             self._control = self.wait_for_control()
         weight, loss, readback = self._weighting.total, 0.0, None
-        tokens = self._tokens if self._session.counts_samples else 0
+        tokens = done.tokens if self._session.counts_samples else 0
         if self._on_gpu:
-            readback, tokens = StepReadback([*self._losses, last_loss.detach()], self._denominators, tokens), 0
+            readback, tokens = StepReadback([*done.losses, last_loss.detach()], done.denominators, tokens), 0
         elif self._reduces_loss and weight:
-            loss = mean_loss([*self._losses, last_loss.detach()], self._denominators)
+            loss = mean_loss([*done.losses, last_loss.detach()], done.denominators)
         values = Control(
             stop=self._stop.poll() and not self._stop.leaves,
             leave=self._stop.leaves,
@@ -538,7 +526,7 @@ class StepEngine:
             snapshot_due=self._checkpointer.requests_snapshot(),
             defer_snapshot=state.kept.holds_tensors(),
             admit=self._backlog is not None and self._session.has_joiner(),
-            has_gradient=self._has_gradient,
+            has_gradient=done.has_gradient,
             weight=weight,
             weighted_loss=loss * weight,
             tokens=int(tokens),
@@ -557,13 +545,6 @@ class StepEngine:
         """Abort backward if a lost rank will make the gradient exchange fail. Local steps and user passes continue."""
         if self._in_backward and not self._sync.local_steps:
             self._session.raise_if_interrupted()
-
-    def _keep_for_retry(self, micro_batch: MicroBatch) -> None:
-        if self._input_bytes > MAX_RETRY_BYTES:
-            self._inputs.clear()
-            return
-        self._inputs.append(micro_batch)
-        self._input_bytes += batch_bytes(micro_batch.batch)
 
     def _survives_out_of_memory(self) -> bool:
         """Return whether the step can be repeated with less memory, or is a skippable fp32 retry."""
