@@ -22,7 +22,7 @@ def cpu_losses(pool: Pool, case: Case, folder: Path) -> list[float]:
     return [step.loss for step in records[0].steps.values()]
 
 
-def test_int8_base_on_gpus(pool: Pool, tmp_path: Path) -> None:
+def test_an_int8_base_completes_the_life_cycle_on_gpus(pool: Pool, tmp_path: Path) -> None:
     check_life_cycle(pool, INT8_CASES[0], tmp_path, device="cuda")
 
 

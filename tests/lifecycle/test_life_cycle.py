@@ -19,7 +19,7 @@ def test_quick_subset_completes_the_life_cycle(pool: Pool, case: Case, tmp_path:
 
 @pytest.mark.cover
 @pytest.mark.parametrize("case", INT8_CASES, ids=str)
-def test_int8_base(pool: Pool, case: Case, tmp_path: Path) -> None:
+def test_an_int8_base_completes_the_life_cycle(pool: Pool, case: Case, tmp_path: Path) -> None:
     check_life_cycle(pool, case, tmp_path)
 
 

@@ -203,7 +203,7 @@ def test_auto_leaves_a_small_model_exact_without_timing(tmp_path, base):
         ([INT8, "lora.rank=0"], "no frozen pretrained linear layers"),
     ],
 )
-def test_settings_that_rule_out_int8(tmp_path, base, settings, notice):
+def test_frozen_layers_stay_exact_when_a_setting_rules_out_int8(tmp_path, base, settings, notice):
     with cpu_with(2), opened(tmp_path, base, *AUTO, *settings) as kit:
         assert not any(map(frozen_matmul, kit.model.modules())) and notice in str(kit.session.notes)
 
