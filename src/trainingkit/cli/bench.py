@@ -135,7 +135,7 @@ def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -
 
     Examples:
       trainingkit bench page network.json --output network.html
-      trainingkit bench page benchmarks/results/network-*.json --title Network --output network.md
+      trainingkit bench page benchmarks/results/chaos*.json --title Failures --output failures.md
 
     Parameters
     ----------

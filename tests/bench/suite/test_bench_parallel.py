@@ -69,6 +69,7 @@ def test_scored_steps_do_not_influence_the_predictions() -> None:
     assert [check.value > 10 for check in after.checks] == [True, True]
 
 
-def test_a_result_without_link_measurements_cannot_be_rescored() -> None:
+def test_a_result_without_link_measurements_cannot_be_rescored(tmp_path: Path) -> None:
+    write(read(LINKS).model_copy(update={"facts": {}}), tmp_path / "parallel.json")
     with pytest.raises(ConfigError, match="no usable link measurements"):
-        rescore(LINKS.with_name("parallel.json"))
+        rescore(tmp_path / "parallel.json")
