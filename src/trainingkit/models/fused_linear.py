@@ -112,7 +112,6 @@ def without_autocast(device_type: str) -> contextlib.AbstractContextManager[Any]
 
 def maybe_compiled(function: F, compiled: bool) -> F:
     """Return `function`, compiled for a dynamic number of tokens if `compiled` is set."""
-
     if not compiled:
         return function
 

@@ -196,6 +196,7 @@ class StepEngine:
             self._weighting.begin(done.denominators)
         earlier, repeated, self._has_sent_control = list(done.inputs), [], False
         can_repeat = self._fitter is not None and len(earlier) == len(done.losses)
+        del done  # A repetition must not keep the failed attempt's inputs on the device.
         while True:
             try:
                 if isinstance(batch, RankBatch):
