@@ -39,7 +39,7 @@ windows = torch.frombuffer(bytearray(text[: len(text) // 64 * 64]), dtype=torch.
 
 torch.manual_seed(0)
 model = Speller()
-optimizer = tk.muon(model, lr=3e-3, muon_lr=0.02)  # Muon with AdamW, as one; any optimizer of torch.optim will do
+optimizer = tk.muon(model, lr=3e-3, muon_lr=0.02)  # or another optimizer, such as torch.optim.AdamW
 settings = {
     "run": {"steps": 40, "threads": 1, "folder": FOLDER},
     "snapshot": {"every": 10},
