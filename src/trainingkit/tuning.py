@@ -322,7 +322,7 @@ def time_interleaved(
 
     Args:
         wait: Synchronizes with the device.
-        deadline_s: Only the screening trials run if further ones would end after this `time.perf_counter`.
+        deadline_s: The `time.perf_counter` value by which timing should end. The screening trials always run.
     """
 
     def run_trial(name: str, calls: int) -> float:

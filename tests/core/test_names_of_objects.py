@@ -10,7 +10,7 @@ from trainingkit.core.pyref import load_ref
 
 
 @pytest.fixture(autouse=True)
-def own_path(monkeypatch):
+def isolated_sys_path(monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 

@@ -41,7 +41,7 @@ def doctor(*words):
     return ended.value.code
 
 
-def test_one_machine_is_described_and_only_the_result_is_written(tmp_path):
+def test_doctor_describes_one_host_and_writes_only_the_json_file(tmp_path):
     assert doctor("--json", "out.json") == 0
     result = json.loads((tmp_path / "out.json").read_text())
     assert result["ok"] and result["hosts"][0]["name"] == socket.gethostname()

@@ -84,7 +84,7 @@ def test_fused_lora_matches_peft_in_four_nodes_per_block(options, checkpointing,
 
 
 @pytest.mark.parametrize("rate", [1e-9, 0.05, 0.5, 0.9999999])
-def test_dropout_masks_are_independent_and_have_the_rate(rate):
+def test_dropout_masks_are_independent_and_match_the_dropout_rate(rate):
     first, second = (apply_dropout(torch.ones(401, 499), rate)[1].flatten().float() for _ in range(2))
     for lane in range(4):
         assert first[lane::4].mean().item() == pytest.approx(1 - rate, abs=0.01)

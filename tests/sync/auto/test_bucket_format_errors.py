@@ -154,7 +154,7 @@ def test_far_larger_gradients_get_eight_bits() -> None:
 
 
 def test_similar_buckets_keep_the_base_format() -> None:
-    """From four bits the next step up is twice the bytes, so crests alone never pay for it."""
+    """Moving from int4 to int8 doubles the bytes, which a higher crest factor alone does not justify."""
     for base in (INT3, INT4, INT8):
         buckets = [judged(1.0, crest, 4096) for crest in (2.9, 4.7, 7.0, 12.0, 24.0)]
         assert choose_formats(buckets, base, [base] * 5) == [base] * 5

@@ -182,7 +182,7 @@ class TrainState:
 
 
 class StepHistory:
-    """The state that past steps leave for later ones: loss scale, running norms, recent losses and rounding counter.
+    """State that persists across steps: loss scale, running norms, recent losses and rounding counter.
 
     Args:
         parts: The components by their key in a snapshot. Those that are None are ignored.
