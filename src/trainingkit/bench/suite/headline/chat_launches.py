@@ -3,7 +3,8 @@
 Each host is pinned to one core. If hosts must share a core, a cgroup limits each to its share, so that a host gains
 nothing while its neighbor waits. The hosts have separate disks for their runs. They read the model and the data from
 this machine, and share its caches of tokenized data and timed kernels. In the whole job, they share only the data, so
-each launch pays for its own tuning and compilation.
+each launch pays for its own tuning and for torch.compile. Numba caches its kernels beside the installed source, so
+only the first launch that needs one compiles it.
 """
 
 from __future__ import annotations
