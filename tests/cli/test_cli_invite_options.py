@@ -1,6 +1,8 @@
 """The options of an invited run: provider variables, bad combinations, and errors that never repeat the secret."""
 
 import os
+import re
+import socket
 from dataclasses import replace
 
 import pytest
@@ -113,3 +115,16 @@ def test_only_a_new_invitation_without_a_file_is_printed(tmp_path):
     file = tmp_path / "team.invite"
     assert SECRET not in describe_joining("join {}", INVITATION, InviteOptions(file=file))
     assert read_invitation(file, field="FILE").reveal() == TEXT and file.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "count"), [("--hosts 2", 1), ("", 0), ("--hosts 2 --resume", 0), ("--hosts 2 --dry-run", 0)]
+)
+def test_only_a_new_run_that_waits_for_hosts_invites_before_loading_and_an_error_frees_its_port(
+    command, options, count
+):
+    ended = command("train", "missing.toml", "--invite", "--listen", "127.0.0.1:0", *options.split())
+    printed = re.findall(r"trainingkit join (tk\S+)", ended.stdout)
+    assert ended.code == 2 and len(printed) == count
+    for text in printed:
+        socket.create_server(Invitation.parse(text).address).close()

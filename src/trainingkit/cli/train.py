@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -149,31 +151,37 @@ def train(
     )
     if not dry_run:
         console.outlive_terminal("train", detach=detach)
-    count = multi_host.count if multi_host else 1
-    announce_loading()
-    from trainingkit.launch.start import load_for_host, start_or_resume, start_run
+    with contextlib.ExitStack() as stack:
+        if multi_host and multi_host.invite and not (multi_host.is_open or dry_run or resume):
+            from trainingkit.launch.invitations import invite_early
 
-    overrides = recipe_overrides(
-        recipe,
-        model=model,
-        data=data,
-        validation_data=validation_data,
-        task=task,
-        plan=plan,
-        hosts=count,
-        workers=workers,
-        grace=grace,
-        tune=tune,
-        settings=set_,
-    )
-    if resume and not dry_run:
-        return _run_launcher(partial(start_or_resume, recipe, overrides, multi_host))
-    loaded = load_for_host(recipe, overrides, multi_host)
-    if dry_run:
-        from trainingkit.cli.train_output import print_dry_run
+            printed = stack.enter_context(invite_early(multi_host.invite, multi_host.count))
+            multi_host = replace(multi_host, invite=printed)
+        count = multi_host.count if multi_host else 1
+        announce_loading()
+        from trainingkit.launch.start import load_for_host, start_or_resume, start_run
 
-        return print_dry_run(loaded, hosts=count, resuming=resume)
-    return _run_launcher(partial(start_run, loaded, multi_host))
+        overrides = recipe_overrides(
+            recipe,
+            model=model,
+            data=data,
+            validation_data=validation_data,
+            task=task,
+            plan=plan,
+            hosts=count,
+            workers=workers,
+            grace=grace,
+            tune=tune,
+            settings=set_,
+        )
+        if resume and not dry_run:
+            return _run_launcher(partial(start_or_resume, recipe, overrides, multi_host))
+        loaded = load_for_host(recipe, overrides, multi_host)
+        if dry_run:
+            from trainingkit.cli.train_output import print_dry_run
+
+            return print_dry_run(loaded, hosts=count, resuming=resume)
+        return _run_launcher(partial(start_run, loaded, multi_host))
 
 
 def join(

@@ -29,6 +29,7 @@ from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostReco
 from trainingkit.launch.invitations import (
     InviteOptions,
     describe_joining,
+    join_heading,
     join_hub,
     open_hub,
     read_saved,
@@ -107,7 +108,7 @@ class Access:
         Raises:
             AlreadyTraining: If a host with the same invitation reports that the run is training.
         """
-        print_line(f"{_join_heading(hosts)}\n  {self._join_command(self.lobby.address)}")
+        print_line(f"{join_heading(hosts)}\n  {self._join_command(self.lobby.address)}")
         if not self._address.host and (others := host_addresses()[1:]):
             print_line(f"To use another address of this machine, restart with --listen: {', '.join(others)}")
         if self._command != "doctor":
@@ -232,7 +233,10 @@ class InvitedAccess(Access):
                 next_step=f"Run `{self._join_command('INVITE')}` here instead, or stop the command on that host.",
             )
         self._tunnel.announce(self.lobby.address.port)
-        self.show_invitation(hosts)
+        if self._options.early_port is None:
+            self.show_invitation(hosts)
+        else:
+            print_line("The command for the other machines is at the top of this output.")
         last_call_s = max(last_call_s, RECONNECT_S) if self._is_reused else last_call_s
         try:
             return self.lobby.wait_for_hosts(
@@ -249,7 +253,8 @@ class InvitedAccess(Access):
 
     def show_invitation(self, hosts: int) -> None:
         """Print the command that joins a run of up to `hosts` hosts."""
-        print_line(f"{_join_heading(hosts)}\n{describe_joining(self._join_line, self.invitation, self._options)}")
+        heading = "Run this on each other machine:" if hosts == OPEN_RUN_HOSTS else join_heading(hosts)
+        print_line(f"{heading}\n{describe_joining(self._join_line, self.invitation, self._options)}")
 
     @property
     def ip(self) -> str:
@@ -459,9 +464,3 @@ def joining_host(
     if isinstance(target, InviteOptions):
         return contextlib.closing(InvitedAccess(target, command, arguments, timeout_s=timeout_s))
     return contextlib.closing(Access(target, command, arguments, timeout_s=timeout_s))
-
-
-def _join_heading(hosts: int) -> str:
-    if hosts == OPEN_RUN_HOSTS:
-        return "Run this on each other machine:"
-    return "Run this on " + ("the other machine:" if hosts == 2 else f"each of the other {hosts - 1} machines:")

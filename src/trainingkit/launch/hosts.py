@@ -123,6 +123,7 @@ def coordinate_run(
         if verdict.status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
             target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or the run
             return join_run(target, (), conclude, folder=run.root, allow_code=bool(named_code(offer.recipe)))
+        options = replace(options, invite=options.invite and replace(options.invite, early_port=None))
         options, earlier = _with_earlier_invitation(options, run)
         resuming, changes, timeout_s = True, (), recipe.membership.wait_s
 

@@ -14,14 +14,14 @@ import ipaddress
 import os
 import shlex
 import tempfile
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from trainingkit.cluster.machine import is_wsl
 from trainingkit.cluster.network import DEFAULT_PORT, Address, parse_address
 from trainingkit.cluster.tunnel.invitation import MAX_INVITATION_CHARS, Invitation
-from trainingkit.cluster.tunnel.tunnel import Tunnel, TunnelEvent
+from trainingkit.cluster.tunnel.tunnel import HubPort, Tunnel, TunnelEvent
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import cache_folder
 from trainingkit.core.logging import print_line
@@ -44,6 +44,7 @@ class InviteOptions:
         origin: Identifies the settings and inputs with which `train` starts an open run (see `continuation`).
         join_options: The options that a printed `join` command must repeat on this host.
         needs_hub: False if this host can train before the hub answers.
+        early_port: The port whose invitation `invite_early` has printed.
     """
 
     invitation: Invitation | None = None
@@ -56,6 +57,7 @@ class InviteOptions:
     origin: Mapping[str, str] = field(default_factory=dict, hash=False)
     join_options: tuple[str, ...] = ()
     needs_hub: bool = True
+    early_port: HubPort | None = None
 
 
 def saved_path(owner: str | Path) -> Path:
@@ -134,10 +136,33 @@ def find_mapped_port(listen: Address | None, environment: Mapping[str, str]) -> 
     return chosen, None, ""
 
 
+@contextlib.contextmanager
+def invite_early(invite: InviteOptions, hosts: int) -> Iterator[InviteOptions]:
+    """Print the new invitation of a new run now, so that the other hosts load their libraries while this one does.
+
+    This yields the options to start the run with. It is not for an open run, which may keep an earlier invitation.
+    """
+    if invite.invitation is not None or invite.file is not None:
+        yield invite
+        return
+    port = _open_port(invite, None, lambda event: print_line(event.text), relay=False)
+    os.register_at_fork(after_in_child=port.listener.close)  # The port must close when the agent ends.
+    print_line(f"{join_heading(hosts)}\n{describe_joining('trainingkit join {}', port.invitation, invite)}")
+    with port.listener:
+        yield replace(invite, early_port=port)
+
+
 def open_hub(
     options: InviteOptions, earlier: Invitation | None, on_event: Callable[[TunnelEvent], None], *, relay: bool = False
 ) -> Tunnel:
     """Listen for invited hosts, with the secret of the given invitation, else that of `earlier`, else a new one."""
+    return (options.early_port or _open_port(options, earlier, on_event, relay=relay)).serve(on_event)
+
+
+def _open_port(
+    options: InviteOptions, earlier: Invitation | None, on_event: Callable[[TunnelEvent], None], *, relay: bool
+) -> HubPort:
+    """Bind the hub's port, and print what may keep other hosts from reaching it."""
     listen, public, note = options.listen or Address("", DEFAULT_PORT), options.public, ""
     if public is None:
         listen, public, note = find_mapped_port(options.listen, os.environ)
@@ -145,7 +170,7 @@ def open_hub(
         public = options.invitation.address  # it may be a mapped port, and the other hosts already have it
         note = f"{note} The invitation names {public}. If this machine is not reached there, add --public.".lstrip()
     reused = options.invitation or earlier
-    tunnel = Tunnel.host(listen, public, secret=reused.secret if reused else None, relay=relay, on_event=on_event)
+    port = HubPort.open(listen, public, reused.secret if reused else None, relay=relay, on_event=on_event)
     if note:
         print_line(note)
     if is_wsl():
@@ -153,13 +178,13 @@ def open_hub(
             "Note: WSL2 has its own NAT by default, which a port that the router forwards does not reach. If no host "
             "can join, start the run or a relay on another machine."
         )
-    if public is None and _is_private(tunnel.invitation.address.host):
-        who = "this machine" if tunnel.invitation.address.host.startswith("127.") else "machines in this network"
+    if public is None and _is_private(port.invitation.address.host):
+        who = "this machine" if port.invitation.address.host.startswith("127.") else "machines in this network"
         print_line(
-            f"Note: Only {who} can reach {tunnel.invitation.address}. For others, map a public TCP "
+            f"Note: Only {who} can reach {port.invitation.address}. For others, map a public TCP "
             "port to it and add --public HOST:PORT" + ("." if relay else ", or use `trainingkit relay`.")
         )
-    return tunnel
+    return port
 
 
 def join_hub(
@@ -174,6 +199,11 @@ def join_hub(
         if note:
             print_line(note)
     return Tunnel.join(invitation, listen, public, needs_hub=options.needs_hub, timeout_s=timeout_s, on_event=on_event)
+
+
+def join_heading(hosts: int) -> str:
+    """Return the line that introduces the command which joins a run of up to `hosts` hosts."""
+    return "Run this on " + ("the other machine:" if hosts == 2 else f"each of the other {hosts - 1} machines:")
 
 
 def describe_joining(command: str, invitation: Invitation, options: InviteOptions) -> str:

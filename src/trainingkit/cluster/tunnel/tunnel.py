@@ -63,6 +63,27 @@ def _ignore(_event: TunnelEvent) -> None:
     pass
 
 
+class HubPort(NamedTuple):
+    """A hub's listening socket and its invitation, before the agent starts. Hosts that dial it meanwhile wait."""
+
+    listener: socket.socket
+    invitation: Invitation
+
+    @staticmethod
+    def open(
+        listen: Address, public: Address | None, secret: bytes | None, *, relay: bool, on_event: OnEvent
+    ) -> HubPort:
+        """Bind the port without starting a thread or a process. The arguments are those of `Tunnel.host`."""
+        listener = _listen(listen, public, wait_s=PORT_WAIT_S if secret else 0.0, on_event=on_event)
+        address = public or _reachable_address(listener)
+        return HubPort(listener, Invitation(address, secret or secrets.token_bytes(SECRET_BYTES), relay))
+
+    def serve(self, on_event: OnEvent) -> Tunnel:
+        """Start the agent, and hand the socket over to it."""
+        with self.listener:
+            return Tunnel(self.invitation, self.listener, is_hub=True, on_event=on_event)
+
+
 class Tunnel:
     """This host's part of a tunnel. Create it with `host` or `join`. A `with` statement activates and closes it.
 
@@ -128,10 +149,7 @@ class Tunnel:
         Raises:
             ConfigError: If the address cannot be used.
         """
-        with _listen(listen, public, wait_s=PORT_WAIT_S if secret else 0.0, on_event=on_event) as listener:
-            address = public or _reachable_address(listener)
-            invitation = Invitation(address, secret or secrets.token_bytes(SECRET_BYTES), relay)
-            return Tunnel(invitation, listener, is_hub=True, on_event=on_event)
+        return HubPort.open(listen, public, secret, relay=relay, on_event=on_event).serve(on_event)
 
     @staticmethod
     def join(
