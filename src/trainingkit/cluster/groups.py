@@ -167,7 +167,7 @@ def is_reconnecting() -> bool:
 
 
 def use_connected(batch: GlooBatch) -> None:
-    """Build the next groups of all ranks on a batch's backends, until `connecting_within` ends. All ranks call this.
+    """Build the next groups of all ranks on a batch's backends, until a `connecting_within` ends. All ranks call it.
 
     Raises:
         PeerLost: If a backend could not be connected.
@@ -216,6 +216,7 @@ def close_groups() -> None:
 
 
 def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: float) -> dist.ProcessGroup:
+    has_other_timeout = bool(_CONNECT_S or _CONNECTED)
     try:
         with GROUP_SOCKETS.recording(), reusing_gloo_backends(_CONNECTED) if _CONNECTED else contextlib.nullcontext():
             group = connect(timeout_s=min([timeout_s, *_CONNECT_S]))
@@ -224,7 +225,7 @@ def _create_tracked_group(connect: Callable[..., dist.ProcessGroup], timeout_s: 
             raise _not_connected_error(error) from error
         raise
     _TRACKED.append(group)
-    if _CONNECT_S:
+    if has_other_timeout:
         set_group_timeout(group, timeout_s)
     return group
 

@@ -19,6 +19,7 @@ import contextlib
 import dataclasses
 import datetime
 import ipaddress
+import itertools
 import json
 import os
 import threading
@@ -31,6 +32,7 @@ from functools import partial
 import torch.distributed as dist
 
 from trainingkit.cluster import groups
+from trainingkit.cluster.gloo_batch import GlooBatch
 from trainingkit.cluster.interface import GLOO_VARIABLE
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.network import Address, connect, connect_store, serve_store
@@ -108,6 +110,17 @@ class Rendezvous:
         self.store.set(f"{key}/{self.place.rank}", value)
         values = self.store.multi_get([f"{key}/{rank}" for rank in range(self.place.world_size)])
         return [each.decode() for each in values]
+
+    def connect_ahead(self, count: int, *, timeout_s: float) -> None:
+        """In a tunnel, connect the Gloo backends of the next `count` groups at once. All ranks must call this."""
+        numbers = itertools.count()
+
+        def all_gather(addresses: str) -> list[str]:
+            return self.collect(f"addresses/{next(numbers)}", addresses)
+
+        with groups.GROUP_SOCKETS.recording():
+            batch = GlooBatch(count, self.place.rank, self.place.world_size, all_gather, timeout_s=timeout_s)
+            groups.use_connected(batch)
 
     def open(self, *, timeout_s: float, backend: str = "gloo") -> JoinedRanks:
         """Create the process group, with `timeout_s` per collective. All ranks must call this."""

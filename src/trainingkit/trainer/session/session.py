@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
-from trainingkit.cluster.backends import WITH_NCCL, agree_backends, check_nccl, keep_survivors_alive
+from trainingkit.cluster.backends import GLOO, WITH_NCCL, agree_backends, check_nccl, keep_survivors_alive
 from trainingkit.cluster.contention import ContentionMonitor
 from trainingkit.cluster.devices import DeviceChoice, agree_device
 from trainingkit.cluster.disks import Disks, detect_disks
@@ -29,6 +29,7 @@ from trainingkit.cluster.membership.membership import Elastic, Membership
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, Rendezvous, find_ranks
+from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.compat.distributed import default_store, master_address
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions, outcome, records
@@ -43,6 +44,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.precision.compute import choose_compute
 from trainingkit.recovery.journal import slots
 from trainingkit.recovery.mirror import reconcile_folders
+from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.session.agreement import check_ranks_agree, optimizer_fingerprint, settings_fingerprint
 from trainingkit.trainer.session.liveness import (
     LostRankHandler,
@@ -55,6 +57,8 @@ from trainingkit.tuning import Tuner, TuningBudget, Winner, users_cache
 
 TUNING_NOTICE = "Autotuning for this machine; the results are cached for later runs."
 THREADS_CHOICE = "threads per worker"
+SESSION_GROUPS, AUTO_GROUPS = 3, 3
+"""How many Gloo groups of all ranks a session creates, and how many the codec "auto" usually adds."""
 RUNS = Path("runs")
 _OPENED = itertools.count()
 """Numbers this process's sessions, so that a restarted script gets the same run folder for each."""
@@ -262,6 +266,10 @@ def _connect(config: KitConfig, rendezvous: Rendezvous, device: torch.device) ->
     place = rendezvous.place
     codec = rendezvous.collect("codec", config.sync.codec)[0]  # ranks that differ are refused once they are connected
     backends = agree_backends(rendezvous.store, place.rank, place.world_size, device, codec)
+    is_invited = active_agent() is not None and place.local_world_size < place.world_size
+    if is_invited and backends.default == GLOO and isinstance(config, Recipe) and not config.parallel.spreads:
+        # Separately, each group would take about ten round trips.
+        rendezvous.connect_ahead(SESSION_GROUPS + AUTO_GROUPS * (codec == AUTO_CODEC), timeout_s=config.sync.timeout_s)
     joined = rendezvous.open(timeout_s=config.sync.timeout_s, backend=backends.default)
     backends.use()
     if backends.default == WITH_NCCL and place.world_size > 1:
