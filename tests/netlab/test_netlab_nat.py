@@ -77,6 +77,10 @@ def test_a_host_behind_nat_dials_out_and_accepts_only_at_its_mapped_port(lab: La
     assert output(lab, 0, "nft", "list", "ruleset") == ""
 
 
+def test_a_host_has_no_name_server_to_wait_for(lab: Lab):
+    assert "nameserver" not in output(lab, 1, "cat", "/etc/resolv.conf")
+
+
 def test_a_cut_link_behind_nat_is_silent_until_it_is_restored(lab: Lab):
     lab.set_connected(0, False)
     assert send(lab, 1, lab.address(0), 40123, timeout_s=0.1) == "TimeoutError"

@@ -176,6 +176,7 @@ def write_hosts_file(spec: LabSpec, own: int) -> None:
     """Mount a private /etc/hosts that lists the lab's hosts. The machine's own file is unchanged.
 
     The host's own name maps to 127.0.1.1, as on Debian and Ubuntu, so that programs face the same problem here.
+    The machine's name servers are hidden. No host can reach them, and behind NAT a lookup could wait for its timeout.
     """
     if not Path("/etc/hosts").exists():
         return
@@ -185,6 +186,9 @@ def write_hosts_file(spec: LabSpec, own: int) -> None:
     Path("/tmp/hosts").write_text("\n".join(lines) + "\n")
     Path("/tmp/hosts").chmod(0o644)
     linux.mount("/tmp/hosts", "/etc/hosts", flags=linux.MS_BIND)
+    if Path("/etc/resolv.conf").exists():
+        Path("/tmp/resolv.conf").touch()
+        linux.mount("/tmp/resolv.conf", "/etc/resolv.conf", flags=linux.MS_BIND)
     linux.unmount("/tmp", linux.MNT_DETACH)
 
 
