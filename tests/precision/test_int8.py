@@ -18,15 +18,14 @@ from support.lora_runs import IDS, logits, run_settings
 from trainingkit.models.forward_wrappers import Slot, frozen_matmul, wrap_forward
 from trainingkit.models.streaming import WeightCache, weight_stream
 from trainingkit.precision.compute import ComputePrecision
-from trainingkit.precision.int8 import BACKWARD, FORWARD, InputQuantizer, Int8Matmul
+from trainingkit.precision.int8 import BACKWARD, FORWARD, REQUANTIZE_STEPS, InputQuantizer, Int8Matmul
 from trainingkit.precision.int8_calibration import PassError, accurate_passes, calibrate
 from trainingkit.trainer.memory_model import MemoryModel
 from trainingkit.trainer.setup import int8_base
 from trainingkit.trainer.trained.load import load_trained
 from trainingkit.trainer.trainer import Trainer
 
-INT8, USED = "precision.frozen=int8", "Frozen weights use int8"
-AUTO = "precision.compute=auto", "precision.auto_int8=true"
+INT8, AUTO, USED = "precision.frozen=int8", "precision.compute=auto", "Frozen weights use int8"
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 SIZES = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 6, "head_dim": 16, "initializer_range": 0.05}
 
@@ -56,6 +55,18 @@ def test_both_passes_are_accurate_despite_an_outlier_channel(outputs, device):
     assert 1e-3 < forward < 0.04
     assert 1e-3 < backward < 0.04 if outputs == 75 else backward < 1e-4, "the gradient of logits is not rounded"
     assert relative_error(layer.eval()(x.to(device)).cpu(), expected[0]) < 1e-5
+
+
+@pytest.mark.parametrize("direction", [FORWARD, BACKWARD])
+def test_rounding_errors_average_out_over_steps(direction):
+    layer, x, results = nn.Linear(128, 128), torch.randn(9, 128), []
+    calibrated(layer, lambda: layer(x).square().sum())
+    matmul, exact = frozen_matmul(layer), x @ (layer.weight.t() if direction == FORWARD else layer.weight)
+    for step in (*range(128), 0):
+        matmul.begin_step(step)
+        results.append(matmul.in_int8(x, direction))
+    assert relative_error(torch.stack(results).mean(0), exact) < relative_error(results[0], exact) / 3
+    assert torch.equal(results[-1], results[0]), "a rollback repeats the rounding"
 
 
 def test_the_estimated_loss_increase_matches_the_kl_divergence():
@@ -158,6 +169,17 @@ def test_a_run_that_resumes_without_room_for_its_weights_computes_identically(tm
         assert torch.equal(train(tmp_path, base, *settings, "run.steps=2"), expected)
 
 
+@pytest.mark.long
+def test_a_run_requantizes_its_weights_and_resumes_identically(tmp_path, base):
+    settings = (INT8, "optimizer.kind=sgd", "run.steps=5")
+    less_often = train(tmp_path / "less_often", base, *settings)
+    with mock.patch.dict(REQUANTIZE_STEPS, {FORWARD: 2, BACKWARD: 2}):
+        expected = train(tmp_path / "whole", base, *settings)
+        train(tmp_path, base, *settings, "run.steps=3")
+        assert torch.equal(train(tmp_path, base, *settings), expected)
+    assert 0 < relative_error(expected, less_often) < 0.01
+
+
 def test_evaluation_state_dict_and_copies_use_the_original_weights(tmp_path, base):
     original = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
     with opened(tmp_path, base, INT8) as kit:
@@ -180,17 +202,17 @@ def cpu_with(speedup, name="a CPU"):
 
 
 def train(folder, base, *settings):
-    Trainer("finetune", run_settings(folder, base, "batch.global=2", *AUTO, *settings)).fit()
+    Trainer("finetune", run_settings(folder, base, "batch.global=2", AUTO, *settings)).fit()
     return logits(load_trained(folder / "run", deferred=True).model)
 
 
-def test_int8_is_opt_in(tmp_path, base):
-    with cpu_with(2), opened(tmp_path, base, "precision.compute=auto") as kit:
-        assert not any(map(frozen_matmul, kit.model.modules()))
+def test_a_new_run_uses_int8_by_default_where_it_is_faster(tmp_path, base):
+    with cpu_with(2), opened(tmp_path, base, AUTO) as kit:
+        assert any(map(frozen_matmul, kit.model.modules()))
 
 
 def test_auto_leaves_a_small_model_exact_without_timing(tmp_path, base):
-    with mock.patch.object(int8_base, "time_matmul", None), opened(tmp_path, base, *AUTO, "run.steps=999") as kit:
+    with mock.patch.object(int8_base, "time_matmul", None), opened(tmp_path, base, AUTO, "run.steps=999") as kit:
         assert not any(map(frozen_matmul, kit.model.modules()))
 
 
@@ -199,12 +221,13 @@ def test_auto_leaves_a_small_model_exact_without_timing(tmp_path, base):
     [
         (["precision.compute=fp32"], ""),
         (["precision.frozen=exact"], ""),
+        (["precision.auto_int8=false"], ""),
         (["memory.budget=64GiB"], "could exceed memory.budget"),
         ([INT8, "lora.rank=0"], "no frozen pretrained linear layers"),
     ],
 )
 def test_frozen_layers_stay_exact_when_a_setting_rules_out_int8(tmp_path, base, settings, notice):
-    with cpu_with(2), opened(tmp_path, base, *AUTO, *settings) as kit:
+    with cpu_with(2), opened(tmp_path, base, AUTO, *settings) as kit:
         assert not any(map(frozen_matmul, kit.model.modules())) and notice in str(kit.session.notes)
 
 
@@ -232,7 +255,7 @@ def test_a_run_of_an_earlier_release_stays_exact(tmp_path, base):
     train(tmp_path, base)
     recipe.write_text(re.sub(r"\A.*\n|auto_int8 = true\n", "", recipe.read_text()))
     with cpu_with(2):
-        Trainer("finetune", run_settings(tmp_path, base, "batch.global=2", AUTO[0], "run.steps=2")).fit()
+        Trainer("finetune", run_settings(tmp_path, base, "batch.global=2", AUTO, "run.steps=2")).fit()
     assert torch.equal(logits(load_trained(tmp_path / "run", deferred=True).model), expected)
 
 
@@ -243,7 +266,7 @@ def train_on_own_cpu(context, settings):
 
 @pytest.mark.long
 def test_hosts_that_choose_differently_train_and_resume_together(tmp_path, base, pool):
-    shared = ("optimizer.kind=sgd", "sync.codec=none", "balance=off", "batch.global=2", *AUTO)
+    shared = ("optimizer.kind=sgd", "sync.codec=none", "balance=off", "batch.global=2", AUTO)
     for name, steps in (("whole", 2), ("resumed", 1), ("resumed", 2)):
         pool.run(train_on_own_cpu, 2, run_settings(tmp_path / name, base, *shared, f"run.steps={steps}"))
     rows = json.loads((tmp_path / "resumed/run/choices.json").read_text()).values()

@@ -1,4 +1,4 @@
-"""The condition for making `precision.auto_int8` the default: 99% of the exact run's improvement, by transformers.
+"""What `precision.frozen = "auto"` chooses keeps 99% of the exact run's improvement, as judged by plain transformers.
 
 It takes about ten minutes, and runs only if `INT8_CHATS` names a JSONL file of at least 200 `messages` rows:
 `INT8_CHATS=chats.jsonl make test-pretrained ARGS="-k int8 -rP"`.
@@ -49,7 +49,7 @@ def test_auto_int8_keeps_99_percent_of_the_loss_improvement(name, tmp_path):
     data, losses = write_rows(tmp_path / "rows.jsonl", rows), {}
     for frozen in ("auto", "exact"):
         settings = (*SETTINGS, f"model.path={name}", f"data.path={data}", f"precision.frozen={frozen}")
-        run = Trainer("finetune", (*settings, "precision.auto_int8=true"), run=tmp_path / frozen / "run").fit().run
+        run = Trainer("finetune", settings, run=tmp_path / frozen / "run").fit().run
         if frozen == "auto" and '"int8"' not in run.decisions.read_text():
             pytest.skip("int8 is not faster on this CPU")
         losses[frozen] = answer_loss(export(tmp_path / frozen, merge=True), tokenizer, held_out)

@@ -25,7 +25,7 @@ from trainingkit.compat.modules import parameter_table
 from trainingkit.compat.tensors import version, view_base
 from trainingkit.kernels.rotation import QuantizedRows, quantize_rotated
 from trainingkit.models.deferred import stored_values
-from trainingkit.models.forward_wrappers import Forward
+from trainingkit.models.forward_wrappers import Forward, frozen_matmul
 from trainingkit.models.streaming import WeightCache
 
 FORWARD, BACKWARD = "forward", "backward"
@@ -36,6 +36,12 @@ Rounding the gradient of logits drops the many small probabilities. That error i
 """
 MIN_CHANNEL_ENERGY = 0.01
 """Smoothing assumes at least this share of the mean energy in a channel, which other inputs may use more."""
+REQUANTIZE_STEPS = {FORWARD: 4, BACKWARD: 8}
+"""The steps after which a CPU quantizes a pass's weight again, with other random signs in S.
+
+Adapters would learn to compensate for a constant rounding error, which the exported model does not have. Independent
+errors average out instead. A GPU keeps its first copy, since it would have to fetch every weight from the host.
+"""
 
 
 def channel_energy(rows: Tensor) -> Tensor:
@@ -56,8 +62,7 @@ def smoothing_factors(input_energy: Tensor, weight_energy: Tensor) -> Tensor:
         return energy + energy.median().clamp_min(MIN_CHANNEL_ENERGY) / 2
 
     half_octaves = (floored(weight_energy) / floored(input_energy)).log2().div(2).round()
-    signs = 2 * torch.randint(2, half_octaves.shape, generator=torch.Generator().manual_seed(0), device="cpu") - 1
-    return (signs * (half_octaves / 2).exp2()).to(input_energy.device)
+    return _with_random_signs((half_octaves / 2).exp2(), seed=0).to(input_energy.device)
 
 
 class InputQuantizer:
@@ -81,6 +86,11 @@ class InputQuantizer:
             self._uses_left = self._users
         self._uses_left -= 1
         return (latest[key] if self._uses_left else latest.pop(key))[0]
+
+    def reseed(self, seed: int) -> None:
+        """Draw the signs of the factors from `seed`. All users must then quantize their weights again."""
+        self.factors = _with_random_signs(self.factors, seed)
+        self._latest.clear()
 
 
 @dataclass(frozen=True)
@@ -127,6 +137,7 @@ class Int8Matmul:
         self._layer = layer
         self._cache = cache
         self._quantizers: dict[str, InputQuantizer] = {}
+        self._seeds = {FORWARD: 0, BACKWARD: 0}
         self._widths: dict[str, int] = dict(zip((FORWARD, BACKWARD), matmul_shape(layer), strict=True))
 
     def __getstate__(self) -> dict[str, Any]:
@@ -154,6 +165,15 @@ class Int8Matmul:
     def disable(self, direction: str) -> None:
         """Make a pass exact, and free its copy of the weight."""
         self._cache.discard(self._quantizers.pop(direction, None))
+
+    def begin_step(self, step: int) -> None:
+        """Quantize the weight again if that is due. The result depends only on `step`, so a resumed run repeats it."""
+        for direction, quantizer in list(self._quantizers.items()):
+            seed = step // REQUANTIZE_STEPS[direction]
+            if seed != self._seeds[direction] and quantizer.factors.device.type == "cpu":
+                quantizer.reseed(seed)
+                self.enable(direction, quantizer, self.read_weight())
+                self._seeds[direction] = seed
 
     def read_weight(self) -> Tensor:
         """Read the original weight [out, in], possibly in the checkpoint's narrower dtype."""
@@ -194,6 +214,11 @@ class _FrozenLinear(torch.autograd.Function):
         return ctx.matmul.backward(gradients[0]), None
 
 
+def int8_matmuls(model: nn.Module) -> list[Int8Matmul]:
+    """Return the matmuls of a model's int8 layers."""
+    return [each for each in map(frozen_matmul, model.modules()) if isinstance(each, Int8Matmul)]
+
+
 def matmul_shape(layer: Any) -> tuple[int, int]:
     """Return the numbers of outputs and inputs of an `nn.Linear` or `Conv1D`."""
     rows, columns = layer.weight.shape
@@ -226,6 +251,11 @@ def unsupported_reason(device: torch.device) -> str | None:
     except (RuntimeError, AttributeError):
         return "PyTorch has no int8 matmul for this device"
     return None if (product == 64 * 127 * levels).all() else "this device's int8 matmul is inexact"
+
+
+def _with_random_signs(factors: Tensor, seed: int) -> Tensor:
+    bits = torch.randint(2, factors.shape, generator=torch.Generator().manual_seed(seed), device="cpu")
+    return factors.abs() * (2 * bits - 1)
 
 
 def _quantize_input(x: Tensor, factors: Tensor) -> QuantizedRows:

@@ -34,11 +34,11 @@ class PrecisionSection(Section):
     frozen: Literal["auto", "checkpoint", "fp32", "exact", "int8"] = Field(
         default="auto",
         description="format of a frozen base; 'checkpoint' keeps 16-bit weights as is; 'exact' does so except on CPUs "
-        "that compute in fp32; 'int8' multiplies in int8 where the error is small; 'auto' is 'exact' unless "
-        "`auto_int8` is set",
+        "that compute in fp32; 'int8' multiplies in int8 where the error is small; 'auto' is 'int8' on CPUs where that "
+        "is faster and `compute` is 'auto', and otherwise 'exact'",
     )
     auto_int8: bool = Field(
-        default=False, description="let `frozen = 'auto'` choose int8 on CPUs where it measures a gain"
+        default=True, description="let `frozen = 'auto'` choose int8; false in runs that began before it could"
     )
     keep_fp16: bool = Field(
         default=True, description="apply `frozen` to fp16 checkpoints too; false holds them in fp32"

@@ -29,6 +29,7 @@ from trainingkit.data.batch import RankBatch
 from trainingkit.device import is_gpu, keep_host_values
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
+from trainingkit.precision.int8 import int8_matmuls
 from trainingkit.sync.contract import NULL_CONTEXT, Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.step_ddp import StepDDP, backward
@@ -140,6 +141,7 @@ class StepEngine:
         self._backlog = backlog
         self._backlog_probes = backlog is not None and backlog.listen(sync, state, session.world_size)
         self._chunked_heads = chunked_heads(state.model)
+        self._int8_matmuls = int8_matmuls(state.model)
         self._probed = (), dict[str, int]
         self._clock = state.clock
         self._accumulate = state.config.step.accumulate  # micro-batches in the current step
@@ -470,6 +472,8 @@ class StepEngine:
         if self._gradient_clock is not None:
             self._gradient_clock.hook_new_parameters()
         clear_gradients(self._state.optimizer)
+        for matmul in self._int8_matmuls:
+            matmul.begin_step(self._state.step)
         if self._fitter is not None:
             self._fitter.begin_step()
         self._buffers.back_up()

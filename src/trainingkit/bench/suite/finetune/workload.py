@@ -184,9 +184,11 @@ class Machine:
     environment: dict[str, str] = field(repr=False)
 
     @property
-    def settings(self) -> dict[str, str]:
-        """The recipe settings that keep our precision equal to the rivals'. On a CPU, "auto" may prefer fp32."""
-        return {"precision.compute": self.compute} if self.compute == "bf16" and not self.on_gpu else {}
+    def settings(self) -> dict[str, str | bool]:
+        """The recipe settings that keep our precision equal to the rivals'. On a CPU, "auto" may use fp32 or int8."""
+        if self.on_gpu:
+            return {}
+        return {"precision.compute": self.compute} if self.compute == "bf16" else {"precision.auto_int8": False}
 
 
 def measure_machine(recipe: Recipe, wanted_threads: int | None, *, on_gpu: bool) -> Machine:
