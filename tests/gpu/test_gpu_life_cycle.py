@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.gpu(4, simulated=True), pytest.mark.timeout(3 * DEADLI
 def cpu_losses(pool: Pool, case: Case, folder: Path) -> list[float]:
     pretrained = workloads.save_pretrained(case, folder / "pretrained")
     targets = workloads.wide_layers(workloads.load(case, pretrained))
-    job = Job(case, pretrained, targets, folder / "run", groups_like_a_gpu=True)  # The groups affect the rounding.
+    job = Job(case, pretrained, targets, folder / "run", rounds_like_a_gpu=True)
     records = pool.run(run_rank, case.ranks, job, deadline_s=DEADLINE_S, env={"CUDA_VISIBLE_DEVICES": ""})
     return [step.loss for step in records[0].steps.values()]
 

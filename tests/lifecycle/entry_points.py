@@ -30,6 +30,7 @@ from lifecycle.reference import torch_optimizer
 from ranks import Context
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.logging import LOG
+from trainingkit.models import fused_linear
 from trainingkit.models.packing import attention
 from trainingkit.precision.scaler import LossScaler
 from trainingkit.trainer.kit import Kit
@@ -50,7 +51,7 @@ class Job:
     folder: Path
     device: str = "cpu"
     resumes: bool = False
-    groups_like_a_gpu: bool = False
+    rounds_like_a_gpu: bool = False
 
     def disk(self, rank: int) -> Path:
         return self.folder / f"disk-{2 * rank // self.case.ranks if self.case.disks == 'two_disks' else 0}"
@@ -66,13 +67,15 @@ def run_rank(context: Context, job: Job) -> Record:
     if job.case.compile == "compiled" and not job.resumes:
         torch.compiler.reset()
 
-    call_cost = attention.GPU_ATTENTION_COST if job.groups_like_a_gpu else attention.CPU_ATTENTION_COST
+    call_cost = attention.GPU_ATTENTION_COST if job.rounds_like_a_gpu else attention.CPU_ATTENTION_COST
+    slow_transposes = () if job.rounds_like_a_gpu else fused_linear.SLOW_TRANSPOSE_DEVICES
 
     def observed_step(kit: Kit, loss_fn: Any, batch: Any) -> float:
         with record.micro_batch(kit.step_number + 1, batch):
             return step(kit, loss_fn, batch)
 
     with (
+        mock.patch.object(fused_linear, "SLOW_TRANSPOSE_DEVICES", slow_transposes),
         contextlib.redirect_stdout(screen),
         mock.patch.object(Kit, "step", observed_step),
         mock.patch.object(attention, "CPU_ATTENTION_COST", call_cost),

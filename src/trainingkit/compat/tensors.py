@@ -77,7 +77,7 @@ def current_backward() -> int:
 
 def softmax_backward(gradient: Tensor, output: Tensor) -> Tensor:
     """Return the gradient of the input of a softmax over the last dimension, in one pass."""
-    return torch._softmax_backward_data(gradient, output, -1, output.dtype)
+    return torch._softmax_backward_data(gradient, output, -1, output.dtype)  # pyright: ignore[reportPrivateImportUsage]
 
 
 def norms(tensors: list[torch.Tensor]) -> list[float]:

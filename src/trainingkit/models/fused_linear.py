@@ -33,6 +33,8 @@ _DTYPES = frozenset((torch.float32, torch.bfloat16, torch.float16))
 _TENSOR_CLASSES = frozenset(("Tensor", "Parameter", "FakeTensor", "StreamedTensor"))
 _BYPASSED_SLOTS = frozenset((Slot.FUSED_KERNEL, Slot.FROZEN_MATMUL))
 _NO_CONTEXT = contextlib.nullcontext()
+SLOW_TRANSPOSE_DEVICES = ("cpu",)
+"""Device types whose matmul is slow with a transposed gradient."""
 
 
 class LayerOptions(NamedTuple):
@@ -281,7 +283,7 @@ def _b_backward(gradient: Tensor, low_rank: Tensor, b: Tensor, options: LayerOpt
         observe(low_rank, b, gradient)
     b, scale = _cast(b, gradient.dtype), options.scale
     factor = scale / (1 - options.dropout)
-    if gradient.device.type == "cpu" or not options.scales_in_matmul:  # A CPU is slow with a transposed gradient.
+    if gradient.device.type in SLOW_TRANSPOSE_DEVICES or not options.scales_in_matmul:
         return torch.mm(gradient, b).mul_(factor), torch.mm(low_rank.t(), gradient).mul_(scale).t().contiguous()
     return (  # With a beta of 0, the first argument gives only the shape.
         torch.addmm(low_rank, gradient, b, beta=0, alpha=factor),

@@ -356,7 +356,8 @@ class StepEngine:
             clock.move("update", "stall", stats.waited_s)
         for phase, seconds in stats.exposed.items():
             clock.move("stall", phase, seconds)
-        self._reset_micro_batches()
+        self._done = _Accumulation()
+        self._weighting.begin()
         if skip_reason is not None:
             self._buffers.discard_backup()
         if not (self._kind.is_local and self.next_is_local):
