@@ -8,7 +8,7 @@ from lifecycle import workloads
 from lifecycle.cases import Case
 from lifecycle.entry_points import Job, run_rank
 from lifecycle.life_cycle import DEADLINE_S, check_life_cycle
-from lifecycle.pairwise import INT8_CASES, quick_subset
+from lifecycle.pairwise import INT8_CASES, PACKED_CASES, quick_subset
 from ranks import Pool
 
 pytestmark = [pytest.mark.gpu(4, simulated=True), pytest.mark.timeout(3 * DEADLINE_S)]
@@ -30,4 +30,5 @@ def test_an_int8_base_completes_the_life_cycle_on_gpus(pool: Pool, tmp_path: Pat
 def test_quick_subset_matches_cpu_losses_on_gpus(pool: Pool, case: Case, tmp_path: Path) -> None:
     losses = check_life_cycle(pool, case, tmp_path, device="cuda")
     if case.precision == "fp32":
-        assert losses == cpu_losses(pool, case, tmp_path / "cpu")
+        rounding = 1e-6 if case in PACKED_CASES else 0.0  # Packed backward passes round differently on a GPU.
+        assert losses == pytest.approx(cpu_losses(pool, case, tmp_path / "cpu"), rel=rounding, abs=0.0)
