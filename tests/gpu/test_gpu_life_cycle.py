@@ -1,8 +1,10 @@
 """The quick life-cycle cover on the simulated device: no hazard, no mixed devices, and the CPU's losses in fp32."""
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
+import torch
 
 from lifecycle import workloads
 from lifecycle.cases import Case
@@ -14,11 +16,18 @@ from ranks import Pool
 pytestmark = [pytest.mark.gpu(4, simulated=True), pytest.mark.timeout(3 * DEADLINE_S)]
 
 
+def run_with_repeated_heads(context, job):
+    """Repeat the key and value heads, as a GPU does in fp32 before PyTorch 2.14. That affects the rounding."""
+    with mock.patch("transformers.integrations.sdpa_attention.use_gqa_in_sdpa", lambda *_, **__: False):
+        return run_rank(context, job)
+
+
 def cpu_losses(pool: Pool, case: Case, folder: Path) -> list[float]:
     pretrained = workloads.save_pretrained(case, folder / "pretrained")
     targets = workloads.wide_layers(workloads.load(case, pretrained))
     job = Job(case, pretrained, targets, folder / "run", rounds_like_a_gpu=True)
-    records = pool.run(run_rank, case.ranks, job, deadline_s=DEADLINE_S, env={"CUDA_VISIBLE_DEVICES": ""})
+    run = run_with_repeated_heads if case in PACKED_CASES and torch.__version__ < "2.14" else run_rank
+    records = pool.run(run, case.ranks, job, deadline_s=DEADLINE_S, env={"CUDA_VISIBLE_DEVICES": ""})
     return [step.loss for step in records[0].steps.values()]
 
 
@@ -30,5 +39,4 @@ def test_an_int8_base_completes_the_life_cycle_on_gpus(pool: Pool, tmp_path: Pat
 def test_quick_subset_matches_cpu_losses_on_gpus(pool: Pool, case: Case, tmp_path: Path) -> None:
     losses = check_life_cycle(pool, case, tmp_path, device="cuda")
     if case.precision == "fp32":
-        rounding = 1e-6 if case in PACKED_CASES else 0.0  # Packed backward passes round differently on a GPU.
-        assert losses == pytest.approx(cpu_losses(pool, case, tmp_path / "cpu"), rel=rounding, abs=0.0)
+        assert losses == cpu_losses(pool, case, tmp_path / "cpu")
