@@ -6,21 +6,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import glob
+import hashlib
 import json
 import re
 import sys
 import threading
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Any
 
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import user_path
+from trainingkit.core.files import user_path, write_atomic
 
 _VIDEO_PROCESSOR = "video_preprocessor_config.json"
 PREPROCESSING_FILES = (
@@ -44,6 +47,8 @@ METADATA_FILES = ("config.json", "generation_config.json", *PREPROCESSING_FILES)
 """Patterns for everything that transformers needs except the weights."""
 WEIGHT_FILES = ("model.safetensors*", "model-*.safetensors")
 """Patterns for safetensors weights. `resolve` adds the shards that an index names, but never pickles or code."""
+ENTRY_FILES = ("model.safetensors", "model.safetensors.index.json")
+"""The only weight file, or the index of the shards. Every host needs whichever of them exists."""
 
 CACHED_TIMEOUT_S = 4.0
 """How long to wait for the Hub when the cache can be used instead."""
@@ -74,6 +79,90 @@ class ResolvedSource:
 
     path: Path
     commit: str | None = None
+
+
+@dataclass(frozen=True, order=True)
+class HubFile:
+    """The weight file `name` of the model `repository`, which belongs in the cached commit's `folder`.
+
+    Its methods raise ConfigError if they need the Hub and cannot reach it. `size` is 0 if it is unknown.
+    """
+
+    repository: str
+    folder: Path
+    name: str
+    size: int
+
+    @property
+    def path(self) -> Path:
+        """Where the file is once it has been downloaded."""
+        return self.folder / self.name
+
+    def download(self) -> Path:
+        """Download the file unless it is cached, and return its path."""
+        from huggingface_hub import hf_hub_download
+
+        try:
+            if not self.path.is_file():
+                hf_hub_download(self.repository, self.name, revision=self.folder.name)
+        except Exception as error:
+            raise self._explain(error) from error
+        return self.path
+
+    def read(self, start: int, count: int) -> bytes:
+        """Return a few bytes of the file. It is downloaded only if the server does not support range requests."""
+        if self.path.is_file():
+            return self._read_downloaded(start, count)
+        return self.cached(f"{start} {count}", lambda: self._request_range(start, count))
+
+    def cached(self, key: str, compute: Callable[[], bytes]) -> bytes:
+        """Return bytes that depend only on this file and `key`. They are computed once, and kept in the Hub cache."""
+        digest = hashlib.sha256(f"{self.folder.name} {self.name} {key}".encode()).hexdigest()
+        path = self.folder.parents[1] / "excerpts" / digest
+        with contextlib.suppress(OSError):
+            return path.read_bytes()
+        content = compute()
+        with contextlib.suppress(OSError):
+            path.parent.mkdir(exist_ok=True)
+            write_atomic(path, content)
+        return content
+
+    def _request_range(self, start: int, count: int) -> bytes:
+        from huggingface_hub import hf_hub_url, utils
+
+        http: Any = utils
+        url = hf_hub_url(self.repository, self.name, revision=self.folder.name)
+        wanted = {"Range": f"bytes={start}-{start + count - 1}", "Accept-Encoding": "identity"}
+        try:
+            headers = http.build_hf_headers(headers=wanted)
+            with http.http_stream_backoff("GET", url, headers=headers, timeout=TIMEOUT_S) as response:
+                http.hf_raise_for_status(response)
+                content = response.read() if response.status_code == 206 else b""
+        except Exception as error:
+            raise self._explain(error) from error
+        return content if len(content) == count else self._read_downloaded(start, count)
+
+    def _read_downloaded(self, start: int, count: int) -> bytes:
+        with self.download().open("rb") as file:
+            file.seek(start)
+            return file.read(count)
+
+    def _explain(self, error: Exception) -> ConfigError:
+        from huggingface_hub import constants
+
+        general = _Request(self.repository, None, [], "model", "model.path").explain(error)
+        if not (isinstance(general, HubUnreachable) or constants.HF_HUB_OFFLINE):
+            return general
+        if constants.HF_HUB_OFFLINE:
+            kind, cause, remedy = ConfigError, "HF_HUB_OFFLINE forbids downloads", "Unset HF_HUB_OFFLINE"
+        else:
+            kind, cause, remedy = HubUnreachable, "it could not be downloaded", "Check the network and try again"
+        return kind(
+            f"This host lacks a weight file of the pretrained model, and {cause}.",
+            field="model.path",
+            found=f"no {self.name} of {self.repository if constants.HF_HUB_OFFLINE else general.found}",
+            next_step=f"{remedy}, or copy the missing files from another machine into {self.folder}.",
+        )
 
 
 def is_hub_name(name: str | Path, revision: str | None = None) -> bool:
@@ -137,18 +226,44 @@ def missing_weight_bytes(name: str | Path, folder: Path) -> int:
 
     The sizes come from the listing that was cached with config.json, so this needs no network. Without one it is 0.
     """
-    from huggingface_hub import errors, get_cached_repo_tree
-
-    try:
-        listing = get_cached_repo_tree(str(name), revision=folder.name)
-    except errors.CachedRepoTreeNotFoundError:
-        return 0
+    listing = _cached_listing(name, folder)
     blobs = list((folder.parents[1] / "blobs").glob("*"))
     # Another commit may have brought the same file, which is recognized by its size.
     cached = Counter(blob.stat().st_size for blob in blobs if not blob.suffix)
     weights = [file for file in listing if any(fnmatchcase(file.path, pattern) for pattern in WEIGHT_FILES)]
     present = Counter(file.size for file in weights if (folder / file.path).is_file())
     return sum((Counter(file.size for file in weights) - (cached | present)).elements())
+
+
+def absent_shards(name: str | Path, folder: Path) -> list[HubFile]:
+    """Return the files that the index in a cached model's `folder` names, and that have not been downloaded."""
+    sizes = {file.path: file.size for file in _cached_listing(name, folder)}
+    shards = _Request(str(name), folder.name, list(WEIGHT_FILES), "model", "model.path").missing_shards(folder)
+    return [HubFile(str(name), folder, shard, sizes.get(shard, 0)) for shard in shards]
+
+
+def weight_file_ids(name: str | Path, folder: Path) -> dict[str, str]:
+    """Return the Hub's content hash of each weight file of a cached commit, whether it is downloaded or not."""
+    listing = _cached_listing(name, folder)
+    return {file.path: file.blob_id for file in listing if fnmatchcase(file.path, "model*.safetensors")}
+
+
+def cached_bytes(folder: Path) -> int:
+    """Return the size of the cached repository that `folder` belongs to, including unfinished downloads."""
+    total = 0
+    for blob in (folder.parents[1] / "blobs").glob("*"):
+        with contextlib.suppress(OSError):  # A finished download is renamed.
+            total += blob.stat().st_size
+    return total
+
+
+def _cached_listing(name: str | Path, folder: Path) -> list[Any]:
+    from huggingface_hub import errors, get_cached_repo_tree
+
+    try:
+        return list(get_cached_repo_tree(str(name), revision=folder.name))
+    except errors.CachedRepoTreeNotFoundError:
+        return []
 
 
 def matching_files(folder: Path, patterns: Sequence[str]) -> list[Path]:

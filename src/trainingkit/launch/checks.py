@@ -27,11 +27,11 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.host_record import HostRecord
 from trainingkit.recovery import newest_good
-from trainingkit.recovery.diskspace import free_bytes
 from trainingkit.recovery.in_memory import has_snapshot_in_memory
 from trainingkit.trainer.memory.check import check_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
+from trainingkit.trainer.setup.stage_weights import check_download
 
 
 def check_start(recipe: Recipe, run: RunFolder, *, hosts: int = 1, resuming: bool = False) -> DataInfo:
@@ -59,7 +59,13 @@ def check_resume(recipe: Recipe) -> None:
     place = find_place()
     check_compatibility(recipe, world_size=recipe.workers if place.alone else place.world_size)
     if recipe.freezes_weights:
-        recipe.model_section().download()
+        download_weights(recipe, hosts=1)
+
+
+def download_weights(recipe: Recipe, *, hosts: int) -> None:
+    """Download the pretrained weights, except those that depend on a pipeline's cuts, which its workers fetch."""
+    section = recipe.model_section()
+    (section.download_common if _holds_part(recipe, hosts=hosts) else section.download)()
 
 
 def check_host(recipe: Recipe, run: RunFolder, *, resuming: bool) -> DataInfo:
@@ -69,11 +75,11 @@ def check_host(recipe: Recipe, run: RunFolder, *, resuming: bool) -> DataInfo:
             raise folder_taken(run)
         if not recipe.freezes_weights:
             with contextlib.suppress(ModelError, ConfigError):  # the snapshot replaces all weights
-                recipe.model_section().download()
+                download_weights(recipe, hosts=2)
             return open_data(recipe).info
     info = _check_inputs(recipe, hosts=2)  # the number of hosts is not known yet, but it is at least two
     show_warnings(info)  # The download may take hours.
-    recipe.model_section().download()
+    download_weights(recipe, hosts=2)
     return dataclasses.replace(info, overview=(), warnings=())
 
 
@@ -141,23 +147,22 @@ def _check_inputs(recipe: Recipe, *, hosts: int) -> DataInfo:
     parameters = model.parameter_count(info)
     overview = list(info.overview)
     notes = check_memory(recipe, info, parameters, hosts=hosts, show=overview.append) if find_place().alone else ()
-    overview += _check_download(recipe)
+    overview += _check_download(recipe, hosts=hosts)
     return dataclasses.replace(info, overview=tuple(overview), warnings=(*info.warnings, *model.notes(), *notes))
 
 
-def _check_download(recipe: Recipe) -> list[str]:
+def _check_download(recipe: Recipe, *, hosts: int) -> list[str]:
     """Return a line about the weights that will be downloaded. Raise ConfigError if the disk has no room for them."""
     model = recipe.model_section()
     folder = model.pretrained_folder() if model.is_pretrained() and model.hub_commit() else None
     if folder is None or not (size := hub.missing_weight_bytes(recipe.model["path"], folder)):
         return []
-    free, cache = free_bytes(folder), short_path(folder.parents[2])
-    if size > free:
-        raise ConfigError(
-            "The model's weights do not fit on the disk.",
-            field="model.path",
-            found=f"{format_bytes(size)} to download",
-            expected=f"at most the {format_bytes(free)} that are free in {cache}",
-            next_step=f"Free {format_bytes(size - free)}, or set HF_HUB_CACHE to a folder on a larger disk.",
-        )
-    return [printable(f"Download: {format_bytes(size)} of weights into {cache}, where {format_bytes(free)} are free.")]
+    if _holds_part(recipe, hosts=hosts):
+        return [f"Download: this host's part of {format_bytes(size)} of weights."]
+    return [check_download(size, folder)]
+
+
+def _holds_part(recipe: Recipe, *, hosts: int) -> bool:
+    """Return whether other hosts may hold some of the model's layers."""
+    place = find_place()
+    return recipe.parallel.pipeline > 1 and (hosts > 1 or place.world_size > place.local_world_size)

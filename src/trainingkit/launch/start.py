@@ -36,6 +36,7 @@ from trainingkit.launch.checks import (
     announce_folder,
     check_resume,
     check_start,
+    download_weights,
     has_snapshots,
     report_changes,
     show_warnings,
@@ -144,7 +145,7 @@ def _check_and_run(
         if hosts is None:
             announce_checks()
             show_warnings(check_start(recipe, run, resuming=resuming))
-            recipe.model_section().download()
+            download_weights(recipe, hosts=1)
         return _start_training(recipe, run, hosts, conclude, resuming=resuming)
 
 

@@ -7,7 +7,7 @@ Any other operator reads the values and frees them afterwards, so a forward pass
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,7 @@ from trainingkit.compat.tensors import (
     tree_map_only,
 )
 from trainingkit.core.errors import ModelError
+from trainingkit.core.hub import HubFile
 
 _CHUNK_ELEMENTS = 1 << 18
 _HEAD_COLUMNS, _HEAD_SLICES = 1 << 15, 16
@@ -45,6 +46,7 @@ class DeferredTensor(Tensor):
         like: Provides the shape and strides, and by default the dtype and device. It is not kept.
         views_only: Whether casts and copies are ordinary, writable tensors, as code that runs during training expects.
         stored_dtype: The dtype in which a checkpoint holds the values. Views, casts and concatenations inherit it.
+        files: The Hub files that `load` downloads if they are still absent. They are inherited likewise.
     """
 
     @staticmethod
@@ -68,8 +70,10 @@ class DeferredTensor(Tensor):
         *_like: Tensor,
         views_only: bool = False,
         stored_dtype: torch.dtype | None = None,
+        files: Iterable[HubFile] = (),
         **_options: Any,
     ) -> None:
+        self.files = tuple(files)
         self.stored_dtype = stored_dtype
         self._load = load
         self._views_only = views_only
@@ -175,6 +179,13 @@ def value_chunks(tensor: Tensor) -> Iterator[Tensor]:
         yield rows.to(tensor.dtype)
 
 
+def absent_files(tensors: Iterable[Any]) -> list[HubFile]:
+    """Return the files that reading these tensors would download."""
+    local = (shard_storage(each) if isinstance(each, DTensor) else each for each in tensors)
+    files = {file for each in local if isinstance(each, DeferredTensor) for file in each.files}
+    return sorted(file for file in files if not file.path.is_file())
+
+
 def replace_data(parameter: Tensor, value: Tensor) -> None:
     """Assign `parameter.data = value`, where either may be a `DeferredTensor`. Tied weights stay tied."""
     if value is not parameter:
@@ -185,7 +196,7 @@ def transform(parameter: Tensor, function: Callable[[Tensor], Tensor]) -> None:
     """Replace a parameter's values with `function(values)`, of equal shape and dtype; lazily if it is deferred."""
     source = parameter.detach()
     if isinstance(parameter, DeferredTensor):
-        parameter.data = DeferredTensor(lambda: function(values_of(source)), source)
+        parameter.data = DeferredTensor(lambda: function(values_of(source)), source, files=parameter.files)
     else:
         parameter.data = function(source)
 
@@ -252,7 +263,9 @@ def _load_copy(tensor: DeferredTensor, device: torch.device | None) -> Tensor:
 
 def _independent_alias(tensor: DeferredTensor) -> DeferredTensor:
     """Return an equal tensor that a later `replace_data` does not affect."""
-    return DeferredTensor(tensor._load, tensor, views_only=tensor._views_only, stored_dtype=tensor.stored_dtype)
+    return DeferredTensor(
+        tensor._load, tensor, views_only=tensor._views_only, stored_dtype=tensor.stored_dtype, files=tensor.files
+    )
 
 
 def _meta_like(tensor: Tensor) -> Tensor:
@@ -265,9 +278,8 @@ def _convert(tensor: DeferredTensor, dtype: torch.dtype, device: torch.device) -
     if device.type == "meta":
         return like
     is_exact = dtype == torch.float32 and tensor.dtype in (torch.bfloat16, torch.float16)
-    return type(tensor)(
-        lambda: load().to(device, None if is_exact else dtype), like, device=device, stored_dtype=tensor.stored_dtype
-    )
+    inherited: dict[str, Any] = {"stored_dtype": tensor.stored_dtype, "files": tensor.files}
+    return type(tensor)(lambda: load().to(device, None if is_exact else dtype), like, device=device, **inherited)
 
 
 def _defer_operator(operator: partial[Any], args: Any, source: DeferredTensor) -> Any:
@@ -283,7 +295,7 @@ def _defer_operator(operator: partial[Any], args: Any, source: DeferredTensor) -
     layout = operator(*tree_map_only(DeferredTensor, _meta_like, args))
     stored = {leaf.stored_dtype for leaf in tree_leaves(args) if isinstance(leaf, DeferredTensor)}
     inherited = {"views_only": source._views_only, "stored_dtype": stored.pop() if len(stored) == 1 else None}
-    make = partial(type(source), device=source.device, **inherited)
+    make = partial(type(source), device=source.device, files=absent_files(tree_leaves(args)), **inherited)
     if isinstance(layout, Tensor):
         return make(load, layout)
     return [make(partial(load, index), each) for index, each in enumerate(layout)]

@@ -11,25 +11,36 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
 import torch
+import xxhash
 from safetensors import safe_open
 from torch import Tensor
 
 from trainingkit.core.errors import ModelError
-from trainingkit.models.deferred import DeferredTensor, materialize_parameter, values_of
-from trainingkit.models.model_folder import ADAPTER_WEIGHTS, bitsandbytes_format, weight_files
+from trainingkit.core.hub import HubFile
+from trainingkit.models.deferred import DeferredTensor, absent_files, materialize_parameter, values_of
+from trainingkit.models.model_folder import (
+    ADAPTER_WEIGHTS,
+    MAX_HEADER_BYTES,
+    bitsandbytes_format,
+    check_weight_file,
+    weight_files,
+)
 from trainingkit.models.quantization import import_bitsandbytes
 
 _PACKED_STATE = "quant_state.bitsandbytes__"
 
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "U8": torch.uint8, "I8": torch.int8}
+_OTHER_DTYPES = {"F64": torch.float64, "I64": torch.int64, "I32": torch.int32, "BOOL": torch.bool}
+_SAMPLE_ELEMENTS = 1024
 
 
 def can_defer(folder: Path, config: Any) -> bool:
@@ -39,18 +50,21 @@ def can_defer(folder: Path, config: Any) -> bool:
 
 
 def from_pretrained_deferred(
-    model_class: Any, folder: Path, *, transposed: bool = False, **options: Any
+    model_class: Any, folder: Path, *, transposed: bool = False, absent: Sequence[HubFile] = (), **options: Any
 ) -> tuple[Any, dict[str, Any]]:
     """Return a model whose pretrained matrices are deferred, and transformers' loading report.
 
     Args:
         model_class: A subclass of `PreTrainedModel`.
         transposed: Whether the model's linear layers are `Conv1D`.
+        absent: The weight files that have not been downloaded; see `models.partial_checkpoint`.
         options: Arguments of `from_pretrained`, including `config`.
     """
     from transformers import GenerationConfig
 
-    tensors = {name: tensor for path in weight_files(folder) for name, tensor in _open_deferred(path).items()}
+    tensors, on_hub = {}, {file.path: file for file in absent}
+    for path in weight_files(folder):
+        tensors |= _open_absent(on_hub[path]) if path in on_hub else _open_deferred(path)
     if bitsandbytes_format(folder) is not None:
         tensors = _dequantize_deferred(tensors, transposed=transposed)
     model, report = model_class.from_pretrained(None, state_dict=tensors, output_loading_info=True, **options)
@@ -77,6 +91,43 @@ def read_tensor_at(file: IO[bytes], offset: int, like: Tensor) -> Tensor:
             raise OSError("the file is truncated")
         left, offset = left[count:], offset + count
     return values
+
+
+def sample_digests(folder: Path) -> dict[str, str]:
+    """Return a digest of the first values of each tensor, in those of the folder's weight files that can be read."""
+    digests = {}
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        for path in filter(Path.is_file, weight_files(folder)):
+            with path.open("rb") as file:
+                header = json.loads(file.read(min(MAX_HEADER_BYTES, int.from_bytes(file.read(8), "little"))))
+                for name, entry in header.items():
+                    if name != "__metadata__" and (dtype := _DTYPES.get(entry["dtype"])):
+                        like = torch.empty(min(_SAMPLE_ELEMENTS, math.prod(entry["shape"])), dtype=dtype, device="meta")
+                        values = read_tensor_at(file, file.tell() + entry["data_offsets"][0], like)
+                        digests[name] = xxhash.xxh32_hexdigest(values.float().numpy().data)
+    return digests
+
+
+def _open_absent(file: HubFile) -> dict[str, Tensor]:
+    """Return the tensors of a file on the Hub, all deferred. A file with an unusual header is downloaded instead."""
+    length, tensors = int.from_bytes(file.read(0, 8), "little"), {}
+    try:
+        for name, entry in json.loads(file.read(8, length) if length <= MAX_HEADER_BYTES else b"").items():
+            if name != "__metadata__":
+                like = torch.empty(entry["shape"], dtype=(_DTYPES | _OTHER_DTYPES)[entry["dtype"]], device="meta")
+                read = partial(_read_absent, file, 8 + length + entry["data_offsets"][0], like)
+                tensors[name] = DeferredTensor(read, like, device="cpu", stored_dtype=like.dtype, files=[file])
+    except (ValueError, KeyError, TypeError, AttributeError):
+        check_weight_file(file.download())
+        return _open_deferred(file.path)
+    return tensors
+
+
+def _read_absent(file: HubFile, offset: int, like: Tensor) -> Tensor:
+    if like.dim() < 2 and like.numel():
+        return torch.frombuffer(bytearray(file.read(offset, like.nbytes)), dtype=like.dtype).view(like.shape)
+    status = file.download().stat()
+    return _read_tensor(file.path, (status.st_size, status.st_mtime_ns), offset, like)
 
 
 def _open_deferred(path: Path) -> dict[str, torch.Tensor]:
@@ -137,18 +188,20 @@ def _dequantize_deferred(tensors: Mapping[str, Tensor], *, transposed: bool) -> 
             header = next(each for part, each in state.items() if part.startswith(_PACKED_STATE))
             shape = json.loads(bytes(header.tolist()))["shape"]
             load, stored = partial(_dequantize_4bit, packed, state), torch.uint8
-        weight = DeferredTensor(load, torch.empty(shape, device="meta"), device="cpu", stored_dtype=stored)
+        files = absent_files([packed, *state.values()])
+        weight = DeferredTensor(load, torch.empty(shape, device="meta"), device="cpu", stored_dtype=stored, files=files)
         plain[name] = weight.T.contiguous() if transposed else weight
     return plain
 
 
 def _dequantize_4bit(packed: Tensor, state: Mapping[str, Tensor]) -> Tensor:
     functional = import_bitsandbytes().functional
-    quant_state: Any = functional.QuantState.from_dict(dict(state), torch.device("cpu"))
+    values = {part: values_of(each) for part, each in state.items()}
+    quant_state: Any = functional.QuantState.from_dict(values, torch.device("cpu"))
     quant_state.dtype = torch.float32
     return functional.dequantize_4bit(values_of(packed).view(torch.uint8).view(-1, 1), quant_state)
 
 
 def _dequantize_8bit(codes: Tensor, row_maxima: Tensor) -> Tensor:
     """Dequantize int8 weights and round them to bf16, which adds less error than the quantization did."""
-    return (values_of(codes).float() * (row_maxima.float()[:, None] / 127)).bfloat16()
+    return (values_of(codes).float() * (values_of(row_maxima).float()[:, None] / 127)).bfloat16()

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.textfile import LFS_REMEDY, is_lfs_pointer_file
-from trainingkit.core.units import format_names
+from trainingkit.core.units import format_bytes, format_names
 
 WEIGHTS_FILE = "model.safetensors"
 WEIGHTS_INDEX = "model.safetensors.index.json"
@@ -24,8 +27,24 @@ FROM_SCRATCH_HINT = "or set model.from_scratch = true to begin with random weigh
 
 def model_files(path: Path, revision: str | None, files: tuple[str, ...]) -> Path:
     """Resolve `model.path` with `hub.resolve`, and report failures as ModelError like other missing models."""
-    try:
+    with _as_model_error():
         return hub.resolve(path, revision=revision, files=files, field="model.path").path
+
+
+def download_absent_shards(path: Path, folder: Path) -> None:
+    """Complete a partly cached Hub model, such as that of a pipeline stage's host, and report each file."""
+    files = hub.absent_shards(path, folder)
+    for index, file in enumerate(files):
+        left = format_bytes(sum(each.size for each in files[index:]))
+        sys.stderr.write(f"Downloading missing weight file {index + 1} of {len(files)} of {path} ({left} left).\n")
+        with _as_model_error():
+            file.download()
+
+
+@contextlib.contextmanager
+def _as_model_error() -> Iterator[None]:
+    try:
+        yield
     except ConfigError as error:
         raise ModelError(
             error.problem, field=error.field, found=error.found, expected=error.expected, next_step=error.next_step

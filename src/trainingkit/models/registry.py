@@ -88,5 +88,9 @@ class ModelSection(Section):
     def download(self) -> None:
         """Download any weights that are not cached. Launchers call this so that the progress bar is visible."""
 
+    def download_common(self) -> None:
+        """Download the weights that every pipeline stage needs, wherever the model is cut."""
+        self.download()
+
 
 MODELS: Registry[Any] = Registry("model", "trainingkit.models.kinds")

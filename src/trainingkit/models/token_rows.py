@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.units import format_names
 from trainingkit.models.deferred import value_chunks
+from trainingkit.models.partial_checkpoint import select_rows
 
 UNTRAINED_DISTANCE = 0.05
 """A row is untrained if another row is closer to it than this fraction of its median distance to all rows.
@@ -53,11 +54,12 @@ def rows_to_train(model: Any) -> dict[str, list[int]]:
         return {}
     embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
     if isinstance(head, nn.Linear) and head.weight is embedding.weight and len(inputs | targets) <= EXACT_TOKENS:
-        untrained = _untrained(head.weight, inputs | targets)  # One pass over a tied matrix serves both.
+        untrained = select_rows(_untrained, head.weight, inputs | targets, is_head=True)  # One pass serves both.
         unpredictable, alike = untrained & targets, untrained & inputs
     else:
-        unpredictable = _untrained(head.weight, targets) if isinstance(head, nn.Linear) else set()
-        alike = _untrained(embedding.weight, inputs)
+        has_head = isinstance(head, nn.Linear)
+        unpredictable = select_rows(_untrained, head.weight, targets, is_head=True) if has_head else set()
+        alike = select_rows(_untrained, embedding.weight, inputs, is_head=False)
     # Adapters can tell one untrained input from all trained ones, but not from a second untrained one.
     tokens = sorted(known | unpredictable | (alike if len(alike) > 1 else set()))
     if not tokens:

@@ -11,9 +11,12 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.messages import broadcast_json
+from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.parameters import describe_model
+from trainingkit.models.stand_ins import stand_in_weights
 from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.parallel.blocks import (
+    ModelOutline,
     check_chain,
     check_side_paths,
     count_parameters,
@@ -29,6 +32,9 @@ from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.parallel.stage_planning import SCHEDULES, plan_stages
 from trainingkit.parallel.tensor import apply_parallel_plans
 from trainingkit.precision.policies import hidden_linear_layers
+
+CHECK_TOKENS = 64
+"""The length of the excerpt on which the cuts of a pretrained language model are checked."""
 
 
 class Chunk(NamedTuple):
@@ -122,11 +128,9 @@ def split_model(
     )
     assert outline is not None
     starts = [part.start for part in stages.ranges[1:]]
-    # Stages pass router logits on, so the checks leave the load-balancing loss out.
-    inputs = {**sample, "output_router_logits": False} if has_router_loss(model, outline) else sample
-    check_chain(model, outline, starts, lambda: loss(model(**inputs)))
-    has_side_paths = check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
-    traced = trace_loss(model, outline, lambda: loss(model(**inputs)))
+    has_side_paths = check_cuts(model, outline, starts, sample, loss)
+    with stand_in_weights(model):
+        traced = trace_loss(model, outline, lambda: loss(model(**_without_router_loss(model, outline, sample))))
     counts = [weigh(sample), denominator(traced, sample) if denominator else 0.0]
     labels, terms = broadcast_json(counts, torch.distributed.group.WORLD)
     hidden = {id(parameter) for parameter in hidden_matrices(model)}
@@ -150,3 +154,38 @@ def split_model(
     )
     chunks = [chunk(part, part.model) for part in local_stages.values()]
     return SplitModel(pipeline, mesh, chunks, experts, names, embedding_and_head, summary, stages, has_side_paths)
+
+
+def check_cuts(
+    model: nn.Module,
+    outline: ModelOutline,
+    starts: Sequence[int],
+    sample: Mapping[str, Any],
+    loss: Callable[[Any], torch.Tensor],
+) -> bool:
+    """Check that stages can begin at the blocks `starts`, and return whether the model has side paths without effect.
+
+    This reads no deferred weights and needs no other rank.
+
+    Raises:
+        ConfigError: If the model cannot be cut there.
+    """
+    is_deferred = any(isinstance(each, DeferredTensor) for each in model.parameters())
+    inputs = _without_router_loss(model, outline, _excerpt(sample) if is_deferred else sample)
+    with stand_in_weights(model):
+        check_chain(model, outline, starts, lambda: loss(model(**inputs)))
+        return check_side_paths(model, outline, starts, lambda: loss(model(**inputs)))
+
+
+def _without_router_loss(model: nn.Module, outline: ModelOutline, sample: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Turn the load-balancing loss off. It is no side path, because stages pass their router logits on."""
+    return {**sample, "output_router_logits": False} if has_router_loss(model, outline) else sample
+
+
+def _excerpt(sample: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the `CHECK_TOKENS` tokens up to the last label, if all of the sample's tensors have a value per token."""
+    shapes = {getattr(each, "shape", None) for each in sample.values()}
+    if len(shapes) > 1 or not {"input_ids", "labels"} <= sample.keys():
+        return sample
+    last = max([CHECK_TOKENS - 1, *(sample["labels"] >= 0).nonzero()[:, -1].tolist()])
+    return {name: each[..., last + 1 - CHECK_TOKENS : last + 1].contiguous() for name, each in sample.items()}

@@ -5,7 +5,7 @@ A snapshot records a digest of each omitted tensor. Loading it into a model with
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -16,7 +16,8 @@ from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.core.errors import CheckpointError
-from trainingkit.models.deferred import DeferredTensor, value_chunks
+from trainingkit.models.deferred import DeferredTensor, absent_files, value_chunks
+from trainingkit.models.partial_checkpoint import allows_absent_files
 from trainingkit.recovery import store
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.reading import check_all_shards, check_specs, read_shared
@@ -24,16 +25,31 @@ from trainingkit.recovery.training_state import model_tensors, unwrap_model
 
 PRETRAINED = "pretrained"
 """Key of the omitted tensors' digests in a snapshot's shared state."""
-_ATTRIBUTE = "_trainingkit_pretrained"
+_ATTRIBUTE, _POSTPONED = "_trainingkit_pretrained", "_trainingkit_unhashed"
 
 
 def mark_pretrained(model: nn.Module, names: Iterable[str]) -> None:
     """Declare that the parameters `names` never change, and that building the model again reproduces them.
 
-    Call this before the model is cast, moved or sharded, so that the digests depend on none of these.
+    Call this before the model is cast, moved or sharded, so that the digests depend on none of these. Inside
+    `allow_absent_files`, deferred parameters are not read until `take_digests` asks for them.
     """
     parameters = dict(model.named_parameters())
-    setattr(model, _ATTRIBUTE, {name: _digest(parameters[name]) for name in names})
+    marked = {name: parameters[name].detach() for name in names}
+    later = {name: each for name, each in marked.items() if isinstance(each, DeferredTensor) and allows_absent_files()}
+    setattr(model, _POSTPONED, later)
+    set_pretrained_digests(model, {name: _digest(each) for name, each in marked.items() if name not in later})
+
+
+def take_digests(model: nn.Module, names: Collection[str]) -> dict[str, str]:
+    """Return the recorded digests and the postponed ones among `names`. The other postponed tensors are released."""
+    postponed = vars(model).pop(_POSTPONED, {})
+    return pretrained_digests(model) | {name: _digest(each) for name, each in postponed.items() if name in names}
+
+
+def set_pretrained_digests(model: nn.Module, digests: dict[str, str]) -> None:
+    """Replace the digests of the weights that snapshots omit."""
+    setattr(model, _ATTRIBUTE, digests)
 
 
 def _digest(parameter: torch.Tensor) -> str:
@@ -85,13 +101,16 @@ def check_pretrained(loaded: Mapping[str, str], omitted: Mapping[str, str]) -> N
 def load_weights(snapshot: Path, model: nn.Module) -> None:
     """Load a snapshot's parameters and buffers into `model`, and verify the pretrained weights that it omits.
 
-    Deferred parameters stay deferred, with the snapshot as their source.
+    Deferred parameters stay deferred, with the snapshot as their source. Absent Hub files are not verified: the run's
+    recorded commit identifies them.
 
     Raises:
         CheckpointError: If the snapshot is damaged, lacks shards or does not match the model.
     """
     omitted = read_shared(snapshot).get(PRETRAINED, {})
-    check_pretrained(pretrained_digests(model), omitted)
+    absent = {name for name, each in getattr(model, _POSTPONED, {}).items() if absent_files([each])}
+    present = {name: digest for name, digest in omitted.items() if name not in absent}
+    check_pretrained(take_digests(model, present), present)
     tensors = {f"model/{name}": tensor for name, tensor in model_tensors(model).items() if name not in omitted}
     check_all_shards(snapshot)
     reader = store.Reader(snapshot)

@@ -50,6 +50,7 @@ from trainingkit.trainer.setup.epochs import with_total_steps
 from trainingkit.trainer.setup.global_batch import ModelCosts, describe_global_batch, make_global_loader
 from trainingkit.trainer.setup.open_data import open_data, save_preprocessing, with_saved_tokens
 from trainingkit.trainer.setup.prepare_model import build_initial_model, ineffective_settings, prepare_model
+from trainingkit.trainer.setup.stage_weights import building_stage
 from trainingkit.trainer.state.control import StopRequest
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 from trainingkit.trainer.state.rng import seed_all
@@ -202,7 +203,8 @@ class Trainer:
         if session.world_size > 1:
             check_ranks_agree(inputs_fingerprint(recipe, corpus.info), session.control_group)
         recipe = with_total_steps(recipe, corpus.info, session)
-        model = _build_model(recipe, corpus, session.run)
+        with building_stage(recipe, session):
+            model = _build_model(recipe, corpus, session.run)
         finetuning, ineffective = _describe_finetuning(recipe, model), ineffective_settings(recipe, model)
         token_notes = describe_token_rows(model, corpus.preprocessor)
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -28,11 +28,14 @@ from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.masking import MaskInputs
 from trainingkit.models.model_folder import (
     bitsandbytes_format,
+    check_weight_file,
+    download_absent_shards,
     has_weights,
     mask_token,
     model_files,
     model_folder,
     read_config,
+    weight_files,
 )
 from trainingkit.models.registry import MODELS, ModelSection
 
@@ -96,10 +99,11 @@ class HfSection(ModelSection):
 
         config = self._build_config(info)
         loader = self._model_class(info, config)
-        loaded, declared = self._uses_pretrained_weights(), str(config.dtype).removeprefix("torch.")
+        absent = self._absent_files() if deferred else []
+        loaded, declared = bool(absent) or self._uses_pretrained_weights(), str(config.dtype).removeprefix("torch.")
         with self._translate_build_errors():
             if loaded:
-                model, new_tensors = self._load(loader, config, info, deferred=deferred)
+                model, new_tensors = self._load(loader, config, info, absent, deferred=deferred)
             else:
                 model, new_tensors = _from_config(loader, config).float(), []
             add_token_rows(model, info, has_weights=loaded)
@@ -186,8 +190,32 @@ class HfSection(ModelSection):
         """
         if self.from_scratch or not self._on_hub():
             return
-        commit = self.pretrained_folder().name
-        folder = model_files(self.path, commit, hub.WEIGHT_FILES)
+        folder = self.pretrained_folder()
+        download_absent_shards(self.path, folder)
+        self._download(folder.name, hub.WEIGHT_FILES)
+
+    def download_common(self) -> None:
+        """Download the only weight file of a Hub model, or else the index of its files."""
+        if not self.from_scratch and self._on_hub():
+            folder = self.pretrained_folder()
+            if not hub.matching_files(folder, hub.ENTRY_FILES):
+                self._download(folder.name, hub.ENTRY_FILES)
+
+    def _absent_files(self) -> list[hub.HubFile]:
+        """Return the weight files that stay on the Hub until they are read, and verify the others."""
+        from trainingkit.models.partial_checkpoint import allows_absent_files
+
+        if self.from_scratch or not self._on_hub() or not allows_absent_files():
+            return []
+        self.download_common()
+        folder = self.pretrained_folder()
+        absent = hub.absent_shards(self.path, folder)
+        for path in filter(Path.is_file, weight_files(folder) if absent else ()):
+            check_weight_file(path)
+        return absent
+
+    def _download(self, commit: str, files: tuple[str, ...]) -> None:
+        folder = model_files(self.path, commit, files)
         if not hub.matching_files(folder, hub.WEIGHT_FILES):
             raise ModelError(
                 "This Hub model has no safetensors weights, and other formats are not loaded.",
@@ -234,9 +262,11 @@ class HfSection(ModelSection):
         self.download()
         return not self.from_scratch and has_weights(self.pretrained_folder())
 
-    def _load(self, loader: Any, config: Any, info: DataInfo, *, deferred: bool) -> tuple[nn.Module, list[str]]:
+    def _load(
+        self, loader: Any, config: Any, info: DataInfo, absent: Sequence[hub.HubFile], *, deferred: bool
+    ) -> tuple[nn.Module, list[str]]:
         """Return the pretrained model and the names of its randomly initialized tensors."""
-        model, report = _from_pretrained(loader, self.pretrained_folder(), config, deferred=deferred)
+        model, report = _from_pretrained(loader, self.pretrained_folder(), config, absent, deferred=deferred)
         resized = self._resized_head_tensors(report["mismatched_keys"], info)
         for problem, names in (
             ("are not in the checkpoint and are randomly initialized", sorted(report["missing_keys"])),
@@ -406,7 +436,9 @@ def _record_stored_dtypes(model: Any, *, declared: str, has_weights: bool) -> No
             mark_stored_dtypes(module, {name: stored_dtype(matrix) for name, matrix in matrices.items()})
 
 
-def _from_pretrained(loader: Any, folder: Path, config: Any, *, deferred: bool) -> tuple[Any, dict[str, Any]]:
+def _from_pretrained(
+    loader: Any, folder: Path, config: Any, absent: Sequence[hub.HubFile], *, deferred: bool
+) -> tuple[Any, dict[str, Any]]:
     """Return the model in fp32 and transformers' loading report. Read all weights if they cannot be deferred."""
     import torch
 
@@ -425,7 +457,12 @@ def _from_pretrained(loader: Any, folder: Path, config: Any, *, deferred: bool) 
             own_config = config if type(resolved.config) is type(config) else resolved.config
             transposed = any(type(module).__name__ == "Conv1D" for module in resolved.modules())
             model, report = from_pretrained_deferred(
-                type(resolved), folder, transposed=transposed, config=copy.deepcopy(own_config), **options
+                type(resolved),
+                folder,
+                transposed=transposed,
+                absent=absent,
+                config=copy.deepcopy(own_config),
+                **options,
             )
             if not deferred:
                 materialize(model)
@@ -435,6 +472,8 @@ def _from_pretrained(loader: Any, folder: Path, config: Any, *, deferred: bool) 
                 raise
             LOG.warning("%s cannot be loaded in parts, so it is loaded whole in fp32: %s", folder, error)
             torch.set_rng_state(random_state)
+    for file in absent:
+        file.download()
     return loader.from_pretrained(folder, config=config, output_loading_info=True, **options)
 
 

@@ -19,6 +19,7 @@ whenever they are installed; see `models.forward_wrappers`.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -44,6 +45,7 @@ from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.deferred import materialize
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.quantization import quantizable_layers, quantize_layers
+from trainingkit.models.stand_ins import stand_in_weights
 from trainingkit.models.streaming import load_within
 from trainingkit.models.token_rows import added_tokens
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
@@ -64,6 +66,7 @@ from trainingkit.trainer.memory_model import MemoryModel, device_capacity, strea
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.int8_base import Int8Base
 from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
+from trainingkit.trainer.setup.stage_weights import fetch_stage
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run, with_tuning_budget
 from trainingkit.trainer.tuning.compiling import compile_blocks, compile_obstacle, format_features, missing_compiler
@@ -127,7 +130,9 @@ def prepare_model(
     """
     if isinstance(config, Recipe) and corpus is not None and not tune_ahead:
         session = with_tuning_budget(config, session, model, corpus)
-    session = choose_compute_dtype(model, config, session, corpus)
+    is_pipeline = session.mesh is not None and session.mesh.degrees.pipeline > 1
+    with stand_in_weights(model) if is_pipeline else contextlib.nullcontext():
+        session = choose_compute_dtype(model, config, session, corpus)
     observed = (
         model_features(model) | format_features(config, session) | ({Feature.ATTACH} if corpus is None else set())
     )
@@ -145,6 +150,8 @@ def prepare_model(
     if quantization:
         session = _announce_quantization(model, quantized, session)
     split = _parallelize(model, recipe, session, corpus) if recipe and corpus is not None and session.mesh else None
+    if recipe and split and is_pipeline:
+        fetch_stage(model, split, recipe, session)
     chunks = split.chunks if split else [_as_single_chunk(model)]
     for chunk in chunks:
         if quantization:
