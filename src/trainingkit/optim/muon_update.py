@@ -19,6 +19,10 @@ A matrix is orthogonalized in one of three ways:
   computes in fp32 (on a GPU without TF32, which is torch's default), and recomputes G from X every few iterations.
 - In independent blocks of `block_rows` rows. This is cheap enough for small batches (A. Khaled et al.,
   "MuonBP: Faster Muon via Block-Periodic Orthogonalization", 2025, here without its periodic full update).
+
+With `ns_polynomials = "polar_express"`, each iteration has its own coefficients (N. Amsel et al., "The Polar Express",
+2025), so that three iterations suffice. Matrices of equal shape are then stacked and share each matmul. The default
+does not stack them, because a batched matmul may round differently from torch's Muon and from stored runs.
 """
 
 from __future__ import annotations
@@ -38,6 +42,17 @@ from trainingkit.optim.sharded_matrices import ShardLayout, apply_on_owners, is_
 Coefficients = tuple[float, float, float]
 ITERATIONS_PER_GRAM = 5
 """Iterations per Gram matrix. With twice as many, fp32 rounding errors would dominate the result."""
+POLAR_EXPRESS = (
+    (1.0, (8.287212, -23.595887, 17.300387)),
+    (1.991713, (4.107059, -2.947850, 0.544843)),
+    (1.965966, (3.948691, -2.908902, 0.551819)),
+    (1.865724, (3.318420, -2.488488, 0.510049)),
+    (1.560417, (2.300652, -1.668904, 0.418807)),
+)
+"""The paper's polynomials, each after the largest singular value that it accepts. The last returns 1 +- 0.124."""
+CONVERGENT_POLYNOMIAL = (1.875, -1.25, 0.375)
+ROUNDING_MARGIN = 1.02
+"""Each input is divided by this, since a singular value that is rounded beyond a polynomial's range would diverge."""
 
 Group = Mapping[str, Any]
 MOMENTUM = "momentum_buffer"
@@ -60,7 +75,7 @@ def step(
     """Apply one update in place.
 
     Args:
-        group: The settings of torch's Muon, plus `block_rows` and `ns_form`.
+        group: The settings of torch's Muon, plus `block_rows`, `ns_form` and `ns_polynomials`.
         parameters: Parameters with gradients. If they are sharded, every rank with a shard must pass the same ones.
         state: The state of each parameter. A missing momentum buffer is created.
         layouts: The layouts of the weights that are not plain [out, in] matrices.
@@ -163,7 +178,8 @@ def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, sha
 def _orthogonalize_weights(updates: Sequence[Tensor], layouts: Sequence[Layout], group: Group) -> Sequence[Tensor]:
     """Orthogonalize every matrix in the unsharded updates."""
     split = [layout.matrices(update) for update, layout in zip(updates, layouts, strict=True)]
-    results = iter(_orthogonalize([matrix for matrices in split for matrix in matrices], group))
+    orthogonalize = _orthogonalize_stacked if group.get("ns_polynomials") == "polar_express" else _orthogonalize
+    results = iter(orthogonalize([matrix for matrices in split for matrix in matrices], group))
     return [
         layout.weight([next(results) for _ in matrices], update.shape)
         for update, layout, matrices in zip(updates, layouts, split, strict=True)
@@ -190,6 +206,52 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
             whole = stack.flatten(0, 1)[: len(matrix)]
             results[index] = whole if whole.shape == matrices[index].shape else whole.T
     return [results[index] for index in range(len(matrices))]
+
+
+def _orthogonalize_stacked(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]:
+    """Orthogonalize matrices with the Polar Express polynomials, in one stack per shape."""
+    polynomials, block, eps = polar_express(group["ns_steps"]), group.get("block_rows"), group["eps"]
+    by_shape: dict[tuple[torch.Size, torch.device], list[int]] = {}
+    for index, matrix in enumerate(matrices):
+        by_shape.setdefault((matrix.shape, matrix.device), []).append(index)
+    results = dict[int, Tensor]()
+    for ((rows, columns), _), indices in by_shape.items():
+        members = [matrices[index] for index in indices]
+        if block is not None and splits_into_blocks(rows, columns, block):
+            stack, dtype = torch.cat([_stack_row_blocks(matrix, block) for matrix in members]), torch.float32
+        else:
+            stack, dtype = torch.stack(members), torch.float32 if group.get("ns_form") == "gram" else torch.bfloat16
+        stack = stack.to(dtype)
+        stack.div_(torch.linalg.matrix_norm(stack, keepdim=True).clamp_(min=eps))
+        stack = _iterate_stack(stack, polynomials).reshape(len(members), -1, columns)
+        results.update(zip(indices, stack[:, :rows], strict=True))
+    return [results[index] for index in range(len(matrices))]
+
+
+def polar_express(steps: int) -> list[Coefficients]:
+    """Return the coefficients of each iteration, for singular values of at most 1.
+
+    Fewer than five iterations omit the first polynomials, which only raise the smallest singular values. Three bring
+    those above 0.02 to within 15% of 1, and each further one, up to five, lowers that threshold fourfold.
+    """
+    polynomials = []
+    for index, (largest, (a, b, c)) in enumerate(POLAR_EXPRESS[-steps:]):
+        scale = (1.0 if index else largest) / ROUNDING_MARGIN
+        polynomials.append((a * scale, b * scale**3, c * scale**5))
+    return polynomials + [CONVERGENT_POLYNOMIAL] * (steps - len(polynomials))
+
+
+def _iterate_stack(stack: Tensor, polynomials: Sequence[Coefficients]) -> Tensor:
+    """Iterate on normalized matrices [count, rows, columns]. In fp32, elongated ones reuse their Gram matrices."""
+    _, rows, columns = stack.shape
+    is_tall, is_elongated = rows > columns, 2 * max(rows, columns) > 3 * min(rows, columns)
+    # These polynomials amplify rounding errors faster than the fixed one does.
+    per_gram = ITERATIONS_PER_GRAM - 2 if is_elongated and stack.dtype == torch.float32 else 1
+    for done in range(0, len(polynomials), per_gram):
+        gram = stack.mT @ stack if is_tall else stack @ stack.mT
+        factor = _polynomial_product(gram, polynomials[done : done + per_gram])
+        stack = stack @ factor.mT if is_tall else factor @ stack
+    return stack
 
 
 def _transpose_if_tall(matrix: Tensor) -> Tensor:
@@ -236,7 +298,7 @@ def orthogonalize_by_gram(
     gram.div_(norm).div_(norm)
     for done in range(0, steps, ITERATIONS_PER_GRAM):
         gram = _gram_matrices(updates) if done else gram
-        factors = _polynomial_product(gram, coefficients, min(ITERATIONS_PER_GRAM, steps - done))
+        factors = _polynomial_product(gram, [coefficients] * min(ITERATIONS_PER_GRAM, steps - done))
         factors = factors if done else factors.div_(norm)
         parts = factors.split([len(matrices) for matrices in updates])
         updates = [torch.bmm(factor, matrices) for factor, matrices in zip(parts, updates, strict=True)]
@@ -248,15 +310,14 @@ def _gram_matrices(updates: Sequence[Tensor]) -> Tensor:
     return torch.cat([torch.bmm(matrices, matrices.mT) for matrices in updates])
 
 
-def _polynomial_product(gram: Tensor, coefficients: Coefficients, steps: int) -> Tensor:
+def _polynomial_product(gram: Tensor, polynomials: Sequence[Coefficients]) -> Tensor:
     """Return the product of the polynomials of one or more iterations."""
-    a, b, c = coefficients
     total: Tensor | None = None
-    for step in range(steps):
+    for step, (a, b, c) in enumerate(polynomials):
         factor = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)
         factor.diagonal(dim1=1, dim2=2).add_(a)
         total = factor if total is None else torch.bmm(factor, total)
-        if step < steps - 1:
+        if step < len(polynomials) - 1:
             gram = torch.bmm(torch.bmm(factor, gram), factor)
     assert total is not None
     return total

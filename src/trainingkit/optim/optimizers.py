@@ -112,6 +112,9 @@ class MuonSection(OptimizerSection):
     momentum: float = Field(default=0.95, ge=0, lt=1, description="momentum factor of Muon")
     nesterov: bool = Field(default=True, description="use Nesterov momentum in Muon")
     ns_steps: int = Field(default=5, ge=1, lt=100, description="Newton-Schulz iterations")
+    ns_polynomials: Literal["fixed", "polar_express"] = Field(
+        default="fixed", description="'fixed' matches torch; 'polar_express' is batched and needs fewer iterations"
+    )
     block_rows: int | None = Field(
         default=None,
         ge=1,
@@ -162,6 +165,7 @@ class MuonSection(OptimizerSection):
 
     def _muon_settings(self) -> dict[str, Any]:
         form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # older snapshots lack this key
+        form |= {} if self.ns_polynomials == "fixed" else {"ns_polynomials": self.ns_polynomials}
         return {
             "algorithm": "muon",
             "lr": self.muon_lr,
@@ -214,7 +218,8 @@ def muon(model: nn.Module, *, lr: float = 3e-3, muon_lr: float = 2e-2, **setting
         lr: Peak learning rate of AdamW.
         muon_lr: Peak learning rate of Muon. A scheduler keeps the ratio between the two rates.
         settings: Other keys of the recipe's section: `weight_decay`, `momentum`, `nesterov`, `ns_steps`, `block_rows`,
-            `ns_form`, `split_qkv`, `adjust_lr_fn`, `beta1`, `beta2` and `eps` (see docs/reference/recipes.md).
+            `ns_form`, `ns_polynomials`, `split_qkv`, `adjust_lr_fn`, `beta1`, `beta2` and `eps`
+            (see docs/reference/recipes.md).
 
     Returns:
         An ordinary torch optimizer, for `trainingkit.attach`, `trainingkit.compress` or a plain loop.
