@@ -18,11 +18,15 @@ _ROUTE = re.compile(
 
 
 class MockHub(ThreadingHTTPServer):
-    """Serves the repository `NAME`. Clear `responding` to make it accept connections without answering."""
+    """Serves the repository `NAME`. Clear `responding` to make it accept connections without answering.
+
+    `downloads` lists the files that were sent whole. Clear `serves_ranges` to ignore the Range header.
+    """
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.commits, self.main, self.requests, self.gated = {}, "", [], False
+        self.downloads, self.serves_ranges = [], True
         self.responding = threading.Event()
         self.responding.set()
 
@@ -71,10 +75,17 @@ class _Handler(BaseHTTPRequestHandler):
                 return 401, {"X-Error-Code": "GatedRepo"}, b""
             if file not in files:
                 return 404, {"X-Error-Code": "EntryNotFound", "X-Repo-Commit": commit}, b""
-            return 200, {"X-Repo-Commit": commit, "ETag": f'"{oids[file]}"'}, files[file]
+            return self._send_file(file, files[file], {"X-Repo-Commit": commit, "ETag": f'"{oids[file]}"'})
         tree = [{"type": "file", "path": name, "size": len(files[name]), "oid": oids[name]} for name in files]
         info = {"id": NAME, "sha": commit, "siblings": [{"rfilename": name} for name in files]}
         return 200, {}, json.dumps(tree if action == "tree" else info).encode()
+
+    def _send_file(self, name, content, headers):
+        if self.server.serves_ranges and (span := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))):
+            return 206, headers, content[int(span[1]) : int(span[2]) + 1]
+        if self.command == "GET":
+            self.server.downloads.append(name)
+        return 200, headers, content
 
     def log_message(self, *_):
         pass

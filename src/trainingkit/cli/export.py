@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from pathlib import Path
 from typing import Annotated, Literal
@@ -73,8 +74,10 @@ def export(
     if step is None:
         warn_if_unfinished(folder)
     announce_loading("PyTorch and the model")
+    from trainingkit.config.recipe import load_run_recipe
     from trainingkit.models.export import ADAPTER_MODEL_CONFIG, output_folder
     from trainingkit.models.gguf import find_llama_cpp, write_gguf
+    from trainingkit.models.partial_checkpoint import allow_absent_files
     from trainingkit.trainer.trained.export import export_model
     from trainingkit.trainer.trained.load import load_trained
     from trainingkit.trainer.trained.publish import create_repository, upload, withheld_files
@@ -82,7 +85,9 @@ def export(
     programs = None if gguf is None else find_llama_cpp(",".join(gguf) or "auto", llama_cpp)
     target = output or folder.root / "export"
     with output_folder(target):
-        trained = load_trained(folder.root, step=step, best=best, deferred=True)
+        needs_base = merge or programs is not None or not load_run_recipe(folder).lora.rank
+        with contextlib.nullcontext() if needs_base else allow_absent_files():
+            trained = load_trained(folder.root, step=step, best=best, deferred=True)
         repository = None if push_to_hub is None else create_repository(push_to_hub, public=public)
         merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
         if programs is not None and dtype == "auto" and programs.kind in ("f32", "f16"):

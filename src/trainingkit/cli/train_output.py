@@ -87,10 +87,13 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
     yield "Sample from the trained model:"
     from trainingkit.config.recipe import load_run_recipe
     from trainingkit.trainer.trained.generate import check_memory, generate_sample
-    from trainingkit.trainer.trained.load import load_trained
+    from trainingkit.trainer.trained.load import check_base_is_cached, load_trained
 
     try:
-        check_memory(_parameter_count(run), load_run_recipe(run))
+        recipe = load_run_recipe(run)
+        if recipe.freezes_weights:
+            check_base_is_cached(recipe)
+        check_memory(_parameter_count(run), recipe)
         text = generate_sample(load_trained(run.root), prompt)
     except Exception as error:  # Training has succeeded, so no failure here may change the exit code.
         yield printable(f"Note: eval.prompt was skipped. {_reason(error)}")

@@ -13,7 +13,7 @@ from torch import nn
 from trainingkit.cluster.messages import broadcast_json
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.parameters import describe_model
-from trainingkit.models.stand_ins import stand_in_weights
+from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.parallel.blocks import (
     ModelOutline,

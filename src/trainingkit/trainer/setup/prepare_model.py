@@ -44,8 +44,8 @@ from trainingkit.models.attention import set_gpu_attention
 from trainingkit.models.chunked_loss import chunk_loss
 from trainingkit.models.deferred import materialize
 from trainingkit.models.lora import TASK_MODULES
+from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.models.quantization import quantizable_layers, quantize_layers
-from trainingkit.models.stand_ins import stand_in_weights
 from trainingkit.models.streaming import load_within
 from trainingkit.models.token_rows import added_tokens
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks

@@ -1,7 +1,7 @@
 """Download and verify pretrained weights after the hosts have met, when each knows which layers it holds.
 
     1. `building_stage`   The model is built from the headers of the weight files (`models.partial_checkpoint`).
-    2. `split_model`      The split is checked with stand-ins for the matrices (`models.stand_ins`).
+    2. `split_model`      The split is checked with stand-ins for the matrices (`models.proxy_weights`).
     3. `fetch_stage`      Each rank downloads its files and hashes its tensors, and the ranks merge their digests.
 
 A download can take hours longer on one host than on another, so the ranks wait for each other with `DownloadBarrier`.

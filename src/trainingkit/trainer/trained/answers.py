@@ -26,7 +26,7 @@ from trainingkit.data.contract import IGNORED, Sample
 from trainingkit.tasks.replies import Reply
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.trained.generate import TextModel, base_of, check_memory, from_run, shares_base
-from trainingkit.trainer.trained.load import TrainedModel, load_trained
+from trainingkit.trainer.trained.load import TrainedModel, check_base_is_cached, load_trained
 
 MAX_NEW_TOKENS, ANSWER_SECONDS = 64, 10.0
 """The limits of one answer."""
@@ -65,6 +65,7 @@ def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> A
 
 def _answer_prompts(run: RunFolder, parameters: int, left_s: float) -> Answers:
     recipe = load_run_recipe(run)
+    check_base_is_cached(recipe)
     device = agree_device("cpu" if recipe.run.device == "cpu" else "auto", None).device
     if device.type == "cpu":
         check_memory(parameters, recipe)

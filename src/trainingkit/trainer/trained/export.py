@@ -19,7 +19,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models import export
 from trainingkit.models import export_files as files
-from trainingkit.models.deferred import materialize, replace_data, values_of
+from trainingkit.models.deferred import absent_files, materialize, replace_data, values_of
 from trainingkit.models.export_shards import (
     BaseTensor,
     CheckpointLayout,
@@ -68,7 +68,8 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
     export.check_exportable(model)
     base = section.pretrained_folder()
     unused = _unused_towers(model) if section.is_pretrained() else set()
-    if fits_one_shard(model):  # The rounding check is faster if it need not read the weights for each sample.
+    # The rounding check is faster if it need not read the weights for each sample.
+    if fits_one_shard(model) and not absent_files(model.parameters()):
         materialize(model)
     if merge:
         model = _merge_adapters(trained, notify)

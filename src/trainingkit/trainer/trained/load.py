@@ -13,8 +13,9 @@ from torch import nn
 
 from trainingkit.cluster.devices import CPU, agree_device
 from trainingkit.config.recipe import Recipe, load_run_recipe
+from trainingkit.core import hub
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.core.errors import CheckpointError, ConfigError, TrainingKitError
+from trainingkit.core.errors import CheckpointError, ConfigError, ModelError, TrainingKitError
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.status import ProgressEstimator, ShowStatus, ignore_status
@@ -92,6 +93,16 @@ def load_trained(
         tokens = 1 if is_gpu(device) else info.seq_len or 1  # A GPU streams more when it runs out of memory.
         compute = prepare_local_model(model, recipe, device, cpu_bf16=cpu_bf16, tokens=tokens)
     return TrainedModel(run, recipe, info, model.to(device), compute, snapshot.step, device)
+
+
+def check_base_is_cached(recipe: Recipe) -> None:
+    """Raise ModelError if this host has only a part of the base model, so that no optional step downloads the rest."""
+    section = recipe.model_section()
+    folder = section.pretrained_folder() if section.is_pretrained() and section.hub_commit() else None
+    if folder is not None and hub.absent_shards(recipe.model["path"], folder):
+        raise ModelError(
+            "This host has only its part of the base model.", next_step="`trainingkit chat` downloads the rest."
+        )
 
 
 def evaluate_run(
