@@ -9,7 +9,8 @@ NCCL is always used. Between hosts:
     with "auto"           NCCL if the hosts have the same versions and a fast local network, otherwise Gloo.
     with "none"           NCCL. Hosts with different versions are refused.
 
-A replica that is split across hosts always needs NCCL between them, because Gloo lacks some of its GPU collectives.
+A replica that is split across hosts uses NCCL between them. Invited hosts can split it only into pipeline stages,
+because Gloo lacks some of the GPU collectives of sharding and tensor parallelism.
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class Backends:
 
     def of_group(self, ranks: Iterable[int]) -> str:
         """Return the backend for a group of these ranks that carries the model's tensors."""
-        return GLOO if not self.hosts[0].nccl or (self.gloo_reason and self._spans_hosts(ranks)) else WITH_NCCL
+        return GLOO if not self.hosts[0].nccl or (self.gloo_reason and self.spans_hosts(ranks)) else WITH_NCCL
 
     def of_mesh(self, sizes: Mapping[str, int]) -> dict[str, str] | None:
         """Return the backend of each axis of a mesh over all ranks, or None if they all use the default one.
@@ -132,35 +133,37 @@ class Backends:
             sizes: The size of each axis, outermost first. All axes but "replicate" lie within a replica.
 
         Raises:
-            ConfigError: If the hosts' versions differ, or if the tunnel would have to carry a replica's GPU traffic.
+            ConfigError: If the hosts' versions differ, or if the tunnel would have to carry NCCL's traffic.
         """
         layout = torch.arange(len(self.hosts), device="cpu").view(*sizes.values())
         spanning = [
             axis
             for dim, (axis, size) in enumerate(sizes.items())
-            if any(self._spans_hosts(ranks) for ranks in layout.movedim(dim, -1).reshape(-1, size).tolist())
+            if any(self.spans_hosts(ranks) for ranks in layout.movedim(dim, -1).reshape(-1, size).tolist())
         ]
-        within_replica = [axis for axis in spanning if axis != "replicate"]
-        if within_replica and self.is_invited and self.hosts[0].nccl:
+        gloo_axes = ("replicate", "pipeline") if self.is_invited else ("replicate",)
+        needs_nccl = [axis for axis in spanning if axis not in gloo_axes]
+        if needs_nccl and self.is_invited and self.hosts[0].nccl:
             raise ConfigError(
-                "With an invitation, a replica cannot be split across the GPUs of several hosts.",
+                "With an invitation, a layer cannot be split across the GPUs of several hosts.",
                 field="parallel",
-                found=f"the {within_replica[0]} axis spans hosts, which needs NCCL between them",
-                expected="each replica on the GPUs of one host",
-                next_step="Lower the degrees to fit one host, or use --hosts without --invite on a trusted network.",
+                found=f"the {needs_nccl[0]} axis spans hosts, which needs NCCL between them",
+                expected="only pipeline stages and replicas on different hosts",
+                next_step="Use parallel.pipeline between hosts, or --hosts without --invite on a trusted network.",
             )
         # PyTorch's releases create and name the groups of a mesh differently.
-        compared = (lambda host: host.versions) if within_replica else (lambda host: host.torch)
+        compared = (lambda host: host.versions) if needs_nccl else (lambda host: host.torch)
         _require_equal(self.hosts, compared, "Model parallelism", "")
         if not self.gloo_reason:
             return None
-        return {axis: GLOO if axis == "replicate" and axis in spanning else WITH_NCCL for axis in sizes}
+        return {axis: GLOO if axis in gloo_axes and axis in spanning else WITH_NCCL for axis in sizes}
 
     def use(self) -> None:
         """Make these the result of `backends_in_use`, for as long as the current default group exists."""
         _IN_USE[dist.group.WORLD] = self
 
-    def _spans_hosts(self, ranks: Iterable[int]) -> bool:
+    def spans_hosts(self, ranks: Iterable[int]) -> bool:
+        """Return whether these ranks are on more than one host."""
         return len({self.hosts[rank].key for rank in ranks}) > 1
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -102,3 +103,56 @@ class WithoutWarmUpToSelf:
     def _get_init_p2p_neighbors_ops(self: Any) -> list[P2POp]:
         stage: Any = super()
         return [each for each in stage._get_init_p2p_neighbors_ops() if each.group_peer != self.group_rank]
+
+
+class HandshakeOnHost(WithoutWarmUpToSelf):
+    """A mixin for `PipelineStage` that agrees on shapes in host memory if `uses_gloo` is set.
+
+    PyTorch's private methods allocate these messages on the stage's device, from which Gloo cannot send.
+    """
+
+    uses_gloo = False
+
+    @contextlib.contextmanager
+    def _on_host(self: Any) -> Iterator[Any]:
+        device = self.device
+        self.device = torch.device("cpu") if self.uses_gloo else device
+        try:
+            yield super()
+        finally:
+            self.device = device
+
+    def _get_init_p2p_neighbors_ops(self) -> list[P2POp]:
+        with self._on_host() as stage:
+            return stage._get_init_p2p_neighbors_ops()
+
+    def _send_meta(self, *args: Any, **kwargs: Any) -> Any:
+        with self._on_host() as stage:
+            return stage._send_meta(*args, **kwargs)
+
+    def _recv_meta(self, *args: Any, **kwargs: Any) -> Any:
+        with self._on_host() as stage:
+            return stage._recv_meta(*args, **kwargs)
+
+    def _warmup_forward_vote(self, *args: Any, **kwargs: Any) -> Any:
+        with self._on_host() as stage:
+            return stage._warmup_forward_vote(*args, **kwargs)
+
+    def _warmup_backward_result(self, *args: Any, **kwargs: Any) -> Any:
+        with self._on_host() as stage:
+            return stage._warmup_backward_result(*args, **kwargs)
+
+    def _shape_inference(self: Any, *args: Any, **kwargs: Any) -> Any:
+        """PyTorch 2.11 exchanges shapes and runs the module in this one method."""
+        device = self.device
+        hook = self.submod.register_forward_pre_hook(lambda _, inputs: tuple(each.to(device) for each in inputs))
+        with hook, self._on_host() as stage:
+            return stage._shape_inference(*args, **kwargs)
+
+
+def extend_warm_up(schedule: Any) -> None:
+    """Let stage i of p in a new `Schedule1F1B` hold 2(p - i) - 1 micro-batches instead of p - i.
+
+    The schedule derives its warm-up from a private count of the stages.
+    """
+    schedule._num_stages = 2 * schedule._stage.num_stages - schedule._stage.stage_index - 1

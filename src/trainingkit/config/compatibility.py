@@ -153,7 +153,7 @@ def _recipe_features(recipe: Recipe) -> dict[Feature, bool]:
         Feature.EXPERT: parallel.expert > 1,
         Feature.FIXED_LAYOUT: is_fixed_layout(parallel) and not parallel.spreads,
         Feature.ZBV: parallel.pipeline > 1 and parallel.schedule == "zbv",
-        Feature.BOUNDARY: parallel.boundary != "none",
+        Feature.BOUNDARY: parallel.boundary not in ("auto", "none"),
         Feature.RECOMPUTE: parallel.recompute != "none",
         Feature.SELECTIVE: parallel.recompute == "selective",
         Feature.SMALL_STATES: getattr(recipe.optimizer_section(), "states", None) == "8bit",

@@ -65,7 +65,7 @@ class StepRecord:
         step_s: Wall-clock duration of the step in seconds.
         phases: Seconds spent in each of `PHASES`. A missing phase took no time.
         hidden: Seconds of encoding, communication and decoding that overlapped with other phases.
-        wire_bytes: Bytes this rank sent for the step's exchange.
+        wire_bytes: Bytes this rank sent for the step's exchange, and to other pipeline stages.
         committed: False when the step was aborted, with `reason`.
         branch: As in `StartRecord`.
     """

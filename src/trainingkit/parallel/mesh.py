@@ -34,6 +34,7 @@ class Mesh:
         self.degrees = degrees
         self._timeout_s = timeout_s
         self._backend = "nccl" if device_type == "cuda" else "gloo"
+        self._axis_backends: dict[str, str] = {}
         sizes = tuple(getattr(degrees, axis) for axis in AXES)
         self.devices = self._expert_mesh = self._connect(device_type, sizes, AXES)
         if degrees.expert > 1:
@@ -54,6 +55,15 @@ class Mesh:
     def host_group(self, axis: str) -> dist.ProcessGroup:
         """Return a group along an axis for CPU tensors, whose collectives do not wait for the GPU."""
         return self._host_groups[axis] if axis in self._host_groups else self.group(axis)
+
+    def uses_gloo(self, axis: str) -> bool:
+        """Return whether Gloo carries the model's tensors along an axis. It cannot `send` or `recv` those of a GPU."""
+        return self._axis_backends.get(axis, self._backend) == GLOO
+
+    def spans_hosts(self, axis: str) -> bool:
+        """Return whether this rank has a peer on another host along an axis."""
+        job = backends_in_use()
+        return job is not None and job.spans_hosts(self._ranks_along(axis))
 
     def coordinate(self, axis: str) -> int:
         """Return this rank's index along an axis."""
@@ -87,8 +97,8 @@ class Mesh:
         """Create a group of the ranks at these pipeline positions, which must all call this. Others get None."""
         if self.coordinate("pipeline") not in positions:
             return None
-        ranks = self._ranks_along("pipeline")
-        return new_group([ranks[position] for position in positions], self._timeout_s, backend=self._backend)
+        ranks, backend = self._ranks_along("pipeline"), GLOO if self.uses_gloo("pipeline") else self._backend
+        return new_group([ranks[position] for position in positions], self._timeout_s, backend=backend)
 
     def sum_over(self, value: torch.Tensor, *axes: str) -> torch.Tensor:
         """Sum a tensor in place over the ranks along these axes, and return it."""
@@ -104,6 +114,7 @@ class Mesh:
     def _connect(self, device_type: str, sizes: tuple[int, ...], axes: tuple[str, ...]) -> DeviceMesh:
         job = backends_in_use()
         backends = None if job is None else job.of_mesh(dict(zip(axes, sizes, strict=True)))
+        self._axis_backends |= backends or {}
         return connect_mesh(device_type, sizes, axes, timeout_s=self._timeout_s, backends=backends)
 
     def _ranks_along(self, *axes: str) -> list[int]:

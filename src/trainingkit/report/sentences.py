@@ -17,7 +17,8 @@ GLOSSARY: dict[str, str] = {
     "encode": "Gradients are packed into messages (compressed), excluding time that overlaps with backward.",
     "wire": "Messages are sent between ranks, excluding time that overlaps with backward.",
     "decode": "Received messages are unpacked and summed, excluding time that overlaps with backward.",
-    "stall": "Waiting for other ranks or for the network after the rank's own backward was done.",
+    "stall": "Waiting for other ranks or for the network after the rank's own backward was done. In a pipeline, "
+    "all of a stage's idle time.",
     "update": "The optimizer changes the parameters.",
     "other": "Everything else: bookkeeping, control messages between ranks, staging a snapshot "
     "just before the step, and your own code between two steps.",
@@ -208,6 +209,8 @@ def member_sentences(changes: Sequence[EventRecord]) -> list[str]:
 def bytes_sentence(mean_bytes: float, sync: Mapping[str, Any]) -> str:
     """Compare the bytes sent per rank and step with those of plain DDP."""
     text = f"On average a rank sent {format_bytes(mean_bytes)} per step."
+    if boundary := sync.get("boundary"):
+        return f"{text} This includes the messages between pipeline stages (parallel.boundary: {boundary})."
     others = []
     for wire in ("bf16", "fp32"):
         plain = sync.get(f"{wire}_bytes")

@@ -34,6 +34,7 @@ class StepSummary:
         seconds, stall_s, wire_bytes: This rank's totals over the steps.
         plain_bytes: The bytes that plain DDP would have sent in fp32.
         steps: The number of steps.
+        is_stage: Whether this rank is a pipeline stage, which also waits for the other stages' computation.
     """
 
     step: int
@@ -44,16 +45,17 @@ class StepSummary:
     wire_bytes: int
     plain_bytes: int = 0
     steps: int = 1
+    is_stage: bool = False
 
     def text(self) -> str:
         """Format the last loss and the means of the other figures as one line."""
         sent = format_bytes(self.wire_bytes / self.steps) if self.wire_bytes else "0 B"
-        ratio = ""
+        ratio, wait = "", "idle" if self.is_stage else "network wait"
         if self.plain_bytes > 1.02 * self.wire_bytes > 0:
             ratio = f" ({self.plain_bytes / self.wire_bytes:.1f}x less than fp32)"
         return (
             f"loss {self.loss:.4f}  {format_count(self.tokens / self.seconds)} tokens/s  "
-            f"network wait {self.stall_s / self.seconds:.0%}  sent {sent}/step{ratio}"
+            f"{wait} {self.stall_s / self.seconds:.0%}  sent {sent}/step{ratio}"
         )
 
 
@@ -69,6 +71,7 @@ def merge_summaries(summaries: Sequence[StepSummary]) -> StepSummary:
         wire_bytes=sum(g.wire_bytes for g in summaries),
         plain_bytes=sum(g.plain_bytes for g in summaries),
         steps=sum(g.steps for g in summaries),
+        is_stage=last.is_stage,
     )
 
 
@@ -85,13 +88,15 @@ class Progress(Callback):
         self._sync = sync
         self._display: LineProgress | BarProgress | None = None
         self._plain_bytes = 0
+        self._is_stage = False
 
     def on_train_start(self, kit: RunContext) -> None:
         """Open a progress bar on a terminal, and plain lines elsewhere."""
         run = kit.config.run
         if self._local_rank() != 0 or run.log_every == 0:
             return
-        self._plain_bytes = int(self._sync().describe().get("fp32_bytes", 0))
+        described = self._sync().describe()
+        self._plain_bytes, self._is_stage = int(described.get("fp32_bytes", 0)), "boundary" in described
         if sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown"):
             self._display = BarProgress(run.steps, start_step=kit.step_number)
         else:
@@ -107,11 +112,8 @@ class Progress(Callback):
         """Show the step."""
         if self._display is not None:
             stall_s, sent = metrics.phases.get("stall", 0.0), metrics.wire_bytes
-            self._display.step(
-                StepSummary(
-                    metrics.step, metrics.loss, metrics.tokens, metrics.seconds, stall_s, sent, self._plain_bytes
-                )
-            )
+            figures = (metrics.step, metrics.loss, metrics.tokens, metrics.seconds, stall_s, sent, self._plain_bytes)
+            self._display.step(StepSummary(*figures, is_stage=self._is_stage))
 
     def on_eval(self, kit: RunContext, result: EvalRecord) -> None:
         """Print the validation metrics."""
