@@ -24,8 +24,8 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import SAVED_ELSEWHERE, Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
-from trainingkit.launch.checks import check_start
 from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.layout import check_with_layout
 from trainingkit.launch.supervisor import DEPARTED, RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
@@ -150,7 +150,8 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> 
 
     run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
     world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one
-    info = check_start(recipe, run, hosts=hosts, resuming=resuming)
+    layout, info = check_with_layout(recipe, run, hosts=hosts, resuming=resuming, prefix="# ")
+    recipe = layout.apply(recipe)
     parameters = recipe.model_section().parameter_count(info)
     degrees = recipe.degrees(world_size)
     samples = recipe.samples_per_step(degrees.data_ranks)

@@ -226,9 +226,9 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.REFUSED,
         F.BUDGET,
-        (F.TENSOR, F.PIPELINE, F.EXPERT),
-        "A memory budget does not support tensor, pipeline or expert parallelism.",
-        "Set parallel.recompute = 'full' or 'selective' instead, or use only parallel.shard.",
+        (F.TENSOR, F.EXPERT),
+        "A memory budget does not support tensor or expert parallelism.",
+        "Set parallel.recompute = 'full' or 'selective' instead, or use parallel.shard or parallel.pipeline.",
     ),
     Rule(
         Status.REFUSED,

@@ -171,6 +171,17 @@ class Recipe(KitConfig):
         batch = self.batch.model_copy(update={"global": None, "size": size})
         return self.model_copy(update={"batch": batch, "step": self.step.model_copy(update={"accumulate": accumulate})})
 
+    def with_layout(self, settings: dict[str, Any]) -> Recipe:
+        """Return the recipe with these `[parallel]` settings in place of "auto"."""
+        section = ParallelSection.model_validate(self.parallel.model_dump() | settings | {"auto": False})
+        return self.model_copy(update={"parallel": section})
+
+    @property
+    def leaves_layout_open(self) -> bool:
+        """Whether no setting names a mesh or depends on the workers being replicas."""
+        is_per_rank = not isinstance(self.balance, str) or not isinstance(self.sync.islands, str)
+        return not (self.parallel.spreads or self.parallel.replicate or is_per_rank)
+
     @property
     def frees_gradients_early(self) -> bool:
         """Whether gradients are freed before a sync round, to lower its peak memory. True if a budget is set."""

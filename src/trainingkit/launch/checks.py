@@ -34,12 +34,15 @@ from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.stage_weights import check_download
 
 
-def check_start(recipe: Recipe, run: RunFolder, *, hosts: int = 1, resuming: bool = False) -> DataInfo:
+def check_start(
+    recipe: Recipe, run: RunFolder, *, hosts: int = 1, resuming: bool = False, may_split: bool = False
+) -> DataInfo:
     """Check the settings, run folder, data, model and memory of a new run. Weights are not downloaded.
 
     Args:
         hosts: The number of hosts to assume in a dry run.
         resuming: Accept a run folder that already has snapshots.
+        may_split: See `check_memory`.
 
     Returns:
         The description of the data. Its warnings include those about the model.
@@ -51,7 +54,7 @@ def check_start(recipe: Recipe, run: RunFolder, *, hosts: int = 1, resuming: boo
     check_compatibility(recipe, world_size=recipe.workers * hosts if place.alone else place.world_size)
     if _has_disk_snapshots(run) and not resuming and not joined_before(place, join_s=recipe.sync.join_s):
         raise folder_taken(run)
-    return _check_inputs(recipe, hosts=hosts)
+    return _check_inputs(recipe, hosts=hosts, may_split=may_split)
 
 
 def check_resume(recipe: Recipe) -> None:
@@ -68,7 +71,9 @@ def download_weights(recipe: Recipe, *, hosts: int) -> None:
     (section.download_common if _holds_part(recipe, hosts=hosts) else section.download)()
 
 
-def check_host(recipe: Recipe, run: RunFolder, *, resuming: bool) -> DataInfo:
+def check_host(
+    recipe: Recipe, run: RunFolder, *, resuming: bool, may_split: bool = False, shows_data: bool = True
+) -> DataInfo:
     """Check and download the inputs of one host of a multi-host run, so that no rank has to wait for them later."""
     if _has_disk_snapshots(run):
         if not resuming:
@@ -77,7 +82,8 @@ def check_host(recipe: Recipe, run: RunFolder, *, resuming: bool) -> DataInfo:
             with contextlib.suppress(ModelError, ConfigError):  # the snapshot replaces all weights
                 download_weights(recipe, hosts=2)
             return open_data(recipe).info
-    info = _check_inputs(recipe, hosts=2)  # the number of hosts is not known yet, but it is at least two
+    # The number of hosts is not known yet, but it is at least two.
+    info = _check_inputs(recipe, hosts=2, may_split=may_split, shows_data=shows_data)
     show_warnings(info)  # The download may take hours.
     download_weights(recipe, hosts=2)
     return dataclasses.replace(info, overview=(), warnings=())
@@ -140,13 +146,17 @@ def _has_disk_snapshots(run: RunFolder) -> bool:
         return any(run.snapshots.glob("step-*"))
 
 
-def _check_inputs(recipe: Recipe, *, hosts: int) -> DataInfo:
+def _check_inputs(recipe: Recipe, *, hosts: int, may_split: bool, shows_data: bool = True) -> DataInfo:
     require_working_driver(recipe.run.device)
     info = open_data(recipe).info
+    if not shows_data:
+        info = dataclasses.replace(info, overview=(), warnings=())
     model = recipe.model_section()
     parameters = model.parameter_count(info)
     overview = list(info.overview)
-    notes = check_memory(recipe, info, parameters, hosts=hosts, show=overview.append) if find_place().alone else ()
+    notes = ()
+    if find_place().alone:
+        notes = check_memory(recipe, info, parameters, hosts=hosts, show=overview.append, may_split=may_split)
     overview += _check_download(recipe, hosts=hosts)
     return dataclasses.replace(info, overview=tuple(overview), warnings=(*info.warnings, *model.notes(), *notes))
 

@@ -82,9 +82,11 @@ class HostGroup:
         self._aborted_at = math.inf
         return values
 
-    def gather_from_all(self, value: Any, *, among: Sequence[int] | None = None) -> list[Any]:
+    def gather_from_all(
+        self, value: Any, *, among: Sequence[int] | None = None, timeout_s: float = GATHER_S
+    ) -> list[Any]:
         """Return every host's value. Raise `ClusterError` if a host in `among` (default: all) does not answer."""
-        values = self.all_gather(value, timeout_s=GATHER_S)
+        values = self.all_gather(value, timeout_s=timeout_s)
         if among is not None and self.index == 0:  # hosts that a restart leaves out no longer count as disconnected
             for host in set(range(1, len(values))) - set(among):
                 self._disconnected_at[self._channels[host - 1]] = math.inf

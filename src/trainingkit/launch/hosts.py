@@ -55,6 +55,7 @@ from trainingkit.launch.fork_server import preload_workers
 from trainingkit.launch.host_group import HostGroup, require_reachable
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.invitations import InviteOptions, saved_path
+from trainingkit.launch.layout import agree_layout, check_or_postpone, chosen_settings
 from trainingkit.launch.lobby import LobbyClient
 from trainingkit.launch.offer import Download, Offer, local_recipe, local_run_folder, named_code, shared_table
 from trainingkit.launch.open_run import NEWCOMER_S, SEARCH_S, OpenRun
@@ -77,6 +78,8 @@ class _HostInfo:
     run_id: str
     changes: list[SettingChange]
     fingerprint: dict[str, Any]
+    is_postponed: bool = False
+    has_snapshots: bool = False
 
 
 def coordinate_run(
@@ -109,13 +112,16 @@ def coordinate_run(
     while True:
         with first_host(options, earlier=earlier, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
             announce_checks()
-            info = check_host(recipe, run, resuming=resuming)
+            may_split = options.count > 1 and not options.min_hosts
+            info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
             show_warnings(info)
             offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, max_hosts)
             shared = _serve_inputs(recipe, _inputs_to_share(recipe, invite), access.lobby.address.host, stack)
             offer = replace(offer, data=shared)
             stack.enter_context(_lock_folder(run, offer, access, is_open=is_open))
-            verdict = _gather_and_train(recipe, run, access, options.count, offer, info, changes)
+            verdict = _gather_and_train(recipe, run, access, options.count, offer, info, changes, is_postponed)
+            if settings := chosen_settings(recipe, run):
+                recipe, max_hosts = recipe.with_layout(settings), 0
             if verdict.status != REJOINING:
                 code = _conclude(run, verdict, conclude)
                 if not _awaits_hub(access, verdict, recipe):
@@ -337,6 +343,7 @@ def _gather_and_train(
     offer: Offer,
     data: DataInfo,
     changes: Sequence[SettingChange],
+    is_postponed: bool,
 ) -> Verdict:
     """Train as the first host. If the other hosts have kept the run alive, join it instead of starting a second one."""
     try:
@@ -352,7 +359,7 @@ def _gather_and_train(
         current = parse_body(Offer, running.offer)
         current = replace(current, data=offer.data or current.data)
         return _join_late(access, access.lobby.address.host, recipe, run, current, owns_folder=True)
-    return _train(recipe, run, access, group, offer, data, changes=changes)
+    return _train(recipe, run, access, group, offer, data, changes=changes, is_postponed=is_postponed)
 
 
 def _prepare_and_train(
@@ -371,7 +378,8 @@ def _prepare_and_train(
             )
     with _reporting_failure(lobby):
         announce_checks()
-        info = check_host(recipe, run, resuming=offer.resuming)
+        may_split = not (offer.min_hosts or offer.members)
+        info, is_postponed = check_or_postpone(recipe, run, resuming=offer.resuming, may_split=may_split)
         if offer.is_open:
             _check_open_run(recipe, run, offer, info)
         owns_folder = stack.enter_context(_lock_folder(run, offer, access))
@@ -389,7 +397,7 @@ def _prepare_and_train(
             return _join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
     group = lobby.wait_for_start()
     with interruptible(run, "join again"):
-        return _train(recipe, run, access, group, offer, info, owns_folder=owns_folder)
+        return _train(recipe, run, access, group, offer, info, owns_folder=owns_folder, is_postponed=is_postponed)
 
 
 @contextlib.contextmanager
@@ -468,6 +476,7 @@ def _train(
     *,
     changes: Sequence[SettingChange] = (),
     owns_folder: bool = True,
+    is_postponed: bool = False,
 ) -> Verdict:
     """Agree with the other hosts on the ranks, and train with them.
 
@@ -483,6 +492,8 @@ def _train(
         run_id=read_history(run).run if has_snapshots(run) else "",
         changes=list(changes),
         fingerprint=_fingerprint(recipe, data),
+        is_postponed=is_postponed,
+        has_snapshots=has_snapshots(run),
     )
     hosts = parse_body(list[_HostInfo], group.gather_from_all(asdict(own)))
     run_id = next((host.run_id for host in hosts if host.run_id), "")
@@ -491,6 +502,10 @@ def _train(
         require_reachable(group)
     order = rank_order([host.position for host in hosts])
     host_of_rank = [index for index in order for _ in range(hosts[index].workers)]
+    if any(host.is_postponed for host in hosts):
+        is_new = not any(host.has_snapshots for host in hosts)
+        recipe = agree_layout(recipe, run, group, order, is_new=is_new, is_postponed=is_postponed)
+        offer = replace(offer, recipe=shared_table(recipe), max_hosts=0) if recipe.parallel.spreads else offer
     check_compatibility(recipe, world_size=len(host_of_rank))
     if owns_folder:
         position = order.index(group.index)

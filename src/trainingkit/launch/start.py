@@ -35,7 +35,6 @@ from trainingkit.launch.checks import (
     announce_checks,
     announce_folder,
     check_resume,
-    check_start,
     download_weights,
     has_snapshots,
     report_changes,
@@ -46,6 +45,7 @@ from trainingkit.launch.fork_server import preload_workers, stop_fork_server
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import HostOptions, HostRecord
 from trainingkit.launch.hosts import coordinate_run
+from trainingkit.launch.layout import check_with_layout, chosen_settings
 from trainingkit.launch.supervisor import Conclude, Supervisor, ignore_stop_signals, interruptible
 from trainingkit.launch.worker_count import (
     file_sets_workers,
@@ -90,6 +90,7 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
     if has_snapshots(run) and run.recipe.is_file():
         planned = ("parallel", "batch.size", "batch.global", "step.accumulate") if given.parallel.auto else ()
+        planned += tuple(f"parallel.{key}" for key in chosen_settings(given, run))
         inherited = inherited_settings(name, overrides)
         if "batch.global" in inherited and "global" not in toml.load(run.recipe).get("batch", {}):
             planned += ("batch.global",)  # A run that began with batch.size keeps it.
@@ -144,8 +145,11 @@ def _check_and_run(
     with open_data_once() if trains_here else contextlib.nullcontext():
         if hosts is None:
             announce_checks()
-            show_warnings(check_start(recipe, run, resuming=resuming))
+            layout, info = check_with_layout(recipe, run, resuming=resuming)
+            recipe = layout.apply(recipe)
+            show_warnings(info)
             download_weights(recipe, hosts=1)
+            layout.record(run)
         return _start_training(recipe, run, hosts, conclude, resuming=resuming)
 
 

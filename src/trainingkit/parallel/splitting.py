@@ -89,6 +89,7 @@ def split_model(
     boundary: str = "none",
     speeds: Sequence[float] | None = None,
     max_blocks: Sequence[int] | None = None,
+    head_share: float = 1.0,
 ) -> SplitModel:
     """Apply pipeline, tensor and expert parallelism in place. Every rank must call this with the full model.
 
@@ -99,7 +100,7 @@ def split_model(
         sample: One batch, required for a pipeline to check the order in which modules run.
         boundary: The format of activations between stages; see `parallel.boundary`.
         speeds: Relative speeds of a pipeline's ranks. Faster ranks get more blocks.
-        max_blocks: The number of blocks that fit in each stage's memory, if known.
+        max_blocks, head_share: See `plan_stages`.
 
     Raises:
         ConfigError: If the model cannot be split in this way.
@@ -125,6 +126,7 @@ def split_model(
         tokens=sample["input_ids"].shape[-1] if "input_ids" in sample else 0,
         speeds=speeds,
         max_blocks=max_blocks,
+        head_share=head_share,
     )
     assert outline is not None
     starts = [part.start for part in stages.ranges[1:]]

@@ -58,6 +58,7 @@ def plan_stages(
     tokens: int = 0,
     speeds: Sequence[float] | None = None,
     max_blocks: Sequence[int] | None = None,
+    head_share: float = 1.0,
 ) -> StagePartition:
     """Assign blocks to stages so that the slowest stage is as fast as possible.
 
@@ -66,6 +67,7 @@ def plan_stages(
         tokens: The sequence length, if any. Long sequences make layers more expensive relative to the head.
         speeds: Relative speeds of the ranks. None means equal speeds.
         max_blocks: The number of blocks that fit in each stage's memory, if known.
+        head_share: The fraction of the tokens for which the output head runs.
 
     Raises:
         ConfigError: If there are fewer blocks than stages, or the schedule does not support the model.
@@ -88,7 +90,7 @@ def plan_stages(
             expected="'1f1b' or 'interleaved'",
             next_step="Set parallel.schedule = '1f1b'.",
         )
-    costs, known = _planned_costs(model, len(blocks), tokens), True
+    costs, known = _planned_costs(model, len(blocks), tokens, head_share), True
     if costs is None:
         after = sum(count_parameters(model.get_submodule(name)) for name in outline.after)
         sizes = [float(count_parameters(block)) for block in blocks]
@@ -98,7 +100,7 @@ def plan_stages(
     return one_each.with_speeds(speeds or [1.0] * ranks, limits)
 
 
-def _planned_costs(model: nn.Module, blocks: int, tokens: int) -> list[float] | None:
+def _planned_costs(model: nn.Module, blocks: int, tokens: int, head_share: float) -> list[float] | None:
     """Return each block's FLOPs per token, with the head added to the last, or None for an unknown model."""
     if not hasattr(model, "config"):
         return None
@@ -109,7 +111,7 @@ def _planned_costs(model: nn.Module, blocks: int, tokens: int) -> list[float] | 
     if not isinstance(shape, Transformer) or shape.layers != blocks:
         return None
     costs = [shape.layer_flops(1, tokens, dense=_is_dense(shape, layer)) for layer in range(blocks)]
-    costs[-1] += shape.head_flops(1)
+    costs[-1] += head_share * shape.head_flops(1)
     return costs
 
 

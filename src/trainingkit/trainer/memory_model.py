@@ -60,6 +60,7 @@ class ActivationBytes:
         backward: The temporaries of one block's backward.
         logits: The temporaries of the loss, which exist for at most `logit_rows` tokens at once.
         casts: Bytes of cast weights that a block saves unless it is checkpointed.
+        cached: The part of `fixed` that autocast's copies of all trainable weights take.
     """
 
     blocks: int
@@ -71,6 +72,7 @@ class ActivationBytes:
     logits: float = 0.0
     logit_rows: int = MAX_TOKENS
     casts: int = 0
+    cached: int = 0
 
     def peak(self, tokens: int, checkpointed: int) -> int:
         """Return the peak bytes of a micro-batch in which `checkpointed` blocks are recomputed."""
@@ -360,4 +362,5 @@ def _estimate_activations(
         logits=logits * classes,
         logit_rows=rows,
         casts=casts,
+        cached=cached,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from trainingkit.cluster.machine import available_memory
@@ -10,6 +11,8 @@ from trainingkit.core.units import format_bytes
 
 PROCESS_BYTES = 450_000_000
 """Resident memory of one worker before its model: interpreter, PyTorch, transformers (measured: 380 to 440 MB)."""
+BUS_RATE, DISK_RATE = 12e9, 2e9
+"""Assumed bytes per second between a GPU and its host, and from a disk."""
 
 
 class HostMemory(NamedTuple):
@@ -29,6 +32,29 @@ class HostMemory(NamedTuple):
     def device_bytes(self) -> int:
         """The room for tensors on the smallest training device."""
         return min(self.gpus, default=max(0, self.ram // self.workers - PROCESS_BYTES))
+
+
+@dataclass(frozen=True)
+class Device:
+    """What one worker offers.
+
+    Args:
+        capacity: The bytes that its tensors may take.
+        flops: The FLOP/s of a large matmul.
+        spare_ram: The host memory for a GPU's streamed weights.
+    """
+
+    capacity: int
+    flops: float = 1e14
+    spare_ram: int = 0
+
+
+@dataclass(frozen=True)
+class Link:
+    """The slowest link between workers, in bytes per second and seconds of one-way latency."""
+
+    rate: float = BUS_RATE
+    latency_s: float = 0.0
 
 
 class MinimumMemory(NamedTuple):

@@ -29,10 +29,9 @@ from trainingkit.trainer.balance.known_speeds import (
     name_workers,
 )
 from trainingkit.trainer.balance.split_policy import SplitChange, Straggler
-from trainingkit.trainer.balance.stages import StageBalancer
+from trainingkit.trainer.balance.stages import PARTITION_CHOICE, StageBalancer
 from trainingkit.trainer.session.session import Session
 
-PARTITION_CHOICE = "blocks by stage"
 DROPS_NOTHING = "membership.drop_slow has no effect, because this run does not balance batches by measured speed."
 
 
@@ -60,7 +59,7 @@ def make_balance(
     if config.membership.drop_slow and not can_measure:
         notify("balance", DROPS_NOTHING)
     if stages is not None:
-        return _pipeline_balance(session, setting, stages, notify)
+        return _pipeline_balance(session, config, stages, notify)
     if session.mesh is not None or session.data_per_host:
         setting = NO_BALANCE
     elif not isinstance(setting, str) and len(setting) != ranks:
@@ -167,16 +166,16 @@ def _workload_hash(config: KitConfig) -> str:
 
 
 def _pipeline_balance(
-    session: Session, setting: str | Sequence[float], partition: StagePartition, notify: Callable[[str, str], None]
+    session: Session, config: KitConfig, partition: StagePartition, notify: Callable[[str, str], None]
 ) -> LoadBalancer:
     """Create the balancer for a pipeline, which moves blocks between stages and keeps batch sizes equal."""
     assert session.mesh is not None
-    places = session.mesh.degrees.pipeline
+    places, setting, budget = session.mesh.degrees.pipeline, config.balance, config.memory.budget_bytes
     if not isinstance(setting, str) and len(setting) != places:
         notify("balance", f"`balance` has {len(setting)} speeds for {places} stages, so equal speeds are assumed.")
     session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), explain_partition(partition, setting))
     if is_adaptive_split(setting) and partition.known:
-        return StageBalancer(session, partition, places=gather_rank_hardware(session), notify=notify)
+        return StageBalancer(session, partition, places=gather_rank_hardware(session), notify=notify, budget=budget)
     return LoadBalancer(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks)
 
 
@@ -185,7 +184,7 @@ def explain_partition(partition: StagePartition, setting: str | Sequence[float])
     if partition.blocks == partition.with_speeds([1.0] * len(partition.by_rank)).blocks:
         return "equalizes stage times, assuming ranks of equal speed"
     speeds = "measured earlier" if isinstance(setting, str) else "in `balance`"
-    return f"equalizes stage times, using the speeds {speeds}"
+    return f"equalizes stage times as far as memory allows, using the speeds {speeds}"
 
 
 def record_split(session: Session, change: SplitChange, step: int) -> str:

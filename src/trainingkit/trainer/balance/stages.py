@@ -12,36 +12,43 @@ minimum.
 from __future__ import annotations
 
 import math
+import operator
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from torch import nn
 
+from trainingkit.config.compatibility import checkpointing_mode
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
 from trainingkit.core import decisions
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
-from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.data.contract import Corpus
+from trainingkit.parallel.splitting import SplitModel
 from trainingkit.parallel.stage_partition import StagePartition, slowest_speed_per_stage
-from trainingkit.parallel.stage_planning import SCHEDULES
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.balance.balancer import LoadBalancer, MemoryHeadroom
 from trainingkit.trainer.balance.batch_split import Speed
 from trainingkit.trainer.balance.known_speeds import SpeedCache, gather_rank_hardware, known_speeds, name_workers
 from trainingkit.trainer.balance.split_policy import SplitChange
-from trainingkit.trainer.memory_model import MemoryModel
+from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens, checkpoint_by_length
+from trainingkit.trainer.memory_model import MemoryModel, device_capacity
 from trainingkit.trainer.session.session import Session
 
 SPEEDS_CHOICE = "speeds"
 """Key in `decisions.jsonl` of each rank's speed relative to the fastest."""
 BLOCK_LIMITS_CHOICE = "blocks that fit"
 """Key in `decisions.jsonl` of the number of blocks that fit in each stage's memory."""
-STATE_FRACTION = 0.5
-"""The fraction of free memory for parameters, gradients and optimizer states. The rest is for activations."""
+PARTITION_CHOICE = "blocks by stage"
+HEAD_SHARE_CHOICE = "share of tokens in the head"
+"""Key in `decisions.jsonl` of `StepTokens.head_share`. Runs without it count the head for all tokens."""
+UNEQUAL_SPEED_RATIO = 1.2
+"""The smallest ratio between two ranks' speeds that a short measurement can detect."""
 SAME_SPEED_RATIO = 1.05
 """Speeds that differ by less than this factor count as equal."""
 WINDOW = 10
@@ -84,36 +91,68 @@ def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
     return None if max(speeds) < SAME_SPEED_RATIO * min(speeds) else speeds
 
 
-def max_blocks_per_stage(recipe: Recipe, session: Session, model: nn.Module) -> Sequence[int] | None:
-    """Return how many blocks fit in each stage's memory. Every rank must call this.
+class StageFit:
+    """Fits a pipeline into the memory of its ranks. Every rank must create it, before the model is split.
 
-    Uses the limits that the run has recorded, or else estimates them from the memory model.
+    A resumed run keeps its recorded cuts, because each disk may hold only its own stage. With LoRA, they move if the
+    ranks' memory no longer allows them.
 
-    Args:
-        model: The model before it is split into stages.
+    Attributes:
+        max_blocks, head_share: The arguments of `plan_stages`.
     """
-    if session.mesh is None or session.mesh.degrees.pipeline == 1 or not is_adaptive_split(recipe.balance):
-        return None
-    recorded = _read_last_decision(session, BLOCK_LIMITS_CHOICE)
-    blocks = len(model_blocks(model, outline_model(model)))
-    if recorded is not None or not blocks:
-        return recorded
-    degrees, kind = session.mesh.degrees, SCHEDULES[recipe.parallel.schedule]
-    memory = MemoryHeadroom(session.device, sharing=session.place.local_world_size)
-    free = on_all_ranks(session.snapshot_group, memory.free_bytes, doing="comparing memory")
-    stage_bytes = [
-        STATE_FRACTION * each / kind.chunks for each in slowest_speed_per_stage(free, degrees.pipeline_places)
-    ]
-    on_gpu = session.device.type != "cpu"
-    whole = MemoryModel.of(model, recipe, ranks=degrees.replicate, on_gpu=on_gpu, compute=session.compute)
-    block_bytes = (whole.frozen + whole.training_state) / blocks / degrees.shard / degrees.tensor
-    # If the blocks need more than their fraction, all stages exceed it in proportion to their memory.
-    block_bytes = max(1.0, min(block_bytes, kind.chunks * sum(stage_bytes) / blocks))
-    place = {stage: rank for rank in range(degrees.pipeline) for stage in kind.stages_of(rank, degrees.pipeline)}
-    max_blocks = [max(1, math.ceil(min(blocks, stage_bytes[place[stage]] / block_bytes))) for stage in sorted(place)]
-    if session.rank == 0 and min(max_blocks) < blocks:
-        record_block_limits(session.run, max_blocks, step=0, reason="estimated from parameter counts and free memory")
-    return max_blocks
+
+    def __init__(self, recipe: Recipe, session: Session, model: nn.Module, corpus: Corpus | None) -> None:
+        assert session.mesh is not None
+        degrees, on_gpu = session.mesh.degrees, session.device.type != "cpu"
+        whole = MemoryModel.of(model, recipe, ranks=degrees.replicate, on_gpu=on_gpu, compute=session.compute)
+        self._recipe = recipe
+        self._tokens = StepTokens() if corpus is None else StepTokens.of(recipe, corpus, degrees.data_ranks)
+        self._memory = StageMemory(model, recipe, whole, degrees, self._tokens)
+        self._capacity = device_capacity(recipe, session.device, session.place.local_world_size)
+        capacities = on_all_ranks(session.snapshot_group, lambda: self._capacity, doing="comparing memory")
+        capacities = slowest_speed_per_stage(capacities, degrees.pipeline_places)
+        decide = partial(self._decide, session, capacities, whole.activations.blocks)
+        self.max_blocks, self.head_share = on_all_ranks(session.snapshot_group, decide, doing="cutting the pipeline")[0]
+
+    def checkpoint(self, split: SplitModel) -> str | None:
+        """Checkpoint this rank's blocks in micro-batches that would not fit otherwise. Return a line for the user."""
+        assert split.stages is not None
+        has_budget, lowest = self._recipe.memory.budget is not None, math.inf
+        is_estimated = self._tokens.longest > 0 and hasattr(split.chunks[0].model, "config")
+        if checkpointing_mode(self._recipe) != "none" or not (is_estimated or has_budget):
+            return None
+        for stage, chunk in zip(split.stages.by_rank[split.mesh.coordinate("pipeline")], split.chunks, strict=True):
+            limits = self._memory.token_limits(stage, len(chunk.blocks), self._capacity * is_estimated)
+            lowest = min([lowest, *limits])
+            if has_budget or lowest < 2 * self._tokens.longest:
+                checkpoint_by_length(chunk.model, chunk.blocks, limits)
+        if lowest > self._tokens.longest:
+            return None
+        return f"This stage uses activation checkpointing{f' above about {lowest:,} tokens' if lowest else ''}."
+
+    def _decide(self, session: Session, capacities: Sequence[float], blocks: int) -> list[Any] | None:
+        """Return the block limits and the head's share on rank 0, which records them."""
+        if session.rank != 0:
+            return None
+        recorded = {row.get("choice"): row.get("value") for row in decisions.read(session.run.decisions)}
+        limits, cuts = recorded.get(BLOCK_LIMITS_CHOICE), recorded.get(PARTITION_CHOICE) or ()
+        share, fitting = recorded.get(HEAD_SHARE_CHOICE, 1.0), self._memory.fitting_blocks(capacities)
+        is_new = len(cuts) != len(fitting)
+        if is_new and self._tokens.head_share != share:
+            share = self._tokens.head_share
+            session.record_decision(0, HEAD_SHARE_CHOICE, share, "the head runs only for tokens that have a label")
+        if not isinstance(self._recipe.balance, str):
+            return [None, share]
+        if is_new or (self._recipe.lora.rank and any(map(operator.gt, cuts, fitting))):
+            earlier, limits = limits, self._memory.block_limits(capacities)
+            if earlier or min(limits) < blocks:
+                record_block_limits(session.run, limits, step=0, reason="estimated from the model and the free memory")
+        return [limits, share]
+
+
+def max_blocks_per_stage(recipe: Recipe, session: Session, model: nn.Module) -> Sequence[int] | None:
+    """Return how many blocks fit in each stage's memory, without activations. Every rank must call this."""
+    return StageFit(recipe, session, model, None).max_blocks if session.mesh and recipe.parallel.pipeline > 1 else None
 
 
 def record_speeds(run: RunFolder, speeds: Sequence[float], *, step: int, reason: str) -> None:
@@ -233,6 +272,7 @@ class StageBalancer(LoadBalancer):
         partition: The current partition.
         places: The host and device of each rank.
         notify: Called with (event, text) to show a message.
+        budget: This rank's `memory.budget` in bytes.
     """
 
     def __init__(
@@ -242,6 +282,7 @@ class StageBalancer(LoadBalancer):
         *,
         places: Sequence[tuple[str, str]],
         notify: Callable[[str, str], None],
+        budget: int | None = None,
     ) -> None:
         super().__init__(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
         assert session.mesh is not None
@@ -251,7 +292,9 @@ class StageBalancer(LoadBalancer):
         self._hosts = [host for host, _ in places]
         self._speed_cache = SpeedCache(name_workers(places), task="")
         self._repartition_policy: RepartitionPolicy | None = None
-        self._memory = MemoryHeadroom(session.device, sharing=self._hosts.count(self._hosts[session.rank]))
+        self._memory = MemoryHeadroom(
+            session.device, sharing=self._hosts.count(self._hosts[session.rank]), budget=budget
+        )
         self._spent_s = self._headroom = 0.0
         self._wants_repartition = False
 

@@ -9,6 +9,7 @@
 
 Each rank decides independently, since checkpointing does not change the results. In a recipe's run, `fitting.py` treats
 the budget as the device's size. It checkpoints further blocks for longer micro-batches, and streams frozen weights.
+A pipeline is cut and checkpointed for the budget in advance (`balance/stage_memory.py`), and fully after an overrun.
 
 Loading, evaluation and snapshots are measured too. If a peak exceeds the budget and checkpointing cannot lower it, all
 ranks stop as they do for a signal, and the error is raised once their snapshot is written (`trainer/loop/loop.py`).
@@ -33,6 +34,8 @@ from trainingkit.core.errors import OutOfMemory, StepError
 from trainingkit.core.units import format_bytes
 from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.parallel.pipeline import Pipeline
+from trainingkit.trainer.balance.stage_memory import checkpoint_all_lengths
 from trainingkit.trainer.memory.accounting import MemoryAccounting
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.memory.measured_block import MeasuredBlock
@@ -118,7 +121,9 @@ class MemoryBudget:
         self._device = device
         self._accounting = accounting
         self._steps = 0
-        self._blocks = [MeasuredBlock(module) for module in model_blocks(model, outline_model(model))]
+        self._pipeline = model if isinstance(model, Pipeline) else None
+        blocks = model_blocks(model, outline_model(model)) if self._pipeline is None else []
+        self._blocks = [MeasuredBlock(module) for module in blocks]
         self._restore_kv_cache = disable_kv_cache(model)
 
     @property
@@ -140,7 +145,7 @@ class MemoryBudget:
                 block.measure_next()
         if self._steps <= CHOOSE_STEP:
             reset_peak(self._device)
-        if self._steps == CHOOSE_STEP and peak <= self._budget:
+        if self._steps == CHOOSE_STEP and peak <= self._budget and self._pipeline is None:
             return self._choose_blocks(peak)
         return (
             self._checkpoint_more_blocks(peak, retained) if retained and peak > USABLE_FRACTION * self._budget else None
@@ -221,6 +226,9 @@ class MemoryBudget:
         if peak <= self._budget or (self.overrun is not None and self.overrun.is_fatal):
             return
         if is_fatal and self._fitter is not None and self._fitter.reserve(peak - int(USABLE_FRACTION * self._budget)):
+            is_fatal = False
+            reset_peak(self._device)
+        if phase == STEP and self._pipeline is not None and checkpoint_all_lengths(self._pipeline):
             is_fatal = False
             reset_peak(self._device)
         found = f"{format_bytes(peak)} in the {phase} phase"

@@ -36,6 +36,14 @@ AMPLE_BYTES_PER_PARAMETER = 64
 """More than any recipe's lower bound. With this much memory, the check skips building the model and its imports."""
 
 
+class LayoutNeeded(Exception):
+    """Interrupts a launch check if the model does not fit whole, and the caller can choose another layout."""
+
+    def __init__(self, info: DataInfo) -> None:
+        super().__init__("The model does not fit whole.")
+        self.info = info
+
+
 def host_memory(recipe: Recipe, *, hosts: int = 1) -> HostMemory:
     """Return this host's memory. GPUs count in full, because asking what is free would create a CUDA context."""
     gpus: tuple[int, ...] = ()
@@ -59,15 +67,19 @@ def check_memory(
     *,
     hosts: int = 1,
     show: Callable[[str], None] = lambda _line: None,
+    may_split: bool = False,
 ) -> tuple[str, ...]:
     """Raise ConfigError, with settings that would fit, if the workers cannot fit on this host. Return warnings.
 
     Args:
         parameters: The size of the model, or None if only running the user's code would tell.
         show: Receives a line that says how a pretrained model will fit.
+        may_split: Raise `LayoutNeeded` for a model that does not fit whole, unless the recipe names a layout.
     """
     host, is_pretrained = host_memory(recipe, hosts=hosts), recipe.model_section().is_pretrained()
-    if not parameters or (hosts > 1 and recipe.parallel.auto):
+    may_split = may_split and _can_split(recipe, info)
+    depends_on_others = (recipe.parallel.auto and not may_split) or recipe.parallel.pipeline > host.workers
+    if not parameters or (hosts > 1 and depends_on_others):
         check_workers_fit(recipe.workers, PROCESS_BYTES, available_bytes=host.ram)
         return ()
     if _is_ample(recipe, info, parameters, host):
@@ -78,13 +90,15 @@ def check_memory(
 
     estimator = LaunchEstimator(info, host)
     estimate = estimator.estimate(recipe)
+    if may_split and not estimate.fits_whole:
+        raise LayoutNeeded(info)
     if exceeded := estimate.exceeded_gpu():
         raise ConfigError(
             "Training does not fit in this GPU's memory.",
             field="model",
             found=estimate.describe_needs(exceeded[1]),
             expected=f"at most the GPU's {format_bytes(exceeded[0])}",
-            next_step=_advise(estimator, estimate),
+            next_step=_advise(estimator, estimate, info),
         )
     if estimate.bound.host > host.ram:
         raise ConfigError(
@@ -92,7 +106,7 @@ def check_memory(
             field="workers",
             found=f"at least {format_bytes(estimate.bound.host)} per worker",
             expected=f"at most {format_bytes(host.ram)}, which is free now",
-            next_step=_advise(estimator, estimate),
+            next_step=_advise(estimator, estimate, info),
         )
     check_workers_fit(recipe.workers, estimate.bound.host, available_bytes=host.ram)
     if recipe.quantization and estimate.streamed_from_disk:
@@ -126,7 +140,25 @@ def _check_spill_space(size: int) -> None:
         )
 
 
-def _advise(estimator: LaunchEstimator, estimate: LaunchEstimate) -> str:
+def _can_split(recipe: Recipe, info: DataInfo) -> bool:
+    """Return whether a layout may be chosen for a recipe. The estimates cover causal language models."""
+    return recipe.leaves_layout_open and info.task == "language" and info.objective in (None, "sft", "causal_lm")
+
+
+def _advise(estimator: LaunchEstimator, estimate: LaunchEstimate, info: DataInfo) -> str:
+    from trainingkit.trainer.memory.layouts import LayoutComparison, host_devices
+    from trainingkit.trainer.setup.open_data import open_data
+
+    recipe, host, advice = estimate.recipe, estimate.host, _advise_settings(estimator, estimate)
+    if _can_split(recipe, info):
+        comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=bool(host.gpus))
+        if count := comparison.hosts_needed(host_devices(recipe, host)):
+            advice += f"\n             Or pool the memory of {count} machines like this one: "
+            advice += f"add --hosts {count} to the command that starts the run."
+    return advice
+
+
+def _advise_settings(estimator: LaunchEstimator, estimate: LaunchEstimate) -> str:
     changes = estimator.settings_that_fit(estimate.recipe)
     if not changes:
         return "Choose a smaller model, or a machine with more memory."

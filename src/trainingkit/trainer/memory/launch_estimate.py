@@ -143,6 +143,13 @@ class LaunchEstimate:
         return usable if budget is None else max(0, min(usable, budget - overhead))
 
     @property
+    def fits_whole(self) -> bool:
+        """Whether each worker can train a replica on the longest sample without streaming."""
+        return self.memory.minimum(self.tokens) <= self.capacity and not self.memory.streamed(
+            self.capacity, self.tokens
+        )
+
+    @property
     def streamed_from_disk(self) -> int:
         """The bytes of a worker's streamed weights for which the host's memory has no room."""
         host = self.host

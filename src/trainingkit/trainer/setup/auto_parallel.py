@@ -36,7 +36,7 @@ from trainingkit.planner.cluster.spec import TCP_SHARE, Host, with_hosts, with_i
 from trainingkit.planner.launch import recipe_settings
 from trainingkit.planner.output import plan_table
 from trainingkit.planner.search import Plan
-from trainingkit.trainer.balance.stages import record_speeds
+from trainingkit.trainer.balance.stages import UNEQUAL_SPEED_RATIO, record_speeds
 from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel, streams_weights
 from trainingkit.trainer.session.session import Session, build_mesh
 from trainingkit.trainer.setup.open_data import open_data
@@ -50,8 +50,6 @@ MIN_REPORTED_SPEEDUP = 1.5
 """The speedup from which an alternative, such as using fewer hosts, is named."""
 STREAMING_SLOWDOWN = 1.7
 """The assumed cost of streaming frozen weights, including the activation checkpointing that comes with it."""
-UNEQUAL_SPEED_RATIO = 1.2
-"""The smallest ratio between two ranks' speeds that the short measurement can detect."""
 
 
 def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:

@@ -59,7 +59,7 @@ from trainingkit.precision.frozen_base import cast_frozen_base, half_precision_b
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.pretrained import agreed_digests, copy_pretrained_marks, mark_pretrained, pretrained_digests
-from trainingkit.trainer.balance.stages import max_blocks_per_stage, stage_speeds
+from trainingkit.trainer.balance.stages import StageFit, stage_speeds
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.memory_model import MemoryModel, device_capacity, streams_weights
@@ -149,7 +149,7 @@ def prepare_model(
     quantized = quantizable_layers(model) if quantization else []
     if quantization:
         session = _announce_quantization(model, quantized, session)
-    split = _parallelize(model, recipe, session, corpus) if recipe and corpus is not None and session.mesh else None
+    split, session = _parallelize(model, recipe, session, corpus)
     if recipe and split and is_pipeline:
         fetch_stage(model, split, recipe, session)
     chunks = split.chunks if split else [_as_single_chunk(model)]
@@ -347,10 +347,14 @@ def _as_single_chunk(model: nn.Module) -> Chunk:
     return Chunk(model, model, model_blocks(model, outline_model(model)))
 
 
-def _parallelize(model: nn.Module, recipe: Recipe, session: Session, corpus: Corpus) -> SplitModel:
-    assert session.mesh is not None
+def _parallelize(
+    model: nn.Module, recipe: Recipe | None, session: Session, corpus: Corpus | None
+) -> tuple[SplitModel | None, Session]:
+    if recipe is None or corpus is None or session.mesh is None:
+        return None, session
+    fit = StageFit(recipe, session, model, corpus) if recipe.parallel.pipeline > 1 else None
     section, speeds = recipe.parallel, stage_speeds(recipe, session)
-    return split_model(
+    split = split_model(
         model,
         session.mesh,
         loss=find_loss,
@@ -361,5 +365,7 @@ def _parallelize(model: nn.Module, recipe: Recipe, session: Session, corpus: Cor
         micro_batches=section.micro_batches,
         boundary=section.boundary,
         speeds=speeds,
-        max_blocks=max_blocks_per_stage(recipe, session, model),
+        max_blocks=fit.max_blocks if fit else None,
+        head_share=fit.head_share if fit else 1.0,
     )
+    return split, _with_note(session, "memory", fit.checkpoint(split) if fit else None)
