@@ -139,7 +139,8 @@ class _Observer(trainingkit.Callback):
 
     def on_step_end(self, kit: Any, metrics: Any) -> None:
         assert metrics.skip_reason is None, metrics.skip_reason
-        self._record.steps[metrics.step] = Step(metrics.loss, metrics.grad_norm, metrics.wire_bytes)
+        to_replicas = metrics.wire_bytes - metrics.stage_bytes
+        self._record.steps[metrics.step] = Step(metrics.loss, metrics.grad_norm, to_replicas)
         if metrics.step == STEPS:
             self._record.measure(kit.optimizer)
 

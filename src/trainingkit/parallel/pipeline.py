@@ -22,8 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.cluster.messages import broadcast_json
-from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, boundary_codec
+from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, StageLink
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.stage import Stage
 from trainingkit.parallel.stage_planning import ScheduleSpec
@@ -106,7 +105,7 @@ class Pipeline(nn.Module):
         stages: The total number of stages.
         micro_batches: The number of micro-batches per batch.
         weighting: Determines how much each micro-batch counts.
-        boundary: The format of activations between stages in training: "none", "bf16", "int8" or "int4".
+        boundary: The format of activations between stages; see `StageLink`.
         hidden: Names of the full model's hidden matrices (see `optim.matrix_layout`) and hidden linear layers.
 
     Attributes:
@@ -137,7 +136,8 @@ class Pipeline(nn.Module):
         self._micro_batches = micro_batches
         self._weighting = weighting
         self._hidden = frozenset(hidden)
-        self.codec = boundary_codec(boundary, self._group)
+        self.link = StageLink(boundary, mesh)
+        self.codec = self.link.format.codec
         self.timer: Timer = lambda _phase, _name: contextlib.nullcontext()
         self._schedules: dict[Any, Any] = {}
         self._losses: MicroBatchLosses | None = None
@@ -171,7 +171,9 @@ class Pipeline(nn.Module):
         dist.broadcast(seed, group_src=0, group=self._host_group)
         for stage in self._local_stages.values():
             stage.begin(int(seed), device.type, dtype)
-        self._schedule(batch, dtype).step(target=torch.arange(self._micro_batches), return_outputs=False, **batch)
+        self.link.run(
+            self._schedule(batch, dtype), target=torch.arange(self._micro_batches), return_outputs=False, **batch
+        )
         totals = torch.tensor(losses.totals(), dtype=torch.float64, device="cpu")
         dist.broadcast(totals, group_src=self._rank_of(self._stage_count - 1), group=self._host_group)
         loss, self.weight_ratio = totals.tolist()
@@ -184,9 +186,7 @@ class Pipeline(nn.Module):
         if self._mesh.sum_number((shapes, dtype) not in self._schedules, "shard"):
             device = next(self.parameters()).device
             stages = [
-                TimedStage(
-                    stage, number, self._stage_count, device, group=self._group, codec=self.codec, timer=self._timed
-                )
+                TimedStage(stage, number, self._stage_count, device, link=self.link, timer=self._timed)
                 for number, stage in self._local_stages.items()
             ]
             stage_or_stages: Any = stages if self._spec.chunks > 1 else stages[0]
@@ -211,25 +211,10 @@ class Pipeline(nn.Module):
             if number in self._local_stages:
                 output = self._local_stages[number](*received, **batch)
             if number + 1 < self._stage_count and rank != next_rank:
-                received = self._send_outputs(output, rank, next_rank)
+                received = self.link.pass_on(output, rank, next_rank, next(self.parameters()).device)
             elif number in self._local_stages:
                 received = output
         return output if self._stage_count - 1 in self._local_stages else None
-
-    def _send_outputs(self, outputs: Any, rank: int, next_rank: int) -> tuple[torch.Tensor, ...]:
-        """Send a stage's outputs from `rank` to `next_rank`. All ranks of the pipeline must call this."""
-        this_rank, device = dist.get_rank(self._group), next(self.parameters()).device
-        sent = outputs if this_rank == rank else ()
-        specs = [[list(tensor.shape), str(tensor.dtype).removeprefix("torch.")] for tensor in sent]
-        specs = broadcast_json(specs, self._group, src=rank)
-        for tensor in sent:
-            dist.send(tensor.contiguous(), group_dst=next_rank, group=self._group)
-        if this_rank != next_rank:
-            return ()
-        received = tuple(torch.empty(shape, dtype=getattr(torch, dtype), device=device) for shape, dtype in specs)
-        for tensor in received:
-            dist.recv(tensor, group_src=rank, group=self._group)
-        return received
 
     def _rank_of(self, stage: int) -> int:
         ranks = dist.get_world_size(self._group)
@@ -250,11 +235,13 @@ class TimedStage(CompressedStage):
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Run and time the forward pass of a micro-batch."""
         self._inference_context.close()
+        self.wait_for("forward", fwd_chunk_id)
         with self._timer("forward", f"forward {fwd_chunk_id + 1} in stage {self.stage_index}"):
             return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)
 
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Run and time a backward pass, or only its input gradients if the schedule splits it."""
+        self.wait_for("backward", bwd_chunk_id)
         with self._timer("backward", f"backward {bwd_chunk_id + 1} in stage {self.stage_index}"):
             return super().backward_one_chunk(bwd_chunk_id, *args, **kwargs)
 

@@ -36,6 +36,7 @@ class SyncStats:
         alone: Whether this rank skipped a step that others may have taken. Schedules still advance.
         events: Messages for the user.
         intervals: Phase, start and end (`time.perf_counter`) of each piece of exchange work.
+        stage_bytes: The part of `wire_bytes` that went to other pipeline stages.
     """
 
     wire_bytes: int = 0
@@ -45,6 +46,7 @@ class SyncStats:
     alone: bool = False
     events: tuple[str, ...] = ()
     intervals: tuple[tuple[str, float, float], ...] = ()
+    stage_bytes: int = 0
 
 
 NOTHING_SENT = SyncStats()

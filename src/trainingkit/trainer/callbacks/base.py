@@ -37,6 +37,7 @@ class StepMetrics:
         overlapped: Seconds of "encode", "wire" and "decode" that overlapped with computation.
         exchange_spans: The kind, start and end (`time.perf_counter`) of each piece of the gradient exchange.
         wire_bytes: Bytes that this rank sent.
+        stage_bytes: The part of `wire_bytes` that went to other pipeline stages.
         local_loss: The mean loss over this rank's samples.
         local_tokens: This rank's share of `tokens`.
         skip_reason: Why the update was skipped, or None if it was applied.
@@ -55,6 +56,7 @@ class StepMetrics:
     local_loss: float = 0.0
     local_tokens: int = 0
     skip_reason: str | None = None
+    stage_bytes: int = 0
 
 
 class RunContext(Protocol):

@@ -412,6 +412,7 @@ class Loop:
             overlapped=stats.hidden,
             exchange_spans=stats.intervals,
             wire_bytes=stats.wire_bytes,
+            stage_bytes=stats.stage_bytes,
             local_loss=result.loss,
             local_tokens=result.tokens if session.counts_samples else 0,
             skip_reason=result.reason,
