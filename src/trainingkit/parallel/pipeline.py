@@ -26,6 +26,7 @@ from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, StageLi
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.stage import Stage
 from trainingkit.parallel.stage_planning import ScheduleSpec
+from trainingkit.parallel.tied_rows import TiedRows
 
 CountLabels = Callable[[Mapping[str, Any]], float]
 Denominator = Callable[[torch.Tensor, Mapping[str, Any]], float]
@@ -107,6 +108,7 @@ class Pipeline(nn.Module):
         weighting: Determines how much each micro-batch counts.
         boundary: The format of activations between stages; see `StageLink`.
         hidden: Names of the full model's hidden matrices (see `optim.matrix_layout`) and hidden linear layers.
+        tied_rows: This rank's end of the exchange of a tied embedding's rows, if it takes part in one.
 
     Attributes:
         timer: Times each pass. It takes "forward" or "backward", and a label such as "forward 3 in stage 0".
@@ -124,6 +126,7 @@ class Pipeline(nn.Module):
         weighting: Weighting,
         boundary: str = UNCOMPRESSED,
         hidden: Collection[str] = (),
+        tied_rows: TiedRows | None = None,
     ) -> None:
         super().__init__()
         self.stages = nn.ModuleDict({str(number): stage for number, stage in local_stages.items()})
@@ -136,6 +139,7 @@ class Pipeline(nn.Module):
         self._micro_batches = micro_batches
         self._weighting = weighting
         self._hidden = frozenset(hidden)
+        self._tied_rows = tied_rows
         self.link = StageLink(boundary, mesh)
         self.codec = self.link.format.codec
         self.timer: Timer = lambda _phase, _name: contextlib.nullcontext()
@@ -146,7 +150,8 @@ class Pipeline(nn.Module):
     def forward(self, **batch: Any) -> Any:
         """Return a loss whose value is set by its backward pass, or the model's output under `no_grad`."""
         if not torch.is_grad_enabled():
-            return self._evaluate(batch)
+            with self._with_tied_rows(batch):
+                return self._evaluate(batch)
         device = next(self.parameters()).device
         anchor = torch.zeros((), device=device, requires_grad=True)
         # The schedule runs during backward, after the caller has left its autocast context.
@@ -171,9 +176,10 @@ class Pipeline(nn.Module):
         dist.broadcast(seed, group_src=0, group=self._host_group)
         for stage in self._local_stages.values():
             stage.begin(int(seed), device.type, dtype)
-        self.link.run(
-            self._schedule(batch, dtype), target=torch.arange(self._micro_batches), return_outputs=False, **batch
-        )
+        with self._with_tied_rows(batch):
+            self.link.run(
+                self._schedule(batch, dtype), target=torch.arange(self._micro_batches), return_outputs=False, **batch
+            )
         totals = torch.tensor(losses.totals(), dtype=torch.float64, device="cpu")
         dist.broadcast(totals, group_src=self._rank_of(self._stage_count - 1), group=self._host_group)
         loss, self.weight_ratio = totals.tolist()
@@ -194,6 +200,10 @@ class Pipeline(nn.Module):
                 stage_or_stages, self._micro_batches, loss_fn=self._weight_loss, scale_grads=False
             )
         return self._schedules[shapes, dtype]
+
+    def _with_tied_rows(self, batch: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
+        rows = self._tied_rows
+        return rows.exchange(batch["input_ids"], self.link.count) if rows else contextlib.nullcontext()
 
     def _timed(self, phase: str, name: str) -> contextlib.AbstractContextManager[None]:
         return self.timer(phase, name)  # looked up on each call, because the timer is set later

@@ -31,6 +31,7 @@ from trainingkit.parallel.stage import Stage, has_router_loss
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.parallel.stage_planning import SCHEDULES, plan_stages
 from trainingkit.parallel.tensor import apply_parallel_plans
+from trainingkit.parallel.tied_rows import TiedRows, can_lend_rows
 from trainingkit.precision.policies import hidden_linear_layers
 
 CHECK_TOKENS = 64
@@ -90,6 +91,7 @@ def split_model(
     speeds: Sequence[float] | None = None,
     max_blocks: Sequence[int] | None = None,
     head_share: float = 1.0,
+    tied_rows: bool = False,
 ) -> SplitModel:
     """Apply pipeline, tensor and expert parallelism in place. Every rank must call this with the full model.
 
@@ -101,6 +103,7 @@ def split_model(
         boundary: The format of activations between stages; see `parallel.boundary`.
         speeds: Relative speeds of a pipeline's ranks. Faster ranks get more blocks.
         max_blocks, head_share: See `plan_stages`.
+        tied_rows: Keep a trainable tied embedding on the last stage only, if possible; see `parallel.tied_rows`.
 
     Raises:
         ConfigError: If the model cannot be split in this way.
@@ -139,11 +142,14 @@ def split_model(
     hidden_names = {name for name, parameter in model.named_parameters() if id(parameter) in hidden}
     hidden_names.update(hidden_linear_layers(model))
 
+    is_unsharded = mesh.degrees.shard == mesh.degrees.tensor == 1
+    lends_rows = tied_rows and is_unsharded and "input_ids" in sample and can_lend_rows(model, outline)
     stage_indices = stages.by_rank[mesh.coordinate("pipeline")]
     local_stages, experts = {}, []
     for number, each in zip(stage_indices, [*(copy.deepcopy(model) for _ in stage_indices[1:]), model], strict=True):
         experts = apply_parallel_plans(each, mesh)
         local_stages[number] = Stage(each, outline, stages.ranges[number], loss)
+    ends = [stage.model for number, stage in local_stages.items() if number == 0 or stage.is_last]
     pipeline = Pipeline(
         local_stages,
         len(stages.blocks),
@@ -153,6 +159,7 @@ def split_model(
         weighting=Weighting(weigh, denominator, (labels, terms) if labels and terms else (1.0, 1.0)),
         boundary=boundary,
         hidden=hidden_names,
+        tied_rows=TiedRows(ends[0], mesh) if lends_rows and ends else None,
     )
     chunks = [chunk(part, part.model) for part in local_stages.values()]
     return SplitModel(pipeline, mesh, chunks, experts, names, embedding_and_head, summary, stages, has_side_paths)
