@@ -136,6 +136,13 @@ def test_ample_memory_skips_the_estimate(settings, machine, tmp_path, monkeypatc
     assert "stays resident" in str(check_launch(tmp_path, settings).overview)
 
 
+def test_the_automatic_layout_cuts_a_model_that_seems_too_large_instead_of_sharding_it_over_a_slow_link(settings):
+    gpus = [auto_parallel.RankGpu(host, "NVIDIA GeForce RTX 4090", 24 << 30) for host in "ab"]
+    cluster = auto_parallel.describe_cluster(gpus, [PairLink(0, 1, 0.02, 100e6)])
+    chosen, _ = auto_parallel._plan_layout(load_recipe("finetune", [*settings, "lora.rank=0"]), cluster, 24 << 30, 2)
+    assert chosen["parallel"]["pipeline"] == 2
+
+
 @pytest.mark.parametrize("gib", [5, 11, 16])
 def test_the_automatic_layout_does_not_shard_a_frozen_base_over_a_slow_link(settings, gib):
     gpus = [auto_parallel.RankGpu(host, "NVIDIA GeForce RTX 4090", gib << 30) for host in "ab"]

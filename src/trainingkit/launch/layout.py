@@ -26,15 +26,13 @@ from trainingkit.launch.checks import check_host, check_start, has_snapshots
 from trainingkit.launch.host_group import HostGroup, open_endpoints
 from trainingkit.trainer.memory.check import LayoutNeeded, host_memory
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.worker_memory import Device, Link
+from trainingkit.trainer.worker_memory import SHARDING_RATE, Device, Link
 
 if TYPE_CHECKING:
     from trainingkit.trainer.memory.layouts import Candidate
 
 LAYOUT_CHOICE = "layout"
 """Key in `decisions.jsonl` of the chosen `[parallel]` settings."""
-PLANNER_RATE = 1e9
-"""Above these bytes per second, `parallel = "auto"` is left to the planner, which may shard across hosts."""
 LINK_WARMUP_S, LINK_TRIAL_S = 0.5, 0.7
 CHOICE_WAIT_S, DOWNLOAD_WAIT_S = 600.0, 7 * 86400.0
 
@@ -180,7 +178,7 @@ def _choose(recipe: Recipe, hosts: Sequence[_HostMeasurement]) -> LayoutChoice:
     from trainingkit.trainer.memory.layouts import LayoutComparison
 
     link = Link(min(each.link.rate for each in hosts), max(each.link.latency_s for each in hosts))
-    if recipe.parallel.auto and link.rate > PLANNER_RATE:
+    if recipe.parallel.auto and link.rate > SHARDING_RATE:
         return LayoutChoice(reason="the links are fast, so the planner compares all meshes.")
     comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=hosts[0].on_gpu)
     ranked = comparison.rank([each.devices for each in hosts], link)

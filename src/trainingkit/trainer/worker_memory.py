@@ -13,6 +13,8 @@ PROCESS_BYTES = 450_000_000
 """Resident memory of one worker before its model: interpreter, PyTorch, transformers (measured: 380 to 440 MB)."""
 BUS_RATE, DISK_RATE = 12e9, 2e9
 """Assumed bytes per second between a GPU and its host, and from a disk."""
+SHARDING_RATE = 1e9
+"""Hosts whose link has fewer bytes per second form a pipeline instead of sharding a model."""
 
 
 class HostMemory(NamedTuple):

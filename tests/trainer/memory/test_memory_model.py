@@ -1,7 +1,6 @@
 """The memory model agrees with real tensors, and advice promises only savings that exist."""
 
 import re
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,7 +11,7 @@ from support.sized_runs import sized_checkpoint, sized_settings
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.units import parse_bytes
 from trainingkit.models.quantization import QuantizedLinear
-from trainingkit.trainer.balance import stages
+from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens
 from trainingkit.trainer.memory.accounting import MemoryAccounting
 from trainingkit.trainer.memory.footprint import build_on_meta
 from trainingkit.trainer.memory_model import ActivationBytes, MemoryModel
@@ -63,13 +62,14 @@ def test_advice_before_the_first_step_does_not_count_a_frozen_base_as_trained(tm
     assert max(savings.values()) < 2 * sum(each.nbytes for each in model.parameters() if each.requires_grad)
 
 
-@pytest.mark.parametrize(("free", "expected"), [((3, 3), [8, 8]), ((1, 0.4), [6, 3]), ((0.4, 3), [2, 8])])
+@pytest.mark.parametrize(("free", "expected"), [((3, 3), [8, 8]), ((1, 0.5), [6, 3]), ((0.4, 3), [2, 8])])
 def test_pipeline_stages_get_frozen_blocks_by_their_memory(tmp_path, monkeypatch, free, expected):
     """`free` is each stage's memory, as a multiple of the checkpoint's size."""
     recipe, _, model = load(tmp_path, "lora.rank=1", "parallel.pipeline=2", layers=8)
     size = (tmp_path / "base/model.safetensors").stat().st_size
-    monkeypatch.setattr(stages, "_read_last_decision", lambda *_: None)
-    monkeypatch.setattr(stages, "on_all_ranks", lambda *_, doing: [each * size for each in free])
-    mesh, place = SimpleNamespace(degrees=recipe.degrees(2)), SimpleNamespace(local_world_size=1)
-    session = SimpleNamespace(mesh=mesh, place=place, device=CPU, compute="bf16", rank=1, snapshot_group=None)
-    assert stages.max_blocks_per_stage(recipe, session, model) == expected
+    memory = MemoryModel.of(model, recipe, ranks=1, on_gpu=False, compute="bf16")
+    stages = StageMemory(model, recipe, memory, recipe.degrees(2), StepTokens())
+    assert stages.block_limits([each * size for each in free]) == expected
+    assert sum(stages.block_limits([0, 1])) >= 8
+    with_long_samples = StageMemory(model, recipe, memory, recipe.degrees(2), StepTokens(4, longest=10_000))
+    assert not with_long_samples.fits([each * size for each in free])

@@ -10,6 +10,7 @@ import bisect
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean
 from typing import Any
 
@@ -27,7 +28,7 @@ from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.trainer.balance.deal import CostModel
 from trainingkit.trainer.balance.global_loader import SampleCosts
-from trainingkit.trainer.memory_model import ActivationBytes, MemoryModel, ParameterBytes
+from trainingkit.trainer.memory_model import MAX_TOKENS, MemoryModel, ParameterBytes
 
 PREFERRED_SHARE, SHARE_STEP = 0.85, 1.01
 """Cuts fill at most this share of a rank's memory. It grows by the second factor until all blocks have a stage."""
@@ -100,10 +101,12 @@ class StageMemory:
         self.positions = [owners[stage] for stage in sorted(owners)]
         shape = PipeShape(degrees.pipeline, tokens.micro_batches, schedule.chunks)
         self._in_flight = [trained_schedules()[section.schedule].held(shape, each) for each in self.positions]
+        if schedule.chunks == 1:  # To hide slow transfers, a stage runs further ahead.
+            self._in_flight = [min(tokens.micro_batches, 2 * each - 1) for each in self._in_flight]
 
     def needed(self, stage: int, blocks: int) -> float:
         """Return the least memory in which a stage with this many blocks trains."""
-        activations = self._activations(stage, blocks).peak(self._tokens.longest, blocks)
+        activations = self._activations(stage, blocks, blocks, self._tokens.longest)
         return self._state(stage, blocks) + max(activations, self._memory.update)
 
     def fitting_blocks(self, capacities: Sequence[float]) -> list[int]:
@@ -129,24 +132,21 @@ class StageMemory:
     def token_limits(self, stage: int, blocks: int, capacity: float) -> list[int]:
         """Return, for each block of a stage, the most tokens of a micro-batch in which it is not checkpointed."""
         room = int(ACTIVATION_SHARE * (capacity / self._chunks - self._state(stage, blocks)))
-        return [self._activations(stage, blocks).max_tokens(room, earlier) for earlier in range(blocks)]
+        peaks = (partial(self._activations, stage, blocks, earlier) for earlier in range(blocks))
+        return [bisect.bisect_right(range(1, MAX_TOKENS), room, key=peak) for peak in peaks]
 
     def _state(self, stage: int, blocks: int) -> float:
         return blocks * self._block + self._first * (stage == 0) + self._last * (stage == len(self.positions) - 1)
 
-    def _activations(self, stage: int, blocks: int) -> ActivationBytes:
-        whole, held, is_last = self._memory.activations, self._in_flight[stage], stage == len(self.positions) - 1
+    def _activations(self, stage: int, blocks: int, checkpointed: int, tokens: int) -> float:
+        """Return the peak of one micro-batch, with what the others in flight save and with the message buffers."""
+        whole, is_last = self._memory.activations, stage == len(self.positions) - 1
         fixed = whole.fixed - whole.cached
-        return replace(
-            whole,
-            blocks=blocks,
-            block=held * whole.block,
-            boundary=held * whole.boundary,
-            rest=self._tokens.micro_batches * whole.rest,  # buffers for the messages of all micro-batches
-            fixed=fixed if is_last else min(fixed, max(self._in_block, self._in_embedding * (stage == 0))),
-            logits=whole.logits * is_last,
-            casts=round(held * whole.casts + (held - 1) * whole.cached / self._blocks),
-        )
+        fixed = fixed if is_last else min(fixed, max(self._in_block, self._in_embedding * (stage == 0)))
+        peak = replace(whole, blocks=blocks, fixed=fixed, logits=whole.logits * is_last).peak(tokens, checkpointed)
+        saved = (blocks - checkpointed) * (tokens * whole.block + whole.casts + whole.cached / self._blocks)
+        saved += checkpointed * tokens * whole.boundary
+        return peak + (self._in_flight[stage] - 1) * saved + 2 * self._tokens.micro_batches * tokens * whole.boundary
 
 
 class LengthCheckpointedBlock(CheckpointedBlock):

@@ -1,6 +1,7 @@
 """Implement `parallel = "auto"`: measure the cluster, run the planner on rank 0, and use its best layout.
 
-The layout is saved in the run's recipe, so a resumed run keeps it.
+The layout is saved in the run's recipe, so a resumed run keeps it. If the model does not fit whole and the links are
+slow, TrainingKit's own launchers have chosen already (`launch/layout.py`).
 
 The links between consecutive hosts are measured over TCP, which underestimates InfiniBand. They show the slowest link,
 and islands of hosts. With GPUs, each host is described by its slowest GPU and its smallest memory, and links within a
@@ -42,7 +43,7 @@ from trainingkit.trainer.session.session import Session, build_mesh
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.planning import plan_recipe
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction, predicted_compute
-from trainingkit.trainer.worker_memory import PROCESS_BYTES
+from trainingkit.trainer.worker_memory import PROCESS_BYTES, SHARDING_RATE
 
 LINK_PROBE_EFFORT = ProbeEffort(pings=6, transfers=2)
 PROBE_TRIAL_S = 0.2
@@ -131,7 +132,8 @@ def _plan_layout(recipe: Recipe, cluster: Cluster | None, memory_bytes: float, r
         answer = plan_recipe(recipe, cluster)
     except TrainingKitError as error:
         why = f"{error.problem[0].lower()}{error.problem[1:].rstrip('.')}"
-        return _fallback_layout(recipe, memory_bytes, ranks, why, on_gpu=cluster.workers is None)
+        is_slow = len(cluster.hosts) > 1 and min(host.gbit for host in cluster.hosts) < 8e-9 * SHARDING_RATE
+        return _fallback_layout(recipe, memory_bytes, ranks, why, on_gpu=cluster.workers is None, is_slow=is_slow)
     if streams_weights(recipe) and not answer.best.layout.is_plain:
         with contextlib.suppress(TrainingKitError):
             if STREAMING_SLOWDOWN * plan_recipe(recipe, cluster, streamed=True).best.step_s < answer.best.step_s:
@@ -141,8 +143,10 @@ def _plan_layout(recipe: Recipe, cluster: Cluster | None, memory_bytes: float, r
     return [settings, _explain(answer)]
 
 
-def _fallback_layout(recipe: Recipe, memory_bytes: float, ranks: int, why: str, *, on_gpu: bool) -> list[Any]:
-    """Choose without the planner: replicate a model that fits, otherwise shard it if allowed."""
+def _fallback_layout(
+    recipe: Recipe, memory_bytes: float, ranks: int, why: str, *, on_gpu: bool, is_slow: bool = False
+) -> list[Any]:
+    """Choose without the planner: replicate a model that fits, otherwise shard it, or cut it if links are slow."""
     info = open_data(recipe).info
     if recipe.model_section().parameter_count(info):
         with torch.device("meta"):
@@ -155,6 +159,15 @@ def _fallback_layout(recipe: Recipe, memory_bytes: float, ranks: int, why: str, 
         if memory.minimum(tokens) <= (capacity if tokens else capacity // 2):  # Images get half for activations.
             how = " by streaming frozen weights" if memory.streamed(capacity, tokens) else ""
             return [{}, f"{why}, and the model fits each worker{how}"]
+        micro_batches = max(ranks, recipe.parallel.micro_batches) if recipe.batch.global_size else recipe.batch.size
+        layout = {"pipeline": ranks, "micro_batches": micro_batches}
+        if (
+            is_slow
+            and tokens
+            and ranks <= min(micro_batches, memory.activations.blocks)
+            and allows_layout(recipe, layout)
+        ):
+            return [{"parallel": layout}, f"{why}, and the links are too slow for sharding"]
     if not allows_layout(recipe, {"shard": ranks}):
         return [{}, f"{why}, and the recipe's other settings rule out sharding"]
     return [{"parallel": {"shard": ranks}}, f"{why}, and sharding takes the least memory"]
