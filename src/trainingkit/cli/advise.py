@@ -154,6 +154,7 @@ def _report_advice(inputs: ForecastInputs, recipe: Recipe | None, json_path: Pat
         min_density=section.min_density,
         local_steps_worth=worth,
         can_hide=not section.adaptive,
+        pretraining=None if recipe is None else recipe.describe_pretraining(inputs.situation.ranks),
     )
     print_advice(advice, inputs.notes, section)
     if json_path is not None:

@@ -31,6 +31,7 @@ from trainingkit.optim import OPTIMIZERS, SCHEDULES, OptimizerSection, ScheduleS
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.section import ParallelSection
 from trainingkit.precision.section import PrecisionSection
+from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.section import SyncSection
 from trainingkit.trackers import TRACKERS
 
@@ -223,6 +224,12 @@ class Recipe(KitConfig):
             return self.run.steps
         samples = max(1, round(self.run.epochs * info.train_samples))
         return math.ceil(samples / self.samples_per_step(replicas))
+
+    def describe_pretraining(self, replicas: int) -> Pretraining | None:
+        """Describe the run for "auto" if it starts from random weights. A Python model may load weights of its own."""
+        if self.model["kind"] == "python" or self.model_section().is_pretrained():
+            return None
+        return Pretraining(replicas, uses_muon=self.optimizer["kind"] == "muon")
 
     def model_section(self) -> ModelSection:
         """Return the validated `[model]` table."""

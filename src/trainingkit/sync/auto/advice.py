@@ -10,11 +10,12 @@ The recommendation is what the rule of "auto" chooses (`sync.auto.rule`).
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 from trainingkit.core.units import format_bytes, format_seconds
+from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast, forecast_hidden
 from trainingkit.sync.auto.levels import LEVELS, PLAIN, Level, within_limits
 from trainingkit.sync.auto.rule import LOCAL_STEPS_MARGIN, choose_level, required_gain
@@ -133,6 +134,7 @@ def advise(
     min_density: float | None = None,
     local_steps_worth: float = LOCAL_STEPS_MARGIN,
     can_hide: bool = False,
+    pretraining: Pretraining | None = None,
 ) -> Advice:
     """Forecast all compression levels and recommend one.
 
@@ -140,12 +142,16 @@ def advise(
         max_ratio, min_density: The compression limits, or None.
         local_steps_worth: See `sync.auto.rule.LOCAL_STEPS_MARGIN`.
         can_hide: Whether to consider hidden exchanges. If one is best, it gets a row after its synchronous form.
+        pretraining: Describes the run if it is known to start from random weights.
     """
     plain, own = profile.plain, profile.own
     assert plain is not None and profile.ranks > 1
     plain_s = forecast(profile.window, profile.link, plain).step_s + profile.rest_s
     allowed = partial(within_limits, max_ratio=max_ratio, min_density=min_density)
-    forecast_row = partial(_forecast_level, profile, plain_s=plain_s, local_steps_worth=local_steps_worth)
+    extra_steps = partial(required_gain, local_steps_margin=local_steps_worth)
+    if pretraining is not None:
+        extra_steps = partial(pretraining.extra_steps, loads=dict(zip(profile.levels, profile.loads, strict=True)))
+    forecast_row = partial(_forecast_level, profile, plain_s=plain_s, extra_steps=extra_steps)
     pairs = list(zip(profile.levels, profile.loads, strict=True))
     rows = [forecast_row(level, load, allowed=allowed(level)) for level, load in pairs]
     if own is not None:
@@ -154,7 +160,12 @@ def advise(
     loads = {level: load for level, load in pairs[: len(rows)] if allowed(level)}
     trial_s = profile.rest_s if can_hide else None
     level = choose_level(
-        loads, profile.link, profile.window, trial_s=trial_s, local_steps_margin=local_steps_worth
+        loads,
+        profile.link,
+        profile.window,
+        trial_s=trial_s,
+        local_steps_margin=local_steps_worth,
+        pretraining=pretraining,
     ).level
     synchronous = replace(level, hidden=False)
     best = profile.levels.index(synchronous)
@@ -168,7 +179,13 @@ def advise(
 
 
 def _forecast_level(
-    profile: JobProfile, level: Level, load: ExchangeLoad, *, plain_s: float, local_steps_worth: float, allowed: bool
+    profile: JobProfile,
+    level: Level,
+    load: ExchangeLoad,
+    *,
+    plain_s: float,
+    extra_steps: Callable[[Level], float],
+    allowed: bool,
 ) -> LevelForecast:
     window, link = profile.window, profile.link
     predicted = forecast_hidden(window, link, load, profile.rest_s) if level.hidden else forecast(window, link, load)
@@ -183,7 +200,7 @@ def _forecast_level(
         kept_share=profile.none_s / step_s,
         hides=predicted.fits,
         allowed=allowed,
-        extra_steps=required_gain(level, local_steps_worth),
+        extra_steps=extra_steps(level),
     )
 
 

@@ -202,6 +202,7 @@ class AutoPolicy(Policy):
             local_steps_margin=margin,
             current=current,
             finetuning=self._costs.finetuning,
+            pretraining=None if self._costs.finetuning else self._settings.pretraining,
         )
 
     def step_s(self, link: Link) -> float:
@@ -385,7 +386,8 @@ class AutoPolicy(Policy):
         if self._network.link is None:
             return None
         update_s = self._costs.trial_s
-        return (share * self._history.alone_s(self._network.hosts) + update_s) / (choice.step_s + update_s)
+        alone_s = share * self._history.alone_s(self._network.hosts) + update_s
+        return alone_s / ((choice.step_s + update_s) * (1.0 + choice.extra_steps))
 
     def _explain(self, choice: Choice, cause: str) -> str:
         link, level = self.link, choice.level
@@ -394,6 +396,8 @@ class AutoPolicy(Policy):
         if level.codec != PLAIN:
             text += f" (uncompressed: {format_seconds(self._decided_bytes / link.bytes_per_s)})"
         text += f" and a step computes for {format_seconds(self._window.compute_s)}"
+        if choice.extra_steps >= 0.01:
+            text += f". From scratch, this level needs about {choice.extra_steps:.0%} more steps to the same loss"
         if self._gain is not None:
             text += f". Expect {self._gain:.2f} times the speed of the fastest host alone"
             text += f". {ONE_HOST_ADVICE}" if self._gain < 1.0 else ""

@@ -13,6 +13,7 @@ from typing import Any
 
 from trainingkit.codec import Spec, parse
 from trainingkit.core.errors import ConfigError
+from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import Link, PredictLoad
 from trainingkit.sync.auto.levels import (
     JOURNAL_CODECS,
@@ -200,6 +201,7 @@ class AutoSettings:
         local_workers: The number of workers that share this host's memory.
         link: The link as measured earlier in this run. It replaces the probe.
         finetuning: Whether the run starts from pretrained weights.
+        pretraining: Describes the run if it is known to start from random weights.
     """
 
     max_ratio: float | None = None
@@ -212,6 +214,7 @@ class AutoSettings:
     local_workers: int = 1
     link: Link | None = None
     finetuning: bool = False
+    pretraining: Pretraining | None = None
 
 
 def build_fixed_policy(codec: str, *, warmup_steps: int | None, normalise: bool) -> FixedPolicy:

@@ -6,6 +6,9 @@
 3. If none of those fits either, consider local steps and sparse gradients. They learn less per step, so each halving of
    the bytes has to save a fixed fraction of the time.
 
+From scratch, hiding and low rank cost steps too. The rule then takes the mildest level whose time to a loss is nearly
+the shortest, which is its step time multiplied by the steps that it needs (`extra_steps`).
+
 `choose_level` is pure, and uses only sums, products and comparisons, so all ranks decide identically.
 """
 
@@ -16,6 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
 
+from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Forecast, Link, forecast, forecast_hidden
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
 
@@ -33,6 +37,8 @@ REQUESTED_LOCAL_STEPS_MARGIN = 0.05
 """Replaces `LOCAL_STEPS_MARGIN` for local steps if the user has set `max_every`."""
 MIN_ACCURATE_RANK = 48
 """The lowest rank that kept 99% of the loss improvement in docs/benchmarks/quality.md."""
+MIN_WIRE_SHARE = 0.2
+"""From scratch, local steps compete with a level that fits only if sending int4 takes this fraction of a step."""
 HOST_RATE = 2e9
 """The assumed limit, in bytes per second, on compressed messages, which pass through the host and Gloo."""
 
@@ -46,11 +52,13 @@ class Choice:
 
     Args:
         wire_s: Seconds that the link needs for one exchange.
+        extra_steps: The additional steps to a loss, as a fraction. It is estimated only from scratch.
     """
 
     level: Level
     forecast: Forecast
     wire_s: float
+    extra_steps: float = 0.0
 
     @property
     def step_s(self) -> float:
@@ -67,6 +75,7 @@ def choose_level(
     local_steps_margin: float = LOCAL_STEPS_MARGIN,
     current: Level | None = None,
     finetuning: bool = False,
+    pretraining: Pretraining | None = None,
 ) -> Choice:
     """Return the mildest compression level whose exchange fits into a step.
 
@@ -79,6 +88,7 @@ def choose_level(
         current: The level in use, which is kept if it is about as good.
         finetuning: Whether the weights are pretrained. Hiding then costs no measurable loss, so it ends only if
             that saves time. The same holds for a change between formats of 4 bits and more.
+        pretraining: Describes the run if it is known to start from random weights.
     """
     options = list_choices(loads, link, window, trial_s)
     if options[0].level.codec == PLAIN and options[0].step_s <= window.compute_s + MIN_WAIT_S:
@@ -88,6 +98,12 @@ def choose_level(
         options = [each for each in options if each.level != _HIDDEN_BF16]
     cost_s = partial(_handicapped_s, local_steps_margin=local_steps_margin)
     best = _choose_gradient_level([each for each in options if not is_last_resort(each.level)])
+    if pretraining is not None:
+        int4_s = loads[int4].sent_bytes / link.bytes_per_s if (int4 := Level(START_CODEC)) in loads else 0.0
+        if best is not None and best.forecast.fits and int4_s < MIN_WIRE_SHARE * window.compute_s:
+            options = [each for each in options if not is_last_resort(each.level)]
+        options = [replace(each, extra_steps=pretraining.extra_steps(each.level, loads)) for each in options]
+        return _choose_by_time_to_loss(options, trial_s or 0.0, local_steps_margin / LOCAL_STEPS_MARGIN, current)
     if best is None or not best.forecast.fits:
         best = min((each for each in options if each is best or is_last_resort(each.level)), key=cost_s)
     if finetuning and current is not None:
@@ -139,6 +155,21 @@ def required_gain(level: Level, local_steps_margin: float = LOCAL_STEPS_MARGIN) 
         return 0.0 if is_accurate(level) else SLACK
     halvings = max(1, int(1.5 * level.every * level.ratio / _INT4_RATIO).bit_length() - 1)  # the logarithm, rounded
     return halvings * (local_steps_margin if level.local_steps else SPARSE_MARGIN)
+
+
+def _choose_by_time_to_loss(
+    options: Sequence[Choice], update_s: float, local_steps_weight: float, current: Level | None
+) -> Choice:
+    """Return the mildest of the nearly fastest options, or the current one if it is about as good."""
+
+    def cost_s(choice: Choice) -> float:
+        weight = local_steps_weight if choice.level.local_steps else 1.0
+        return (choice.step_s + update_s) * (1.0 + weight * choice.extra_steps)
+
+    limit_s = min(map(cost_s, options)) * (1.0 + SLACK)
+    best = min((each for each in options if cost_s(each) <= limit_s), key=lambda each: each.extra_steps)
+    held = next((each for each in options if each.level == current), best)
+    return held if best.level.codec != PLAIN and cost_s(held) <= cost_s(best) * (1.0 + SWITCH_MARGIN) else best
 
 
 def _choose_gradient_level(options: Sequence[Choice]) -> Choice | None:

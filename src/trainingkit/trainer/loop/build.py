@@ -245,6 +245,7 @@ def make_sync(
                 local_workers=session.place.local_world_size,
                 link=link,
                 finetuning=isinstance(config, Recipe) and config.model_section().is_pretrained(),
+                pretraining=config.describe_pretraining(group.size()) if isinstance(config, Recipe) else None,
             )
             switching = optimizer if all_agree is None else None
             common["shard_two_ranks"] = shard_two_ranks
