@@ -72,6 +72,7 @@ def test_backend_is_chosen_per_mesh_axis() -> None:
     assert choose([A, A, B, B], INT4).of_mesh(across) == {"replicate": WITH_NCCL, "shard": WITH_NCCL}
     invited = choose([A, A, OTHER_NCCL, OTHER_NCCL], "none", invited=True)
     assert invited.of_mesh(inside) == {"replicate": GLOO, "shard": WITH_NCCL}
+    assert invited.of_mesh({"pipeline": 2, "shard": 2}) == {"pipeline": GLOO, "shard": WITH_NCCL}
     with pytest.raises(ConfigError, match="With an invitation"):
         invited.of_mesh(across)
     with pytest.raises(ConfigError, match="With an invitation"):
@@ -135,3 +136,27 @@ def test_nccl_stays_inside_hosts_and_the_losses_do_not_change(
     together = pool.run(train, len(hosts), hosts if not expected else "aaaa", settings, 0.0, deadline_s=200)
     assert tuple(range(len(hosts))) in together[0].nccl_groups
     assert apart[0].losses == together[0].losses and len(apart[0].losses) == 4
+
+
+def train_invited(context: Context, hosts: str, settings: list[str]) -> Observer:
+    with mock.patch.object(backends, "active_agent", object), mock.patch.dict("os.environ"):
+        return train(context, hosts, settings, 0.0)
+
+
+@pytest.mark.gpu(4, simulated=True)
+@pytest.mark.parametrize(
+    ("hosts", "settings"),
+    [
+        ("aabb", "shard=2 boundary=none"),
+        ("ab", "boundary=int4-rotated"),
+        pytest.param("abcd", "boundary=int8 schedule=interleaved", marks=pytest.mark.slow),
+    ],
+)
+def test_invited_stages_use_gloo_and_have_the_losses_of_nccl(pool: Pool, hosts: str, settings: str) -> None:
+    layout = ["model.layers=4", "model.tie_embeddings=true", "batch.size=4", "parallel.pipeline=2"]
+    layout += [f"parallel.{each}" for each in settings.split()]
+    apart = pool.run(train_invited, len(hosts), hosts, layout, deadline_s=200)
+    assert all(len({hosts[rank] for rank in group}) == 1 for each in apart for group in each.nccl_groups)
+    together = pool.run(train, len(hosts), "aaaa", layout, 0.0, deadline_s=200)
+    assert apart[0].losses[:3] == together[0].losses[:3]
+    assert apart[0].losses[3] == pytest.approx(together[0].losses[3], rel=1e-3)

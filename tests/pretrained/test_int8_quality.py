@@ -1,7 +1,7 @@
-"""What `precision.frozen = "auto"` chooses keeps 99% of the exact run's improvement, as judged by plain transformers.
+"""The automatic uses of int8 keep 99% of the exact run's improvement, as judged by plain transformers.
 
-It takes about ten minutes, and runs only if `INT8_CHATS` names a JSONL file of at least 200 `messages` rows:
-`INT8_CHATS=chats.jsonl make test-pretrained ARGS="-k int8 -rP"`.
+Each takes up to ten minutes, and runs only if `INT8_CHATS` names a JSONL file of at least 300 `messages` rows:
+`INT8_CHATS=chats.jsonl make test-pretrained ARGS="-k int8 -rP"`. `-k stage_codec` selects that between pipeline stages.
 """
 
 import json
@@ -14,6 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from support.lora_runs import export
 from support.pretrained import write_rows
+from support.slow_link import pretend_stage_link
 from trainingkit.trainer.trainer import Trainer
 
 CHATS, HELD_OUT = os.environ.get("INT8_CHATS", ""), 32
@@ -57,3 +58,28 @@ def test_auto_int8_keeps_99_percent_of_the_loss_improvement(name, tmp_path):
     kept = (before - losses["auto"]) / (before - losses["exact"])
     print(f"{name}: {before:.4f} before, {losses['exact']:.4f} exact, {losses['auto']:.4f} int8, {kept:.2%} kept")
     assert losses["exact"] < before and kept >= 0.99
+
+
+def train_stages(context, settings):
+    with pretend_stage_link(context, is_slow=True):
+        Trainer("finetune", settings).fit()
+
+
+@pytest.mark.skipif(not CHATS, reason="INT8_CHATS is not set")
+def test_default_stage_codec_keeps_99_percent_of_the_loss_improvement(pool, tmp_path):
+    """Two stages train on two chats per step. The shortest chats are used, to save time."""
+    name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    chats = [json.loads(line)["messages"] for line in Path(CHATS).read_text().splitlines()]
+    chats = sorted(chats, key=lambda chat: sum(len(each["content"]) for each in chat))[:240]
+    tokenizer, held_out, losses = AutoTokenizer.from_pretrained(name), chats[::6], {}
+    data = write_rows(tmp_path / "rows.jsonl", ({"messages": chat} for chat in chats if chat not in held_out))
+    common = [*SETTINGS, f"model.path={name}", f"data.path={data}", "batch.global=2", "eval.answers=0", "balance=off"]
+    common += ["workers=2", "parallel.pipeline=2", "parallel.micro_batches=2", "precision.compute=fp32"]
+    for kind, chosen in (("default", []), ("none", ["parallel.boundary=none"])):
+        pool.run(train_stages, 2, [*common, *chosen, f"run.folder={tmp_path / kind / 'run'}"], deadline_s=1500)
+        losses[kind] = answer_loss(export(tmp_path / kind, merge=True), tokenizer, held_out)
+    assert '"parallel.boundary", "value": "int8"' in (tmp_path / "default/run/decisions.jsonl").read_text()
+    before = answer_loss(name, tokenizer, held_out)
+    kept = (before - losses["default"]) / (before - losses["none"])
+    print(f"{name}: {before:.4f} before, {losses['none']:.4f} exact, {losses['default']:.4f} int8, {kept:.2%} kept")
+    assert losses["none"] < before and kept >= 0.99

@@ -19,13 +19,16 @@ NO_LIMITS = [
     for place in ("recipe / sync / {} / default", "attach / sync / {}")
     for key in ("max_ratio", "min_density")
 ]
+STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
 CHANGED_SINCE_7E1015A = {
+    **STAGE_CODEC,
     **{
         f"recipe / data kind={kind} / preparation / default": "more layouts are read; stored runs keep their value"
         for kind in ("auto", "hf", "images", "text", "tokens")
     },
 }
 CHANGED_SINCE_2EC2C02 = {
+    **STAGE_CODEC,
     "recipe / eval / samples / choices": 'it takes "auto" in addition to any number',
     "commands / trainingkit bench time-to-loss / *": "it was no option, but the name of a group of options",
     "commands / trainingkit join / --address / default": "it was required, and TRAININGKIT_INVITE can now replace it",

@@ -9,6 +9,7 @@ from dataclasses import astuple, replace
 import pytest
 
 from ranks import Context
+from trainingkit.cluster import backends
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync import build
 from trainingkit.sync.auto.forecast import Link
@@ -32,3 +33,12 @@ def pretend_link(context: Context, rate: float, compute_s: float = 0.5) -> Itera
         patch.setattr(build, "probe_network", probe)
         patch.setattr(Measurement, "row", row)
         yield measured
+
+
+@contextlib.contextmanager
+def pretend_stage_link(context: Context, *, is_slow: bool) -> Iterator[None]:
+    """Put each pipeline stage on a host of its own, and make any measured rate count as slow, or as fast."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(backends, "host_key", lambda: f"host{context.rank}")
+        patch.setattr("trainingkit.trainer.setup.stage_codec.SLOW_BPS", float("inf") if is_slow else 0.0)
+        yield

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -16,7 +17,7 @@ import torch
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.replica_sync import EarlyExchange, ReplicaSync
-from trainingkit.sync.contract import Sync, clip_to_norm
+from trainingkit.sync.contract import Sync, SyncStats, clip_to_norm
 from trainingkit.sync.gradients.step_ddp import StepDDP, backward
 
 
@@ -32,6 +33,7 @@ class MeshSync(ReplicaSync):
         super().__init__(model.module, inner, ranks=model.mesh.degrees.ranks)
         self._model = model
         self._tied_codec = model.module.codec if embeddings and isinstance(model.module, Pipeline) else None
+        self._link = model.module.link if isinstance(model.module, Pipeline) else None
         self._reference_weight = 0.0
         self._latest_weight = self._weight_correction = 0.0
         self._exchange: EarlyExchange | None = None
@@ -103,6 +105,14 @@ class MeshSync(ReplicaSync):
         if isinstance(self._inner.module, StepDDP):
             self._inner.module()
 
+    def commit(self) -> SyncStats:
+        """Finish a step whose update was applied."""
+        return self._with_stage_bytes(super().commit())
+
+    def abort(self) -> SyncStats:
+        """Finish a step whose update was skipped."""
+        return self._with_stage_bytes(super().abort())
+
     def clip(self, norm: float | None, *, scale: float = 1.0) -> float:
         """Clip by the gradient norm of the full model, and return that norm."""
         return clip_to_norm(list(self._model.shards.parameters()), norm, self._model.norm(), scale)
@@ -117,7 +127,11 @@ class MeshSync(ReplicaSync):
 
     def describe(self) -> dict[str, Any]:
         """Describe the exchange between replicas and the mesh."""
-        return {**super().describe(), "mesh": str(self._model.mesh.degrees)}
+        described = {**super().describe(), "mesh": str(self._model.mesh.degrees)}
+        if self._link is not None:  # Plain DDP's bytes are no baseline for traffic that includes activations.
+            described.pop("bf16_bytes", None)
+            described |= {"boundary": self._link.kind, "fp32_bytes": 0}
+        return described
 
     def stats(self) -> dict[str, Any]:
         """Return the description of the exchange and its running totals."""
@@ -139,6 +153,10 @@ class MeshSync(ReplicaSync):
             self._model.reshard()
             yield
         self._model.reshard()
+
+    def _with_stage_bytes(self, stats: SyncStats) -> SyncStats:
+        sent = 0 if self._link is None else self._link.take_sent_bytes()
+        return replace(stats, wire_bytes=stats.wire_bytes + sent, stage_bytes=sent)
 
     def _gradient_factor(self) -> float:
         """Return the factor that turns the accumulated gradients into the mean over the step's samples."""

@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor
 
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.codec import Codec
+from trainingkit.core.ring import ring_bytes
 from trainingkit.device import to_device
 from trainingkit.models.deferred import materialize
 from trainingkit.models.parameters import mark_tied
@@ -22,6 +23,7 @@ from trainingkit.parallel.boundary import all_reduce_compressed
 from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp, average_gradients
 from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.parallel.mesh import Mesh
+from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.splitting import SplitModel, split_model
 from trainingkit.parallel.stage_partition import StagePartition
 
@@ -88,8 +90,12 @@ class ParallelModel:
                 shard.grad = torch.zeros_like(shard)
             if codec is None:
                 dist.all_reduce(shard.grad, group=group)
+                sent = round(ring_bytes(shard.grad.nbytes, group.size()))
             else:
                 all_reduce_compressed(codec, shard.grad, group)
+                sent = (group.size() - 1) * codec.message_bytes(shard.grad.numel())
+            if isinstance(self.module, Pipeline):
+                self.module.link.count(sent)
 
     def equalize_tied_gradients(self, *, compressed: bool) -> None:
         """Average a tied parameter's gradients over its stages if compression has made them differ.

@@ -9,7 +9,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
-from typing import Literal
+from typing import ClassVar, Literal
 
 from pydantic import Field, field_validator
 
@@ -83,6 +83,8 @@ MAX_SUGGESTIONS = 3
 class ParallelSection(Section):
     """Settings for model parallelism and activation checkpointing. A degree of 1 disables an axis."""
 
+    OLDER_DEFAULTS: ClassVar = {"boundary": "none"}
+
     auto: bool = Field(
         default=False, description="let the planner choose the layout at the start; same as parallel = 'auto'"
     )
@@ -102,9 +104,9 @@ class ParallelSection(Section):
     micro_batches: int = Field(
         default=4, ge=1, description="number of micro-batches into which a pipeline splits each batch"
     )
-    boundary: Literal["none", "bf16", "int8", "int4"] = Field(
-        default="none",
-        description="format in which activations and their gradients are sent between pipeline stages",
+    boundary: Literal["auto", "none", "bf16", "int8", "int4", "int4-rotated"] = Field(
+        default="auto",
+        description="format of activations and their gradients between pipeline stages; 'auto' is int8 on a slow link",
     )
     recompute: Literal["none", "selective", "full"] = Field(
         default="none",

@@ -44,7 +44,7 @@ from trainingkit.trainer.memory_model import ParameterBytes
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction, model_features
 
-BOUNDARY_BYTES = {"bf16": 2.0, "int8": 1.06, "int4": 0.56, "int4-rotated": 0.58}
+BOUNDARY_BYTES = {"bf16": 2.0, "int8": 1.06, "int4": 0.56, "int4-rotated": 0.6}
 """Bytes per activation for each `parallel.boundary`, including block scales."""
 SAMPLED_BATCHES = 32
 WARMUP_STEPS = 2

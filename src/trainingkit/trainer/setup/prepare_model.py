@@ -66,6 +66,7 @@ from trainingkit.trainer.memory_model import MemoryModel, device_capacity, strea
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.int8_base import Int8Base
 from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
+from trainingkit.trainer.setup.stage_codec import choose_stage_codec
 from trainingkit.trainer.setup.stage_weights import fetch_stage
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.tuning.choose import MIN_MICRO_BATCHES, choose_for_run, with_tuning_budget
@@ -352,6 +353,8 @@ def _parallelize(
 ) -> tuple[SplitModel | None, Session]:
     if recipe is None or corpus is None or session.mesh is None:
         return None, session
+    boundary, notice = choose_stage_codec(recipe.parallel.boundary, session)
+    session = _with_note(session, "parallel", notice)
     fit = StageFit(recipe, session, model, corpus) if recipe.parallel.pipeline > 1 else None
     section, speeds = recipe.parallel, stage_speeds(recipe, session)
     split = split_model(
@@ -363,7 +366,7 @@ def _parallelize(
         sample=max(eval_batches(corpus.train, 1, limit=SAMPLE_CANDIDATES), key=count_targets),
         schedule=section.schedule,
         micro_batches=section.micro_batches,
-        boundary=section.boundary,
+        boundary=boundary,
         speeds=speeds,
         max_blocks=fit.max_blocks if fit else None,
         head_share=fit.head_share if fit else 1.0,
