@@ -83,7 +83,7 @@ MAX_SUGGESTIONS = 3
 class ParallelSection(Section):
     """Settings for model parallelism and activation checkpointing. A degree of 1 disables an axis."""
 
-    OLDER_DEFAULTS: ClassVar = {"boundary": "none"}
+    OLDER_DEFAULTS: ClassVar = {"tied_rows": False, "boundary": "none"}
 
     auto: bool = Field(
         default=False, description="let the planner choose the layout at the start; same as parallel = 'auto'"
@@ -107,6 +107,10 @@ class ParallelSection(Section):
     boundary: Literal["auto", "none", "bf16", "int8", "int4", "int4-rotated"] = Field(
         default="auto",
         description="format of activations and their gradients between pipeline stages; 'auto' is int8 on a slow link",
+    )
+    tied_rows: bool = Field(
+        default=True,
+        description="where possible, keep a trained tied embedding on the last stage and send only the rows in use",
     )
     recompute: Literal["none", "selective", "full"] = Field(
         default="none",

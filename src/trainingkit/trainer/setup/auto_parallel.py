@@ -67,7 +67,11 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
             )
     settings, reason = choice
     # The user's own choices stay, unless the plan fits only with full checkpointing.
-    layout = {"boundary": recipe.parallel.boundary, **settings.get("parallel", {})}
+    layout = {
+        "boundary": recipe.parallel.boundary,
+        "tied_rows": recipe.parallel.tied_rows,
+        **settings.get("parallel", {}),
+    }
     if recipe.parallel.recompute != "none" and layout.get("recompute") != "full":
         layout["recompute"] = recipe.parallel.recompute
     # Under `batch.global`, the plan's batch size limits the micro-batches, and their number follows from that.

@@ -367,6 +367,7 @@ def _parallelize(
         schedule=section.schedule,
         micro_batches=section.micro_batches,
         boundary=boundary,
+        tied_rows=section.tied_rows and recipe.model["kind"] != "python",  # Custom code may change the tokens.
         speeds=speeds,
         max_blocks=fit.max_blocks if fit else None,
         head_share=fit.head_share if fit else 1.0,
