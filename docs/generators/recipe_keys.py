@@ -11,6 +11,7 @@ from typing import Any, Literal, Union, get_args, get_origin
 from pydantic.fields import FieldInfo
 
 from generators.tables import table
+from trainingkit.config.pretrain import PretrainSection
 from trainingkit.config.schema import REGISTRIES, Recipe
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section
@@ -29,6 +30,7 @@ def render() -> str:
             parts += [f"### `[{name}]`", _keys(type(field.default).model_fields)]
         else:
             top[name] = field
+    parts += ["### `[pretrain]`", _keys(PretrainSection.model_fields)]
     return "\n\n".join(["### Top level", _keys(top), *parts])
 
 

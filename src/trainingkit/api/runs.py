@@ -51,7 +51,7 @@ def train(
     """Train or fine-tune a model, print the progress, and return the run.
 
     Args:
-        recipe: A TOML file, or the name of a bundled recipe such as "finetune".
+        recipe: A TOML file, or the name of a bundled recipe such as "finetune" or "pretrain".
         model: A pretrained model: a Hugging Face Hub name or a folder.
         data: A path, a list of paths, a Hub dataset's name, a list of rows, a pandas DataFrame or a `datasets.Dataset`.
             Rows in memory are stored as a file in `folder`, or else in runs/.
@@ -65,7 +65,7 @@ def train(
         share_model: Let invited machines download a local model.
         resume: Continue the run in `folder` if it has a snapshot.
         detach: Return once the inputs are checked, and train in the background. See `Run.wait`.
-        **options: Other options of `trainingkit train`, such as `public="203.0.113.5:29400"` or `new=True`.
+        **options: Other options of `trainingkit train`, such as `size="30M"`, `tokens="600M"` or `new=True`.
 
     Raises:
         TrainingKitError: If the input is invalid or training fails.

@@ -36,6 +36,9 @@ def recipe_overrides(
     data: str | Sequence[str] | None = None,
     validation_data: str | None = None,
     task: str | None = None,
+    size: str | None = None,
+    tokens: str | None = None,
+    tokenizer: str | None = None,
     plan: str | None = None,
     hosts: int = 1,
     workers: int | str | None = None,
@@ -44,12 +47,15 @@ def recipe_overrides(
     settings: Sequence[str] | None = None,
 ) -> list[str]:
     """Translate command-line options into recipe overrides. `settings` come last, so they take precedence."""
+    from trainingkit.config.local_settings import as_overrides
     from trainingkit.config.recipe import source_overrides
     from trainingkit.core.units import parse_seconds
 
+    targets = {"pretrain.size": size, "pretrain.tokens": tokens}
     return [
         *source_overrides(recipe, model=model, data=data),
-        *path_overrides({"data.validation_path": validation_data}),
+        *path_overrides({"data.validation_path": validation_data, "data.tokenizer": tokenizer}),
+        *as_overrides({key: value for key, value in targets.items() if value is not None}),
         *([] if task is None else [f"data.task={task}"]),
         *plan_overrides(plan, hosts),
         *workers_overrides(workers),

@@ -52,6 +52,9 @@ def train(
     data: DataPaths = None,
     validation_data: str | None = None,
     task: str | None = None,
+    size: str | None = None,
+    tokens: str | None = None,
+    tokenizer: str | None = None,
     hosts: int | str = 1,
     invite: Invite = False,
     share_data: ShareData = False,
@@ -76,6 +79,7 @@ def train(
 
     Examples:
       trainingkit train quickstart
+      trainingkit train pretrain --data corpus/ --size 30M
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --invite --share-data
       trainingkit train my.toml --hosts 2 --invite --share-data --public 203.0.113.5:40123
@@ -95,10 +99,11 @@ def train(
     ----------
     recipe
         A TOML file or a bundled recipe: default (a small decoder trained on Python's source), quickstart (a smaller
-        one, with compression and a text sample), finetune (LoRA on a pretrained model), or datacentre,
-        lan-100mbit and wan-10mbit (10 to 25 Mbit/s) for those links.
+        one, with compression and a text sample), finetune (LoRA on a pretrained model), pretrain (a new model on your
+        text), or datacentre, lan-100mbit and wan-10mbit (10 to 25 Mbit/s) for those links.
     model
-        A pretrained model: a Hugging Face Hub name or a folder.
+        A pretrained model: a Hugging Face Hub name or a folder. With pretrain, only its configuration and tokenizer
+        are used, and a config.json is enough.
     data
         The training data: a file, a folder, a glob pattern or a Hub dataset. Repeat it to add local paths.
     validation_data
@@ -106,6 +111,12 @@ def train(
     task
         causal_lm, sft, masked_lm, text_classification, seq2seq or image_classification. By default, the task is
         inferred from the model and the data's columns.
+    size
+        With pretrain, the number of parameters, such as 30M or 1.5B. Default: what the corpus supports.
+    tokens
+        With pretrain, the number of tokens to train on, such as 600M. Default: 20 per parameter, up to four epochs.
+    tokenizer
+        A tokenizer's Hub name or folder. Default: the model's, or with pretrain, one that is trained on the data.
     hosts
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
@@ -167,6 +178,9 @@ def train(
             data=data,
             validation_data=validation_data,
             task=task,
+            size=size,
+            tokens=tokens,
+            tokenizer=tokenizer,
             plan=plan,
             hosts=count,
             workers=workers,
@@ -262,6 +276,7 @@ def join(
 def resume(
     run: Path,
     *,
+    tokens: str | None = None,
     hosts: int | str = 1,
     invite: Invite = False,
     share_data: ShareData = False,
@@ -284,11 +299,14 @@ def resume(
       trainingkit resume runs/default-20261130-120000 --set run.steps=800 --set snapshot.every=20
       trainingkit resume runs/default-20261130-120000 --workers 3
       trainingkit resume runs/finetune-20261130-120000 --invite
+      trainingkit resume runs/pretrain-20261130-120000 --tokens 1.2B
 
     Parameters
     ----------
     run
         The run folder.
+    tokens
+        Extend a pretraining run to this many tokens in total. It continues from before its learning rate decayed.
     hosts
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
@@ -317,9 +335,11 @@ def resume(
     )
     console.outlive_terminal("resume", detach=detach)
     announce_loading()
+    from trainingkit.launch.extension import token_overrides
     from trainingkit.launch.start import resume_run
 
-    return _run_launcher(partial(resume_run, folder, [*workers_overrides(workers), *(set_ or [])], multi_host))
+    overrides = [*token_overrides(folder, tokens), *workers_overrides(workers), *(set_ or [])]
+    return _run_launcher(partial(resume_run, folder, overrides, multi_host))
 
 
 def _run_launcher(launcher: Callable[[Conclude], int]) -> int:

@@ -24,6 +24,7 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import SAVED_ELSEWHERE, Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
+from trainingkit.launch.extension import extension_command
 from trainingkit.launch.host_record import HostRecord
 from trainingkit.launch.layout import check_with_layout
 from trainingkit.launch.supervisor import DEPARTED, RunInterrupted, ignore_stop_signals
@@ -43,6 +44,8 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
         for line in itertools.chain(sample_lines(run), answer_lines(run), traffic_lines(run)):
             print_line(line)
         print_line(f"Next: {command_after_training(run)}")
+        if command := extension_command(run):
+            print_line(printable(f"Train longer: {command}"))
         print_run_and_report(run)
         return verdict.exit_code
     if verdict.status == SAVED_ELSEWHERE:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from trainingkit.config.pretrain import expand_pretrain, without_pretrain
 from trainingkit.config.saved import as_saved, check_recipe_file, resolved_text, save_recipe, with_stored_defaults
 from trainingkit.config.schema import KitConfig, Recipe
 from trainingkit.config.sections import NO_BALANCE
@@ -45,7 +46,7 @@ ATTACH_DEFAULTS: toml.Table = {
     "memory": {"chunked_loss": "off"},
 }
 """Defaults for `attach` that differ from a recipe's, so that a script behaves as before unless it opts in."""
-RECIPE_ONLY_KEYS = Recipe.model_fields.keys() - KitConfig.model_fields.keys()
+RECIPE_ONLY_KEYS = {*Recipe.model_fields, "pretrain"} - KitConfig.model_fields.keys()
 """Recipe keys that `attach` does not accept, because the script builds those objects itself."""
 
 
@@ -126,10 +127,15 @@ def _inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
     return "global" not in own.get("batch", {}) and batch["global"] in defaults
 
 
-def read_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
-    """Read a recipe and apply overrides, without resolving it."""
+def read_recipe(name: str, overrides: Iterable[str] = (), *, derive: bool = True) -> Recipe:
+    """Read a recipe and apply overrides, without resolving it.
+
+    Args:
+        derive: Whether to expand a `[pretrain]` table, which reads the data. Otherwise the table is ignored.
+    """
     path, overrides = find_recipe(name), list(overrides)
-    recipe = check(Recipe, toml.apply_overrides(toml.load(path, named=bundled_recipes()), overrides), options=True)
+    table = toml.apply_overrides(toml.load(path, named=bundled_recipes()), overrides)
+    recipe = check(Recipe, expand_pretrain(table) if derive else without_pretrain(table), options=True)
     inherited = inherited_settings(name, overrides)
     if "sync.codec" in inherited and _needs_fixed_codec(recipe.sync):
         recipe = recipe.with_codec(DEFAULT_CODEC)
@@ -177,7 +183,8 @@ def resolve_recipe(recipe: Recipe) -> Recipe:
 def _require_sources(recipe: Recipe) -> None:
     """Name the missing option if a recipe such as `finetune` is used without `--model` or `--data`."""
     for name, table, kind in (("model", recipe.model, "hf"), ("data", recipe.data, "auto")):
-        if table.get("kind") == kind and nearest("path", table) is None:  # A misspelled key gets its own error later.
+        has_source = "config" in table or nearest("path", table)  # A misspelled key gets its own error later.
+        if table.get("kind") == kind and not has_source:
             raise ConfigError(
                 f"No {name} was given.",
                 field=f"{name}.path",

@@ -232,6 +232,9 @@ class SnapshotSection(Section):
     )
     keep: int = Field(default=2, ge=1, description="number of recent snapshots to keep")
     keep_best: bool = Field(default=False, description="also keep the snapshot with the lowest validation loss")
+    keep_stable: bool = Field(
+        default=False, description="keep a snapshot from before the decay of 'wsd', and extend the run from there"
+    )
     memory_every: int = Field(
         default=0, ge=0, description="steps between snapshots in the RAM of each host and its neighbor; 0: none"
     )

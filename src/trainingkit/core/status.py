@@ -1,11 +1,15 @@
-"""Progress updates of long commands, which `cli.progress` displays."""
+"""Progress updates of long commands, for `cli.progress` to display or printed directly."""
 
 from __future__ import annotations
 
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
+
+PROGRESS_EVERY_S = 3.0
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -30,6 +34,20 @@ ShowStatus = Callable[[Status], None]
 
 def ignore_status(status: Status) -> None:
     """Discard a progress update."""
+
+
+def with_progress(items: Iterable[T], describe: Callable[[int], str], *, label: str = "Tokenizing") -> Iterator[T]:
+    """Yield the items, and print `describe(items done)` to stderr every few seconds."""
+    in_place, shown = sys.stderr.isatty(), False
+    due_s = time.monotonic() + PROGRESS_EVERY_S
+    for done, item in enumerate(items, start=1):
+        yield item
+        if time.monotonic() >= due_s:
+            line = f"{label}: {describe(done)}"
+            sys.stderr.write(f"\r{line}\x1b[K" if in_place else f"{line}\n")
+            due_s, shown = time.monotonic() + PROGRESS_EVERY_S * (0.1 if in_place else 5), True
+    if shown and in_place:
+        sys.stderr.write("\r\x1b[K")
 
 
 class ProgressEstimator:

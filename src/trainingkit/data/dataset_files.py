@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
+from trainingkit.core.units import format_names
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.images.folders import IMAGE_SUFFIXES
 from trainingkit.data.images.idx import find_idx_folder
@@ -145,7 +146,7 @@ def find_dataset_files(path: str, validation_path: str | None = None) -> Dataset
         DataError: If a path is missing or empty, or holds several datasets.
     """
     root = Path(path).expanduser()
-    if (root / MANIFEST_NAME).is_file() and (root / "tokenizer").is_dir():
+    if is_token_folder(path):
         return DatasetFiles(path, "tokens")
     if root.is_dir() and find_idx_folder(root) is not None:
         return DatasetFiles(path, "images")
@@ -164,6 +165,31 @@ def find_dataset_files(path: str, validation_path: str | None = None) -> Dataset
     names = ", ".join(map(repr, unread[:5])) + ", ..." * (len(unread) > 5)
     warning = f"{len(unread)} files are not tables of the training or validation split and were skipped: {names}"
     return DatasetFiles(path, "tables", train, validation, (warning,) if unread else ())
+
+
+def is_token_folder(path: str) -> bool:
+    """Return whether `trainingkit data build` wrote this folder."""
+    root = Path(path).expanduser()
+    return (root / MANIFEST_NAME).is_file() and (root / "tokenizer").is_dir()
+
+
+def corpus_files(path: str, field: str) -> tuple[list[DataFile], list[DataFile], list[str]]:
+    """Return the training files of a text corpus, those of its own validation split if any, and warnings.
+
+    Names such as "train" and "test" denote splits only if those hold most of the data, unlike in a source tree.
+    """
+    files = find_files(path, field=field)[0]
+    content = [file for file in files if not _METADATA.fullmatch(file.path.name)] or files
+    is_tables = 2 * total_bytes(file for file in content if is_table(file.path)) > total_bytes(content)
+    try:
+        train, validation = _group_by_split(content)
+    except DataError:  # There are several subsets, all of which are text to learn from.
+        train, validation = content, []
+    if 2 * total_bytes(train) <= total_bytes(content) or not validation:
+        return content if is_tables else files, [], []
+    unread = sorted(repr(file.name) for file in set(content) - {*train, *validation})
+    warning = f"Skipped {len(unread)} file(s) outside the training and validation splits: {format_names(unread, 5)}"
+    return train, validation, [warning] if unread else []
 
 
 def _data_files(path: str, field: str) -> list[DataFile]:

@@ -15,6 +15,7 @@ from dataclasses import replace
 from trainingkit.cluster.rank import Place, find_place
 from trainingkit.config.changed_settings import SettingChange, resumed_recipe
 from trainingkit.config.local_settings import as_overrides, covered_by, flatten
+from trainingkit.config.pretrain import without_pretrain
 from trainingkit.config.recipe import (
     Recipe,
     bundled_recipes,
@@ -41,6 +42,7 @@ from trainingkit.launch.checks import (
     show_warnings,
 )
 from trainingkit.launch.continuation import RUNS, describe_origin, started_run
+from trainingkit.launch.extension import repeated_overrides, restore_tokenizer, rewind_if_extended
 from trainingkit.launch.fork_server import preload_workers, stop_fork_server
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import HostOptions, HostRecord
@@ -61,7 +63,7 @@ from trainingkit.trainer.setup.open_data import open_data_once
 
 def load_for_host(name: str, overrides: Sequence[str], hosts: HostOptions | None) -> Recipe:
     """Load a recipe and fit its number of workers to this host."""
-    preload_workers(read_recipe(name, overrides), multi_host=hosts is not None)
+    preload_workers(read_recipe(name, overrides, derive=False), multi_host=hosts is not None)
     if hosts is not None:
         return with_host_workers(load_recipe(name, overrides), overrides, keep=file_sets_workers(name))
     recipe = load_for_devices(name, overrides)
@@ -86,9 +88,11 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
     """Continue the run in `run.folder` or runs/NAME if it has a snapshot, and start it there otherwise."""
     # Not resolved, so that a Hub name keeps the commit that the run recorded.
     table = toml.apply_overrides(toml.load(find_recipe(name), named=bundled_recipes()), overrides)
-    given = check(Recipe, table, options=True)
+    given = check(Recipe, without_pretrain(table), options=True)
     run = RunFolder((given.run.folder or RUNS / given.name).absolute())
     if has_snapshots(run) and run.recipe.is_file():
+        if "pretrain" in table:
+            return resume_run(run, [*repeated_overrides(table, run), *workers_given(overrides)], hosts, conclude)
         planned = ("parallel", "batch.size", "batch.global", "step.accumulate") if given.parallel.auto else ()
         planned += tuple(f"parallel.{key}" for key in chosen_settings(given, run))
         inherited = inherited_settings(name, overrides)
@@ -125,6 +129,8 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
         check_resume(recipe)
     else:
         recipe = with_host_workers(recipe, overrides, keep=HostRecord.read(run).hosts > 1)
+    restore_tokenizer(run, recipe)
+    rewind_if_extended(run, recipe)
     return _start_training(recipe, run, hosts, conclude, resuming=True, changes=changes)
 
 

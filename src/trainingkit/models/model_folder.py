@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import sys
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from typing import Any
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError
+from trainingkit.core.files import cache_folder, write_atomic
 from trainingkit.core.textfile import LFS_REMEDY, is_lfs_pointer_file
 from trainingkit.core.units import format_bytes, format_names
 
@@ -72,6 +74,23 @@ def model_folder(path: Path, revision: str | None = None) -> Path:
         if is_adapter
         else "Check the path.",
     )
+
+
+def config_folder(text: str) -> Path:
+    """Return a model folder in the cache that holds only a config.json with this text."""
+    folder = cache_folder("configs") / hashlib.sha256(text.encode()).hexdigest()[:32]
+    try:
+        if not (folder / "config.json").is_file():
+            folder.mkdir(parents=True, exist_ok=True)
+            write_atomic(folder / "config.json", text)
+    except OSError as error:
+        raise ModelError(
+            f"The model's configuration cannot be cached: {error.strerror}.",
+            field="model.config",
+            found=str(folder),
+            next_step="Set XDG_CACHE_HOME to a writable folder.",
+        ) from error
+    return folder.absolute()
 
 
 def read_config(folder: Path) -> Any:

@@ -38,6 +38,10 @@ class ScheduleSection(Section):
         """Return the number of warm-up updates in a run of `total` updates."""
         return self.warmup_steps if self.warmup_share is None else math.ceil(round(self.warmup_share * total, 6))
 
+    def decay_start(self, total: int) -> int | None:
+        """Return the number of updates before the final decay, if the schedule holds its peak rate until then."""
+        return None
+
     def factor(self, update: int, total: int) -> float:
         """Return the learning rate multiplier for the zero-based step `update` of `total`, without side effects."""
         raise NotImplementedError(type(self).__name__)

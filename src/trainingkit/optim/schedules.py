@@ -61,11 +61,15 @@ class WSDSection(ScheduleSection):
     decay: Shape = Field(default="sqrt", description="shape of the decay: steep at first, or linear")
     final: float = Field(default=0.1, ge=0, le=1, description="final learning rate as a fraction of the peak")
 
+    def decay_start(self, total: int) -> int:
+        """Return the number of updates before the decay."""
+        return max(self.warmup(total), total - round(self.decay_share * total))
+
     def factor(self, update: int, total: int) -> float:
         """Return a multiplier that rises to 1, holds, and reaches `final` just after the last step."""
         warmup = self.warmup(total)
         if update < warmup:
             return (update + 1) / warmup
-        begin = max(warmup, total - round(self.decay_share * total))
+        begin = self.decay_start(total)
         done = min(1.0, max(0, update - begin) / max(1, total - begin))
         return self.final + (1 - self.final) * DECAY_CURVES[self.decay](done)

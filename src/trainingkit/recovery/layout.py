@@ -184,7 +184,13 @@ def manifest_problem(path: Path, snapshot: Manifest) -> str | None:
 
 
 def prune(
-    folder: Path, *, keep: int, just_written: int, distrusted: Collection[Path] = (), best: Sequence[int] = ()
+    folder: Path,
+    *,
+    keep: int,
+    just_written: int,
+    distrusted: Collection[Path] = (),
+    best: Sequence[int] = (),
+    stable: int = 0,
 ) -> dict[Path, str]:
     """Delete the snapshots that are no longer needed, and return the reason for each deleted folder.
 
@@ -193,25 +199,33 @@ def prune(
 
     The snapshot of step `just_written` has just been verified, so it counts as intact and is kept regardless of `keep`.
     For the others, only the manifest, file names and sizes are checked, to avoid rereading them at every save. Folders
-    in `distrusted` have failed a full verification. The first intact snapshot among the steps in `best` is also kept.
+    in `distrusted` have failed a full verification. The first intact snapshot among the steps in `best` is also kept,
+    and so is the newest one up to the step `stable`.
 
     Raises:
         OSError: If a folder cannot be removed.
     """
     removed: dict[Path, str] = {}
-    for entry, reason in _find_unneeded_folders(list_snapshot_folders(folder), keep, just_written, distrusted, best):
+    entries = list_snapshot_folders(folder)
+    for entry, reason in _find_unneeded_folders(entries, keep, just_written, distrusted, best, stable):
         remove(folder, entry.step, entry.path)
         removed[entry.path] = reason
     return removed
 
 
 def _find_unneeded_folders(
-    entries: list[SnapshotFolder], keep: int, just_written: int, distrusted: Collection[Path], best: Sequence[int]
+    entries: list[SnapshotFolder],
+    keep: int,
+    just_written: int,
+    distrusted: Collection[Path],
+    best: Sequence[int],
+    stable: int,
 ) -> Iterator[tuple[SnapshotFolder, str]]:
     faults = {entry: _find_problem(entry, just_written, distrusted) for entry in entries}
     intact_steps = sorted({entry.step for entry, fault in faults.items() if fault is None}, reverse=True)
     best_step = next((step for step in best if step in intact_steps), just_written)
-    steps_to_keep = {*intact_steps[:keep], just_written, best_step}
+    stable_step = next((step for step in intact_steps if 0 < step <= stable), just_written)
+    steps_to_keep = {*intact_steps[:keep], just_written, best_step, stable_step}
     seen: set[int] = set()
     for entry, fault in faults.items():
         if fault is not None:

@@ -111,6 +111,7 @@ class Snapshots:
         memory: Path | None = None,
         frozen: Collection[str] = (),
         best_steps: Sequence[int] = (),
+        stable_step: int = 0,
         dtypes: Mapping[str, torch.dtype] | None = None,
         staging_bytes: float = math.inf,
     ) -> float:
@@ -127,6 +128,7 @@ class Snapshots:
             frozen: Names of tensors that are not expected to change (`FrozenTensors`). They are written without
                 a copy, so the first save that includes them waits for the disk.
             best_steps: Steps ordered by validation loss, best first. Retention keeps the first one that is on disk.
+            stable_step: Retention also keeps the newest snapshot up to this step.
             dtypes: The dtype to store a tensor in, if not its own.
             staging_bytes: Limit of the host memory for copies. Files that exceed it are written before this returns.
 
@@ -150,7 +152,7 @@ class Snapshots:
             unchanged = self._find_unchanged_tensors({name: tensors[name] for name in frozen if owner_of(name) is None})
             changing = {name: tensor for name, tensor in tensors.items() if name not in unchanged.tensors}
             streams = {name: TensorStream.from_tensor(t, (dtypes or {}).get(name)) for name, t in changing.items()}
-            content = SnapshotContent(step, streams, texts, unchanged, best_steps)
+            content = SnapshotContent(step, streams, texts, unchanged, best_steps, stable_step=stable_step)
         except Exception as problem:  # The other ranks wait for an answer, so it is raised on all of them.
             content = SnapshotContent(step, problem=problem)
         target, writes_frozen = self._target, False

@@ -74,6 +74,7 @@ class SnapshotContent:
         best_steps: Steps ordered by validation loss, best first. Retention keeps the first one that is on disk.
         problem: Why this rank cannot contribute. The save then fails on all ranks before anything is written.
         live: The files that are written directly from the training tensors, so training must wait for them.
+        stable_step: Retention also keeps the newest snapshot up to this step.
     """
 
     step: int
@@ -83,6 +84,7 @@ class SnapshotContent:
     best_steps: Sequence[int] = ()
     problem: Exception | None = None
     live: LiveFiles = field(default_factory=LiveFiles)
+    stable_step: int = 0
 
 
 @dataclass(frozen=True)
@@ -312,6 +314,7 @@ def _prune(target: SnapshotTarget, content: SnapshotContent) -> None:
             just_written=content.step,
             distrusted=target.distrusted,
             best=content.best_steps,
+            stable=content.stable_step,
         )
         for path, reason in removed.items():
             LOG.info("removed %s: %s", path.name, reason)

@@ -10,7 +10,6 @@ import contextlib
 import multiprocessing
 import os
 import signal
-import sys
 import threading
 import time
 import warnings
@@ -29,6 +28,7 @@ import numpy as np
 from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.datainfo import OUTDATED_ROWS
 from trainingkit.core.errors import DataError
+from trainingkit.core.status import with_progress
 from trainingkit.data.dataset_files import HEAD_ROWS, DatasetFiles, cell
 from trainingkit.data.fields import UnusedFieldReport, is_blank, selected_paths, unused_fields
 from trainingkit.data.files import DataFile, files_cache_key
@@ -59,7 +59,6 @@ BATCH_ROWS = 64
 CHARS_PER_TOKEN = 6
 """More than in most text. It only decides when the tokens of a text are counted."""
 BATCH_CHARS = 1 << 20
-PROGRESS_EVERY_S = 3.0
 NO_QUESTION = "a blank question"
 
 
@@ -303,20 +302,6 @@ def tokenize_prefixes(tokenizer: Any, texts: list[str], seq_len: int) -> list[An
             length *= 2
             encodings[index] = backend.encode(text[:length], add_special_tokens=False)
     return encodings
-
-
-def with_progress(items: Iterable[T], describe: Callable[[int], str]) -> Iterator[T]:
-    """Yield the items, and print `describe(items done)` to stderr every few seconds."""
-    in_place, shown = sys.stderr.isatty(), False
-    due_s = time.monotonic() + PROGRESS_EVERY_S
-    for done, item in enumerate(items, start=1):
-        yield item
-        if time.monotonic() >= due_s:
-            line = f"Tokenizing: {describe(done)}"
-            sys.stderr.write(f"\r{line}\x1b[K" if in_place else f"{line}\n")
-            due_s, shown = time.monotonic() + PROGRESS_EVERY_S * (0.1 if in_place else 5), True
-    if shown and in_place:
-        sys.stderr.write("\r\x1b[K")
 
 
 def _batched(rows: Iterable[Row]) -> Iterator[list[Row]]:

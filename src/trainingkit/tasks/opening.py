@@ -18,11 +18,13 @@ from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
 from trainingkit.data.fields import selected_paths
 from trainingkit.data.registry import DataSection
 from trainingkit.data.sources.auto import AutoData
+from trainingkit.data.sources.corpus import CorpusData
 from trainingkit.data.sources.hf import HfData
 from trainingkit.data.sources.images import ImagesData
 from trainingkit.data.sources.stdlib import StdlibData
 from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
+from trainingkit.data.text.tokenizer import find_separator, load_tokenizer
 from trainingkit.models import ModelSection
 from trainingkit.tasks.control_tokens import describe_control_tokens
 from trainingkit.tasks.encoding import encode_tables
@@ -56,12 +58,18 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
     if section.preprocessing == "plain" or (isinstance(section, TextData) and (section.raw or section.legacy_tables)):
         return _open_without_preprocessor(section)
     model = _find_pretrained(section, model_section)
+    if isinstance(section, CorpusData):
+        return _open_pretraining_corpus(section, model, pretrained=model_section.is_pretrained())
     from_scratch = getattr(model_section, "from_scratch", False)
     has_text_or_images = isinstance(section, (AutoData, TextData, StdlibData, TokensData, ImagesData, HfData))
     if not has_text_or_images or getattr(section, "input_ids_column", None):
         return _open_user_samples(section, model, pretrained=not from_scratch, fixed_length=fixed_length)
     if model is None:
         return _open_without_preprocessor(section)
+    return _open_for_model(section, model, from_scratch=from_scratch, fixed_length=fixed_length)
+
+
+def _open_for_model(section: DataSection, model: Pretrained, *, from_scratch: bool, fixed_length: bool) -> Corpus:
     if isinstance(section, AutoData):
         needs_tokenizer = model.family != "vision" and model.vocab_size > BYTE_MODEL_VOCAB and not from_scratch
         if model.has_preprocessor or section.tokenizer or (needs_tokenizer and section.files().layout != "tokens"):
@@ -72,6 +80,28 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
         return corpus.with_warnings(*(f"data.{key} also needs data.kind = 'auto'." for key in advised))
     corpus = _open_without_preprocessor(section)
     return corpus.with_warnings(*_model_mismatch_warnings(corpus, model, from_scratch))
+
+
+def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, pretrained: bool) -> Corpus:
+    """Open text that brings its own tokenizer, which the run saves for `export` and `chat`."""
+    if model is not None and (model.family != "decoder" or (pretrained and section.tokenizer is None)):
+        raise ConfigError(
+            "Pretraining requires a causal language model with random weights.",
+            field="model",
+            found=f"{'pretrained ' * pretrained}{model.config.model_type} ({model.family})",
+            next_step="Use --size or the configuration of a decoder, or use the finetune recipe.",
+        )
+    corpus, path = section.open(), section.tokenizer_path()
+    if path.is_dir() and (path / "tokenizer_config.json").is_file():
+        tokenizer = Pretrained(path, path).tokenizer
+    else:
+        from transformers import PreTrainedTokenizerFast
+
+        tokenizer = PreTrainedTokenizerFast(tokenizer_object=load_tokenizer(path))
+    if tokenizer.eos_token is None:
+        tokenizer.eos_token = find_separator(load_tokenizer(path), path, None)[0]
+    corpus = corpus.with_info(objective="causal_lm", model_class="AutoModelForCausalLM", is_chat=False)
+    return dataclasses.replace(corpus, preprocessor=tokenizer)
 
 
 def _find_pretrained(section: DataSection, model_section: ModelSection) -> Pretrained | None:

@@ -12,6 +12,7 @@ import numpy as np
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
+from trainingkit.core.status import with_progress
 from trainingkit.core.units import format_bytes
 from trainingkit.data import fields
 from trainingkit.data.contract import Corpus, Padding, Sample
@@ -159,7 +160,7 @@ def _encode_spans(data: TaskInput, spans: Sequence[Span]) -> encoding.CachedSpli
         tokenizer = data.model.tokenizer
         sizes = {"done": 0, "total": span_bytes(spans)}
         batches = tokenize_spans(spans, partial(_tokenize, tokenizer), _separator(tokenizer))
-        for batch in encoding.with_progress(batches, lambda _: " of ".join(map(format_bytes, sizes.values()))):
+        for batch in with_progress(batches, lambda _: " of ".join(map(format_bytes, sizes.values()))):
             sizes["done"] += sum(piece.n_bytes for piece, _ in batch)
             results = [_text_row(piece.text, ids) for piece, ids in batch]
             try:

@@ -188,18 +188,23 @@ class _SplitWriter:
 
     def notes(self) -> tuple[str, ...]:
         """Describe any invalid bytes and unknown tokens."""
-        notes: list[str] = []
-        if self._replaced:
-            is_notable = self._replaced > WARNING_FRACTION * self._done_bytes
-            cause = f" ({self._replaced / self._done_bytes:.0%} of all: save the files as UTF-8)" if is_notable else ""
-            notes.append(f"{self._replaced} bytes of invalid UTF-8 became U+FFFD{cause}.")
-        if self._unknown > WARNING_FRACTION * self._tokens:
-            share = self._unknown / self._tokens
-            notes.append(
-                f"{share:.0%} of the tokens are unknown to this tokenizer: it was made for other text. "
-                "Use another one, or --train-bpe."
-            )
-        return tuple(notes)
+        return tokenization_notes(self._done_bytes, self._replaced, self._tokens, self._unknown)
+
+
+def tokenization_notes(text_bytes: int, replaced: int, tokens: int, unknown: int) -> tuple[str, ...]:
+    """Describe the `replaced` bytes of invalid UTF-8 and the `unknown` tokens, with their likely cause."""
+    notes: list[str] = []
+    if replaced:
+        is_notable = replaced > WARNING_FRACTION * text_bytes
+        cause = f" ({replaced / text_bytes:.0%} of all: save the files as UTF-8)" if is_notable else ""
+        notes.append(f"{replaced} bytes of invalid UTF-8 became U+FFFD{cause}.")
+    if unknown > WARNING_FRACTION * tokens:
+        share = unknown / tokens
+        notes.append(
+            f"{share:.0%} of the tokens are unknown to this tokenizer: it was made for other text. "
+            "Use another one, or --train-bpe."
+        )
+    return tuple(notes)
 
 
 def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Progress) -> tuple[Any, tuple[str, ...]]:

@@ -18,6 +18,7 @@ from uuid import uuid4
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder
+from trainingkit.core.status import with_progress
 from trainingkit.core.textfile import (
     LFS_REMEDY,
     SAMPLE_BYTES,
@@ -26,6 +27,7 @@ from trainingkit.core.textfile import (
     is_mostly_utf8,
     likely_encoding,
 )
+from trainingkit.core.units import format_bytes
 from trainingkit.data import legacy_tables
 from trainingkit.data.files import (
     READ_ERRORS,
@@ -86,10 +88,28 @@ def text_files(
         DataError: If nothing is there, or most of it cannot be read as text.
     """
     files, notes = find_files(path, field=field)
+    converted, table_notes, warnings = convert_files(
+        files, path, column, field=field, column_field=column_field, legacy=legacy, preparation=preparation
+    )
+    return converted, (*table_notes, *notes), warnings
+
+
+def convert_files(
+    files: Sequence[DataFile],
+    path: str,
+    column: str | None,
+    *,
+    field: str,
+    column_field: str,
+    legacy: bool = False,
+    preparation: int = CURRENT_PREPARATION,
+) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
+    """Convert some of the files at `path`. The other arguments and the result are those of `text_files`."""
     converter = _Converter(
         column, column_field, source_tree=_is_mostly_plain(files), legacy=legacy, preparation=preparation
     )
-    results = [converter.convert(file) for file in files]
+    shown = with_progress(files, lambda done: f"{done:,} of {len(files):,} files", label="Reading")
+    results = [converter.convert(file) for file in shown]
     converted = [each for each in results if isinstance(each, DataFile) and each.n_bytes]
     skipped = [each for each in results if isinstance(each, SkippedFile)]
     unread = [each for each in skipped if each.may_hold_text]
@@ -100,7 +120,7 @@ def text_files(
         warnings.append(f"Tables were read without checks (data.legacy_tables): {_list_names(converter.legacy_names)}")
     if converter.plain_json:
         warnings.append(f"JSON files that hold no rows were read as plain text: {_list_names(converter.plain_json)}")
-    return converted, (*table_notes, *notes), (*_describe_skipped(skipped), *warnings)
+    return converted, tuple(table_notes), (*_describe_skipped(skipped), *warnings)
 
 
 class _Converter:
@@ -254,7 +274,7 @@ def _write_cache(target: Path, parts: Iterable[str]) -> None:
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
         with open(temporary, "w", encoding="utf-8", errors="replace", newline="") as out:
-            out.writelines(parts)
+            out.writelines(with_progress(parts, lambda _: format_bytes(out.tell()), label="Extracting text"))
         temporary.replace(target)
     except OSError as error:
         if error.errno in WRITE_ERRORS:

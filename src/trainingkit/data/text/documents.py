@@ -62,13 +62,18 @@ def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span]
     """Split into training and validation spans: by file with 20 or more files, else at a line near the end."""
     if len(files) >= MIN_FILES_TO_SPLIT:
         return split_by_name(whole_files(files), [file.name for file in files], share)
+    return split_tail(files, share)
+
+
+def split_tail(files: Sequence[DataFile], share: float) -> tuple[list[Span], list[Span]]:
+    """Hold out the last `share` of the concatenated files, from the start of a line or a table row."""
     border = total_bytes(files) - round(total_bytes(files) * share)
     train: list[Span] = []
     validation: list[Span] = []
     begin = 0
     for file in files:
         cut = min(max(border - begin, 0), file.n_bytes)
-        cut = _next_line_start(file, cut) if 0 < cut < file.n_bytes else cut
+        cut = next_line_start(file, cut) if 0 < cut < file.n_bytes else cut
         at_nul = file.rows and 0 < cut < file.n_bytes and _is_row_end(file, cut)  # this NUL belongs to neither split
         train += [Span(file, 0, cut - at_nul)] if cut else []
         validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
@@ -143,7 +148,7 @@ def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
             field="INPUT",
             found=str(span.file.path),
             expected=f"a readable file of {span.file.n_bytes} bytes",
-            next_step="Check the file, remove the half-built folder, and build again.",
+            next_step="Check the file, remove any half-built folder, and repeat the command.",
         ) from error
 
 
@@ -153,7 +158,7 @@ def _is_row_end(file: DataFile, offset: int) -> bool:
         return handle.read(1) == b"\0"
 
 
-def _next_line_start(file: DataFile, offset: int) -> int:
+def next_line_start(file: DataFile, offset: int) -> int:
     """Return the next line start from `offset`, or the next character boundary if no line ends nearby."""
     with open(file.path, "rb") as handle:
         handle.seek(offset)

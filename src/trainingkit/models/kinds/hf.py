@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-from pydantic import Field, PrivateAttr
+from pydantic import Field, PrivateAttr, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from trainingkit.compat.modules import parameter_table
 from trainingkit.compat.transformers import set_attention_implementation
@@ -29,6 +29,7 @@ from trainingkit.models.masking import MaskInputs
 from trainingkit.models.model_folder import (
     bitsandbytes_format,
     check_weight_file,
+    config_folder,
     download_absent_shards,
     has_weights,
     mask_token,
@@ -54,6 +55,7 @@ class HfSection(ModelSection):
     OLDER_DEFAULTS: ClassVar = {"whole_checkpoint": False}
 
     path: Path = Field(strict=False, description="folder with config.json, or a Hub name (OWNER/NAME)")
+    config: str | None = Field(default=None, description="the text of a config.json, in place of `path`")
     revision: str | None = Field(default=None, description="Hub branch, tag or commit; a run records the commit")
     architecture: str | None = Field(default=None, description="transformers class, for example BertForMaskedLM")
     from_scratch: bool = Field(default=False, description="ignore the pretrained weights and initialize randomly")
@@ -68,6 +70,19 @@ class HfSection(ModelSection):
         description="for text data, load a vision-language model with its own class and train only its language model",
     )
     _omits_weights: bool = PrivateAttr(default=False)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _locate_config(cls, values: Any) -> Any:
+        if not isinstance(values, dict) or not isinstance(values.get("config"), str):
+            return values
+        if "path" in values:
+            raise ValueError("either model.path (--model) or model.config, which this recipe already has")
+        return values | {"path": str(config_folder(values["config"]))}
+
+    @model_serializer(mode="wrap")
+    def _omit_cached_path(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return {key: value for key, value in dump(self).items() if key != "path" or self.config is None}
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:

@@ -84,6 +84,9 @@ class Checkpointer:
         self._validation = ""  # identifies the validation samples, without which losses are not comparable
         if data and isinstance(config, Recipe):
             self._validation = f"{data.sha256}:{eval_limit(config, data, state.model) or 0}"
+        self._stable_step = 0  # the last step before the learning rate decays, if its snapshot is kept
+        if section.keep_stable and isinstance(config, Recipe) and config.run.steps:
+            self._stable_step = config.schedule_section().decay_start(config.run.steps) or 0
         self._session = session
         self._config = config
         self._model = state.local_model
@@ -143,7 +146,7 @@ class Checkpointer:
     def due(self, step: int, step_s: float, *, agreed: bool) -> bool:
         """Record the step time and return whether a snapshot is due. `agreed` means that some rank requested one."""
         self._schedule.after_step(step_s, writing=self._snapshots.writing)
-        return self._schedule.due(step, agreed=agreed)
+        return self._schedule.due(step, agreed=agreed) or 0 < step == self._stable_step
 
     def due_in_memory(self, step: int) -> bool:
         """Return whether an in-memory snapshot is due after this step."""
@@ -207,6 +210,7 @@ class Checkpointer:
             shared={PRETRAINED: self._pretrained, IMPROVEMENTS: self._improvements, VALIDATION: self._validation},
             frozen=list(self._select_frozen()),
             best_steps=[best for best, _ in self._improvements],
+            stable_step=self._stable_step,
             dtypes=dtypes,
             staging_bytes=0 if wait else self._staging_bytes,
         )

@@ -1,0 +1,266 @@
+"""Expand a recipe's `[pretrain]` table into ordinary settings, with the rules in `sizing`.
+
+A run stores and shares only the expanded recipe, so neither a resume nor a joining host applies the rules again.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic import Field, ValidationInfo, field_validator
+
+from trainingkit.config import sizing
+from trainingkit.config.schema import Recipe
+from trainingkit.core import hub, toml
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import ConfigError, DataError, ModelError
+from trainingkit.core.files import user_path
+from trainingkit.core.section import Section, check, choose
+from trainingkit.core.textfile import read_text
+from trainingkit.core.units import format_bytes, format_count, parse_count
+from trainingkit.data.sources.corpus import CorpusData
+from trainingkit.data.text.documents import span_bytes
+from trainingkit.data.text.token_cache import vocabulary_digest
+from trainingkit.data.text.token_folder import read_manifest
+from trainingkit.data.text.tokenizer import MIN_BPE_VOCAB, find_separator, load_tokenizer, vocabulary_size
+from trainingkit.models import MODELS
+from trainingkit.models.model_folder import model_folder
+
+EXAMPLE = "trainingkit train pretrain --data corpus/ --size 30M"
+LIMITS = {"size": (10**5, 10**11), "tokens": (10**3, 10**14)}
+MIN_DEFAULT_SIZE = 10**6
+BYTES_PER_TOKEN = 4
+"""The estimate for a corpus that has no tokenizer yet."""
+MIN_VALIDATION_TOKENS = 16
+EVALUATIONS, EVALUATED_SHARE = 4, 0.05
+"""A short run has this many evaluations, which together read this fraction of the number of training samples."""
+MAX_EVAL_INTERVAL = 500
+
+
+class PretrainSection(Section):
+    """The `[pretrain]` table, from which all settings that a recipe leaves open are derived."""
+
+    size: int | None = Field(default=None, description="parameters, such as '30M'; default: what the corpus supports")
+    tokens: int | None = Field(default=None, description="tokens to train on; default: 20 per parameter")
+
+    @field_validator("size", "tokens", mode="before")
+    @classmethod
+    def _parse_count(cls, value: object, info: ValidationInfo) -> int:
+        option, (low, high) = f"--{info.field_name}", LIMITS[str(info.field_name)]
+        count = parse_count(str(value), field=option)
+        if not low <= count <= high:
+            raise ConfigError(
+                f"`{option}` is out of range.",
+                field=option,
+                found=str(value),
+                expected=f"{format_count(low)} to {format_count(high)}",
+                next_step=f"Write the number with its unit, such as {option} 30M.",
+            )
+        return round(count)
+
+
+def without_pretrain(table: toml.Table) -> toml.Table:
+    """Return a recipe's other tables, for decisions that must be made before any data is read."""
+    return {key: value for key, value in table.items() if key != "pretrain"}
+
+
+def expand_pretrain(table: toml.Table) -> toml.Table:
+    """Replace `[pretrain]`, if present, with derived settings. The recipe's own settings take precedence.
+
+    This prepares the corpus, because the token budget depends on its length.
+
+    Raises:
+        ConfigError, DataError, ModelError: If a setting, the text or the model's configuration is invalid.
+    """
+    if "pretrain" not in table:
+        return table
+    own = without_pretrain(table)
+    given = check(Recipe, own, options=True)
+    target = _read_target(table["pretrain"], given)
+    model = dict(given.model)
+    path, revision, changes = model.pop("path", None), model.pop("revision", None), model.pop("config", {})
+    data: CorpusData = given.data_section()
+    if path is None:
+        size, data = _size_and_vocabulary(target.size, data)
+        config = {}
+    else:
+        size, (config, data) = 0, _read_model(str(path), revision, data)
+    data, token_settings = _prepare_tokenizer(data)
+    if path is None:
+        config = _derive_config(size, token_settings["vocab_size"], data, is_required=target.size is not None)
+    config = _with_tokens(config, token_settings) | changes
+    model["config"] = json.dumps(config)
+
+    pairs = data.model_copy(update={"seq_len": 2}).open().info
+    if path is None and not changes:
+        parameters = sizing.parameter_count(config)
+    else:
+        parameters = choose(MODELS, model | {"from_scratch": True}, field="model").parameter_count(pairs)
+    plan = _plan(given, target, config, parameters, 2 * pairs.train_samples, 2 * pairs.validation_samples)
+    own |= {"model": model, "data": given.data | data.model_dump(exclude_unset=True, exclude_none=True)}
+    expanded = toml.overlay(toml.overlay({"eval": _evaluation(plan)}, plan.tables()), own)
+    expanded["batch"]["global"] = plan.global_batch  # `batch.size` limits micro-batches, and leaves the budget alone.
+    return expanded
+
+
+def _read_target(values: object, given: Recipe) -> PretrainSection:
+    if not isinstance(values, Mapping) or (given.model.get("kind"), given.data.get("kind")) != ("hf", "corpus"):
+        raise ConfigError(
+            "`--size`, `--tokens` and the table [pretrain] need the model and data kinds of the pretrain recipe.",
+            field="pretrain",
+            next_step=f'Add extends = "pretrain" to your recipe, or run: {EXAMPLE}',
+        )
+    target = check(PretrainSection, values, field="pretrain")
+    if "path" not in given.data:
+        raise ConfigError("No data was given.", field="data.path", next_step=f"Pass --data, for example: {EXAMPLE}")
+    if not isinstance(given.model.get("config", {}), dict):
+        advice = "Pass a whole configuration as --model, or set single values: --set model.config.num_hidden_layers=8"
+        raise ConfigError("`model.config` must be a table here.", field="model.config", next_step=advice)
+    conflicts = {
+        ("--size", "--model"): target.size and "path" in given.model,
+        ("--tokens", "run.steps"): target.tokens and given.run.steps,
+        ("--tokens", "run.epochs"): target.tokens and given.run.epochs,
+        ("--tokenizer", "data.vocab_size"): "tokenizer" in given.data and "vocab_size" in given.data,
+    }
+    for (option, other), is_conflict in conflicts.items():
+        if is_conflict:
+            problem = f"`{option}` cannot be combined with `{other}`."
+            raise ConfigError(problem, field=option, next_step="Remove one of them.")
+    return target
+
+
+def _size_and_vocabulary(size: int | None, data: CorpusData) -> tuple[int, CorpusData]:
+    tokens = data.token_folder()
+    text_bytes = (
+        read_manifest(user_path(tokens.path)).train.text_bytes if tokens else span_bytes(data.read_text().train)
+    )
+    size = size or max(MIN_DEFAULT_SIZE, text_bytes // BYTES_PER_TOKEN // sizing.TOKENS_PER_PARAMETER)
+    if "vocab_size" not in data.model_fields_set:
+        data = data.model_copy(update={"vocab_size": sizing.vocab_size_for(size, text_bytes)})
+    return size, data
+
+
+def _read_model(name: str, revision: str | None, data: CorpusData) -> tuple[dict[str, Any], CorpusData]:
+    """Return the configuration that `--model` names, and the data settings with its tokenizer or vocabulary size."""
+    file = user_path(name)
+    is_file = file.suffix.lower() == ".json" and file.is_file()
+    file = file if is_file else model_folder(file, revision) / "config.json"
+    try:
+        config = json.loads(read_text(file, field="--model", max_bytes=1 << 16))
+        if not isinstance(config, dict) or "model_type" not in config:
+            raise ValueError("it has no model_type")
+    except (OSError, ValueError, RecursionError) as error:
+        raise ModelError(
+            f"The model's configuration cannot be used: {error}.",
+            field="--model",
+            found=str(file),
+            next_step="Pass the config.json of a transformers model, or use --size instead.",
+        ) from error
+    if not ({"tokenizer", "vocab_size"} & data.model_fields_set or data.token_folder()):
+        if not is_file and hub.matching_files(file.parent, ["tokenizer.json", "tokenizer.model", "vocab.json"]):
+            data = data.model_copy(update={"tokenizer": name, "tokenizer_revision": revision})
+        elif isinstance(entries := config.get("vocab_size"), int):
+            data = data.model_copy(update={"vocab_size": min(max(entries, MIN_BPE_VOCAB), 1 << 20)})
+    about_weights = ("quantization_config", "dtype", "torch_dtype", "_name_or_path", "auto_map")
+    return {key: value for key, value in config.items() if key not in about_weights}, data
+
+
+def _prepare_tokenizer(data: CorpusData) -> tuple[CorpusData, dict[str, Any]]:
+    """Return the data settings with their tokenizer pinned, and the tokenizer's entries for config.json."""
+    data = data.pinned()
+    path = data.tokenizer_path()
+    tokenizer = load_tokenizer(path)
+    tokens = data.token_folder()
+    end = read_manifest(path.parent).separator_id if tokens else find_separator(tokenizer, path, None)[1]
+    entries = vocabulary_size(tokenizer)
+    update: dict[str, Any] = {"vocab_digest": vocabulary_digest(tokenizer)}
+    if tokens or data.tokenizer:
+        update["vocab_size"] = max(entries, MIN_BPE_VOCAB)
+    settings = {"vocab_size": entries, "bos_token_id": end, "eos_token_id": end, "pad_token_id": None}
+    return data.model_copy(update=update), settings
+
+
+def _with_tokens(config: dict[str, Any], settings: dict[str, Any]) -> dict[str, Any]:
+    """Add the tokenizer's settings to a configuration. An embedding that is already large enough keeps its size."""
+    if isinstance(config.get("text_config"), dict):
+        return config | {"text_config": _with_tokens(config["text_config"], settings)}
+    rows = config.get("vocab_size")
+    return config | settings | {"vocab_size": max(settings["vocab_size"], rows if isinstance(rows, int) else 0)}
+
+
+def _derive_config(size: int, vocab_size: int, data: CorpusData, *, is_required: bool) -> dict[str, Any]:
+    config = sizing.model_config(size, vocab_size)
+    if is_required and (smallest := sizing.parameter_count(config)) > 1.25 * size:
+        raise ConfigError(
+            "`--size` is too small for the vocabulary.",
+            field="--size",
+            found=f"{format_count(size)} parameters and {vocab_size:,} tokens",
+            next_step=f"Use at least --size {math.ceil(smallest / 1e6)}M, or a smaller tokenizer.",
+        )
+    return config | {"max_position_embeddings": max(config["max_position_embeddings"], data.seq_len)}
+
+
+def _plan(
+    given: Recipe, target: PretrainSection, config: dict[str, Any], parameters: int, train: int, validation: int
+) -> sizing.TrainingPlan:
+    """Plan the run around the settings that are given. `train` and `validation` count the tokens of the splits."""
+    if min(train, validation) < MIN_VALIDATION_TOKENS:
+        found = f"{train} training and {validation} validation tokens"
+        raise DataError(
+            "There is too little text to pretrain on.", field="data.path", found=found, next_step="Add text."
+        )
+    tokens = target.tokens or round((given.run.epochs or 0) * train) or sizing.token_budget(parameters, train)
+    if "seq_len" in given.data:
+        seq_len = given.data_section().seq_len
+    else:
+        longest = 1 << (min(train, validation).bit_length() - 1)
+        seq_len = min(sizing.plan_training(config, parameters, tokens).seq_len, longest)
+    plan = sizing.plan_training(config, parameters, tokens, seq_len, given.batch.global_size)
+    if given.run.steps is None:
+        return plan
+    tokens = given.run.steps * plan.global_batch * seq_len
+    return sizing.plan_training(config, parameters, tokens, seq_len, plan.global_batch)
+
+
+def _evaluation(plan: sizing.TrainingPlan) -> dict[str, int]:
+    every = min(max(math.ceil(plan.steps / EVALUATIONS), 10), MAX_EVAL_INTERVAL)
+    return {"every": every, "samples": min(max(round(EVALUATED_SHARE * every * plan.global_batch), 64), 2048)}
+
+
+def describe_pretraining(recipe: Recipe, info: DataInfo, parameters: int | None) -> tuple[list[str], list[str]]:
+    """Return the lines that summarize a pretraining run and its warnings, or nothing for any other run."""
+    if not (recipe.data.get("kind") == "corpus" and "config" in recipe.model and parameters and info.seq_len):
+        return [], []
+    config = json.loads(recipe.model["config"])
+    labels = {"num_hidden_layers": "{} layers", "hidden_size": "width {}", "num_attention_heads": "{} heads"}
+    shape = "".join(f", {label.format(config[key])}" for key, label in labels.items() if key in config)
+    steps, batch = recipe.total_steps(info, recipe.workers), recipe.samples_per_step(recipe.workers)
+    tokens, corpus = steps * batch * info.seq_len, info.train_samples * info.seq_len
+    optimizer, schedule = recipe.optimizer_section().model_dump(), recipe.schedule_section()
+    rates = ", ".join(f"{key} {value:.3g}" for key, value in optimizer.items() if key.endswith("lr") and value)
+    decay = schedule.decay_start(steps)
+    lines = [
+        f"Model:      {config.get('model_type')} with {format_count(parameters)} parameters{shape}; random weights",
+        f"Budget:     {format_count(tokens)} tokens, {tokens / parameters:.3g} per parameter, "
+        f"{tokens / corpus:.3g} epochs",
+        f"Batch:      {steps:,} steps of {batch:,} sequences (batch.global) with {info.seq_len:,} tokens",
+        f"Optimizer:  {recipe.optimizer['kind']}, {rates}",
+        f"Schedule:   {recipe.schedule['kind']}, {schedule.warmup(steps):,} warm-up steps"
+        + (f", decay after step {decay:,}" if decay else ""),
+    ]
+    warnings = []
+    needed = sizing.TOKENS_PER_PARAMETER * parameters / sizing.MAX_EPOCHS
+    if corpus < 0.9 * needed:
+        suitable = float(f"{parameters * corpus / needed:.2g}")
+        smaller = f", or use --size {format_count(suitable).replace(' ', '')}" if suitable >= LIMITS["size"][0] else ""
+        warnings.append(
+            f"The corpus is too small for {format_count(parameters)} parameters: it has {format_count(corpus)} tokens, "
+            f"and this size needs {format_count(needed)} (about {format_bytes(needed * (info.bytes_per_token or 1))}). "
+            f"Add text{smaller}."
+        )
+    if tokens > 1.1 * sizing.MAX_EPOCHS * corpus:
+        warnings.append(f"The run repeats the corpus {tokens / corpus:.3g} times, so the model may memorize it.")
+    return lines, warnings

@@ -1,0 +1,117 @@
+"""Resume and extend a pretraining run: its token budget, its tokenizer, and the return to before its decay phase.
+
+A model that has been through the decay is a worse start for further training than the one from before it (Haegele et
+al., "Scaling Laws and Compute-Optimal Training Beyond Fixed Training Durations", 2024).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+
+from trainingkit.cluster.channel import printable
+from trainingkit.cluster.rank import find_place
+from trainingkit.config.local_settings import as_overrides, covered_by, flatten
+from trainingkit.config.pretrain import PretrainSection
+from trainingkit.config.recipe import Recipe, load_run_recipe
+from trainingkit.core import toml
+from trainingkit.core.errors import ConfigError, DataError
+from trainingkit.core.files import short_path
+from trainingkit.core.folderlock import RELEASE_WAIT_S
+from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.section import check
+from trainingkit.core.units import format_count
+from trainingkit.data.text.token_cache import store_tokenizer, stored_tokenizer
+from trainingkit.data.text.tokenizer import load_tokenizer
+from trainingkit.launch.host_record import HostRecord
+from trainingkit.recovery.journal.rollback import roll_back
+from trainingkit.recovery.layout import find, published_paths, step_of
+from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER, open_data, saved_data_info
+
+
+def token_overrides(run: RunFolder, tokens: object) -> list[str]:
+    """Translate `--tokens`, the new total of a stored run, into an override of its steps."""
+    if tokens is None:
+        return []
+    total, per_step = check(PretrainSection, {"tokens": tokens}).tokens, _tokens_per_step(toml.read(run.recipe))
+    if not total or not per_step:
+        advice = "Use --set run.steps=N instead."
+        raise ConfigError("`--tokens` needs a pretraining run with batch.global.", field="--tokens", next_step=advice)
+    steps, done = max(1, total // per_step), _newest_step(run)
+    if steps < done:
+        raise ConfigError(
+            "The run has already trained on more tokens than `--tokens`.",
+            field="--tokens",
+            found=format_count(total),
+            expected=f"a total above {format_count(done * per_step)}",
+            next_step="Count the tokens so far as well.",
+        )
+    return [f"run.steps={steps}"]
+
+
+def repeated_overrides(table: toml.Table, run: RunFolder) -> list[str]:
+    """Return the overrides for `train pretrain --resume`: the given settings, with nothing derived again."""
+    kept = ("pretrain", "name", "run.folder", "workers", "model.path", "model.config")
+    settings = {k: v for k, v in flatten(table).items() if not covered_by(k, kept) and not k.endswith("revision")}
+    if batch := toml.read(run.recipe).get("batch", {}).get("global"):
+        settings.setdefault("batch.global", batch)
+    if find_place().local_rank == 0:
+        print_line("Note: The resumed run keeps its model and its derived settings, regardless of --size or --model.")
+    return [*as_overrides(settings), *token_overrides(run, flatten(table).get("pretrain.tokens"))]
+
+
+def extension_command(run: RunFolder) -> str | None:
+    """Return the command that trains a finished pretraining run on twice as many tokens, or None for other runs."""
+    table = toml.read(run.recipe) if run.recipe.is_file() else {}
+    if not (tokens := _newest_step(run) * _tokens_per_step(table)):
+        return None
+    options = ["--tokens", format_count(2 * tokens).replace(" ", ""), *HostRecord.read(run).resume_options]
+    return shlex.join(["trainingkit", "resume", short_path(run.root), *options])
+
+
+def restore_tokenizer(run: RunFolder, recipe: Recipe) -> None:
+    """Put a run's trained tokenizer back into the cache, since training it again needs exactly the same text."""
+    digest = recipe.data.get("vocab_digest")
+    if digest and not recipe.data.get("tokenizer") and not stored_tokenizer(digest).is_dir():
+        with contextlib.suppress(DataError):
+            store_tokenizer(load_tokenizer(run.root / PREPROCESSING_FOLDER))
+
+
+def rewind_if_extended(run: RunFolder, recipe: Recipe) -> None:
+    """Roll back to the snapshot from before the decay phase if `recipe` makes the stored run longer.
+
+    Other hosts repeat the rollback when they join.
+    """
+    if not recipe.snapshot.keep_stable or (info := saved_data_info(run)) is None:
+        return
+    stored = load_run_recipe(run)
+    before, after = (each.total_steps(info, each.workers) for each in (stored, recipe))
+    start = stored.schedule_section().decay_start(before)
+    if start is None or after <= before or _newest_step(run) <= start:
+        return
+    step = max((each.step for each in find(run.snapshots) if each.problem is None and each.step <= start), default=0)
+    if not step:
+        print_line("Note: This host has no snapshot from before the decay phase, so the run continues from its newest.")
+        return
+    if not find_place().alone:
+        raise ConfigError(
+            "Under torchrun or srun, a run must be rolled back before it is extended.",
+            field="run.steps",
+            next_step=f"First run: trainingkit recover {shlex.quote(short_path(run.root))} --to-step {step}",
+        )
+    open_data(recipe)  # Missing data must leave the finished run as it is.
+    with run.locked(wait_s=RELEASE_WAIT_S):
+        aside = roll_back(run, step).aside
+    print_line(f"Extending the run from step {step}, before its decay phase, to step {after}.")
+    if aside is not None:
+        print_line(printable(f"The later snapshots were moved to {short_path(aside)}."))
+
+
+def _tokens_per_step(table: toml.Table) -> int:
+    data = table.get("data", {})
+    return table["batch"].get("global", 0) * data["seq_len"] if data.get("kind") == "corpus" else 0
+
+
+def _newest_step(run: RunFolder) -> int:
+    return max((step_of(path) or 0 for path in published_paths(run.snapshots)), default=0)
