@@ -24,6 +24,7 @@ from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, dis
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.stage_planning import SCHEDULES
+from trainingkit.parallel.tied_rows import can_lend_rows
 from trainingkit.planner.schedule import trained_schedules
 from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.trainer.balance.deal import CostModel
@@ -90,7 +91,8 @@ class StageMemory:
             {each for name in names for each in model.get_submodule(name).parameters()}
             for names in (outline.before, outline.after)
         )
-        if getattr(section, "tied_rows", False) and degrees.shard * degrees.tensor == 1:
+        may_lend = section.tied_rows and recipe.model["kind"] != "python" and degrees.shard * degrees.tensor == 1
+        if may_lend and can_lend_rows(model, outline):
             first -= {each for each in last if each.requires_grad}
         self._first, self._last = state(first), state(last)
         self._block = max(state(set(block.parameters())) for block in blocks)
