@@ -47,7 +47,7 @@ def test_every_refusal_names_a_setting_and_an_alternative(rule: Rule) -> None:
 @pytest.mark.parametrize(
     ("settings", "field"),
     [
-        ("parallel.pipeline=2 memory.budget=1GiB", "memory.budget"),
+        ("parallel.tensor=2 memory.budget=1GiB", "memory.budget"),
         ("parallel.shard=2 parallel.expert=2 optimizer.kind=muon", "parallel.expert"),
         ("parallel.shard=2 parallel.tensor=2 optimizer.kind=muon", "optimizer.kind"),
         ("parallel.shard=2 balance=[1,1,1,2]", "balance"),

@@ -42,15 +42,16 @@ def small_finetune(folder, *more, lengths=(20, 24, 20, 60) * 2):
     return ["train", "finetune", *settings(*given, "run.folder=runs/job", "precision.compute=fp32", *more)]
 
 
-def gpu(megabytes):
-    return {"CUDA_VISIBLE_DEVICES": "0", "SIMULATED_CUDA_MEMORY": str(int(megabytes * 1e6))}
+def gpu(megabytes, host=0):
+    """Hosts on one machine need different views of the devices, or they would count as sharing one GPU."""
+    return {"CUDA_VISIBLE_DEVICES": str(host), "SIMULATED_CUDA_MEMORY": str(int(megabytes * 1e6))}
 
 
 def train_invited(hosts, words, *megabytes, code=0):
-    hosts.start(0, *words, "--invite", "--listen", "127.0.0.1:0", env=gpu(megabytes[0]))
+    hosts.start(0, *words, "--invite", "--listen", "127.0.0.1:0", "--set=run.device=cuda", env=gpu(megabytes[0]))
     invitation = hosts.expect(0, r"trainingkit join (\S+)\s")[1]
     for host, size in enumerate(megabytes[1:], 1):
-        hosts.start(host, "join", invitation, env=gpu(size))
+        hosts.start(host, "join", invitation, env=gpu(size, host))
     hosts.finish(code, *range(len(megabytes)))
 
 
