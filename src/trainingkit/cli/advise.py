@@ -62,6 +62,7 @@ def advise(
     yourself: with --params nothing is measured.
 
     It recommends what sync.codec = "auto" would choose: the mildest compression whose exchange fits into a step.
+    For a recipe that trains from scratch, that is the level with the shortest estimated time to a loss.
     Embeddings and the output head are compressed too, unless sync.embeddings is false. The last line of the output has
     the options for `trainingkit train`.
 

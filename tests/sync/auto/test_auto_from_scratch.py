@@ -1,0 +1,77 @@
+"""From scratch, "auto" minimizes the time to a loss rather than the time per step."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from auto_job import Job, link_of, load_of
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from trainingkit.config.recipe import load_recipe
+from trainingkit.sync.auto.extra_steps import Pretraining
+from trainingkit.sync.auto.forecast import ComputeWindow
+from trainingkit.sync.auto.levels import INT2, PLAIN, START_CODEC, Level, all_levels
+from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.auto.rule import choose_level
+
+SHAPES = ((1024, 96), *[(96, 96)] * 8, *[(288, 96)] * 6)
+"""The model of docs/benchmarks/quality.md."""
+MUON = Pretraining(2, uses_muon=True)
+
+
+@pytest.mark.parametrize(
+    ("level", "measured"),
+    [
+        (Level(START_CODEC), 0.01),
+        (Level(START_CODEC, hidden=True), 0.09),
+        (Level(START_CODEC, every=2, tau=1), 0.09),
+        (Level(START_CODEC, every=4, tau=1), 0.13),
+        (Level(INT2, every=8, tau=1), 0.36),
+        (Level("lowrank(rank=24)|int4(block=64)"), 0.10),
+        (Level("lowrank(rank=8)|int4(block=64)"), 0.50),
+    ],
+    ids=str,
+)
+def test_extra_steps_match_the_measurements(level: Level, measured: float) -> None:
+    loads = {each: load_of(each, SHAPES, 2) for each in all_levels()}
+    assert MUON.extra_steps(level, loads) == pytest.approx(measured, rel=0.15, abs=0.015)
+
+
+@settings(deadline=None, max_examples=60)
+@given(st.floats(-2, 3), st.sampled_from([2, 3, 8]), st.booleans())
+def test_a_lossy_level_is_chosen_only_if_it_reaches_a_loss_sooner(exponent: float, ranks: int, uses_muon: bool) -> None:
+    loads = {each: load_of(each, SHAPES, ranks) for each in all_levels()}
+    conditions = link_of(10**exponent), ComputeWindow(1.0, 0.5, 1.0)
+    chosen = choose_level(loads, *conditions, trial_s=0.0, pretraining=Pretraining(ranks, uses_muon))
+    int4 = choose_level({Level(START_CODEC): loads[Level(START_CODEC)]}, *conditions)
+    assert chosen.extra_steps == 0 or chosen.step_s * (1 + chosen.extra_steps) < int4.step_s
+
+
+def trained(mbit: float, auto: AutoSettings) -> Job:
+    return Job(mbit, SHAPES, compute_s=1.0, estimate_s=1.0, settings=auto).run(10)
+
+
+def test_only_fine_tuning_hides_an_exchange_for_a_small_gain() -> None:
+    scratch = AutoSettings(pretraining=Pretraining(2, uses_muon=False))
+    assert trained(6, replace(scratch, finetuning=True)).used[-1].hidden
+    assert not any(level.hidden or level.local_steps for level in trained(6, scratch).used)
+    assert trained(10_000, scratch).used[-1] == Level(PLAIN)
+
+
+def test_a_slow_link_takes_local_steps_and_reports_their_cost() -> None:
+    job = trained(0.5, AutoSettings(pretraining=MUON))
+    assert job.used[-1].local_steps and "% more steps to the same loss" in job.policy.changes[-1].reason
+
+
+def test_a_stored_run_keeps_its_hidden_exchange() -> None:
+    job = trained(6, AutoSettings()).resume(settings=AutoSettings(pretraining=Pretraining(2, uses_muon=False))).run(10)
+    assert job.used[9].hidden and set(job.used[9:]) == {job.used[9]}
+
+
+def test_only_recipes_with_known_random_weights_count_as_pretraining() -> None:
+    recipe = load_recipe("quickstart")
+    assert recipe.describe_pretraining(2) == MUON
+    for model in ({"kind": "python", "ref": "own:model"}, {"kind": "hf", "path": "owner/model"}):
+        assert recipe.model_copy(update={"model": model}).describe_pretraining(2) is None
