@@ -8,7 +8,12 @@ It takes about 30 minutes on two idle cores, downloads a model, and needs root. 
 trial, and a later command runs only the trials that it lacks. Trials of other inputs, code or CPUs are measured afresh.
 `trainingkit bench page` draws the waterfall chart.
 
+The case "pretrain" instead times whole runs of that recipe: on one host against a tuned plain PyTorch GPT, and on two
+hosts against one host, PowerSGD and local SGD. Its tuning takes 20 minutes, needs no idle machine, and is kept when the
+code changes. Its timed launches take another 25 minutes.
+
 Examples:
+  trainingkit bench efficiency --cases pretrain --json efficiency-pretrain.json
   trainingkit bench efficiency --json efficiency.json
   trainingkit bench efficiency --cases finetune --links half --data chats.jsonl --json efficiency.json
   trainingkit bench efficiency --no-run --price-per-hour 0.80 --watts 700 --json efficiency.json
@@ -31,6 +36,8 @@ from pydantic import Field
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of
 from trainingkit.bench.result import Check, Result, interval_columns, make_check, make_result
 from trainingkit.bench.store import Cases, MeasurementStore, stdlib_digest
+from trainingkit.bench.suite.efficiency import pretraining
+from trainingkit.bench.suite.efficiency.pretraining import CASE, PARTS, Comparison, Launch, Outcome
 from trainingkit.bench.suite.efficiency.stages import (
     HALF,
     HEADLINE,
@@ -81,14 +88,15 @@ WORKLOADS = {
 }
 COMPOSITION = {"seeds", "failure_minutes", "price_per_hour", "watts"}
 """The options that determine how stored trials are summarized."""
+TINY_TOKENS = 20_000
 TINY = {"samples": 2, "steps": 4, "eval_every": 2, "eval_samples": 2, "timed_steps": 3}
 
 
 class EfficiencySettings(Settings):
     """The options of `bench efficiency`."""
 
-    cases: tuple[Annotated[str, one_of(WORKLOADS)], ...] = Field(default=tuple(WORKLOADS), min_length=1)
-    """Workloads, separated by commas: finetune (all weights of --model, on chats) and scratch (a tiny decoder)."""
+    cases: tuple[Annotated[str, one_of([*WORKLOADS, CASE])], ...] = Field(default=tuple(WORKLOADS), min_length=1)
+    """Separated by commas: finetune (all weights of --model, on chats), scratch (a tiny decoder) and pretrain."""
     links: tuple[Annotated[str, one_of((HALF, HEADLINE))], ...] = Field(default=(HALF, HEADLINE), min_length=1)
     """Separated by commas: half (the baseline waits for half of its step) and 2.5mbit. Both have 20 ms of delay."""
     model: str = "EleutherAI/pythia-14m"
@@ -96,7 +104,19 @@ class EfficiencySettings(Settings):
     data: Path | None = None
     """The fine-tune's chats, as a .jsonl file. By default, chats are built from Python's standard library."""
     seeds: int = Field(default=2, ge=1, le=100)
-    """Loss curves per configuration."""
+    """Loss curves per configuration. For pretrain, the default is three whole runs."""
+    corpus: Path | None = None
+    """pretrain: a text file or folder. Default: the source of Python's standard library."""
+    size: str = "1M"
+    """pretrain: the number of parameters."""
+    tokens: int = Field(default=1_300_000, ge=10_000)
+    """pretrain: the token budget of the plain GPT."""
+    host_tokens: int | None = Field(default=None, ge=10_000)
+    """pretrain: the budget of the one host that two hosts must match. Default: what it needs to match the GPT."""
+    tuning_share: float = Field(default=1.0, gt=0, le=1)
+    """pretrain: the length of the GPT's tuning runs, as a fraction of --tokens."""
+    parts: tuple[Annotated[str, one_of(PARTS)], ...] = Field(default=PARTS, min_length=1)
+    """pretrain: what to run, separated by commas. A part also runs the missing launches that it depends on."""
     failure_minutes: float = Field(default=10.0, ge=1, le=1e6)
     """The mean time between two failures of either host."""
     price_per_hour: float | None = Field(default=None, gt=0)
@@ -131,15 +151,21 @@ def measure(settings: EfficiencySettings, context: Context) -> Progress:
     with progress.limit, tempfile.TemporaryDirectory() as folder:
         for case in dict.fromkeys(settings.cases):
             context.show(Status("preparing the model and the data"))
-            _measure_case(case, settings, context, Path(folder, "chats.jsonl"))
+            if case == CASE:
+                _measure_pretraining(settings, context, Path(folder))
+            else:
+                _measure_case(case, settings, context, Path(folder, "chats.jsonl"))
     return progress
 
 
 def _unpack(stored: Result) -> Cases:
     return {
         case: (
-            check(Workload, trials["workload"]).model_dump(),
-            {name: check(Measurement, each) for name, each in trials.get("measurements", {}).items()},
+            trials["workload"] if case == CASE else check(Workload, trials["workload"]).model_dump(),
+            {
+                name: check(Outcome if case == CASE else Measurement, each)
+                for name, each in trials.get("measurements", {}).items()
+            },
         )
         for case, trials in stored.facts["trials"].items()
     }
@@ -153,16 +179,36 @@ def open_waterfall(
     run: Callable[[Trial], Measurement] | None = None,
 ) -> Waterfall:
     """Return a waterfall of a case's stored trials. It takes a missing one with `run`, or raises `NotMeasured`."""
-
-    def find(trial: Trial) -> Measurement:
-        if trial.name not in store.cases.get(case, ()):
-            if run is None:
-                raise NotMeasured
-            store.add(case, trial.name, run(trial))
-        return store.cases[case][trial.name]
-
     workload = WORKLOADS[case].model_copy(update=store.work.get(case))
-    return Waterfall(workload, link, settings.seeds, 60 * settings.failure_minutes, find)
+    return Waterfall(workload, link, settings.seeds, 60 * settings.failure_minutes, partial(_find, store, case, run))
+
+
+def _find(store: MeasurementStore, case: str, run: Callable[[Any], Any] | None, trial: Trial | Launch) -> Any:
+    name = trial.describe() if isinstance(trial, Launch) else trial.name
+    if name not in store.cases.get(case, ()):
+        if run is None:
+            raise NotMeasured
+        store.add(case, name, run(trial))
+    return store.cases[case][name]
+
+
+def _open_comparison(store: MeasurementStore, run: Callable[[Launch], Outcome] | None = None) -> Comparison:
+    work = store.work[CASE]
+    return Comparison(work["parameters"], run=partial(_find, store, CASE, run), **work["plan"])
+
+
+def _measure_pretraining(settings: EfficiencySettings, context: Context, folder: Path) -> None:
+    from trainingkit.bench.suite.efficiency.whole_runs import WholeRuns
+
+    store, plan = context.store, settings.model_dump(include={"tokens", "host_tokens", "tuning_share"})
+    plan["seeds"] = settings.seeds if "seeds" in settings.model_fields_set else pretraining.SEEDS
+    plan["tokens"] = TINY_TOKENS if settings.scale == "tiny" else settings.tokens
+    runs = WholeRuns(settings.corpus, settings.size, plan["tokens"], folder, context.show)
+    store.begin(CASE, runs.work, runs.work["data"])
+    store.work[CASE] = runs.work | {"plan": plan}  # Another plan selects other launches, but outdates none.
+    timed = [name for name, outcome in store.cases[CASE].items() if outcome.times_our_code]
+    store.discard(CASE, *(name for name in timed if not store.is_current(CASE, name)))
+    _open_comparison(store, runs.run).measure(settings.parts)
 
 
 def _measure_case(case: str, settings: EfficiencySettings, context: Context, chats: Path) -> None:
@@ -203,6 +249,10 @@ def summarize(settings: EfficiencySettings, progress: Progress) -> Result:
     """Build the result of every waterfall whose trials have all run, and name the requested ones that are missing."""
     settings, store = settings.model_copy(update=progress.inherited), progress.context.store
     checks, rows, notes = [], [], []
+    if CASE in store.work:
+        checks, rows, notes = pretraining.summarize(_open_comparison(store), store.work[CASE]["bytes_per_token"])
+    elif CASE in settings.cases:
+        notes.append(f"Not measured: {CASE}.")
     for case, link in ((case, link) for case in WORKLOADS for link in (HALF, HEADLINE)):
         try:
             waterfall = open_waterfall(store, case, link, settings)

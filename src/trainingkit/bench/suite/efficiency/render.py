@@ -7,6 +7,7 @@ from functools import partial
 
 from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table
 from trainingkit.bench.result import Result
+from trainingkit.bench.suite.efficiency.pretraining import CASE
 from trainingkit.bench.suite.headline.render import OUR_COLOR, RIVAL_COLOR, svg_text
 from trainingkit.report.tables import Table
 
@@ -19,7 +20,7 @@ METHOD = "Times are composed from measured loss curves, step times and recovery 
 def waterfalls(result: Result) -> list[list[Row]]:
     """Return the rows of each workload and link. The first is the baseline's."""
     groups: dict[tuple[str, str], list[Row]] = {}
-    for row in result.rows:
+    for row in (row for row in result.rows if row["case"] != CASE):
         groups.setdefault((row["case"], row["link"]), []).append(row)
     return list(groups.values())
 
@@ -55,7 +56,7 @@ def _verdict(row: Row) -> str:
 
 
 def tables(result: Result) -> list[Table]:
-    """Build one table for each waterfall."""
+    """Build one table for each waterfall, and one for the whole runs of pretraining."""
     columns: dict[str, Cell] = {
         "stage": lambda row: {"stage": "+ ", "rival": "Rival: "}.get(row["kind"], "") + row["name"],
         "setting": lambda row: row.get("note", "") if "factor" in row else "",
@@ -70,7 +71,37 @@ def tables(result: Result) -> list[Table]:
         columns["per million tokens"] = cell("price_per_million_tokens", "{:.3g}".format)
     if result.facts["watts"]:
         columns["energy (estimate)"] = cell("estimated_wh", "{:.3g} Wh".format)
-    return [make_table(describe_setting(rows[0]), columns, rows, _note(rows)) for rows in waterfalls(result)]
+    composed = [make_table(describe_setting(rows[0]), columns, rows, _note(rows)) for rows in waterfalls(result)]
+    whole = [row for row in result.rows if row["case"] == CASE]
+    return [_pretraining_table(whole), *composed] if whole else composed
+
+
+def _pretraining_table(rows: list[Row]) -> Table:
+    def both(key: str, form: str) -> Cell:
+        return lambda row: " / ".join(cell(prefix + key, form.format)(row) for prefix in ("", "other_"))
+
+    def interval(key: str, form: str) -> Cell:
+        def show(row: Row) -> str:
+            value, low, high = (cell(key + suffix, form.format)(row) for suffix in ("", "_low", "_high"))
+            text = ("" if row["other_reached"] else "over ") + value + ("" if low == "-" else f" ({low} to {high})")
+            return text if row["reached"] else "misses the target"
+
+        return show
+
+    columns: dict[str, Cell] = {
+        "ours / other": lambda row: f"{row['name']} / {row['against']}",
+        "bits per byte": both("bits_per_byte", "{:.3f}"),
+        "seconds": both("seconds", "{:.0f}"),
+        "speedup": interval("factor", "{:.2f}"),
+        "in training alone": interval("train_factor", "{:.2f}"),
+        "tokens saved": interval("tokens_saved", "{:.0%}"),
+    }
+    settings = {
+        row[name]: row[key] for row in rows for name, key in (("name", "setting"), ("against", "other_setting"))
+    }
+    notes = [f"{name}: {setting}." for name, setting in settings.items() if setting]
+    notes += ["At {link}, fp32 DDP waits for {waits:.0%} of its step.".format(**rows[-1])] if "link" in rows[-1] else []
+    return make_table("Pretraining, from launch to exit", columns, rows, " ".join(notes))
 
 
 def _note(rows: list[Row]) -> str:
@@ -95,7 +126,7 @@ def markdown(result: Result, number: int) -> list[str]:
 def pictures(result: Result, number: int) -> dict[str, str]:
     """Return the chart by its file name, unless no waterfall is complete."""
     name = CHART.replace(".", f"-{number + 1}.") if number else CHART
-    return {name: waterfall_svg(result)} if result.rows else {}
+    return {name: waterfall_svg(result)} if waterfalls(result) else {}
 
 
 def waterfall_svg(result: Result) -> str:

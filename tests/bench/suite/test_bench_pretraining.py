@@ -1,0 +1,99 @@
+"""The case "pretrain" of `bench efficiency`, with contenders whose losses and times follow known formulas."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import torch
+import transformers
+
+from trainingkit.bench.result import Result
+from trainingkit.bench.suite.efficiency import BENCHMARK, EfficiencySettings
+from trainingkit.bench.suite.efficiency.plain_gpt import Gpt, matching_shape
+from trainingkit.bench.suite.efficiency.pretraining import Launch, Outcome
+from trainingkit.bench.suite.efficiency.render import markdown
+from trainingkit.config import sizing
+
+TOKEN_WORTH = {"gpt": 1.0, "one-host": 3.0, "two-hosts": 2.7, "plain": 3.0, "powersgd": 0.3, "local-sgd": 2.5}
+
+
+def formula(launch: Launch) -> Outcome:
+    """Make a rate of 0.008 and a batch of 8 the best, and compilation a gain of 20%."""
+    worth, token_s = TOKEN_WORTH[launch.method], 1e-4 if launch.method in ("gpt", "one-host") else 5e-5
+    if launch.method == "gpt":
+        worth /= 1 + math.log(launch.lr / 0.008) ** 2 + math.log(launch.batch / 8) ** 2
+    sent = {"plain": 1.0, "powersgd": launch.rank / 100, "local-sgd": 0.5 / launch.period}.get(launch.method, 0.0)
+    step_s = 1000 * token_s * (0.8 if launch.compiled else 1.0)
+    step_s += sent * 32 / float(launch.link.removesuffix("mbit") or "inf")
+    steps = launch.max_steps or launch.tokens // 1000
+    loss, is_ours = 12 * (worth * 1000 * steps) ** -0.1, launch.seed > 0 and "host" in launch.method
+    clock_s = [step * step_s for step in range(steps + 1)]
+    return Outcome.from_clock(clock_s, loss, 1000, total_s=clock_s[-1], sent_share=sent, times_our_code=is_ours)
+
+
+def run(path: Path | None, outcome: Callable[[Launch], Outcome] = formula, **more: Any) -> tuple[Result, list[Launch]]:
+    with patch("trainingkit.bench.suite.efficiency.whole_runs.WholeRuns") as runs:
+        runs.return_value.work = {"parameters": 10**6, "data": "digest", "bytes_per_token": 3.0}
+        runs.return_value.run.side_effect = outcome
+        result = BENCHMARK.run(EfficiencySettings(cases=("pretrain",), json_=path, **more))
+    return result, [call.args[0] for call in runs.return_value.run.call_args_list]
+
+
+def test_ratios_compare_runs_that_reach_the_tuned_baselines_loss() -> None:
+    result, launches = run(None)
+    timed = {(each.lr, each.batch, each.compiled) for each in launches if each.method == "gpt" and each.seed > 1}
+    assert timed == {(0.008, 8, True)} and not result.notes
+    gpt, hosts, powersgd, _ = result.rows
+    assert 0.85 * 2.4 < gpt["factor"] <= 2.4 and 0.6 < gpt["tokens_saved"] <= 2 / 3 and gpt["seeds"] == 3
+    assert 0.85 * 1.8 < hosts["factor"] <= 1.8 and hosts["waits"] == pytest.approx(0.9, abs=1e-3)
+    assert gpt["other_bits_per_byte"] == pytest.approx(12 * gpt["other_tokens"] ** -0.1 / math.log(2) / 3)
+    assert not powersgd["other_reached"] and f"over {powersgd['factor']:.2f}" in markdown(result, 0)[0]
+    assert sum(each.method == "powersgd" and each.seed > 0 for each in launches) == 3
+
+
+def test_a_source_change_repeats_only_our_timed_launches(tmp_path: Path) -> None:
+    path, options = tmp_path / "result.json", {"parts": ("one-host",), "seeds": 1}
+    assert {each.seed for each in run(path, parts=("tune-gpt",))[1]} == {0}
+    first, _ = run(path, **options)
+    assert run(path, **options)[1] == [] and run(path, no_run=True)[0].rows == first.rows
+    with patch("trainingkit.bench.store.source_digest", return_value="edited"):
+        assert {(each.method, each.seed) for each in run(path, **options)[1]} == {("one-host", 1)}
+
+
+def test_a_diverged_recipe_passes_no_check() -> None:
+    def diverging(launch: Launch) -> Outcome:
+        return formula(launch).model_copy(update={"loss": None} if launch.method == "one-host" else {})
+
+    result, _ = run(None, diverging, seeds=1)
+    assert not result.checks and not BENCHMARK.passed(result) and "misses the target" in markdown(result, 0)[0]
+
+
+def test_the_baseline_has_the_size_of_the_recipes_model() -> None:
+    config = sizing.model_config(10**6, 2048)
+    model = Gpt(**matching_shape(config, size := sizing.parameter_count(config), 128))
+    assert sum(each.numel() for each in model.parameters()) == pytest.approx(size, rel=0.01)
+
+
+def test_the_baseline_computes_the_loss_of_gpt2() -> None:
+    model, tokens = Gpt(32, 8, layers=2, width=16, heads=2, mlp_width=64), torch.randint(32, (3, 8))
+    sizes = {"vocab_size": 32, "n_positions": 8, "n_embd": 16, "n_layer": 2, "n_head": 2}
+    config = transformers.GPT2Config(**sizes, activation_function="gelu", initializer_range=0.5)
+    oracle: Any = transformers.GPT2LMHeadModel(config).eval()
+    model.embedding.weight, model.positions = oracle.transformer.wte.weight, oracle.transformer.wpe.weight
+    names = {"qkv": "attn.c_attn", "attention_out": "attn.c_proj", "mlp_in": "mlp.c_fc", "mlp_out": "mlp.c_proj"}
+    for own, other in zip(model.blocks, oracle.transformer.h, strict=True):
+        for name, counterpart in names.items():
+            own.get_parameter(f"{name}.weight").data = other.get_parameter(f"{counterpart}.weight").data.T
+    torch.testing.assert_close(model(tokens), oracle(tokens, labels=tokens).loss)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_all_contenders_launch_on_emulated_hosts(can_lab: None) -> None:
+    result = BENCHMARK.run(EfficiencySettings(cases=("pretrain",), scale="tiny", seeds=1))
+    assert len(result.rows) == 4 and all(row["bits_per_byte"] and row["other_bits_per_byte"] for row in result.rows)
