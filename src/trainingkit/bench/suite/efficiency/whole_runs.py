@@ -52,7 +52,8 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.netlab.job import rank_variables
 from trainingkit.trainer.setup.open_data import open_data
 
-EVAL_BATCH = 16
+EVAL_SAMPLES, EVAL_BATCH = 128, 16
+"""The recipe would derive the number of validation samples from the budget, which differs between contenders."""
 DEADLINE_S = 24 * 3600.0
 
 
@@ -72,7 +73,7 @@ def train_rival(job: RivalJob, worker: Worker) -> Outcome:
     batch = (recipe.batch.global_size or 0) // worker.world_size
     trial = TrainingTrial(recipe, launch.method, batch, launch.rank, launch.period, launch.outer_momentum)
     with worker.joined(curves.TIMEOUT_S) as joined:
-        rank = trial.open_rank(joined, steps, int(recipe.eval.samples), EVAL_BATCH)
+        rank = trial.open_rank(joined, steps, EVAL_SAMPLES, EVAL_BATCH)
         replica, sent_bytes, clock_s = trial.build_replica(rank), 0, [time.monotonic()]
         for _ in range(steps):
             replica.step(rank.batch(replica))
@@ -102,7 +103,7 @@ class WholeRuns:
         self._warm_up_tokens = PROBE_STEPS * (recipe.batch.global_size or 1) * self._seq_len
         indices = select_indices(len(data.train) - 1, 2 * tokens // self._seq_len)  # The last window may be shorter.
         samples = np.stack([data.train.sample(int(index))["input_ids"] for index in indices]).astype(np.int32)
-        indices = select_indices(len(data.validation), int(recipe.eval.samples))
+        indices = select_indices(len(data.validation), EVAL_SAMPLES)
         validation = [torch.tensor(data.validation.sample(int(index))["input_ids"]) for index in indices]
         torch.save((torch.from_numpy(samples), validation), folder / "tokens.pt")
         model: Any = recipe.build_model(data.info)
@@ -131,7 +132,11 @@ class WholeRuns:
 
     def _run_recipe(self, launch: Launch) -> Outcome:
         arguments = ["pretrain", "--data", str(self._corpus), "--size", self._size, "--tokens", str(launch.tokens)]
-        arguments += [f"--set=run.seed={launch.seed}", f"--set=run.folder={RUN_FOLDER}"]
+        arguments += [
+            f"--set=run.seed={launch.seed}",
+            f"--set=run.folder={RUN_FOLDER}",
+            f"--set=eval.samples={EVAL_SAMPLES}",
+        ]
         with self._open_hosts(launch) as (hosts, wraps):
             launched_s = time.monotonic()
             hosts.launch("2" if launch.method == TWO_HOSTS else "", wraps, arguments)
