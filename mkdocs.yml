@@ -38,6 +38,7 @@ nav:
       - Attach to your loop: tutorials/attach.md
       - Train from a recipe: tutorials/training.md
       - Python and notebooks: tutorials/python.md
+      - Pretraining: tutorials/pretrain.md
       - Examples: examples/README.md
   - How-to guides:
       - Fine-tuning: guides/finetuning.md

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from pydantic import Field, ValidationInfo, field_validator
+from pydantic import Field, model_validator
 
 from trainingkit.config import sizing
 from trainingkit.config.schema import Recipe
@@ -36,8 +36,9 @@ BYTES_PER_TOKEN = 4
 """The estimate for a corpus that has no tokenizer yet."""
 MIN_VALIDATION_TOKENS = 16
 EVALUATIONS, EVALUATED_SHARE = 4, 0.05
-"""A short run has this many evaluations, which together read this fraction of the number of training samples."""
+"""A short run has up to this many evaluations, which together read this fraction of the number of training samples."""
 MAX_EVAL_INTERVAL = 500
+MIN_EVAL_SAMPLES, MAX_EVAL_SAMPLES = 64, 2048
 
 
 class PretrainSection(Section):
@@ -46,20 +47,25 @@ class PretrainSection(Section):
     size: int | None = Field(default=None, description="parameters, such as '30M'; default: what the corpus supports")
     tokens: int | None = Field(default=None, description="tokens to train on; default: 20 per parameter")
 
-    @field_validator("size", "tokens", mode="before")
+    @model_validator(mode="before")
     @classmethod
-    def _parse_count(cls, value: object, info: ValidationInfo) -> int:
-        option, (low, high) = f"--{info.field_name}", LIMITS[str(info.field_name)]
-        count = parse_count(str(value), field=option)
-        if not low <= count <= high:
-            raise ConfigError(
-                f"`{option}` is out of range.",
-                field=option,
-                found=str(value),
-                expected=f"{format_count(low)} to {format_count(high)}",
-                next_step=f"Write the number with its unit, such as {option} 30M.",
-            )
-        return round(count)
+    def _parse_counts(cls, values: dict[str, Any]) -> dict[str, Any]:
+        return values | {
+            key: _parse_count(str(values[key]), f"--{key}", *LIMITS[key]) for key in LIMITS if key in values
+        }
+
+
+def _parse_count(text: str, option: str, low: int, high: int) -> int:
+    count = parse_count(text, field=option)
+    if not low <= count <= high:
+        raise ConfigError(
+            f"`{option}` is out of range.",
+            field=option,
+            found=text,
+            expected=f"{format_count(low)} to {format_count(high)}",
+            next_step=f"Write the number with its unit, such as {option} 30M.",
+        )
+    return round(count)
 
 
 def without_pretrain(table: toml.Table) -> toml.Table:
@@ -101,7 +107,8 @@ def expand_pretrain(table: toml.Table) -> toml.Table:
         parameters = choose(MODELS, model | {"from_scratch": True}, field="model").parameter_count(pairs)
     plan = _plan(given, target, config, parameters, 2 * pairs.train_samples, 2 * pairs.validation_samples)
     own |= {"model": model, "data": given.data | data.model_dump(exclude_unset=True, exclude_none=True)}
-    expanded = toml.overlay(toml.overlay({"eval": _evaluation(plan)}, plan.tables()), own)
+    base = {"model": {"kind": "hf"}, "data": {"kind": "corpus"}, "eval": _evaluation(plan)}
+    expanded = toml.overlay(toml.overlay(base, plan.tables()), own)
     expanded["batch"]["global"] = plan.global_batch  # `batch.size` limits micro-batches, and leaves the budget alone.
     return expanded
 
@@ -226,8 +233,10 @@ def _plan(
 
 
 def _evaluation(plan: sizing.TrainingPlan) -> dict[str, int]:
-    every = min(max(math.ceil(plan.steps / EVALUATIONS), 10), MAX_EVAL_INTERVAL)
-    return {"every": every, "samples": min(max(round(EVALUATED_SHARE * every * plan.global_batch), 64), 2048)}
+    affordable = int(EVALUATED_SHARE * plan.steps * plan.global_batch / MIN_EVAL_SAMPLES)
+    every = min(math.ceil(plan.steps / min(max(affordable, 1), EVALUATIONS)), MAX_EVAL_INTERVAL)
+    samples = round(EVALUATED_SHARE * every * plan.global_batch)
+    return {"every": every, "samples": min(max(samples, MIN_EVAL_SAMPLES), MAX_EVAL_SAMPLES)}
 
 
 def describe_pretraining(recipe: Recipe, info: DataInfo, parameters: int | None) -> tuple[list[str], list[str]]:
