@@ -67,7 +67,7 @@ def test_full_finetuning_needs_enough_hosts_and_is_never_sharded_across_them(tmp
     assert 1 < count * RTX_4090.capacity / (16 * 8e9) < 1.7
     assert [each.settings["pipeline"] for each in comparison.rank([[RTX_4090]] * count, slow)] == [count]
     assert not comparison.rank([[RTX_4090]] * 5, slow)
-    assert any("shard" in each.settings for each in comparison.rank([[RTX_4090] * 16], Link()))
+    assert any("shard" in each.settings for each in comparison.rank([[Device(40 * 10**9)] * 8], Link()))
 
 
 @pytest.mark.long
@@ -104,7 +104,7 @@ def test_unequal_invited_gpus_pool_their_memory(tmp_path, hosts):
 def test_an_open_run_names_enough_hosts_and_a_resume_keeps_their_cuts(tmp_path, hosts):
     train = small_finetune(tmp_path, FULL)
     ended = hosts.start(0, *train, "--invite", "--listen", "127.0.0.1:0", env=gpu(28)).wait(120)
-    count = int(re.search(r"add --hosts (\d+)", ended.stderr)[1])
+    count = int(re.search(r"with --hosts (\d+) --invite", ended.stderr)[1])
     train += ["--hosts", str(count)]
     train_invited(hosts, train, *[28] * count)
     train_invited(hosts, [*train, "--resume", *settings("run.steps=3")], *[500] * count)

@@ -194,7 +194,8 @@ def train(
         if dry_run:
             from trainingkit.cli.train_output import print_dry_run
 
-            return print_dry_run(loaded, hosts=count, resuming=resume)
+            is_range = multi_host is not None and (multi_host.is_open or multi_host.min_hosts > 0)
+            return print_dry_run(loaded, hosts=count, is_range=is_range, resuming=resume)
         return _run_launcher(partial(start_run, loaded, multi_host))
 
 

@@ -146,14 +146,14 @@ def traffic_lines(run: RunFolder) -> Iterator[str]:
         )
 
 
-def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False) -> int:
+def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_range: bool = False) -> int:
     """Run the checks of `train`, print the resolved recipe and a summary of the run, and return the exit code."""
     from trainingkit.config.recipe import resolved_text
     from trainingkit.trainer.session.session import RUNS
 
     run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
     world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one
-    layout, info = check_with_layout(recipe, run, hosts=hosts, resuming=resuming, prefix="# ")
+    layout, info = check_with_layout(recipe, run, hosts=hosts, resuming=resuming, is_range=is_range, prefix="# ")
     recipe = layout.apply(recipe)
     parameters = recipe.model_section().parameter_count(info)
     degrees = recipe.degrees(world_size)

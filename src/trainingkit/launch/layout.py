@@ -75,16 +75,17 @@ class _HostMeasurement:
 
 
 def check_with_layout(
-    recipe: Recipe, run: RunFolder, *, resuming: bool, hosts: int = 1, prefix: str = ""
+    recipe: Recipe, run: RunFolder, *, resuming: bool, hosts: int = 1, is_range: bool = False, prefix: str = ""
 ) -> tuple[LayoutChoice, DataInfo]:
     """Choose a layout for this host's GPUs if one is needed, and run `check_start` with it.
 
     Args:
         hosts: The number of hosts in a dry run. They are assumed to equal this one, and to have fast links.
+        is_range: Whether that number may change, which requires replicas.
         prefix: Precedes the line that names the choice.
     """
     has_gpus = recipe.workers > 1 and recipe.run.min_workers is None and bool(host_memory(recipe).gpus)
-    may_split = (hosts > 1 or has_gpus) and not recipe.parallel.auto and not has_snapshots(run)
+    may_split = (hosts > 1 or has_gpus) and not (is_range or recipe.parallel.auto or has_snapshots(run))
     with contextlib.suppress(LayoutNeeded):
         return LayoutChoice(), check_start(recipe, run, hosts=hosts, resuming=resuming, may_split=may_split)
     choice = _choose(recipe, [_measure_host(recipe, Link())] * hosts)

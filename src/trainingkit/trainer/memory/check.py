@@ -154,7 +154,7 @@ def _advise(estimator: LaunchEstimator, estimate: LaunchEstimate, info: DataInfo
         comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=bool(host.gpus))
         if count := comparison.hosts_needed(host_devices(recipe, host)):
             advice += f"\n             Or pool the memory of {count} machines like this one: "
-            advice += f"add --hosts {count} to the command that starts the run."
+            advice += f"start the run with --hosts {count} --invite."
     return advice
 
 

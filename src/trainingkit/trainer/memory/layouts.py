@@ -14,6 +14,7 @@ from typing import Any
 from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import Recipe
+from trainingkit.config.rules import Feature
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
@@ -44,6 +45,8 @@ EFFICIENCY = 0.6
 """The speed of training as a fraction of that of one large matmul."""
 MIN_GAIN = 1.05
 """Splitting must be this much faster than replicas, which keep training when a host is lost."""
+DISTINCT_TOKENS = 1 / 3
+"""The rows of a trained tied embedding that the first and last stage exchange, per token."""
 MAX_HOSTS = 32
 
 
@@ -157,6 +160,10 @@ class LayoutComparison:
         send_s = tokens.usual * hidden * width / link.rate
         batch_s = sum(times) + 2 * crossings * (send_s + link.latency_s)
         batch_s += (tokens.micro_batches - 1) * max(*times, min(2, crossings) * send_s)
+        if crossings and Feature.TIED in self._features and not recipe.lora.rank:
+            batch_s += (
+                2 * DISTINCT_TOKENS * tokens.micro_batches * tokens.usual * whole.activations.boundary / link.rate
+            )
         step_s = batch_s * recipe.with_equal_batches(degrees.data_ranks).step.accumulate
         name = f"{degrees.replicate} pipelines" if degrees.replicate > 1 else "a pipeline"
         step_s += self._exchange_s(degrees.replicate, link) + 2 * link.latency_s
