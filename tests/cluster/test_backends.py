@@ -154,9 +154,9 @@ def train_invited(context: Context, hosts: str, settings: list[str]) -> Observer
 )
 def test_invited_stages_use_gloo_and_have_the_losses_of_nccl(pool: Pool, hosts: str, settings: str) -> None:
     layout = ["model.layers=4", "model.tie_embeddings=true", "batch.size=4", "parallel.pipeline=2"]
-    layout += [f"parallel.{each}" for each in settings.split()]
+    layout += [f"sync.codec={INT4}", *(f"parallel.{each}" for each in settings.split())]
     apart = pool.run(train_invited, len(hosts), hosts, layout, deadline_s=200)
     assert all(len({hosts[rank] for rank in group}) == 1 for each in apart for group in each.nccl_groups)
-    together = pool.run(train, len(hosts), "aaaa", layout, 0.0, deadline_s=200)
-    assert apart[0].losses[:3] == together[0].losses[:3]
-    assert apart[0].losses[3] == pytest.approx(together[0].losses[3], rel=1e-3)
+    direct = pool.run(train, len(hosts), hosts, layout, 0.0, deadline_s=200)
+    assert (0, hosts.index("b")) in direct[0].nccl_groups
+    assert apart[0].losses == direct[0].losses and len(apart[0].losses) == 4

@@ -34,7 +34,6 @@ class Mesh:
         self.degrees = degrees
         self._timeout_s = timeout_s
         self._backend = "nccl" if device_type == "cuda" else "gloo"
-        self._axis_backends: dict[str, str] = {}
         sizes = tuple(getattr(degrees, axis) for axis in AXES)
         self.devices = self._expert_mesh = self._connect(device_type, sizes, AXES)
         if degrees.expert > 1:
@@ -58,7 +57,7 @@ class Mesh:
 
     def uses_gloo(self, axis: str) -> bool:
         """Return whether Gloo carries the model's tensors along an axis. It cannot `send` or `recv` those of a GPU."""
-        return self._axis_backends.get(axis, self._backend) == GLOO
+        return f"{self.devices.device_type}:{GLOO}" in dist.get_backend_config(self.group(axis))
 
     def spans_hosts(self, axis: str) -> bool:
         """Return whether this rank has a peer on another host along an axis."""
@@ -114,7 +113,6 @@ class Mesh:
     def _connect(self, device_type: str, sizes: tuple[int, ...], axes: tuple[str, ...]) -> DeviceMesh:
         job = backends_in_use()
         backends = None if job is None else job.of_mesh(dict(zip(axes, sizes, strict=True)))
-        self._axis_backends |= backends or {}
         return connect_mesh(device_type, sizes, axes, timeout_s=self._timeout_s, backends=backends)
 
     def _ranks_along(self, *axes: str) -> list[int]:
