@@ -72,7 +72,7 @@ def tables(result: Result) -> list[Table]:
     if result.facts["watts"]:
         columns["energy (estimate)"] = cell("estimated_wh", "{:.3g} Wh".format)
     composed = [make_table(describe_setting(rows[0]), columns, rows, _note(rows)) for rows in waterfalls(result)]
-    whole = [row for row in result.rows if row["case"] == CASE]
+    whole: list[Row] = [row for row in result.rows if row["case"] == CASE]
     return [_pretraining_table(whole), *composed] if whole else composed
 
 
