@@ -1,7 +1,7 @@
 """Derive a pretraining run from a model size and an amount of text, without importing torch.
 
 The size determines the shape, the vocabulary and the sequence length. The token budget determines the batch size, and
-the resulting number of steps determines the learning rates. See docs/benchmarks/rates.md for the measurements.
+the resulting number of steps determines the learning rates. See docs/benchmarks/precision.md for the measurements.
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ MAX_EPOCHS = 4
 _BASE_SIZE, _BASE_WIDTH, _BASE_TOKENS, _BASE_STEPS = 1e6, 128, 1e6, 200
 """The scale at which the constants of the power laws below were tuned."""
 _BYTES_PER_VOCABULARY_ENTRY = 250
+_MAX_BATCH_TOKENS = 1 << 22
+_MIN_BATCH_TOKENS_PER_WIDTH = 16
+"""Muon's share of a step is proportional to the width over the batch's tokens. This keeps it below about a tenth."""
 _MIN_SEQUENCES = 8
 """A batch can always be split over this many ranks."""
 
@@ -108,17 +111,34 @@ class TrainingPlan:
 
     def tables(self) -> dict[str, dict[str, Any]]:
         """Return the plan as recipe settings, by section."""
+        warmup = math.ceil(0.02 * self.steps)  # A number of steps, unlike a share, stays when the run is extended.
         return {
             "model": {"from_scratch": True},
             "data": {"seq_len": self.seq_len},
             "batch": {"global": self.global_batch},
             "run": {"steps": self.steps},
             "optimizer": self._optimizer(),
-            "schedule": {"kind": "wsd", "warmup_steps": 4, "decay_share": 0.5, "decay": "linear", "final": 0.0},
+            "schedule": {"kind": "wsd", "warmup_steps": warmup, "decay_share": 0.5, "decay": "linear", "final": 0.0},
         }
 
     def _optimizer(self) -> dict[str, Any]:
-        return {"kind": "muon", "muon_lr": 0.015, "lr": 0.01, "momentum": 0.8, "beta1": 0.8, "weight_decay": 0.0}
+        """Give longer runs lower rates and more momentum.
+
+        Muon's update has the same spectral norm at any width, so its rate ignores the width. For AdamW, muP keeps an
+        embedding's rate constant and divides a head's by the width. A tied embedding gets the geometric mean.
+        """
+        length = max(1.0, self.steps / _BASE_STEPS)
+        rate, momentum = 0.02 * length**-0.3, round(min(0.95, 1 - 0.2 / math.sqrt(length)), 2)
+        return {
+            "kind": "muon",
+            "muon_lr": float(f"{rate:.2g}"),
+            "lr": float(f"{rate * math.sqrt(_BASE_WIDTH / self.width):.2g}"),
+            "momentum": momentum,
+            "beta1": min(momentum, 0.9),
+            "ns_polynomials": "polar_express",
+            # A wider matrix has smaller normalized singular values, which take more iterations to reach 1.
+            "ns_steps": 3 if self.width <= 256 else 4 if self.width <= 512 else 5,
+        }
 
 
 def plan_training(
@@ -138,7 +158,9 @@ def plan_training(
         positions = _first_positive(config, "max_position_embeddings", "n_positions", "max_seq_len")
         seq_len = min(sequence_length(parameters), positions or sequence_length(parameters))
     if global_batch is None:
-        batch_tokens = max(2048 * (tokens / _BASE_TOKENS) ** 0.6, 16 * width)
+        batch_tokens = max(
+            min(2048 * (tokens / _BASE_TOKENS) ** 0.6, _MAX_BATCH_TOKENS), _MIN_BATCH_TOKENS_PER_WIDTH * width
+        )
         global_batch = _MIN_SEQUENCES * max(1, round(batch_tokens / seq_len / _MIN_SEQUENCES))
     return TrainingPlan(width, seq_len, global_batch, steps=max(1, tokens // (global_batch * seq_len)))
 
