@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 
-from trainingkit.core import outcome, toml
+from trainingkit.core import decisions, outcome, toml
 from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
 
@@ -25,13 +25,11 @@ def resume_command(run: RunFolder) -> str:
 
 def resume_alone_lines(run: RunFolder) -> list[str]:
     """Return a line with the command that needs no other host, if `resume_command` waits for one and this can work."""
-    from trainingkit.launch.host_record import HostRecord
+    from trainingkit.launch.host_record import HostRecord, is_model_parallel
 
     if "--hosts" not in HostRecord.read(run).resume_options or newest_step(run) is None or not run.recipe.is_file():
         return []
-    recipe = toml.read(run.recipe)
-    is_split = any(recipe.get("parallel", {}).get(axis, 1) != 1 for axis in ("shard", "tensor", "pipeline"))
-    if is_split or recipe.get("data", {}).get("per_host"):
+    if is_model_parallel(run) or toml.read(run.recipe).get("data", {}).get("per_host"):
         return []
     return [f"  or alone:  trainingkit resume {shlex.quote(short_path(run.root))}"]
 
@@ -44,12 +42,33 @@ def command_after_training(run: RunFolder) -> str:
     from trainingkit.trainer.setup.open_data import saved_data_info
 
     recipe, folder = toml.read(run.recipe) if run.recipe.is_file() else {}, shlex.quote(short_path(run.root))
+    if advice := _advice_without_all_shards(run):
+        return advice
     if recipe.get("model", {}).get("kind") == "python":
         return f"trainingkit eval {folder}"
     export = f"trainingkit export {folder} my-model" + (" --merge" if recipe.get("lora", {}).get("rank") else "")
     info = saved_data_info(run)
     generates = recipe.get("model", {}).get("kind") == "llama" or (info and info.objective in ("sft", "causal_lm"))
     return f"{export}\nTry it: trainingkit chat {folder}" if generates else export
+
+
+def _advice_without_all_shards(run: RunFolder) -> str:
+    """Return how to get the final model, or "" if this disk has all of it."""
+    from trainingkit.cluster.channel import printable
+    from trainingkit.recovery.layout import published_path
+    from trainingkit.recovery.manifest import FROZEN, MODEL, absent_shards
+
+    step = newest_step(run)
+    if step is None or not absent_shards(published_path(run.snapshots, step), MODEL, FROZEN):
+        return ""
+    for row in reversed(decisions.read(run.decisions)):
+        if (row.get("choice"), row.get("step")) == (decisions.COLLECTED, step):
+            return printable(f"export the model on {row['value']}. This host has only its own part.")
+    return (
+        "each host has only its own part of the model. Copy the run folders of all hosts to one disk with enough room. "
+        "There, add each other copy to the first, which can then be exported:\n"
+        "  trainingkit recover FIRST --collect OTHER"
+    )
 
 
 def warn_if_unfinished(run: RunFolder) -> None:

@@ -267,10 +267,16 @@ def join(
     prepare_multi_host("join")
     console.outlive_terminal("join", detach=detach)
     print_line("Loading PyTorch, which takes a few seconds, and then connecting to the run.")
+    from trainingkit.launch.continuation import hosted_run
     from trainingkit.launch.hosts import join_run
+    from trainingkit.launch.invitations import InviteOptions
+    from trainingkit.launch.start import resume_run
 
     paths = path_overrides({"model.path": model, "data.path": data, "data.validation_path": validation_data})
     overrides = [*paths, *workers_overrides(workers), *(set_ or [])]
+    if isinstance(target, InviteOptions) and (hosted := hosted_run(target, folder)):
+        run, options = hosted
+        return _run_launcher(partial(resume_run, run, overrides, options))
     return _run_launcher(partial(join_run, target, overrides, folder=folder, allow_code=allow_code, download=download))
 
 

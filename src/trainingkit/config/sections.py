@@ -235,6 +235,10 @@ class SnapshotSection(Section):
     keep_stable: bool = Field(
         default=False, description="keep a snapshot from before the decay of 'wsd', and extend the run from there"
     )
+    collect: bool = Field(
+        default=True,
+        description="if the model spans disks, copy LoRA's snapshots to all hosts, or else the final weights to rank 0",
+    )
     memory_every: int = Field(
         default=0, ge=0, description="steps between snapshots in the RAM of each host and its neighbor; 0: none"
     )

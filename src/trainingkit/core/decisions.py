@@ -20,6 +20,9 @@ TUNED = "tuned: "
 KEPT_DEFAULT = "as usual"
 """The recorded value when autotuning kept the default."""
 
+COLLECTED = "final weights on"
+"""The choice that names the host and folder with all weights of a model that spanned disks."""
+
 
 def record(path: Path, *, step: int, choice: str, value: Any, reason: str, required: bool = False) -> None:
     """Append one decision.

@@ -296,7 +296,7 @@ class InvitedAccess(Access):
         """
         deadline, remind_at = time.monotonic() + timeout_s, time.monotonic() + LOOKUP_S + RETRY_S
         give_up_at = min(deadline, time.monotonic() + self._timeout_s)
-        advice = "It may still be loading the model. A model-parallel run accepts no hosts once it has started."
+        advice = "It may still be loading the model. A model-parallel run accepts a host only in place of a lost one."
         while not self._hub_is_gone:
             for address in self._tunnel.lobbies():
                 with contextlib.suppress(OSError):

@@ -13,6 +13,7 @@ import json
 import shlex
 import socket
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from trainingkit.cluster.channel import printable
@@ -28,7 +29,7 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_names
 from trainingkit.data.files import digest_files
 from trainingkit.launch.checks import folder_taken, has_snapshots
-from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.host_record import HostOptions, HostRecord, is_model_parallel
 from trainingkit.launch.invitations import InviteOptions, read_saved, saved_path
 from trainingkit.launch.offer import Offer, local_run_folder, shared_table
 from trainingkit.launch.shared_data import input_files
@@ -107,6 +108,19 @@ def joined_run(invitation: Invitation, folder: Path | None, *, name: str = "") -
         if not record.origin and record.machine == socket.gethostname():  # otherwise hosts may share the folder
             _require_idle(run, "add --new" + _and_another("--folder", folder))
         return None if _is_finished(run) or run.is_in_use() else run
+    return None
+
+
+def hosted_run(target: InviteOptions, folder: Path | None) -> tuple[RunFolder, HostOptions] | None:
+    """Return the interrupted model-parallel run that issued this invitation here, and the options that resume it."""
+    for run, record in _recorded_runs(folder):
+        saved = read_saved(saved_path(run.root.resolve()))
+        if target.new or not (saved and target.invitation) or saved.reveal() != target.invitation.reveal():
+            continue
+        if record.listen and record.machine == socket.gethostname() and is_model_parallel(run) and not run.is_in_use():
+            print_line(printable(f"This machine issued the invitation, so it resumes {short_path(run.root)}."))
+            invite = replace(target, invitation=None, share_data=record.share_data, share_model=record.share_model)
+            return run, HostOptions(record.hosts, saved.address, record.min_hosts, invite)
     return None
 
 

@@ -17,7 +17,7 @@ import math
 import os
 import queue
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -62,6 +62,7 @@ class HostGroup:
         self._inbox = inbox
         self._values: dict[Channel, Any] = {}
         self._disconnected_at: dict[Channel, float] = {}
+        self._silent_since: dict[Channel, float] = {}
         self._aborted_at = math.inf
 
     @staticmethod
@@ -113,6 +114,15 @@ class HostGroup:
             pass
         disconnected_at = min(self._disconnected_at.values(), default=math.inf)
         return time.monotonic() > min(self._aborted_at + ABORT_DELAY_S, disconnected_at + grace_s)
+
+    def drop_silent(self, heard_ips: Collection[str], grace_s: float) -> None:
+        """Disconnect from the hosts that have not been heard for `grace_s`, and have the workers killed at once."""
+        now, silent = time.monotonic(), (each for each in self._channels if each.peer_ip not in heard_ips)
+        self._silent_since = {each: self._silent_since.get(each, now) for each in silent}
+        for channel, since in self._silent_since.items():
+            if now - since > grace_s:
+                self._disconnected_at[channel] = -math.inf
+                channel.close()
 
     def _send(self, kind: str, body: Any) -> None:
         for channel in self._channels:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from pydantic import TypeAdapter
 
 from trainingkit.cluster.network import Address
+from trainingkit.core import toml
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
 
@@ -55,6 +56,7 @@ class HostRecord:
         origin, run_name, machine: What a repeated command recognizes the run by (see `continuation`): the digests of
             the `train` command that started it here, its name among the hosts, and this machine's host name.
         is_open: Whether the run has `--invite` without `--hosts`. `hosts` is then only a limit.
+        workers: The number of workers on each host, in rank order.
     """
 
     hosts: int = 1
@@ -70,6 +72,7 @@ class HostRecord:
     run_name: str = ""
     machine: str = ""
     is_open: bool = False
+    workers: tuple[int, ...] = ()
 
     @property
     def option(self) -> str:
@@ -102,3 +105,9 @@ class HostRecord:
         """Replace the record atomically."""
         with run.written():
             write_atomic(run.hosts, json.dumps(asdict(self)))
+
+
+def is_model_parallel(run: RunFolder) -> bool:
+    """Return whether a run's stored recipe splits the model, whoever has chosen that."""
+    section = toml.read(run.recipe).get("parallel", {}) if run.recipe.is_file() else {}
+    return isinstance(section, dict) and any(section.get(axis, 1) != 1 for axis in ("shard", "tensor", "pipeline"))

@@ -57,11 +57,12 @@ from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostReco
 from trainingkit.launch.invitations import InviteOptions, saved_path
 from trainingkit.launch.layout import agree_layout, check_or_postpone, chosen_settings
 from trainingkit.launch.lobby import LobbyClient
+from trainingkit.launch.lost_stage import StageWait, check_own_shards, check_worker_count, with_requirements
 from trainingkit.launch.offer import Download, Offer, local_recipe, local_run_folder, named_code, shared_table
 from trainingkit.launch.open_run import NEWCOMER_S, SEARCH_S, OpenRun
 from trainingkit.launch.retry import JoinRetry
 from trainingkit.launch.shared_data import DataServer, SharedData, data_inputs, is_downloaded, model_inputs
-from trainingkit.launch.supervisor import DISCONNECTED, REJOINING, Conclude, Supervisor, interruptible
+from trainingkit.launch.supervisor import DISCONNECTED, LOST_STAGE, REJOINING, Conclude, Supervisor, interruptible
 from trainingkit.launch.worker_count import with_host_workers
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.recovery.journal.rollback import read_history
@@ -109,29 +110,40 @@ def coordinate_run(
             return _host_open_run(recipe, run, options, earlier, conclude, resuming=resuming, changes=changes)
         options = _with_majority_rule(options, recipe)
     max_hosts = options.count if options.min_hosts or (invite is not None and continues_in_process(recipe)) else 0
-    while True:
-        with first_host(options, earlier=earlier, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
-            announce_checks()
-            may_split = options.count > 1 and not options.min_hosts
-            info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
-            show_warnings(info)
-            offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, max_hosts)
-            shared = _serve_inputs(recipe, _inputs_to_share(recipe, invite), access.lobby.address.host, stack)
-            offer = replace(offer, data=shared)
-            stack.enter_context(_lock_folder(run, offer, access, is_open=is_open))
-            verdict = _gather_and_train(recipe, run, access, options.count, offer, info, changes, is_postponed)
-            if settings := chosen_settings(recipe, run):
-                recipe, max_hosts = recipe.with_layout(settings), 0
-            if verdict.status != REJOINING:
-                code = _conclude(run, verdict, conclude)
-                if not _awaits_hub(access, verdict, recipe):
-                    return code
-        if verdict.status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
-            target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or the run
-            return join_run(target, (), conclude, folder=run.root, allow_code=bool(named_code(offer.recipe)))
-        options = replace(options, invite=options.invite and replace(options.invite, early_port=None))
-        options, earlier = _with_earlier_invitation(options, run)
-        resuming, changes, timeout_s = True, (), recipe.membership.wait_s
+    with StageWait(conclude) as wait:
+        while True:
+            with first_host(options, earlier=earlier, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
+                announce_checks()
+                may_split = options.count > 1 and not options.min_hosts
+                info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
+                show_warnings(info)
+                offer = Offer(
+                    shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, max_hosts
+                )
+                shared = _serve_inputs(recipe, _inputs_to_share(recipe, invite), access.lobby.address.host, stack)
+                offer = replace(offer, data=shared)
+                if resuming and access.invited and recipe.parallel.spreads:
+                    offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
+                    offer = replace(offer, fingerprint=_fingerprint(recipe, info))
+                stack.enter_context(_lock_folder(run, offer, access, is_open=is_open, wait=wait))
+                verdict = _gather_and_train(
+                    recipe, run, access, options.count, offer, info, changes, is_postponed, wait
+                )
+                if settings := chosen_settings(recipe, run):
+                    recipe, max_hosts = recipe.with_layout(settings), 0
+                if verdict.status == LOST_STAGE:
+                    recipe = load_run_recipe(run)  # the workers may have chosen the layout
+                elif verdict.status != REJOINING:
+                    code = _conclude(run, verdict, conclude)
+                    if not _awaits_hub(access, verdict, recipe):
+                        return code
+            if verdict.status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
+                target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or run
+                return join_run(target, (), conclude, folder=run.root, allow_code=bool(named_code(offer.recipe)))
+            options = replace(options, invite=options.invite and replace(options.invite, early_port=None))
+            options, earlier = _with_earlier_invitation(options, run)
+            resuming, changes, timeout_s = True, (), recipe.membership.wait_s
+    return wait.exit_code
 
 
 def join_run(
@@ -157,32 +169,35 @@ def join_run(
         repeated = (*(("--folder", str(folder)) if folder else ()), *["--allow-code"] * allow_code)
         target = replace(target, join_options=repeated)
     invite = target if isinstance(target, InviteOptions) else None
-    while True:
-        try:
-            earlier = _run_to_continue(invite, folder)
-            route = replace(invite, needs_hub=False) if invite and earlier else target
-            with joining_host(route, timeout_s=retry.remaining_s) as access, contextlib.ExitStack() as stack:
-                if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
-                    verdict = _continue_alone(earlier, access, overrides, stack, allow_code=allow_code)
-                    return _conclude(earlier, verdict, conclude)
-                lobby = stack.enter_context(contextlib.closing(access.connect()))
-                offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
-                print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
-                with _reporting_failure(lobby):
-                    if offer.run_name not in folders:
-                        folders[offer.run_name] = joining_folder(offer, invite, folder).root
-                    run = local_run_folder(offer, folders[offer.run_name])
-                    fetch = download if access.invited else None
-                    recipe = local_recipe(offer, run, overrides, allow_code=allow_code, download=fetch)
-                    recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
-                verdict = _prepare_and_train(recipe, run, access, lobby, offer, stack)
-                if verdict.status != REJOINING:
-                    code = _conclude(run, verdict, conclude)
-                    if not _awaits_hub(access, verdict, recipe):
-                        return code
-            retry = JoinRetry(recipe.membership.wait_s)
-        except TrainingKitError as error:
-            retry.wait_or_raise(error)
+    with StageWait(conclude) as wait:
+        while True:
+            try:
+                earlier = _run_to_continue(invite, folder)
+                route = replace(invite, needs_hub=False) if invite and earlier else target
+                with joining_host(route, timeout_s=retry.remaining_s) as access, contextlib.ExitStack() as stack:
+                    if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
+                        verdict = _continue_alone(earlier, access, overrides, stack, allow_code=allow_code)
+                        return _conclude(earlier, verdict, conclude)
+                    lobby = stack.enter_context(contextlib.closing(access.connect()))
+                    offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
+                    print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
+                    with _reporting_failure(lobby):
+                        if offer.run_name not in folders:
+                            folders[offer.run_name] = joining_folder(offer, invite, folder).root
+                        run = local_run_folder(offer, folders[offer.run_name])
+                        check_own_shards(offer, run)
+                        fetch = download if access.invited else None
+                        recipe = local_recipe(offer, run, overrides, allow_code=allow_code, download=fetch)
+                        recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
+                    verdict = _prepare_and_train(recipe, run, access, lobby, offer, stack, wait)
+                    if verdict.status not in (REJOINING, LOST_STAGE):
+                        code = _conclude(run, verdict, conclude)
+                        if not _awaits_hub(access, verdict, recipe):
+                            return code
+                retry = JoinRetry(recipe.membership.wait_s)
+            except TrainingKitError as error:
+                retry.wait_or_raise(error)
+    return wait.exit_code
 
 
 def rank_order(previous: Sequence[int | None]) -> list[int]:
@@ -344,11 +359,15 @@ def _gather_and_train(
     data: DataInfo,
     changes: Sequence[SettingChange],
     is_postponed: bool,
+    wait: StageWait,
 ) -> Verdict:
     """Train as the first host. If the other hosts have kept the run alive, join it instead of starting a second one."""
     try:
         last_call_s = 0.0 if HostRecord.read(run).is_open else recipe.membership.start_s
-        group = access.wait_for_hosts(hosts, asdict(offer), min_hosts=offer.min_hosts, last_call_s=last_call_s)
+        timeout_s = recipe.membership.wait_s if wait.is_active else math.inf
+        group = access.wait_for_hosts(
+            hosts, asdict(offer), min_hosts=offer.min_hosts, last_call_s=last_call_s, timeout_s=timeout_s
+        )
     except AlreadyTraining as running:
         if not offer.resuming or changes:
             raise ConfigError(
@@ -359,11 +378,17 @@ def _gather_and_train(
         current = parse_body(Offer, running.offer)
         current = replace(current, data=offer.data or current.data)
         return _join_late(access, access.lobby.address.host, recipe, run, current, owns_folder=True)
-    return _train(recipe, run, access, group, offer, data, changes=changes, is_postponed=is_postponed)
+    return _train(recipe, run, access, group, offer, data, wait, changes=changes, is_postponed=is_postponed)
 
 
 def _prepare_and_train(
-    recipe: Recipe, run: RunFolder, access: Access, lobby: LobbyClient, offer: Offer, stack: contextlib.ExitStack
+    recipe: Recipe,
+    run: RunFolder,
+    access: Access,
+    lobby: LobbyClient,
+    offer: Offer,
+    stack: contextlib.ExitStack,
+    wait: StageWait,
 ) -> Verdict:
     """Check and load the inputs of a joining host, and train. The run folder stays locked until `stack` closes."""
     print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n{_summarize_recipe(recipe, run)}"))
@@ -377,12 +402,15 @@ def _prepare_and_train(
                 "admitted only if the other hosts can connect to it. Otherwise resume the run with --invite."
             )
     with _reporting_failure(lobby):
+        check_worker_count(offer, recipe)
         announce_checks()
         may_split = not (offer.min_hosts or offer.members)
         info, is_postponed = check_or_postpone(recipe, run, resuming=offer.resuming, may_split=may_split)
         if offer.is_open:
             _check_open_run(recipe, run, offer, info)
-        owns_folder = stack.enter_context(_lock_folder(run, offer, access))
+        elif offer.fingerprint:
+            compare_fingerprints([lobby.peer, "the joining host"], [offer.fingerprint, _fingerprint(recipe, info)])
+        owns_folder = stack.enter_context(_lock_folder(run, offer, access, wait=wait))
     show_warnings(info)
     if access.invited and offer.data and offer.max_hosts:  # the sharing host may leave
         inputs = _downloaded_inputs(recipe)
@@ -397,7 +425,7 @@ def _prepare_and_train(
             return _join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
     group = lobby.wait_for_start()
     with interruptible(run, "join again"):
-        return _train(recipe, run, access, group, offer, info, owns_folder=owns_folder, is_postponed=is_postponed)
+        return _train(recipe, run, access, group, offer, info, wait, owns_folder=owns_folder, is_postponed=is_postponed)
 
 
 @contextlib.contextmanager
@@ -473,6 +501,7 @@ def _train(
     group: HostGroup,
     offer: Offer,
     data: DataInfo,
+    wait: StageWait,
     *,
     changes: Sequence[SettingChange] = (),
     owns_folder: bool = True,
@@ -484,6 +513,7 @@ def _train(
         ConfigError: On all hosts, if their settings or inputs differ. The stored recipe is left unchanged.
         ClusterError: On all hosts, if one cannot connect to another.
     """
+    wait.end()
     record = HostRecord.read(run)
     own = _HostInfo(
         workers=recipe.workers,
@@ -509,6 +539,7 @@ def _train(
     check_compatibility(recipe, world_size=len(host_of_rank))
     if owns_folder:
         position = order.index(group.index)
+        record = replace(record, workers=tuple(hosts[index].workers for index in order))
         replace(record, hosts=offer.max_hosts or len(hosts), min_hosts=offer.min_hosts, position=position).write(run)
         with run.written():
             save_recipe(run, recipe)
@@ -521,7 +552,11 @@ def _train(
         features = {*features_of(recipe, len(host_of_rank)), Feature.HOST_RANGE}
         if HOST_RANGE_RESTARTS.matches(features):
             print_line(notice(HOST_RANGE_RESTARTS, features))
-    return Supervisor(recipe, run, group, offer, owns_folder=owns_folder, access=access).train(host_of_rank, restarts)
+    supervisor = Supervisor(recipe, run, group, offer, owns_folder=owns_folder, access=access)
+    verdict = supervisor.train(host_of_rank, restarts)
+    if verdict.status == LOST_STAGE:
+        wait.begin(run, recipe, verdict, owns_folder=owns_folder)
+    return verdict
 
 
 def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], hosts: Sequence[_HostInfo]) -> None:
@@ -568,16 +603,22 @@ def _join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: O
 
 
 @contextlib.contextmanager
-def _lock_folder(run: RunFolder, offer: Offer, access: Access, *, is_open: bool = False) -> Iterator[bool]:
+def _lock_folder(
+    run: RunFolder, offer: Offer, access: Access, *, is_open: bool = False, wait: StageWait | None = None
+) -> Iterator[bool]:
     """Lock the run folder. Yield False if another host of this launch has locked it first, on a shared disk."""
     is_new, launch_id = not run.root.exists(), offer.launch_id
     run.create()
     with contextlib.ExitStack() as stack:
         owns_folder = False
         wait_s = 0.0 if HostRecord.read(run).launch_id == launch_id and not offer.is_open else RELEASE_WAIT_S
+        if wait is not None:
+            wait.release_folder()
         try:
             stack.enter_context(run.locked(wait_s=wait_s, shared=True))
             owns_folder = True
+            if wait is not None:
+                stack.callback(wait.hold_folder)
         except RunFolderError:
             if HostRecord.read(run).launch_id != launch_id:
                 raise

@@ -114,7 +114,8 @@ class Lobby:
                 active_at = time.monotonic()
             elif time.monotonic() - active_at >= last_call_s and may_start():
                 break
-            if time.monotonic() > deadline:
+            are_loading = _command_of(offer) == "train" and len(self._names) >= hosts - 1
+            if time.monotonic() > deadline and not are_loading:
                 raise self._timeout_error(hosts)
             task = "load the model and data" if _command_of(offer) == "train" else "answer"
             status = self._waiting_message(hosts, task)

@@ -66,6 +66,8 @@ class Offer:
         seen_as: In a running job's offer, the address from which the joining host's connection has arrived.
         is_open: Whether this is an open run whose hosts may train apart. `launch_id` is then the ID of the run.
         fingerprint, status_port: In an open run, what must be equal on all hosts, and this host's status port.
+        split_snapshots: The times of the snapshots of which a joining host must bring a part, if it must.
+        worker_counts: While a run waits for a lost stage, the numbers of workers that a joining host may have.
     """
 
     recipe: dict[str, Any]
@@ -81,6 +83,8 @@ class Offer:
     is_open: bool = False
     fingerprint: dict[str, Any] = field(default_factory=dict)
     status_port: int = 0
+    split_snapshots: list[float] = field(default_factory=list)
+    worker_counts: list[int] = field(default_factory=list)
 
 
 Download = Callable[[Address, Sequence[str]], Mapping[str, Path]]

@@ -18,6 +18,7 @@ import contextlib
 import signal
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -35,10 +36,11 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
-from trainingkit.launch.access import Access
+from trainingkit.launch.access import Access, InvitedAccess
 from trainingkit.launch.elastic import ElasticJob, accepting_joins
 from trainingkit.launch.fork_server import WORKER_MODULE
 from trainingkit.launch.host_group import GATHER_S, HostGroup
+from trainingkit.launch.host_record import is_model_parallel
 from trainingkit.launch.offer import Offer, shared_table
 from trainingkit.launch.pool import WorkerPool, print_notice
 
@@ -120,6 +122,9 @@ DISCONNECTED = "disconnected"
 """The status of a verdict whose only cause is a lost connection to another launcher."""
 REJOINING = "rejoining"
 """The status of a verdict after which this host meets the others again by itself."""
+LOST_STAGE = "lost stage"
+"""The status of a verdict after which this host waits for one that had a part of the model (see `lost_stage`)."""
+SILENCE_POLL_S = 1.0
 DEPARTED = "departed"
 """The status of a verdict for a host that has left a run, which continues on the others."""
 INTERRUPT_NOTICE = "Finishing this step and saving. Ctrl-C again exits immediately, without saving."
@@ -165,6 +170,7 @@ class Supervisor:
         self._owns_folder = owns_folder
         self._access = access
         self._job = job
+        self._listened_at = 0.0
         self._store: object = None  # referenced here, because other hosts' workers may outlive this host's pool
 
     def train(self, host_of_rank: list[int], restarts: int) -> Verdict:
@@ -237,7 +243,31 @@ class Supervisor:
         own = _HostResult(outcomes, result.crashed, result.signal.name if result.signal else None)
         with ignore_stop_signals():
             results = parse_body(list[_HostResult | None], self._group.all_gather(asdict(own), timeout_s=GATHER_S))
-        return self._combine_results(results, host_of_rank), result.crashed
+        attempt = self._combine_results(results, host_of_rank)
+        return replace(attempt, verdict=self._lost_stage(attempt, results, host_of_rank)), result.crashed
+
+    def _waits_for_stages(self) -> bool:
+        """Return whether this is an invited model-parallel run on a fixed number of hosts."""
+        offer, parallel = self._offer, self._recipe.parallel
+        if offer is None or not isinstance(self._access, InvitedAccess) or offer.min_hosts not in (0, offer.max_hosts):
+            return False
+        return parallel.spreads or (parallel.auto and is_model_parallel(self._run))  # the workers store their choice
+
+    def _lost_stage(self, attempt: Attempt, results: list[_HostResult | None], host_of_rank: list[int]) -> Verdict:
+        """Return the attempt's verdict, or `LOST_STAGE` if the only problem is a host or a worker lost elsewhere."""
+        answered, group = [each for each in results if each], self._group
+        lost = [host for host, result in enumerate(results) if result is None]
+        lost = lost or [host_of_rank[rank] for rank in attempt.lost_ranks if attempt.step]
+        outcomes = (each for result in answered for each in result.outcomes)
+        is_over = any(each.status != "preempted" and not each.secondary for each in outcomes)
+        is_over = is_over or any(each.signal for each in answered)
+        if not lost or group.index in lost or is_over or not self._waits_for_stages():
+            return attempt.verdict
+        advice = "Run the same `trainingkit join` command again, there or on another machine."
+        if lost[0] == 0:
+            advice = "If its command has ended, `trainingkit status RUN` there shows the command that continues."
+        message = f"Lost {group.names[lost[0]]}, which has a part of the model.\n{advice}"
+        return Verdict(exitcodes.FAILED, LOST_STAGE, message, step=attempt.verdict.step)
 
     def _run_elastic(self, host_of_rank: list[int], elastic: Elastic) -> tuple[Attempt, dict[int, str]]:
         """Run elastic workers, which keep training if one dies. Return this host's result and crashes."""
@@ -320,6 +350,11 @@ class Supervisor:
             yield stack.enter_context(pool)
 
     def _should_kill(self) -> bool:
+        if isinstance(self._access, InvitedAccess) and time.monotonic() > self._listened_at + SILENCE_POLL_S:
+            self._listened_at = time.monotonic()
+            if self._waits_for_stages():
+                heard = [each.host for each in self._access.reachable_hosts()]
+                self._group.drop_silent(heard, self._recipe.membership.grace_s)
         return self._group.should_kill_workers(self._recipe.run.grace_s)
 
     def _combine_results(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:

@@ -98,13 +98,14 @@ class LocatedSnapshot:
         """Return the files with the per-rank tensors of `rank` that still exist on some disk."""
         return self._index.files(PER_RANK, rank=rank) & self._available
 
-    def fetch(self, files: set[str], frozen: Mapping[str, Tensor] | None = None) -> None:
+    def fetch(self, files: set[str], frozen: Mapping[str, Tensor] | None = None, *, label: str | None = None) -> None:
         """Make sure that this rank's disk has `files` and the JSON state. All ranks must call this.
 
         A snapshot without an index is always copied in full.
 
         Args:
             frozen: This rank's frozen parameters. If they equal the stored ones, they are written instead of fetched.
+            label: Replaces the title of the progress bar. An empty one shows no progress.
         """
         target, disks = self._target, self._target.disks
         if disks.shared or target.group is None:
@@ -120,7 +121,8 @@ class LocatedSnapshot:
         partial = layout.hidden_path(target.folder, self.step, "partial")
         on_all_ranks(target.group, lambda: self._start_partial(needed, present, frozen or {}), doing=_LOCATING)
         wanted = {name: self._find_file_source(name)[0] for name in sorted(needed - set(present))}
-        copy_from_peers(target.group, wanted, offered, partial, label=f"Copying the snapshot of step {self.step}")
+        label = f"Copying the snapshot of step {self.step}" if label is None else label
+        copy_from_peers(target.group, wanted, offered, partial, label=label)
         received = {name: self._find_file_source(name)[1] for name in wanted}
         added = on_all_ranks(target.group, lambda: self._commit(present, received) if needed else None, doing=_LOCATING)
         for rank, result in enumerate(added):
@@ -253,7 +255,7 @@ def copy_from_peers(
         paths = [offered[name] if group.rank() == source else folder / name for name in names]
         for start in range(0, len(paths), MAX_OPEN_FILES):
             batch = paths[start : start + MAX_OPEN_FILES]
-            _transfer_files(group, batch, source, receiver, f"{label} to rank {receiver}")
+            _transfer_files(group, batch, source, receiver, label and f"{label} to rank {receiver}")
 
 
 def _transfer_files(group: ProcessGroup, paths: Sequence[Path], source: int, receiver: int, label: str) -> None:

@@ -210,3 +210,9 @@ def read_index(snapshot: Path) -> Index | None:
     """Return the index of a verified snapshot folder, or None if the snapshot was written to a single disk."""
     path = snapshot / INDEX
     return Index(**json.loads(path.read_bytes())) if path.exists() else None
+
+
+def absent_shards(snapshot: Path, *kinds: str) -> set[str]:
+    """Return the files with the given prefixes that only other hosts' disks have."""
+    index = read_index(snapshot)
+    return {name for name in index.files(*kinds) if not (snapshot / name).exists()} if index else set()

@@ -118,7 +118,8 @@ def load_weights(snapshot: Path, model: nn.Module) -> None:
     reader.read({name: tensor for name, tensor in tensors.items() if not isinstance(tensor, DeferredTensor)})
     for name, tensor in tensors.items():
         if isinstance(tensor, DeferredTensor):
-            tensor.data = DeferredTensor(partial(_read_tensor, snapshot, reader, name), tensor.detach().contiguous())
+            read = partial(_read_tensor, snapshot, reader, name)
+            tensor.data = DeferredTensor(read, tensor.detach().contiguous(), stored_dtype=tensor.dtype)
 
 
 def _read_tensor(snapshot: Path, reader: store.Reader, name: str) -> torch.Tensor:

@@ -142,15 +142,15 @@ def _stored_specs(path: Path, rank: int, only: str = "") -> dict[str, TensorSpec
 
 def check_all_shards(path: Path) -> None:
     """Raise CheckpointError if some of the model's shards are only on other hosts' disks."""
-    index = read_index(path)
-    missing = {name for name in index.files(MODEL, FROZEN) if not (path / name).exists()} if index else set()
+    index, missing = read_index(path), manifest.absent_shards(path, MODEL, FROZEN)
     if index and missing:
         raise CheckpointError(
             f"This disk has only some of the model's shards for {path.name}.",
             field="snapshot",
             found=f"the other shards were written on {index.hosts_of(missing)}",
             expected="all shards in one run folder",
-            next_step="Copy the run folder of each of those hosts to this machine, then run: "
+            next_step=f"A finished run leaves its last step on {index.hosts[0]} (rank 0), if that disk has room. "
+            "Otherwise copy the run folder of each of those hosts to this machine, then run: "
             f"trainingkit recover {shlex.quote(str(path.parent.parent))} --collect COPY",
         )
 

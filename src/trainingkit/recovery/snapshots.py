@@ -114,6 +114,7 @@ class Snapshots:
         stable_step: int = 0,
         dtypes: Mapping[str, torch.dtype] | None = None,
         staging_bytes: float = math.inf,
+        before_pruning: Callable[[], None] | None = None,
     ) -> float:
         """Start a snapshot after waiting for the previous one, and return as soon as the tensors may change again.
 
@@ -131,6 +132,7 @@ class Snapshots:
             stable_step: Retention also keeps the newest snapshot up to this step.
             dtypes: The dtype to store a tensor in, if not its own.
             staging_bytes: Limit of the host memory for copies. Files that exceed it are written before this returns.
+            before_pruning: Runs in the writer thread while the older snapshots still exist, and may use `group`.
 
         Returns:
             The seconds for which the caller was blocked, as an estimate for later saves. This excludes waiting for an
@@ -152,7 +154,9 @@ class Snapshots:
             unchanged = self._find_unchanged_tensors({name: tensors[name] for name in frozen if owner_of(name) is None})
             changing = {name: tensor for name, tensor in tensors.items() if name not in unchanged.tensors}
             streams = {name: TensorStream.from_tensor(t, (dtypes or {}).get(name)) for name, t in changing.items()}
-            content = SnapshotContent(step, streams, texts, unchanged, best_steps, stable_step=stable_step)
+            content = SnapshotContent(
+                step, streams, texts, unchanged, best_steps, stable_step=stable_step, before_pruning=before_pruning
+            )
         except Exception as problem:  # The other ranks wait for an answer, so it is raised on all of them.
             content = SnapshotContent(step, problem=problem)
         target, writes_frozen = self._target, False

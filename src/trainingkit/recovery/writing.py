@@ -75,6 +75,7 @@ class SnapshotContent:
         problem: Why this rank cannot contribute. The save then fails on all ranks before anything is written.
         live: The files that are written directly from the training tensors, so training must wait for them.
         stable_step: Retention also keeps the newest snapshot up to this step.
+        before_pruning: Runs on all ranks once every disk has published its part.
     """
 
     step: int
@@ -85,6 +86,7 @@ class SnapshotContent:
     problem: Exception | None = None
     live: LiveFiles = field(default_factory=LiveFiles)
     stable_step: int = 0
+    before_pruning: Callable[[], None] | None = None
 
 
 @dataclass(frozen=True)
@@ -143,6 +145,8 @@ def write_snapshot(target: SnapshotTarget, content: SnapshotContent, work: Assig
         if target.disks.is_leader:
             with contextlib.suppress(OSError):
                 layout.discard(target.folder, content.step)
+    if content.before_pruning is not None and not stages.failures:
+        content.before_pruning()
     if target.disks.is_leader and target.rank not in stages.failures:
         _prune(target, content)
     own = stages.failures.get(target.disks.leader)

@@ -135,7 +135,9 @@ def _final_state(data: RunData, step: int) -> tuple[State, str]:
     """Return how a run has ended, and why if it has failed."""
     # A worker that has dropped out of an elastic run leaves an outcome of an earlier step.
     outcomes = {rank: each for rank, each in data.outcomes.items() if each.step >= step}
-    outcomes = outcomes or {rank: each for rank, each in data.outcomes.items() if each.status == "failed"}
+    outcomes = outcomes or {
+        rank: each for rank, each in data.outcomes.items() if each.status == "failed" or each.message
+    }
     if not outcomes:
         return "interrupted", ""
     verdict = outcome.verdict(outcomes, 0, {})

@@ -12,6 +12,7 @@ from functools import partial
 import torch
 from torch import nn
 
+from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE, is_adaptive_split
 from trainingkit.core.errors import ConfigError
@@ -30,6 +31,7 @@ from trainingkit.trainer.balance.known_speeds import (
 )
 from trainingkit.trainer.balance.split_policy import SplitChange, Straggler
 from trainingkit.trainer.balance.stages import PARTITION_CHOICE, StageBalancer
+from trainingkit.trainer.checkpoint.collection import spans_disks
 from trainingkit.trainer.session.session import Session
 
 DROPS_NOTHING = "membership.drop_slow has no effect, because this run does not balance batches by measured speed."
@@ -175,7 +177,11 @@ def _pipeline_balance(
         notify("balance", f"`balance` has {len(setting)} speeds for {places} stages, so equal speeds are assumed.")
     session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), explain_partition(partition, setting))
     if is_adaptive_split(setting) and partition.known:
-        return StageBalancer(session, partition, places=gather_rank_hardware(session), notify=notify, budget=budget)
+        has_adapters = isinstance(config, Recipe) and config.lora.rank > 0
+        can_move = has_adapters or active_agent() is None or not spans_disks(session)
+        return StageBalancer(
+            session, partition, places=gather_rank_hardware(session), notify=notify, budget=budget, can_move=can_move
+        )
     return LoadBalancer(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks)
 
 

@@ -273,6 +273,7 @@ class StageBalancer(LoadBalancer):
         places: The host and device of each rank.
         notify: Called with (event, text) to show a message.
         budget: This rank's `memory.budget` in bytes.
+        can_move: False if a better partition is only reported, because every disk would need the whole snapshot.
     """
 
     def __init__(
@@ -283,6 +284,7 @@ class StageBalancer(LoadBalancer):
         places: Sequence[tuple[str, str]],
         notify: Callable[[str, str], None],
         budget: int | None = None,
+        can_move: bool = True,
     ) -> None:
         super().__init__(NO_BALANCE, rank=session.data_rank, ranks=session.data_ranks, notify=notify)
         assert session.mesh is not None
@@ -297,6 +299,7 @@ class StageBalancer(LoadBalancer):
         )
         self._spent_s = self._headroom = 0.0
         self._wants_repartition = False
+        self._can_move = can_move
 
     @property
     def width(self) -> int:
@@ -308,7 +311,7 @@ class StageBalancer(LoadBalancer):
         values = [0.0] * self.width
         values[self._session.rank] = self._spent_s
         values[len(self._places) + self._session.rank] = self._headroom
-        values[-1] = float(self._wants_repartition)
+        values[-1] = float(self._wants_repartition and self._can_move)
         return values
 
     def record_step(
@@ -343,6 +346,9 @@ class StageBalancer(LoadBalancer):
         return self._repartition_policy.observe(control_sums[:ranks], left=steps_left, headroom=control_sums[ranks:-1])
 
     def _report_repartition(self, repartition: Repartition, step: int) -> None:
+        if not self._can_move:
+            self._notify("balance", f"Note: {repartition.reason}. Trained blocks do not move between invited hosts.")
+            return
         record_speeds(self._session.run, repartition.speeds, step=step, reason=repartition.reason)
         fits = "estimated from each rank's current memory use"
         record_block_limits(self._session.run, repartition.max_blocks, step=step, reason=fits)

@@ -53,6 +53,7 @@ from trainingkit.sync.contract import Sync, is_local_steps
 from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.script.drift import exceeds_rounding
 from trainingkit.trainer.checkpoint import rank_state
+from trainingkit.trainer.checkpoint.collection import ShardCollector, spans_disks
 from trainingkit.trainer.checkpoint.optimizer_settings import sample_elements
 from trainingkit.trainer.checkpoint.rank_state import (
     MESH,
@@ -122,6 +123,10 @@ class Checkpointer:
             disks=session.disks,
             after_write=self._after_write,
         )
+        self._collector: ShardCollector | None = None
+        if isinstance(config, Recipe) and section.collect and spans_disks(session):
+            has_adapters = config.lora.rank > 0 and config.model_section().is_pretrained()
+            self._collector = ShardCollector(session, self._snapshots, notify, has_adapters=has_adapters)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that a replacement checkpointer needs, such as the best validation loss so far."""
@@ -213,6 +218,7 @@ class Checkpointer:
             stable_step=self._stable_step,
             dtypes=dtypes,
             staging_bytes=0 if wait else self._staging_bytes,
+            before_pruning=self._collector and partial(self._collector.share_adapters, step, shows_progress=wait),
         )
         if in_memory:
             save(memory=self._memory)
@@ -273,6 +279,8 @@ class Checkpointer:
     def check(self) -> None:
         """Report a failed background write without blocking. Raise errors that a retry cannot fix."""
         self._report_failed_save(self._snapshots.check)
+        if self._collector is not None:
+            self._collector.report_problem()
 
     def wait(self) -> None:
         """Block until the pending snapshot is on disk or has failed."""
@@ -332,7 +340,11 @@ class Checkpointer:
         else:
             seed_new_rank(self._config.run.seed, session.rank, snapshot.step)
         self.saved_step = snapshot.step
-        return snapshot.step, {**state, TENSORS: materialize(attach_tensors(state.get(TENSORS) or {}, tensors))}
+        kept = materialize(attach_tensors(state.get(TENSORS) or {}, tensors))
+        if self._collector is not None:
+            for step in sorted({snapshot.step, *(best for best, _ in self._improvements[:1])}):
+                self._collector.share_adapters(step)
+        return snapshot.step, {**state, TENSORS: kept}
 
     def _find_newest(self) -> LocatedSnapshot | None:
         """Find the newest usable snapshot in the hosts' memory or on their disks, and report those that are skipped."""
@@ -444,15 +456,27 @@ class Checkpointer:
         """Why this rank's disk lacks the latest snapshot, if other disks have it."""
         return None if self._partly_written is None or self._partly_written.is_local else self._partly_written
 
+    def collect(self, *, has_finished: bool) -> None:
+        """Bring the shards of the last snapshot together, if the model spans disks. All ranks must call this."""
+        if self._collector is not None:
+            self._collector.announce_pending()
+            self._wait_for_last()
+            if has_finished:
+                self._collector.collect_weights(self.saved_step)
+            self._collector.report_problem()
+
+    def _wait_for_last(self) -> None:
+        try:
+            self._snapshots.wait()
+        except PartlyWritten as error:
+            self._partly_written = error
+
     def close(self) -> None:
         """Wait for the last snapshot, update the records on all disks and free the memory. All ranks must call this.
 
         A snapshot that only some disks have is not an error here. Check `missing_snapshot` afterwards.
         """
-        try:
-            self._snapshots.wait()
-        except PartlyWritten as error:
-            self._partly_written = error
+        self._wait_for_last()
         self._snapshots.close()
         self._mirror_records()
         if self._memory is not None and self._frees_memory:

@@ -25,6 +25,7 @@ from trainingkit.models.quantization import round_to_4bit
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import SnapshotStatus, find, newest_good
+from trainingkit.recovery.manifest import MODEL, absent_shards
 from trainingkit.recovery.pretrained import load_weights
 from trainingkit.recovery.reading import best_snapshot
 from trainingkit.trainer.evaluate import evaluate
@@ -64,7 +65,7 @@ def load_trained(
 ) -> TrainedModel:
     """Load a run's model from the snapshot of `step`, the best snapshot, or by default the newest intact one.
 
-    Frozen weights that do not fit on `device` are streamed, as in training.
+    Frozen weights that do not fit on `device` are streamed, as in training. After model parallelism, any weights are.
 
     Args:
         deferred: Leave the matrices on disk, for export. A 4-bit base then appears as its dequantized values.
@@ -77,6 +78,8 @@ def load_trained(
     run = RunFolder.existing(path)
     recipe = load_run_recipe(run)
     snapshot = _find_best(run, step) if best else _find_snapshot(run, step)
+    if recipe.lora.rank and step is None and not best:
+        snapshot = _with_all_adapters(run, snapshot)
     info = saved_data_info(run) or open_data(recipe).info
     if recipe.freezes_weights:
         model = build_initial_model(recipe, info)
@@ -91,6 +94,8 @@ def load_trained(
     else:
         cpu_bf16 = stored_compute_dtype(run) != "fp32"
         tokens = 1 if is_gpu(device) else info.seq_len or 1  # A GPU streams more when it runs out of memory.
+        if recipe.parallel.spreads and not recipe.lora.rank:
+            model.requires_grad_(False)
         compute = prepare_local_model(model, recipe, device, cpu_bf16=cpu_bf16, tokens=tokens)
     return TrainedModel(run, recipe, info, model.to(device), compute, snapshot.step, device)
 
@@ -177,6 +182,15 @@ def _find_snapshot(run: RunFolder, step: int | None) -> SnapshotStatus:
     if intact is None:
         raise _missing_snapshot_error(step, at_step, sorted({place.step for place in known if place.problem is None}))
     return intact
+
+
+def _with_all_adapters(run: RunFolder, newest: SnapshotStatus) -> SnapshotStatus:
+    """Fall back to an earlier snapshot if the other hosts' adapters of the newest one have not arrived."""
+    for each in find(run.snapshots) if absent_shards(newest.path, MODEL) else ():
+        if each.problem is None and not absent_shards(each.path, MODEL):
+            LOG.warning("This host lacks some adapters of step %d, so step %d is used.", newest.step, each.step)
+            return each
+    return newest
 
 
 def _missing_snapshot_error(step: int, at_step: list[SnapshotStatus], intact: list[int]) -> TrainingKitError:
