@@ -174,7 +174,7 @@ class SaveCoordinator:
             due()
 
     def save_last(self, step: int) -> None:
-        """Take the final snapshot, unless the current state is already saved."""
+        """Take the final snapshot, unless the current state is already saved, and collect its shards."""
         state = self._state
         has_ended = step > 0 and (state.finished_early or state.all_done) and state.stopped is None
         if has_ended:
@@ -183,6 +183,7 @@ class SaveCoordinator:
         self._due = None
         if is_outdated or step > self._checkpointer.saved_step:
             self.save(step, wait=True, is_last=not state.restarting)
+        self._checkpointer.collect(has_finished=state.stopped is None)
 
     def save(self, step: int, *, wait: bool, is_last: bool = False) -> None:
         """Take a snapshot and start a new journal segment. See `Checkpointer.save` for the errors."""
