@@ -14,21 +14,24 @@ from collections.abc import Iterator
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_alone_lines, resume_command
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.machine import threads_per_worker
+from trainingkit.config.pretrain import with_pretraining_plan
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import exitcodes, toml
 from trainingkit.core.answers import Answers
 from trainingkit.core.datainfo import DataInfo
-from trainingkit.core.errors import TrainingKitError
+from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import SAVED_ELSEWHERE, Verdict
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
+from trainingkit.launch.checks import show_warnings
 from trainingkit.launch.extension import extension_command
 from trainingkit.launch.host_record import HostRecord
 from trainingkit.launch.layout import check_with_layout
 from trainingkit.launch.supervisor import DEPARTED, RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
+from trainingkit.trainer.setup.open_data import open_data, saved_data_info
 from trainingkit.trainer.worker_memory import PROCESS_BYTES
 
 MIN_FREE_BYTES = 100_000
@@ -107,7 +110,6 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
 def answer_lines(run: RunFolder) -> Iterator[str]:
     """Write the answers that `eval.answers` asks for, and yield a line before that and after a failure."""
     from trainingkit.report.rundata import read_run
-    from trainingkit.trainer.setup.open_data import saved_data_info
 
     recipe, info = toml.read(run.recipe) if run.recipe.is_file() else {}, saved_data_info(run)
     if not recipe.get("eval", {}).get("answers"):
@@ -153,7 +155,13 @@ def print_dry_run(recipe: Recipe, *, hosts: int = 1, resuming: bool = False, is_
 
     run = RunFolder(recipe.run.folder or new_run_path(RUNS, recipe.name))
     world_size = recipe.workers * hosts  # assumes that the other hosts have as many workers as this one
-    layout, info = check_with_layout(recipe, run, hosts=hosts, resuming=resuming, is_range=is_range, prefix="# ")
+    try:
+        layout, info = check_with_layout(recipe, run, hosts=hosts, resuming=resuming, is_range=is_range, prefix="# ")
+    except ConfigError:
+        if "vocab_digest" in recipe.data:  # A pretraining plan is useful even if this machine is too small for it.
+            info = open_data(recipe).info
+            show_warnings(with_pretraining_plan(recipe, info, recipe.model_section().parameter_count(info)))
+        raise
     recipe = layout.apply(recipe)
     parameters = recipe.model_section().parameter_count(info)
     degrees = recipe.degrees(world_size)

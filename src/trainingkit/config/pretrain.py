@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from pydantic import Field, model_validator
@@ -20,7 +21,7 @@ from trainingkit.core.errors import ConfigError, DataError, ModelError
 from trainingkit.core.files import user_path
 from trainingkit.core.section import Section, check, choose
 from trainingkit.core.textfile import read_text
-from trainingkit.core.units import format_bytes, format_count, parse_count
+from trainingkit.core.units import format_bytes, format_count, format_plural, parse_count
 from trainingkit.data.sources.corpus import CorpusData
 from trainingkit.data.text.documents import span_bytes
 from trainingkit.data.text.token_cache import vocabulary_digest
@@ -239,10 +240,10 @@ def _evaluation(plan: sizing.TrainingPlan) -> dict[str, int]:
     return {"every": every, "samples": min(max(samples, MIN_EVAL_SAMPLES), MAX_EVAL_SAMPLES)}
 
 
-def describe_pretraining(recipe: Recipe, info: DataInfo, parameters: int | None) -> tuple[list[str], list[str]]:
-    """Return the lines that summarize a pretraining run and its warnings, or nothing for any other run."""
+def with_pretraining_plan(recipe: Recipe, info: DataInfo, parameters: int | None) -> DataInfo:
+    """Add the summary and the warnings of a pretraining run to `info`. For other runs, return it unchanged."""
     if not (recipe.data.get("kind") == "corpus" and "config" in recipe.model and parameters and info.seq_len):
-        return [], []
+        return info
     config = json.loads(recipe.model["config"])
     labels = {"num_hidden_layers": "{} layers", "hidden_size": "width {}", "num_attention_heads": "{} heads"}
     shape = "".join(f", {label.format(config[key])}" for key, label in labels.items() if key in config)
@@ -255,9 +256,9 @@ def describe_pretraining(recipe: Recipe, info: DataInfo, parameters: int | None)
         f"Model:      {config.get('model_type')} with {format_count(parameters)} parameters{shape}; random weights",
         f"Budget:     {format_count(tokens)} tokens, {tokens / parameters:.3g} per parameter, "
         f"{tokens / corpus:.3g} epochs",
-        f"Batch:      {steps:,} steps of {batch:,} sequences (batch.global) with {info.seq_len:,} tokens",
+        f"Batch:      {format_plural(steps, 'step')} of batch.global = {batch} sequences of {info.seq_len} tokens",
         f"Optimizer:  {recipe.optimizer['kind']}, {rates}",
-        f"Schedule:   {recipe.schedule['kind']}, {schedule.warmup(steps):,} warm-up steps"
+        f"Schedule:   {recipe.schedule['kind']}, warm-up until step {schedule.warmup(steps):,}"
         + (f", decay after step {decay:,}" if decay else ""),
     ]
     warnings = []
@@ -272,4 +273,4 @@ def describe_pretraining(recipe: Recipe, info: DataInfo, parameters: int | None)
         )
     if tokens > 1.1 * sizing.MAX_EPOCHS * corpus:
         warnings.append(f"The run repeats the corpus {tokens / corpus:.3g} times, so the model may memorize it.")
-    return lines, warnings
+    return replace(info, overview=(*info.overview, *lines), warnings=(*info.warnings, *warnings))

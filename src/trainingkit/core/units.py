@@ -183,7 +183,7 @@ def parse_count(text: str, *, field: str) -> float:
     """Parse a count such as '7B', '1.5 billion', '7,000,000,000' or '1e9 tokens'."""
     expected = "a number, for example '350M', '7B' or '7,000,000,000'"
     value = _parse_quantity(_COUNTED.sub("", plain_text(text)), _count_unit, field, expected, "k, M, B (billion), T")
-    return _report_if_unusual(text, field, value, format_count)
+    return value if re.fullmatch(r"[0-9.]+[kMT]", text) else _report_if_unusual(text, field, value, format_count)
 
 
 def parse_bytes(text: str, *, field: str) -> int:

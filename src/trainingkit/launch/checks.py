@@ -17,7 +17,7 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.rendezvous import joined_before
 from trainingkit.config.changed_settings import NEUTRAL_REASON, SettingChange, record_setting_changes
 from trainingkit.config.compatibility import check_compatibility
-from trainingkit.config.pretrain import describe_pretraining
+from trainingkit.config.pretrain import with_pretraining_plan
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import hub
 from trainingkit.core.datainfo import DataInfo
@@ -154,15 +154,14 @@ def _check_inputs(recipe: Recipe, *, hosts: int, may_split: bool, shows_data: bo
         info = dataclasses.replace(info, overview=(), warnings=())
     model = recipe.model_section()
     parameters = model.parameter_count(info)
-    derived, advice = describe_pretraining(recipe, info, parameters) if shows_data else ([], [])
-    overview = [*info.overview, *derived]
+    if shows_data:
+        info = with_pretraining_plan(recipe, info, parameters)
+    overview = list(info.overview)
     notes = ()
     if find_place().alone:
         notes = check_memory(recipe, info, parameters, hosts=hosts, show=overview.append, may_split=may_split)
     overview += _check_download(recipe, hosts=hosts)
-    return dataclasses.replace(
-        info, overview=tuple(overview), warnings=(*info.warnings, *advice, *model.notes(), *notes)
-    )
+    return dataclasses.replace(info, overview=tuple(overview), warnings=(*info.warnings, *model.notes(), *notes))
 
 
 def _check_download(recipe: Recipe, *, hosts: int) -> list[str]:

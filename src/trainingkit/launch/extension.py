@@ -19,6 +19,7 @@ from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
+from trainingkit.core.records import StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.core.units import format_count
@@ -34,10 +35,10 @@ def token_overrides(run: RunFolder, tokens: object) -> list[str]:
     """Translate `--tokens`, the new total of a stored run, into an override of its steps."""
     if tokens is None:
         return []
-    total, per_step = check(PretrainSection, {"tokens": tokens}).tokens, _tokens_per_step(toml.read(run.recipe))
+    total, per_step = check(PretrainSection, {"tokens": tokens}).tokens, _tokens_per_step(run)
     if not total or not per_step:
         advice = "Use --set run.steps=N instead."
-        raise ConfigError("`--tokens` needs a pretraining run with batch.global.", field="--tokens", next_step=advice)
+        raise ConfigError("`--tokens` applies only to a pretraining run.", field="--tokens", next_step=advice)
     steps, done = max(1, total // per_step), _newest_step(run)
     if steps < done:
         raise ConfigError(
@@ -63,15 +64,14 @@ def repeated_overrides(table: toml.Table, run: RunFolder) -> list[str]:
 
 def extension_command(run: RunFolder) -> str | None:
     """Return the command that trains a finished pretraining run on twice as many tokens, or None for other runs."""
-    table = toml.read(run.recipe) if run.recipe.is_file() else {}
-    if not (tokens := _newest_step(run) * _tokens_per_step(table)):
+    if not (tokens := _newest_step(run) * _tokens_per_step(run)):
         return None
     options = ["--tokens", format_count(2 * tokens).replace(" ", ""), *HostRecord.read(run).resume_options]
     return shlex.join(["trainingkit", "resume", short_path(run.root), *options])
 
 
 def restore_tokenizer(run: RunFolder, recipe: Recipe) -> None:
-    """Put a run's trained tokenizer back into the cache, since training it again needs exactly the same text."""
+    """Put a run's trained tokenizer back into the cache, so that it does not depend on being trained again."""
     digest = recipe.data.get("vocab_digest")
     if digest and not recipe.data.get("tokenizer") and not stored_tokenizer(digest).is_dir():
         with contextlib.suppress(DataError):
@@ -100,7 +100,15 @@ def rewind_if_extended(run: RunFolder, recipe: Recipe) -> None:
             field="run.steps",
             next_step=f"First run: trainingkit recover {shlex.quote(short_path(run.root))} --to-step {step}",
         )
-    open_data(recipe)  # Missing data must leave the finished run as it is.
+    if (samples := open_data(recipe).info.train_samples) != info.train_samples:
+        raise DataError(
+            "The run cannot be extended, because its data has changed.",
+            field="data.path",
+            found=f"{samples} training samples",
+            expected=f"{info.train_samples}, as when the run began",
+            next_step="Restore the data. To continue on other text, export the run, and pass it to `train finetune` "
+            "with --set lora.rank=0.",
+        )
     with run.locked(wait_s=RELEASE_WAIT_S):
         aside = roll_back(run, step).aside
     print_line(f"Extending the run from step {step}, before its decay phase, to step {after}.")
@@ -108,9 +116,16 @@ def rewind_if_extended(run: RunFolder, recipe: Recipe) -> None:
         print_line(printable(f"The later snapshots were moved to {short_path(aside)}."))
 
 
-def _tokens_per_step(table: toml.Table) -> int:
-    data = table.get("data", {})
-    return table["batch"].get("global", 0) * data["seq_len"] if data.get("kind") == "corpus" else 0
+def _tokens_per_step(run: RunFolder) -> int:
+    """Return the tokens in a step of a pretraining run that has started, or 0 for any other run."""
+    table = toml.read(run.recipe) if run.recipe.is_file() else {}
+    if table.get("data", {}).get("kind") != "corpus":
+        return 0
+    recipe, replicas = check(Recipe, table), 1
+    if recipe.batch.global_size is None:  # A model-parallel run stores the batch of one replica.
+        starts = [each for each in read_records(run.metrics(0))[0] if isinstance(each, StartRecord)]
+        replicas = starts[-1].world_size // (recipe.parallel.tensor * recipe.parallel.pipeline) if starts else 0
+    return recipe.samples_per_step(replicas) * recipe.data["seq_len"]
 
 
 def _newest_step(run: RunFolder) -> int:

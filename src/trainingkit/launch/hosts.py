@@ -574,6 +574,8 @@ def _summarize_recipe(recipe: Recipe, run: RunFolder) -> str:
     table = flatten(shared_table(recipe))
 
     def describe(section: str) -> str:
+        if f"{section}.config" in table:
+            return "new, from the configuration in the recipe"
         keys = ("path", "ref", "kind")
         return str(next((table[f"{section}.{key}"] for key in keys if table.get(f"{section}.{key}")), "default"))
 

@@ -98,6 +98,8 @@ def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, p
         from transformers import PreTrainedTokenizerFast
 
         tokenizer = PreTrainedTokenizerFast(tokenizer_object=load_tokenizer(path))
+    if not pretrained:
+        tokenizer.chat_template = None  # The new model never sees a named tokenizer's template.
     if tokenizer.eos_token is None:
         tokenizer.eos_token = find_separator(load_tokenizer(path), path, None)[0]
     corpus = corpus.with_info(objective="causal_lm", model_class="AutoModelForCausalLM", is_chat=False)

@@ -20,7 +20,7 @@ from trainingkit.data.registry import SOURCES, HubDatasetSection
 from trainingkit.data.sources.tokens import TokensData
 from trainingkit.data.text.build import tokenization_notes
 from trainingkit.data.text.conversion import convert_files
-from trainingkit.data.text.documents import Span, span_bytes, split_documents, split_tail, whole_files
+from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_documents, split_tail, whole_files
 from trainingkit.data.text.streams import language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
 from trainingkit.data.text.token_cache import cached_tokens, stored_tokenizer, trained_tokenizer, vocabulary_digest
@@ -167,8 +167,8 @@ class CorpusData(HubDatasetSection):
         total = total_bytes(files)
         share = self.validation_share or min(VALIDATION_SHARE, MAX_VALIDATION_BYTES / total)
         train, validation = split_documents(files, share)
-        if not share / 3 < span_bytes(validation) / total < 2 * share:  # The files' sizes are too unequal.
-            train, validation = split_tail(files, share)
+        if not share / 3 < span_bytes(validation) / total < 2 * share:  # A file or a line is too long.
+            train, validation = split_tail(files, share, reach=min(4 + int(share * total / 2), BLOCK_BYTES))
         if not span_bytes(train) or not span_bytes(validation):
             problem = "There is too little text for a training and a validation split."
             raise DataError(problem, field="data.path", found=format_bytes(total), next_step="Add text.")

@@ -65,15 +65,15 @@ def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span]
     return split_tail(files, share)
 
 
-def split_tail(files: Sequence[DataFile], share: float) -> tuple[list[Span], list[Span]]:
-    """Hold out the last `share` of the concatenated files, from the start of a line or a table row."""
+def split_tail(files: Sequence[DataFile], share: float, reach: int = BLOCK_BYTES) -> tuple[list[Span], list[Span]]:
+    """Hold out the last `share` of the concatenated files, from a line or row that starts within `reach` bytes."""
     border = total_bytes(files) - round(total_bytes(files) * share)
     train: list[Span] = []
     validation: list[Span] = []
     begin = 0
     for file in files:
         cut = min(max(border - begin, 0), file.n_bytes)
-        cut = next_line_start(file, cut) if 0 < cut < file.n_bytes else cut
+        cut = next_line_start(file, cut, reach) if 0 < cut < file.n_bytes else cut
         at_nul = file.rows and 0 < cut < file.n_bytes and _is_row_end(file, cut)  # this NUL belongs to neither split
         train += [Span(file, 0, cut - at_nul)] if cut else []
         validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
@@ -158,11 +158,11 @@ def _is_row_end(file: DataFile, offset: int) -> bool:
         return handle.read(1) == b"\0"
 
 
-def next_line_start(file: DataFile, offset: int) -> int:
+def next_line_start(file: DataFile, offset: int, reach: int = BLOCK_BYTES) -> int:
     """Return the next line start from `offset`, or the next character boundary if no line ends nearby."""
     with open(file.path, "rb") as handle:
         handle.seek(offset)
-        block = handle.read(BLOCK_BYTES)
+        block = handle.read(reach)
     line_end = block.find(b"\0" if file.rows else b"\n") + 1
     if 0 < line_end < file.n_bytes - offset:
         return offset + line_end

@@ -1,0 +1,119 @@
+"""`train pretrain`: derived settings, overrides, bad input, the export, and extending a finished run."""
+
+import json
+import random
+import re
+import shlex
+import shutil
+import tomllib
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from trainingkit.config.recipe import load_recipe
+
+TRAIN = ("train", "pretrain", "--data", "corpus.txt")
+
+
+@pytest.fixture(autouse=True)
+def corpus(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    pick = random.Random(0).randrange
+    Path("corpus.txt").write_text("".join(f"Parcel {pick(999)} is on  shelf {pick(9)}.\n" for _ in range(1500)))
+
+
+def settings(*values):
+    return [word for value in values for word in ("--set", value)]
+
+
+def dry_run(command, *words):
+    ended = command(*words, "--dry-run")
+    assert ended.code == 0, ended.stderr
+    return tomllib.loads(ended.stdout), ended.stdout
+
+
+def test_dry_run_prints_a_complete_recipe_and_warns_of_a_small_corpus(command):
+    table, output = dry_run(command, *TRAIN, "--size", "2M", "--tokens", "300k")
+    assert table["run"]["steps"] * table["batch"]["global"] * table["data"]["seq_len"] == pytest.approx(3e5, rel=0.03)
+    assert table["model"]["from_scratch"] and "path" not in table["model"] and "pretrain" not in table
+    assert "corpus is too small" in output and "may memorize" in output
+    Path("printed.toml").write_text(output)
+    recipe = load_recipe("printed.toml")
+    model = recipe.build_model(recipe.data_section().open().info)
+    assert sum(p.numel() for p in model.parameters()) == pytest.approx(2e6, rel=0.05)
+
+
+def test_dry_run_prints_the_plan_of_a_model_that_does_not_fit(command):
+    ended = command(*TRAIN, "--size", "100B", "--dry-run")
+    assert ended.code == 2 and "Budget:" in ended.stdout and "corpus is too small" in ended.stdout
+
+
+def test_given_settings_take_precedence():
+    Path("mine.toml").write_text('extends = "pretrain"\n[optimizer]\nlr = 0.123\n[batch]\nsize = 2\n')
+    given = ["data.path=corpus.txt", "data.seq_len=20", "pretrain.tokens=6k", "model.config.num_hidden_layers=1"]
+    recipe = load_recipe("mine.toml", [*given, "batch.global=6", "batch.size=3"])
+    assert (recipe.run.steps, recipe.batch.global_size, recipe.batch.size) == (50, 6, 3)
+    assert (recipe.optimizer["kind"], recipe.optimizer["lr"]) == ("muon", 0.123)
+    assert json.loads(recipe.model["config"])["num_hidden_layers"] == 1
+    recipe = load_recipe("pretrain", ["data.path=corpus.txt", "optimizer.kind=adamw", "run.steps=7"])
+    assert (recipe.optimizer["kind"], recipe.run.steps) == ("adamw", 7)
+
+
+def test_model_configuration_named_tokenizer_and_token_folder(command):
+    config = {"model_type": "gpt2", "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32, "vocab_size": 270}
+    Path("tiny.json").write_text(json.dumps(config))
+    assert command("data", "build", "corpus.txt", "tokens", "--train-bpe", 300).code == 0
+    cases = {TRAIN: 270, (*TRAIN, "--tokenizer", "tokens/tokenizer/tokenizer.json"): 300, (*TRAIN[:-1], "tokens"): 300}
+    for words, entries in cases.items():
+        table, _ = dry_run(command, *words, "--model", "tiny.json")
+        assert json.loads(table["model"]["config"]).items() >= (config | {"vocab_size": entries}).items()
+        assert table["data"]["seq_len"] == 32
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (TRAIN[:2], "No data was given"),
+        ((*TRAIN, "--size", "30"), "out of range"),
+        ((*TRAIN, "--size", "large"), "not a valid quantity"),
+        ((*TRAIN, "--size", "1M", "--model", "x"), "cannot be combined"),
+        ((*TRAIN, "--tokens", "1M", *settings("run.steps=5")), "cannot be combined"),
+        (("train", "default", "--size", "1M"), "pretrain recipe"),
+    ],
+)
+def test_bad_input_is_refused(command, words, message):
+    ended = command(*words, "--dry-run")
+    assert ended.code == 2 and message in ended.stderr
+
+
+@pytest.mark.long
+def test_extended_run_equals_a_longer_run_and_transformers_reproduces_its_tokens(command):
+    fixed = settings("batch.global=4", "data.seq_len=25", "run.fused_kernels=off", "run.deterministic=true")
+    start = (*TRAIN, "--size", "150k", "--no-tune", *fixed, *settings("snapshot.keep=1", "run.folder=run"), "--resume")
+    short = command(*start, "--tokens", "2k")
+    assert short.code == 0 and "bits per byte" in short.stdout, short.stderr
+    assert command("train", "run/recipe.toml", *settings("run.steps=40", "run.folder=long")).code == 0
+    assert command("resume", "run", "--tokens", "1k").code == 2
+    extended = command(*shlex.split(re.findall("Train longer: trainingkit (.*)", short.stdout)[0]))
+    assert extended.code == 0 and list(Path("run").glob("aside/*/snapshots/step-00000020")), extended.stderr
+    for name in ("run", "long"):
+        assert command("export", name, f"{name}-model").code == 0
+    torch.testing.assert_close(*(load_file(f"{name}-model/model.safetensors") for name in ("run", "long")))
+
+    tokenizer, model = AutoTokenizer.from_pretrained("run-model"), AutoModelForCausalLM.from_pretrained("run-model")
+    trained_on = load_recipe("run/recipe.toml").data_section().open().train.sample(0)["input_ids"].tolist()
+    assert tokenizer(Path("corpus.txt").read_text()[:500])["input_ids"][:25] == trained_on
+    assert model.config.eos_token_id == tokenizer.eos_token_id
+
+    shutil.rmtree("cache")
+    text = Path("corpus.txt").read_text()
+    Path("corpus.txt").write_text(text + "entirely new words\n" * 500)
+    assert "its data has changed" in command(*start, "--tokens", "4400").stderr
+    assert Path("run/snapshots/step-00000040").is_dir()
+    Path("corpus.txt").write_text(text)
+    again = command(*start, "--tokens", "4400")
+    assert again.code == 0 and "step 44/44" in again.stdout and "Training a tokenizer" not in again.stderr
