@@ -80,10 +80,11 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
 def _check_packing(case: Case, records: list[Record], device: str) -> None:
     if case.entry != "recipe" or case.family == "vision":
         return
-    if case.axes:
+    if case.axes.keys() & {"tensor", "expert"}:
         assert "batch.packing is not used" in records[0].screen
         return
-    assert "Samples are packed" in records[0].screen
+    is_sorted = case.family == "moe" and "pipeline" in case.axes
+    assert f"Samples are {'sorted' if is_sorted else 'packed'}" in records[0].screen
     for record in records if case.family != "moe" and case.compile == "eager" else ():  # experts see some tokens
         assert 0 < max(record.activation_rows) <= max(padded for _, padded in record.tokens)
         assert sum(record.activation_rows[: case.blocks]) <= case.blocks * record.tokens[0][0]
@@ -93,7 +94,9 @@ def _check_packing(case: Case, records: list[Record], device: str) -> None:
 
 def _check_fused_kernels(case: Case, records: list[Record], degraded: set[F]) -> None:
     is_compiled = case.compile == "compiled" and F.COMPILE not in degraded
-    is_blocked = bool(case.axes) or is_compiled or case.recompute == "selective"
+    is_blocked = (
+        case.mesh in ("tensor", "expert", "shard_tensor", "zbv") or is_compiled or case.recompute == "selective"
+    )
     for record in records:
         layers = {name for name in record.fused_functions if name.startswith("_Fused")}
         if case.entry != "recipe" or is_blocked:

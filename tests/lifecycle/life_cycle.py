@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
@@ -23,6 +24,7 @@ from lifecycle.pairwise import other_mesh
 from lifecycle.probe import Record
 from ranks import Pool
 from trainingkit import cli
+from trainingkit.parallel.micro_batches import group_similar_lengths
 
 Weights = Mapping[str, torch.Tensor]
 DEADLINE_S = 240
@@ -123,9 +125,17 @@ def _micro_batches(case: Case, records: list[Record]) -> list[list[list[int]]]:
     """Return the sample indices of each forward pass, by step. Stages and tensor-parallel ranks share a pass."""
     pieces, steps = PIPELINE_MICRO_BATCHES if "pipeline" in case.axes else 1, []
     copies = case.ranks // case.data_ranks
+    lengths = {sample: length for record in records for sample, length in record.lengths.items()}
+
+    def divide(batch: list[int]) -> list[torch.Tensor]:
+        if pieces > 1 and lengths and case.family == "moe":  # Its load-balancing loss depends on the groups.
+            groups = group_similar_lengths(np.array([lengths[sample] for sample in batch]), pieces)
+            return [torch.tensor(batch)[group] for group in groups]
+        return list(torch.tensor(batch).chunk(pieces))
+
     for step in records[0].batches:
         batches = sorted(batch for record in records for batch in record.batches[step])[::copies]
-        steps.append([piece.tolist() for batch in batches for piece in torch.tensor(batch).chunk(pieces)])
+        steps.append([piece.tolist() for batch in batches for piece in divide(batch)])
     return steps
 
 

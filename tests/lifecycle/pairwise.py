@@ -31,7 +31,7 @@ PACKED_CASES = (
     DEFAULT.using("replicas", "lora", "ragged", "recompute"),
     DEFAULT.using("bf16", "adamw", "padded"),
 )
-"""Packing and fused layers need a recipe, text with padding and whole replicas. The quick subset always has these."""
+"""Packing and fused layers need a recipe and text with padding. The quick subset always has these."""
 INT8_CASES = tuple(
     Int8Case(*DEFAULT.using("lora", *values))
     for values in (
@@ -39,6 +39,7 @@ INT8_CASES = tuple(
         ("encoder", "replicas", "int4", "shares", "selective", "padded", "accumulate"),
         ("moe", "replicas", "local_steps", "fp16", "muon", "compiled"),
         ("vision", "bf16_weights", "adamw_8bit", "budget"),
+        ("pipeline", "adamw", "ragged"),
     )
 )
 """int8 with each family, codec, optimizer and kind of checkpointing. Other meshes and entry points do not use it."""

@@ -43,6 +43,7 @@ class Record:
 
     Attributes:
         batches: The sample indices of each micro-batch, by step.
+        lengths: The tokens of each sample that came with an attention mask.
         matmuls: The formats of the wide linear layers' matmuls in `TRACED_STEP`, forward and backward.
         expert_matmuls: The same for the grouped matmuls of a mixture of experts.
         int8_matmuls: The int8 matmuls of each pass.
@@ -55,6 +56,7 @@ class Record:
 
     steps: dict[int, Step] = field(default_factory=dict)
     batches: dict[int, list[list[int]]] = field(default_factory=dict)
+    lengths: dict[int, int] = field(default_factory=dict)
     matmuls: Counter[str] = field(default_factory=Counter)
     expert_matmuls: Counter[str] = field(default_factory=Counter)
     int8_matmuls: Counter[str] = field(default_factory=Counter)
@@ -71,6 +73,8 @@ class Record:
     def micro_batch(self, step: int, batch: Batch):
         """Observe a forward and backward pass."""
         self.batches.setdefault(step, []).append(indices_of(batch))
+        if "attention_mask" in batch:
+            self.lengths.update(zip(indices_of(batch), batch["attention_mask"].sum(1).tolist(), strict=True))
         if step == TRACED_STEP and "attention_mask" in batch:
             self.tokens.append((int(batch["attention_mask"].sum()), batch["attention_mask"].numel()))
         before = counting_backend.calls

@@ -150,6 +150,23 @@ class HandshakeOnHost(WithoutWarmUpToSelf):
             return stage._shape_inference(*args, **kwargs)
 
 
+class ResizableBuffers:
+    """A mixin for `PipelineStage` whose micro-batches may differ in shape. PyTorch infers one shape for all of them."""
+
+    def resize_buffers(self: Any, direction: str, shape_of: Callable[[int, Tensor], tuple[int, ...]]) -> None:
+        """Replace the "forward" or "backward" receive buffers. `shape_of` gets a micro-batch's index and old buffer."""
+        for index, infos in (self.args_recv_info if direction == "forward" else self.grad_recv_info).items():
+            for info in infos:
+                if (old := getattr(info, "buffer", None)) is not None:
+                    is_input = direction == "forward" and old.requires_grad
+                    info.buffer = old.new_empty(shape_of(index, old)).requires_grad_(is_input)
+
+    def _validate_stage_tensors(self, *_args: Any) -> None:
+        """Skip the comparison with the inferred shapes."""
+
+    _validate_fwd_input = _validate_fwd_outputs = _validate_stage_tensors  # their names in PyTorch 2.11
+
+
 def extend_warm_up(schedule: Any) -> None:
     """Let stage i of p in a new `Schedule1F1B` hold 2(p - i) - 1 micro-batches instead of p - i.
 

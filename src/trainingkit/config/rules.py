@@ -172,9 +172,9 @@ NO_COMPILE = Rule(
 NO_INT8 = Rule(
     Status.DEGRADED,
     F.INT8,
-    (*MESH, F.QUANTIZED, F.FP8, F.CHANGING_FORMATS, F.ATTACH),
+    (*SPLIT_WEIGHTS, F.QUANTIZED, F.FP8, F.CHANGING_FORMATS, F.ATTACH),
     "Frozen weights do not use int8.",
-    "Use a recipe with whole replicas and an unquantized base, and set precision.compute to bf16, fp16 or fp32.",
+    "Use a recipe with an unsharded, unquantized base, and set precision.compute to bf16, fp16 or fp32.",
 )
 
 HOST_RANGE_RESTARTS = Rule(
@@ -304,17 +304,17 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.PACKING,
-        MESH,
+        (F.TENSOR, F.EXPERT),
         "Padding is computed.",
-        "Use whole replicas, or batch.size = 1 with step.accumulate.",
+        "Use another layout, or batch.size = 1 with step.accumulate.",
         at_run_time=True,
     ),
     Rule(
         Status.DEGRADED,
         F.FUSED,
-        (*MESH, F.SELECTIVE, F.COMPILE),
-        "The layers run their own code. The loss stays fused, except with tensor or pipeline parallelism.",
-        "Use whole replicas, with full checkpointing if any.",
+        (F.TENSOR, F.EXPERT, F.ZBV, F.SELECTIVE, F.COMPILE),
+        "The layers run their own code. The loss stays fused, except with tensor parallelism or 'zbv'.",
+        "Use another layout or schedule, with full checkpointing if any.",
         at_run_time=True,
     ),
     Rule(

@@ -141,7 +141,7 @@ class Recipe(KitConfig):
 
     def degrees(self, ranks: int) -> Degrees:
         """Return the mesh dimensions for `ranks` ranks. Raises ConfigError if no mesh fits."""
-        if self.batch.global_size is None:
+        if self.batch.global_size is None and not self.has_flexible_stages:
             self.parallel.check_batch(self.batch.size)
         return self.parallel.degrees(ranks)
 
@@ -154,8 +154,24 @@ class Recipe(KitConfig):
         if wanted is None:
             return self.batch.size * self.step.accumulate * replicas
         if self.parallel.spreads or (wanted % replicas and self.data_section().per_host):
-            return self.with_equal_batches(replicas).samples_per_step(replicas)
+            return self.with_mesh_batches(replicas).samples_per_step(replicas)
         return wanted
+
+    @property
+    def has_flexible_stages(self) -> bool:
+        """Whether a pipeline accepts batches of any size and length, and chooses its micro-batches for each."""
+        is_packed = self.batch.packing != "off" and self.model.get("kind") == "hf"
+        return is_packed and self.parallel.pipeline > 1 and self.parallel.fast_step_obstacle is None
+
+    def with_mesh_batches(self, replicas: int) -> Recipe:
+        """Like `with_equal_batches`, but give flexible stages a whole step at once unless it is very large."""
+        if self.batch.global_size is None or self.batch.has_size or not self.has_flexible_stages:
+            return self.with_equal_batches(replicas)
+        samples = max(1, round(self.batch.global_size / replicas))
+        wanted = 16 * self.parallel.pipeline  # More samples need larger receive buffers, and save little idle time.
+        sizes = (each for each in range(1, max(1, samples // self.step.accumulate) + 1) if samples % each == 0)
+        size = min(sizes, key=lambda each: max(each / wanted / 2, wanted / each))
+        return self.with_batch_size(size, accumulate=samples // size)
 
     def with_equal_batches(self, replicas: int) -> Recipe:
         """Replace `batch.global` with the nearest `batch.size` and `step.accumulate` for `replicas` ranks."""

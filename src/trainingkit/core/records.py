@@ -66,6 +66,7 @@ class StepRecord:
         phases: Seconds spent in each of `PHASES`. A missing phase took no time.
         hidden: Seconds of encoding, communication and decoding that overlapped with other phases.
         wire_bytes: Bytes this rank sent for the step's exchange, and to other pipeline stages.
+        computed_tokens, real_tokens: The tokens that a pipeline computed, and those of its samples without padding.
         committed: False when the step was aborted, with `reason`.
         branch: As in `StartRecord`.
     """
@@ -84,6 +85,8 @@ class StepRecord:
     reason: str | None = None
     hidden: dict[str, float] = field(default_factory=dict)
     branch: str = ""
+    computed_tokens: int = 0
+    real_tokens: int = 0
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -24,10 +24,16 @@ _aten: Any = torch.ops.aten
 
 
 @contextlib.contextmanager
-def stand_in_weights(model: nn.Module) -> Iterator[None]:
-    """Replace the model's deferred parameters with stand-ins inside the context. Tied weights stay tied."""
-    deferred = [each for each in model.parameters() if type(each) is DeferredTensor]
-    stand_ins = {each: nn.Parameter(_stand_in(each, each.device), each.requires_grad) for each in deferred}
+def stand_in_weights(model: nn.Module, *, dense: bool = False) -> Iterator[None]:
+    """Replace the model's deferred parameters with stand-ins inside the context. Tied weights stay tied.
+
+    Args:
+        dense: Use plain random tensors. Those of equal shape share memory, so all blocks take as much as one.
+    """
+    random, stand_ins = cache(_random_values), {}
+    for each in (each for each in model.parameters() if type(each) is DeferredTensor):
+        values = random(each.shape, each.stride(), each.dtype, each.device) if dense else _stand_in(each, each.device)
+        stand_ins[each] = nn.Parameter(values, each.requires_grad)
     with contextlib.ExitStack() as undo:
         for table in map(parameter_table, model.modules()):
             replaced = {name: each for name, each in table.items() if each is not None and each in stand_ins}

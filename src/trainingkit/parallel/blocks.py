@@ -97,7 +97,7 @@ def check_chain(
     def record_call(module: nn.Module, args: tuple[Any, ...], output: Any) -> None:
         calls.append(_ModuleCall(module, args[0] if args else None, output))
 
-    with _without_side_effects(model):
+    with without_side_effects(model):
         with forward_hooks(blocks, record_call):
             loss = run()
         if [call.module for call in calls] != blocks:
@@ -118,7 +118,7 @@ def check_chain(
 def trace_loss(model: nn.Module, outline: ModelOutline, run: Callable[[], torch.Tensor]) -> torch.Tensor:
     """Compute the loss without saving activations, keeping enough of its autograd graph to read its denominator."""
     with (
-        _without_side_effects(model, grad=True),
+        without_side_effects(model, grad=True),
         ModuleState(model),
         torch.autograd.graph.saved_tensors_hooks(lambda x: None if x.dim() else x.detach(), lambda x: x),
         forward_hooks(
@@ -146,7 +146,7 @@ def forward_hooks(modules: Iterable[nn.Module], hook: Callable[..., Any]) -> Ite
 
 
 @contextlib.contextmanager
-def _without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[None]:
+def without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[None]:
     """Run the model in eval mode, then restore its mode, its buffers and the random state."""
     upcast = model if len({parameter.dtype for parameter in model.parameters()}) > 1 else None
     training = [module for module in model.modules() if module.training]
@@ -262,7 +262,7 @@ def _graph_leaves(output: Tensor) -> set[Tensor]:
 @contextlib.contextmanager
 def _training_pass(model: nn.Module) -> Iterator[None]:
     """Put custom modules in training mode. Built-in ones stay in eval mode, as BatchNorm rejects a single sample."""
-    with _without_side_effects(model, grad=True), ModuleState(model):
+    with without_side_effects(model, grad=True), ModuleState(model):
         for module in model.modules():
             module.training = not (type(module).__module__.startswith("torch.") or hasattr(module, "running_mean"))
         yield

@@ -155,6 +155,9 @@ class MeshSync(ReplicaSync):
         self._model.reshard()
 
     def _with_stage_bytes(self, stats: SyncStats) -> SyncStats:
+        if isinstance(self._model.module, Pipeline):
+            computed, real = self._model.module.take_token_counts()
+            stats = replace(stats, computed_tokens=computed, real_tokens=real)
         sent = 0 if self._link is None else self._link.take_sent_bytes()
         return replace(stats, wire_bytes=stats.wire_bytes + sent, stage_bytes=sent)
 

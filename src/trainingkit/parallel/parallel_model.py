@@ -19,6 +19,7 @@ from trainingkit.core.ring import ring_bytes
 from trainingkit.device import to_device
 from trainingkit.models.deferred import materialize
 from trainingkit.models.parameters import mark_tied
+from trainingkit.models.streaming import weight_stream
 from trainingkit.parallel.boundary import all_reduce_compressed
 from trainingkit.parallel.fsdp import ShardPrecision, apply_fsdp, average_gradients
 from trainingkit.parallel.local_shards import LocalShards
@@ -151,7 +152,8 @@ def shard_model(
     for chunk in split.chunks:
         if mesh.degrees.shard > 1:
             ignored |= apply_fsdp(chunk, split.experts, mesh, precision or ShardPrecision())
-        materialize(chunk.root, device)
+        if weight_stream(chunk.model) is None:  # Otherwise it is loaded, except for the weights that int8 replaces.
+            materialize(chunk.root, device)
         chunk.root.to(device)
     models = [chunk.model for chunk in split.chunks]
     parameters = {split.names[name]: parameter for model in models for name, parameter in model.named_parameters()}

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,8 +22,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from trainingkit.compat.parallel import ResizableBuffers
 from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, StageLink
 from trainingkit.parallel.mesh import Mesh
+from trainingkit.parallel.micro_batches import BatchDivider, MicroBatches
 from trainingkit.parallel.stage import Stage
 from trainingkit.parallel.stage_planning import ScheduleSpec
 from trainingkit.parallel.tied_rows import TiedRows
@@ -64,10 +66,11 @@ class MicroBatchLosses:
         scale: The factor for all gradients.
     """
 
-    def __init__(self, weighting: Weighting, batch: Mapping[str, Any], micro_batches: int, scale: torch.Tensor) -> None:
-        # PyTorch's schedules split a batch in the same way.
-        split = {name: value.tensor_split(micro_batches) for name, value in batch.items() if torch.is_tensor(value)}
-        self._batches = [{name: pieces[index] for name, pieces in split.items()} for index in range(micro_batches)]
+    def __init__(
+        self, weighting: Weighting, batch: Mapping[str, Any], micro_batches: int | MicroBatches, scale: torch.Tensor
+    ) -> None:
+        divided = MicroBatches.equal(batch, micro_batches) if isinstance(micro_batches, int) else micro_batches
+        self._batches = divided.parts[: divided.real]
         self._batch = batch
         self._weighting = weighting
         self._scale = scale
@@ -83,7 +86,7 @@ class MicroBatchLosses:
 
         A second call with the same index replaces the first, which came from PyTorch's shape inference.
         """
-        weight = self._weighting.weight(loss, self._batches[index])
+        weight = self._weighting.weight(loss, self._batches[index]) if index < len(self._batches) else 0.0
         share = torch.full((), weight, dtype=torch.float32, device=loss.device) / self._count
         if not weight:
             loss = loss.nan_to_num()  # the mean over no labels is NaN
@@ -109,6 +112,7 @@ class Pipeline(nn.Module):
         boundary: The format of activations between stages; see `StageLink`.
         hidden: Names of the full model's hidden matrices (see `optim.matrix_layout`) and hidden linear layers.
         tied_rows: This rank's end of the exchange of a tied embedding's rows, if it takes part in one.
+        divider: Chooses the micro-batches of each batch. Without it, there are `micro_batches` equal ones.
 
     Attributes:
         timer: Times each pass. It takes "forward" or "backward", and a label such as "forward 3 in stage 0".
@@ -127,6 +131,7 @@ class Pipeline(nn.Module):
         boundary: str = UNCOMPRESSED,
         hidden: Collection[str] = (),
         tied_rows: TiedRows | None = None,
+        divider: BatchDivider | None = None,
     ) -> None:
         super().__init__()
         self.stages = nn.ModuleDict({str(number): stage for number, stage in local_stages.items()})
@@ -140,10 +145,12 @@ class Pipeline(nn.Module):
         self._weighting = weighting
         self._hidden = frozenset(hidden)
         self._tied_rows = tied_rows
+        self._divider = divider
+        self._tokens = 0, 0
         self.link = StageLink(boundary, mesh)
         self.codec = self.link.format.codec
         self.timer: Timer = lambda _phase, _name: contextlib.nullcontext()
-        self._schedules: dict[Any, Any] = {}
+        self._schedules: dict[Any, tuple[Any, list[TimedStage]]] = {}
         self._losses: MicroBatchLosses | None = None
         self.weight_ratio = 1.0
 
@@ -168,38 +175,90 @@ class Pipeline(nn.Module):
         named = (each for stage in self._local_stages.values() for each in stage.model.named_parameters())
         return [parameter for name, parameter in named if name in self._hidden]
 
+    def take_token_counts(self) -> tuple[int, int]:
+        """Return the tokens that training has computed since the last call, and the real tokens of its samples."""
+        tokens, self._tokens = self._tokens, (0, 0)
+        return tokens
+
+    def local_loss(self, batch: Mapping[str, Any], autocast: Callable[[], Any]) -> Callable[[], torch.Tensor]:
+        """Run a batch forward and backward in eval mode. All ranks must call this, and each must have one stage.
+
+        Returns:
+            A function that repeats this rank's forward pass alone. Its result has the gradients of the model's loss.
+        """
+        ((own, stage),) = self._local_stages.items()
+        device, inputs, outputs, upstream, gradients = next(self.parameters()).device, (), (), (), ()
+
+        def loss_of(output: Any) -> torch.Tensor:
+            if stage.is_last:
+                return output.loss
+            return torch.stack(
+                [(x * gradient).float().sum() for x, gradient in zip(output, upstream, strict=True)]
+            ).sum()
+
+        with torch.no_grad(), self._with_tied_rows(batch):
+            for number in range(self._stage_count):
+                if number == own:
+                    with torch.set_grad_enabled(own > 0), autocast():
+                        outputs = stage(*(each.requires_grad_() for each in inputs), **batch)
+                if number + 1 < self._stage_count:
+                    inputs = self.link.pass_on(outputs, number, number + 1, device) or inputs
+        for number in range(self._stage_count - 1, 0, -1):
+            if number == own:
+                gradients = torch.autograd.grad(loss_of(outputs), inputs, materialize_grads=True)
+            upstream = self.link.pass_on(gradients, number, number - 1, device) or upstream
+        return lambda: loss_of(stage(*inputs, **batch))
+
     def _train(self, batch: Mapping[str, Any], scale: torch.Tensor, dtype: torch.dtype | None) -> float:
         """Run forward and backward for all micro-batches, and return the mean loss, or 0 without any labels."""
         device = next(self.parameters()).device
-        losses = self._losses = MicroBatchLosses(self._weighting, batch, self._micro_batches, scale)
+        if self._divider is None:
+            divided = MicroBatches.equal(batch, self._micro_batches)
+        else:
+            divided = self._divider.divide(batch, next(iter(self._local_stages.values())).model, self._schedulable)
+        losses = self._losses = MicroBatchLosses(self._weighting, batch, divided, scale)
         seed = torch.randint(SEED_RANGE, (), device="cpu")
         dist.broadcast(seed, group_src=0, group=self._host_group)
         for stage in self._local_stages.values():
             stage.begin(int(seed), device.type, dtype)
-        with self._with_tied_rows(batch):
-            self.link.run(
-                self._schedule(batch, dtype), target=torch.arange(self._micro_batches), return_outputs=False, **batch
-            )
+        schedule, stages = self._schedule(divided, dtype)
+        with self._with_tied_rows(batch), contextlib.ExitStack() as running:
+            for each in stages if divided.shapes else ():
+                running.enter_context(each.with_varying_shapes(divided))
+            self.link.run(schedule, target=torch.arange(len(divided.parts)), return_outputs=False, **divided.scheduled)
+        computed, real = divided.count_tokens()
+        self._tokens = self._tokens[0] + computed, self._tokens[1] + real
         totals = torch.tensor(losses.totals(), dtype=torch.float64, device="cpu")
         dist.broadcast(totals, group_src=self._rank_of(self._stage_count - 1), group=self._host_group)
         loss, self.weight_ratio = totals.tolist()
         return loss / self.weight_ratio if self.weight_ratio else 0.0
 
-    def _schedule(self, batch: Mapping[str, Any], dtype: torch.dtype | None) -> Any:
-        """Return the cached PyTorch schedule for these batch shapes and this autocast dtype."""
+    def _schedulable(self, count: int) -> int:
+        """Round a number of micro-batches up to one that the schedule supports and that all shard ranks share."""
+        if self._mesh.degrees.shard > 1:
+            largest = torch.tensor(count, device="cpu")
+            dist.all_reduce(largest, dist.ReduceOp.MAX, self._mesh.host_group("shard"))
+            count = int(largest)
+        ranks = self._mesh.degrees.pipeline
+        return max(ranks, count) if self._spec.chunks == 1 else count + -count % ranks
+
+    def _schedule(self, divided: MicroBatches, dtype: torch.dtype | None) -> tuple[Any, list[TimedStage]]:
+        """Return the cached PyTorch schedule for these micro-batches and this autocast dtype, and its stages."""
+        batch, count = divided.scheduled, len(divided.parts)
         shapes = tuple((name, tuple(value.shape)) for name, value in batch.items() if isinstance(value, torch.Tensor))
         # A new schedule infers shapes in an extra pass, whose FSDP collectives all shard ranks must join.
-        if self._mesh.sum_number((shapes, dtype) not in self._schedules, "shard"):
+        if self._mesh.sum_number((shapes, count, dtype) not in self._schedules, "shard"):
             device = next(self.parameters()).device
             stages = [
                 TimedStage(stage, number, self._stage_count, device, link=self.link, timer=self._timed)
                 for number, stage in self._local_stages.items()
             ]
             stage_or_stages: Any = stages if self._spec.chunks > 1 else stages[0]
-            self._schedules[shapes, dtype] = self._spec.schedule(
-                stage_or_stages, self._micro_batches, loss_fn=self._weight_loss, scale_grads=False
-            )
-        return self._schedules[shapes, dtype]
+            if self._divider is not None and not divided.shapes:  # Each schedule holds buffers for its own shape.
+                self._schedules.clear()
+            schedule = self._spec.schedule(stage_or_stages, count, loss_fn=self._weight_loss, scale_grads=False)
+            self._schedules[shapes, count, dtype] = schedule, stages
+        return self._schedules[shapes, count, dtype]
 
     def _with_tied_rows(self, batch: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
         rows = self._tied_rows
@@ -231,20 +290,48 @@ class Pipeline(nn.Module):
         return next(rank for rank in range(ranks) if stage in self._spec.stages_of(rank, ranks))
 
 
-class TimedStage(CompressedStage):
+class TimedStage(ResizableBuffers, CompressedStage):
     """A pipeline stage that times its computation, excluding waits for other stages."""
 
     def __init__(self, stage: Stage, *args: Any, timer: Timer, **kwargs: Any) -> None:
         super().__init__(stage, *args, **kwargs)
         self._timer = timer
+        self._divided: MicroBatches | None = None
         # PyTorch infers shapes with an extra pass before the first micro-batch. If that pass left a trace, the first
         # step after a resume would differ from the same step of an uninterrupted run.
         self._inference_context = contextlib.ExitStack()
         self._inference_context.enter_context(stage.preserve_state())
 
+    @contextlib.contextmanager
+    def with_varying_shapes(self, divided: MicroBatches) -> Iterator[None]:
+        """Run these micro-batches in place of the schedule's equal ones, and free their buffers afterwards."""
+        self._divided = divided
+        try:
+            yield
+        finally:
+            self._divided = None
+            for direction in ("forward", "backward"):
+                self.resize_buffers(direction, lambda _, buffer: (0, *buffer.shape[1:]))
+
+    def get_fwd_recv_ops(self, fwd_chunk_id: int) -> list[dist.P2POp]:
+        """Return the operations that receive a micro-batch's activations."""
+        if self._divided is not None and fwd_chunk_id == 0:
+            self.resize_buffers("forward", self._buffer_shape)
+        return super().get_fwd_recv_ops(fwd_chunk_id)
+
+    def _buffer_shape(self, index: int, like: torch.Tensor) -> tuple[int, ...]:
+        """Return the shape of hidden states [rows, tokens, ...], or of router logits [rows * tokens, experts]."""
+        assert self._divided is not None and self._divided.shapes is not None
+        rows, tokens = self._divided.shapes[index]
+        return (rows * tokens, like.shape[1]) if like.dim() == 2 else (rows, tokens, *like.shape[2:])
+
     def forward_one_chunk(self, fwd_chunk_id: int, *args: Any, **kwargs: Any) -> Any:
         """Run and time the forward pass of a micro-batch."""
         self._inference_context.close()
+        if self._divided is not None:
+            args = (), self._divided.parts[fwd_chunk_id], *args[2:]
+            if fwd_chunk_id == 0:
+                self.resize_buffers("backward", self._buffer_shape)
         self.wait_for("forward", fwd_chunk_id)
         with self._timer("forward", f"forward {fwd_chunk_id + 1} in stage {self.stage_index}"):
             return super().forward_one_chunk(fwd_chunk_id, *args, **kwargs)

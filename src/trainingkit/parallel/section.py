@@ -83,7 +83,7 @@ MAX_SUGGESTIONS = 3
 class ParallelSection(Section):
     """Settings for model parallelism and activation checkpointing. A degree of 1 disables an axis."""
 
-    OLDER_DEFAULTS: ClassVar = {"tied_rows": False, "boundary": "none"}
+    OLDER_DEFAULTS: ClassVar = {"tied_rows": False, "boundary": "none", "fast_step": False}
 
     auto: bool = Field(
         default=False, description="let the planner choose the layout at the start; same as parallel = 'auto'"
@@ -102,7 +102,7 @@ class ParallelSection(Section):
         description="pipeline schedule: '1f1b', 'interleaved' or 'zbv'; the last two put two stages on each rank",
     )
     micro_batches: int = Field(
-        default=4, ge=1, description="number of micro-batches into which a pipeline splits each batch"
+        default=4, ge=1, description="micro-batches per batch of a pipeline; with packing, their least number"
     )
     boundary: Literal["auto", "none", "bf16", "int8", "int4", "int4-rotated"] = Field(
         default="auto",
@@ -111,6 +111,9 @@ class ParallelSection(Section):
     tied_rows: bool = Field(
         default=True,
         description="where possible, keep a trained tied embedding on the last stage and send only the rows in use",
+    )
+    fast_step: bool = Field(
+        default=True, description="use packing and fused kernels in pipelines and sharded models, and int8 in pipelines"
     )
     recompute: Literal["none", "selective", "full"] = Field(
         default="none",
@@ -130,6 +133,13 @@ class ParallelSection(Section):
     def spreads(self) -> bool:
         """Whether one replica spans several ranks."""
         return max(self.shard, self.tensor, self.pipeline, self.expert) > 1
+
+    @property
+    def fast_step_obstacle(self) -> str | None:
+        """The reason why this layout supports neither packing nor fused layers, if any."""
+        if max(self.tensor, self.expert) > 1:
+            return "it does not support tensor or expert parallelism"
+        return "parallel.fast_step is false" if self.spreads and not self.fast_step else None
 
     def degrees(self, ranks: int) -> Degrees:
         """Return the mesh for this number of ranks.

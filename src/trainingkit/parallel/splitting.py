@@ -26,6 +26,7 @@ from trainingkit.parallel.blocks import (
 )
 from trainingkit.parallel.local_shards import embedding_and_head_names
 from trainingkit.parallel.mesh import Mesh
+from trainingkit.parallel.micro_batches import BatchDivider
 from trainingkit.parallel.pipeline import CountLabels, Denominator, Pipeline, Weighting
 from trainingkit.parallel.stage import Stage, has_router_loss
 from trainingkit.parallel.stage_partition import StagePartition
@@ -92,6 +93,7 @@ def split_model(
     max_blocks: Sequence[int] | None = None,
     head_share: float = 1.0,
     tied_rows: bool = False,
+    divider: BatchDivider | None = None,
 ) -> SplitModel:
     """Apply pipeline, tensor and expert parallelism in place. Every rank must call this with the full model.
 
@@ -104,6 +106,7 @@ def split_model(
         speeds: Relative speeds of a pipeline's ranks. Faster ranks get more blocks.
         max_blocks, head_share: See `plan_stages`.
         tied_rows: Keep a trainable tied embedding on the last stage only, if possible; see `parallel.tied_rows`.
+        divider: See `Pipeline`.
 
     Raises:
         ConfigError: If the model cannot be split in this way.
@@ -159,6 +162,7 @@ def split_model(
         weighting=Weighting(weigh, denominator, (labels, terms) if labels and terms else (1.0, 1.0)),
         boundary=boundary,
         hidden=hidden_names,
+        divider=divider,
         tied_rows=TiedRows(ends[0], mesh) if lends_rows and ends else None,
     )
     chunks = [chunk(part, part.model) for part in local_stages.values()]

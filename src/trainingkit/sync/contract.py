@@ -37,6 +37,7 @@ class SyncStats:
         events: Messages for the user.
         intervals: Phase, start and end (`time.perf_counter`) of each piece of exchange work.
         stage_bytes: The part of `wire_bytes` that went to other pipeline stages.
+        computed_tokens, real_tokens: The tokens that a pipeline computed, and those of its samples without padding.
     """
 
     wire_bytes: int = 0
@@ -47,6 +48,8 @@ class SyncStats:
     events: tuple[str, ...] = ()
     intervals: tuple[tuple[str, float, float], ...] = ()
     stage_bytes: int = 0
+    computed_tokens: int = 0
+    real_tokens: int = 0
 
 
 NOTHING_SENT = SyncStats()

@@ -198,7 +198,9 @@ def int8_layers(model: Any, config: KitConfig, *, on_gpu: bool) -> list[Any]:
     Embeddings are among them on a CPU, which would otherwise hold them in fp32. A GPU keeps them and the head, since a
     tied weight would be copied from the host for every lookup.
     """
-    if not (isinstance(config, Recipe) and streams_weights(config)) or config.quantization:
+    if not (isinstance(config, Recipe) and config.freezes_weights and config.model_section().is_pretrained()):
+        return []
+    if config.quantization or config.parallel.shard > 1 or config.parallel.fast_step_obstacle:
         return []
     has_trained_rows = any(hasattr(type(each), "get_merged_weights") for each in model.modules())
     kept = parameter_ids([*embeddings(model), *head(model)] if on_gpu or has_trained_rows else [])

@@ -227,7 +227,7 @@ class Trainer:
             session,
             model,
             optimizer,
-            recipe if parallel is None else recipe.with_equal_batches(session.data_ranks),
+            recipe if parallel is None else recipe.with_mesh_batches(session.data_ranks),
             rate=rate,
             data=corpus.info,
             placed=parallel,
@@ -292,7 +292,8 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
             return loader.eval_batches(
                 corpus.validation, index, balance.speeds[:count], samples, _fitted_limit(kit, loader)
             )
-        return eval_batches(corpus.validation, recipe.batch.size, index, count, samples)
+        parts = recipe.parallel.micro_batches if recipe.has_flexible_stages else 1  # Evaluation has no micro-batches.
+        return eval_batches(corpus.validation, max(1, recipe.batch.size // parts), index, count, samples)
 
     def evaluate() -> None:
         kit.evaluate(validation_batches)

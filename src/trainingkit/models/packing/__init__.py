@@ -28,7 +28,7 @@ from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import NotPackableError
 from trainingkit.models.packing.stack import Form, PaddingRemover, is_token_batch
 
-__all__ = ["Form", "PackingResult", "is_token_batch", "packs_samples", "remove_padding"]
+__all__ = ["Form", "PackingResult", "is_token_batch", "packs_samples", "padding_remover", "remove_padding"]
 
 TOLERANCE = 1e-4
 """The allowed relative error of the loss and of each token's logits, in fp32."""
@@ -96,8 +96,14 @@ def remove_padding(
 
 def packs_samples(model: nn.Module) -> bool:
     """Return whether `remove_padding` has made the model's layers run on one packed row."""
-    owners = (getattr(hook, "__self__", None) for module in model.modules() for hook in forward_pre_hooks(module))
-    return any(isinstance(each, PaddingRemover) and each.form in (Form.SHARED, Form.PACKED) for each in owners)
+    return any(map(padding_remover, model.modules()))
+
+
+def padding_remover(model: nn.Module) -> PaddingRemover | None:
+    """Return the object that packs the samples of this very module into one row, if there is one."""
+    owners = (getattr(hook, "__self__", None) for hook in forward_pre_hooks(model))
+    removers = (each for each in owners if isinstance(each, PaddingRemover))
+    return next((each for each in removers if each.form in (Form.SHARED, Form.PACKED)), None)
 
 
 def _packing_obstacle(model: Any) -> str:

@@ -96,33 +96,36 @@ class PaddingRemover:
         for hook in self._hooks:
             hook.remove()
 
-    def _before_model_forward(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
-        """Compute the packing layouts: `_layouts[False]` for the inputs, `_layouts[True]` for a decoder's labels."""
-        inputs = {name: value for name, value in kwargs.items() if value is not None}
-        if self.form is Form.PADDED or args or not is_token_batch(inputs):
-            return
-        if inputs["input_ids"].shape[1] > self._max_width:
-            return
+    def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, Layout]:
+        """Return the layout of the inputs under False, and that of a decoder's labels under True.
+
+        The result is empty if the batch is computed as it is.
+        """
+        inputs = {name: value for name, value in batch.items() if value is not None}
+        if self.form is Form.PADDED or not is_token_batch(inputs) or inputs["input_ids"].shape[1] > self._max_width:
+            return {}
         host = {name: host_values(value).numpy() for name, value in inputs.items()}
         device = inputs["input_ids"].device
         tokens, labels = host["input_ids"], host["labels"]
         lengths = right_padded_lengths(host.get("attention_mask", np.ones_like(tokens)))
         if lengths is None:
-            return
+            return {}
         prefix = 0
         if labels.shape == tokens.shape and not self._has_encoder:
             last_labels = last_positions(labels != IGNORED)
             if (last_labels >= lengths).any():  # The loss depends on the padding.
-                return
+                return {}
             if self.form is Form.SHARED:
                 lengths = np.maximum(last_labels, 1)
-            if self.form is Form.SHARED and not (self._has_dropout and model.training):  # Each copy has its own noise.
+            if self.form is Form.SHARED and not (self._has_dropout and training):  # Each copy has its own noise.
                 prefix = min(shared_prefix(host[name], lengths) for name in host.keys() - {"labels", "attention_mask"})
-        self._layouts = {False: Layout(lengths, tokens.shape[1], device, prefix)}
+        layouts = {False: Layout(lengths, tokens.shape[1], device, prefix)}
         if self._has_encoder and labels.ndim == 2:
-            self._layouts[True] = Layout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)
-        if all(len(layout.batch_indices) == layout.sources.size for layout in self._layouts.values()):
-            self._layouts = {}
+            layouts[True] = Layout(last_positions(labels != IGNORED) + 1, labels.shape[1], device)
+        return layouts if any(len(each.batch_indices) < each.sources.size for each in layouts.values()) else {}
+
+    def _before_model_forward(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+        self._layouts = {} if args else self.layouts_of(kwargs, training=model.training)
 
     def _after_model_forward(self, _model: nn.Module, _args: Any, _output: Any) -> None:
         self._layouts = {}

@@ -22,6 +22,7 @@ from trainingkit.models.chunked_loss import LARGE_VOCABULARY
 from trainingkit.models.forward_wrappers import Forward, Slot, get_wrapper
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
+from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS, micro_batch_count
 from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.stage_planning import SCHEDULES
 from trainingkit.parallel.tied_rows import can_lend_rows
@@ -61,7 +62,15 @@ class StepTokens:
         sizes = SampleCosts(corpus.train, CostModel()).sizes or [(longest, longest)]
         tokens, labels = map(fmean, zip(*sizes, strict=True))
         skips_unlabeled = (info.vocab_size or 0) >= LARGE_VOCABULARY and recipe.run.fused_kernels != "off"
-        usual = math.ceil(tokens * recipe.with_equal_batches(data_ranks).batch.size / count)
+        samples = recipe.with_mesh_batches(data_ranks).batch.size
+        if recipe.has_flexible_stages and info.variable_length:
+            limit = max(longest, MAX_ROW_TOKENS)
+            count = micro_batch_count(tokens * samples, samples, recipe.parallel.pipeline, count)
+            count = max(count, math.ceil(tokens * samples / limit))
+            longest = min(limit, longest * math.ceil(samples / count))
+        elif recipe.has_flexible_stages:
+            count = math.ceil(samples / max(1, recipe.batch.micro_size // count))
+        usual = math.ceil(tokens * samples / count)
         return cls(count, tokens, usual, max(usual, longest), labels / tokens if tokens and skips_unlabeled else 1.0)
 
 

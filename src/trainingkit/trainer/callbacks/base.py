@@ -38,6 +38,7 @@ class StepMetrics:
         exchange_spans: The kind, start and end (`time.perf_counter`) of each piece of the gradient exchange.
         wire_bytes: Bytes that this rank sent.
         stage_bytes: The part of `wire_bytes` that went to other pipeline stages.
+        computed_tokens, real_tokens: The tokens that a pipeline computed, and those of its samples without padding.
         local_loss: The mean loss over this rank's samples.
         local_tokens: This rank's share of `tokens`.
         skip_reason: Why the update was skipped, or None if it was applied.
@@ -57,6 +58,8 @@ class StepMetrics:
     local_tokens: int = 0
     skip_reason: str | None = None
     stage_bytes: int = 0
+    computed_tokens: int = 0
+    real_tokens: int = 0
 
 
 class RunContext(Protocol):

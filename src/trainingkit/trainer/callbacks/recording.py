@@ -100,6 +100,8 @@ class Recorder(Callback):
                 committed=metrics.skip_reason is None,
                 reason=metrics.skip_reason,
                 hidden=metrics.overlapped,
+                computed_tokens=metrics.computed_tokens,
+                real_tokens=metrics.real_tokens,
                 branch=self._start.branch,
             )
         )

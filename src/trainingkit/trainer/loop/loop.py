@@ -413,6 +413,8 @@ class Loop:
             exchange_spans=stats.intervals,
             wire_bytes=stats.wire_bytes,
             stage_bytes=stats.stage_bytes,
+            computed_tokens=stats.computed_tokens,
+            real_tokens=stats.real_tokens,
             local_loss=result.loss,
             local_tokens=result.tokens if session.counts_samples else 0,
             skip_reason=result.reason,

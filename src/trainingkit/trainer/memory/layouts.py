@@ -164,7 +164,7 @@ class LayoutComparison:
             batch_s += (
                 2 * DISTINCT_TOKENS * tokens.micro_batches * tokens.usual * whole.activations.boundary / link.rate
             )
-        step_s = batch_s * recipe.with_equal_batches(degrees.data_ranks).step.accumulate
+        step_s = batch_s * recipe.with_mesh_batches(degrees.data_ranks).step.accumulate
         name = f"{degrees.replicate} pipelines" if degrees.replicate > 1 else "a pipeline"
         step_s += self._exchange_s(degrees.replicate, link) + 2 * link.latency_s
         return Candidate(f"{name} of {stages} stages", settings, step_s)

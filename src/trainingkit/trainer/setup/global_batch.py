@@ -150,7 +150,7 @@ def describe_global_batch(recipe: Recipe, corpus: Corpus, session: Session, limi
     text = f"Each step trains on {samples:,} sample{'s' * (samples > 1)}"
     text += " (batch.global)" if samples == wanted else f", as batch.global = {wanted} cannot be divided equally"
     if limit is None:
-        equal = recipe.with_equal_batches(ranks)
+        equal = recipe.with_mesh_batches(ranks)
         text += f": {equal.step.accumulate} x {equal.batch.size} per data-parallel rank"
     elif ranks > 1 and not session.data_per_host:
         by = "length" if callable(getattr(corpus.train, "sample_size", None)) else "count"

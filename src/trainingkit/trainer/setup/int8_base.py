@@ -2,6 +2,7 @@
 
 Each kind of device decides alone, since ranks exchange only the gradients of trained weights. The run folder stores the
 chosen passes. A resumed run calibrates them again on the same initial model and sample, and so computes identically.
+A pipeline stage calibrates its own layers, on the activations and gradients of one exact pass through all stages.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -27,10 +29,11 @@ from trainingkit.device import is_gpu
 from trainingkit.models.forward_wrappers import Slot, preserved_wrapper, unwrap_forward, wrap_forward
 from trainingkit.models.streaming import CACHE_BYTES, retry_with_streaming, weight_stream
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
-from trainingkit.precision.compute import DTYPES
+from trainingkit.parallel.pipeline import Pipeline
+from trainingkit.precision.compute import DTYPES, ComputePrecision
 from trainingkit.precision.int8 import BACKWARD, FORWARD, Int8Matmul, matmul_shape, unsupported_reason
 from trainingkit.precision.int8_calibration import Pass, accurate_passes, calibrate, time_matmul
-from trainingkit.trainer.batch import IGNORED, count_targets
+from trainingkit.trainer.batch import IGNORED, count_targets, to_device
 from trainingkit.trainer.memory_model import int8_layers
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.compiling import format_features
@@ -53,12 +56,22 @@ class Int8Base:
 
     Args:
         room: The bytes that frozen weights may take, or None without a limit.
+        pipeline: The pipeline of which `model` is a stage. All its ranks must then call `install`.
 
     Attributes:
         offloaded: The parameters that must be loaded with `load_within(..., offloaded=...)`.
     """
 
-    def __init__(self, model: Any, recipe: Recipe, session: Session, corpus: Corpus, room: int | None) -> None:
+    def __init__(
+        self,
+        model: Any,
+        recipe: Recipe,
+        session: Session,
+        corpus: Corpus,
+        room: int | None,
+        pipeline: Pipeline | None = None,
+    ) -> None:
+        self._pipeline, self._stages = pipeline, recipe.parallel.pipeline
         self._model, self._recipe, self._session, self._corpus = model, recipe, session, corpus
         self._is_forced = recipe.precision.frozen == "int8"
         self._layers = int8_layers(model, recipe, on_gpu=is_gpu(session.device))
@@ -73,29 +86,45 @@ class Int8Base:
         self._choices = ChoiceCache(session.run.choices)
         device = "GPU" if is_gpu(session.device) else cpu_name()
         self._key = {"choice": CHOICE, "device": device, "case": f"{recipe.precision.frozen}, {len(self._passes)}"}
+        if pipeline is not None:
+            first_layer = next((name for name, each in model.named_modules() if each in self._layers[:1]), "")
+            self._key["case"] += f", from {first_layer}"
         self._wanted, self._reason = self._plan() if self._is_forced or self._is_automatic() else (set(), "")
         self.offloaded: list[Tensor] = [layer.weight for layer in self._layers] if self._wanted else []
 
     def install(self) -> str | None:
         """Calibrate and enable the passes that are accurate enough, and return a line for the user."""
-        chosen, reason = self._calibrate() if self._wanted else (set(), self._reason)
+        stage_loss = self._stage_loss()
+        chosen, reason = self._calibrate(stage_loss) if self._wanted else (set(), self._reason)
         if not reason:
             return None
         self._session.record_decision(0, "frozen matmuls", "int8" if chosen else "exact", reason)
         if not chosen:
             return f"{'Note: ' * self._is_forced}Frozen weights do not use int8: {reason}."
+        where = " of this stage" * (self._pipeline is not None)
         forward = sum(direction == FORWARD for _, direction in chosen)
         return (
-            f"Frozen weights use int8 in {forward} of {len(self._passes) // 2} layers forward and "
+            f"Frozen weights use int8 in {forward} of {len(self._passes) // 2} layers{where} forward and "
             f"{len(chosen) - forward} backward: {reason}. Evaluation and exports use the original weights. "
             "To train with those too, set precision.frozen=exact."
         )
+
+    def _stage_loss(self) -> Callable[[], Tensor] | None:
+        """Pass the calibration sample through the pipeline if any stage needs it; see `Pipeline.local_loss`."""
+        session, pipeline = self._session, self._pipeline
+        if pipeline is None or session.mesh is None or not session.mesh.sum_number(len(self._wanted), "pipeline"):
+            return None
+        compute = ComputePrecision(session.compute, session.device, self._model, weights=self._recipe.precision.weights)
+        with _calibration_mode(pipeline, []), torch.random.fork_rng([]), compute.weights():
+            torch.default_generator.manual_seed(0)
+            return pipeline.local_loss(to_device(_calibration_batch(self._corpus), session.device), compute.forward)
 
     def _is_automatic(self) -> bool:
         """Return whether "auto" considers int8. Its quality was measured only on text decoders."""
         section, model = self._recipe.precision, self._model
         is_default = section.frozen == section.compute == "auto" and section.auto_int8 and section.weights is None
-        if not is_default or is_gpu(self._session.device) or sum(map(_size, self._passes)) // 2 < MIN_WEIGHTS:
+        weights = self._stages * sum(map(_size, self._passes)) // 2
+        if not is_default or is_gpu(self._session.device) or weights < MIN_WEIGHTS:
             return False
         return hasattr(model, "generate") and not model.config.is_encoder_decoder
 
@@ -105,9 +134,7 @@ class Int8Base:
         used = features_of(recipe, session.world_size) | format_features(recipe, session)
         if not used.isdisjoint(NO_INT8.others):  # The rule has its own notice.
             return set(), ""
-        if not self._passes:
-            return set(), "the model has no frozen pretrained linear layers"
-        if reason := unsupported_reason(session.device):
+        if reason := self._obstacle():
             return set(), reason
         if (stored := self._stored()) is not None and session.attempt > 1:
             return stored, "chosen when the run started"
@@ -117,6 +144,15 @@ class Int8Base:
         with session.tuning_budget.spending():
             wanted, reason = (set(), reason) if reason else self._faster_passes()
         return wanted or self._store(wanted), reason
+
+    def _obstacle(self) -> str | None:
+        if self._pipeline is not None and (len(self._pipeline.stages) > 1 or not self._recipe.parallel.fast_step):
+            return "a pipeline needs parallel.fast_step and the schedule '1f1b'"
+        if self._pipeline is not None and any(layer.weight.is_meta for layer in self._layers):
+            return "this stage borrows its embedding (parallel.tied_rows), so it cannot calibrate alone"
+        if not self._passes:
+            return "the model has no frozen pretrained linear layers"
+        return unsupported_reason(self._session.device)
 
     def _automatic_obstacle(self, used: Collection[Feature]) -> str | None:
         recipe = self._recipe
@@ -151,7 +187,7 @@ class Int8Base:
         faster = {each for each in speedups if speedups[each] >= MIN_PASS_SPEEDUP and speedup >= MIN_MODEL_SPEEDUP}
         return faster, f"its matmuls ran at {speedup:.1f} times the speed of {session.compute}"
 
-    def _calibrate(self) -> tuple[set[Pass], str]:
+    def _calibrate(self, stage_loss: Callable[[], Tensor] | None) -> tuple[set[Pass], str]:
         """Leave the chosen passes enabled, and load the weights that have none."""
         model, stream = self._model, weight_stream(self._model)
         assert stream is not None
@@ -160,9 +196,14 @@ class Int8Base:
         for layer, matmul in matmuls.items():
             wrap_forward(layer, Slot.FROZEN_MATMUL, matmul)
         first = FirstBatch(self._recipe, self._session, model, _calibration_batch(self._corpus))
-        measure = partial(calibrate, matmuls, self._wanted, first.step, count_targets(first.batch))
+        if stage_loss is not None:
+            first = _StageBatch(first.recipe, first.session, model, first.batch, stage_loss)
+        targets = self._stages * count_targets(first.batch)  # The stages share the limit on the loss's increase.
+        measure = partial(calibrate, matmuls, self._wanted, first.step, targets)
         try:
-            with _calibration_mode(model, first.blocks if self._room_per_weight < AMPLE_BYTES else []):
+            with _calibration_mode(
+                self._pipeline or model, first.blocks if self._room_per_weight < AMPLE_BYTES else []
+            ):
                 errors, failure = retry_with_streaming(model, measure), "its error is too large"
         except (RuntimeError, MemoryError) as error:
             errors, failure = {}, f"calibration failed ({'out of memory' if is_out_of_memory(error) else error})"
@@ -190,6 +231,14 @@ class Int8Base:
                 return stored
             self._choices.keep(self._key, Winner(CHOICE, "".join(str(int(each in chosen)) for each in self._passes)))
         return chosen
+
+
+@dataclass(frozen=True)
+class _StageBatch(FirstBatch):
+    stage_loss: Callable[[], Tensor]
+
+    def _loss(self) -> Tensor:
+        return self.stage_loss()
 
 
 def _size(each: Pass) -> int:

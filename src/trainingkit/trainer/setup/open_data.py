@@ -44,8 +44,7 @@ def open_data(recipe: Recipe, *, fixed_length: bool = False) -> Corpus:
         recipe: The recipe that names the data and the model.
         fixed_length: Pad every batch to the longest sample of the dataset instead of the longest in the batch.
     """
-    # Pipeline stages allocate their buffers for one shape.
-    fixed_length = fixed_length or recipe.parallel.pipeline > 1
+    fixed_length = fixed_length or (recipe.parallel.pipeline > 1 and not recipe.has_flexible_stages)
     data, model, opened = recipe.data_section(), recipe.model_section(), _CORPUS_CACHE.get()
     if opened is None or recipe.data.get("kind") == "python":  # the user's code may depend on the process group
         opened = {}

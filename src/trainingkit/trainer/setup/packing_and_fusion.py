@@ -17,6 +17,7 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.machine import describe_versions
+from trainingkit.cluster.messages import all_gather_json
 from trainingkit.compat.modules import is_compile_wrapper
 from trainingkit.config.compatibility import checkpointing_mode, features_of
 from trainingkit.config.recipe import KitConfig, Recipe
@@ -40,9 +41,13 @@ from trainingkit.models.fused import (
     find_fusions,
     random_tensor,
 )
-from trainingkit.models.packing import Form, remove_padding
+from trainingkit.models.packing import Form, PackingResult, is_token_batch, remove_padding
 from trainingkit.models.packing.attention import avoid_math_attention
 from trainingkit.models.packing.tiled import find_tiled_attention
+from trainingkit.models.proxy_weights import stand_in_weights
+from trainingkit.parallel.blocks import forward_hooks, model_blocks, outline_model, without_side_effects
+from trainingkit.parallel.micro_batches import BatchDivider
+from trainingkit.parallel.stage import has_router_loss
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.trainer.batch import to_device
@@ -59,6 +64,7 @@ from trainingkit.tuning import (
     users_cache,
 )
 
+PACKED_NOTE = "Samples are packed without padding; a check against separate samples passed."
 TOLERANCE = {"fp32": 1e-4, "bf16": 3e-2, "fp16": 5e-3}
 """The relative error of a fused layer's output and gradients that rounding can explain."""
 MIN_TIMED_PARAMETERS = 10_000_000
@@ -80,14 +86,59 @@ def wants_fused_kernels(config: KitConfig) -> bool:
 
 
 def fuses_loss(config: KitConfig) -> bool:
-    """Return whether the loss computes its gradient during forward. A pipeline may run backward more than once."""
-    return wants_fused_kernels(config) and not (isinstance(config, Recipe) and config.parallel.pipeline > 1)
+    """Return whether the loss computes its gradient during forward."""
+    is_pipeline = isinstance(config, Recipe) and config.parallel.pipeline > 1
+    return wants_fused_kernels(config) and not (is_pipeline and _mesh_obstacle(config))
 
 
 def apply_packing(
     model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, *, on_mesh: bool = False
 ) -> str | None:
-    """Make the model skip padding if its data has any, and return a line for the user."""
+    """Make the model skip padding if its data has any, and return a line for the user. A mesh needs `pack_for_mesh`."""
+    if (batch := _prepare_packing(model, recipe, corpus, device)) is None:
+        return None
+    if on_mesh:
+        return _padding_note(recipe.parallel.fast_step_obstacle or "a pipeline packs only with model.kind = 'hf'")
+    result = _remove_padding(model, recipe, to_device(batch, device))
+    if result.form is Form.PADDED:
+        return f"Note: batch.packing is not used, so this model computes padding: {result.reason}."
+    return _sorting_note(result.reason) if result.form is Form.SORTED else PACKED_NOTE
+
+
+def pack_for_mesh(
+    model: nn.Module, recipe: Recipe, corpus: Corpus, session: Session
+) -> tuple[BatchDivider | None, str | None]:
+    """Make a whole model skip padding before it is split. Every rank must call this. It reads no deferred weights.
+
+    Returns:
+        What divides a pipeline's batches, and a line for the user.
+    """
+    section, is_pipeline = recipe.parallel, recipe.parallel.pipeline > 1
+    if section.fast_step_obstacle or (is_pipeline and not recipe.has_flexible_stages):
+        return None, apply_packing(model, recipe, corpus, session.device, on_mesh=True)
+    count, outline = section.micro_batches, outline_model(model)
+    divider = partial(BatchDivider, section.pipeline, count, max(1, recipe.batch.micro_size // count))
+    if (batch := _prepare_packing(model, recipe, corpus, session.device)) is None:
+        return divider(by_length=False), None
+    routes = is_pipeline and outline is not None and has_router_loss(model, outline)
+    with stand_in_weights(model):
+        if is_pipeline and not _passes_token_states(model, batch):
+            return divider(by_length=False), _padding_note("the blocks do not pass on one hidden state per token")
+        result = _remove_padding(model, recipe, batch, "its load-balancing loss spans the stages" * routes)
+    form, reason = result.form, result.reason
+    if is_pipeline and session.control_group and len(set(all_gather_json(form.value, session.control_group))) > 1:
+        form, reason = Form.PADDED, "the check gave different results on the stages"
+    if result.remover is not None and form in (Form.SHARED, Form.PACKED):
+        result.remover.varlen.verify(session.device)
+        return divider(by_length=True), PACKED_NOTE
+    if result.remover is not None:  # Sorted groups would call the blocks a different number of times on each rank.
+        result.remover.remove()
+    notice = _sorting_note(reason) if is_pipeline else _padding_note(reason or "a sharded model cannot sort samples")
+    return divider(by_length=True), notice
+
+
+def _prepare_packing(model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device) -> Any:
+    """Select the attention kernels, and return a batch for the check, or None if there is no padding to remove."""
     if is_supported := _is_transformers_model(model):
         avoid_math_attention(device)
     if recipe.batch.packing == "off" or not is_supported:
@@ -96,27 +147,41 @@ def apply_packing(
     if "input_ids" not in batch or not (corpus.info.variable_length or "attention_mask" in batch):
         return None
     disable_cudnn_attention(device)
-    if on_mesh:
-        return "Note: batch.packing is not used, so padding is computed: it does not support model parallelism."
+    return batch
+
+
+def _remove_padding(model: nn.Module, recipe: Recipe, batch: Any, obstacle: str = "") -> PackingResult:
     attention = getattr(recipe.model_section(), "attn_implementation", None)
-    reason = "" if attention in (None, *PORTABLE_ATTENTION) else f"model.attn_implementation is {attention}"
+    reason = obstacle if attention in (None, *PORTABLE_ATTENTION) else f"model.attn_implementation is {attention}"
     sort_only = recipe.batch.packing == "sort" or bool(reason)
-    result = remove_padding(model, to_device(batch, device), sort_only=sort_only, in_fp32=partial(_in_fp32, model))
-    if result.form is Form.PADDED:
-        return f"Note: batch.packing is not used, so this model computes padding: {result.reason}."
-    if result.form is Form.SORTED:
-        why = reason or result.reason
-        return "Samples are sorted by length to avoid padding." + (
-            f" The model cannot pack them: {why}." if why else ""
-        )
-    return "Samples are packed without padding; a check against separate samples passed."
+    result = remove_padding(model, batch, sort_only=sort_only, in_fp32=partial(_in_fp32, model))
+    return dataclasses.replace(result, reason=reason) if reason and result.form is Form.SORTED else result
+
+
+def _passes_token_states(model: nn.Module, batch: Any) -> bool:
+    """Return whether each block returns [samples, tokens, ...], so that a stage can predict what it will receive."""
+    if not is_token_batch(batch) or getattr(model.config, "is_encoder_decoder", False):
+        return False
+    tokens, outputs = batch["input_ids"][:, : CHECKED_TOKENS - 1], []  # An odd length reveals padding in the model.
+    blocks = model_blocks(model, outline_model(model))
+    with without_side_effects(model), forward_hooks(blocks, lambda *call: outputs.append(call[2])):
+        model(input_ids=tokens.contiguous())
+    return all(torch.is_tensor(each) and each.dim() > 2 and each.shape[:2] == tokens.shape for each in outputs)
+
+
+def _padding_note(reason: str) -> str:
+    return f"Note: batch.packing is not used, so padding is computed: {reason}."
+
+
+def _sorting_note(reason: str) -> str:
+    return "Samples are sorted by length to avoid padding." + f" The model cannot pack them: {reason}." * bool(reason)
 
 
 def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -> str | None:
     """Install the fused layers that match the model's own and are not slower, and return a line for the user."""
     if not wants_fused_kernels(config):
         return None
-    if obstacle := _fusion_obstacle(model, config, on_mesh=session.mesh is not None):
+    if obstacle := _fusion_obstacle(model, config):
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
     chooser, fusions = _KernelChooser(model, config, session), find_fusions(model, config.run.fused_version)
     has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
@@ -144,12 +209,7 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
 
 def fuse_unchecked(model: nn.Module, config: KitConfig) -> None:
     """Install all fused layers, for memory prediction, whose tensors have no values to verify."""
-    on_mesh = isinstance(config, Recipe) and config.parallel.spreads
-    if (
-        wants_fused_kernels(config)
-        and config.run.compile != "on"
-        and not _fusion_obstacle(model, config, on_mesh=on_mesh)
-    ):
+    if wants_fused_kernels(config) and config.run.compile != "on" and not _fusion_obstacle(model, config):
         for fusion in find_fusions(model, config.run.fused_version):
             fusion.install(FUSED)
 
@@ -175,9 +235,15 @@ def _in_fp32(model: nn.Module) -> Iterator[None]:
         yield
 
 
-def _fusion_obstacle(model: nn.Module, config: KitConfig, *, on_mesh: bool) -> str | None:
-    if on_mesh:
-        return "it does not support model parallelism"
+def _mesh_obstacle(config: KitConfig) -> str | None:
+    if Feature.ZBV in features_of(config, 1):
+        return "the schedule 'zbv' runs their backward pass twice"
+    return config.parallel.fast_step_obstacle if isinstance(config, Recipe) else None
+
+
+def _fusion_obstacle(model: nn.Module, config: KitConfig) -> str | None:
+    if obstacle := _mesh_obstacle(config):
+        return obstacle
     if checkpointing_mode(config) == "selective":
         return "selective checkpointing saves the outputs of matmuls, which they modify in place"
     if any(is_wrapped(module, Slot.COMPILE) or is_compile_wrapper(module) for module in model.modules()):

@@ -312,7 +312,7 @@ def _layout_from_recipe(recipe: Recipe, world_size: int, level: Level) -> Layout
         pp=degrees.pipeline,
         dp=degrees.data_ranks,
         ep=parallel.expert,
-        micro_batch=recipe.batch.size // (parallel.micro_batches if degrees.pipeline > 1 else 1),
+        micro_batch=max(1, recipe.batch.size // (parallel.micro_batches if degrees.pipeline > 1 else 1)),
         recompute=parallel.recompute,
         shard=3 if degrees.shard > 1 else 0,
         shard_group=degrees.shard if degrees.shard > 1 else 0,

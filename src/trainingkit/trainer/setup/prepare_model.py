@@ -1,7 +1,7 @@
 """Build a model and prepare it for training in one fixed order, with or without a mesh.
 
     1. precision                  Choose bf16 or fp32, and cast the weights to `precision.weights` and `frozen`.
-    2. model parallelism          Cut pipeline stages, then apply tensor and expert parallelism.
+    2. model parallelism          Install packing, cut pipeline stages, then apply tensor and expert parallelism.
     3. activation checkpointing   Apply `parallel.recompute` to each block.
     4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, else fuse layers.
     5. FSDP                       Shard each block, then the rest of the model.
@@ -11,7 +11,8 @@ Ranks compare, copy and gather each other's weights, so step 1 must choose the s
 
 Pretrained weights arrive deferred (`models.deferred`). They are read after step 2, so that a rank reads only its own
 part, and under FSDP one block at a time in step 5. `model.quantization` is applied as they are read. Without a mesh,
-frozen weights that do not fit are streamed instead (`models.streaming`), and int8 layers are calibrated (`int8_base`).
+frozen weights that do not fit are streamed instead (`models.streaming`). Without FSDP, int8 layers are then
+calibrated (`int8_base`).
 
 Per-layer formats and `memory.budget` are decided during training. Their wrappers take the positions of steps 1 and 3
 whenever they are installed; see `models.forward_wrappers`.
@@ -52,6 +53,7 @@ from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.parallel.blocks import count_parameters, has_tied_embedding, model_blocks, outline_model
 from trainingkit.parallel.fsdp import ShardPrecision, choose_shard_precision
 from trainingkit.parallel.parallel_model import ParallelModel, shard_model
+from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
 from trainingkit.parallel.tensor import has_parallel_plan
 from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compute
@@ -65,7 +67,13 @@ from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.memory_model import MemoryModel, device_capacity, streams_weights
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.setup.int8_base import Int8Base
-from trainingkit.trainer.setup.packing_and_fusion import apply_fused_kernels, apply_packing, fuses_loss
+from trainingkit.trainer.setup.packing_and_fusion import (
+    apply_fused_kernels,
+    apply_packing,
+    fuses_loss,
+    pack_for_mesh,
+    wants_fused_kernels,
+)
 from trainingkit.trainer.setup.stage_codec import choose_stage_codec
 from trainingkit.trainer.setup.stage_weights import fetch_stage
 from trainingkit.trainer.state.rng import seed_all
@@ -158,22 +166,20 @@ def prepare_model(
         if quantization:
             quantize_layers(chunk.model, quantized, quantization, session.device, deferred=split is None)
         checkpoint_blocks(chunk.model, chunk.blocks, checkpointing_mode(config))
-    if split is None:
-        room = _training_room(model, config, session, corpus)
-        int8 = Int8Base(model, recipe, session, corpus, room) if recipe and corpus is not None else None
-        _load_weights(model, session.device, room, int8.offloaded if int8 else ())
-        session = _with_note(session, "frozen", int8.install() if int8 else None)
-        if corpus is not None and not is_gpu(session.device) and has_large_compact_base(model, session.compute):
-            return_freed_memory()
+    notice = _load_stage(split, recipe, session, corpus) if split else _load_replica(model, config, session, corpus)
+    session = _with_note(session, "frozen", notice)
     if recipe and corpus is not None:
-        notice = apply_packing(model, recipe, corpus, session.device, on_mesh=split is not None)
-        session = _with_note(session, "packing", notice)
+        if split is None:
+            session = _with_note(session, "packing", apply_packing(model, recipe, corpus, session.device))
         session = choose_for_run(recipe, session, model, corpus, ahead=tune_ahead)
         attention = getattr(recipe.model_section(), "attn_implementation", None)
         for chunk in chunks:
             set_gpu_attention(chunk.model, attention, on_gpu=is_gpu(session.device))
         session = _apply_compile_setting(model, recipe, session)
-    session = _with_note(session, "fused_kernels", apply_fused_kernels(model, config, session))
+    unread = [block for chunk in chunks for block in chunk.blocks if split and wants_fused_kernels(config)]
+    with stand_in_weights(nn.ModuleList(unread), dense=True):
+        notice = apply_fused_kernels(split.module if split else model, config, session)
+    session = _with_note(session, "fused_kernels", notice)
     parallel = shard_model(split, session.device, _shard_precision(model, config, session)) if split else None
 
     if split and split.drops_side_loss:
@@ -291,6 +297,29 @@ def _training_room(model: nn.Module, config: KitConfig, session: Session, corpus
     return memory.frozen_room(capacity, corpus.info.seq_len or 1)
 
 
+def _load_replica(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> str | None:
+    """Load a whole model, and return a line about its int8 layers."""
+    room = _training_room(model, config, session, corpus)
+    int8 = Int8Base(model, config, session, corpus, room) if isinstance(config, Recipe) and corpus is not None else None
+    _load_weights(model, session.device, room, int8.offloaded if int8 else ())
+    notice = int8.install() if int8 else None
+    if corpus is not None and not is_gpu(session.device) and has_large_compact_base(model, session.compute):
+        return_freed_memory()
+    return notice
+
+
+def _load_stage(split: SplitModel, recipe: Recipe | None, session: Session, corpus: Corpus | None) -> str | None:
+    """Load a pipeline stage early if any stage calibrates int8 layers, and return a line about them."""
+    if recipe is None or corpus is None or not isinstance(split.module, Pipeline):
+        return None
+    _, model, blocks = split.chunks[-1]
+    int8 = Int8Base(model, recipe, session, corpus, None, split.module)
+    if split.mesh.sum_number(len(int8.offloaded), "pipeline"):
+        frozen = pretrained_digests(model) if int8.offloaded else ()
+        load_within(model, session.device, None, blocks=blocks, frozen=frozen, offloaded=int8.offloaded)
+    return int8.install()
+
+
 def _load_weights(
     model: nn.Module, device: torch.device, room: int | None, offloaded: Collection[torch.Tensor] = ()
 ) -> None:
@@ -357,6 +386,8 @@ def _parallelize(
     session = _with_note(session, "parallel", notice)
     fit = StageFit(recipe, session, model, corpus) if recipe.parallel.pipeline > 1 else None
     section, speeds = recipe.parallel, stage_speeds(recipe, session)
+    divider, notice = pack_for_mesh(model, recipe, corpus, session)
+    session = _with_note(session, "packing", notice)
     split = split_model(
         model,
         session.mesh,
@@ -368,6 +399,7 @@ def _parallelize(
         micro_batches=section.micro_batches,
         boundary=boundary,
         tied_rows=section.tied_rows and recipe.model["kind"] != "python",  # Custom code may change the tokens.
+        divider=divider,
         speeds=speeds,
         max_blocks=fit.max_blocks if fit else None,
         head_share=fit.head_share if fit else 1.0,
