@@ -239,7 +239,7 @@ def absent_shards(name: str | Path, folder: Path) -> list[HubFile]:
     """Return the files that the index in a cached model's `folder` names, and that have not been downloaded."""
     sizes = {file.path: file.size for file in _cached_listing(name, folder)}
     shards = _Request(str(name), folder.name, list(WEIGHT_FILES), "model", "model.path").missing_shards(folder)
-    return [HubFile(str(name), folder, shard, sizes.get(shard, 0)) for shard in shards]
+    return [HubFile(str(name), folder, shard, sizes.get(shard, 0)) for shard in shards if shard in sizes or not sizes]
 
 
 def weight_file_ids(name: str | Path, folder: Path) -> dict[str, str]:
