@@ -136,7 +136,7 @@ def _final_state(data: RunData, step: int) -> tuple[State, str]:
     # A worker that has dropped out of an elastic run leaves an outcome of an earlier step.
     outcomes = {rank: each for rank, each in data.outcomes.items() if each.step >= step}
     outcomes = outcomes or {
-        rank: each for rank, each in data.outcomes.items() if each.status == "failed" or each.message
+        rank: each for rank, each in data.outcomes.items() if each.status == "failed" or each.advised
     }
     if not outcomes:
         return "interrupted", ""

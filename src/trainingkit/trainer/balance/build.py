@@ -31,7 +31,6 @@ from trainingkit.trainer.balance.known_speeds import (
 )
 from trainingkit.trainer.balance.split_policy import SplitChange, Straggler
 from trainingkit.trainer.balance.stages import PARTITION_CHOICE, StageBalancer
-from trainingkit.trainer.checkpoint.collection import spans_disks
 from trainingkit.trainer.session.session import Session
 
 DROPS_NOTHING = "membership.drop_slow has no effect, because this run does not balance batches by measured speed."
@@ -178,7 +177,7 @@ def _pipeline_balance(
     session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), explain_partition(partition, setting))
     if is_adaptive_split(setting) and partition.known:
         has_adapters = isinstance(config, Recipe) and config.lora.rank > 0
-        can_move = has_adapters or active_agent() is None or not spans_disks(session)
+        can_move = has_adapters or active_agent() is None or session.disks.shared
         return StageBalancer(
             session, partition, places=gather_rank_hardware(session), notify=notify, budget=budget, can_move=can_move
         )

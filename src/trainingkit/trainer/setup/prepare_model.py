@@ -215,7 +215,7 @@ def prepare_local_model(
     kind, _ = choose_compute(config.precision, device, cpu_has_bf16=cpu_bf16 and has_fast_bf16())
     cast_for_evaluation(model, config, kind)
     room = None
-    if tokens is not None and streams_weights(config):
+    if tokens is not None and (streams_weights(config) or (isinstance(config, Recipe) and config.parallel.spreads)):
         memory = MemoryModel.of(model, config, ranks=1, on_gpu=is_gpu(device), compute=kind)
         room = memory.frozen_room(device_capacity(config, device, 1) + memory.gradients + memory.states, tokens)
     if isinstance(config, Recipe) and config.quantization:
@@ -223,7 +223,7 @@ def prepare_local_model(
     if room is None:
         materialize(model, device)
     else:
-        _load_weights(model, device, room)
+        load_within(model, device, room, blocks=_as_single_chunk(model).blocks, frozen=dict(model.named_parameters()))
     checkpoint_blocks(model, _as_single_chunk(model).blocks, checkpointing)
     chunk_loss(model, config.memory.chunked_loss, fused=fuses_loss(config))
     return ComputePrecision(kind, device, model, weights=config.precision.weights)
