@@ -36,7 +36,7 @@ PARTS = ("tune-gpt", "tune-rivals", ONE_HOST, TWO_HOSTS, "rivals")
 SEEDS, TUNING_SEED = 3, 0
 WAIT_SHARE = 0.9
 """The share of its step for which fp32 DDP waits on the slow link."""
-TOKEN_EXPONENT = 9.0
+TOKEN_EXPONENT = 7.0
 """A loss that is 1% lower takes about this many percent more tokens. It only guides the searches."""
 MAX_OVERSHOOT, MAX_LAUNCHES = 0.015, 3
 CLEAR_LOSS = 1.3
