@@ -93,7 +93,7 @@ def test_a_new_machine_replaces_a_killed_lora_stage_and_any_host_exports(hosts, 
 @pytest.mark.slow
 def test_all_weights_need_the_lost_disk_and_unsuitable_machines_do_not_end_the_run(hosts, tmp_path, monkeypatch):
     hosts.begin(FULL)
-    hosts.commands[1].process.kill()  # only the launcher
+    psutil.Process(hosts.commands[1].process.pid).kill()  # only the launcher
     hosts.expect(0, WAITING)
     assert "--folder COPY" in hosts.accept(2).wait(150).stderr
     shutil.copytree(hosts.run(1).root, tmp_path / "h2/copy")

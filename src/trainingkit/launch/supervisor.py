@@ -254,13 +254,13 @@ class Supervisor:
         return parallel.spreads or (parallel.auto and is_model_parallel(self._run))  # the workers store their choice
 
     def _lost_stage(self, attempt: Attempt, results: list[_HostResult | None], host_of_rank: list[int]) -> Verdict:
-        """Return the attempt's verdict, or `LOST_STAGE` if the only problem is a host or a worker lost elsewhere."""
+        """Return the attempt's verdict, or `LOST_STAGE` if another host or one of its workers was lost."""
         answered, group = [each for each in results if each], self._group
         lost = [host for host, result in enumerate(results) if result is None]
         lost = lost or [host_of_rank[rank] for rank in attempt.lost_ranks if attempt.step]
         outcomes = (each for result in answered for each in result.outcomes)
-        is_over = any(each.status != "preempted" and not each.secondary for each in outcomes)
-        is_over = is_over or any(each.signal for each in answered)
+        # The loss can surface as any error, above all during startup. One with another cause recurs.
+        is_over = any(each.status == "done" for each in outcomes) or any(each.signal for each in answered)
         if not lost or group.index in lost or is_over or not self._waits_for_stages():
             return attempt.verdict
         advice = "Run the same `trainingkit join` command again, there or on another machine."
