@@ -15,6 +15,7 @@ from trainingkit.bench.suite.layouts import (
     speedup,
     summarize,
 )
+from trainingkit.bench.suite.layouts.chats import ALONE, PIPELINE, REPLICAS, ChatLaunch, summarize_chats
 from trainingkit.bench.workers import TimeLimit
 
 
@@ -48,6 +49,21 @@ def test_a_speedup_uses_all_steady_steps_of_both_launches() -> None:
     found = speedup(auto, Timing(layout="2 x shard", step_s=[9.0, 6.0, 6.0]))
     assert found.value == pytest.approx(3.0) and 0 < found.low < 3.0 < found.high
     assert math.isnan(speedup(auto, Timing(layout="2 x shard", step_s=[9.0, 6.0])).low)
+
+
+def test_the_chosen_layout_is_scored_only_against_a_rival_that_was_launched() -> None:
+    tokens = {"real_tokens": [100, 200], "computed_tokens": [120, 210]}
+    launches = [
+        ChatLaunch(layout=ALONE, memory_gb=None, step_s=[6, 12]),
+        ChatLaunch(layout=REPLICAS, memory_gb=3, is_chosen=True, step_s=[5, 10]),
+        ChatLaunch(layout=PIPELINE, memory_gb=3, step_s=[4, 8], **tokens),
+        ChatLaunch(layout=PIPELINE, memory_gb=2, is_chosen=True),
+        ChatLaunch(layout=REPLICAS, memory_gb=2, step_s=[9, 9]),
+        ChatLaunch(layout=REPLICAS, memory_gb=1, is_chosen=True, step_s=[9, 9]),
+    ]
+    found = {check.name: check.value for check in summarize_chats(launches).checks}
+    expected = {"computed_tokens": 1.1, "stage_speedup": 1.5, "of_best[3 GB]": 0.8, "of_best[2 GB]": 0}
+    assert found == pytest.approx(expected)
 
 
 def test_only_a_pipeline_on_unequal_hosts_is_given_their_speeds() -> None:

@@ -4,9 +4,13 @@ The clusters have islands, unequal hosts and memory limits. Each layout is a lau
 if it exceeds a host's memory. The default takes about 9 minutes on two cores, and needs root and 5 GB of memory. Each
 launch is cached, so an interrupted call resumes. After a change to the source, choose another --cache.
 
+With --model, it fine-tunes that chat model instead, on two invited hosts at 10 Mbit/s. It compares a pipeline with one
+host, and the automatic layout with the other one under each memory limit. SmolLM2-135M takes about 18 minutes.
+
 Examples:
   trainingkit bench layouts --json layouts.json
   trainingkit bench layouts --clusters unequal,memory --seconds 20
+  trainingkit bench layouts --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --minutes 20
 """
 
 from __future__ import annotations
@@ -29,10 +33,12 @@ from trainingkit.bench.benchmark import Benchmark, CachedSettings, Context, one_
 from trainingkit.bench.result import Result, make_check, make_result, read_cached, write_cached
 from trainingkit.bench.stats import Interval, mean_interval
 from trainingkit.bench.store import MeasurementStore, machine_path
+from trainingkit.bench.suite.layouts.chats import ChatLaunch, measure_chats, summarize_chats
 from trainingkit.bench.workers import TimeLimit, Worker, run_in_lab
 from trainingkit.cluster.cpucap import HostLimits, enter_cgroup, host_limits
 from trainingkit.cluster.garbage_collection import defer_full_collections, freeze_imports
 from trainingkit.core import decisions
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section
 from trainingkit.core.status import Status
@@ -117,6 +123,14 @@ class LayoutsSettings(CachedSettings):
     """How long each layout trains after its first step."""
     minutes: float = Field(default=15.0, gt=0, le=1440)
     """Total time limit. Call again to measure what did not fit."""
+    model: str | None = None
+    """A chat model on the Hub or in a folder, which is fine-tuned instead of emulating the clusters."""
+    data: str | None = None
+    """With --model: a file of chats. By default, they are generated."""
+    steps: int = Field(default=6, ge=3, le=1000)
+    """With --model: the steps of each launch."""
+    memory_gb: tuple[Annotated[float, Field(ge=0.5, le=4096)], ...] = Field(default=(3.5, 1.9, 1.6), min_length=1)
+    """With --model: the memory limits of a host."""
 
 
 class Timing(Section):
@@ -276,8 +290,20 @@ def time_cluster(
     return {name: timings[name] for name in layouts}
 
 
-def measure(settings: LayoutsSettings, context: Context) -> tuple[dict[str, dict[str, Timing]], TimeLimit]:
-    """Return the timings of the clusters that are complete within the time limit."""
+Measured = tuple[dict[str, dict[str, Timing]] | list[ChatLaunch], TimeLimit]
+
+
+def measure(settings: LayoutsSettings, context: Context) -> Measured:
+    """Return the timings of the clusters, or the launches of `--model`, that are complete within the time limit."""
+    for name in ("clusters", "seconds") if settings.model else ("data", "steps", "memory_gb"):
+        if getattr(settings, name) != LayoutsSettings.model_fields[name].default:
+            option, relation = f"--{name.replace('_', '-')}", "with" if settings.model else "without"
+            raise ConfigError(f"`{option}` has no effect {relation} `--model`.", field=option, next_step="Remove it.")
+    if settings.model:
+        launches, cache = list[ChatLaunch](), settings.cache_folder("layouts")
+        with TimeLimit(settings.minutes) as limit:
+            launches += measure_chats(settings.model, settings.data, settings.steps, settings.memory_gb, cache, context)
+        return launches, limit
     complete: dict[str, dict[str, Timing]] = {}
     with TimeLimit(settings.minutes) as limit:
         for cluster in settings.clusters:
@@ -309,9 +335,11 @@ def find_rivals(timings: Mapping[str, Timing]) -> dict[str, str]:
     }
 
 
-def summarize(settings: LayoutsSettings, measured: tuple[dict[str, dict[str, Timing]], TimeLimit]) -> Result:
+def summarize(settings: LayoutsSettings, measured: Measured) -> Result:
     """Build two checks for each cluster, and a row for each of its layouts."""
     clusters, limit = measured
+    if isinstance(clusters, list):
+        return limit.annotate(summarize_chats(clusters), "finished launches")
     checks, rows, notes = [], [], list(NOTES)
     for cluster, timings in clusters.items():
         rivals = find_rivals(timings)
