@@ -40,7 +40,7 @@ class RatesSettings(CachedSettings):
 
     data: tuple[str, ...] = Field(default=(STDLIB,), min_length=1)
     """Corpora, separated by commas: files, folders, or stdlib for the source of Python's standard library."""
-    sizes: tuple[str, ...] = Field(default=("300K", "1M", "3M"), min_length=1)
+    sizes: tuple[str, ...] = Field(default=("300K", "1M", "2M"), min_length=1)
     """Numbers of parameters, separated by commas."""
     tokens: str = "400K"
     """The token budget of each run."""
