@@ -35,6 +35,11 @@ def test_an_int8_base_completes_the_life_cycle_on_gpus(pool: Pool, tmp_path: Pat
     check_life_cycle(pool, INT8_CASES[0], tmp_path, device="cuda")
 
 
+@pytest.mark.slow
+def test_packed_int8_stages_complete_the_life_cycle_on_gpus(pool: Pool, tmp_path: Path) -> None:
+    check_life_cycle(pool, INT8_CASES[-1], tmp_path, device="cuda")
+
+
 @pytest.mark.parametrize("case", quick_subset(), ids=str)
 def test_quick_subset_matches_cpu_losses_on_gpus(pool: Pool, case: Case, tmp_path: Path) -> None:
     losses = check_life_cycle(pool, case, tmp_path, device="cuda")

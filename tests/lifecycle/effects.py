@@ -70,7 +70,9 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
     counts = sum((record.operators for record in records), Counter())
     passes = case.blocks * case.accumulate * case.data_ranks * case.axes.get("tensor", 1)
     passes *= PIPELINE_MICRO_BATCHES if "pipeline" in case.axes else 1
-    keeps_activations = case.recompute == "no_recompute"
+    # Stages estimate the activations of text, so under an ample budget they need no checkpointed steps to measure them.
+    fits_budget = case.recompute == "budget" and "pipeline" in case.axes and case.family != "vision"
+    keeps_activations = case.recompute == "no_recompute" or fits_budget
     keeps_attention = keeps_activations or (case.recompute == "selective" and F.SELECTIVE not in degraded)
     for name, kept in (("activation", keeps_activations), ("attention", keeps_attention)):
         assert counts[name] >= passes

@@ -115,7 +115,7 @@ class _OperatorCounter(TorchDispatchMode):
         return True  # otherwise the mode would turn compilation off
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        node = torch._C._current_autograd_node()
+        node = _backward_node()
         if node is not None and node.name().startswith(("_Fused", "_OnePass", "GeneratedBackwardFor_torch_attn")):
             self._record.fused_functions.add(node.name())
         if operator in (_aten.mm.default, _aten.mm.out, _aten.addmm.default, _aten.addmm.out):
@@ -138,10 +138,13 @@ class _OperatorCounter(TorchDispatchMode):
         return operator(*args, **(kwargs or {}))
 
     def _count(self, name: str) -> None:
-        # A pipeline runs all its passes inside the backward of a placeholder loss.
-        node = torch._C._current_autograd_node()
-        recomputed = node is not None and node.name() != "_LossBackward"
-        self._record.operators[f"recomputed {name}" if recomputed else name] += 1
+        self._record.operators[name if _backward_node() is None else f"recomputed {name}"] += 1
+
+
+def _backward_node() -> Any:
+    """Return the running autograd node, or None in forward, which a pipeline runs inside a placeholder's backward."""
+    node = torch._C._current_autograd_node()
+    return None if node is None or node.name() == "_LossBackward" else node
 
 
 def _is_recomputing() -> bool:

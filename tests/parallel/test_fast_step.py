@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from parallel import tiny_models
 from parallel.mesh_runs import last_metrics, losses, overrides
 from ranks import Context
 from ranks.cli import run_cli
+from support.families import tiny_checkpoint
 from support.pretrained import tiny_chat_model, write_rows
 from trainingkit.core.records import EventRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
@@ -23,6 +25,7 @@ from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS, BatchDivider, gro
 from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss
+from trainingkit.trainer.trainer import Trainer
 
 PIPELINE = {"workers": 2, "parallel.pipeline": 2}
 slow = pytest.mark.slow
@@ -125,3 +128,33 @@ def test_the_fast_step_has_the_losses_of_one_process(folder: Path, name: str, se
     assert last_metrics(folder / name)["loss"] == pytest.approx(last_metrics(folder / "plain")["loss"], rel=1e-5)
     steps = [each for each in read_records(RunFolder(folder / name).metrics(0))[0] if isinstance(each, StepRecord)]
     assert name == "shard" or all(0 < each.computed_tokens <= 1.2 * each.real_tokens for each in steps)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_a_stored_pipeline_keeps_its_padding_and_its_rounded_batch(folder: Path) -> None:
+    run = RunFolder(folder / "stored")
+    finetune(folder, "stored", PIPELINE | {"parallel.fast_step": "false", "run.steps": 1})
+    run.recipe.write_text(re.sub(r"(?m)^(# crc32|fast_step =).*\n", "", run.recipe.read_text()))
+    done = run_cli(["resume", str(run.root), "--set", "run.steps=2"], cwd=folder, deadline_s=200)
+    assert "the layers do not use run.fused_kernels: parallel.fast_step is false" in done.stdout, done.stderr
+    first, second = (each for each in read_records(run.metrics(0))[0] if isinstance(each, StepRecord))
+    assert first.computed_tokens == second.computed_tokens > second.real_tokens
+
+
+def final_loss(_context: Context | None, settings: dict[str, Any]) -> float:
+    return Trainer("finetune", settings).fit().metrics["loss"]
+
+
+@slow
+@pytest.mark.parametrize("family", ["gpt2", "gemma3", "qwen3_moe", "gpt_oss", "qwen3_5_text"])
+def test_other_architectures_train_like_one_process(pool: Any, folder: Path, tmp_path: Path, family: str) -> None:
+    model = tiny_checkpoint(tmp_path / "model", family)
+    settings = {"model.path": str(model), "data.path": str(folder / "chats.jsonl"), "precision.compute": "fp32"}
+    settings |= {"run.steps": 2, "run.threads": 1, "run.device": "cpu", "batch.global": 7, "optimizer.lr": 0.01}
+    expected = final_loss(None, settings | {"run.folder": str(tmp_path / "one")})
+    actual, _ = pool.run(final_loss, 2, settings | PIPELINE | {"run.folder": str(tmp_path / "two")})
+    assert actual == pytest.approx(expected, rel=1e-4)
+    assert ("are sorted" if family == "qwen3_5_text" else "are packed") in RunFolder(tmp_path / "two").metrics(
+        0
+    ).read_text()

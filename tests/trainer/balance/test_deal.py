@@ -86,7 +86,8 @@ def test_micro_batches_keep_their_limits(lengths: list[int], tokens: int, sample
         ("batch.global=1k batch.size=2", 1000),
         ("data.per_host=true", 15),
         ("parallel.shard=3", 15),
-        ("parallel.pipeline=2 parallel.micro_batches=3", 18),
+        ("parallel.pipeline=2 parallel.micro_batches=3", 15),
+        ("parallel.pipeline=2 parallel.micro_batches=3 parallel.fast_step=false", 18),
     ],
 )
 def test_finetune_on_three_ranks_has_the_expected_samples_per_step(settings: str, samples: int, tmp_path: Path) -> None:

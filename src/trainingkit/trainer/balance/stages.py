@@ -21,6 +21,7 @@ from typing import Any
 
 from torch import nn
 
+from trainingkit.cluster.allocator import keep_freed_memory
 from trainingkit.config.compatibility import checkpointing_mode
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
@@ -105,7 +106,7 @@ class StageFit:
         assert session.mesh is not None
         degrees, on_gpu = session.mesh.degrees, session.device.type != "cpu"
         whole = MemoryModel.of(model, recipe, ranks=degrees.replicate, on_gpu=on_gpu, compute=session.compute)
-        self._recipe = recipe
+        self._recipe, self._on_gpu = recipe, on_gpu
         self._tokens = StepTokens() if corpus is None else StepTokens.of(recipe, corpus, degrees.data_ranks)
         self._memory = StageMemory(model, recipe, whole, degrees, self._tokens)
         self._capacity = device_capacity(recipe, session.device, session.place.local_world_size)
@@ -126,6 +127,13 @@ class StageFit:
             lowest = min([lowest, *limits])
             if has_budget or lowest < 2 * self._tokens.longest:
                 checkpoint_by_length(chunk.model, chunk.blocks, limits)
+        is_unsharded = split.mesh.degrees.shard == split.mesh.degrees.tensor == 1
+        if (
+            is_unsharded
+            and not (has_budget or self._on_gpu)
+            and lowest > max(self._tokens.longest, 2 * self._tokens.usual)
+        ):
+            keep_freed_memory()  # There is room for a fragmented heap, which saves a CPU the page faults.
         if lowest > self._tokens.longest:
             return None
         return f"This stage uses activation checkpointing{f' above about {lowest:,} tokens' if lowest else ''}."
