@@ -16,6 +16,7 @@ from mesh_runs import overrides
 from safetensors.torch import load_file, save_file
 
 from ranks.cli import run_cli, start_cli
+from support.elastic_runs import Hosts
 from support.families import FAMILIES, tiny_config
 from support.mock_hub import NAME, mock_hub
 from support.ports import reserve_port
@@ -23,6 +24,8 @@ from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.cluster.transfer import tensor_digest
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError, ModelError, PeerLost
+from trainingkit.core.records import StepRecord, read_records
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.models.deferred import DeferredTensor, absent_files, materialize, replace_data
 from trainingkit.models.partial_checkpoint import allow_absent_files
 from trainingkit.models.registry import ModelSection
@@ -219,11 +222,14 @@ def test_each_host_downloads_its_stage_and_a_merge_fetches_the_rest(hub, tmp_pat
     assert downloaded(hub) == FILES[2:]
 
     on_first = partial(run_cli, command=[sys.executable, str(tmp_path / "host.py")], cwd=tmp_path / "a")
-    on_first(["recover", "run", "--collect", "../b/run"])  # TEMP
     succeed(on_first(["export", "run", "adapter"], env={"OFFLINE": "1"}))
     assert "Downloading missing weight file 2 of 2" in succeed(on_first(["export", "run", "merged", "--merge"]))
     merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "a/merged")
     assert torch.equal(merged.lm_head.weight, weights["lm_head.weight"])
+    next(tmp_path.glob(f"a/cache/*/snapshots/*/{FILES[3]}")).resolve().unlink()
+    chat = ["chat", "run", "--prompt", "Hello", "--max-new-tokens", "2"]
+    assert "HF_HUB_OFFLINE forbids" in on_first(chat, env={"OFFLINE": "1"}).stderr
+    assert "Downloading missing weight file 1 of 1" in succeed(on_first(chat))
 
 
 @pytest.mark.long
@@ -235,3 +241,64 @@ def test_hosts_with_different_base_weights_are_refused(hub, tmp_path, weights, s
     for ended in on_two_hosts(tmp_path, first, finetune(tmp_path, NAME if second == "commit" else tmp_path / "base")):
         assert ended.code and "same pretrained weights" in ended.stderr, ended.stdout + ended.stderr
         assert f"{FILES[1] if second == 'commit' else name} differs" in ended.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "downloads"),
+    [
+        ({"lora.rank": 0, "precision.weights": "bf16"}, 4),
+        ({"model.quantization": "nf4", "precision.compute": "bf16"}, 4),
+        ({"data.added_tokens": "extra"}, 6),
+    ],
+)
+def test_other_kinds_of_fine_tuning_download_only_their_stages(hub, tmp_path, settings, downloads):
+    succeed(*on_two_hosts(tmp_path, finetune(tmp_path, NAME, **settings)))
+    assert len(downloaded(hub)) == downloads
+
+
+@pytest.mark.slow
+def test_a_run_with_two_copies_of_a_tied_embedding_can_resume_with_one(hub, tmp_path):
+    model = tiny_chat_model(tmp_path / "tied", tie_word_embeddings=True)
+    settings = {"lora.rank": 0, "parallel.tied_rows": "false", "precision.compute": "fp32", "optimizer.lr": 0.01}
+    succeed(*on_two_hosts(tmp_path, finetune(tmp_path, model, **settings, **{"parallel.boundary": "none"})))
+    for host in "ab":
+        shutil.copytree(tmp_path / host / "run", tmp_path / host / "rows")
+    losses = []
+    for run, changes in (("run", {}), ("rows", {"parallel.tied_rows": "true"})):
+        succeed(*on_two_hosts(tmp_path, ["resume", run, *overrides({"run.steps": 4} | changes)]))
+        records = read_records(RunFolder(tmp_path / "a" / run).metrics(0))[0]
+        losses.append([each.loss for each in records if isinstance(each, StepRecord)])
+    assert len(losses[0]) == 4 and losses[1] == pytest.approx(losses[0], rel=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu(1, simulated=True)
+def test_invited_hosts_download_their_parts_of_an_automatic_layout(hub, tmp_path):
+    sizes = {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 8, "tie_word_embeddings": True}
+    base = tiny_chat_model(tmp_path / "large", **sizes)
+    transformers.AutoModelForCausalLM.from_pretrained(base).save_pretrained(base, max_shard_size="1MB")
+    (base / "model.safetensors").unlink(missing_ok=True)
+    hub.publish(base)
+    settings = {
+        "lora.rank": 0,
+        "run.steps": 2,
+        "run.folder": "runs/job",
+        "precision.compute": "fp32",
+        "batch.global": 4,
+    }
+    train = ["train", "finetune", "--model", NAME, "--data", str(tmp_path / "chats.jsonl"), *overrides(settings)]
+    with contextlib.ExitStack() as stack:
+        hosts = Hosts(tmp_path, stack)
+
+        def start(host, *words):
+            env = {"HF_ENDPOINT": constants.ENDPOINT, "HF_HUB_OFFLINE": "0", "HF_HOME": str(tmp_path / f"home{host}")}
+            env |= {"CUDA_VISIBLE_DEVICES": "0", "SIMULATED_CUDA_MEMORY": "30000000"}
+            hosts.start(host, *words, env=env | {"HF_HUB_CACHE": str(tmp_path / f"cache{host}")}, fresh=True)
+
+        start(0, *train, "--hosts", "2", "--invite", "--listen", "127.0.0.1:0")
+        start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\s")[1])
+        hosts.finish(0, 0, 1)
+        hosts.expect(0, "Layout: a pipeline")
+    fetched = [file for file in hub.downloads if file.endswith(".safetensors")]
+    assert len(fetched) <= len(list(base.glob("*.safetensors"))) + 2  # Both hosts need a file that a cut divides.

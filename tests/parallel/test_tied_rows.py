@@ -6,6 +6,8 @@ import pytest
 import torch
 import transformers
 
+from lifecycle.cases import DEFAULT
+from lifecycle.life_cycle import check_life_cycle
 from parallel import tiny_models
 from parallel.one_process import find_loss
 from support.families import tiny_config
@@ -84,3 +86,17 @@ def test_masked_untied_and_frozen_embeddings_are_not_lent():
     frozen.lm_head.requires_grad_(False)
     for model in (tiny_models.MODELS["bert"](), tiny_models.llama(), frozen):
         assert not can_lend_rows(model, outline_model(model))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "values",
+    ["muon ragged accumulate recompute", "bf16 bf16_weights adamw_8bit", "bf16_weights local_steps", "fp16 int4"],
+)
+def test_a_run_completes_the_life_cycle(pool, tmp_path, values):
+    check_life_cycle(pool, DEFAULT.using("tied", "pipeline", *values.split()), tmp_path)
+
+
+@pytest.mark.gpu(2, simulated=True)
+def test_a_run_completes_the_life_cycle_on_gpus(pool, tmp_path):
+    check_life_cycle(pool, DEFAULT.using("tied", "pipeline"), tmp_path, device="cuda")
