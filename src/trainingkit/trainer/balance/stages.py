@@ -58,6 +58,8 @@ WARMUP_STEPS = 2
 """Initial steps that are ignored because they include one-time setup."""
 MIN_GAIN = 0.05
 """A new partition must shorten the step by at least this fraction."""
+INT8_HEAD_COST = 1.3
+"""The cost of a FLOP in the head relative to one in the blocks, with int8 matmuls. The head's backward stays exact."""
 
 
 def stage_speeds(recipe: Recipe, session: Session) -> Sequence[float] | None:
@@ -147,7 +149,9 @@ class StageFit:
         share, fitting = recorded.get(HEAD_SHARE_CHOICE, 1.0), self._memory.fitting_blocks(capacities)
         is_new = len(cuts) != len(fitting)
         if is_new and self._tokens.head_share != share:
-            share = self._tokens.head_share
+            recipe = self._recipe
+            is_exact = self._on_gpu or recipe.quantization or recipe.precision.frozen not in ("auto", "int8")
+            share = self._tokens.head_share * (INT8_HEAD_COST if recipe.lora.rank and not is_exact else 1.0)
             session.record_decision(0, HEAD_SHARE_CHOICE, share, "the head runs only for tokens that have a label")
         if not isinstance(self._recipe.balance, str):
             return [None, share]
