@@ -18,7 +18,7 @@ from trainingkit.config.rules import Feature
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
-from trainingkit.models.streaming import MIN_HOST_RESERVE
+from trainingkit.models.streaming import CACHE_BYTES, MIN_HOST_RESERVE
 from trainingkit.parallel.blocks import outline_model
 from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.splitting import check_cuts
@@ -31,7 +31,8 @@ from trainingkit.trainer.balance.stage_memory import StageMemory, StepTokens
 from trainingkit.trainer.batch import count_targets
 from trainingkit.trainer.loss import find_loss
 from trainingkit.trainer.memory.footprint import build_on_meta, count_moments, footprints
-from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel
+from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel, int8_layers
+from trainingkit.trainer.setup.int8_base import MIN_WEIGHTS
 from trainingkit.trainer.setup.planning import BOUNDARY_BYTES, fixed_level
 from trainingkit.trainer.setup.prepare_model import (
     SAMPLE_CANDIDATES,
@@ -114,6 +115,8 @@ class LayoutComparison:
         if memory.minimum(self._longest) > max(capacities) or memory.minimum(shortest) > min(capacities):
             return None
         tokens, rate = self._sample * self._recipe.samples_per_step(len(devices)), 0.0
+        if (compact := self._int8_bytes()) <= min(memory.frozen, memory.frozen_room(min(capacities), self._longest)):
+            memory = replace(memory, frozen=int(compact))
         activations, streamed = memory.activations, [memory.streamed(each, self._longest) for each in capacities]
         for device, size in zip(devices, streamed, strict=True):
             room = device.capacity - memory.training_state - memory.frozen + size
@@ -188,6 +191,15 @@ class LayoutComparison:
         send_s = (2 * gathered + memory.gradients) * (1 - 1 / shards) / BUS_RATE
         step_s = equal.step.accumulate * max(send_s, flops / min(each.flops for each in devices) / EFFICIENCY)
         return Candidate(f"sharding over {shards} GPUs", settings, step_s + self._exchange_s(degrees.replicate, link))
+
+    def _int8_bytes(self) -> float:
+        """Return the bytes of the frozen weights if a CPU is likely to keep them in int8, and otherwise infinity."""
+        recipe, section = self._recipe, self._recipe.precision
+        is_default = section.frozen == section.compute == "auto" and section.auto_int8 and section.weights is None
+        if self._on_gpu or not is_default or recipe.memory.budget or recipe.run.deterministic:
+            return math.inf
+        count = sum(each.numel() for each in {layer.weight for layer in int8_layers(self._model, recipe, on_gpu=False)})
+        return CACHE_BYTES * count if count >= MIN_WEIGHTS else math.inf
 
     def _can_cut(self) -> bool:
         """Return whether a pipeline supports the model, which only a pass with stand-in weights shows."""

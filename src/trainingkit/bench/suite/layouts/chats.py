@@ -39,8 +39,8 @@ NOTES = [
     f"Each host has one core, and the link has {LINK}/s and {1000 * DELAY_S:.0f} ms. A memory limit covers all of a "
     "host's processes. The recipe is unchanged, except that it does not evaluate. The first step is not timed, and the "
     "intervals are over paired steps.",
-    "stage_speedup compares the pipeline under the largest limit with one default host, which may multiply frozen "
-    "weights in int8. stage_speedup[exact] compares it with a host that does not. These two hosts run side by side.",
+    "stage_speedup compares the pipeline under the largest limit with one default host. Meanwhile the other core "
+    "trains with precision.frozen=exact, so that this host does not gain from an idle neighbor.",
     "of_best is the throughput of the automatic choice divided by that of the faster layout. Sharding is no candidate, "
     "because it would send the whole model several times per step.",
 ]
@@ -150,9 +150,8 @@ def summarize_chats(launches: Sequence[ChatLaunch]) -> Result:
     checks, timed = [], [each for each in launches if each.step_s]
     if stages := next((each for each in timed if each.layout == PIPELINE), None):
         checks.append(make_check("computed_tokens", total_ratio(stages.computed_tokens, stages.real_tokens), "<= 1.2"))
-        for alone in (each for each in timed if each.memory_gb is None):
-            name = "stage_speedup" + "[exact]" * (alone.layout == EXACT)
-            checks.append(make_check(name, total_ratio(alone.step_s, stages.step_s), ">= 1.4"))
+        for alone in (each for each in timed if each.layout == ALONE):
+            checks.append(make_check("stage_speedup", total_ratio(alone.step_s, stages.step_s), ">= 1.4"))
     for chosen in (each for each in launches if each.is_chosen):
         rivals = [each.step_s for each in launches if each.memory_gb == chosen.memory_gb]
         if len(rivals) > 1 and (best := min(filter(None, rivals), key=sum, default=None)):
