@@ -113,7 +113,7 @@ def test_a_joining_host_downloads_only_a_model_that_fits(hub, settings, machine,
 
 def test_a_full_disk_refuses_only_weights_that_are_not_cached(hub, settings, machine, tmp_path, monkeypatch):
     machine(24)
-    monkeypatch.setattr("trainingkit.trainer.setup.stage_weights.free_bytes", lambda _folder: 1000)
+    monkeypatch.setattr("trainingkit.recovery.diskspace.free_bytes", lambda _folder: 1000)
     with pytest.raises(ConfigError, match="do not fit on the disk"):
         check_launch(tmp_path, settings)
     assert not requested_weights(hub)

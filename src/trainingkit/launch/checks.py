@@ -28,11 +28,11 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.host_record import HostRecord
 from trainingkit.recovery import newest_good
+from trainingkit.recovery.diskspace import check_download
 from trainingkit.recovery.in_memory import has_snapshot_in_memory
 from trainingkit.trainer.memory.check import check_memory
 from trainingkit.trainer.resume_advice import describe_how_to_resume
 from trainingkit.trainer.setup.open_data import open_data
-from trainingkit.trainer.setup.stage_weights import check_download
 
 
 def check_start(

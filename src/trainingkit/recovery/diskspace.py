@@ -1,4 +1,4 @@
-"""Check the free space for a snapshot, and explain write errors."""
+"""Check the free space for a snapshot or a download, and explain write errors."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ import re
 from pathlib import Path
 from typing import Any
 
-from trainingkit.core.errors import CheckpointError
+from trainingkit.cluster.channel import printable
+from trainingkit.core.errors import CheckpointError, ConfigError
+from trainingkit.core.files import short_path
 from trainingkit.core.units import format_bytes
 
 OUT_OF_SPACE_REASONS = {errno.ENOSPC: "the disk is full", errno.EDQUOT: "the disk quota is used up"}
@@ -41,6 +43,20 @@ def require_space(folder: Path, needed_bytes: int) -> None:
     """Raise NotWritten when the filesystem has fewer than `needed_bytes` left."""
     if free_bytes(folder) < needed_bytes:
         raise _out_of_space_error(folder, needed_bytes, OUT_OF_SPACE_REASONS[errno.ENOSPC])
+
+
+def check_download(size: int, folder: Path) -> str:
+    """Describe a download of `size` bytes into a cached model's folder. Raise ConfigError if the disk has no room."""
+    free, cache = free_bytes(folder), short_path(folder.parents[2])
+    if size > free:
+        raise ConfigError(
+            "The model's weights do not fit on the disk.",
+            field="model.path",
+            found=f"{format_bytes(size)} to download",
+            expected=f"at most the {format_bytes(free)} that are free in {cache}",
+            next_step=f"Free {format_bytes(size - free)}, or set HF_HUB_CACHE to a folder on a larger disk.",
+        )
+    return printable(f"Download: {format_bytes(size)} of weights into {cache}, where {format_bytes(free)} are free.")
 
 
 def write_error(error: OSError, folder: Path, needed_bytes: int) -> NotWritten:

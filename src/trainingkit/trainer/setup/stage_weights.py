@@ -24,8 +24,7 @@ from trainingkit.cluster.channel import printable
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.config.recipe import Recipe
 from trainingkit.core import hub
-from trainingkit.core.errors import ConfigError, ModelError, PeerLost
-from trainingkit.core.files import short_path
+from trainingkit.core.errors import ModelError, PeerLost
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.models.deferred import absent_files
@@ -33,7 +32,7 @@ from trainingkit.models.deferred_loading import sample_digests
 from trainingkit.models.partial_checkpoint import allow_absent_files
 from trainingkit.parallel.splitting import SplitModel
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.recovery.diskspace import free_bytes
+from trainingkit.recovery.diskspace import check_download
 from trainingkit.recovery.layout import list_snapshot_folders
 from trainingkit.recovery.pretrained import set_pretrained_digests, take_digests
 from trainingkit.trainer.session.session import Session
@@ -85,20 +84,6 @@ def fetch_stage(model: nn.Module, split: SplitModel, recipe: Recipe, session: Se
         )
     merged = {name: digest for each in digests_by_rank for name, digest in each.items() if name not in conflicts}
     set_pretrained_digests(model, merged)
-
-
-def check_download(size: int, folder: Path) -> str:
-    """Describe a download of `size` bytes into a cached model's folder. Raise ConfigError if the disk has no room."""
-    free, cache = free_bytes(folder), short_path(folder.parents[2])
-    if size > free:
-        raise ConfigError(
-            "The model's weights do not fit on the disk.",
-            field="model.path",
-            found=f"{format_bytes(size)} to download",
-            expected=f"at most the {format_bytes(free)} that are free in {cache}",
-            next_step=f"Free {format_bytes(size - free)}, or set HF_HUB_CACHE to a folder on a larger disk.",
-        )
-    return printable(f"Download: {format_bytes(size)} of weights into {cache}, where {format_bytes(free)} are free.")
 
 
 class DownloadBarrier:
