@@ -67,11 +67,7 @@ def choose_layout(recipe: Recipe, session: Session) -> tuple[Recipe, Session]:
             )
     settings, reason = choice
     # The user's own choices stay, unless the plan fits only with full checkpointing.
-    layout = {
-        "boundary": recipe.parallel.boundary,
-        "tied_rows": recipe.parallel.tied_rows,
-        **settings.get("parallel", {}),
-    }
+    layout = recipe.parallel.model_dump(include={"boundary", "tied_rows", "fast_step"}) | settings.get("parallel", {})
     if recipe.parallel.recompute != "none" and layout.get("recompute") != "full":
         layout["recompute"] = recipe.parallel.recompute
     # Under `batch.global`, the plan's batch size limits the micro-batches, and their number follows from that.
