@@ -46,7 +46,7 @@ def token_overrides(run: RunFolder, tokens: object) -> list[str]:
             field="--tokens",
             found=format_count(total),
             expected=f"a total above {format_count(done * per_step)}",
-            next_step="Count the tokens so far as well.",
+            next_step="Pass the new total, including the tokens that the run has already trained on.",
         )
     return [f"run.steps={steps}"]
 

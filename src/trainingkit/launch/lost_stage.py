@@ -1,7 +1,7 @@
 """Keep an invited model-parallel run alive after it has lost a host.
 
 The workers cannot continue without that host's part of the model, so they end. The launchers return to the lobby, and
-resume from the newest snapshot once the hosts are complete again. A machine that cannot take the lost host's place
+resume from the newest snapshot once all hosts are present again. A machine that cannot take the lost host's place
 finds that out from the offer, before it is admitted.
 """
 
@@ -57,7 +57,7 @@ class StageWait:
         console.record(run, owns_folder=owns_folder)
         print_line(printable(verdict.message))
         if _split_snapshots(run):
-            print_line("Only its disk has its part of the model. Another machine needs a copy of its run folder.")
+            print_line("No other disk has the lost host's shards, so a replacement needs a copy of its run folder.")
         start = f"the snapshot of step {step}" if step else "the beginning, since nothing was saved yet"
         print_line(f"Waiting up to {limit} (membership.wait_s). The run then continues from {start}.")
         self._run, ended = run, threading.Event()
