@@ -2,7 +2,7 @@
 
 The launchers decide before they start any worker, so replicas stay elastic, and the stored recipe names the layout. A
 host whose check finds too little memory postpones the rest of the check and its download until the hosts have met.
-Nothing is measured, and torch is not imported here, unless a host has done so.
+Nothing is measured unless a host has done so.
 """
 
 from __future__ import annotations
