@@ -140,10 +140,10 @@ class StageFit:
             return None
         return f"This stage uses activation checkpointing{f' above about {lowest:,} tokens' if lowest else ''}."
 
-    def _decide(self, session: Session, capacities: Sequence[float], blocks: int) -> list[Any] | None:
+    def _decide(self, session: Session, capacities: Sequence[float], blocks: int) -> list[Any]:
         """Return the block limits and the head's share on rank 0, which records them."""
         if session.rank != 0:
-            return None
+            return []
         recorded = {row.get("choice"): row.get("value") for row in decisions.read(session.run.decisions)}
         limits, cuts = recorded.get(BLOCK_LIMITS_CHOICE), recorded.get(PARTITION_CHOICE) or ()
         share, fitting = recorded.get(HEAD_SHARE_CHOICE, 1.0), self._memory.fitting_blocks(capacities)

@@ -5,7 +5,7 @@ if it exceeds a host's memory. The default takes about 9 minutes on two cores, a
 launch is cached, so an interrupted call resumes. After a change to the source, choose another --cache.
 
 With --model, it fine-tunes that chat model instead, on two invited hosts at 10 Mbit/s. It compares a pipeline with one
-host, and the automatic layout with the other one under each memory limit. SmolLM2-135M takes about 18 minutes.
+host, and the automatic layout with the other one under each memory limit. That takes seven launches.
 
 Examples:
   trainingkit bench layouts --json layouts.json
@@ -129,7 +129,7 @@ class LayoutsSettings(CachedSettings):
     """With --model: a file of chats. By default, they are generated."""
     steps: int = Field(default=6, ge=3, le=1000)
     """With --model: the steps of each launch."""
-    memory_gb: tuple[Annotated[float, Field(ge=0.5, le=4096)], ...] = Field(default=(3.5, 1.9, 1.6), min_length=1)
+    memory_gb: tuple[Annotated[float, Field(ge=0.5, le=4096)], ...] = Field(default=(3.5, 1.6, 1.4), min_length=1)
     """With --model: the memory limits of a host."""
 
 
