@@ -69,7 +69,7 @@ class StepTokens:
             count = max(count, math.ceil(tokens * samples / limit))
             longest = min(limit, longest * math.ceil(samples / count))
         elif recipe.has_flexible_stages:
-            count = math.ceil(samples / max(1, recipe.batch.micro_size // count))
+            count = max(count, math.ceil(samples / max(1, MAX_ROW_TOKENS // (info.seq_len or 1))))
         usual = math.ceil(tokens * samples / count)
         return cls(count, tokens, usual, max(usual, longest), labels / tokens if tokens and skips_unlabeled else 1.0)
 

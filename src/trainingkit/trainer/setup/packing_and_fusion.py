@@ -46,7 +46,7 @@ from trainingkit.models.packing.attention import avoid_math_attention
 from trainingkit.models.packing.tiled import find_tiled_attention
 from trainingkit.models.proxy_weights import stand_in_weights
 from trainingkit.parallel.blocks import forward_hooks, model_blocks, outline_model, without_side_effects
-from trainingkit.parallel.micro_batches import BatchDivider
+from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS, BatchDivider
 from trainingkit.parallel.stage import has_router_loss
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
@@ -117,7 +117,7 @@ def pack_for_mesh(
     if section.fast_step_obstacle or (is_pipeline and not recipe.has_flexible_stages):
         return None, apply_packing(model, recipe, corpus, session.device, on_mesh=True)
     count, outline = section.micro_batches, outline_model(model)
-    divider = partial(BatchDivider, section.pipeline, count, max(1, recipe.batch.micro_size // count))
+    divider = partial(BatchDivider, section.pipeline, count, max(1, MAX_ROW_TOKENS // (corpus.info.seq_len or 1)))
     if (batch := _prepare_packing(model, recipe, corpus, session.device)) is None:
         return divider(by_length=False), None
     routes = is_pipeline and outline is not None and has_router_loss(model, outline)
