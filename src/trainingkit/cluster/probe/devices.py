@@ -48,7 +48,8 @@ def measure_gpus(count: int) -> list[tuple[int, float]] | None:
 
 def _measure_gpu(device: torch.device) -> tuple[int, float]:
     free = unreserved_bytes(device)
-    return free, matmul_flops(device, torch.bfloat16 if gpu_supports(device, torch.bfloat16) else torch.float16, free)
+    half = torch.bfloat16 if gpu_supports(device, torch.bfloat16) else torch.float16
+    return free, max(matmul_flops(device, each, free) for each in (half, torch.float32))  # Old GPUs are slow in fp16.
 
 
 if __name__ == "__main__":
