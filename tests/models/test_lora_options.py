@@ -271,6 +271,20 @@ def train_on_a_mesh(_context, base, folder, settings):
 
 
 @pytest.mark.long
+def test_a_bitsandbytes_checkpoint_stays_in_4_bits_in_a_pipeline(tmp_path, pool):
+    base = tiny_checkpoint(tmp_path / "base", "llama", **WIDE)
+    options = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+    AUTO.from_pretrained(base, quantization_config=options).save_pretrained(base)
+    settings = ["optimizer.kind=sgd", "optimizer.lr=0.5", "sync.codec=none", "run.steps=2"]
+    expected = train(tmp_path / "alone", base, *settings)
+    run_settings(tmp_path, base)
+    pool.run(train_on_a_mesh, 2, base, tmp_path, [*settings, "parallel.pipeline=2", "parallel.boundary=none"])
+    model = load_trained(tmp_path / "run").model
+    assert any(isinstance(layer, QuantizedLinear) for layer in model.modules())
+    assert_same_logits(expected, model)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("layout", ["parallel.shard=2", "parallel.pipeline=2"])
 def test_token_rows_and_dora_train_alike_on_a_mesh(tmp_path, pool, layout, tied):

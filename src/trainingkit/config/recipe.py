@@ -171,7 +171,8 @@ def resolve_recipe(recipe: Recipe) -> Recipe:
     lora = recipe.lora
     if lora.adapter is not None:
         lora = update["lora"] = lora.resolved()
-    if lora.rank and not recipe.parallel.spreads and (stored := model.stored_quantization()):
+    supports_4_bits = recipe.parallel.shard == 1 and recipe.parallel.fast_step_obstacle is None
+    if lora.rank and supports_4_bits and (stored := model.stored_quantization()):
         update["model"] = {"quantization": stored, **update.get("model", recipe.model)}
     if model.is_pretrained():
         scale = 10 if lora.rank else 1

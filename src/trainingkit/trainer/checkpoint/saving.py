@@ -183,7 +183,7 @@ class SaveCoordinator:
         self._due = None
         if is_outdated or step > self._checkpointer.saved_step:
             self.save(step, wait=True, is_last=not state.restarting)
-        self._checkpointer.collect(has_finished=state.stopped is None)
+        self._checkpointer.collect(has_finished=state.stopped is None or (state.all_done and not state.restarting))
 
     def save(self, step: int, *, wait: bool, is_last: bool = False) -> None:
         """Take a snapshot and start a new journal segment. See `Checkpointer.save` for the errors."""
