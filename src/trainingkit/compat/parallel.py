@@ -161,7 +161,7 @@ class ResizableBuffers:
                     is_input = direction == "forward" and old.requires_grad
                     info.buffer = old.new_empty(shape_of(index, old)).requires_grad_(is_input)
 
-    def _validate_stage_tensors(self, *_args: Any) -> None:
+    def _validate_stage_tensors(self, *_args: Any, **_kwargs: Any) -> None:
         """Skip the comparison with the inferred shapes."""
 
     _validate_fwd_input = _validate_fwd_outputs = _validate_stage_tensors  # their names in PyTorch 2.11

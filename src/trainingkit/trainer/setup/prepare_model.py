@@ -380,7 +380,7 @@ def _as_single_chunk(model: nn.Module) -> Chunk:
 def _parallelize(
     model: nn.Module, recipe: Recipe | None, session: Session, corpus: Corpus | None
 ) -> tuple[SplitModel | None, Session]:
-    if recipe is None or corpus is None or session.mesh is None:
+    if recipe is None or corpus is None or (mesh := session.mesh) is None:
         return None, session
     boundary, notice = choose_stage_codec(recipe.parallel.boundary, session)
     session = _with_note(session, "parallel", notice)
@@ -390,7 +390,7 @@ def _parallelize(
     session = _with_note(session, "packing", notice)
     split = split_model(
         model,
-        session.mesh,
+        mesh,
         loss=find_loss,
         weigh=count_targets,  # the weight that the engine gives to a pipeline's loss
         denominator=loss_weight,
