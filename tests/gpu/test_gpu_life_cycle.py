@@ -10,7 +10,7 @@ from lifecycle import workloads
 from lifecycle.cases import Case
 from lifecycle.entry_points import Job, run_rank
 from lifecycle.life_cycle import DEADLINE_S, check_life_cycle
-from lifecycle.pairwise import INT8_CASES, PACKED_CASES, quick_subset
+from lifecycle.pairwise import INT8_CASES, quick_subset
 from ranks import Pool
 
 pytestmark = [pytest.mark.gpu(4, simulated=True), pytest.mark.timeout(3 * DEADLINE_S)]
@@ -26,7 +26,7 @@ def cpu_losses(pool: Pool, case: Case, folder: Path) -> list[float]:
     pretrained = workloads.save_pretrained(case, folder / "pretrained")
     targets = workloads.wide_layers(workloads.load(case, pretrained))
     job = Job(case, pretrained, targets, folder / "run", rounds_like_a_gpu=True)
-    run = run_with_repeated_heads if case in PACKED_CASES and torch.__version__ < "2.14" else run_rank
+    run = run_with_repeated_heads if torch.__version__ < "2.14" else run_rank
     records = pool.run(run, case.ranks, job, deadline_s=DEADLINE_S, env={"CUDA_VISIBLE_DEVICES": ""})
     return [step.loss for step in records[0].steps.values()]
 
