@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from trainingkit.cluster.allocator import return_free_pages
 from trainingkit.cluster.machine import cpu_name
 from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import Recipe
@@ -200,9 +201,11 @@ class Int8Base:
             first = _StageBatch(first.recipe, first.session, model, first.batch, stage_loss)
         targets = self._stages * count_targets(first.batch)  # The stages share the limit on the loss's increase.
         measure = partial(calibrate, matmuls, self._wanted, first.step, targets)
+        is_tight = self._room_per_weight < AMPLE_BYTES
         try:
-            with _calibration_mode(
-                self._pipeline or model, first.blocks if self._room_per_weight < AMPLE_BYTES else []
+            with (
+                _calibration_mode(self._pipeline or model, first.blocks if is_tight else []),
+                _trimming_heap(matmuls if is_tight else ()),
             ):
                 errors, failure = retry_with_streaming(model, measure), "its error is too large"
         except (RuntimeError, MemoryError) as error:
@@ -218,6 +221,7 @@ class Int8Base:
         in_int8 = {layer.weight for layer, _ in chosen}
         exact = [each for each in self.offloaded if each not in in_int8]
         retry_with_streaming(model, partial(stream.restore, exact, compact=bool(chosen)))
+        return_free_pages()
         return chosen, self._reason if chosen else failure
 
     def _stored(self) -> set[Pass] | None:
@@ -256,6 +260,15 @@ def _calibration_mode(model: nn.Module, checkpointed: list[nn.Module]) -> Iterat
         for block in checkpointed:
             undo.enter_context(preserved_wrapper(block, Slot.CHECKPOINTING))
             wrap_forward(block, Slot.CHECKPOINTING, CheckpointedBlock(block))
+        yield
+
+
+@contextlib.contextmanager
+def _trimming_heap(layers: Collection[nn.Module]) -> Iterator[None]:
+    """Release free pages before each layer runs. Calibration leaves holes about as large as the int8 weights."""
+    with contextlib.ExitStack() as hooks:
+        for layer in layers:
+            hooks.enter_context(layer.register_forward_pre_hook(lambda *_: return_free_pages()))
         yield
 
 
