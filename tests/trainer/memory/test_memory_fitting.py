@@ -14,6 +14,7 @@ from ranks import Context, Pool
 from support.pretrained import chat, tiny_chat_model, write_rows
 from trainingkit.data.order import SampleOrder
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
+from trainingkit.trainer.memory import fitting
 
 pytestmark = pytest.mark.gpu(2, simulated=True)
 BLOCKS, STEPS, AMPLE = 6, 5, 1 << 34
@@ -96,6 +97,22 @@ def test_streaming_starts_when_another_program_takes_memory(pool: Pool, job) -> 
     (run,) = pool.run(finetune, 1, job[0], {0: AMPLE, 2: STREAMING})
     assert run.losses == job[1]
     assert "streamed" in run.notices[-1] and "model.quantization=nf4" in run.notices[-1]
+
+
+@pytest.mark.parametrize("growth", [0, 40_000_000])
+def test_a_cpu_worker_streams_when_its_process_grows(job, tmp_path, monkeypatch, growth) -> None:
+    observer = Observer({})
+
+    def process_bytes():
+        return {"RssAnon": fitting.PROCESS_BYTES + growth * (len(observer.losses) >= STEPS)}
+
+    monkeypatch.setattr(fitting, "process_bytes", process_bytes)
+    monkeypatch.setattr(fitting, "device_capacity", lambda *_: 32_000_000)
+    monkeypatch.setattr(fitting, "return_freed_memory", lambda: True)
+    monkeypatch.setattr(fitting, "READ_INTERVAL_S", 0)
+    settings = [*job[0], "run.device=cpu", f"run.steps={STEPS + 1}", f"run.folder={tmp_path / 'run'}"]
+    trainingkit.Trainer("finetune", settings, callbacks=[observer]).fit()
+    assert any("are streamed" in notice for notice in observer.notices) == bool(growth)
 
 
 def test_the_long_chat_goes_to_the_large_gpu(pool: Pool, job) -> None:

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from trainingkit.cluster.allocator import return_freed_memory
+from trainingkit.cluster.allocator import return_free_pages, return_freed_memory
 from trainingkit.cluster.peak_memory import process_bytes
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.units import format_bytes
@@ -112,6 +112,7 @@ class MemoryFitter:
         self._ceiling, self._failed_capacity, self._released = math.inf, 0, 0
         self._latest = _Pass(BatchShape(1, 1), 0, 0.0)
         self._announced: str | None = None
+        self._returns_freed_memory = False
         self._update_room()
 
     def begin_step(self) -> None:
@@ -164,7 +165,9 @@ class MemoryFitter:
         count = self._blocks_to_checkpoint(tokens, min(self._room, self._ceiling) - padding)
         self._latest = _Pass(shape, count, activations.peak(tokens, count) + padding)
         if count > fewest and not is_gpu(self._device) and self._recipe.memory.budget is None:
-            return_freed_memory()
+            self._returns_freed_memory = return_freed_memory()
+        if self._returns_freed_memory and _resident_tensor_bytes() + self._latest.peak > CPU_SHARE * self._capacity:
+            return_free_pages()  # Each micro-batch leaves holes in the heap that are too small for a longer one.
         self._announce()
         measures = self._is_text and self._blocks.can_measure and not in_fp32 and tokens > 2 * self._measured_tokens
         return self._blocks.checkpointed(count, partial(self._measure, tokens) if measures else None)
@@ -237,8 +240,17 @@ class MemoryFitter:
             to_come += 0 if stream is None else stream.working_bytes - stream.loaded_bytes
             self._room = self._capacity - self._unexplained - max(held, allocated_bytes(self._device) + to_come)
         else:
-            self._room = int(CPU_SHARE * (self._capacity - self._unexplained - held))
+            held = max(held + self._unexplained, self._measure_held_bytes())
+            held += max(stream.cache_sizes().values(), default=0) if stream else 0  # An exact pass reads the original.
+            self._room = int(CPU_SHARE * (self._capacity - held))
         self._offer_longest_sample()
+
+    def _measure_held_bytes(self) -> int:
+        """Return what a CPU worker that is short of memory holds between steps, including newly compiled kernels."""
+        if not self._returns_freed_memory:  # The heap still has the previous step's activations.
+            return 0
+        return_free_pages()
+        return _resident_tensor_bytes()
 
     def _offer_longest_sample(self) -> None:
         """Tell load balancing the longest sample that this rank can train on."""
@@ -316,6 +328,10 @@ class MemoryFitter:
             text += " A 4-bit base (--set model.quantization=nf4) would be faster, but changes the result."
         self._announced = streaming
         self._notify(text)
+
+
+def _resident_tensor_bytes() -> int:
+    return process_bytes().get("RssAnon", 0) - PROCESS_BYTES
 
 
 def make_fitter(

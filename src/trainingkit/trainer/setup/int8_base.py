@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from trainingkit.cluster.allocator import return_free_pages
+from trainingkit.cluster.allocator import return_free_pages, return_freed_memory
 from trainingkit.cluster.machine import cpu_name
 from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import Recipe
@@ -221,6 +221,8 @@ class Int8Base:
         in_int8 = {layer.weight for layer, _ in chosen}
         exact = [each for each in self.offloaded if each not in in_int8]
         retry_with_streaming(model, partial(stream.restore, exact, compact=bool(chosen)))
+        if is_tight and not is_gpu(self._session.device):
+            return_freed_memory()
         return_free_pages()
         return chosen, self._reason if chosen else failure
 
