@@ -114,6 +114,16 @@ def test_an_open_run_names_enough_hosts_and_a_resume_keeps_their_cuts(tmp_path, 
 
 @pytest.mark.gpu(1, simulated=True)
 @pytest.mark.slow
+def test_a_budget_that_is_too_small_names_enough_hosts(tmp_path, hosts):
+    train = small_finetune(tmp_path, FULL, "memory.budget=26MB")
+    ended = hosts.start(0, *train, "--dry-run", env=gpu(500)).wait(120)
+    count = int(re.search(r"with --hosts (\d+) --invite", ended.stdout + ended.stderr)[1])
+    train_invited(hosts, [*train, "--hosts", str(count)], *[500] * count)
+    hosts.expect(0, "Layout: a pipeline")
+
+
+@pytest.mark.gpu(1, simulated=True)
+@pytest.mark.slow
 def test_hosts_that_cannot_pool_enough_stream_as_elastic_replicas(tmp_path, hosts):
     train_invited(hosts, [*small_finetune(tmp_path, "lora.rank=1", lengths=[16] * 8), "--hosts", "2"], 2.6, 2.6)
     hosts.expect(1, "(?s)Layout: streaming replicas.*are streamed from")

@@ -121,6 +121,7 @@ def train(
         The number of machines, including this one. Prints the `trainingkit join` command for the others, and waits.
         With a range such as 2:4, training continues when machines fail, down to two, and others can join at any time.
         With --invite, N alone starts with N machines and continues with as few as one; N:N waits for a replacement.
+        If the model fits on none of the N machines, they may pool their memory, and then wait for any that is lost.
         --invite without --hosts starts an open run: it trains at once, and invited machines join at any time.
     listen
         With --hosts or --invite, the [IP][:PORT] on which this machine listens. Default: port 29400 of the default

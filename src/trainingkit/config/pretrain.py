@@ -117,9 +117,9 @@ def expand_pretrain(table: toml.Table) -> toml.Table:
 def _read_target(values: object, given: Recipe) -> PretrainSection:
     if not isinstance(values, Mapping) or (given.model.get("kind"), given.data.get("kind")) != ("hf", "corpus"):
         raise ConfigError(
-            "`--size`, `--tokens` and the table [pretrain] need the model and data kinds of the pretrain recipe.",
+            "`--size`, `--tokens` and the table [pretrain] work only with the pretrain recipe and its model and data.",
             field="pretrain",
-            next_step=f'Add extends = "pretrain" to your recipe, or run: {EXAMPLE}',
+            next_step=f'Remove them, add extends = "pretrain" to your recipe, or run: {EXAMPLE}',
         )
     target = check(PretrainSection, values, field="pretrain")
     if "path" not in given.data:

@@ -113,7 +113,7 @@ def check_memory(
         _check_spill_space(recipe.workers * estimate.streamed_from_disk)
     if is_pretrained and estimate.is_replica:
         show(f"Estimated memory: {estimate.describe_fit()}")
-    return _warnings(estimate)
+    return _warnings(estimate, info)
 
 
 def _is_ample(recipe: Recipe, info: DataInfo, parameters: int, host: HostMemory) -> bool:
@@ -146,16 +146,21 @@ def _can_split(recipe: Recipe, info: DataInfo) -> bool:
 
 
 def _advise(estimator: LaunchEstimator, estimate: LaunchEstimate, info: DataInfo) -> str:
+    return "\n             ".join([_advise_settings(estimator, estimate), *_advise_pooling(estimate, info)])
+
+
+def _advise_pooling(estimate: LaunchEstimate, info: DataInfo) -> list[str]:
+    """Return a sentence that says how many such hosts hold the model, if any number does."""
     from trainingkit.trainer.memory.layouts import LayoutComparison, host_devices
     from trainingkit.trainer.setup.open_data import open_data
 
-    recipe, host, advice = estimate.recipe, estimate.host, _advise_settings(estimator, estimate)
-    if _can_split(recipe, info):
-        comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=bool(host.gpus))
-        if count := comparison.hosts_needed(host_devices(recipe, host)):
-            advice += f"\n             Or pool the memory of {count} machines like this one: "
-            advice += f"start the run with --hosts {count} --invite."
-    return advice
+    recipe, host = estimate.recipe, estimate.host
+    if not _can_split(recipe, info):
+        return []
+    comparison = LayoutComparison(recipe, open_data(recipe), on_gpu=bool(host.gpus))
+    if not (count := comparison.hosts_needed(host_devices(recipe, host))):
+        return []
+    return [f"Or pool the memory of {count} machines like this one: start the run with --hosts {count} --invite."]
 
 
 def _advise_settings(estimator: LaunchEstimator, estimate: LaunchEstimate) -> str:
@@ -167,15 +172,16 @@ def _advise_settings(estimator: LaunchEstimator, estimate: LaunchEstimate) -> st
     return "\n             ".join([f"Add one of these lines to {where}. The first changes the least.", *lines])
 
 
-def _warnings(estimate: LaunchEstimate) -> tuple[str, ...]:
+def _warnings(estimate: LaunchEstimate, info: DataInfo) -> tuple[str, ...]:
     from trainingkit.trainer.memory_model import GPU_SHARE
 
     budget, needed = estimate.recipe.memory.budget_bytes, max(each.gpu or each.host for each in estimate.bounds)
     if budget is not None and needed > budget:
-        return (
+        warning = (
             f"memory.budget is {format_bytes(budget)}, but a worker needs {format_bytes(needed)} without activations. "
-            "The run will stop when it exceeds the budget; `trainingkit memory` shows how to reduce memory.",
+            "The run will stop when it exceeds the budget; `trainingkit memory` shows how to reduce memory."
         )
+        return (" ".join([warning, *_advise_pooling(estimate, info)]),)
     most, host = estimate.max_tokens(GPU_SHARE), estimate.host
     if not estimate.is_replica or most >= estimate.tokens:
         return ()

@@ -168,6 +168,8 @@ class LaunchEstimate:
             smaller = " A 4-bit base (--set model.quantization=nf4) is smaller, but changes the result."
             has_room = self.max_tokens(ADVICE_SHARE) >= self.tokens  # Dequantization raises the minimum.
             return text + (smaller if has_room and self.recipe.lora.rank and not self.recipe.quantization else "")
+        if weights + state > self.capacity:
+            return text + "That leaves no room for activations."
         plain = memory.activations.max_tokens(self.capacity - weights - state, 0)
         if plain >= self.tokens:
             return text + "The model stays resident."
