@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -35,6 +36,8 @@ from ranks.processes import PRELOAD, warm
 COMMAND = (sys.executable, "-m", "trainingkit")
 MARKER = "RANKS_CLI_RUN"
 STACKS_S = 3.0
+EXIT_S = 10.0
+_PF_EXITING = 0x4
 _TESTS = str(Path(__file__).parents[1])
 
 
@@ -184,7 +187,20 @@ def orphans(marker: str) -> list[psutil.Process]:
         with contextlib.suppress(psutil.Error, OSError):
             if process.pid != os.getpid() and process.environ().get(MARKER) == marker:
                 found.append(process)
+                continue
+        _wait_if_exiting(process.pid)
     return found
+
+
+def _wait_if_exiting(pid: int) -> None:
+    """Wait for a process that Linux is tearing down. It has lost its environment, but still holds locks and ports."""
+    with contextlib.suppress(OSError, IndexError):
+        flags = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[6])
+        if flags & _PF_EXITING:
+            poller, descriptor = select.poll(), os.pidfd_open(pid)
+            poller.register(descriptor, select.POLLIN)
+            poller.poll(1000 * EXIT_S)
+            os.close(descriptor)
 
 
 def _content(descriptor: int) -> str:
