@@ -40,7 +40,7 @@ class GpuSettings(Settings):
     """The options of `bench gpu`."""
 
     only: tuple[Annotated[str, one_of(CHECKS)], ...] | None = Field(default=None, min_length=1)
-    """Checks to run, separated by commas: devices, training, kernels, bandwidth, steps, resume, sharding, finetune."""
+    """Comma-separated checks: devices, training, kernels, bandwidth, int8, steps, resume, sharding, finetune."""
     quick: Flag = False
     """Use one codec and tiny tensors. The timings are then meaningless."""
     minutes: float = Field(default=9.0, gt=0, le=24 * 60)
