@@ -10,7 +10,7 @@ trial, and a later command runs only the trials that it lacks. Trials of other i
 
 The case "pretrain" instead times whole runs of that recipe: on one host against a tuned plain PyTorch GPT, and on two
 hosts against one host, PowerSGD and local SGD. Its tuning takes 20 minutes, needs no idle machine, and is kept when the
-code changes. Its timed launches take another 25 minutes.
+code changes. Its timed launches take another 45 minutes.
 
 Examples:
   trainingkit bench efficiency --cases pretrain --json efficiency-pretrain.json
@@ -110,11 +110,7 @@ class EfficiencySettings(Settings):
     size: str = "1M"
     """pretrain: the number of parameters."""
     tokens: int = Field(default=1_300_000, ge=10_000)
-    """pretrain: the token budget of the plain GPT."""
-    host_tokens: int | None = Field(default=None, ge=10_000)
-    """pretrain: the budget of the one host that two hosts must match. Default: what it needs to match the GPT."""
-    tuning_share: float = Field(default=1.0, gt=0, le=1)
-    """pretrain: the length of the GPT's tuning runs, as a fraction of --tokens."""
+    """pretrain: the token budget of the plain GPT, and of the one host that two hosts must match."""
     parts: tuple[Annotated[str, one_of(PARTS)], ...] = Field(default=PARTS, min_length=1)
     """pretrain: what to run, separated by commas. A part also runs the missing launches that it depends on."""
     failure_minutes: float = Field(default=10.0, ge=1, le=1e6)
@@ -200,9 +196,8 @@ def _open_comparison(store: MeasurementStore, run: Callable[[Launch], Outcome] |
 def _measure_pretraining(settings: EfficiencySettings, context: Context, folder: Path) -> None:
     from trainingkit.bench.suite.efficiency.whole_runs import WholeRuns
 
-    store, plan = context.store, settings.model_dump(include={"tokens", "host_tokens", "tuning_share"})
+    store, plan = context.store, {"tokens": TINY_TOKENS if settings.scale == "tiny" else settings.tokens}
     plan["seeds"] = settings.seeds if "seeds" in settings.model_fields_set else pretraining.SEEDS
-    plan["tokens"] = TINY_TOKENS if settings.scale == "tiny" else settings.tokens
     runs = WholeRuns(settings.corpus, settings.size, plan["tokens"], folder, context.show)
     store.begin(CASE, runs.work, runs.work["data"])
     store.work[CASE] = runs.work | {"plan": plan}  # Another plan selects other launches, but outdates none.

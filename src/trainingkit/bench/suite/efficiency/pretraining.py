@@ -117,16 +117,12 @@ class Comparison:
     """Decides which launches to make. Its decisions depend only on their outcomes, so it can replay stored ones.
 
     Attributes:
-        tokens: The budget of the plain GPT.
-        tuning_share: The length of its tuning runs, relative to `tokens`.
-        host_tokens: The budget of the one host that two hosts are compared with. None reuses its run against the GPT.
+        tokens: The budget of the plain GPT, and of the one host that two hosts are compared with.
         run: Returns a launch's stored or new outcome, or raises `NotMeasured`.
     """
 
     parameters: int
     tokens: int
-    tuning_share: float
-    host_tokens: int | None
     seeds: int
     run: Callable[[Launch], Outcome]
 
@@ -136,16 +132,16 @@ class Comparison:
             self.tuned(GPT)
         for method in (ONE_HOST, POWERSGD, LOCAL_SGD) if "tune-rivals" in parts else ():
             self.run(self.tuned(method))
-        methods = [each for each in (ONE_HOST, TWO_HOSTS) if each in parts] + [POWERSGD, LOCAL_SGD] * (
-            "rivals" in parts
-        )
+        methods = [each for each in (ONE_HOST, TWO_HOSTS) if each in parts]
+        if "rivals" in parts:
+            methods += [POWERSGD, LOCAL_SGD]
         for seed, method in itertools.product(range(1, self.seeds + 1), methods):
             self.to_target(method, seed)
 
     def tuned(self, method: str) -> Launch:
         """Return the best of a contender's tuning runs. The recipe has only one, which predicts its first budget."""
         if method == GPT:
-            start = Launch(GPT, round(self.tokens * self.tuning_share), lr=2e-3, batch=4)
+            start = Launch(GPT, self.tokens, lr=2e-3, batch=4)
             grid = {"lr": [2e-3 * 2.0**power for power in range(-5, 5)], "batch": _powers_of_two(2, 1024)}
             return _descend(start, grid, lambda launch: self.run(launch).final_loss)
         start = Launch(method, self.tokens // 4)
@@ -160,9 +156,7 @@ class Comparison:
         """Return the run whose final loss a contender must reach."""
         if method == ONE_HOST:
             return self.run(replace(self._gpt, seed=seed))
-        if self.host_tokens is None:
-            return self.to_target(ONE_HOST, seed)
-        return self.run(Launch(ONE_HOST, self.host_tokens, seed))
+        return self.run(Launch(ONE_HOST, self.tokens, seed))
 
     def to_target(self, method: str, seed: int) -> Outcome:
         """Return a contender's shortest run that reaches its target, or else its last one.
@@ -175,8 +169,10 @@ class Comparison:
         if seed > 1:
             first = self.to_target(method, 1)
             tokens = min(first.tokens_to(target), round(first.tokens * min(2.0, CLEAR_LOSS * limit_s / first.total_s)))
+        elif method == ONE_HOST:
+            tokens = self.run(self.tuned(method)).tokens_to(target)
         else:
-            tokens = (reference if method == TWO_HOSTS else self.run(self.tuned(method))).tokens_to(target)
+            tokens = self.to_target(TWO_HOSTS, seed).tokens if is_rival else reference.tokens_to(target)
         runs: list[Outcome] = []
         for _ in range(MAX_LAUNCHES):
             runs.append(last := self.run(replace(launch, tokens=tokens)))
