@@ -97,10 +97,11 @@ def test_every_family_runs_on_a_16_bit_base_in_every_compute_format(tmp_path, fa
     assert losses[2] == pytest.approx(losses[0], rel=1e-2)
 
 
-def test_an_fp16_base_stays_in_fp16_without_changing_training(tmp_path):
+@pytest.mark.parametrize("compute", ["bf16", "fp16"])
+def test_an_fp16_base_stays_in_fp16_without_changing_training(tmp_path, compute):
     base, results = tiny_checkpoint(tmp_path / "base", "llama", dtype=torch.float16), []
     for keep, dtype in (("true", "torch.float16"), ("false", "torch.float32")):
-        settings = run_settings(tmp_path / keep, base, "precision.compute=bf16", f"precision.keep_fp16={keep}")
+        settings = run_settings(tmp_path / keep, base, f"precision.compute={compute}", f"precision.keep_fp16={keep}")
         assert dtypes_in_training(settings) == {dtype}
         results.append(logits(load_trained(tmp_path / keep / "run", deferred=True).model))
     assert torch.equal(*results)

@@ -145,8 +145,8 @@ def adopt_precision(
 
 
 def _make_scaler(model: nn.Module) -> LossScaler:
-    """Create the loss scaler. Refuse fp16 parameters, whose gradients would underflow when they are unscaled."""
-    fp16_name = next((name for name, parameter in model.named_parameters() if parameter.dtype == torch.float16), None)
+    """Create the loss scaler. Refuse trainable fp16 parameters, whose unscaled gradients would underflow."""
+    fp16_name = next((name for name, p in model.named_parameters() if p.requires_grad and p.dtype == torch.half), None)
     if fp16_name is not None:
         raise ConfigError(
             "Parameters in fp16 cannot be trained: small gradients and updates are lost.",
