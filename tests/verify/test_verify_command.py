@@ -16,6 +16,7 @@ from trainingkit.trainer import worker_memory
 from trainingkit.verify import preflight
 from trainingkit.verify.reference import Reference
 from trainingkit.verify.result import CannotVerify
+from trainingkit.verify.run import exact_recipe
 
 MODELS = Path(__file__).with_name("verify_models.py")
 RECIPE = f"""
@@ -173,3 +174,11 @@ def test_a_terminated_check_leaves_nothing(folder: Path) -> None:
         until(lambda: not orphans(run.marker), deadline_s=60, what="the end of the workers")
     finally:
         run.kill()
+
+
+@pytest.mark.parametrize(
+    ("frozen", "changes"), [("auto", []), ("int8", ["precision.frozen = 'exact' instead of 'int8'"])]
+)
+def test_the_exact_run_changes_only_lossy_settings(folder: Path, frozen: str, changes: list[str]) -> None:
+    recipe = load_recipe(str(folder / "my.toml"), [f"precision.frozen={frozen}"])
+    assert exact_recipe(recipe, equal_batches=False)[1] == changes

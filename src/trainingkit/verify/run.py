@@ -81,6 +81,10 @@ def exact_recipe(recipe: Recipe, *, equal_batches: bool) -> tuple[Recipe, list[s
         recipe = recipe.with_equal_batches(recipe.degrees(recipe.workers).data_ranks)
     table = tomllib.loads(resolved_text(recipe))
     wanted = _EXACT | ({"balance": "off"} if equal_batches else {})
+    if recipe.precision.frozen == "int8":
+        wanted["precision.frozen"] = "exact"
+    if recipe.parallel.boundary == "auto":  # It is already exact on one machine.
+        del wanted["parallel.boundary"]
     for section, key in (("sync", "replay"), ("sync", "warmup_steps"), ("precision", "policy")):
         table[section].pop(key, None)
     if table.get("memory", {}).pop("budget", None) is None:
