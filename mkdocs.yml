@@ -76,7 +76,6 @@ nav:
       - Changelog: CHANGELOG.md
   - Benchmarks:
       - Overview: benchmarks/README.md
-      - benchmarks/finetune.md
       - benchmarks/headline.md
       - benchmarks/efficiency.md
       - benchmarks/quality.md

@@ -19,7 +19,6 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "memory-estimates": memory_table.render,
     "recipe-keys": recipe_keys.render,
     "older-defaults": recipe_keys.older_defaults,
-    "checks": results.checks,
     "optimizer-advice": results.optimizer_advice,
 }
 _PART = re.compile(r"(?ms)^(<!-- generated: ([^\n]+) -->)$.*?^<!-- end -->$")

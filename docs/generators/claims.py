@@ -19,8 +19,6 @@ def _figure(result: str, prefix: str, form: str) -> str:
 def render() -> str:
     """Return a table with the verdict and the evidence for each claim."""
     ratio = find_row(load("quality-full"), codec="lowrank(48)|int4+embeddings")["ratio"]
-    balance = find_row(load("balance"), speeds="4:4:4:1")
-    pause_s = next(check.value for check in load("chaos").checks if check.name == "pause_median_s")
     rows = [
         (
             "Traffic cut to 1/10 and 1/20",
@@ -46,20 +44,21 @@ def render() -> str:
         ),
         (
             "94% utilization and +37% from automatic 3-D parallelism (256 A100)",
-            PARTLY,
-            f"[Automatic layouts](parallel.md) reached {_figure('layouts', 'vs_rule', '.2f')} times the speed of a "
-            "rule of thumb. Utilization was not measured.",
+            NOT_MEASURED,
+            "The gain depends on the baseline's layout. [`bench layouts`](parallel.md#automatic-layouts) compares with "
+            "a rule of thumb.",
         ),
         (
             "2.3x on unequal machines, with idle time from 31% to 7%",
             PARTLY,
-            f"[Balancing](balance.md) gained {_figure('balance', 'vs_equal_split@4:4:4:1', '.1f')}x, with idle time "
-            f"from {balance['idle_equal']:.0%} to {balance['idle_balanced']:.0%}. The machines chosen set the gain.",
+            f"With [balancing](balance.md) and an overlapped exchange, workers idled for "
+            f"{_figure('balance-hidden', 'mean_idle', '.1%')} of the time. The machines chosen set the gain.",
         ),
         (
             "Recovery from 47 to 8 minutes at 1,000 nodes",
             PARTLY,
-            f"On up to five hosts, [a kill](chaos.md) paused training for a median of {pause_s:.1f} s.",
+            "On three hosts, [a kill](chaos.md) paused training for a median of "
+            f"{_figure('chaos-overnight', 'kill_pause_median_s', '.1f')} s.",
         ),
         (
             "40% less memory at 99.7% of the quality",
@@ -88,8 +87,8 @@ def render() -> str:
         (
             "19.7x per dollar",
             PARTLY,
-            f"[Composed times](efficiency.md) give {_figure('efficiency', 'total_factor', '.0f')}x over DDP, and "
-            f"{_figure('efficiency', 'vs_best_stock', '.2f')}x over the best rival. A slow link allows any ratio.",
+            f"One host [fine-tuned](headline.md) {_figure('headline-job', 'vs_trl_best', '.1f')}x as fast as with TRL. "
+            "A second host raises the cost. Against DDP, a slow link allows any ratio.",
         ),
         (
             "82% less energy",

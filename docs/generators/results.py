@@ -7,8 +7,8 @@ from typing import Any
 
 from generators.tables import table
 from trainingkit.bench.render import pictures, render_markdown
-from trainingkit.bench.result import Check, Result, read
-from trainingkit.bench.suite.headline.render import chats_svg
+from trainingkit.bench.result import Result, read
+from trainingkit.bench.suite.headline.render import job_svg
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 
@@ -16,11 +16,6 @@ RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 def load(name: str) -> Result:
     """Read a stored result."""
     return read(RESULTS / f"{name}.json")
-
-
-def hardware(result: Result) -> str:
-    """Describe the machine of a result."""
-    return f"{result.machine['cpu']}, {result.machine['cores']} cores, torch {result.versions['torch']}"
 
 
 def find_row(result: Result, **values: object) -> dict[str, Any]:
@@ -39,31 +34,9 @@ def site_files() -> dict[str, str]:
     return files
 
 
-def checks(*names: str) -> str:
-    """Render the main figures of those results that are stored, with their origin."""
-    stored = [load(name) for name in names if (RESULTS / f"{name}.json").exists()]
-    if not stored:
-        return "No result is stored yet."
-    parts = []
-    for result in stored:
-        rows = [(f"`{check.name}`", f"{check.value:.3g}", _bounds(check), check.unit) for check in result.checks]
-        origin = f"version {result.versions['trainingkit']}, {result.date[:10]}, {hardware(result)}"
-        noise = "" if result.quiet else " Its A/A test failed, so the times are unreliable."
-        parts += [
-            f"This is the result of `{result.command}` ({origin}).{noise}",
-            table(("Figure", "Value", "Bounds", "Unit"), rows),
-        ]
-    return "\n\n".join(parts)
-
-
-def _bounds(check: Check) -> str:
-    return "" if check.low == check.high else f"{check.low:.3g} to {check.high:.3g} ({check.bounds})"
-
-
 def plots() -> dict[str, str]:
     """Return the plots that the repository's pages show, by file name."""
-    headline = chats_svg(load("headline-chats"), ("chat-lora", "chat-full"))
-    return {"headline-chats.svg": headline, **pictures([load("efficiency")])}
+    return {"headline-job.svg": job_svg(load("headline-job"))}
 
 
 def optimizer_advice() -> str:

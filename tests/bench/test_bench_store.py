@@ -20,6 +20,7 @@ from trainingkit.bench.store import MeasurementStore
 from trainingkit.core.section import Section
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+RELEASED_RESULTS = Path(__file__).parents[1] / "released" / "results-7e1015a"
 EARLIER = "2020-01-01 00:00 UTC"
 EMPTY = make_result("toy", checks=[], rows=[])
 
@@ -93,7 +94,7 @@ def test_a_cache_file_without_an_origin_gets_its_file_date_and_no_version(tmp_pa
 )
 def test_no_run_reproduces_the_checks_and_labels_of_a_stored_result(tmp_path, monkeypatch, name, options):
     monkeypatch.chdir(tmp_path)
-    path = Path(shutil.copy(BENCHMARKS / "results" / f"{name}.json", tmp_path))
+    path = Path(shutil.copy(RELEASED_RESULTS / f"{name}.json", tmp_path))
     stored = read(path)
     benchmark = load_benchmark(stored.bench)
     for _ in range(2):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from xml.etree import ElementTree
+
 import pytest
 
 from ranks.cli import run_cli
@@ -12,7 +14,7 @@ from trainingkit.bench.result import read
 from trainingkit.bench.store import MeasurementStore
 from trainingkit.bench.suite.headline import HeadlineSettings, whole_job
 from trainingkit.bench.suite.headline.chats import OURS, OURS_ALONE, TRL_ALONE, ChatResults, Launch, summarize
-from trainingkit.bench.suite.headline.render import rows_of
+from trainingkit.bench.suite.headline.render import job_svg, rows_of
 from trainingkit.bench.throughput import RunTimes
 
 FACTS = {"model": "m", "data": "d", "steps": 8, "samples_per_step": 16, "tokens": 3000, "trial_tokens": [100] * 3}
@@ -60,6 +62,13 @@ def test_the_defaults_are_checked_and_ratios_are_given_with_and_without_int8(res
 )
 def test_trl_gets_the_settings_that_shorten_the_whole_job(results, compile_s, bf16, best):
     assert TRL_ALONE + best in play(results, compile_s=compile_s, bf16=bf16)[-1].names
+
+
+def test_the_chart_shows_our_defaults_and_the_fastest_trl_variant(results):
+    play(results, bf16=0.5)
+    chart = ElementTree.fromstring(job_svg(whole_job.extend(summarize(results), results)))
+    _, *texts, _ = (each.text for each in chart if each.text)
+    assert texts == ["TrainingKit, 2 hosts", "100 s", "TrainingKit, one host", "180 s", "TRL, one host", "225 s"]
 
 
 def test_rounds_alternate_and_resume_with_the_missing_launches(results):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import statistics
 from collections.abc import Sequence
 
 from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table
@@ -229,6 +230,25 @@ def chats_svg(result: Result, cases: Sequence[str]) -> str:
             ]
             y += ROW_HEIGHT
     return _svg(parts, y, CHAT_CHART_LEGEND)
+
+
+def job_svg(result: Result) -> str:
+    """Render the whole job's mean time from launch to exit, for TRL and for our defaults."""
+    facts, bars = result.facts["chats"][whole_job.CASE.name], []
+    for row in rows_of(result, "job-launch"):
+        name, _, variant = row["contender"].partition("+")
+        method = "ours" if name.startswith("trainingkit") else "one-host"
+        if row["link"] in (CHART_LINK, "unshaped") and not (variant and method == "ours"):
+            label = CHAT_LABELS[name] + (f", {facts['hosts']} hosts" if row["link"] == CHART_LINK else "")
+            seconds = statistics.fmean(row["samples_s"])
+            bars.append({"label": label, "method": method, "seconds": seconds, "source": "clock", "reached": True})
+    bars.sort(key=lambda bar: bar["seconds"])
+    title = f"Launch to exit: {facts['steps']} LoRA steps of {facts['model'].rpartition('/')[2]}"
+    parts = [svg_text(12, 24, title, size=15, weight="bold")]
+    for number, bar in enumerate(bars):
+        parts += _svg_bar(bar, 40 + number * ROW_HEIGHT, bars[-1]["seconds"])
+    legend = f"Shorter is better. Simulated CPU hosts, linked at {LINKS[CHART_LINK]}."
+    return _svg(parts, 34 + len(bars) * ROW_HEIGHT, legend)
 
 
 def _svg(parts: list[str], bottom_y: int, legend: str) -> str:
