@@ -27,11 +27,10 @@ from trainingkit.bench.benchmark import (
 )
 from trainingkit.bench.result import TOO_NOISY, read, write
 from trainingkit.bench.workers import STOPPED
-from trainingkit.cli.output import print_table
+from trainingkit.cli.output import print_table, write_file
 from trainingkit.cli.progress import progress
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import FAILED, INTERRUPTED
-from trainingkit.core.files import write_atomic
 
 EXIT_CODES = "Exits with 0 if all checks pass, and with 1 otherwise."
 """Ends the help of each benchmark that does not describe its own exit codes."""
@@ -150,18 +149,9 @@ def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -
 
     loaded = [read(path) for path in results]
     if output.suffix == ".md":
-        try:
-            for name, picture in pictures(loaded).items():
-                write_atomic(output.with_name(name), picture)
-            write_atomic(output, render_markdown(title, loaded))
-        except OSError as error:
-            raise ConfigError(
-                f"The report cannot be written: {error.strerror}.",
-                field="--output",
-                found=str(output),
-                expected="a path in a writable folder",
-                next_step="Create the folder, or choose another.",
-            ) from error
+        for name, picture in pictures(loaded).items():
+            write_file(output.with_name(name), picture, "--output", subject="report")
+        write_file(output, render_markdown(title, loaded), "--output", subject="report")
     elif output.suffix == ".html" and len(loaded) == 1:
         write_bench_page(loaded[0], output)
     else:

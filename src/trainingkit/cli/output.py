@@ -68,12 +68,17 @@ def _raise_broken_pipe() -> None:
 
 def write_json_file(path: Path, content: str | bytes) -> None:
     """Write serialized JSON atomically, or raise `ConfigError`."""
+    write_file(path, content, "--json", subject="result")
+
+
+def write_file(path: Path, content: str | bytes, option: str, *, subject: str = "file") -> None:
+    """Write a file atomically, or raise a `ConfigError` that names the option which chose the path."""
     try:
         write_atomic(path, content)
     except OSError as error:
         raise ConfigError(
-            f"The result cannot be written: {error.strerror}.",
-            field="--json",
+            f"The {subject} cannot be written: {error.strerror}.",
+            field=option,
             found=str(path),
             expected="a file in a writable folder",
             next_step="Create the folder, or choose another file.",

@@ -16,12 +16,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 
 from trainingkit.cli.options import Flag
-from trainingkit.cli.output import print_table
+from trainingkit.cli.output import print_table, write_file
 from trainingkit.cli.progress import display_progress
 from trainingkit.cli.recipe_options import Settings
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import write_atomic
 from trainingkit.core.status import Status
 from trainingkit.core.units import parse_count, parse_seconds
 
@@ -223,29 +222,15 @@ def _write_outputs(
 
     lines = []
     if output is not None:
-        _write_output(output, toml.dump(plan_table(answer.best)), "--output")
+        write_file(output, toml.dump(plan_table(answer.best)), "--output")
         lines += [f"Plan: {output}", train_sentence(answer.best)]
     if page is not None:
         from trainingkit.report.plan_page import render_plan
 
-        _write_output(page, render_plan(answer, tokens, mtbf_s), "--page")
+        write_file(page, render_plan(answer, tokens, mtbf_s), "--page")
         lines.append(f"Page: {page}")
     if lines:
         (sys.stderr if quiet else sys.stdout).write("\n".join(lines) + "\n")
-
-
-def _write_output(path: Path, text: str, option: str) -> None:
-    """Write a file atomically, raising ConfigError on failure."""
-    try:
-        write_atomic(path, text)
-    except OSError as error:
-        raise ConfigError(
-            f"The file cannot be written: {error.strerror}.",
-            field=option,
-            found=str(path),
-            expected="a path in a writable folder",
-            next_step="Create the folder, or choose another file.",
-        ) from error
 
 
 def plan_score(
@@ -283,7 +268,7 @@ def plan_score(
         _print_score(score, rows=rows)
     finally:  # Write the file even if the output was piped into `head`
         if json is not None:
-            _write_output(json, json_module.dumps(score_table(score), indent=1) + "\n", "--json")
+            write_file(json, json_module.dumps(score_table(score), indent=1) + "\n", "--json")
             sys.stdout.write(f"Result: {json}\n")
     return 0
 

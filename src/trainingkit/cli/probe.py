@@ -8,11 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from trainingkit.cli.output import print_table
+from trainingkit.cli.output import print_table, write_file
 from trainingkit.cluster.rank import find_place
 from trainingkit.core import toml
-from trainingkit.core.errors import ClusterError, ConfigError
-from trainingkit.core.files import write_atomic
+from trainingkit.core.errors import ClusterError
 from trainingkit.core.units import format_bytes, format_seconds
 
 Row = tuple[str, ...]
@@ -77,18 +76,9 @@ def _run_probe_workers(workers: int, seconds: float) -> dict[str, Any]:
 
 def _report_inventory(table: dict[str, Any], output: Path, json: Path | None) -> int:
     print_inventory(table)
-    try:
-        write_atomic(output, toml.dump(table))
-        if json is not None:
-            write_atomic(json, json_module.dumps(table, indent=1) + "\n")
-    except OSError as error:
-        raise ConfigError(
-            f"The measurements cannot be written: {error.strerror}.",
-            field="--output",
-            found=str(output if json is None else f"{output}, {json}"),
-            expected="a file name in a folder that can be written",
-            next_step="Make the folder, or choose another file.",
-        ) from error
+    write_file(output, toml.dump(table), "--output", subject="measurements")
+    if json is not None:
+        write_file(json, json_module.dumps(table, indent=1) + "\n", "--json", subject="measurements")
     sys.stdout.write(f"Written: {output}\n")
     return 0
 

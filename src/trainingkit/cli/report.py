@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from trainingkit.cli.options import run_folder
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import print_line
 
 if TYPE_CHECKING:
     from trainingkit.report.live import LiveReport, ReportServer
@@ -66,8 +67,7 @@ def watch(run: Path, *, port: int | None = None, price_per_hour: float | None = 
 
     _check_price(price_per_hour)
     with _listen(LiveReport(run_folder(run), price_per_hour), port) as server, contextlib.suppress(KeyboardInterrupt):
-        sys.stdout.write(f"The live report is at {server.url} (Ctrl-C stops the server).\n")
-        sys.stdout.flush()
+        print_line(f"The live report is at {server.url} (Ctrl-C stops the server).")
         server.serve_forever()
 
 

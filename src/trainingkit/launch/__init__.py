@@ -1,6 +1,7 @@
 """Start a run's workers on one host or several, and supervise them until the run ends.
 
-    start, hosts               prepare a run on one host, or agree on it with other hosts
+    start, hosts               prepare a run on one host, or meet the other hosts
+    group_start                agree with the admitted hosts on the run and the ranks
     checks, worker_count       refuse bad input before any worker starts, and fit the workers to the GPUs
     lobby, offer, host_group   the connections between launchers, and the recipe that they share
     access, invitations        reach other hosts by address or with an invitation, and keep that invitation

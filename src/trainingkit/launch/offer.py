@@ -1,16 +1,19 @@
-"""The recipe that the first host offers, and how `join` adapts it to its own host.
+"""The recipe and inputs that the first host offers, and how `join` adapts them to its own host.
 
 A received recipe is not trusted. It cannot choose where this host writes, and it cannot run code without permission.
 """
 
 from __future__ import annotations
 
+import contextlib
+import json
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from trainingkit.cluster.channel import printable
 from trainingkit.cluster.network import Address
 from trainingkit.config.changed_settings import LOCKED, find_resume_rule
 from trainingkit.config.local_settings import (
@@ -24,12 +27,24 @@ from trainingkit.config.local_settings import (
 )
 from trainingkit.config.recipe import Recipe, as_saved, resolve_recipe, resolved_text
 from trainingkit.core import toml
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, RunFolderError
+from trainingkit.core.files import short_path
+from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
 from trainingkit.launch.checks import folder_taken, has_snapshots
-from trainingkit.launch.shared_data import DATA_SETTINGS, MODEL_SETTINGS, SharedData
-from trainingkit.trainer.session.agreement import settings_fingerprint
+from trainingkit.launch.invitations import InviteOptions
+from trainingkit.launch.shared_data import (
+    DATA_SETTINGS,
+    MODEL_SETTINGS,
+    DataServer,
+    SharedData,
+    data_inputs,
+    is_downloaded,
+    model_inputs,
+)
+from trainingkit.trainer.session.agreement import inputs_fingerprint, settings_fingerprint
 
 _NEVER_SHARED = ("workers", "trackers")
 _KEPT_ON_RESUME = (
@@ -209,3 +224,62 @@ def _check_same_run(stored: Recipe, offered: Recipe, run: RunFolder) -> None:
                 expected=f"{after.get(key)!r}, as in the run to resume",
                 next_step="Join again with --folder PATH, naming this run's folder or a new one.",
             )
+
+
+def host_fingerprint(recipe: Recipe, data: DataInfo) -> dict[str, Any]:
+    """Return what must be equal on all hosts, in the form in which another host receives it."""
+    return json.loads(json.dumps(settings_fingerprint(recipe) | inputs_fingerprint(recipe, data)))
+
+
+def summarize_recipe(recipe: Recipe, run: RunFolder) -> str:
+    """Describe in a few lines what this host is about to train, and name the file with all settings."""
+    table = flatten(shared_table(recipe))
+
+    def describe(section: str) -> str:
+        if f"{section}.config" in table:
+            return "new, from the configuration in the recipe"
+        keys = ("path", "ref", "kind")
+        return str(next((table[f"{section}.{key}"] for key in keys if table.get(f"{section}.{key}")), "default"))
+
+    epochs, lora, lr = recipe.run.epochs, recipe.lora.rank, table.get("optimizer.lr")
+    length = f"{recipe.run.steps} steps" if epochs is None else f"{epochs:g} epoch{'s' * (epochs != 1)}"
+    lines = {
+        "model": describe("model") + (f", with LoRA of rank {lora}" if lora else ""),
+        "data": describe("data"),
+        "training": f"{length}, {describe('optimizer')}" + ("" if lr is None else f" at a learning rate of {lr:g}"),
+        "code": ", ".join(f"{key} = {value}" for key, value in named_code(table).items()),
+        "folder": f"{short_path(run.root)}; its recipe.toml lists all settings once training starts",
+    }
+    return "\n".join(f"  {name + ':':<10}{text}" for name, text in lines.items() if text)
+
+
+def inputs_to_share(recipe: Recipe, invite: InviteOptions | None) -> dict[str, Path]:
+    """Return the inputs that `--share-data` and `--share-model` select, and say what other hosts will lack."""
+    if invite is None:
+        return {}
+    data, model = data_inputs(shared_table(recipe)), model_inputs(shared_table(recipe))
+    if invite.share_data and not data:
+        print_line("Note: --share-data has no effect, because the run has no local data files.")
+    if invite.share_model and not model:
+        print_line("Note: --share-model has no effect, because the run has no local model, adapter or tokenizer.")
+    if model and not invite.share_model:
+        names = ", ".join(dict.fromkeys(short_path(path) for path in model.values()))
+        print_line(printable(f"Note: Each machine needs its own copy of {names}, unless you add --share-model."))
+    return (data if invite.share_data else {}) | (model if invite.share_model else {})
+
+
+def downloaded_inputs(recipe: Recipe) -> dict[str, Path]:
+    """Return the inputs that this host has received from the run, and may therefore pass on."""
+    table = shared_table(recipe)
+    return {key: path for key, path in (data_inputs(table) | model_inputs(table)).items() if is_downloaded(path)}
+
+
+def serve_inputs(recipe: Recipe, inputs: dict[str, Path], ip: str, stack: contextlib.ExitStack) -> SharedData | None:
+    """Serve these inputs to invited hosts until `stack` closes."""
+    if not inputs:
+        return None
+    server = stack.enter_context(contextlib.closing(DataServer(ip, inputs, subset=recipe.data.get("subset"))))
+    print_line(f"Invited hosts can download {server.describe()} from this one.")
+    for warning in server.warnings():
+        print_line(warning)
+    return server.shared

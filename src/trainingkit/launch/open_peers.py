@@ -79,7 +79,8 @@ class Peers:
     def ask(self, *, except_ips: Collection[str] = ()) -> list[Reply]:
         """Return the replies of the reachable hosts that have the same run, with the same settings and inputs."""
         lobbies = [each for each in self._access.reachable_hosts() if each.host not in except_ips]
-        asked = [in_background(functools.partial(self._ask, each), name="status") for each in lobbies if each.port]
+        requests = [functools.partial(self._request_status, each) for each in lobbies if each.port]
+        asked = [in_background(request, name="status") for request in requests]
         replies = [reply for each in asked if (reply := each.result())]
         self.unknown = sum(self._status_ports.get(each) != 0 for each in lobbies) - len(replies)
         return replies
@@ -104,7 +105,7 @@ class Peers:
         connection.settimeout(ANSWER_S)
         connection.sendall(_REPLY.dump_json(Reply(self.status, self._result and self._result.shared)) + b"\n")
 
-    def _ask(self, lobby: Address) -> Reply | None:
+    def _request_status(self, lobby: Address) -> Reply | None:
         with contextlib.suppress(OSError, ValueError, TrainingKitError):
             if lobby not in self._status_ports:
                 self._status_ports[lobby] = self._find_status_port(lobby)

@@ -12,6 +12,7 @@ import contextlib
 import itertools
 import math
 import signal
+import socket
 import time
 import uuid
 from collections.abc import Iterator, Sequence
@@ -19,8 +20,11 @@ from dataclasses import replace
 
 from trainingkit.cluster.membership.membership import YIELD_SIGNAL, Elastic
 from trainingkit.cluster.membership.states import Action, BranchComparison, Choice, HostStatus, State, choose_action
-from trainingkit.config.recipe import Recipe
+from trainingkit.config.compatibility import continues_in_process
+from trainingkit.config.recipe import Recipe, save_recipe
+from trainingkit.config.sections import MembershipSection
 from trainingkit.core import exitcodes
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ClusterError, TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
@@ -28,15 +32,18 @@ from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_plural, format_seconds
 from trainingkit.launch.access import InvitedAccess
+from trainingkit.launch.checks import announce_folder, has_snapshots
 from trainingkit.launch.elastic import ElasticJob, Interruption, ReadStatuses
 from trainingkit.launch.host_group import HostGroup
+from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.lobby import REMINDER_S
-from trainingkit.launch.offer import Offer
+from trainingkit.launch.offer import Offer, host_fingerprint, shared_table
 from trainingkit.launch.open_peers import Peers, Reply, fetch_result
 from trainingkit.launch.supervisor import REJOINING, Supervisor
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
+from trainingkit.trainer.session.agreement import compare_fingerprints
 
 POLL_S = 0.5
 SEARCH_S = 3.0
@@ -114,7 +121,7 @@ class OpenRun:
         self._lost_at_step, wait_s = math.inf, self._recipe.membership.wait_s
         began_s = reminded_s = time.monotonic()
         while not self._run.stop.exists():
-            others, waited_s = self._ask(), time.monotonic() - began_s
+            others, waited_s = self._poll_peers(), time.monotonic() - began_s
             choice = choose_action(own, others, may_start=self._may_train_alone and waited_s >= search_s)
             if choice.action != Action.CONTINUE:
                 return choice
@@ -164,7 +171,7 @@ class OpenRun:
 
     def _compare_branches(self, read_workers: ReadStatuses) -> Interruption | None:
         """Publish the status of this host's workers, and return an interruption if they must end."""
-        others = self._ask(except_ips=[member.host for member in self._peers.status.members])
+        others = self._poll_peers(except_ips=[member.host for member in self._peers.status.members])
         workers = read_workers()
         if members := [each for each in workers if each.state.is_member]:
             self._peers.status = replace(max(members, key=lambda each: each.progress), host_id=self._host_id)
@@ -205,7 +212,7 @@ class OpenRun:
         began_s, wait_s = time.monotonic(), self._recipe.membership.wait_s
         reminded_s, own = SEARCH_S, self._publish_result()
         while True:
-            others, waited_s = self._ask(), time.monotonic() - began_s
+            others, waited_s = self._poll_peers(), time.monotonic() - began_s
             _, better = choose_action(own, others)
             if better is not None and self._fetch(better):
                 own = self._publish_result()
@@ -226,12 +233,12 @@ class OpenRun:
     def _share_stop(self) -> None:
         """Give the hosts that are joining time to learn of the stop. They would otherwise train alone."""
         deadline = time.monotonic() + self._recipe.membership.open_grace_s
-        while any(each.state in (State.SEARCHING, State.JOINING) for each in self._ask()) or self._peers.unknown:
+        while any(each.state in (State.SEARCHING, State.JOINING) for each in self._poll_peers()) or self._peers.unknown:
             if time.monotonic() > deadline:
                 return
             time.sleep(POLL_S)
 
-    def _ask(self, *, except_ips: Sequence[str] = ()) -> list[HostStatus]:
+    def _poll_peers(self, *, except_ips: Sequence[str] = ()) -> list[HostStatus]:
         """Return the statuses of the other hosts that this one may act on."""
         self._replies = {each.status.host_id: each for each in self._peers.ask(except_ips=except_ips)}
         now = time.monotonic()
@@ -272,3 +279,63 @@ def _lacks_result(other: HostStatus, own: HostStatus) -> bool:
     if other.state == State.FINISHED:
         return other.branch != own.branch
     return other.state not in (State.LEFT, State.STOPPED) and other.rollbacks <= own.rollbacks
+
+
+def with_majority_rule(options: HostOptions, recipe: Recipe) -> HostOptions:
+    """Return the `--hosts` that replaces an open run whose hosts cannot train apart, and say so."""
+    if continues_in_process(recipe):
+        print_line(
+            "Note: With data.per_host, hosts must not train apart, so the majority rule applies: only a majority that "
+            "reaches the inviting host or the relay continues."
+        )
+        return replace(options, count=OPEN_RUN_HOSTS, min_hosts=1)
+    parallel = recipe.parallel
+    count = max(2, math.ceil(parallel.shard * parallel.tensor * parallel.pipeline / recipe.workers))
+    cause = "model parallelism" if recipe.membership.on_failure == "continue" else "membership.on_failure = 'restart'"
+    print_line(
+        f"Note: With {cause}, hosts can neither join later nor train apart. This run waits for {count} hosts, and "
+        f"follows the rules of --hosts {count}. For another number, pass --hosts N."
+    )
+    return replace(options, count=count)
+
+
+def open_offer(recipe: Recipe, run: RunFolder, *, resuming: bool) -> Offer:
+    """Describe the open run in this folder. It keeps its ID and its name, by which the other hosts recognize it."""
+    record = HostRecord.read(run) if resuming else HostRecord()
+    stored_id = read_history(run).run if has_snapshots(run) else ""
+    run_id = stored_id or (record.launch_id if record.is_open else uuid.uuid4().hex)
+    return Offer(shared_table(recipe), record.run_name or run.root.name, run_id, True, 1, OPEN_RUN_HOSTS, is_open=True)
+
+
+def check_open_run(recipe: Recipe, run: RunFolder, offer: Offer, data: DataInfo) -> None:
+    """Raise `ConfigError` unless this host would train the same run as the one that has sent the offer."""
+    run_id = (read_history(run).run or offer.launch_id) if has_snapshots(run) else offer.launch_id
+    expected = {"run ID": offer.launch_id} | offer.fingerprint
+    found = {"run ID": run_id} | host_fingerprint(recipe, data)
+    compare_fingerprints(["the inviting host", socket.gethostname()], [expected, found])
+
+
+def train_open(
+    recipe: Recipe,
+    run: RunFolder,
+    access: InvitedAccess,
+    offer: Offer,
+    data: DataInfo,
+    stack: contextlib.ExitStack,
+    *,
+    owns_folder: bool,
+    search_s: float,
+) -> Verdict:
+    """Take part in an open run, and keep answering its other hosts until `stack` closes."""
+    if owns_folder:
+        replace(HostRecord.read(run), hosts=offer.max_hosts, min_hosts=offer.min_hosts).write(run)
+        with run.written():
+            save_recipe(run, recipe)
+    announce_folder(run)
+    if recipe.batch.global_size is None:
+        print_line("Note: Each machine that joins enlarges the batch. To keep the training the same, set batch.global.")
+    if recipe.membership.grace_s != MembershipSection().grace_s:
+        print_line("Note: An open run uses membership.open_grace_s instead of grace_s, unless hosts share a folder.")
+    offer = replace(offer, recipe=shared_table(recipe), fingerprint=host_fingerprint(recipe, data))
+    open_run = stack.enter_context(contextlib.closing(OpenRun(recipe, run, access, offer, owns_folder=owns_folder)))
+    return open_run.train(search_s=search_s)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from trainingkit.core.logging import print_line
 from trainingkit.core.records import EvalRecord
 from trainingkit.core.units import format_bytes, format_count, format_seconds
 from trainingkit.sync.contract import Sync
@@ -158,8 +159,7 @@ class LineProgress:
     def message(self, text: str) -> None:
         """Print one line. It is dropped if the output is closed, or is a file on a full disk."""
         with contextlib.suppress(OSError):
-            sys.stdout.write(text + "\n")
-            sys.stdout.flush()
+            print_line(text)
 
     def _time_estimate(self, step: int) -> str:
         """Format the remaining or elapsed time. The estimate excludes the initial evaluation and the first step."""

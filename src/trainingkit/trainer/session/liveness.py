@@ -5,7 +5,6 @@ from __future__ import annotations
 import faulthandler
 import json
 import os
-import sys
 from collections.abc import Sequence
 from dataclasses import asdict
 
@@ -27,7 +26,7 @@ from trainingkit.config.compatibility import continues_in_process
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import outcome
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.logging import LOG
+from trainingkit.core.logging import LOG, print_line
 from trainingkit.core.runfolder import RunFolder
 
 MAX_FIXED_RANKS = 32
@@ -117,8 +116,7 @@ def _make_notice_printer(*, shown: bool) -> Notify:
     def notify(text: str, _hosts: Sequence[str]) -> None:
         LOG.info("%s", text)
         if shown:
-            sys.stdout.write(text + "\n")
-            sys.stdout.flush()
+            print_line(text)
 
     return notify
 

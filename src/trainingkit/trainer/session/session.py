@@ -7,7 +7,6 @@ import dataclasses
 import itertools
 import shutil
 import socket
-import sys
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -35,7 +34,7 @@ from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions, outcome, records
 from trainingkit.core.errors import ConfigError, PeerLost, RunFolderError
 from trainingkit.core.folderlock import RELEASE_WAIT_S
-from trainingkit.core.logging import capture_output, to_file
+from trainingkit.core.logging import capture_output, print_line, to_file
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_seconds
 from trainingkit.device import is_gpu
@@ -519,7 +518,7 @@ def make_tuner(run: RunFolder, place: Place, *, shown: bool, anew: bool = False)
 
     def announce(name: str) -> None:
         if is_rank_zero and shown and not announced:
-            print_notice(TUNING_NOTICE)
+            print_line(TUNING_NOTICE)
         announced.append(name)
 
     def note(winner: Winner) -> None:
@@ -541,9 +540,3 @@ def summarize_tuning(tuner: Tuner | None) -> str | None:
         return None
     names = ", ".join(f"{winner.choice}: {winner.taken}" for winner in tuner.winners.values())
     return f"Autotuning took {format_seconds(tuner.measured_s)} ({names})."
-
-
-def print_notice(text: str) -> None:
-    """Print a line directly, because the progress display has not started yet."""
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()

@@ -21,7 +21,7 @@ from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import NO_TUNING, Feature
 from trainingkit.core import decisions
-from trainingkit.core.logging import LOG
+from trainingkit.core.logging import LOG, print_line
 from trainingkit.core.registry import Registry
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
@@ -30,7 +30,7 @@ from trainingkit.parallel.blocks import count_parameters, outline_model
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.auto.estimates import CORE_FLOPS, GPU_FLOPS
 from trainingkit.sync.transport import first_rank_first
-from trainingkit.trainer.session.session import THREADS_CHOICE, Session, print_notice
+from trainingkit.trainer.session.session import THREADS_CHOICE, Session
 from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, TuningBudget, Winner, describe_environment, measure
 
@@ -180,7 +180,7 @@ class _RunTuner:
     def _benchmark(self, choice: Choice, limit_s: float) -> Winner | None:
         """Benchmark on all ranks at once, as in training. One rank compiles first to fill the compiler cache."""
         if self._session.rank == 0 and self.first.recipe.run.log_every:
-            print_notice(f"Measuring {choice.name} on the first batch ...")
+            print_line(f"Measuring {choice.name} on the first batch ...")
         begin_s, compiled_s = time.perf_counter(), 0.0
         if self._session.group is not None:
 

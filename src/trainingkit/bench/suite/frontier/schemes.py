@@ -22,8 +22,7 @@ from typing import Any, Literal
 from trainingkit.bench.suite.frontier import forms
 from trainingkit.bench.suite.frontier.coders import AcpSGD, Coder, Exact, Normalised, Outer, PowerSGD, TwoSided
 from trainingkit.bench.suite.frontier.forms import Bf16, Centroids, FewLevels, Form, Integers, TopK
-from trainingkit.core.choices import nearest
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.registry import unknown_name_error
 
 Side = Literal["gradient", "update"]
 OptimizerName = Literal["adamw", "muon"]
@@ -239,14 +238,7 @@ CATALOG = {scheme.name: scheme for scheme in (*REFERENCES.values(), *SCHEMES)}
 def find_scheme(name: str) -> Scheme:
     """Return the named scheme, or raise a ConfigError that suggests the closest name."""
     if name not in CATALOG:
-        close = nearest(name, CATALOG)
-        raise ConfigError(
-            f"There is no scheme called {name!r}.",
-            field="--schemes",
-            found=repr(name),
-            expected="one of " + ", ".join(CATALOG),
-            next_step=f"Did you mean {close!r}?" if close else "Choose one of these.",
-        )
+        raise unknown_name_error("scheme", name, list(CATALOG), "--schemes")
     return CATALOG[name]
 
 
