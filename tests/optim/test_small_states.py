@@ -49,7 +49,7 @@ def flat(model: nn.Module) -> torch.Tensor:
 
 @given(st.integers(1, 200), st.integers(0, 2**31), st.booleans(), st.floats(-12, 12))
 @settings(max_examples=60)
-def test_numbers_come_back_nearly_as_they_were(count: int, seed: int, square: bool, power: float) -> None:
+def test_quantization_error_is_bounded(count: int, seed: int, square: bool, power: float) -> None:
     values = torch.randn(count, generator=torch.Generator().manual_seed(seed)) * 10**power
     values = values.square() if square else values
     code = torch.full((encoded_bytes(count),), 0xFF, dtype=torch.uint8)

@@ -25,7 +25,7 @@ PLAN = "plan --model gpt2 --cluster h100:1x4 --seq 16 --global-batch 8 -o plan.t
     micro=st.sampled_from([1, 2, 4]),
     shard=st.sampled_from([0, 1, 3]),
 )
-def test_settings_have_the_plans_ranks_and_samples(tp: int, pp: int, dp: int, micro: int, shard: int) -> None:
+def test_plan_settings_preserve_world_size_and_global_batch(tp: int, pp: int, dp: int, micro: int, shard: int) -> None:
     degrees = {"tp": tp, "pp": pp, "dp": dp, "cp": 1, "ep": 1, "micro_batch": micro, "shard": shard, "shard_group": 0}
     rest = {"schedule": "1f1b", "virtual": 1, "recompute": "none", "codec": "none", "every": 1}
     batch = dp * micro * 4

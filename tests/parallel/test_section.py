@@ -14,9 +14,7 @@ SMALL = st.sampled_from([1, 2, 3, 4])
 
 
 @given(ranks=st.integers(1, 24), shard=SMALL, tensor=SMALL, pipeline=SMALL, expert=SMALL)
-def test_a_mesh_takes_all_ranks_or_the_nearest_are_named(
-    ranks: int, shard: int, tensor: int, pipeline: int, expert: int
-) -> None:
+def test_mesh_uses_all_ranks_or_is_refused(ranks: int, shard: int, tensor: int, pipeline: int, expert: int) -> None:
     section = ParallelSection(shard=shard, tensor=tensor, pipeline=pipeline, expert=expert)
     try:
         degrees = section.degrees(ranks)

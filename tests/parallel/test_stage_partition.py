@@ -36,7 +36,7 @@ from trainingkit.trainer.trainer import Trainer
 
 @settings(deadline=None, max_examples=60)
 @given(st.lists(st.integers(1, 9), min_size=4, max_size=8), st.lists(st.sampled_from([1.0, 2.0, 5.0]), min_size=4))
-def test_no_other_cut_has_a_shorter_longest_stage(costs: list[int], speeds: list[float]) -> None:
+def test_partition_minimizes_the_slowest_stage(costs: list[int], speeds: list[float]) -> None:
     speeds = speeds[:4]
 
     def longest(ends: tuple[int, ...]) -> float:

@@ -25,7 +25,7 @@ def test_fake_quantization_matches_torch_casts(dtype: torch.dtype) -> None:
 
 @given(st.lists(st.floats(-512, 512, width=32), min_size=1, max_size=20), st.integers(-8, 8))
 @settings(max_examples=60, deadline=None)
-def test_ties_and_neighbours_of_what_e4m3_holds(values: list[float], ulps: int) -> None:
+def test_e4m3_ties_and_neighbors_round_like_torch(values: list[float], ulps: int) -> None:
     near = torch.tensor(values).clamp(-448, 448).to(torch.float8_e4m3fn).float()
     middle = (near * 1.0625).view(torch.int32).add(ulps).view(torch.float32).nan_to_num().clamp(-448, 448)
     for each in (near, middle):

@@ -46,7 +46,7 @@ def test_unused_layer_keeps_its_format() -> None:
 
 @given(st.lists(st.booleans(), min_size=1, max_size=300))
 @settings(max_examples=50, deadline=None)
-def test_a_bad_window_never_ends_in_the_bad_format_and_moves_become_rare(good: list[bool]) -> None:
+def test_failing_format_is_abandoned_and_retries_back_off(good: list[bool]) -> None:
     standing = LayerFormatState("fp32")
     found = windows(standing, *good)
     assert all(fine or chosen != "fp8" for fine, chosen in zip(good, found, strict=True))

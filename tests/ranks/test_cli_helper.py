@@ -26,7 +26,7 @@ PYTHON = (sys.executable, "-c")
 
 
 @given(st.lists(FAULTS, max_size=4))
-def test_faults_survive_the_environment(faults: list[Fault]) -> None:
+def test_faults_round_trip_through_text(faults: list[Fault]) -> None:
     assert from_text(to_text(faults)) == faults
 
 

@@ -42,7 +42,7 @@ def bits(value):
 
 @settings(deadline=None, max_examples=200)
 @given(STATES)
-def test_what_comes_back_is_what_went_in(value):
+def test_state_round_trips_bitwise(value):
     assert bits(jsonstate.loads(jsonstate.dumps(value, where="state"), where="state")) == bits(value)
 
 

@@ -25,7 +25,7 @@ def test_every_flipped_bit_is_noticed():
 
 @settings(deadline=None, max_examples=100)
 @given(st.data())
-def test_every_cut_and_every_foreign_text_is_noticed(data):
+def test_truncated_or_foreign_manifest_is_refused(data):
     raw = render(EXAMPLE).encode()
     text = data.draw(st.binary(max_size=60) | st.integers(0, len(raw) - 1).map(lambda n: raw[:n]))
     with pytest.raises(BadManifest):

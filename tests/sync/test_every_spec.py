@@ -110,7 +110,7 @@ def test_layers_are_assigned_to_fragments_round_robin() -> None:
 
 @given(st.lists(st.integers(0, 60), max_size=30), st.integers(1, 200))
 @settings(deadline=None, max_examples=60)
-def test_parcels_hold_each_parameter_once(sizes: list[int], bucket_bytes: int) -> None:
+def test_buckets_contain_each_parameter_once(sizes: list[int], bucket_bytes: int) -> None:
     named = {str(index): size for index, size in enumerate(sizes)}
     buckets = group_into_buckets(list(named), named, bucket_bytes)
     assert [name for bucket in buckets for name in bucket] == list(named)

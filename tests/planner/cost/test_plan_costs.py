@@ -27,7 +27,7 @@ def cluster(nodes: int, **more: object) -> Cluster:
 
 @given(st.integers(1, 20000), st.integers(1, 20000), st.integers(8, 20000), st.integers(1, 8))
 @settings(deadline=None, max_examples=100)
-def test_no_product_is_faster_than_rate_or_memory(m: int, n: int, k: int, batch: int) -> None:
+def test_matmul_time_respects_the_roofline(m: int, n: int, k: int, batch: int) -> None:
     chip = job_chip(GPT3, A100)
     seconds = gemm_seconds(chip, m, n, k, batch)
     assert seconds * chip.rate >= 2.0 * m * n * k * batch

@@ -75,7 +75,9 @@ def case(kind: str, hosts: int, per_host: int) -> tuple[TrainingJob, Layout, flo
     exponents=st.lists(st.floats(-3, 3), min_size=3, max_size=3),
 )
 @settings(deadline=None, max_examples=12, derandomize=True)
-def test_steps_grow_on_slower_links_and_never_beat_their_bytes(kind, hosts, per_host, trainer, cpu, exponents) -> None:
+def test_step_time_grows_on_slower_links_and_covers_the_transfer_time(
+    kind, hosts, per_host, trainer, cpu, exponents
+) -> None:
     job, layout, n_bytes = case(kind, hosts, per_host)
     job = replace(job, trainer=TrainerSettings() if trainer else None)
     cluster = cluster_of({"gpu": "h100", "nodes": hosts, "per_node": per_host})

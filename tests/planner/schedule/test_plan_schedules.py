@@ -46,7 +46,7 @@ def test_zero_bubble_schedule_has_a_third_of_the_bubble(p: int, m: int) -> None:
     st.floats(0.0, 0.5),
 )
 @settings(deadline=None, max_examples=60)
-def test_makespan_is_the_simulators_and_above_its_bound(
+def test_makespan_matches_the_simulator_and_respects_its_lower_bound(
     schedule: str, p: int, m: int, seconds: list[float], send: float
 ) -> None:
     v = 2 if SCHEDULES.get(schedule).needs_chunks else 1
@@ -66,7 +66,7 @@ def test_makespan_is_the_simulators_and_above_its_bound(
     st.floats(1.0, 4.0),
 )
 @settings(deadline=None, max_examples=40)
-def test_stages_that_share_cores_gain_by_waiting(schedule: str, p: int, m: int, alone: float) -> None:
+def test_shared_core_makespan_stays_within_its_bounds(schedule: str, p: int, m: int, alone: float) -> None:
     v = 2 if SCHEDULES.get(schedule).needs_chunks else 1
     m = m * p if schedule == "interleaved" else m
     costs = equal(p, v, 1.0, 2.0, 0.5 if SCHEDULES.get(schedule).splits else 0.0)

@@ -254,7 +254,7 @@ def test_a_full_queue_waits_and_loses_nothing(tmp_path: Path) -> None:
 
 @given(before=STATES, now=STATES)
 @settings(deadline=None, max_examples=200)
-def test_differences_add_up_to_the_state(before: dict[str, Any], now: dict[str, Any]) -> None:
+def test_state_diff_and_patch_round_trip(before: dict[str, Any], now: dict[str, Any]) -> None:
     now = {**before, **now}
     assert patched(before, differing(before, now)) == now
     assert differing(now, now) == {}

@@ -88,7 +88,7 @@ def test_cpu_cost_per_byte_favors_compression():
     code_s=st.floats(0, 1),
     busy=st.floats(0, 0.3),
 )
-def test_no_forecast_beats_the_wire_or_a_step_without_an_exchange(mbit, compute_s, rest_s, code_s, busy):
+def test_forecast_is_bounded_by_transfer_and_compute_time(mbit, compute_s, rest_s, code_s, busy):
     byte_s = busy / (2 * mbit * 1e6 / 8)
     asked = situation(mbit, compute_s=compute_s, byte_s=byte_s, rest_s=rest_s, code_s=code_s)
     found = advise(asked)

@@ -113,7 +113,7 @@ numbers = st.lists(st.tuples(st.floats(1e-6, 1e6), st.floats(1.0, 64.0), st.inte
 
 @settings(deadline=None, max_examples=60)
 @given(numbers, st.sampled_from(CANDIDATES), st.randoms(use_true_random=False))
-def test_the_budget_is_kept_and_nothing_gets_worse(rows, base, random) -> None:
+def test_format_choice_keeps_the_byte_budget_and_never_raises_the_error(rows, base, random) -> None:
     buckets = [judged(energy, crest, 256 * blocks) for energy, crest, blocks in rows]
     before = [random.choice(CANDIDATES) for _ in buckets]
     found = choose_formats(buckets, base, before)
@@ -127,7 +127,7 @@ def test_the_budget_is_kept_and_nothing_gets_worse(rows, base, random) -> None:
 @given(
     st.lists(st.tuples(st.floats(1e-3, 1e3), st.floats(3.0, 40.0)), min_size=2, max_size=4), st.sampled_from(CANDIDATES)
 )
-def test_it_is_nearly_the_best_of_all_choices(rows, base) -> None:
+def test_format_choice_is_near_optimal(rows, base) -> None:
     """Never worse than the best one that leaves the bytes of one step up unspent, which bounds what is lost."""
     elements = 1024
     buckets = [judged(energy, crest, elements) for energy, crest in rows]

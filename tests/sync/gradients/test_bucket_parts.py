@@ -69,7 +69,7 @@ NAMED = st.lists(st.tuples(st.integers(0, 40), st.booleans()), min_size=1, max_s
     scale=st.sampled_from([0.5, 1.0]),
     direct_elements=st.sampled_from([1, 16, 10_000]),
 )
-def test_a_bucket_s_parts_hold_each_element_once(
+def test_bucket_parts_contain_each_element_once(
     parameters: list[tuple[int, bool]], owners: int, granule: int, bf16: bool, scale: float, direct_elements: int
 ) -> None:
     """torchft's bucket loop skipped tensors that straddled a bucket; here each element goes out and comes back."""

@@ -213,7 +213,7 @@ def test_redistribution_error_is_within_half_an_ulp() -> None:
 
 @settings(deadline=None, max_examples=8)
 @given(ranks=st.integers(2, 9))
-def test_answers_that_another_rank_owns_now_are_counted(ranks: int) -> None:
+def test_reply_residuals_that_changed_owner_are_counted(ranks: int) -> None:
     """A state placed in the same part loses nothing; in a part of other parameters, exactly what moved away."""
     for rank, state in enumerate(states_of(ranks)):
         assert load_residuals(carried(ranks, rank), rank, state) == 0

@@ -429,7 +429,7 @@ def test_the_unit_does_not_depend_on_the_number_of_threads(elements: int, seed: 
 
 @settings(deadline=None, max_examples=40)
 @given(owners=st.integers(1, 4), bf16=st.booleans(), scale=st.sampled_from([1.0, 2.0**-10]))
-def test_a_part_goes_out_in_its_unit_and_comes_back(owners: int, bf16: bool, scale: float) -> None:
+def test_bucket_part_round_trips_through_normalization(owners: int, bf16: bool, scale: float) -> None:
     part = BucketPart([Segment("a", 3, 0, 70), Segment("b", 80, 70, 301)], owners=owners, granule=8, normalise=True)
     assert part.moment is not None
     part.moment.load(1, torch.linspace(1.0, 100.0, 301))

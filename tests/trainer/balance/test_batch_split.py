@@ -19,7 +19,7 @@ speeds = st.builds(Speed, sample_s=st.floats(0.001, 1.0), fixed_s=st.floats(0.0,
 
 @settings(deadline=None, max_examples=100)
 @given(several=st.lists(speeds, min_size=1, max_size=4), more=st.integers(0, 7))
-def test_no_other_deal_is_done_earlier(several: list[Speed], more: int) -> None:
+def test_split_minimizes_step_time(several: list[Speed], more: int) -> None:
     samples = len(several) + more
     found = split_batch(samples, several)
     assert sum(found) == samples and min(found) >= 1
@@ -30,7 +30,7 @@ def test_no_other_deal_is_done_earlier(several: list[Speed], more: int) -> None:
 
 @settings(deadline=None, max_examples=50)
 @given(several=st.lists(speeds, min_size=2, max_size=5), samples=st.integers(5, 300), data=st.data())
-def test_memory_limits_hold_where_they_leave_room(several: list[Speed], samples: int, data: st.DataObject) -> None:
+def test_split_respects_feasible_memory_limits(several: list[Speed], samples: int, data: st.DataObject) -> None:
     most = data.draw(st.lists(st.integers(1, samples), min_size=len(several), max_size=len(several)))
     found = split_batch(samples, several, most)
     assert sum(found) == samples and min(found) >= 1

@@ -32,7 +32,7 @@ from trainingkit.trainer.setup.global_batch import ModelCosts
     st.lists(st.builds(Speed, st.floats(0.1, 10)), min_size=1, max_size=3),
     st.sets(st.integers(0, 2)),
 )
-def test_a_deal_covers_each_sample_once_and_is_near_the_best(costs, speeds, required) -> None:
+def test_assignment_covers_each_sample_once_and_is_near_optimal(costs, speeds, required) -> None:
     required = {rank for rank in required if rank < len(speeds)}
     shares = deal(costs, speeds, required)
     assert sorted(itertools.chain(*shares)) == list(range(len(costs)))

@@ -28,7 +28,9 @@ def test_negative_attempt_duration_counts_as_zero() -> None:
     stated_s=st.floats(1e-6, 1e7),
     cost_s=st.floats(-1e3, 1e3),
 )
-def test_any_clock_gives_an_interval(times: list[tuple[float, float]], stated_s: float, cost_s: float) -> None:
+def test_snapshot_interval_is_positive_for_any_timestamps(
+    times: list[tuple[float, float]], stated_s: float, cost_s: float
+) -> None:
     records = [record for number, span in enumerate(times, 1) for record in attempt(number, *span)]
     between_s = between_failures_s(stated_s, *failure_history(records, attempt=len(times) + 1))
     assert between_s > 0.0

@@ -47,7 +47,7 @@ def lost_share(interval_s: float, cost_s: float, mtbf_s: float) -> float:
 
 @settings(deadline=None, max_examples=60)
 @given(cost_s=st.floats(1e-3, 50.0), mtbf_s=st.floats(200.0, 1e7))
-def test_no_other_interval_loses_less(cost_s: float, mtbf_s: float) -> None:
+def test_best_interval_minimizes_lost_time(cost_s: float, mtbf_s: float) -> None:
     best = best_interval_s(cost_s, mtbf_s)
     at_best = lost_share(best, cost_s, mtbf_s)
     for factor in (0.5, 0.8, 1.25, 2.0):

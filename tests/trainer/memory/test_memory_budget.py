@@ -90,7 +90,7 @@ def budget_meter(monkeypatch: pytest.MonkeyPatch) -> TensorMeter:
 
 
 @given(st.lists(st.tuples(st.floats(0, 10), st.floats(0, 100)), max_size=9), st.floats(0, 500))
-def test_no_choice_that_fits_saves_more(blocks: list[tuple[float, float]], room: float) -> None:
+def test_checkpoint_selection_is_optimal_within_the_budget(blocks: list[tuple[float, float]], room: float) -> None:
     seconds, sizes = [each[0] for each in blocks], [each[1] for each in blocks]
     chosen = blocks_to_keep(seconds, sizes, room)
     assert sum(sizes[number] for number in chosen) <= room + 1e-9

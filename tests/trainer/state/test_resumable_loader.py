@@ -33,7 +33,7 @@ def taken(feed: ResumableLoader, count: int, *, noise: bool) -> list[str]:
 @pytest.mark.parametrize("kind", sorted(LOADERS))
 @settings(deadline=None, max_examples=25)
 @given(before=st.integers(1, 30), after=st.integers(1, 20), noise=st.booleans())
-def test_continues_where_it_stood(kind: str, before: int, after: int, noise: bool) -> None:
+def test_loader_resumes_at_the_next_batch(kind: str, before: int, after: int, noise: bool) -> None:
     def fresh() -> ResumableLoader:
         return ResumableLoader(LOADERS[kind](0, 1), passes=None)
 

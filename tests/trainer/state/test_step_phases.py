@@ -32,7 +32,7 @@ SLOW_STEP = 3
 
 @settings(deadline=None, max_examples=40)
 @given(st.lists(st.tuples(st.sampled_from(PHASES), st.integers(0, 3000)), max_size=12))
-def test_phases_add_up(spans: list[tuple[str, int]]) -> None:
+def test_phases_sum_to_the_step_time(spans: list[tuple[str, int]]) -> None:
     begin = time.perf_counter()
     clock = PhaseClock()
     for name, turns in spans:
@@ -86,7 +86,7 @@ CALLS = st.lists(st.tuples(st.sampled_from(PHASES), SECONDS, SECONDS), max_size=
 
 
 @given(st.lists(CALLS, min_size=1, max_size=5))
-def test_kernels_count_while_they_run(steps: list[list[tuple[str, int, int]]]) -> None:
+def test_kernel_time_is_attributed_when_kernels_execute(steps: list[list[tuple[str, int, int]]]) -> None:
     device = Device()
     clock = PhaseClock(device)
     found, right = Counter[str](), Counter[str]()
