@@ -29,7 +29,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """A test begins with one thread, since threads that wait for each other's small parts only spin."""
+    """Start each test with one thread, because more threads only spin on small tensors."""
     if "torch" in sys.modules:
         sys.modules["torch"].set_num_threads(1)
     if item.get_closest_marker("hub") and item.config.option.markexpr != "hub":

@@ -20,12 +20,12 @@ _TICK = os.sysconf("SC_CLK_TCK")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The option that switches it on."""
+    """Add the option that enables CPU time reporting."""
     parser.addoption("--processor-time", action="store_true", help="list what takes most time of the processor")
 
 
 def spent_s() -> float:
-    """Seconds of processor that this process and its descendants, living and reaped, have taken."""
+    """Return the CPU seconds used by this process and its running and reaped descendants."""
     ticks, left = 0, [os.getpid()]
     while left:
         folder = Path("/proc") / str(left.pop())
@@ -39,7 +39,7 @@ def spent_s() -> float:
 
 
 class Spent:
-    """Notes with each phase of a test what it took; the controller of several pytest workers adds it up."""
+    """Records the CPU time of each test phase, and sums it over pytest's workers."""
 
     def __init__(self) -> None:
         self.by_test: Counter[str] = Counter()
@@ -71,6 +71,6 @@ class Spent:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Switch it on where it is asked for."""
+    """Enable CPU time reporting if it was requested."""
     if config.getoption("--processor-time"):
         config.pluginmanager.register(Spent(), "processor time")

@@ -57,12 +57,12 @@ _WAITING, _RUNNING = _TESTS / "conftest.py", Path(__file__)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The limit of `make check`."""
+    """Add the option for the time limit of `make check`."""
     parser.addoption("--for-seconds", type=float, default=math.inf, help="begin no test after so many seconds")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Leave out what comes too late."""
+    """Skip tests that would start after the time limit."""
     if time.monotonic() - _BEGAN_S > item.config.getoption("--for-seconds"):
         pytest.skip("there was no time left: make test runs it")
 
@@ -91,7 +91,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """The dearest files first, all others as they are; one process keeps the order that it was given."""
+    """Schedule the slowest files first. A single process keeps the given order."""
     if not hasattr(config, "workerinput"):
         return
     places = {_TESTS / name: place for place, name in enumerate(DEAREST)}
@@ -100,7 +100,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """One test, from its fixtures to their end. Its timeout does not count the waiting."""
+    """Run one test with its fixtures. Time spent waiting does not count toward its timeout."""
     with _alone() if item.get_closest_marker("alone") else _beside_others():
         return (yield)
 

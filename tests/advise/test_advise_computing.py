@@ -12,7 +12,7 @@ from trainingkit.sync.gradients.step_ddp import wrap_in_ddp
 
 
 def computing(context: Context) -> CombinedStepTimings:
-    """Of one step: the first rank has its first bucket after 2 of 8 s, the second after 4 s."""
+    """Return one step's timings. Of 8 s, the first bucket is ready after 2 s on rank 0 and after 4 s on rank 1."""
     model = nn.Linear(2, 2)
     work = Workload(
         model, torch.optim.SGD(model.parameters()), [], lambda module, group: wrap_in_ddp(module, group, bucket_mb=1.0)
@@ -22,7 +22,7 @@ def computing(context: Context) -> CombinedStepTimings:
     return StepTimer(work, context.group).combine_over_ranks([timed])
 
 
-def test_a_bucket_is_ready_when_the_last_rank_has_it(pool: Pool) -> None:
+def test_bucket_ready_time_is_that_of_the_slowest_rank(pool: Pool) -> None:
     found = pool.run(computing, 2)
     assert found[0] == found[1]
     assert (found[0].compute_s, found[0].hide_s, found[0].rest_s) == pytest.approx((8.0, 4.0, 1.5))

@@ -56,7 +56,7 @@ def test_plain_ddp_has_no_codec_time_and_sends_ring_all_reduce_bytes():
     assert bench.loads([SHAPE])[0].sent_bytes == 2 * 3 / 4 * 4 * sum(SIZES.values())
 
 
-def test_a_sample_of_buckets_is_spread_and_large_enough():
+def test_sampled_buckets_are_evenly_spaced_and_cover_the_requested_size():
     assert sample_buckets([10] * 20, wanted=1000) == list(range(20))
     picked = sample_buckets([10] * 20, wanted=40)
     assert picked == [2, 7, 12, 17]

@@ -98,7 +98,7 @@ def test_trainer_starts_the_requested_workers(program, tmp_path):
     assert [len(each) for each in losses_by_rank(tmp_path / "runs/a")] == [3, 3]
 
 
-def test_trainer_with_callbacks_explains_its_one_worker_and_saves_on_hangup(program, tmp_path):
+def test_trainer_with_callbacks_reports_that_it_uses_one_worker_and_saves_on_sighup(program, tmp_path):
     code = """
         import signal
 

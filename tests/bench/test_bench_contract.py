@@ -103,7 +103,7 @@ def test_importing_the_benchmarks_loads_nothing_heavy() -> None:
 
 
 @pytest.mark.parametrize(("words", "unwanted"), [([], "trainingkit.bench"), (["bench"], "trainingkit.bench.suite.")])
-def test_help_does_not_import_what_it_only_lists(words: list[str], unwanted: str) -> None:
+def test_help_lists_benchmarks_without_importing_them(words: list[str], unwanted: str) -> None:
     code = "import sys, trainingkit.cli\ntry:\n trainingkit.cli.main()\nfinally:\n print(*sys.modules, file=sys.stderr)"
     ended = subprocess.run([sys.executable, "-c", code, *words, "--help"], check=True, capture_output=True, text=True)
     assert [module for module in ended.stderr.split() if module.startswith(unwanted)] == []

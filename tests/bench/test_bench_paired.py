@@ -135,7 +135,7 @@ PLANTED = 1.05
 
 
 def noisy_turn(seed: int) -> Callable[[str], float]:
-    """What a shared machine does to turns: jitter of 2 % each, and a speed that wanders by 1 % from turn to turn."""
+    """Simulate the timing noise of a shared machine: 2% jitter, and a speed that drifts by 1% per trial."""
     draw = random.Random(seed)
     speed = 1.0
 

@@ -82,7 +82,7 @@ def saved_step(folder: Path, *, killed: bool = False) -> int:
 
 
 def losses(folder: Path, rank: int = 0) -> dict[int, float | None]:
-    """Loss by step, as the records tell; of a step that was run twice, the later attempt."""
+    """Return the recorded loss of each step. For a repeated step, the later attempt counts."""
     records, _ = read_records(RunFolder(folder).metrics(rank))
     return {record.step: record.loss for record in latest_steps(records)}
 

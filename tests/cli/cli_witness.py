@@ -52,9 +52,7 @@ def name_of(row: np.ndarray) -> int:
 
 
 def used(folder: Path, run: RunFolder) -> tuple[dict[int, list[list[int]]], list[StartRecord]]:
-    """Samples by step and rank, in the state that counts (of a step that was run twice, the later attempt); rank 0's
-    start records, one an attempt.
-    """
+    """Return the samples by step and rank, from each step's last attempt, and rank 0's start record per attempt."""
     found: dict[int, dict[int, dict[int, list[int]]]] = defaultdict(lambda: defaultdict(dict))
     begun: list[StartRecord] = []
     for path in sorted(run.metrics_folder.glob("rank-*.jsonl")):

@@ -19,7 +19,7 @@ TINY_ALONE = (TINY, "--workers", "1", "--set", "run.steps=4", "--set", "run.thre
 
 
 def explains(ended: Ended, code: int, *parts: str) -> None:
-    """The message came once, on stderr, in four parts and without a traceback."""
+    """Check that the error was printed once on stderr, with its four fields and no traceback."""
     assert ended.code == code, ended.stderr
     assert ended.stderr.startswith(("error: ", "[E", "[W")), "only c10d writes there before us"
     assert f"\n{ended.stderr}".count("\nerror: ") == 1, ended.stderr
@@ -190,7 +190,7 @@ def test_missing_run_folder_suggests_nearby_runs(command: Command, tmp_path: Pat
 
 
 def test_extends_accepts_bundled_recipes(command: Command, tmp_path: Path) -> None:
-    """As `train` does; a file comes first, and what is neither is refused with their names."""
+    """A file of the same name takes precedence over a bundled recipe."""
     path = tmp_path / "mine.toml"
     path.write_text('extends = "default"\nname = "mine"\nworkers = 1\n')
     assert load_recipe(str(path)).model_dump() == {

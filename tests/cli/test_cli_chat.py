@@ -115,7 +115,7 @@ def test_bad_input_is_refused(command, folder, words, message):
 
 
 @pytest.mark.parametrize("words", [("chat", "Hi", *GREEDY), ("export", "out"), ("eval", "--samples", 1)])
-def test_a_host_that_left_is_warned_and_a_terminal_is_told_what_loads(command, folder, tmp_path, monkeypatch, words):
+def test_chat_warns_on_a_host_that_left_and_shows_loading_progress(command, folder, tmp_path, monkeypatch, words):
     run = RunFolder(shutil.copytree(folder / "run", tmp_path / "run"))
     HostRecord(hosts=2, invited=True).write(run)
     Outcome(0, "preempted", 75, 1).write(run)
@@ -126,7 +126,7 @@ def test_a_host_that_left_is_warned_and_a_terminal_is_told_what_loads(command, f
     assert loading == "Loading PyTorch and the model."
 
 
-def test_a_host_that_finished_is_not_warned(tmp_path, capsys):
+def test_chat_does_not_warn_on_a_host_that_finished(tmp_path, capsys):
     run = RunFolder(tmp_path)
     run.create()
     HostRecord(hosts=2, invited=True).write(run)
@@ -136,7 +136,7 @@ def test_a_host_that_finished_is_not_warned(tmp_path, capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_a_run_that_waits_for_hosts_is_not_called_a_wrong_folder(command, tmp_path):
+def test_chat_distinguishes_a_waiting_run_from_a_wrong_folder(command, tmp_path):
     run = RunFolder(tmp_path / "run")
     run.create()
     HostRecord(launch_id="first").write(run)

@@ -158,7 +158,7 @@ def test_a_classifier_gets_its_class_and_labels(command, tmp_path):
 
 
 @pytest.mark.parametrize("places", [["tokenizer_config.json"], ["chat_template.jinja", "chat_template.json"]])
-def test_a_tokenizer_is_patched_where_the_base_has_each_setting(tmp_path, places):
+def test_export_updates_each_tokenizer_setting_in_its_original_file(tmp_path, places):
     base, out = published_model(tmp_path / "base"), tmp_path / "out"
     if len(places) > 1:
         edit_json(base / "tokenizer_config.json", "chat_template")
@@ -214,7 +214,7 @@ def test_a_full_run_is_exported_without_the_weights_of_its_base(command, tmp_pat
     assert "not available" in printed and {name: each.dtype for name, each in tensors_in("out").items()} == dtypes
 
 
-def test_a_new_model_has_both_spellings_and_continues_text(command, tmp_path):
+def test_new_model_exports_old_and_new_config_keys_and_generates_text(command, tmp_path):
     (tmp_path / "text.txt").write_text("abcd " * 400)
     (tmp_path / "job.toml").write_text(
         'workers = 1\nrun = { steps = 1, tune = false, threads = 1, folder = "run" }\n'
@@ -427,7 +427,7 @@ def test_new_tokens_templates_and_quantized_bases_reach_the_export(command, tmp_
         ([], 1.03, True),
     ],
 )
-def test_rounding_is_judged_against_what_training_gained(tmp_path, losses, rounded, is_notable):
+def test_rounding_warning_depends_on_the_loss_improvement(tmp_path, losses, rounded, is_notable):
     run = RunFolder(tmp_path)
     run.create()
     common = {"kind": "eval", "attempt": 1, "time_s": 0.0, "samples": 4, "seconds": 1.0}

@@ -26,7 +26,7 @@ from trainingkit.config.recipe import load_recipe
 
 
 def commands(app: App, words: list[str]) -> list[list[str]]:
-    """The words of a command and of all below it, as the command line itself has them."""
+    """List the words that invoke a command and each of its subcommands."""
     found = [words]
     for name in app:
         if not name.startswith("-"):
@@ -102,7 +102,7 @@ def test_help_does_little_work_and_imports_nothing_heavy(words: list[str]) -> No
 @pytest.mark.alone
 @pytest.mark.parametrize("words", COMMANDS, ids=names)
 def test_help_is_quick_and_imports_nothing_heavy(words: list[str]) -> None:
-    """Best of three; where other programs keep the cores busy, the processor time that it took is what counts."""
+    """Takes the best of three runs. On a busy machine, CPU time counts instead of wall time."""
     tries = []
     for _ in range(3):
         seconds, heavy = ask_for_help(words)

@@ -179,7 +179,7 @@ def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, ov
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["hub", "first host behind a relay"])
-def test_the_survivor_of_a_silent_first_host_saves_and_meets_it_when_it_resumes(hosts, lost):
+def test_survivor_of_a_silent_first_host_saves_and_reconnects_when_it_resumes(hosts, lost):
     words = ("train", "job.toml", *settings(*ENDLESS, "snapshot.every=100000", "membership.grace_s=8"), "--hosts", "2")
     if lost == "hub":
         hosts.start(0, *words, "--invite", *LOCAL)
@@ -219,7 +219,7 @@ def test_a_survivor_that_reconnects_after_the_hub_has_resumed_alone_joins_it(hos
 
 
 @pytest.mark.slow
-def test_a_first_host_that_returns_to_its_relay_joins_the_launch_that_has_replaced_its_own(hosts):
+def test_first_host_returning_to_its_relay_joins_the_newer_launch(hosts):
     hosts.start(5, "relay", *LOCAL)
     text, overrides = hosts.expect(5, JOIN_LINE)[1], settings(*ENDLESS, "snapshot.every=2", "membership.start_s=5")
     hosts.start(0, "train", "job.toml", *overrides, "--hosts", "1:2", "--invite", text)
@@ -273,7 +273,7 @@ def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
-def test_a_run_that_cannot_be_elastic_meets_again_when_its_relay_returns(hosts, tmp_path, number):
+def test_non_elastic_run_reconnects_when_its_relay_returns(hosts, tmp_path, number):
     file = str(tmp_path / "team.invite")
     relay = ("relay", "--listen", f"127.0.0.1:{reserve_port()}", "--invite-file", file)
     hosts.start(5, *relay)

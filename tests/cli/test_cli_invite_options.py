@@ -98,7 +98,7 @@ def test_the_variable_is_named_in_errors_and_removed_from_the_environment(comman
     assert INVITATION_VARIABLE not in os.environ
 
 
-def test_a_paste_with_a_space_is_joined_and_other_urls_are_left_alone():
+def test_invitation_split_by_a_space_is_repaired_and_other_urls_are_unchanged():
     for at in range(len("tk1://"), len(TEXT)):
         with hide_invitation(["join", TEXT[:at], TEXT[at:], "--folder", "run"]) as words:
             assert words == ["join", "INVITE", "--folder", "run"] and parse_join_target(None).invitation == INVITATION
@@ -120,9 +120,7 @@ def test_only_a_new_invitation_without_a_file_is_printed(tmp_path):
 @pytest.mark.parametrize(
     ("options", "count"), [("--hosts 2", 1), ("", 0), ("--hosts 2 --resume", 0), ("--hosts 2 --dry-run", 0)]
 )
-def test_only_a_new_run_that_waits_for_hosts_invites_before_loading_and_an_error_frees_its_port(
-    command, options, count
-):
+def test_early_invitation_needs_a_new_run_with_hosts_and_an_error_frees_its_port(command, options, count):
     ended = command("train", "missing.toml", "--invite", "--listen", "127.0.0.1:0", *options.split())
     printed = re.findall(r"trainingkit join (tk\S+)", ended.stdout)
     assert ended.code == 2 and len(printed) == count

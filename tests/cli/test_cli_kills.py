@@ -17,7 +17,7 @@ STEPS = 14
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[int, float | None]]:
-    """Losses of each rank by step, of a run that nothing happened to."""
+    """Return the losses of an uninterrupted run, by rank and step."""
     folder = tmp_path_factory.mktemp("undisturbed")
     finished = run_cli(["train", str(recipe(folder, steps=STEPS))], cwd=folder)
     assert finished.code == 0, finished.stdout + finished.stderr
@@ -25,7 +25,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[int,
 
 
 def resume(folder: Path) -> str:
-    """Continue to the end; what was printed."""
+    """Resume the run to its end, and return the output."""
     finished = run_cli(["resume", "run"], cwd=folder)
     assert finished.code == 0, finished.stdout + finished.stderr
     assert nobody_left(finished.marker)

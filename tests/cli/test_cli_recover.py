@@ -67,7 +67,7 @@ def test_rollback_moves_newer_state_aside_and_records_the_request(command: Comma
 def test_interrupted_rollback_keeps_the_skip_list(
     command: Command, run: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is to be left out is there before anything moves, and what was asked for earlier still is."""
+    """The skip list is written before any file moves, and includes the earlier ranges."""
     write_skips(run, [(30, 31)])
 
     def killed(*_: object) -> None:

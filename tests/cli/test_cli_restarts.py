@@ -43,7 +43,7 @@ def test_killed_worker_is_restarted(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_shrinking_and_growing_the_world_size_uses_each_sample_once(tmp_path: Path) -> None:
-    """Two deaths in one command, then a resume with all of them: no sample twice, none missed."""
+    """Two workers are killed in one launch, and the run then resumes with all workers."""
     path = witness_recipe(tmp_path, workers=4, steps=14, codec="all|int4(block=64)")
     faults = [Fault(3, 5, "kill"), Fault(2, 6, "kill")]
     words = ["train", str(path), "--workers", "2:4", "--set", "membership.on_failure=restart"]
@@ -68,7 +68,7 @@ def test_worker_exception_does_not_trigger_a_restart(tmp_path: Path) -> None:
 
 
 def outcomes(*statuses: str) -> dict[int, Outcome]:
-    """By rank; "" leaves none, "peer" failed because of another rank."""
+    """Write one outcome per rank. "" writes none, and "peer" is a failure caused by another rank."""
     return {
         rank: Outcome(rank, "failed" if status in ("peer", "own") else status, 1, 7, secondary=status == "peer")
         for rank, status in enumerate(statuses)

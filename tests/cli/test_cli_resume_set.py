@@ -80,7 +80,7 @@ def test_settings_that_the_snapshot_depends_on_cannot_change(command: Command, r
 
 
 def test_changes_are_recorded_at_the_resumed_step(command: Command, run: RunFolder) -> None:
-    """The newest one is damaged, and one newer still was never finished."""
+    """The newest complete snapshot is damaged, and a later one is unfinished."""
     tensors = next((run.snapshots / "step-00000004").glob("*.safetensors"))
     tensors.write_bytes(tensors.read_bytes()[:-1])
     (run.snapshots / ".step-00000009.partial").mkdir()

@@ -56,7 +56,7 @@ def hosts(recipe: Path, count: int) -> Iterator[list[subprocess.Popen[bytes]]]:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_surviving_torchrun_host_continues(tmp_path: Path) -> None:
-    """Without any setting of torchrun's store; the same folder, the same order of samples."""
+    """torchrun's store has its default settings. The run keeps its folder and sample order."""
     path = witness_recipe(tmp_path, workers=2, steps=60, codec="all|int4(block=64)")
     path.write_text(path.read_text().replace("args = { folder", "args = { pause_s = 0.1, folder"))
     run = RunFolder(tmp_path / "run")

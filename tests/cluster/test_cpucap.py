@@ -18,7 +18,7 @@ SPINS = "while True: pass"
 
 
 def used_share(spinning: subprocess.Popen[bytes], seconds: float) -> float:
-    """Processor time by time on the clock, while the process is watched."""
+    """Measure the process's CPU time as a fraction of wall time."""
     begin_s, before = time.perf_counter(), psutil.Process(spinning.pid).cpu_times()
     with pytest.raises(subprocess.TimeoutExpired):
         spinning.wait(seconds)
@@ -47,7 +47,7 @@ V2 = {"own": "0::/job/task", "job/cgroup.subtree_control": "cpu memory", "job/ta
 
 @pytest.mark.parametrize(("files", "parent"), [(V1, "cpu/job"), (V2, "job")])
 def test_parent_cgroup_is_found_under_v1_and_v2(tmp_path: Path, files: dict[str, str], parent: str) -> None:
-    """A folder without the kernel behind it has none of a group's files: making it is all that can succeed."""
+    """The fake cgroup folder has no control files, so the error shows which parent was chosen."""
     for name, text in files.items():
         path = tmp_path / ("7/cgroup" if name == "own" else name)
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -34,7 +34,7 @@ torch.cuda.is_available = lambda: True
 
 @contextlib.contextmanager
 def machine(cards: str, *, usable: bool = True, computes: bool = True) -> Iterator[None]:
-    """What torch says where it sees `cards`, one letter for each."""
+    """Make PyTorch report one GPU per letter of `cards`."""
 
     def properties(index: int) -> SimpleNamespace:
         return SimpleNamespace(uuid=cards[index])
@@ -50,7 +50,7 @@ def machine(cards: str, *, usable: bool = True, computes: bool = True) -> Iterat
 
 
 def choose(context: Context, cards: list[str], wanted: str, launcher: str, broken: str) -> str:
-    """What a rank that sees its entry of `cards` computes on, or why it is refused."""
+    """Return the device that a rank chooses with its entry of `cards`, or the error message."""
     place = Place(context.rank, context.world_size, context.rank, context.world_size, launcher)
     found_ranks = find_ranks(place, join_s=20.0)
     own = cards[context.rank]
@@ -93,7 +93,9 @@ def choose_on_own_host(context: Context, cards: list[str], broken: str) -> str:
 
 
 @pytest.mark.parametrize(("cards", "broken"), [(["a", ""], "none"), (["a", "b"], "b")])
-def test_a_host_without_a_gpu_is_named_instead_of_moving_the_others(pool: Any, cards: list[str], broken: str) -> None:
+def test_host_without_a_gpu_is_reported_instead_of_moving_all_ranks_to_cpus(
+    pool: Any, cards: list[str], broken: str
+) -> None:
     for refusal in pool.run(choose_on_own_host, 2, cards, broken):
         assert refusal.startswith("Not every worker has a usable CUDA device. 'auto'; rank 1 of 2 on host1: ")
 
@@ -150,7 +152,7 @@ def test_all_gpus_are_used_unless_the_user_chose_otherwise(
         ("", "sync.codec=every(4)", 40, False),
     ],
 )
-def test_host_memory_is_judged_by_what_stays_on_the_host(
+def test_host_memory_check_counts_only_tensors_on_the_host(
     monkeypatch: pytest.MonkeyPatch, cards: str, setting: str, free_gb: int, fits: bool
 ) -> None:
     """Two workers train 1.1 billion parameters from scratch, so each first builds 4.4 GB on the host."""
@@ -180,7 +182,7 @@ def test_more_workers_than_gpus_are_refused_when_cuda_is_required() -> None:
 
 
 def test_unusable_gpu_falls_back_to_the_cpu_with_a_notice(tmp_path: Any) -> None:
-    """The real command: PyTorch sees a card, and computing on it fails."""
+    """Runs the real command with a GPU that PyTorch detects but cannot compute on."""
     (tmp_path / "sitecustomize.py").write_text(STAND_IN)
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])
     tiny = Path(__file__).parents[1] / "trainer" / "tiny.toml"

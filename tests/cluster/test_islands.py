@@ -25,7 +25,7 @@ SIZES = st.lists(st.integers(1, 5), min_size=1, max_size=4).filter(lambda sizes:
 
 
 def costs_of(sizes: list[int], near: float, far: float, noise: float, seed: int) -> tuple[list[list[float]], Islands]:
-    """Costs with noise of at most a factor, over ranks in a shuffled order; and the islands they were made from."""
+    """Return noisy link costs between shuffled ranks, and the true islands."""
     chance = random.Random(seed)
     ranks = list(range(sum(sizes)))
     chance.shuffle(ranks)
@@ -124,7 +124,7 @@ def probed(context: Context) -> tuple[str, str, list[list[float]], bool]:
     return str(found.islands), found.reason, table, measure_quickly(context.group, budget_s=-1.0) is None
 
 
-def test_ranks_agree_on_what_they_measure(pool: Pool) -> None:
+def test_ranks_agree_on_the_measured_islands(pool: Pool) -> None:
     ended = pool.run(probed, 4)
     assert all(one == ended[0] for one in ended)
     islands, reason, table, no_time = ended[0]

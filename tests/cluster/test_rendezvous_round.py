@@ -61,14 +61,14 @@ def test_missing_ranks_are_named() -> None:
 
 
 def test_stale_keys_of_a_dead_rank_are_ignored() -> None:
-    """Rank 2 of the round before is in the store; this round's never comes."""
+    """The store has rank 2's keys from the previous round, and the new rank 2 never arrives."""
     store = HashStore()
     assert len(set(map(str, round_of(store, 3)))) == 1
     assert round_without(store, 3, absent=2)[:2] == [[2], [2]]
 
 
 def test_a_rank_that_comes_late_is_waited_for() -> None:
-    """Rank 0 has called a roll with the dead one's token before the living one writes its own."""
+    """Rank 0 starts the round with the dead rank's token before its replacement writes a new one."""
     store = HashStore()
     round_of(store, 2)
     old = store.get("roll")

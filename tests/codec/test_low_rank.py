@@ -113,7 +113,7 @@ def test_a_damaged_form_or_index_is_refused(byte):
         codec.decode(message, decoded.flatten())
 
 
-def test_a_thin_matrix_is_sent_in_the_quantizer():
+def test_thin_matrix_is_quantized_without_factorization():
     codec = Codec(SPEC)
     assert matrix_codec(codec, (8, 4096)) is codec
     assert codec.message_bytes(8 * 4096) == Codec("all|int4").message_bytes(8 * 4096)
@@ -216,7 +216,7 @@ def test_cholesky_qr_keeps_as_much_as_householder_qr(monkeypatch, kind, scale):
     assert cholesky < 1.1 * error() + 3e-3  # Quantizing the factors adds about 0.1.
 
 
-def test_a_large_matrix_adds_its_residual_and_keeps_zeros():
+def test_large_matrix_encoding_includes_the_residual_and_preserves_zero_rows():
     matrix, residual = with_spectrum(403, 150, 0.5), with_spectrum(403, 150, 0.5)
     for each in (matrix, residual):
         each[:5], each[:, 7] = 0, 0
@@ -229,7 +229,7 @@ def test_a_large_matrix_adds_its_residual_and_keeps_zeros():
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), 1e37])
-def test_a_large_matrix_reports_values_that_it_cannot_encode(value):
+def test_large_matrix_encoding_flags_unrepresentable_values(value):
     matrix = torch.randn(403, 150)
     matrix[401, 77] = value
     _, finite, _, decoded, _ = round_trip(matrix, torch.zeros(403 * 150))

@@ -38,7 +38,7 @@ def test_independent_reader_decodes_the_test_vectors(vector):
 
 
 def rare(codec: str, kernel: str) -> bool:
-    """Whether Numba would compile it for this test alone. The contract says that all kernels give the same bits."""
+    """Return whether only this test would make Numba compile the codec. All kernels are bitwise equal."""
     return kernel == "numba" and codec.endswith(("|bits", "|bitmap"))
 
 

@@ -7,7 +7,7 @@ import struct
 
 
 def decode(codec: str, message: bytes, n: int) -> list[float]:
-    """The values that a message of `n` values says, as Python floats (each an exact fp32 number)."""
+    """Decode a message of `n` values into Python floats, each exactly representable in fp32."""
     selection, quantizer, *packing = codec.split("|")
     name, settings = _part(quantizer)
     if not selection.startswith("topk"):

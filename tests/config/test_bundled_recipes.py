@@ -49,7 +49,7 @@ def test_datacentre_recipe_limits_compression_and_lan_recipe_does_not():
 
 
 def test_attach_settings_can_extend_a_bundled_recipe(tmp_path):
-    """It takes what `attach` has settings for, too; a table that its own file names and a loop has not is refused."""
+    """Tables that `attach` does not support are ignored in the bundled recipe, but refused in the user's file."""
     config = tmp_path / "kit.toml"
     config.write_text('extends = "wan-10mbit"\n[run]\nsteps = 16\n')
     found, recipe = load_kit_config(config), load_recipe("wan-10mbit")

@@ -16,7 +16,7 @@ EDGES = [0, 1, SECTOR_BYTES - 1, SECTOR_BYTES, SECTOR_BYTES + 1, BLOCK_BYTES - 1
 
 @pytest.fixture(params=["disk", "memory"])
 def folder(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """On a disk, and on a file system in memory, which may take no direct access."""
+    """Provide a folder on disk or in memory, where direct I/O may be unsupported."""
     if request.param == "disk":
         return tmp_path
     made = Path("/dev/shm") / f"trainingkit-test-{os.getpid()}-{tmp_path.name}"

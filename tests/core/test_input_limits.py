@@ -36,7 +36,9 @@ def load(folder: Path, text: str) -> Run:
         ("extends = '", "k", 100_000, "'", "characters omitted"),
     ],
 )
-def test_oversize_input(tmp_path: Path, start: str, repeated: str, count: int, end: str, cause: str) -> None:
+def test_oversized_input_is_refused_with_a_short_message(
+    tmp_path: Path, start: str, repeated: str, count: int, end: str, cause: str
+) -> None:
     with pytest.raises(ConfigError, match=cause) as caught:
         load(tmp_path, start + repeated * count + end)
     assert len(str(caught.value)) < 2500

@@ -68,7 +68,7 @@ def test_set_option_is_suggested_only_on_the_command_line() -> None:
 
 
 def test_python_api_errors_mention_no_cli_options(tmp_path) -> None:
-    """What `attach` and `compress` refuse names arguments and settings, never options of the command line."""
+    """Errors from `attach` and `compress` name arguments and settings instead."""
     half = tmp_path / "half.toml"
     half.write_text("[run\n")
     refused = [

@@ -120,7 +120,7 @@ OVERRIDES = [
 
 @pytest.mark.parametrize(("override", "setting", "value"), OVERRIDES, ids=[row[0] for row in OVERRIDES])
 def test_settings_accept_human_readable_values(tmp_path, override, setting, value):
-    """The same as an option and, in quotes, in a file."""
+    """The same spellings work as command-line options and as quoted strings in a file."""
     found = setting(load_recipe("default", [override]))
     assert (found, type(found)) == (value, type(value))
     keys, text = override.split("=", 1)

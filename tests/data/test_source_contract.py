@@ -56,7 +56,7 @@ def test_train_and_validation_splits_are_disjoint(corpus: Corpus) -> None:
 
 
 def test_reopened_source_gives_the_same_samples_across_threads(table: dict, corpus: Corpus) -> None:
-    """The recipe in the run folder opens the same data, whose samples may be read from several threads at once."""
+    """The recipe in the run folder reopens the same data, and several threads may read it at once."""
     saved = choose(SOURCES, table, field="data").model_dump(mode="json")
     again = choose(SOURCES, tomllib.loads(toml.dump({"kind": table["kind"], **saved})), field="data").open()
     assert again.info == corpus.info and len(corpus.info.sha256) == 64

@@ -31,7 +31,7 @@ SHAPES: dict[int, list[list[list[int]]]] = {
 
 
 def built(ranks: int) -> list[tuple[str, Islands]]:
-    """Every exchange over every shape of islands that fits it; a new entry of the registry is among them."""
+    """List every registered exchange with each island layout that it supports."""
     shapes = [Islands.from_groups(shape) for shape in SHAPES[ranks]]
     return [(name, shape) for name in EXCHANGES.names() for shape in shapes if EXCHANGES.get(name).fits(shape)]
 
@@ -45,7 +45,7 @@ def named(built_as: tuple[str, Islands]) -> str:
 
 
 def real_communicators(context: Context, exchange: str, islands: Islands) -> list[Communicator]:
-    """The communicators as the exchange says; collective."""
+    """Create the communicators that the exchange requires. All ranks must call this."""
     communicators = []
     for grouping in EXCHANGES.get(exchange).groups(islands):
         made = [dist.new_group(list(ranks), backend="gloo") for ranks in grouping]

@@ -38,7 +38,7 @@ def test_every_registered_exchange_is_tested() -> None:
 
 @every_exchange
 def test_gradients_are_conserved_and_message_sizes_are_constant(built_as: Built) -> None:
-    """Decoded plus owed is the mean of what was given: to the last bit, where 1/N is a power of two."""
+    """The decoded mean plus the residuals equals the input mean, bitwise if N is a power of two."""
     job, count = AllRanks(built_as), built_as[1].ranks
     given, got = torch.zeros(ELEMENTS, dtype=torch.float64), torch.zeros(ELEMENTS, dtype=torch.float64)
     for step, spec in enumerate(SPECS):

@@ -65,7 +65,7 @@ def test_rank_keeps_residuals_only_for_its_shard() -> None:
 
 
 def with_debts(islands: Islands, seed: int) -> AllRanks:
-    """As after a flat exchange's state was loaded: every rank owes of all elements."""
+    """Give every rank residuals for all elements, as after loading the state of a flat exchange."""
     job = AllRanks(("hierarchical", islands))
     for rank, one in enumerate(job.ranks):
         one.residuals.own[:ELEMENTS] = eighths(seed, rank)

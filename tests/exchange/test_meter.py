@@ -30,7 +30,7 @@ def test_each_transfer_is_counted_once_in_its_step(pool: Pool) -> None:
 
 
 class Untold:
-    """A collective that is over, and whose end nobody has told of yet."""
+    """A finished collective whose completion has not been reported yet."""
 
     def __init__(self) -> None:
         self.future: torch.futures.Future[None] = torch.futures.Future()

@@ -54,7 +54,7 @@ def test_each_stage_runs_on_its_own_thread_in_the_order_of_the_rounds(counts: li
 
 
 def test_rounds_overlap(queue: OrderedQueue) -> None:
-    """Stage 1 of the first round waits for stage 0 of the third: in one thread that would never end."""
+    """Stage 1 of the first round waits for stage 0 of the third, which would deadlock in a single thread."""
     third = threading.Event()
     ended = threading.Event()
     waited: list[bool] = []

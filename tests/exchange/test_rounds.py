@@ -26,7 +26,7 @@ STEPS = 3
 
 @dataclass(frozen=True)
 class Case:
-    """Elements that are squeezed and exempt, what carries the squeezed ones in each step, and weights of ranks."""
+    """The compressed and exempt elements, the codec of each step, and the ranks' weights."""
 
     exchange: str
     squeezed: int
@@ -103,7 +103,7 @@ def _one_case(context: Context, case: Case, communicators: Sequence[Communicator
 
 
 def _check_bytes(case: Case, ranks: int, sent: int) -> None:
-    """Fixed beforehand, whatever the values: 2 (N-1) messages of a shard, or N-1 of the whole."""
+    """Check the fixed message sizes: 2 (N-1) messages of a shard, or N-1 of the whole tensor."""
     sizes = {Codec(spec).message_bytes(GRANULE) for spec in case.specs}
     per_rank = 2 if case.exchange == "sharded" else 1
     assert sent % (per_rank * (ranks - 1)) == 0

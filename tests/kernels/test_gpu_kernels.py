@@ -74,7 +74,7 @@ def test_codecs_match_the_cpu_without_synchronizing(spec):
     assert_matches_the_cpu(spec)
 
 
-def test_flags_are_set_and_never_cleared():
+def test_non_finite_flags_are_set_and_never_cleared():
     codec, x = Codec("topk(0.1, chunk=100)|int4|bits"), randn(100).cuda()
     message = x.new_empty(codec.message_bytes(100), dtype=torch.uint8)
     not_finite, damaged = new_flag("cuda"), new_flag("cuda")

@@ -24,7 +24,7 @@ def test_a_second_process_compiles_nothing():
     assert done.stdout.strip() == "[0, 0]"
 
 
-def test_drivers_of_two_formats_do_not_share_a_name():
+def test_kernel_specializations_have_distinct_cache_names():
     def template(x):
         return CONSTANT  # noqa: F821
 

@@ -88,7 +88,7 @@ def test_every_kernel_in_the_source_is_compiled(compiled):
     assert covered == set(launched_kernels())
 
 
-def test_a_block_is_read_once(compiled):
+def test_encoder_loads_each_value_from_global_memory_once(compiled):
     encoder, _ = compiled("sm_90", "all|int4")
     values_per_thread = 2048 // encoder.threads
     assert len(re.findall(r"ld\.global", encoder.assembly)) <= 2 * values_per_thread

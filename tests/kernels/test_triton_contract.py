@@ -64,7 +64,7 @@ def few(spec: str, n: int) -> int:
 
 
 def same(triton, plan: RowPlan, *arguments) -> worker.Outcome:
-    """Both outcomes, compared field by field; the reference's is given back."""
+    """Compare both outcomes field by field, and return the reference's."""
     found = triton.submit(worker.round_trip, "triton", plan, *arguments).result()
     expected = worker.round_trip("torch", plan, *arguments)
     wrong = [name for name, one, other in zip(expected._fields, found, expected, strict=True) if one != other]

@@ -18,7 +18,7 @@ from trainingkit.kernels import KERNELS, RowPlan, pick
 
 
 class Outcome(NamedTuple):
-    """All that a kernel says about one encode and two decodes, as bytes."""
+    """A kernel's outputs for one encode and two decodes, as bytes."""
 
     finite: bool
     sound: bool
@@ -35,7 +35,7 @@ def start(**environment: str) -> ProcessPoolExecutor:
 
 
 def interpreting() -> dict[str, str]:
-    """What makes Triton interpret, where there is no device to run on."""
+    """Return the environment that enables Triton's interpreter on a machine without a GPU."""
     return {} if torch.cuda.is_available() else {"TRITON_INTERPRET": "1"}
 
 
@@ -91,7 +91,7 @@ def by_codec(kernel: str, spec: str, x: np.ndarray) -> tuple[bytes, bytes]:
 
 
 def supports(plan: RowPlan) -> bool:
-    """What the Triton kernel says about a plan."""
+    """Return whether the Triton kernel supports a plan."""
     return KERNELS.get("triton").supports(plan)
 
 

@@ -75,7 +75,7 @@ def test_other_settings_or_contents_start_a_new_run_and_name_the_difference(chan
 
 
 @pytest.mark.parametrize(("change", "continues"), [("run.log_every=7", True), ("optimizer.lr=0.5", False)])
-def test_a_resume_that_changes_the_result_ends_the_match(change, continues):
+def test_run_resumed_with_other_training_settings_no_longer_matches_its_command(change, continues):
     run = unfinished("job", origin=origin())
     report_changes(run, resumed_recipe(run, [change])[1], record=False)
     assert (started_run(origin(), None) == run) == continues
@@ -102,7 +102,7 @@ def test_join_continues_its_newest_folder_of_the_run_unless_new_is_given():
         joining_folder(offer, InviteOptions(INVITATION, new=True), run.root)
 
 
-def test_a_joined_host_is_told_to_join_again_instead_of_becoming_a_hub():
+def test_resume_command_of_a_joined_host_is_join():
     first, joined = unfinished("first", listen=":29400", origin=origin()), unfinished("joined")
     assert resume_command(first) == "trainingkit resume runs/first --invite"
     _, command, invitation, _, folder = shlex.split(resume_command(joined))

@@ -69,7 +69,7 @@ def launch_three_times(folder: Path, *options: str, **env: str) -> list[dict[str
 
 
 @pytest.mark.parametrize("ending", ["launcher exits", "launcher dies"])
-def test_every_launch_forks_its_workers_and_nothing_is_left(tmp_path: Path, ending: str) -> None:
+def test_every_launch_forks_its_workers_and_leaves_no_process(tmp_path: Path, ending: str) -> None:
     assert {(each["forked"], each["threads"]) for each in launch_three_times(tmp_path, ending)} == {(True, 3)}
 
 

@@ -136,7 +136,7 @@ def test_ample_memory_skips_the_estimate(settings, machine, tmp_path, monkeypatc
     assert "stays resident" in str(check_launch(tmp_path, settings).overview)
 
 
-def test_the_automatic_layout_cuts_a_model_that_seems_too_large_instead_of_sharding_it_over_a_slow_link(settings):
+def test_auto_layout_prefers_a_pipeline_to_sharding_over_a_slow_link(settings):
     gpus = [auto_parallel.RankGpu(host, "NVIDIA GeForce RTX 4090", 24 << 30) for host in "ab"]
     cluster = auto_parallel.describe_cluster(gpus, [PairLink(0, 1, 0.02, 100e6)])
     chosen, _ = auto_parallel._plan_layout(load_recipe("finetune", [*settings, "lora.rank=0"]), cluster, 24 << 30, 2)

@@ -83,7 +83,7 @@ def test_a_pipeline_replaces_streaming_only_if_it_fits_and_the_model_can_be_cut(
     assert names(80 * 10**9)[0] == "replicas"
 
 
-def test_a_model_that_fits_is_not_measured(tmp_path, monkeypatch):
+def test_layout_measurements_are_skipped_if_the_model_fits(tmp_path, monkeypatch):
     monkeypatch.delattr(layout, "_measure_host")
     recipe = load_recipe("finetune", small_finetune(tmp_path)[3::2])
     choice, _ = layout.check_with_layout(recipe, RunFolder(tmp_path / "run"), resuming=False, hosts=2)
@@ -101,7 +101,7 @@ def test_unequal_invited_gpus_pool_their_memory(tmp_path, hosts):
 
 @pytest.mark.gpu(1, simulated=True)
 @pytest.mark.slow
-def test_an_open_run_names_enough_hosts_and_a_resume_keeps_their_cuts(tmp_path, hosts):
+def test_open_run_suggests_a_host_count_and_resume_keeps_the_stage_partition(tmp_path, hosts):
     train = small_finetune(tmp_path, FULL)
     ended = hosts.start(0, *train, "--invite", "--listen", "127.0.0.1:0", env=gpu(28)).wait(120)
     count = int(re.search(r"with --hosts (\d+) --invite", ended.stderr)[1])
@@ -114,7 +114,7 @@ def test_an_open_run_names_enough_hosts_and_a_resume_keeps_their_cuts(tmp_path, 
 
 @pytest.mark.gpu(1, simulated=True)
 @pytest.mark.slow
-def test_a_budget_that_is_too_small_names_enough_hosts(tmp_path, hosts):
+def test_insufficient_budget_suggests_a_host_count(tmp_path, hosts):
     train = small_finetune(tmp_path, FULL, "memory.budget=26MB")
     ended = hosts.start(0, *train, "--dry-run", env=gpu(500)).wait(120)
     count = int(re.search(r"with --hosts (\d+) --invite", ended.stdout + ended.stderr)[1])
@@ -124,7 +124,7 @@ def test_a_budget_that_is_too_small_names_enough_hosts(tmp_path, hosts):
 
 @pytest.mark.gpu(1, simulated=True)
 @pytest.mark.slow
-def test_hosts_that_cannot_pool_enough_stream_as_elastic_replicas(tmp_path, hosts):
+def test_insufficient_pooled_memory_falls_back_to_streaming_replicas(tmp_path, hosts):
     train_invited(hosts, [*small_finetune(tmp_path, "lora.rank=1", lengths=[16] * 8), "--hosts", "2"], 2.6, 2.6)
     hosts.expect(1, "(?s)Layout: streaming replicas.*are streamed from")
 

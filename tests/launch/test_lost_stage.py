@@ -91,7 +91,7 @@ def test_a_new_machine_replaces_a_killed_lora_stage_and_any_host_exports(hosts, 
 
 
 @pytest.mark.slow
-def test_all_weights_need_the_lost_disk_and_unsuitable_machines_do_not_end_the_run(hosts, tmp_path, monkeypatch):
+def test_replacing_a_full_finetune_stage_requires_its_folder_and_matching_settings(hosts, tmp_path, monkeypatch):
     hosts.begin(FULL)
     psutil.Process(hosts.commands[1].process.pid).kill()  # only the launcher
     hosts.expect(0, WAITING)

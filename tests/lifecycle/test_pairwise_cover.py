@@ -27,7 +27,7 @@ def pairs_in(cases) -> set[tuple[str, str]]:
     return {pair for case in cases for pair in itertools.combinations(case, 2)}
 
 
-def test_no_accepted_case_has_a_pair_that_the_cover_lacks() -> None:
+def test_cover_contains_every_accepted_pair() -> None:
     rng, covered = random.Random(0), pairs_in(cover())
     contexts = [DEFAULT.using(*values) for values in itertools.product(*list(DIMENSIONS.values())[:3])]
     contexts += [Case(*(rng.choice(list(values)) for values in DIMENSIONS.values())) for _ in range(200)]

@@ -138,7 +138,7 @@ def test_a_run_pins_an_adapter_from_the_hub_and_trains_it_further(tmp_path, base
     assert first_adam_step == pytest.approx(0.001, rel=0.01)
 
 
-def test_a_classifiers_adapter_brings_its_head(tmp_path):
+def test_classifier_adapter_restores_its_head(tmp_path):
     base = tiny_encoder(tmp_path / "base")
     task = {"classes": 3, "objective": "text_classification", "model_class": "AutoModelForSequenceClassification"}
     first = initial_model(tmp_path, base, "run.seed=1", **task)
@@ -191,7 +191,7 @@ def test_a_base_model_learns_to_end_its_turn(tmp_path, tied):
     assert_same_logits(model, after, peft.AutoPeftModelForCausalLM.from_pretrained(adapter), ids=ids)
 
 
-def test_the_head_stays_plain_for_a_trained_token_and_for_older_runs(tmp_path, base):
+def test_head_is_not_wrapped_if_the_end_token_is_trained_or_train_tokens_is_off(tmp_path, base):
     assert type(initial_model(tmp_path, base, end_of_turn_id=END).lm_head) is torch.nn.Linear
     untrained = untrained_end_of_turn(tmp_path / "base")
     older = initial_model(tmp_path, untrained, "lora.train_tokens=false", end_of_turn_id=END)

@@ -39,7 +39,7 @@ def section(table: dict[str, Any]) -> ModelSection:
 
 @pytest.fixture(scope="module")
 def info(section: ModelSection) -> DataInfo:
-    """The first data that the example takes. Others it refuses in words."""
+    """Return the first data description that the example accepts. It must refuse the others with an error."""
     for each in (TEXT, IMAGES):
         try:
             section.build(each)
@@ -72,7 +72,7 @@ def test_parameter_count_matches_the_built_model(section: ModelSection, info: Da
 
 
 def test_the_saved_recipe_builds_the_same_model(table: dict[str, Any], section: ModelSection, info: DataInfo) -> None:
-    """On all ranks from one seed; and a model for a snapshot's tensors has a place for each of them."""
+    """The same seed gives the same weights, and they load into a model that was built without weights."""
     saved = tomllib.loads(toml.dump({"kind": table["kind"], **section.model_dump(mode="json")}))
     states = []
     for each in (section, choose(MODELS, saved, field="model")):

@@ -118,7 +118,7 @@ def test_tiled_attention_matches_transformers(family, monkeypatch):
 
 @pytest.mark.parametrize("family", ["llama", "phi3"])
 def test_rotary_embeddings_are_fused_when_their_function_has_become_a_module(family, monkeypatch):
-    """That is what the package `kernels` does to it, which newer releases of transformers depend on."""
+    """The `kernels` package, which newer transformers releases depend on, turns the function into a module."""
     reference, batch = tiny_model(family), chat_batch()
     modeling = sys.modules[type(reference).__module__]
     func = undecorated_function(modeling.apply_rotary_pos_emb)
@@ -233,7 +233,7 @@ def test_a_recomputed_block_sees_the_same_samples():
     assert_same_step(model, reference, batch)
 
 
-def test_generation_and_unusual_batches_run_as_before():
+def test_packing_leaves_generation_and_unsupported_batches_unchanged():
     reference, batch = tiny_model("llama"), chat_batch()
     model = copy.deepcopy(reference)
     remover = speed_up(model, batch).remover

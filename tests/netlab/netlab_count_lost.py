@@ -13,7 +13,7 @@ SAY_TIMES = 50
 
 
 def count() -> int:
-    """Answer hellos, count different numbers, until the end is said."""
+    """Answer greetings, and count distinct numbers until the end marker arrives."""
     seen = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
         own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)
@@ -70,7 +70,7 @@ def take() -> int:
 
 
 def give(address: str, n: int) -> int:
-    """Send so many bytes; how many segments this host has sent once more until all had arrived."""
+    """Send the bytes, and count the segments that this host retransmits until all have arrived."""
     before = sent_again()
     with socket.create_connection((address, PORT)) as connection:
         connection.sendall(bytes(n))

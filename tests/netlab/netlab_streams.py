@@ -36,7 +36,7 @@ def received_bps(lab: Lab, hosts: Sequence[int], n_bytes: int) -> float:
 
 
 def wait_for_bytes(lab: Lab, host: int, n_bytes: int) -> None:
-    """Until a host has received so much more."""
+    """Wait until a host has received this many more bytes."""
     begin_bytes, _ = _received(lab, [host])
     until(lambda: _received(lab, [host])[0] - begin_bytes >= n_bytes, deadline_s=DEADLINE_S, what=f"{n_bytes} bytes")
 

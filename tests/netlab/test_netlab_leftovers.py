@@ -36,7 +36,7 @@ def creator(how: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
 
 
 def everybody(token: str) -> Seen | None:
-    """What is there of a lab, once all of it is there: the creator, holders, programs and, without netem, relays."""
+    """Wait for all of a lab's processes: the creator, holders, programs and, without netem, relays."""
     seen = look(token)
     complete = len(seen.pids) >= 1 + HOLDERS + HOSTS * PROGRAMS and len(seen.namespaces) >= HOSTS + PARENT
     return seen if complete else None
@@ -85,7 +85,7 @@ def test_nothing_remains_after_sigkill_at_twenty_random_moments():
 
 @pytest.mark.parametrize("how", ["wait", "fork"])
 def test_nothing_remains_after_sigkill_of_a_lab_that_runs(how: str):
-    """Also when a forked child keeps the creator's files open and lives on."""
+    """This also holds if a forked child survives and keeps the creator's files open."""
     before = machine_state()
     with creator(how) as (process, token), contextlib.ExitStack() as stack:
         wait_until_up(process)
@@ -102,7 +102,7 @@ def test_nothing_remains_after_sigkill_of_a_lab_that_runs(how: str):
 
 
 @pytest.mark.parametrize(("how", "code"), [("raise", 1), ("end", 0)])
-def test_nothing_remains_after_an_exception_and_after_the_end(how: str, code: int):
+def test_lab_is_removed_after_an_exception_and_after_a_normal_exit(how: str, code: int):
     before = machine_state()
     with creator(how) as (process, token):
         _out, errors = process.communicate(timeout=20)
@@ -113,7 +113,7 @@ def test_nothing_remains_after_an_exception_and_after_the_end(how: str, code: in
 
 
 @pytest.mark.parametrize("place", ["outer", "inner"])
-def test_nothing_remains_when_the_holder_is_killed(place: str):
+def test_lab_is_removed_when_its_namespace_process_is_killed(place: str):
     with creator("wait") as (process, token):
         wait_until_up(process)
         holders = sorted(pid for pid in look(token).pids if is_holder(pid))

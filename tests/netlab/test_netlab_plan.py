@@ -118,7 +118,7 @@ def test_tc_commands_use_netem_when_available():
 
 
 def test_smaller_burst_replaces_the_token_bucket():
-    """A long segment that waits would never fit into a smaller bucket, and would block the link for good."""
+    """A queued segment that exceeds the new burst size would block the link forever."""
 
     def handle(rate_bps: int) -> str:
         (line,) = network.shape_commands("eth0", rate_bps, round_trip_s=0, frames=100)

@@ -25,7 +25,7 @@ COUNT_LOST = Path(__file__).with_name("netlab_count_lost.py")
 
 
 def assert_true_to(rate_bps: float, measure: Callable[[], float]) -> None:
-    """Within bounds at one of three attempts: other work on the machine disturbs a measurement, not a wrong bucket."""
+    """Check the rate in up to three attempts, because other load can disturb a measurement."""
     found = []
     for _ in range(ATTEMPTS):
         found.append(measure())
@@ -35,7 +35,7 @@ def assert_true_to(rate_bps: float, measure: Callable[[], float]) -> None:
 
 
 def assert_round_trip(trip_s: float, lab: Lab, source: int, target: int) -> None:
-    """Never shorter than stated; at most a fifth longer at one of three attempts."""
+    """Check that a round trip is never shorter than stated, and at most 20% longer in one of three attempts."""
     found = [math.inf]
     while found[-1] > 1.2 * trip_s and len(found) <= ATTEMPTS:
         found.append(measure_pair(lab, source, target, seconds=0.05, pings=9).round_trip_s)

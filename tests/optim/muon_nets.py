@@ -51,7 +51,7 @@ def make(kind: str, seed: int = 0) -> nn.Module:
 
 
 def channels_last(model: nn.Module) -> nn.Module:
-    """The model with the weights of its convolutions laid out anew."""
+    """Convert the model's convolution weights to the channels-last format."""
     for parameter in model.parameters():
         if parameter.dim() == 4:
             parameter.data = parameter.data.contiguous(memory_format=torch.channels_last)

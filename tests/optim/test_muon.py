@@ -51,7 +51,7 @@ def test_updates_match_torch_muon_and_adamw_bitwise(kind: str, fused: bool | Non
 
 
 def test_the_memory_format_of_convolutions_changes_nothing() -> None:
-    """Where [out, rest] is no view of the weight, Muon steps a copy of it."""
+    """If the weight cannot be viewed as a matrix, Muon updates a copy."""
     model, last = make("pixels"), channels_last(make("pixels"))
     pairs = list(zip(model.parameters(), last.parameters(), strict=True))
     optimizers = [muon(model), muon(last)]
@@ -122,7 +122,7 @@ def test_model_without_hidden_matrices_uses_only_adamw(caplog: pytest.LogCapture
     assert bits(model) == bits(twin)
 
 
-def test_a_parameter_without_a_gradient_stays_and_gets_no_state() -> None:
+def test_parameter_without_a_gradient_is_unchanged_and_gets_no_state() -> None:
     model = make("words")
     optimizer = muon(model)
     put_gradients(model, 0)

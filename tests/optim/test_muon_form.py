@@ -38,7 +38,7 @@ def attached_loop(folder, steps, *, bf16, **settings):
     return optimizer.param_groups[0].get("ns_form", "iterated"), state_bits(model, optimizer)
 
 
-def test_the_default_follows_the_device_and_an_explicit_form_wins():
+def test_muon_form_defaults_by_device_and_can_be_overridden():
     iterated, gram = plain_loop(bf16=False, ns_form="iterated"), plain_loop(bf16=True, ns_form="gram")
     assert plain_loop(bf16=True) == iterated != gram == plain_loop(bf16=False)
 
@@ -52,13 +52,13 @@ def on_unequal_ranks(context, bf16):
 
 
 @pytest.mark.parametrize(("bf16", "form"), [((True, False), "gram"), ((True, True), "iterated")])
-def test_ranks_use_one_form_with_and_without_attach(pool, bf16, form):
+def test_ranks_agree_on_the_muon_form_with_and_without_attach(pool, bf16, form):
     first, second = pool.run(on_unequal_ranks, 2, bf16)
     assert first == second and first[0] == form
 
 
 @pytest.mark.parametrize(("bf16", "settings"), [(False, {}), (True, {}), (True, {"ns_form": "iterated"})])
-def test_a_run_resumes_in_its_form_on_another_cpu(tmp_path, bf16, settings):
+def test_resume_on_another_cpu_keeps_the_muon_form(tmp_path, bf16, settings):
     """An explicit "iterated" stores no form, like the snapshots of earlier releases."""
     expected = attached_loop(tmp_path / "straight", 4, bf16=bf16, **settings)
     attached_loop(tmp_path / "moved", 2, bf16=bf16, **settings)

@@ -31,7 +31,7 @@ def put_gradients(model: nn.Module) -> None:
 
 
 def step_of(name: str, model: nn.Module, **settings: Any) -> torch.Tensor:
-    """By which one update has changed a weight."""
+    """Return the change of a weight in one update."""
     before = model.get_parameter(name).detach().clone()
     put_gradients(model)
     muon(model, muon_lr=1.0, weight_decay=0.0, **settings).step()
@@ -76,7 +76,7 @@ def test_torch_multihead_attention_can_be_split() -> None:
 
 @pytest.mark.parametrize("stored_in", ["snapshot", "state_dict", "journal"])
 def test_older_run_resumes_with_its_original_update_rule(stored_in: str) -> None:
-    """Version 0.1.0 gave torch's Muon the weights as they are."""
+    """Version 0.1.0 passed the weights to PyTorch's Muon without transposing or splitting them."""
     model = gpt2()
     optimizer = muon(model, muon_lr=0.1, weight_decay=0.0)
     if stored_in == "snapshot":
@@ -100,7 +100,7 @@ def test_older_run_resumes_with_its_original_update_rule(stored_in: str) -> None
 
 
 def test_ineffective_qkv_splitting_is_reported(caplog: pytest.LogCaptureFixture) -> None:
-    """CodeGen's layer has parts of queries, values and keys in turns."""
+    """CodeGen interleaves the queries, values and keys in its fused layer."""
     from transformers import CodeGenConfig, CodeGenForCausalLM
 
     muon(gpt2(), split_qkv=True)

@@ -21,7 +21,7 @@ CODECS = ["none", "all|int4(block=64)"]
 
 @pytest.fixture(autouse=True)
 def one_thread() -> Iterator[None]:
-    """As many as the ranks have."""
+    """Use one thread, as the ranks do."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield

@@ -28,7 +28,7 @@ STEPS = 3
 
 @pytest.fixture(autouse=True)
 def one_thread() -> Any:
-    """As many as the ranks have."""
+    """Use one thread, as the ranks do."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -43,7 +43,7 @@ def train(model: Any, optimizer: torch.optim.Optimizer, steps: range) -> None:
 
 
 def only_matrices(kind: str) -> nn.Module:
-    """Muon steps all that learns: AdamW's fused kernel rounds the last numbers of a tensor in another way."""
+    """Train only Muon's parameters, because fused AdamW rounds a tensor's last elements differently."""
     model = make(kind)
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name in HIDDEN[kind])
@@ -87,7 +87,7 @@ def test_sharded_steps_match_one_process(pool: Pool, kind: str, ranks: int, sett
 
 
 def through_a_checkpoint(context: Context) -> list[dict[str, torch.Tensor]]:
-    """Six steps, and three on each side of torch's own distributed checkpoint."""
+    """Take six steps without interruption, and three before and after a distributed checkpoint."""
     straight = sharded(make("words"), context.world_size)
     train(*straight, range(6))
     model, optimizer = sharded(make("words"), context.world_size)
@@ -108,7 +108,7 @@ def test_distributed_checkpoint_resumes_bitwise(pool: Pool) -> None:
 
 
 def on_other_ranks(context: Context, folder: Path, steps: int) -> dict[str, torch.Tensor]:
-    """Some steps and a checkpoint of them; with no steps, what is in the checkpoint. Then one step more."""
+    """Train and save a checkpoint, or load it if there are no steps. Then take one more step."""
     model, optimizer = sharded(only_matrices("pixels"), context.world_size)
     train(model, optimizer, range(steps))
     weights, state = get_state_dict(model, optimizer)

@@ -57,7 +57,7 @@ def _after_three(kind: str) -> dict[str, Any]:
 @pytest.mark.parametrize("kind", HIDDEN)
 @pytest.mark.parametrize("last", [False, True])
 def test_snapshot_resumes_bitwise(tmp_path: Path, kind: str, last: bool) -> None:
-    """By parameter name, through the files of a real snapshot; also with convolutions that lie channels last."""
+    """Uses real snapshot files, and includes channels-last convolutions."""
 
     def build(seed: int) -> tuple[nn.Module, MuonAdamW]:
         model = make(kind, seed)
@@ -101,7 +101,7 @@ def test_copied_optimizer_takes_identical_steps() -> None:
     assert train(other, stepped, range(2, 5)) == train(model, optimizer, range(2, 5))
 
 
-def test_an_optimizer_that_was_pickled_by_an_older_version_steps() -> None:
+def test_optimizer_pickled_by_an_older_version_can_take_a_step() -> None:
     model = make("words")
     stored = muon(model).__getstate__()
     del stored["_layouts"]
@@ -125,8 +125,8 @@ def test_hooks_are_called_once_a_step() -> None:
 
 
 @pytest.mark.parametrize("scale", [1024.0, 2.0**-7])
-def test_a_grad_scaler_changes_no_bit(scale: float) -> None:
-    """The scale is a power of two, so that it comes out of fp32 gradients exactly."""
+def test_grad_scaler_gives_bitwise_equal_results(scale: float) -> None:
+    """The scale is a power of two, so unscaling fp32 gradients is exact."""
     model, twin = make("words"), make("words")
     optimizer, plain = muon(model), muon(twin)
     scaler = torch.amp.GradScaler("cpu", init_scale=scale, growth_interval=2)
@@ -143,7 +143,7 @@ def test_a_grad_scaler_changes_no_bit(scale: float) -> None:
 
 @pytest.mark.parametrize("name", ["up.weight", "head.bias"])
 def test_a_grad_scaler_skips_a_step_that_overflowed(name: str) -> None:
-    """Also when only Muon's, or only AdamW's gradient is not finite, the other half stays as it was, too."""
+    """A non-finite gradient in either Muon's or AdamW's parameters skips both updates."""
     model = make("words")
     optimizer = muon(model)
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0)

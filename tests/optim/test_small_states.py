@@ -65,7 +65,7 @@ def test_quantization_error_is_bounded(count: int, seed: int, square: bool, powe
 
 @pytest.mark.parametrize("square", [True, False])
 def test_stochastic_rounding_is_unbiased(square: bool) -> None:
-    """Rounded to the nearest number a state would stay where it is, since it changes by less than a level a step."""
+    """Rounding to nearest would freeze a state that changes by less than one quantization level per step."""
     values = torch.randn(3 * BLOCK + 5, generator=torch.Generator().manual_seed(0))
     values = values.square() if square else values
     code, found = torch.empty(encoded_bytes(len(values)), dtype=torch.uint8), []
@@ -79,7 +79,7 @@ def test_stochastic_rounding_is_unbiased(square: bool) -> None:
 
 
 def test_weights_stay_stable_after_their_gradients_vanish() -> None:
-    """Its mean must shrink with its mean of squares: stuck, it would become ever larger steps."""
+    """The first moment must decay with the second, or the updates would keep growing."""
     weight, before = nn.Parameter(torch.zeros(64, 64)), torch.zeros(64, 32)
     optimizer = SmallStates(torch.optim.AdamW([weight], lr=1e-3, betas=(0.9, 0.95), weight_decay=0.0))
     generator = torch.Generator().manual_seed(0)
@@ -120,7 +120,7 @@ def test_numba_step_matches_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (ways[0] - ways[1]).norm() < 0.02 * (ways[1] - flat(net())).norm(), "but for the rounding of states"
 
 
-def test_any_number_of_threads_gives_the_same_bits() -> None:
+def test_results_are_bitwise_equal_for_any_thread_count() -> None:
     found, before = [], torch.get_num_threads()
     for threads in (1, 3):
         torch.set_num_threads(threads)
@@ -133,7 +133,7 @@ def test_any_number_of_threads_gives_the_same_bits() -> None:
 
 
 def test_numba_step_rounds_like_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With both decays at 0 states are the gradient and its square, so that nothing but their rounding is left."""
+    """With both betas at 0, the states are the gradient and its square, so only their rounding can differ."""
     found = []
     for compiled in (True, False):
         monkeypatch.setattr(fused_adamw, "_has_numba", lambda compiled=compiled: compiled)
@@ -147,7 +147,7 @@ def test_numba_step_rounds_like_the_reference(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("compiled", [True, False])
 def test_quantized_second_moment_decays(monkeypatch: pytest.MonkeyPatch, compiled: bool) -> None:
-    """Rounded to the nearest number it would stay: it changes by less than a level from step to step."""
+    """Rounding to nearest would freeze it, because it changes by less than one quantization level per step."""
     monkeypatch.setattr(fused_adamw, "_has_numba", lambda: compiled)
     roots = {}
     for small in (False, True):

@@ -59,7 +59,7 @@ def local_steps(
 
 
 def _break(parts: torch.nn.Module, name: str) -> None:
-    """On the ranks that have the parameter's first element."""
+    """Make a parameter non-finite on the ranks that hold its first element."""
     parameters = dict(parts.named_parameters())
     if name in parameters and parameters[name].numel():
         with torch.no_grad():

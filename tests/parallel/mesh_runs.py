@@ -49,7 +49,7 @@ def train(recipe: Path, name: str, workers: int, settings: Mapping[str, object])
 
 
 def overrides(settings: Mapping[str, object]) -> list[str]:
-    """As options of the command line."""
+    """Format settings as command-line options."""
     return [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
 
 
@@ -62,13 +62,13 @@ def model_of(folder: Path) -> dict[str, torch.Tensor]:
 
 
 def last_metrics(folder: Path) -> dict[str, float]:
-    """Of the last evaluation."""
+    """Return the metrics of the last evaluation."""
     found, _ = read_records(RunFolder(folder).metrics(0))
     return [record for record in found if isinstance(record, EvalRecord)][-1].metrics
 
 
 def losses(folder: Path, *, attempt: int = 1) -> list[float]:
-    """Of each step of an attempt, over all samples."""
+    """Return the loss of each step of an attempt, averaged over all samples."""
     rows = [read_records(path)[0] for path in (folder / "metrics").iterdir()]
     own = [[each for each in found if isinstance(each, StepRecord) and each.attempt == attempt] for found in rows]
     steps = zip(*filter(None, own), strict=True)

@@ -29,7 +29,7 @@ class Mortal(nn.Module):
 
 
 def frozen_start() -> nn.Module:
-    """Its first stage has nothing to learn."""
+    """Return a model whose first stage has no trainable parameters."""
     model = Mortal().requires_grad_(False)
     model.head.requires_grad_(True)
     return model

@@ -28,7 +28,7 @@ def worst_difference(context: Context, family: str, degrees: dict[str, int], opt
 
 
 def differences(context: Context, family: str, degrees: dict[str, int], options: dict[str, Any]) -> dict[str, float]:
-    """The same by parameter."""
+    """Return each parameter's largest difference, relative to its largest value."""
     known: list[Any] = [None, None, None]
     if context.rank == 0:
         known = [*alone(family, Degrees(**degrees).data_ranks, options.get("micro_batches", 1))]

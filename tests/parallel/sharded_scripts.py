@@ -33,7 +33,7 @@ def whole_mesh(copies: int, shards: int) -> DeviceMesh:
 
 
 def train(context: Context, codec: str, micro_batches: int) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
-    """The whole model after some steps on two copies of two shards, and the facts of the exchange."""
+    """Train two replicas of two shards each. Return the full model and a description of the exchange."""
     model = sharded(whole_mesh(2, 2)["shard"])
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)
     samples = {name: value.tensor_split(4)[context.rank] for name, value in batch("plain", ROWS).items()}
@@ -51,7 +51,7 @@ def train(context: Context, codec: str, micro_batches: int) -> tuple[dict[str, t
 
 
 def refusal(context: Context, how: str) -> str:
-    """What `compress` says to models that it does not take."""
+    """Return the error that `compress` raises for an unsupported model."""
     mesh = whole_mesh(2 if how == "native" else 1, 1 if how == "native" else 2)
     model = sharded(mesh if how == "native" else mesh["shard"])
     try:

@@ -51,7 +51,7 @@ def on_hosts(root: Path, hosts: str, *arguments: str, prelude: str = "") -> str:
 
 
 @pytest.mark.parametrize("axis", ["shard", "pipeline"])
-def test_resume_collect_and_export(tmp_path: Path, axis: str) -> None:
+def test_sharded_run_resumes_collects_its_shards_and_exports(tmp_path: Path, axis: str) -> None:
     settings = {"workers": 2, f"parallel.{axis}": 2, "run.folder": "run", "batch.size": 4, "balance": "off"}
     on_hosts(tmp_path, "ab", "train", str(write_recipe(tmp_path, steps=4)), *overrides(settings))
     for host in "ab":
@@ -81,7 +81,7 @@ def test_the_advice_for_an_uncollected_model_leads_to_an_export(tmp_path: Path, 
         assert run_cli(command, cwd=tmp_path).code == 0
 
 
-def test_one_sharded_replica_is_enough(tmp_path: Path) -> None:
+def test_run_resumes_from_the_disk_of_one_sharded_replica(tmp_path: Path) -> None:
     settings = {"workers": 4, "parallel.shard": 2, "run.folder": "run", "batch.size": 2, "balance": "off"}
     train = ["train", str(write_recipe(tmp_path, steps=4)), *overrides(settings | {"sync.codec": "every(2)|all|int4"})]
     on_hosts(tmp_path, "aabb", *train)

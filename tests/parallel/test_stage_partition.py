@@ -67,7 +67,7 @@ def test_fast_stage_is_capped_at_its_block_limit() -> None:
 
 
 def test_head_cost_counts_toward_the_last_stage() -> None:
-    """A head of some 20 layers leaves the last stage one block."""
+    """A head that costs about as much as 20 layers leaves one block for the last stage."""
     with torch.device("meta"):
         model = llama(num_hidden_layers=12, vocab_size=4000, tie_word_embeddings=True)
     assert plan_stages(model, outline_model(model), "1f1b", 2).blocks == (11, 1)
@@ -104,7 +104,7 @@ def follow(seconds: list[list[float]], *, cost_s: float = 0.0, left: int | None 
 
 
 def test_repartition_must_repay_the_restart_cost() -> None:
-    """Rank 1 needs 2 s for what rank 0 does in one: each step loses about 0.6 s."""
+    """Rank 1 is half as fast as rank 0, so equal stages lose about 0.6 s per step."""
     slow = [[1.0, 2.0]] * 100
     first = follow(slow)[0]
     assert str(first.partition) == "8:4"
@@ -116,7 +116,7 @@ def test_repartition_must_repay_the_restart_cost() -> None:
 
 
 def test_no_stage_gets_more_blocks_than_its_memory_holds() -> None:
-    """Rank 0 has room for a sixth more than its six blocks."""
+    """Rank 0 has memory for seven blocks, and starts with six."""
     follower = RepartitionPolicy(EVEN, [0, 1], cost_s=0.0)
     found = [follower.observe([1.0, 2.0], left=None, headroom=[1.2, 9.0]) for _ in range(2 * WINDOW)]
     assert {str(each.partition) for each in found if each} == {"7:5"}
@@ -127,7 +127,7 @@ def test_transient_straggler_causes_no_repartition() -> None:
 
 
 def test_replicated_pipeline_can_iterate_its_loader_twice(tmp_path: Path) -> None:
-    """Rank 0 follows the stages' speed from the first step on, and never deals samples."""
+    """Rank 0 tracks the stages' speeds from the first step, and never changes the batch split."""
     mesh: Any = SimpleNamespace(degrees=Degrees(replicate=2, pipeline=2), data_rank=0)
     session = replace(open_alone(tmp_path), mesh=mesh)
     balance = StageBalancer(session, EVEN, places=[("a", "cpu")] * 4, notify=lambda event, text: None)
@@ -153,7 +153,7 @@ BLOCK_S = 10.0
 
 
 def train(context: Context, folder: str, recipe: str, balance: str, slow_s: float) -> int:
-    """Two stages; on rank 0 each block takes so long in addition, as on a slower machine."""
+    """Train two stages, with a delay in each block of rank 0 to simulate a slower machine."""
     sets = ["parallel.pipeline=2", "batch.size=8", f"balance={balance}", "run.device=cpu", "eval.samples=8"]
     clock = ManualTime()
 
@@ -172,7 +172,7 @@ def rows(folder: Path, choice: str) -> list[Any]:
 
 @pytest.mark.long
 def test_run_repartitions_its_pipeline_and_continues(pool: Pool, tmp_path: Path) -> None:
-    """The head is most of the work, so the first stage has three of four blocks as long as its machine is no slower."""
+    """The head dominates the work, so at equal speeds the first stage has three of the four blocks."""
     recipe = write_recipe(tmp_path, steps=30, model=f"{Path(__file__).with_name('mortal.py')}:mortal")
     recipe.write_text(recipe.read_text().replace("every = 2,", "every = 0,"))
     one, other = tmp_path / "off", tmp_path / "auto"

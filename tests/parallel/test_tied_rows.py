@@ -81,7 +81,7 @@ def test_traffic_does_not_grow_with_the_vocabulary(pool):
     assert pool.run(step_bytes, 2, 100) == pool.run(step_bytes, 2, 8000)
 
 
-def test_masked_untied_and_frozen_embeddings_are_not_lent():
+def test_tied_rows_are_disabled_for_masked_untied_and_frozen_embeddings():
     frozen = tiny_models.tied()
     frozen.lm_head.requires_grad_(False)
     for model in (tiny_models.MODELS["bert"](), tiny_models.llama(), frozen):

@@ -70,7 +70,7 @@ def test_each_rank_records_a_micro_batch_timeline(stopped: Path) -> None:
 
 @pytest.fixture(scope="module")
 def stopped(recipe: Path) -> Path:
-    """A run of two copies of a pipeline of two stages, as it was after its second step."""
+    """A run of two replicas of a two-stage pipeline, stopped after its second step."""
     settings = {"parallel.replicate": 2, "parallel.pipeline": 2, "parallel.micro_batches": 2}
     folder, run = train(recipe, "stopped", 4, settings)
     assert run.code == 0, run.stderr
@@ -125,7 +125,7 @@ LOCAL = {"sync.codec": "every(3)|none"}
 
 @pytest.fixture(scope="module")
 def local_steps(recipe: Path) -> Path:
-    """A run of two copies of a pipeline that take local steps."""
+    """A run of two pipeline replicas that take local steps."""
     settings = {"parallel.replicate": 2, "parallel.pipeline": 2, "parallel.micro_batches": 2, **LOCAL}
     folder, run = train(recipe, "local-steps", 4, settings)
     assert run.code == 0, run.stderr

@@ -10,7 +10,7 @@ from torch import nn
 
 
 class Plain(nn.Module):
-    """A user's own: an embedding, blocks, a head, and the loss."""
+    """A user-defined model with an embedding, blocks, a head and its own loss."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -48,7 +48,7 @@ def adapters() -> nn.Module:
 
 
 class OneElement(Plain):
-    """With a parameter that no two ranks can share."""
+    """Has a parameter with one element, which cannot be sharded."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -91,7 +91,7 @@ def neox() -> nn.Module:
 
 
 def qwen() -> nn.Module:
-    """With norms over single heads."""
+    """Return a Qwen model, which normalizes each attention head."""
     from transformers import Qwen3Config, Qwen3ForCausalLM
 
     return Qwen3ForCausalLM(Qwen3Config(**_decoder(), num_key_value_heads=2, head_dim=4))
@@ -133,7 +133,7 @@ OWN = ("plain", "one element", "adapters", "frozen start")
 
 
 def batch(family: str, rows: int) -> dict[str, torch.Tensor]:
-    """Other rows have other samples; labels count alike in each row."""
+    """Return a batch of distinct rows with equal numbers of labels."""
     generator = torch.Generator().manual_seed(7)
     if family in OWN:
         return {

@@ -32,7 +32,7 @@ def samples() -> dict[str, torch.Tensor]:
 
 
 def whole_gradient() -> dict[str, torch.Tensor]:
-    """In one process, over all labels."""
+    """Compute the gradient over all labels in one process."""
     torch.manual_seed(0)
     model = MODELS["plain"]()
     model(**samples()).backward()
@@ -40,7 +40,7 @@ def whole_gradient() -> dict[str, torch.Tensor]:
 
 
 def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str, torch.Tensor]:
-    """This rank's part of the mesh's, made whole."""
+    """Compute the gradient on the mesh, and gather this rank's shards into full tensors."""
     torch.manual_seed(0)
     mesh = Mesh(Degrees(**degrees), "cpu")
     placed = parallelize(MODELS["plain"](), mesh, loss=find_loss, weigh=_labels, sample=samples())

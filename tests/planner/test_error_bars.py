@@ -36,7 +36,7 @@ def test_error_bars_cover_ninety_percent_of_runs_from_new_sources(kind: str, spr
     assert 0.85 < fmean(bar.covers(ratio) for new in draw_sources(2, kind, spread, 1000) for ratio in new.ratios) < 0.95
 
 
-def test_one_large_accurate_source_does_not_make_its_kind_look_certain() -> None:
+def test_one_large_accurate_source_barely_narrows_the_error_bar() -> None:
     others = draw_sources(0, "dense", 0.2, 100)
     lucky = Residuals("time", "moe", "lucky", False, (1.0,) * 5000)
     assert interval(others, "moe") == interval(others, "dense")

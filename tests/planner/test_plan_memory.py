@@ -37,7 +37,7 @@ def test_activation_memory_matches_the_published_formula(recompute: Recompute, s
 
 
 def test_state_memory_follows_the_zero_stage() -> None:
-    """ZeRO: 16 bytes a parameter in all; stage 1 shards 12, stage 2 14, stage 3 16 of them."""
+    """Of 16 bytes per parameter, ZeRO stage 1 shards 12, stage 2 shards 14, and stage 3 shards all."""
     model = find_model("llama3-8b")
     job = TrainingJob(model, 4096, 64, software=Software(fp32_grads=False), state_bytes=8)
     n = model.params()

@@ -61,7 +61,7 @@ def test_linear_layer_matmuls_use_quantized_operands(name: str) -> None:
 
 @pytest.mark.slow  # the import of torchao takes seconds
 @pytest.mark.filterwarnings("ignore")
-def test_torchao_computes_the_same_bits() -> None:
+def test_fp8_emulation_matches_torchao_bitwise() -> None:
     pytest.importorskip("torchao", reason="an optional extra, for GPUs that multiply fp8")
     from trainingkit.precision.matmuls import TorchaoFloat8
 

@@ -83,7 +83,7 @@ def test_the_least_accurate_passes_stay_exact():
     assert accurate_passes({name: PassError(*each) for name, each in errors.items()}) == {"b", "c"}
 
 
-def test_projections_share_the_codes_of_an_input_until_it_changes():
+def test_projections_reuse_a_quantized_input_until_it_changes():
     quantize, x = InputQuantizer(torch.ones(64), users=3), torch.randn(1, 4, 64)
     first = quantize(x[0])
     assert quantize(x.view(4, 64)) is first

@@ -26,7 +26,7 @@ HUGE = 3e5
 
 
 class Planted(nn.Module):
-    """Three layers inside; from `outlier` on, one channel that reaches the second is HUGE and counts for little."""
+    """Has three hidden layers. From `outlier` on, one input channel of the second is huge but has little effect."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -64,7 +64,7 @@ def test_small_updates_need_stochastic_rounding_or_are_reported_once() -> None:
 
 
 def test_muon_splits_bf16_weights_like_fp32_weights() -> None:
-    """Queries, keys and values of one layer are three of them, which only the parameter itself shows."""
+    """A fused QKV weight must be split into three matrices in bf16 too."""
     moved = []
     for weights, split in (("fp32", True), ("bf16", True), ("bf16", False)):
         torch.manual_seed(0)

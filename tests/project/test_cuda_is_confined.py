@@ -33,5 +33,5 @@ def test_other_packages_go_through_the_device_package() -> None:
 @pytest.mark.parametrize(
     "code", ["torch.cuda.Event()", "import torch.cuda.nccl", "from torch import cuda", "from torch.cuda import Event"]
 )
-def test_each_form_of_use_is_found(code: str) -> None:
+def test_checker_finds_each_form_of_cuda_use(code: str) -> None:
     assert _uses_cuda(code)

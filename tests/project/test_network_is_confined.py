@@ -76,7 +76,7 @@ def test_other_modules_go_through_the_network_module() -> None:
         "from torch.distributed.device_mesh import init_device_mesh\ninit_device_mesh('cpu', (2,))",
     ],
 )
-def test_each_form_of_creation_is_found(code: str) -> None:
+def test_checker_finds_each_form_of_socket_creation(code: str) -> None:
     assert _creations(code)
 
 

@@ -15,7 +15,7 @@ FAMILY = {name for name, kind in vars(errors).items() if isinstance(kind, type) 
 
 
 def silent(text: str) -> list[int]:
-    """Lines that call an error of the family without `next_step`, or with None or a text that is None at times."""
+    """Find the lines that create a TrainingKit error whose `next_step` is missing or may be None."""
     found = []
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in FAMILY:

@@ -31,7 +31,7 @@ def names_in(code):
         "from torch import nn\nclass Layer(nn.Module):\n  def _secret(self): pass",
     ],
 )
-def test_each_form_of_use_is_found(code):
+def test_checker_finds_each_form_of_private_name_use(code):
     assert names_in(code) == ["_secret"]
 
 

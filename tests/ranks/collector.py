@@ -17,7 +17,7 @@ _IMPORTER = os.getpid()
 
 
 def leave_out_imports() -> None:
-    """Leave out what is there now, and enable the collector; later calls of gc.freeze and gc.unfreeze do nothing."""
+    """Freeze the existing objects and enable garbage collection. Later gc.freeze and gc.unfreeze calls do nothing."""
     gc.collect()
     gc.freeze()
     gc.enable()
@@ -26,7 +26,7 @@ def leave_out_imports() -> None:
 
 @contextlib.contextmanager
 def usual_collector() -> Iterator[None]:
-    """Within it nothing is left out, and the functions are Python's own."""
+    """Temporarily unfreeze all objects, and restore Python's gc.freeze and gc.unfreeze."""
     gc.freeze, gc.unfreeze = _FREEZE, _UNFREEZE
     gc.unfreeze()
     try:
@@ -43,4 +43,4 @@ def _unfreeze_at_exit() -> None:
 
 
 def _nothing() -> None:
-    """In place of both functions."""
+    """Replace gc.freeze and gc.unfreeze with a no-op."""

@@ -58,7 +58,7 @@ def from_words(words: Sequence[str], folder: str, environment: Mapping[str, str]
 
 
 def take_over(descriptors: Sequence[int]) -> None:
-    """Make them stdin, stdout and stderr, in a session of this process's own."""
+    """Start a new session, and use these files as stdin, stdout and stderr."""
     os.setsid()
     for target, descriptor in enumerate(descriptors):
         os.dup2(descriptor, target)
@@ -121,7 +121,7 @@ def _run(command: Command) -> None:
 
 
 def _show(words: Sequence[str], environment: Mapping[str, str]) -> None:
-    """Change /proc/PID/cmdline and environ to these, cut to the room there."""
+    """Overwrite /proc/PID/cmdline and environ, truncating the new values to the available space."""
     places = Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:49]
     first, first_end, second, second_end = map(int, places)
     _write(first, first_end, words)

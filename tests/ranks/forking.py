@@ -22,7 +22,7 @@ _OUTPUT = (1, 2)
 
 
 class Child:
-    """A child process that was not started by `subprocess`, with that module's names."""
+    """A `Popen`-like handle for a child process that `subprocess` did not start."""
 
     def __init__(self, pid: int, args: Sequence[str]) -> None:
         self.pid = pid

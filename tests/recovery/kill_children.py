@@ -30,7 +30,7 @@ def save(folder, step, version=0):
 
 
 def check(folder, *, at_least):
-    """The newest good snapshot's (step, version), once it is seen to be right."""
+    """Verify the newest intact snapshot, and return its (step, version)."""
     found, _ = newest_good(folder)
     assert found is not None and found.step >= at_least, (found, at_least)
     tensors, state = load_new(found.path)

@@ -30,7 +30,7 @@ STATES = st.recursive(
 
 
 def bits(value):
-    """A form in which equal means: same types, same float bits, same order."""
+    """Convert a value to a form whose equality compares types, float bits and order."""
     if isinstance(value, float):
         return ("float", struct.pack(">d", value))
     if isinstance(value, (list, tuple)):

@@ -56,7 +56,7 @@ def check(folder: Path, step: int, ranks: int) -> None:
 
 @pytest.mark.parametrize("dead", range(3))
 def test_snapshot_survives_the_loss_of_one_host(pool: Pool, tmp_path: Path, dead: int) -> None:
-    """And the run goes on with the ranks that are left, or with a new host in its place."""
+    """The run resumes with the remaining ranks, or with a replacement host."""
     pool.run(keep, 3, str(tmp_path), [4], [6, 8])
     kept = {path.name for path in (tmp_path / "host-1").rglob("*") if path.is_file()}
     assert {"rank-0.json", "rank-1.json", "manifest.json"} <= kept and "rank-2.json" not in kept
@@ -84,7 +84,7 @@ def test_in_memory_snapshot_older_than_the_disk_one_is_ignored(pool: Pool, tmp_p
     check(tmp_path, 8, 2)
 
 
-def test_a_damaged_copy_is_replaced_by_the_neighbours(pool: Pool, tmp_path: Path) -> None:
+def test_damaged_copy_is_restored_from_the_neighboring_rank(pool: Pool, tmp_path: Path) -> None:
     pool.run(keep, 2, str(tmp_path), [], [6])
     own = tmp_path / "host-0" / "rank-0" / "step-00000006" / "rank-0.json"
     own.write_bytes(own.read_bytes()[:-1] + b"x")

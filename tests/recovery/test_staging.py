@@ -106,7 +106,7 @@ def test_a_failed_allocation_falls_back_to_live_tensors(tmp_path: Path) -> None:
     torch.testing.assert_close(load_new(layout.published_path(tmp_path, 1))[0], state(), rtol=0, atol=0)
 
 
-def test_a_failed_write_releases_training(tmp_path: Path) -> None:
+def test_failed_write_unblocks_training(tmp_path: Path) -> None:
     with mock.patch.object(store, "write", side_effect=OSError(5, "I/O")), Snapshots(tmp_path, keep=1) as snapshots:
         snapshots.save(1, state(), {}, staging_bytes=0)
         with pytest.raises(CheckpointError, match="could not be written"):

@@ -44,7 +44,7 @@ def test_files_are_interchangeable_with_those_of_dcp(tmp_path: Path, monkeypatch
     assert tensors["f32"].untyped_storage().resizable()
 
 
-def test_casting_and_transposing_take_two_chunks_and_reading_takes_none(tmp_path: Path, monkeypatch) -> None:
+def test_casting_and_transposing_allocate_two_chunks_and_reading_allocates_none(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(store, "CHUNK_BYTES", 4096)
     weight, target = torch.randn(300, 200).t(), torch.empty(200, 300, dtype=torch.bfloat16)
     assert allocator_peak(lambda: write(tmp_path, {"w": weight}, torch.bfloat16)) <= 2 * 4096

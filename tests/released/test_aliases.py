@@ -105,7 +105,7 @@ def test_a_moved_module_runs_as_a_program_under_its_old_name():
     assert printed == (ROOT / "docs/reference/compatibility.md").read_text()
 
 
-def test_no_alias_hides_a_module_and_each_leads_to_one():
+def test_aliases_resolve_and_do_not_shadow_modules():
     def exists(module):
         path = ROOT / "src" / module.replace(".", "/")
         return path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()

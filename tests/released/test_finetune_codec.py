@@ -30,11 +30,11 @@ INT4 = "all|int4(block=64)"
         ("lan-100mbit", "sync.normalise=true", "auto"),
     ],
 )
-def test_settings_of_a_fixed_codec_select_one(name: str, settings: str, codec: str) -> None:
+def test_codec_specific_settings_select_a_fixed_codec(name: str, settings: str, codec: str) -> None:
     assert read_recipe(name, settings.split()).sync.codec == codec
 
 
-def test_files_and_scripts_that_extend_the_recipe(tmp_path: Path) -> None:
+def test_extending_finetune_with_codec_specific_settings_selects_int4(tmp_path: Path) -> None:
     (tmp_path / "base.toml").write_text('extends = "finetune"\n[sync]\nnormalise = true\n')
     (own := tmp_path / "own.toml").write_text('extends = "base.toml"\n')
     assert read_recipe(str(own)).sync.codec == load_kit_config(own).sync.codec == INT4

@@ -48,7 +48,7 @@ WANTED = {
 
 
 def broken(released: Any, today: Any, *path: str) -> Iterator[str]:
-    """Where a program that fits `released` would not fit `today`."""
+    """List the differences between `released` and `today` that would break a program."""
     if path and path[-1] == "choices":
         gone = [word for word in released if today and word not in today]  # without a list any word is taken
         yield from ([" / ".join(path)] if gone or (today and not released) else [])

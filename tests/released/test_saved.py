@@ -27,7 +27,7 @@ def saved(tmp_path: Path) -> Path:
 
 
 def go(folder: Path, *words: str) -> str:
-    """What a command prints that ends well."""
+    """Run a command that must succeed, and return its output."""
     ended = run_cli(words, cwd=folder)
     assert ended.code == 0, ended.stdout + ended.stderr
     return ended.stdout
@@ -98,7 +98,7 @@ def test_stored_recipe_trains_on_stored_tokens(saved: Path) -> None:
 
 
 def test_plan_file_keeps_its_released_keys(saved: Path) -> None:
-    """The same question today is answered in the same words; times are predictions, which may become better."""
+    """The predicted times may change between releases, but the keys may not."""
     then = tomllib.loads((saved / "plan.toml").read_text())
     layout = ", ".join(f"{name}={then['layout'][name]}" for name in ("tp", "pp", "dp"))
     go(saved, "plan", "--model", "gpt2", "--cluster", "h100:1x8", "--fix", layout, "-o", "today.toml")

@@ -25,7 +25,7 @@ CHECKPOINTS = {
 
 
 def go_on(context: Context, name: str) -> list[float]:
-    """Four steps from a checkpoint."""
+    """Resume from a checkpoint for four steps."""
     saved = torch.load(SAVED / "checkpoints" / f"{name}-{context.rank}.pt", weights_only=True)
     model = DistributedDataParallel(program.net())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
@@ -52,7 +52,7 @@ def test_stored_checkpoint_resumes_with_its_released_losses(pool: Pool, name: st
 
 
 def test_stored_attach_run_resumes_on_another_world_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two ranks wrote it, after two epochs of four batches each, two to a step."""
+    """The stored run has two ranks, and trained two epochs of four batches with two batches per step."""
     shutil.copytree(SAVED / "loop", tmp_path / "loop")
     monkeypatch.chdir(tmp_path)
     model, counter = program.net(), program.Counter()

@@ -76,7 +76,7 @@ def test_aborted_and_not_finite_steps_are_marked_once(tmp_path):
 
 
 def test_events_and_evaluations_share_the_time_axis_of_the_curve(tmp_path):
-    """Also where something took long after the last step, such as the snapshot that ends a run."""
+    """This also holds if a slow event, such as the final snapshot, follows the last step."""
     rows: list[Record] = [
         runs.evaluation(0, 3.0), runs.step(1), runs.evaluation(1, 2.0, time_s=runs.T0 + 1.1),
         runs.step(2), runs.event(2, "snapshot", time_s=runs.T0 + 9),

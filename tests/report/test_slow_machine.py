@@ -13,7 +13,7 @@ from trainingkit.report.slow_machine import slow_machine, slow_stage
 
 
 def ranks(speeds: Sequence[float], samples: Sequence[int], *, steps: int = 20) -> list[RankData]:
-    """Ranks that take so many samples a second, and wait for the slowest."""
+    """Describe ranks with the given samples per second, which wait for the slowest."""
     own = [count / speed for count, speed in zip(samples, speeds, strict=True)]
     found = []
     for rank, (count, seconds) in enumerate(zip(samples, own, strict=True)):
@@ -24,7 +24,7 @@ def ranks(speeds: Sequence[float], samples: Sequence[int], *, steps: int = 20) -
 
 
 def test_slow_machine_is_identified_under_equal_batches() -> None:
-    """32 samples: 0.8 s in equal parts, 32 / 130 s in parts by speed, 32 / 160 s on four fast machines."""
+    """32 samples take 0.8 s if split equally, 32 / 130 s if split by speed, and 32 / 160 s on four fast machines."""
     found = slow_machine(ranks([40, 40, 40, 10], [8, 8, 8, 8]))
     assert found is not None and (found.rank, found.host, found.phase) == (3, "host-d", "backward")
     times = (found.times, found.step_s, found.balanced_s, found.better_s)
@@ -50,7 +50,7 @@ def test_no_machine_is_named_with_equal_speeds_or_little_data() -> None:
 
 
 def test_a_pipeline_names_the_machine_that_is_slow_for_its_blocks() -> None:
-    """Six blocks each, and rank 1 needs twice as long for one: 8 and 4 would be done together."""
+    """Both ranks have six blocks and rank 1 is half as fast, so a split of 8 to 4 would balance them."""
     cut = StagePartition((1.0,) * 12, (6, 6), "1f1b", 4)
     starts = [
         StartRecord(1, 0.0, rank, 2, "", 1, 1, 0, 20, stages={**cut.to_table(), "place": rank}) for rank in (0, 1)

@@ -46,7 +46,7 @@ def test_invalid_options_are_refused(tmp_path, option):
 
 
 @pytest.mark.parametrize("remote_steps", [10, 4])
-def test_the_cost_does_not_depend_on_how_far_another_disk_lags(tmp_path, remote_steps):
+def test_cost_per_token_is_independent_of_delayed_remote_records(tmp_path, remote_steps):
     steps = [runs.step(number) for number in range(1, 11)]  # 1,000 tokens per rank in 0.6 s
     records = {0: [runs.start(0, 2), *steps], 1: [runs.start(1, 2), *steps[:remote_steps]]}
     run = read_run(runs.make_run(tmp_path / "run", records))

@@ -216,6 +216,6 @@ def train_with_torch(context: Context, layout: str, device: str) -> list[float]:
 
 @pytest.mark.gpu(4)
 @pytest.mark.parametrize("layout", ["ddp", "hsdp"])
-def test_pytorchs_own_parallelism_is_clean_and_matches_the_cpu(pool: Pool, layout: str) -> None:
+def test_pytorch_parallelism_has_no_hazards_and_matches_the_cpu(pool: Pool, layout: str) -> None:
     assert pool.run(train_with_torch, 4, layout, "cuda") == pool.run(train_with_torch, 4, layout, "cpu")
     assert take_hazards() == []

@@ -54,7 +54,7 @@ def compressed(ddp: nn.Module, codec: str = INT4, **options: Any) -> Iterator[An
 
 
 def batch(step: int, rank: int, size: int = 4) -> torch.Tensor:
-    """Another batch for each step and rank; the same every time."""
+    """Return a deterministic batch that differs by step and rank."""
     generator = torch.Generator().manual_seed(1000 * rank + step)
     return torch.randn(size, FEATURES, generator=generator)
 
@@ -75,7 +75,7 @@ def digest(tensors: Any) -> str:
 
 
 def gradients(model: nn.Module) -> list[torch.Tensor]:
-    """All gradients that there are."""
+    """Return all gradients that are not None."""
     return [p.grad for p in model.parameters() if p.grad is not None]
 
 

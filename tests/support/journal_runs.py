@@ -28,7 +28,7 @@ State = dict[str, Any]
 
 
 class Wide(nn.Module):
-    """Matrices that are squeezed, batch norm and dropout, so that messages, buffers and random numbers count."""
+    """Has compressed matrices, BatchNorm and dropout, to exercise messages, buffers and RNG state."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -49,7 +49,7 @@ class Wide(nn.Module):
 
 
 def uneven(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Seven batches of different sizes, so that weights count."""
+    """Return seven batches of different sizes, so that loss weights matter."""
     generator = torch.Generator().manual_seed(100 + rank)
     made = []
     for index in range(7):
@@ -69,7 +69,7 @@ def settings_of(sync: State, **other: Any) -> KitConfig:
 
 
 def state_of(kit: Kit, optimizer: torch.optim.Optimizer, rate: Any) -> State:
-    """Everything that a replay must bring back, as hashes."""
+    """Return digests of everything that a replay must restore."""
     sync = kit._runtime.sync
     gradients = sync.gradient_messages
     if sync.round_messages is not None:
@@ -167,7 +167,7 @@ def _without_groups(shared: Any) -> Any:
 
 
 def saved_twice(context: Context, folder: str) -> tuple[list[str], list[int]]:
-    """Save again after the step of the last snapshot; what the journal says of it, and where its segments begin."""
+    """Save the last snapshot's step again. Return the journal's notices and the first steps of its segments."""
     model = Wide()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     with Kit(open_rank(context, Path(folder)), model, optimizer, settings_of({}, run={"steps": SNAPSHOT_EVERY})) as kit:
@@ -193,7 +193,7 @@ def noted_last(folder: Path, rank: int) -> dict[int, str]:
 
 
 def refused(context: Context, folder: str, codec: str) -> str:
-    """Resume with an optimizer that fails on rank 1 alone; what each rank is told."""
+    """Resume with an optimizer that fails only on rank 1, and return this rank's error."""
     model = Wide()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     rate = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.7)

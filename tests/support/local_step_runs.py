@@ -53,7 +53,7 @@ def walk(
     *,
     after: Callable[[int], None] = lambda step: None,
 ) -> None:
-    """Steps with commits."""
+    """Take and commit several steps."""
     for step in steps:
         local_step(sync.module, optimizer, step, context.rank)
         sync.commit()
@@ -61,7 +61,7 @@ def walk(
 
 
 def parameters(model: nn.Module) -> list[torch.Tensor]:
-    """Copies."""
+    """Return copies of the parameters."""
     return [p.detach().clone() for p in model.parameters()]
 
 

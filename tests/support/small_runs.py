@@ -30,7 +30,7 @@ assert RecordWriter
 
 
 def config(**sections: Mapping[str, Any]) -> KitConfig:
-    """Plain DDP, a snapshot only at the end, whatever else `sections` say."""
+    """Return settings for plain DDP with only a final snapshot, overridden by `sections`."""
     table: dict[str, Any] = {"sync": {"codec": "none"}, "snapshot": {"every": 0}, **sections}
     return load_kit_config(table)
 
@@ -95,7 +95,7 @@ def events(folder: Path, rank: int = 0) -> list[tuple[int, str, str]]:
 
 
 class Net(nn.Module):
-    """Linear, batch norm and dropout, so that buffers and random numbers count."""
+    """Has linear layers, BatchNorm and dropout, to exercise buffers and RNG state."""
 
     def __init__(self, dropout: float = 0.3, *, norm: bool = True) -> None:
         super().__init__()
@@ -124,7 +124,7 @@ def samples(count: int = 48, seed: int = 5) -> torch.utils.data.TensorDataset:
 
 
 def batches(count: int, size: int = 4, *, rank: int = 0) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """A list of batches, other ones for each rank."""
+    """Return a list of batches that differ by rank."""
     generator = torch.Generator().manual_seed(100 + rank)
     made = []
     for _ in range(count):
@@ -146,7 +146,7 @@ def listed(rank: int, world_size: int) -> Iterable[Any]:
 
 
 class Counting:
-    """A loader with a state of its own: endless, batch by number."""
+    """An endless, stateful loader whose batches depend on their index."""
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
@@ -165,7 +165,7 @@ class Counting:
 
 
 def counting(rank: int, world_size: int) -> Iterable[Any]:
-    """See Counting."""
+    """Return a `Counting` loader."""
     return Counting(rank)
 
 

@@ -42,7 +42,7 @@ def switching(context: Context, model: nn.Module, optimizer: Any) -> Sync:
 
 
 def on_a_mesh(context: Context, model: nn.Module, _optimizer: Any) -> Sync:
-    """Two copies of the model on a mesh, which exchange in a codec."""
+    """Build two model-parallel replicas that exchange compressed gradients."""
     mesh = Mesh(Degrees(replicate=2), "cpu")
     placed = parallelize(model, mesh, loss=lambda output: output, weigh=lambda _batch: 1.0)
     ddp = wrap_in_ddp(placed.shards, mesh.group("replicate"), bucket_mb=None, kind=StepDDP)
@@ -77,7 +77,7 @@ def step(sync: Sync, optimizer: Any, number: int, rank: int, *, taken: bool = Tr
 
 
 def keeps_the_contract(context: Context, kind: type[Sync]) -> dict[str, Any]:
-    """The life of one synchroniser; what must be the same on all ranks that it synchronises."""
+    """Run a synchronizer through its life cycle, and return the values that must be equal on its ranks."""
     model = fresh()
     optimizer = sgd(model)
     sync = SYNCHRONISERS[kind](context, model, optimizer)

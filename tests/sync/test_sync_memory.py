@@ -217,5 +217,5 @@ def accumulate(context: Context, bucket_views: bool) -> tuple[list[str], float]:
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-def test_gradients_accumulate_in_the_buckets_with_the_same_bits(pool: Pool, ranks: int) -> None:
+def test_accumulating_gradients_in_the_buckets_is_bitwise_exact(pool: Pool, ranks: int) -> None:
     assert pool.run(accumulate, ranks, True) == [(means, 1.0) for means, _ in pool.run(accumulate, ranks, False)]

@@ -238,7 +238,7 @@ def test_message_rows_are_grouped_by_their_id_or_with_a_warning(read) -> None:
         ({"question": ASK, "answers": {"text": [REPLY], "answer_start": [4]}}, "'answers.text.0'"),
     ],
 )
-def test_the_error_is_about_the_file_if_all_rows_fail_alike(row, advice, read) -> None:
+def test_error_names_the_file_if_all_rows_fail_for_one_reason(row, advice, read) -> None:
     with pytest.raises(DataError, match=r"rows\.jsonl cannot be used, because all 5 rows") as caught:
         read([row] * 5)
     assert advice in caught.value.next_step

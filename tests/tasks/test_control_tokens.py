@@ -82,7 +82,7 @@ def test_untrained_rows_are_found_among_many_candidates():
         ('Say "{{ 7 }}" %}.\n\n', "### Instruction:\n{}\n\n### Response:\n", "{}", "\n\n", "</s>"),
     ],
 )
-def test_text_in_another_format_defines_the_template(tmp_path, base, start, question, answer, between, stop):
+def test_chat_template_is_inferred_from_preformatted_text(tmp_path, base, start, question, answer, between, stop):
     turn = question.format("Where") + answer.format("It is")
     _, corpus = prepare(tmp_path, base, [{"text": start + turn + between + turn}])
     tokenizer, ids = corpus.preprocessor, corpus.train.sample(0)["input_ids"].tolist()

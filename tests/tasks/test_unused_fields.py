@@ -101,7 +101,7 @@ def marked_row(seed: int, number: int, markers: dict[str, tuple[str, ...]]) -> d
 
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 400), marks=pytest.mark.slow)])
 @pytest.mark.parametrize("reader", READERS)
-def test_every_marker_reaches_a_sample_or_its_field_is_named(reader, seeds, read) -> None:
+def test_every_field_reaches_a_sample_or_is_reported_as_unused(reader, seeds, read) -> None:
     accepted = 0
     for seed in seeds:
         markers: dict[str, tuple[str, ...]] = {}

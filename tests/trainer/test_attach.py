@@ -54,7 +54,7 @@ def test_parameters_missing_from_the_optimizer_are_reported(tmp_path: Path, caps
 
 
 def plain(*, clip_norm: float | None = None) -> str:
-    """The loop that `attached` is, without the kit."""
+    """Run the loop of `attached` in plain PyTorch."""
     model, optimizer, loader = parts()
     for x, y in loader:
         optimizer.zero_grad()
@@ -82,7 +82,7 @@ def parts() -> tuple[Net, torch.optim.Optimizer, Any]:
 
 
 def test_attach_without_settings_matches_the_plain_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bit for bit the plain loop, random numbers and threads included, on a processor that would like bf16."""
+    """The result is bitwise equal, with the same RNG state and threads, even on a CPU with bf16."""
     monkeypatch.setattr("trainingkit.trainer.session.session.has_fast_bf16", lambda: True)
     torch.set_num_threads(3)
     assert attached(None) == plain()

@@ -43,7 +43,7 @@ class Attrs:
 
 
 class Own:
-    """As PyTorch's documentation shows a batch of one's own for pinned memory."""
+    """A custom batch class, as in PyTorch's documentation on pinned memory."""
 
     def __init__(self, ids: torch.Tensor, labels: torch.Tensor) -> None:
         self.ids, self.labels = ids, labels
@@ -107,7 +107,7 @@ def test_packed_sequences_and_nested_batches_are_supported() -> None:
 
 
 class Words(nn.Module):
-    """Says the next word, or its own; `frozen` is kept in eval mode by the script."""
+    """Predicts the next or the same word. The script keeps `frozen` in eval mode."""
 
     def __init__(self, shifts: bool, ignored: int = -100) -> None:
         super().__init__()
@@ -145,7 +145,7 @@ def test_evaluation_is_independent_of_batching(shifts: bool) -> None:
 
 
 def test_evaluation_accepts_other_ignore_indices_and_label_dtypes() -> None:
-    """Ignored labels of another value, in another type of whole numbers."""
+    """The labels have another integer dtype, and mark ignored tokens with a value other than -100."""
     labels = torch.tensor([[1, 2, -1], [3, -1, -1]], dtype=torch.int32)
     batch = {"ids": labels.clamp(0), "labels": labels}
     model = Words(False, ignored=-1)

@@ -26,7 +26,7 @@ def batch(step: int, rank: int, micro: int) -> dict[str, torch.Tensor]:
 
 
 def loss_of(model: Any, one: dict[str, torch.Tensor]) -> torch.Tensor:
-    """The model says the next word, so the first label never counts."""
+    """Compute the next-word loss, which ignores the first label."""
     return 2 * cross_entropy(model(one["input_ids"][:, :-1]).flatten(0, 1), one["labels"][:, 1:].flatten())
 
 
@@ -71,7 +71,7 @@ def too_large(model: Any, one: dict[str, torch.Tensor]) -> torch.Tensor:
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_a_batch_that_fails_has_no_weight(tmp_path: Path, accumulate: int) -> None:
-    """A script may leave out a batch that is too large for its memory, and go on."""
+    """A script may skip a batch that runs out of memory, and continue."""
     found = []
     for fails in (False, True):
         model = build()

@@ -43,7 +43,7 @@ def _simulated_cost() -> Iterator[None]:
 
 
 class Counted:
-    """A sum in two ways, one a hundred times as dear; counts how often either is asked for."""
+    """Computes a sum in two ways, one a hundred times slower, and counts the calls of each."""
 
     def __init__(self, sources: tuple[str, ...] = ()) -> None:
         self.calls = 0
@@ -144,7 +144,7 @@ def test_the_driver_of_a_gpu_is_read_from_the_system(tmp_path: Path, monkeypatch
 
 @simulated_cost()
 def choose_at_once(context: Any) -> tuple[str | None, bool]:
-    """One choice that all ranks have, and one of each rank's own."""
+    """Tune one choice that all ranks share, and one that is specific to each rank."""
     tuner = Tuner(ChoiceCache(context.tmp / "choices.json"))
     context.at_step(0)
     shared = Counted()
@@ -161,7 +161,7 @@ def test_concurrent_ranks_measure_a_choice_once(pool: Any, tmp_path: Path) -> No
 
 
 def keep_many(context: Any) -> list[bool]:
-    """Ranks that write all the time, and read what the others write."""
+    """Write cache entries continuously while reading those of the other ranks."""
     cache = ChoiceCache(context.tmp / "choices.json")
     for number in range(20):
         with cache.measurement_lock():
@@ -175,7 +175,7 @@ def test_concurrent_cache_writes_lose_no_entries(pool: Any) -> None:
 
 
 class Planted(KERNELS.get("torch")):  # type: ignore[misc]
-    """The reference with one wrong bit, which says that it is the fastest."""
+    """A kernel that appears to be the fastest, but differs from the reference in one bit."""
 
     speed = 1000
 

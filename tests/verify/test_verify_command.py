@@ -148,7 +148,9 @@ def test_an_impossible_comparison_starts_no_workers(folder: Path, setting: str, 
 @pytest.mark.parametrize(
     ("limit", "size", "text"), [("available_memory", 20_000, "batch of 512 samples"), ("free_bytes", 1000, "TMPDIR")]
 )
-def test_activations_and_the_trace_must_fit(folder: Path, monkeypatch, limit: str, size: int, text: str) -> None:
+def test_verify_checks_memory_for_activations_and_disk_for_the_trace(
+    folder: Path, monkeypatch, limit: str, size: int, text: str
+) -> None:
     reference = Reference(load_recipe(str(folder / "my.toml"), ["batch.size=256"]))
     monkeypatch.setattr(worker_memory if limit == "available_memory" else preflight, limit, lambda *_: size)
     with pytest.raises(CannotVerify, match=text):

@@ -65,7 +65,7 @@ def test_the_rival_leaves_out_the_slowest_worker_and_keeps_the_global_batch() ->
     assert {"batch.size=32", "workers=3", "balance='auto'"} <= set(settings.overrides("auto without slowest"))
 
 
-def test_selected_contenders_bring_their_rivals_and_their_own_checks() -> None:
+def test_selecting_a_contender_adds_its_baseline_and_checks() -> None:
     settings = BalanceSettings(workload="chats", contenders=("hidden",))
     assert list(settings.trial_steps()) == ["hidden", "hidden without slowest"]
     assert set(settings.overrides("hidden")) ^ set(settings.overrides("hidden without slowest")) == {
@@ -95,7 +95,7 @@ def test_further_contenders_and_their_rivals_change_only_the_codec(name: str, co
 
 
 def test_stages_have_a_check_and_a_row() -> None:
-    """Rank 1 needs 2 s for six blocks, rank 0 one: 9 blocks a second, and never waiting 12 would take 1.33 s."""
+    """Six blocks take 1 s on rank 0 and 2 s on rank 1, so the ideal time for 12 blocks is 1.33 s."""
     cuts = [StagePartition((1.0,) * 12, blocks, "1f1b", 8).to_table() for blocks in ((6, 6), (8, 4))]
     result = result_of(scenarios(12.6), StageTimes(cuts, [2.4] * 6, [1.6] * 6, compute_s=[1.0, 2.0]))
     assert result.checks[-1].name == "vs_equal_cut@2:1 stages" and result.checks[-1].value == pytest.approx(1.5)

@@ -61,7 +61,7 @@ def test_a_rate_that_cannot_be_read_is_refused_before_anything_starts() -> None:
 
 @pytest.mark.slow
 def test_small_run_agrees_across_ranks_and_replays_bitwise() -> None:
-    """Whether it finds the right level is not asked: steps of 20 ms are mostly noise."""
+    """The chosen level is not checked, because the timings of 20 ms steps are mostly noise."""
     result = BENCHMARK.run(ChangesSettings(rates=("100mbit", "10mbit", "100mbit"), steps=20, scale="tiny"))
     held = {check.name: check.holds for check in result.checks}
     assert held["same_decisions"] and held["replay_same_bits"]

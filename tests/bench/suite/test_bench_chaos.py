@@ -75,7 +75,7 @@ def test_a_host_that_continues_as_rank_0_is_found() -> None:
         assert summarize(ChaosSettings(), (findings, TimeLimit(None))).holds == holds
 
 
-def test_a_period_of_goodput_includes_a_rejoin_that_takes_longer_than_the_minute() -> None:
+def test_goodput_period_extends_to_include_a_slow_rejoin() -> None:
     assert find_periods([0.0, 60.0, 135.0], [30.0, 135.0, 170.0], last_s=180.0) == [(0.0, 60.0), (60.0, 135.0)]
     assert find_periods([0.0], [30.0], last_s=40.0) == [(0.0, 60.0)]
 
@@ -131,7 +131,7 @@ def test_faults_are_seeded_and_cover_every_kind() -> None:
         assert sorted(kind for kind, _ in plan) == sorted(2 * MISHAPS) and (NEW_DISK, 0) not in plan
 
 
-def test_a_pause_excludes_the_step_time_of_the_members_that_end_it() -> None:
+def test_pause_excludes_the_usual_step_time_after_the_fault() -> None:
     times = {0: [1, 4, 7, 10], 1: [12.5, 13.5, 14.5, 15.5]}
     steps = [Step(attempt, 0, at_s, 1) for attempt, each in times.items() for at_s in each]
     assert longest_pause(steps, 2.0, 12.5) == (1.5, 1.0)
@@ -151,7 +151,7 @@ def test_the_step_log_keeps_replaced_records_and_ignores_other_hosts(tmp_path: P
 
 
 @pytest.mark.parametrize(("losses", "is_equal"), [([2.000001, 2.0], True), ([2.001, 2.0], False), ([], False)])
-def test_overnight_checks_judge_medians_the_loss_and_the_end(losses: list[float], is_equal: bool) -> None:
+def test_overnight_checks_cover_median_pauses_final_loss_and_completion(losses: list[float], is_equal: bool) -> None:
     pauses = {"kill of h1": [1, 1, 9], "return of h1": [1, 3, 3], "silence (freeze) of h0": [12]}
     findings = Findings(
         [Outcome("overnight", fault, 2, pause_s, 1.0, 0) for fault, each in pauses.items() for pause_s in each],
@@ -176,7 +176,7 @@ def test_bad_options_are_refused_before_anything_starts(words: list[str], capsys
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_small_run_loses_nothing(tmp_path: Path) -> None:
+def test_small_chaos_run_loses_no_steps(tmp_path: Path) -> None:
     words = ["bench", "chaos", "--parts", "kills,faults", "--kills", "3", "--scale", "tiny", "--minutes", "14"]
     with pytest.raises(SystemExit):
         cli.main([*words, "--json", str(tmp_path / "chaos.json")])

@@ -155,14 +155,14 @@ def test_restart_cost_matches_a_simulation() -> None:
     assert restart_slowdown(step_s, save_s, restart_s, mtbf_s) == pytest.approx(total_s / (saved * step_s), rel=0.01)
 
 
-def test_recovery_is_charged_its_lost_time_and_gains_nothing_until_the_host_is_back() -> None:
+def test_recovery_stage_counts_the_pause_and_the_time_without_the_host() -> None:
     failure = Measurement(failure_s=90.0, failure_steps=60, rejoined=True)
     assert elastic_slowdown(1.0, 0.0, failure, 600.0) == pytest.approx(600 / 570)
     back, away = (rows_on(summary(run_formula(rejoined=each)[1]), HALF)["Recovery"] for each in (True, False))
     assert back["kept"] and not away["kept"] and "factor" not in away
 
 
-def test_a_waterfall_without_its_whole_run_is_shown_and_says_so() -> None:
+def test_summary_notes_a_missing_whole_run() -> None:
     trials, progress = run_formula()
     del trials[next(key for key in trials if '"whole"' in key)]
     result = summary(progress)
@@ -170,7 +170,7 @@ def test_a_waterfall_without_its_whole_run_is_shown_and_says_so() -> None:
     assert rows_on(result, HALF)["Recovery"]["note"] == "not run" and len(result.checks) == 4
 
 
-def test_a_stored_result_is_summarized_again_and_never_mixed_with_other_work(tmp_path: Path) -> None:
+def test_stored_result_is_reused_only_for_the_same_workload(tmp_path: Path) -> None:
     first, path = summary(run_formula((HALF,))[1]), tmp_path / "result.json"
     assert first.notes == ["Not measured: finetune,2.5mbit."]
     write(first, path)

@@ -35,7 +35,7 @@ def test_the_rule_shards_over_the_fewest_ranks_that_fit() -> None:
     assert checks(step_s | {"4 x replicate": 3.0})["vs_rule[islands]"] == 1.5
 
 
-def test_auto_scores_nothing_if_its_layout_does_not_fit() -> None:
+def test_auto_scores_zero_if_its_layout_does_not_fit() -> None:
     assert checks({"4 x shard": 6.0}) == {"vs_rule[islands]": 0.0, "of_best[islands]": 0.0}
 
 

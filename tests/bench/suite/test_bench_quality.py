@@ -74,7 +74,7 @@ def test_a_real_run_counts_the_bytes_and_is_cached(tmp_path):
 
 
 @pytest.mark.slow
-def test_uncompressed_ranks_keep_the_improvement_of_one_host_whose_run_is_cached(tmp_path):
+def test_uncompressed_ranks_match_the_cached_single_host_baseline(tmp_path):
     model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl", 200)
     arguments = ["bench", "quality", "--recipe", "finetune", "--model", str(model), "--data", str(data), "--steps", "6"]
     arguments += ["--seeds", "1", "--codec", "none", "--cache", "cache", "--json", "result.json"]

@@ -21,7 +21,7 @@ from trainingkit.bench.suite.recovery import (
 
 
 def measurements(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
-    """Seven rounds on two busy cores: turns of 6 s, 12 of the processors', and what was given on top."""
+    """Return seven rounds on two busy cores. A trial takes 6 s, or 12 CPU seconds, plus the given overheads."""
     journal = 12.0 * (1 + journal_share)
     cpu = TrialTimes(plain=(12.0, 12.0), journal=(journal, journal), snapshot=(journal, journal + 2 * snapshot_cpu_s))
     wall = TrialTimes(plain=(6.0, 6.0), journal=(6.0, 6.0), snapshot=(6.3, 6.3))
@@ -57,7 +57,7 @@ def test_measurements_are_summarized_as_checks() -> None:
 
 
 def test_frequent_snapshots_cost_more_despite_noisy_rounds() -> None:
-    """Rounds in which noise makes the snapshot cheap are not those in which it makes the journal dear."""
+    """The noise in the snapshot's cost and in the journal's cost falls in different rounds."""
     dear, cheap = measurements(0.08, -3.0).rounds[:1], measurements(0.0, 0.6).rounds[:1]
     rounds = [*dear * 2, *cheap * 3, *measurements(0.0, 3.0).rounds[:2]]
     often, seldom = cpu_overhead(rounds, 10.0), cpu_overhead(rounds, 30.0)

@@ -37,6 +37,6 @@ def test_the_steps_to_equal_loss_are_found_whichever_optimizer_wins(needs: float
     assert [(run.optimizer, run.steps) for run in found.runs[:2]] == [(ADAMW, 64), (MUON, 64)]
 
 
-def test_a_gain_and_an_equal_loss_cancel() -> None:
+def test_equal_speedup_and_slowdown_cancel() -> None:
     interval = saving([0.5, 2.0, 1.0])
     assert interval.value == pytest.approx(0) and interval.low < 0 < interval.high < 1

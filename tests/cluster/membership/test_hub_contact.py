@@ -22,13 +22,13 @@ def continues(members: list[Member], side: list[Member], state: AgentState | Non
     return verdict.may_continue and has_quorum(present, roster, verdict.exited)
 
 
-def test_no_side_continues_without_the_hub_or_before_the_others_can_be_back() -> None:
+def test_no_host_continues_without_the_hub_or_before_peers_can_reconnect() -> None:
     for size, state in itertools.product((1, 2), (LOST, None, replace(STEADY, steady_s=SETTLE_S / 2))):
         assert not any(continues([A, B, C], list(side), state) for side in itertools.combinations([A, B, C], size))
     assert continues([A, B, C], [A, B], STEADY) and not continues([A, B, C], [C], STEADY)
 
 
-def test_a_host_that_does_not_hear_the_others_yet_is_waited_for() -> None:
+def test_host_without_peer_heartbeats_yet_is_waited_for() -> None:
     own, peer = (Status(each, Phase.REGROUPING, 1, Roster(1, (A, B))) for each in (A, B))
     assert not consult_hub(own, {"b": peer}, (), replace(STEADY, steady_s=0.1), 0).may_continue
     assert consult_hub(own, {"b": peer}, (), STEADY, 0).may_continue

@@ -23,7 +23,7 @@ LOCAL = own_address("")
 
 
 def held(context: Context, leaves_a_child: bool) -> str:
-    """Wait for what never comes, until the watch ends the wait; what `check` says then."""
+    """Block until the liveness monitor interrupts the wait, and return the error from `check`."""
     freed = f"freed/{context.rank}"
     watch = PeerWatch(
         context.store,
@@ -59,7 +59,7 @@ def test_the_others_name_the_rank_that_died(pool: Pool, lost: int, leaves_a_chil
 
 
 def left_in_turn(context: Context, order: list[int]) -> int | None:
-    """Ranks end well one after the other, and one of them is stopped for a while."""
+    """Let the ranks exit normally one after the other, while one is paused for a while."""
     watch = PeerWatch(context.store, context.rank, address=LOCAL, on_lost=lambda _rank: None)
     pids: list[int] = [0] * 3
     dist.all_gather_object(pids, os.getpid())
@@ -98,7 +98,7 @@ def test_unknown_connection_is_rejected() -> None:
 
 
 def test_closed_connection_is_reopened_without_a_failure() -> None:
-    """As by a proxy that ends idle ones: the ranks connect again, and a loss is noticed as before."""
+    """A proxy may close idle connections. The ranks reconnect, and still detect a later failure."""
     store, told = HashStore(), threading.Event()
     first = PeerWatch(store, 0, address=LOCAL, on_lost=lambda _rank: told.set())
     second = PeerWatch(store, 1, address=LOCAL, on_lost=lambda _rank: None)

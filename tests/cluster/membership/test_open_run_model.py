@@ -339,7 +339,7 @@ def test_connected_survivors_finish_one_branch_that_applied_each_batch_once(seed
         assert events[event], f"the schedules never reach {event}"
 
 
-def test_level_branches_stay_apart_without_the_tie_rule(monkeypatch):
+def test_tied_branches_never_merge_without_the_tie_rule(monkeypatch):
     monkeypatch.setattr(states, "resolve_tie", lambda *_: Choice(Action.CONTINUE))
     with pytest.raises(AssertionError, match="level branches never united"):
         for seed in range(0, 300, 5):

@@ -102,7 +102,7 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
 
 
 @pytest.mark.parametrize(("source", "target"), [(0, 1), (1, 0), (1, 2), (1, 1)])
-def test_data_arrives_whole_before_the_close_and_both_ends_see_the_hosts(run, hosts, source, target) -> None:
+def test_forwarded_data_arrives_before_the_close_and_both_ends_see_host_addresses(run, hosts, source, target) -> None:
     data = random.Random(0).randbytes(12 << 20)  # more than all buffers on the way hold
     address = hosts.serve(run[target].ip, lambda connection, peer: connection.sendall(peer.encode() + data))
     with connect(run[source], address) as connection:
@@ -383,7 +383,7 @@ class Proxy:
             sink.shutdown(socket.SHUT_RDWR)
 
 
-def test_a_host_that_keeps_an_idle_connection_does_not_look_killed() -> None:
+def test_host_with_an_idle_connection_is_not_reported_as_killed() -> None:
     async def close(spares: int, still_open: int) -> bool:
         link, pairs = Downlink(Stream()), [socket.socketpair() for _ in range(spares)]
         streams = [(await asyncio.get_running_loop().connect_accepted_socket(Stream, near))[1] for near, _ in pairs]

@@ -143,7 +143,7 @@ def test_unlabeled_rows_are_refused(tmp_path: Path) -> None:
 
 
 def test_images_are_validated_before_training(tmp_path: Path) -> None:
-    """One of another size is resized, and one that is damaged is left out; both are named."""
+    """An image of another size is resized and a damaged one is skipped. Both are reported."""
     features = datasets.Features({"image": datasets.Image(), "label": datasets.Value("int64")})
     pictures: list = [Image.new("RGB", (5, 4))] * 20
     pictures[3], pictures[7] = Image.new("L", (9, 9)), {"bytes": b"\x89PNG cut off", "path": None}

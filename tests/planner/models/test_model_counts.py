@@ -79,7 +79,7 @@ def counted(model: torch.nn.Module) -> int:
 
 @pytest.mark.parametrize("kind", MODEL_TYPES.names())
 def test_parameter_counts_match_transformers(kind: str, tmp_path: Path) -> None:
-    """Of every type that the planner accepts, from the file and from the model. A new reader is tested as it is."""
+    """Covers every registered model type, read from its config file and from the built model."""
     for number, sizes in enumerate(CASES.get(kind, ({},))):
         config = transformers.AutoConfig.for_model(kind, **sizes)
         auto = next(one for one in AUTO if type(config) in one._model_mapping)

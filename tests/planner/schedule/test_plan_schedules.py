@@ -94,7 +94,7 @@ def test_every_schedule_does_all_work_once_and_never_overlaps(name: str) -> None
 
 
 @pytest.mark.parametrize(("p", "m"), [(2, 4), (4, 8), (8, 32)])
-def test_the_folded_schedule_has_less_bubble_and_the_memory_of_1f1b(p: int, m: int) -> None:
+def test_zbv_schedule_has_a_smaller_bubble_and_the_memory_of_1f1b(p: int, m: int) -> None:
     folded = end_s("zb-v", equal(p, 2, 1.0, 1.0, 1.0), m)
     assert 3.0 * m < folded <= end_s("zb-h1", equal(p, 1, 1.0, 1.0, 1.0), m)
     for stage in range(p):
@@ -106,7 +106,7 @@ def test_the_folded_schedule_has_less_bubble_and_the_memory_of_1f1b(p: int, m: i
 
 
 def test_in_flight_micro_batch_count_matches_the_schedule() -> None:
-    """1F1B and interleaved: the most forwards without their backward, in whole stages."""
+    """For 1F1B and interleaved schedules, count the peak number of forward passes that await their backward pass."""
     for name, v in (("1f1b", 1), ("interleaved", 3)):
         entry, shape = SCHEDULES.get(name), PipeShape(4, 12, v)
         for stage in range(4):

@@ -12,12 +12,12 @@ def is_fused(**cells: str) -> bool:
 
 
 @pytest.mark.parametrize("note", ["no torch.compile", "Without compile", "uncompiled", "compile=False", "compile off"])
-def test_a_negated_note_means_eager(note: str) -> None:
+def test_note_that_negates_compilation_is_read_as_eager(note: str) -> None:
     assert not is_fused(notes=note)
     assert is_fused(notes=note, compile="yes")
 
 
 @pytest.mark.parametrize("note", ["torch.compile + Float8", "no offload, compiled", "compiled, not eager"])
-def test_other_negations_do_not_count(note: str) -> None:
+def test_unrelated_negations_in_notes_are_ignored(note: str) -> None:
     assert is_fused(notes=note)
     assert not is_fused(notes=note, compile="no")

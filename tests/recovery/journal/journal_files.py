@@ -21,7 +21,7 @@ def origin(rank: int, **other: Any) -> Origin:
 
 
 def message(step: int, bucket: int, row: int) -> bytes:
-    """What the owner of a row said; every one is different."""
+    """Return a distinct message for the owner of a row."""
     return bytes([step, bucket, row]) * 5
 
 
@@ -32,7 +32,7 @@ def rows_of(step: int, rank: int) -> dict[str, bytes]:
 
 
 def head_of(step: int, *, first: bool, **numbers: Any) -> dict[str, Any]:
-    """A record's head. `shared` and `own` are whole in a segment's first record, differences after it."""
+    """Return a record's head. `shared` and `own` are complete in a segment's first record, and deltas after it."""
     shared = {"set": {"covered": True, "buckets": [["a"], ["b"]]}} if first else {}
     return {
         "numbers": {"committed": True, "norm": (1.0).hex(), **numbers},
@@ -56,5 +56,5 @@ def write(
 
 
 def scans(journal: Path) -> list[Scan]:
-    """All segments, looked through."""
+    """Scan all segments."""
     return [scan(slot) for slot in slots(journal)]

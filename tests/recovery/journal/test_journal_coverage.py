@@ -80,7 +80,7 @@ def test_coverage_ends_with_the_rank_that_was_killed_first(journal: Path, behind
 
 @pytest.mark.parametrize(("behind", "end", "lost"), [(LAG_STEPS, 95, ()), (LAG_STEPS + 1, 95, (1,))])
 def test_a_file_that_ends_far_earlier_counts_as_lost(tmp_path: Path, behind: int, end: int, lost: Any) -> None:
-    """As far as a writer's queue goes the rank was killed earlier; nothing but a loss explains more."""
+    """A kill explains a lag of up to the writer's queue length. A larger lag means that records were lost."""
     for rank in range(RANKS):
         write(tmp_path, rank, range(11, 96 + (0 if lost else behind)))
     path, cut = path_of(tmp_path, 1), end_of(tmp_path, 1, 96 - behind if lost else 96)
@@ -99,7 +99,7 @@ def rotated(tmp_path: Path) -> Path:
 
 
 def spoil(path: Path, how: str) -> None:
-    """Gone, empty, cut in its opening, or a byte of the opening flipped."""
+    """Delete or empty the file, truncate its header, or flip a byte in the header."""
     whole = path.read_bytes()
     left = {"empty": b"", "cut": whole[:30], "flipped": whole[:30] + b"?" + whole[31:]}
     path.unlink()
@@ -111,7 +111,7 @@ def spoil(path: Path, how: str) -> None:
 @pytest.mark.parametrize("base", [10, 20])
 @pytest.mark.parametrize("rank", range(RANKS))
 def test_journal_tolerates_losing_the_newest_segment_of_one_rank(rotated: Path, rank: int, base: int, how: str) -> None:
-    """With older ones left it does not count as killed earlier: another's records say that it had begun."""
+    """Another rank's records show that the segment existed, so the rank does not count as killed earlier."""
     spoil([slot.path for slot in slots(rotated) if slot.rank == rank][-1], how)
     found = covered(rotated, Base("r", 1, base, RANKS))
     assert (found.end, found.lost, found.why) == (30, (rank,), None) and all_messages(found)
@@ -127,7 +127,7 @@ def test_losing_an_older_segment_keeps_coverage(rotated: Path, how: str) -> None
 
 @pytest.mark.parametrize("at", [20, 21, 28])
 def test_kill_after_a_segment_starts_limits_coverage_without_counting_as_loss(rotated: Path, at: int) -> None:
-    """Its newest segment is there, so nothing is lost, even if no step came into it."""
+    """The rank's newest segment exists, so no records were lost even though it is empty."""
     path = [slot.path for slot in slots(rotated) if slot.rank == 1][-1]
     starts = next(each.entries for each in scans(rotated) if each.slot.path == path)
     end = next((entry.end for entry in starts if entry.step == at), None)
@@ -138,7 +138,7 @@ def test_kill_after_a_segment_starts_limits_coverage_without_counting_as_loss(ro
 
 
 def test_short_segment_before_a_newer_one_counts_as_lost(rotated: Path) -> None:
-    """No rank came to step 21; rank 1's older file is shorter all the same, so it has lost what the others hold."""
+    """No rank reached step 21, but rank 1's older segment lacks records that the other ranks have."""
     for slot in slots(rotated):
         if slot.first_step == 21:
             whole = slot.path.read_bytes()
@@ -159,7 +159,7 @@ def test_losing_two_newest_segments_ends_coverage_at_the_missing_message(rotated
 
 
 def test_records_after_a_full_disk_count_as_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its process went on, so the others' records count: its file must not look as after a kill."""
+    """The rank kept training, so its file must not look like that of a killed rank."""
     for rank in (0, 2):
         write(tmp_path, rank, range(11, 31))
     resting = segments.write_record
@@ -188,7 +188,7 @@ def test_corrupt_tail_on_one_rank_does_not_limit_coverage(journal: Path, step: i
 
 
 def test_coverage_chains_across_attempts(journal: Path) -> None:
-    """The first to 30, the second from 25 to 40, the third from 33 on; the newest that did anything counts."""
+    """Attempt 1 ends at step 30, attempt 2 covers 25 to 40, and attempt 3 starts at 33. The newest records win."""
     for rank in range(RANKS):
         write(journal, rank, range(26, 41), attempt=2, base_step=25)
         write(journal, rank, range(34, 37), attempt=3, base_step=33, base_attempt=2)
@@ -245,7 +245,7 @@ def test_newest_attempt_from_the_snapshot_is_used(journal: Path) -> None:
 
 
 def test_conflicting_records_end_coverage(journal: Path) -> None:
-    """A rank that has another norm for step 20."""
+    """One rank records a different gradient norm for step 20."""
     shutil.rmtree(journal / "rank-2")
     write(journal, 2, range(11, 31), numbers={20: {"norm": (2.0).hex()}})
     found = covered(journal)

@@ -43,7 +43,7 @@ def test_journal_records_round_trip(journal: Path) -> None:
 
 @pytest.fixture
 def short(tmp_path: Path) -> Path:
-    """Two steps: one whose record is whole, and one of differences."""
+    """Write two steps, one as a full record and one as a delta."""
     write(tmp_path, 0, range(11, 13))
     return tmp_path
 
@@ -107,7 +107,7 @@ def test_segments_unreachable_from_snapshots_are_removed(tmp_path: Path) -> None
 
 
 def test_segments_of_departed_ranks_are_removed(tmp_path: Path) -> None:
-    """Ranks 0 to 4 wrote; three go on."""
+    """Five ranks wrote segments, and three continue."""
     for rank in range(5):
         write(tmp_path, rank, range(11, 13), world_size=5)
     for rank in range(RANKS):
@@ -122,7 +122,7 @@ def test_segments_of_departed_ranks_are_removed(tmp_path: Path) -> None:
 
 
 def test_segments_of_a_concurrently_pruned_snapshot_are_removed(tmp_path: Path) -> None:
-    """Killed at 32, stopped at 41: rank 1 looked before rank 0 had removed the snapshot of step 32."""
+    """Rank 1 lists the snapshots before rank 0 has removed that of step 32."""
     for rank in range(2):
         write(tmp_path, rank, [], base_step=20)
         write(tmp_path, rank, [], base_step=32, attempt=2)
@@ -136,7 +136,7 @@ def test_segments_of_a_concurrently_pruned_snapshot_are_removed(tmp_path: Path) 
 
 
 def test_stale_segments_are_removed_on_the_next_resume(tmp_path: Path) -> None:
-    """Every snapshot is newer than the beginning of attempt 2, though not than that of attempt 3."""
+    """Every snapshot is newer than the start of attempt 2, but not all are newer than that of attempt 3."""
     write(tmp_path, 1, [], base_step=20)
     write(tmp_path, 1, [], base_step=40, base_attempt=2, attempt=2)
     write(tmp_path, 1, [], base_step=41, base_attempt=2, attempt=3)
@@ -156,7 +156,7 @@ def test_existing_segment_is_not_overwritten(tmp_path: Path) -> None:
 
 
 def hold(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
-    """From now on the disk takes nothing, until the event is set."""
+    """Block all disk writes until the event is set."""
     taken, resting = threading.Event(), segments.write_record
     monkeypatch.setattr(segments, "write_record", lambda handle, parts: taken.wait() and resting(handle, parts))
     return taken
@@ -164,7 +164,7 @@ def hold(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
 @pytest.mark.parametrize("base", [10, 12], ids=["first", "next"])
 def test_begin_blocks_until_the_segment_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, base: int) -> None:
-    """With all that was appended before: else a kill could leave what looks like a loss."""
+    """Earlier records must be written too. Otherwise a kill could look like lost records."""
     writer = JournalWriter(tmp_path, fsync_s=60.0, queue_bytes=1 << 20)
     if base > 10:
         writer.begin(origin(0), oldest_step=0)
@@ -191,7 +191,7 @@ def test_begin_blocks_until_the_segment_is_on_disk(tmp_path: Path, monkeypatch: 
 
 
 def test_writer_lag_is_bounded_by_its_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A disk that takes nothing: the step after the last that fits waits until it does."""
+    """With a stalled disk, `append` blocks once the queue is full."""
     writer = JournalWriter(tmp_path, fsync_s=60.0, queue_bytes=1 << 20)
     writer.begin(origin(0), oldest_step=0)
     taken = hold(monkeypatch)
@@ -224,7 +224,7 @@ def test_write_failure_is_reported_and_the_next_segment_is_written(tmp_path: Pat
 
 
 def test_journal_leaves_a_reserve_of_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run that cannot write its records ends; one without a journal trains on."""
+    """The run's other files take priority, because training can continue without the journal."""
     writer = JournalWriter(tmp_path, fsync_s=0.0, queue_bytes=1 << 20)
     writer.begin(origin(0), oldest_step=0)
     opened = writer.written_bytes

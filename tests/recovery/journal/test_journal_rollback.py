@@ -18,7 +18,7 @@ from trainingkit.recovery.journal import MARK, roll_back, slots, survey
 
 
 def snapshot(run: RunFolder, step: int, attempt: int) -> None:
-    """A whole one that says it is of three ranks of run "r", though one process made it."""
+    """Write a complete snapshot from one process, labeled as three ranks of run "r"."""
     with Snapshots(run.snapshots, keep=9) as snapshots:
         snapshots.save(step, {"model/a": torch.zeros(2)}, {MARK: {"run": "r", "attempt": attempt}}, wait=True)
 
@@ -38,7 +38,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
 
 
 def alone(run: RunFolder) -> None:
-    """The snapshots here are one process's, so its journal is rank 0's alone."""
+    """Keep only rank 0's journal, to match the single-process snapshots."""
     for slot in slots(run.journal):
         if slot.rank:
             slot.path.unlink()
@@ -73,7 +73,7 @@ def test_rollback_ends_the_run_at_the_requested_step(run: RunFolder, step: int, 
 
 @pytest.mark.parametrize(("step", "attempt"), [(33, 2), (38, 3)])
 def test_rollback_can_target_an_intermediate_attempt(run: RunFolder, step: int, attempt: int) -> None:
-    """The third attempt replayed the second's steps to 34, and went on to 40; the segments of its way are cut, too."""
+    """Attempt 3 replayed attempt 2 to step 34 and trained to 40. The segments of both are truncated."""
     alone(run)
     write(run.journal, 0, range(35, 41), world_size=1, attempt=3, base_step=34, base_attempt=2)
     assert survey(run).reach() == [(10, 28), (30, 40)]
@@ -103,7 +103,7 @@ def test_rollback_moves_newer_in_memory_snapshots_aside(run: RunFolder) -> None:
 
 @pytest.mark.parametrize("copies", [0, 1])
 def test_rollback_on_a_full_disk_changes_nothing(run: RunFolder, monkeypatch: pytest.MonkeyPatch, copies: int) -> None:
-    """It has room for so many files: not for the segment, or for that and not for the snapshot in memory."""
+    """The disk fills up while the rollback copies either the segment or the in-memory snapshot."""
     alone(run)
     with Snapshots(run.snapshots, keep=9) as snapshots:
         memory = memory_folder(run.snapshots)
@@ -133,7 +133,7 @@ def test_rollback_on_a_full_disk_changes_nothing(run: RunFolder, monkeypatch: py
 
 @pytest.mark.parametrize("how", ["damaged", "far shorter"])
 def test_rollback_keeps_coverage_when_one_rank_lost_records(tmp_path: Path, how: str) -> None:
-    """Set back to a step that the others hold: cut where the damage begins, its file would look as after a kill."""
+    """Truncating the damaged file at its first bad record would make the rank look killed at that step."""
     run = RunFolder(tmp_path / "run")
     run.create()
     snapshot(run, 10, 1)
@@ -151,7 +151,7 @@ def test_rollback_keeps_coverage_when_one_rank_lost_records(tmp_path: Path, how:
 
 
 def test_rollback_handles_a_changed_world_size(run: RunFolder) -> None:
-    """Its snapshot is of one rank, the journal after it of three: those are what a resume goes on with."""
+    """The snapshot has one rank and the following journal has three, so a resume uses three."""
     for slot in slots(run.journal):
         slot.path.unlink()
     for rank in range(RANKS):

@@ -69,7 +69,7 @@ def test_advice_respects_compression_limits():
 
 
 def test_advice_reports_when_one_rank_would_be_faster():
-    """Four ranks' batches take one rank 4 * 2 + 0.1 s."""
+    """One rank needs 4 * 2 + 0.1 s for the batches of all four."""
     assert "One rank alone would be faster: 8.1 s" in advise(situation(0.1)).sentences[-2]
     assert not any("One rank alone" in sentence for sentence in advise(situation(25)).sentences)
 

@@ -76,7 +76,7 @@ def moved(context: Context, changes: list[LevelChange], folder: str) -> dict[str
 
 @pytest.fixture(scope="module")
 def course_of_two(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
-    """The whole course on two ranks."""
+    """Run the whole schedule of level changes on two ranks."""
     return pool.run(moved, 2, COURSE, str(tmp_path_factory.mktemp("course")))
 
 
@@ -112,7 +112,7 @@ def test_same_level_changes_give_bitwise_equal_results(
 
 
 def unjudged(context: Context) -> dict[str, Any]:
-    """A plain loop: nobody calls commit; evaluations run in between."""
+    """Run a plain loop that never calls `commit`, with evaluations between steps."""
     model = net()
     ddp = wrapped(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -144,7 +144,7 @@ CUTS = (5, 9, 12, 17, 21, 25)
 
 
 def resumed(context: Context, changes: list[LevelChange], folder: str, cuts: Collection[int]) -> list[str]:
-    """The bits of every step; at each cut model and synchroniser are built anew from their states."""
+    """Return a digest of each step. At each cut, rebuild the model and the synchronizer from their states."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     for change in changes:
         write_change(path, change)

@@ -23,7 +23,7 @@ STEPS = 16
 
 
 class Listed(torch.optim.AdamW):
-    """Keeps a list of what it was, as L-BFGS does; on some ranks."""
+    """An optimizer that keeps a list in its state on some ranks, as L-BFGS does."""
 
     def __init__(self, parameters: Any, *, lists: bool) -> None:
         super().__init__(parameters, lr=0.01)
@@ -75,7 +75,7 @@ def wanted(context: Context, folder: str, lists_on: list[int]) -> dict[str, Any]
 @pytest.mark.parametrize("lists_on", [[0, 1], [1], [0]], ids=["both", "one", "zero"])
 @pytest.mark.long_variants
 def test_auto_avoids_local_steps_with_unmergeable_optimizers(pool: Pool, lists_on: list[int], tmp_path: Path) -> None:
-    """It is asked once, written down once, and a replay comes to the same bits."""
+    """The refusal is logged once, and a replay is bitwise equal."""
     one, other = pool.run(wanted, 2, str(tmp_path), lists_on)
     assert one == other
     assert not any(one["whole"]["apart"])
@@ -110,7 +110,7 @@ def repeated(
 
 
 def out(context: Context, folder: str) -> dict[str, Any]:
-    """Moves of a run with another optimizer lead apart."""
+    """Replay level changes that start local steps, recorded with another optimizer."""
     changes = [
         LevelChange(0, Level(START_CODEC), "begin"),
         LevelChange(3, FOUR, "test"),
@@ -136,7 +136,7 @@ def test_unreplayable_change_is_refused_before_local_steps_start(pool: Pool, tmp
 
 
 def back(context: Context, folder: str) -> dict[str, Any]:
-    """Lists come up while ranks take local steps, so that the way back is barred; later they are gone."""
+    """Add lists to the optimizer state during local steps, which blocks the switch back, and remove them later."""
     changes = [
         LevelChange(0, Level(START_CODEC), "begin"),
         LevelChange(2, FOUR, "test"),
@@ -166,7 +166,7 @@ def back(context: Context, folder: str) -> dict[str, Any]:
 
 
 def test_retried_switch_applies_residuals_once(pool: Pool, tmp_path: Path) -> None:
-    """A way back that was refused leaves the model settled and everything owed; the one that is free pays it."""
+    """A refused switch to gradients keeps the residuals, and the successful retry applies them."""
     ended = pool.run(back, 2, str(tmp_path))
     missing = outstanding_updates([one["state"] for one in ended])
     assert sum(float(values.abs().sum()) for values in missing.values()) > 0.1, "the test says something"

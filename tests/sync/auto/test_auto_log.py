@@ -12,7 +12,7 @@ from trainingkit.sync.auto.levels import LEVELS, LevelChange
 
 
 class Heard(logging.Handler):
-    """Keeps the texts of the log."""
+    """Collects log messages."""
 
     def __init__(self) -> None:
         super().__init__()

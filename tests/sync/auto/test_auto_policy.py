@@ -26,22 +26,20 @@ def stated_gain(job: Job) -> float:
 
 
 @pytest.mark.parametrize("mbit", [2.5, 10, 100])
-def test_one_line_is_printed_after_the_first_step_and_uneven_batches_change_nothing_later(mbit: float) -> None:
+def test_level_is_printed_once_and_uneven_batches_do_not_change_it(mbit: float) -> None:
     job = Job(mbit, SMOLLM2_LORA, spread=0.3).run(100)
     assert [change.step for change in job.policy.changes] == [0, 1]
     assert 1.8 < stated_gain(job) <= 2.0 and job.policy.settled(100)
 
 
 @pytest.mark.parametrize(("estimate_s", "cold"), [(1.0, 1.0), (12.0, 50.0), (30.0, 1.0)])
-def test_a_wrong_estimate_or_a_cold_first_step_is_corrected_and_no_exchange_takes_minutes(
-    estimate_s: float, cold: float
-) -> None:
+def test_wrong_initial_estimates_are_corrected_without_a_very_slow_exchange(estimate_s: float, cold: float) -> None:
     job = Job(2.5, estimate_s=estimate_s, cold=cold).run(30)
     assert job.used[6:] == [Job(2.5).run(2).used[1]] * 24
     assert max(map(job.wire_s, job.used)) < 45.0
 
 
-def test_the_check_corrects_a_probe_that_was_a_little_too_fast() -> None:
+def test_measured_exchanges_correct_an_optimistic_link_probe() -> None:
     job = Job(1.7)
     job.mbit = 1.5
     assert job.run(10).policy.link == link_of(1.5)
@@ -115,7 +113,7 @@ def test_limits_hold_until_the_run_has_proved_stable() -> None:
     assert {level.density for level in sparse.used} == {0.125}
 
 
-def test_local_steps_of_a_script_do_not_rest_on_the_first_step() -> None:
+def test_script_waits_for_several_timed_steps_before_starting_local_steps() -> None:
     for for_script, start in ((False, 1), (True, 6)):
         job = Job(0.05, SMOLLM2_LORA, settings=AutoSettings(for_script=for_script)).run(8)
         assert [level.local_steps for level in job.used].index(True) == start
@@ -159,7 +157,7 @@ def test_a_resumed_run_decides_before_its_first_step_if_something_has_changed(
 
 
 @pytest.mark.parametrize("version", [{}, {"version": 2}])
-def test_older_states_resume_at_every_level_that_they_can_name(version: dict[str, int]) -> None:
+def test_older_states_resume_at_every_released_level(version: dict[str, int]) -> None:
     job = Job(10_000, settings=AutoSettings(max_every=32))
     for level in all_levels() if version else released_levels(8):
         course = [[0, level.codec, level.normalise, level.every, level.tau]]

@@ -87,7 +87,7 @@ def test_a_choice_is_kept_when_the_rule_is_applied_again(job: dict[str, Any]) ->
     assert choose(**job, current=choice.level) == choice
 
 
-def test_a_format_that_is_as_fast_is_not_replaced_but_a_lower_rank_is() -> None:
+def test_equally_fast_format_is_kept_but_a_lower_rank_is_replaced() -> None:
     assert choose(SMOLLM2_LORA, 2, 30, current=Level(START_CODEC)).level == Level(START_CODEC)
     assert choose(DISTILGPT2, 2, 10, current=Level("lowrank(rank=16)|int4(block=64)")).level.rank == 48
     assert choose(SMOLLM2_LORA, 2, 100, current=Level(START_CODEC)).level.codec == PLAIN

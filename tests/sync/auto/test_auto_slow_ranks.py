@@ -101,7 +101,7 @@ def with_local_steps(context: Context) -> dict[str, Any]:
     return found
 
 
-def test_the_optimizer_opts_in_to_local_steps_and_ranks_may_take_unequal_numbers(pool: Pool) -> None:
+def test_passing_the_optimizer_enables_local_steps_with_unequal_step_counts(pool: Pool) -> None:
     first, second = pool.run(with_local_steps, 2)
     assert first["local"] and first["own"] != second["own"] and (first["steps"], second["steps"]) == (20, 23)
     assert first["settled"] == second["settled"] and first["sent"] < FP32_BYTES
@@ -182,7 +182,7 @@ def attached(context: Context, folder: Path, sync: dict[str, Any]) -> str:
     return digest(list(model.parameters()))
 
 
-def test_the_trainer_records_its_start_and_a_replay_has_the_same_bits(pool: Pool, tmp_path: Path) -> None:
+def test_trainer_records_its_initial_level_and_replays_bitwise(pool: Pool, tmp_path: Path) -> None:
     ends = pool.run(attached, 2, tmp_path / "first", {})
     first, second, *_ = read_changes(tmp_path / "first/decisions.jsonl")
     assert first.embeddings and first.slow_link and "an uncompressed exchange would take" in first.reason
@@ -230,7 +230,7 @@ def with_changes(context: Context, changes: list[LevelChange]) -> tuple[int, dic
     return rounds, model.state_dict()
 
 
-def test_other_local_steps_need_no_round_of_their_own_and_lose_no_step(pool: Pool) -> None:
+def test_changing_the_local_step_level_adds_no_round_and_loses_no_step(pool: Pool) -> None:
     """Changes come before a round, with one in flight, and after one. Rounds start after steps 4, 8 and 12."""
     course = [(0, "all|int8(block=64)", 8), (2, "all|bf16", 4), (4, "all|int8(block=64)", 8), (6, "all|bf16", 4)]
     changes = [LevelChange(step, Level(codec, every=every, tau=1), "test") for step, codec, every in course]

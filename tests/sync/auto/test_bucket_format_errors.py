@@ -140,7 +140,7 @@ def test_format_choice_is_near_optimal(rows, base) -> None:
 
 
 def test_buckets_with_larger_gradients_get_more_bits() -> None:
-    """The larger a bucket's gradients and the farther its peaks, the more bits it gets."""
+    """The number of bits grows with a bucket's gradient magnitude and crest factor."""
     large, even, small = judged(4.0, 12.0, 4096), judged(1.0, 2.9, 4096), judged(0.05, 2.9, 4096)
     assert choose_formats([large, even, small], INT3, [INT3] * 3) == [INT4, INT3, INT2]
     far, near = judged(1.0, 17.0, 4096), judged(0.5, 2.9, 4096)
@@ -167,7 +167,7 @@ def test_formats_change_only_for_a_gain_or_to_fit_the_budget() -> None:
 
 
 def test_fp8_replaces_int8_only_at_high_crest_factors() -> None:
-    """In eight bits: a block of 64 has a crest of at most 64, where int8's error is that of a level in 127."""
+    """A block of 64 values has a crest factor of at most 64, and fp8 has the smaller error only near that limit."""
     assert all(
         interpolate(c, CRESTS, ERRORS[INT8]) < interpolate(c, CRESTS, ERRORS[E4M3]) for c in (2.9, 12.0, 32.3, 42.7)
     )

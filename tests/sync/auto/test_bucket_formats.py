@@ -37,7 +37,7 @@ COSTS = {codec: message_bytes(codec, ELEMENTS) for codec in CANDIDATES}
 
 
 def bell(energy: float) -> ValueStats:
-    """What normal numbers look like."""
+    """Return the statistics of normally distributed values."""
     return ValueStats(energy, 7.0 * energy, 0.64 * energy, 4096.0)
 
 
@@ -45,7 +45,7 @@ SEEN = {LARGE: bell(80.0), MIDDLE: bell(1.0), SMALL: bell(0.02)}
 
 
 class Flight:
-    """Steps of an `BucketFormats`, as the synchroniser makes them."""
+    """Steps a `BucketFormats` as the synchronizer does."""
 
     def __init__(self, *, active: bool = True) -> None:
         self.values = BucketFormats(active=active)
@@ -137,7 +137,7 @@ def test_format_state_resumes_exactly() -> None:
 
 
 def test_rebuilt_buckets_stay_within_the_byte_budget() -> None:
-    """Of the old ones, those that are the same keep their codec; the others take the cheapest until the next choice."""
+    """Unchanged buckets keep their codec, and new ones use the cheapest until the next choice."""
     flight = Flight()
     flight.fly(FIRST_STEPS, THREE, SEEN)
     cut = BucketId("middle", 2 * ELEMENTS)

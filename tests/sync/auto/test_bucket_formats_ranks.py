@@ -29,7 +29,7 @@ ADAPTIVE = {"adaptive": True, "normalise": True, "warmup_steps": 0}
 
 
 class Chosen(nn.Module):
-    """Its gradients are what it is given: three matrices, each a bucket, and a vector and a head that are exempt."""
+    """A model whose gradients are its inputs: three matrices in separate buckets, and an exempt vector and head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -98,7 +98,7 @@ def test_ranks_agree_on_formats_within_budget_and_conserve_gradients(pool: Pool,
 
 
 def continued(context: Context, stop_at: int) -> dict[str, Any]:
-    """A run that goes through, and one that goes on in a fresh DDP and Sync from the state's stored form."""
+    """Train without interruption, and again with a resume from the saved state in a new DDP and synchronizer."""
     ddp = wrapped(Chosen())
     with compressed(ddp, INT3, **ADAPTIVE) as sync:
         for step in range(stop_at):
@@ -126,7 +126,7 @@ def test_adaptive_formats_resume_bitwise(pool: Pool, ranks: int) -> None:
 
 
 def given_up(context: Context) -> list[Any]:
-    """States with and without a step in between that was given up, at a step that is looked at."""
+    """Return the states with and without an aborted step, at a step that collects statistics."""
     states = []
     for extra in (0, 1):
         ddp = wrapped(Chosen())

@@ -63,7 +63,7 @@ def branch_loss(ddp: nn.Module, step: int, rank: int) -> torch.Tensor:
 
 
 class Checkpointed(nn.Module):
-    """The body is computed again in backward."""
+    """Uses activation checkpointing for its body."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -74,7 +74,7 @@ class Checkpointed(nn.Module):
 
 
 class Pictures(nn.Module):
-    """Convolutions in channels_last: gradients are strided otherwise than the parameters' shapes suggest."""
+    """Has channels-last convolutions, whose gradients are not contiguous."""
 
     def __init__(self) -> None:
         super().__init__()

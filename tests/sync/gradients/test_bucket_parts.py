@@ -15,7 +15,7 @@ from trainingkit.sync.parameters import MIN_COMPRESSED_ELEMENTS, compressed_name
 
 
 class Decoder(nn.Module):
-    """Says itself which module is the head, as transformers do."""
+    """Declares its output head, as transformers models do."""
 
     def __init__(self, *, tied: bool) -> None:
         super().__init__()

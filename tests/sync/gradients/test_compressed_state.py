@@ -31,7 +31,7 @@ TOTAL = 9
 
 
 def resumed(context: Context, codec: str, stop_at: int, warmup: int) -> dict[str, Any]:
-    """A run that goes through, and one that goes on in a fresh DDP and Sync from the state's stored form."""
+    """Train without interruption, and again with a resume from the saved state in a new DDP and synchronizer."""
     ddp = wrapped(net())
     with compressed(ddp, codec, warmup_steps=warmup) as sync:
         train(ddp, context, range(stop_at))
@@ -72,7 +72,7 @@ def test_compressed_state_resumes_bitwise(pool: Pool, ranks: int, codec: str, st
 
 
 def other_buckets(context: Context) -> dict[str, Any]:
-    """The state of small buckets in one big bucket; an aborted step shows the buckets and changes nothing else."""
+    """Load the state of small buckets into one large bucket. An aborted step only initializes the buckets."""
     ddp = wrapped(net())
     with compressed(ddp) as sync:
         train(ddp, context, range(3))
@@ -224,7 +224,7 @@ def test_reply_residuals_that_changed_owner_are_counted(ranks: int) -> None:
 
 
 def _kept(now: Pieces, before: Pieces) -> int:
-    """How many elements both have; they must be equal."""
+    """Check that the elements present in both are equal, and return their number."""
     count = 0
     for start, values in now:
         for other, others in before:

@@ -29,7 +29,7 @@ STEPS = 7
 
 
 def backward(ddp: nn.Module, step: int, rank: int, *, poison: float | None = None) -> None:
-    """One backward; with `poison`, one element of one parameter's gradient is that."""
+    """Run one backward pass. If `poison` is given, write it into one gradient element."""
     ddp.zero_grad()
     loss = loss_of(ddp, batch(step, rank))
     if poison is not None:
@@ -137,7 +137,7 @@ def scaled(context: Context, scale: float, bad: bool) -> dict[str, Any]:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_registered_grad_scaler_does_not_change_results(pool: Pool, ranks: int) -> None:
-    """Scales are powers of two, so taking them out and putting them back is exact."""
+    """Loss scales are powers of two, so scaling and unscaling are exact."""
     plain = pool.run(scaled, ranks, 0.0, False)
     with_scaler = pool.run(scaled, ranks, 2.0**14, False)
     for one, other in zip(plain, with_scaler, strict=True):
@@ -157,7 +157,7 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(pool: Pool, ranks: int) -
 
 
 class Inner(nn.Module):
-    """Its gradient is what it is given."""
+    """A model whose gradient is its input."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -203,7 +203,7 @@ def mean_of(weights: list[float], steps: int) -> torch.Tensor:
 @pytest.mark.parametrize("rebuild", [False, True], ids=["fixed-buckets", "dense-start"])
 @pytest.mark.long_variants
 def test_uneven_batches_give_the_mean_over_tokens(pool: Pool, weights: list[float], rebuild: bool) -> None:
-    """A rank without a token has NaN as its gradient (a mean over nothing), and does not spoil the others'."""
+    """A rank without tokens has a NaN gradient, which must not reach the mean."""
     steps = 12
     options = {"find_unused_parameters": not rebuild}
     ended = pool.run(weighted, len(weights), weights, options, steps)

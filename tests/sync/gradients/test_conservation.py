@@ -40,7 +40,7 @@ def chosen_gradients(context: Context, codec: str) -> dict[str, Any]:
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.long_variants
 def test_integer_gradients_are_conserved_exactly(pool: Pool, ranks: int, codec: str) -> None:
-    """1/N is a power of two here, and scales are bf16: products of few bits, so no operation rounds."""
+    """N is a power of two and the scales are bf16, so no operation rounds."""
     owed, lost = pending_and_lost(pool.run(chosen_gradients, ranks, codec))
     assert any(values.any() for values in owed.values()), "something is owed, or the test says nothing"
     for name, values in lost.items():
@@ -49,14 +49,14 @@ def test_integer_gradients_are_conserved_exactly(pool: Pool, ranks: int, codec: 
 
 @pytest.mark.parametrize("codec", [INT4, TOPK])
 def test_three_ranks_conserve_gradients_up_to_rounding(pool: Pool, codec: str) -> None:
-    """Times 1/3 rounds once per element and step: half a unit in the last place of a mean of at most 16."""
+    """Multiplying by 1/3 rounds once per element and step, by half an ULP of a mean of at most 16."""
     _, lost = pending_and_lost(pool.run(chosen_gradients, 3, codec))
     for name, values in lost.items():
         assert values.abs().max() <= STEPS * 16 * 2.0**-24, name
 
 
 class Watched(Codec):
-    """Checks each encode: what the message says plus the new residual is x plus the old one, bit for bit."""
+    """Checks that each decoded message plus the new residual is bitwise equal to the input plus the old residual."""
 
     checks = 0
 

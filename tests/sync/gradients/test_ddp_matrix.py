@@ -168,7 +168,7 @@ def test_unmodified_loop_is_compressed_after_the_bucket_rebuild(pool: Pool) -> N
 
 
 def two_models(context: Context) -> bool:
-    """Two compressed models in one process, trained in turn, are each as if alone."""
+    """Train two compressed models alternately in one process, to compare with training each alone."""
 
     def both(together: bool) -> list[list[str]]:
         models = [wrapped(net(seed)) for seed in (1, 2)]
@@ -193,7 +193,7 @@ def test_two_models_can_be_compressed_in_one_process(pool: Pool) -> None:
 
 
 def let_go(context: Context) -> bool:
-    """Whether a compressed model can be collected; DDP's reducer, which Python cannot look into, held it once."""
+    """Return whether a compressed model is garbage collected, although DDP's native reducer references its hook."""
     ddp = wrapped(net())
     with compressed(ddp):
         train(ddp, context, range(3))

@@ -24,7 +24,7 @@ FATAL_STEP = 3
 
 
 def loses_a_peer(context: Context, stage: int) -> dict[str, Any]:
-    """The last rank kills itself between two stages of a bucket's exchange; the others say what they saw."""
+    """Kill the last rank between two stages of a bucket's exchange. The others return their errors."""
     others = set(threading.enumerate())  # of an earlier test's model that is not collected yet
     ddp = wrapped(net())
     sync: Any = build_sync(ddp, INT4)
@@ -80,7 +80,7 @@ def test_a_rank_that_dies_in_an_exchange_is_noticed_at_once(pool: Pool, ranks: i
 
 
 def fails_here(context: Context) -> list[str]:
-    """A stage of rank 0 raises what has nothing to do with peers."""
+    """Raise an error that is unrelated to peers in an exchange stage of rank 0."""
     ddp = wrapped(net())
     told = []
     with compressed(ddp) as sync:
@@ -104,7 +104,7 @@ def _raise() -> None:
     raise StepError("A message is damaged.")
 
 
-def test_an_error_of_ones_own_is_not_called_a_lost_peer_and_stays(pool: Pool) -> None:
+def test_local_exchange_error_is_persistent_and_not_reported_as_a_lost_peer(pool: Pool) -> None:
     for told in pool.run(fails_here, 2):
         assert told[0].startswith("RuntimeError: ") and "The gradient exchange failed on rank " in told[0]
         assert f"(host {socket.gethostname()}): StepError: A message is damaged.\n" in told[0]
@@ -125,7 +125,7 @@ def closed(context: Context) -> str:
     return ""
 
 
-def test_a_closed_door_says_so(pool: Pool) -> None:
+def test_closed_exchange_raises_and_suggests_detach(pool: Pool) -> None:
     for told in pool.run(closed, 2):
         assert told.startswith("The gradient exchange of this model is closed.")
         assert "Call `detach` instead of `close`" in told
@@ -165,8 +165,8 @@ for child, name in children.items():
 
 
 @pytest.mark.long
-def test_a_script_that_never_closes_ends(tmp_path: Path) -> None:
-    """The queue's threads do not keep the interpreter, neither at a normal end nor after a peer has left."""
+def test_script_exits_without_calling_close(tmp_path: Path) -> None:
+    """The queue's threads must not block interpreter exit, even after a peer has left."""
     argv = [sys.executable, "-c", SCRIPT, str(tmp_path / "store")]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False)
     assert done.stdout.split("\n")[:-1] == ["end 0 0", "end 1 0", "leave 0 1", "leave 1 3"], done.stderr[-3000:]

@@ -52,8 +52,10 @@ def traced_steps(context: Context, codec: str, options: dict[str, Any]) -> dict[
     ("ranks", "codec", "options", "allowed_waits"),
     [(2, INT4, {}, 0), (3, INT4, {"normalise": True}, 0), (2, f"every(2)|{INT4}", {}, 1)],
 )
-def test_only_messages_reach_the_host(pool: Pool, ranks: int, codec: str, options: Any, allowed_waits: int) -> None:
-    """A sync round waits once, to learn whether this rank's update is finite."""
+def test_only_compressed_messages_are_copied_to_the_host(
+    pool: Pool, ranks: int, codec: str, options: Any, allowed_waits: int
+) -> None:
+    """A sync round may synchronize with the GPU once, to check that this rank's update is finite."""
     for found in pool.run(traced_steps, ranks, codec, options):
         assert 0 < found["sent"] <= found["copied"] <= 1.1 * found["sent"]
         assert len(found["waits"]) == allowed_waits, found["waits"]

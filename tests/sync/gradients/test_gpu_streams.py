@@ -22,7 +22,7 @@ ON_A_GPU = pytest.param("cuda", marks=pytest.mark.gpu)
 
 
 def keep_busy(device: torch.device, cycles: int = BUSY_CYCLES) -> None:
-    """Kernels that are launched from now on wait on a GPU."""
+    """Occupy the GPU, so that later kernels are queued."""
     if device.type == "cuda":
         torch.cuda._sleep(cycles)
 
@@ -58,7 +58,7 @@ def test_exchange_waits_for_gradient_kernels(pool: Pool, kind: str) -> None:
 
 
 def left_early(context: Context, kind: str) -> bool:
-    """Whether a bucket was on its way while the device had kernels of the same backward to run."""
+    """Return whether a bucket was sent while kernels of the same backward pass were still queued."""
     device = device_of(context, kind)
     ddp = wrapped(net().to(device))
     seen: list[bool] = []

@@ -139,7 +139,7 @@ def count_steps(context: Context) -> list[int]:
     return counts
 
 
-def test_an_optimizer_keeps_what_it_writes_into_its_groups(pool):
+def test_optimizer_changes_to_its_param_groups_are_preserved(pool):
     assert pool.run(count_steps, 2)[0] == [1, 2, 3, 4, 5]
 
 

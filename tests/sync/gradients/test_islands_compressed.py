@@ -52,7 +52,7 @@ def test_islands_conserve_gradients_exactly(pool: Pool, codec: str, islands: lis
 
 
 def resumed(context: Context, start: Any, go_on: Any, stop_at: int) -> dict[str, Any]:
-    """A run on islands that goes through, and one that goes on from its state on other ones."""
+    """Train on islands without interruption, and again with a resume on other islands."""
     ddp = wrapped(net())
     with compressed(ddp, INT4, islands=start) as sync:
         train(ddp, context, range(stop_at))

@@ -40,7 +40,7 @@ BAD_STEP = 3
 
 
 class Chosen(nn.Module):
-    """Its gradients are what it is given: two matrices that are compressed, a vector and a head that are not."""
+    """A model whose gradients are its inputs: two compressed matrices, and an exempt vector and head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,7 +88,7 @@ def chosen_steps(context: Context, codec: str, steps: int, options: dict[str, An
 
 
 def reference(codec: Codec, ranks: int, name: str, steps: int) -> tuple[list[torch.Tensor], dict[str, Any]]:
-    """One parameter's way, without buckets, threads or messages between processes."""
+    """Compute one parameter's exchange without buckets, threads or communication."""
     n = math.prod(SHAPES[name])
     own, answer = [torch.zeros(n) for _ in range(ranks)], torch.zeros(n)
     square, unit, known = torch.zeros(n), torch.ones(n), False
@@ -139,7 +139,7 @@ def test_normalized_exchange_matches_the_reference(pool: Pool, ranks: int, codec
 
 
 def test_normalization_reduces_the_error_of_small_elements(pool: Pool) -> None:
-    """What normalising is for: errors are as even as the elements' own sizes, and half as big and less."""
+    """Normalization at least halves the error relative to each element's magnitude."""
     sizes = torch.stack([wanted(step, 0)["second"].flatten().abs() for step in range(16)]).mean(dim=0)
     errors = []
     for normalise in (False, True):
@@ -152,7 +152,7 @@ def test_normalization_reduces_the_error_of_small_elements(pool: Pool) -> None:
 
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 def test_gradients_are_conserved_up_to_fp32_rounding(pool: Pool, ranks: int) -> None:
-    """The sum of the agreed means plus what is owed, in gradients' units, is the sum of the gradients."""
+    """The decoded means plus the denormalized residuals sum to the input gradients."""
     steps = 20
     ended = pool.run(chosen_steps, ranks, INT4, steps, {})
     owed = sum_pending_error([extract_residuals(one["state"]) for one in ended])
@@ -185,7 +185,7 @@ def test_zero_weight_rank_keeps_its_residuals_and_shares_the_moment(pool: Pool) 
 
 
 def resumed(context: Context, codec: str, stop_at: int, buckets_mb: float) -> dict[str, Any]:
-    """A run that goes through, and one that goes on in a fresh DDP and Sync from the state's stored form."""
+    """Train without interruption, and again with a resume from the saved state in a new DDP and synchronizer."""
     ddp = wrapped(net())
     with compressed(ddp, codec, warmup_steps=2, normalise=True) as sync:
         train(ddp, context, range(stop_at))
@@ -242,7 +242,7 @@ def test_moments_survive_bucket_rebuild_and_detach(pool: Pool) -> None:
 
 
 def given_up(context: Context, poison: bool) -> dict[str, Any]:
-    """A step with NaN on rank 1 that nobody judges, or a good one that is aborted; then the run without it."""
+    """Train with and without a step that is aborted, or that has an unchecked NaN on rank 1."""
     found: dict[str, Any] = {}
     for kind in ("with", "without"):
         ddp = wrapped(Chosen())
@@ -271,7 +271,7 @@ def test_aborted_step_leaves_state_unchanged(pool: Pool, poison: bool) -> None:
 
 
 def switched(context: Context, first: bool) -> dict[str, Any]:
-    """The state of a wire, taken over by one of the other kind and shown its buckets."""
+    """Load a normalized state into an unnormalized synchronizer or the reverse, and initialize its buckets."""
     said: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())  # type: ignore[method-assign]

@@ -23,7 +23,7 @@ LARGE = 8 << 10
 
 
 class NewMemory(TorchDispatchMode):
-    """Notes each operation of this thread whose result is in memory of its own, and large."""
+    """Records each operation on this thread that allocates a large result."""
 
     def __init__(self, found: list[str]) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ def _tensors(tree: Any) -> list[torch.Tensor]:
 
 
 def made_by_the_exchange(context: Context, codec: str) -> list[str]:
-    """The large memory that the exchange's threads make in three steady steps."""
+    """Return the large allocations of the exchange threads in three steady steps."""
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Sequential(nn.Linear(256, 256), nn.Linear(256, 256)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)

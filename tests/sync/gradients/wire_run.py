@@ -84,7 +84,7 @@ def measure(rank: int, codec: str) -> dict[str, Any]:
 
 
 def _interface_bytes() -> int:
-    """Read while every rank stands still: all have come here, and none has left."""
+    """Read the interface counter while all ranks are between two barriers."""
     dist.barrier()
     lines = dict(line.split(":") for line in COUNTERS.read_text().splitlines()[2:])
     found = int({name.strip(): numbers.split() for name, numbers in lines.items()}["lo"][SENT_COLUMN])

@@ -45,7 +45,7 @@ def chosen_moves(context: Context, text: str, weights: list[float], steps: int) 
 
 
 def lost(ended: list[dict[str, Any]], shares: list[float]) -> dict[str, torch.Tensor]:
-    """What the workers went, less what the global model went and what is owed."""
+    """Return the workers' updates minus the global model's update and the residuals."""
     missing = outstanding_updates([one["state"] for one in ended])
     now = ended[0]["state"]["agreed"]["parameters"]
     found = {}
@@ -69,7 +69,7 @@ TEXTS = [
 @pytest.mark.parametrize(("ranks", "text"), [*((2, text) for text in TEXTS), *((4, text) for text in TEXTS[2:4])])
 @pytest.mark.long_variants
 def test_local_updates_equal_global_update_plus_residuals(pool: Pool, ranks: int, text: str) -> None:
-    """1/N is a power of two and scales are bf16; what is rounded are differences to a model of many bits."""
+    """N is a power of two and the scales are bf16, so only the differences from the global model are rounded."""
     ended = pool.run(chosen_moves, ranks, text, [1.0] * ranks, STEPS)
     assert all(one["bits"] == ended[0]["bits"] for one in ended), "the global model is the same bits on all ranks"
     for name, values in lost(ended, [1 / ranks] * ranks).items():
@@ -80,7 +80,7 @@ def test_local_updates_equal_global_update_plus_residuals(pool: Pool, ranks: int
 
 @pytest.mark.parametrize("weights", [[1.0, 3.0], [5.0, 0.0, 11.0]])
 def test_global_update_is_the_weighted_mean(pool: Pool, weights: list[float]) -> None:
-    """Dense, so that nothing is owed: the global model goes where the weighted mean of the workers goes."""
+    """The codec is lossless, so there are no residuals."""
     ended = pool.run(chosen_moves, len(weights), "every(4)|none", weights, 8)
     shares = [weight / sum(weights) for weight in weights]
     for name, values in lost(ended, shares).items():
@@ -89,7 +89,7 @@ def test_global_update_is_the_weighted_mean(pool: Pool, weights: list[float]) ->
 
 
 def test_residual_decay_is_measured(pool: Pool) -> None:
-    """Of each residual a tenth is lost in each round: the meter says how much that was in all, by magnitude."""
+    """Each round discards a tenth of the residuals, and the statistics report the total magnitude."""
     text = f"every(2, decay=0.9)|{TOPK}"
     first = pool.run(chosen_moves, 2, text, [1.0, 1.0], 2)
     for one in first:
@@ -109,7 +109,7 @@ def test_residual_decay_is_measured(pool: Pool) -> None:
     ],
 )
 def test_world_size_change_preserves_pending_updates(pool: Pool, text: str, before: int, after: int) -> None:
-    """In the middle of a round: residuals, answers and the steps since the last round, and what flies is applied."""
+    """The change comes in mid-round, with residuals, unsynchronized steps and rounds in flight."""
     ended = pool.run(chosen_moves, before, text, [float(rank + 1) for rank in range(before)], 7)
     states = [one["state"] for one in ended]
     new = redistribute(states, alone=after == 1)

@@ -28,7 +28,7 @@ def flat(model: torch.nn.Module) -> dict[str, torch.Tensor]:
 
 
 def left(context: Context, text: str, steps: int) -> dict[str, Any]:
-    """Detached after some steps; the state before, after the last round, and after it."""
+    """Train and detach. Return the states before and after detaching."""
     model = fresh()
     module = wrapped(model)
     optimizer = sgd(model)
@@ -52,7 +52,7 @@ def left(context: Context, text: str, steps: int) -> dict[str, Any]:
     ],
 )
 def test_detach_applies_residuals(pool: Pool, text: str, rate: float) -> None:
-    """As much of it as the outer step would have made of it, in bf16; then nothing is owed, and nothing is lost."""
+    """The residuals are sent in bf16 and scaled by the outer learning rate, and none remain."""
     one, other = pool.run(left, 2, text, 2 * H + 1)
     assert one["then"] == other["then"]
     missing = outstanding_updates([one["before"], other["before"]])
@@ -68,7 +68,7 @@ def test_detach_applies_residuals(pool: Pool, text: str, rate: float) -> None:
 
 
 def refused(context: Context) -> dict[str, Any]:
-    """Rank 1's optimizer keeps a list when the ranks would detach; then it does not any more."""
+    """Try to detach while rank 1's optimizer state has a list, and again without it."""
     model = fresh()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with local_steps(context, wrapped(model), optimizer, f"every({H})|{INT4}") as sync:
@@ -89,7 +89,7 @@ def refused(context: Context) -> dict[str, Any]:
 
 
 def test_failed_detach_leaves_residuals_unapplied(pool: Pool) -> None:
-    """So the next try pays, once."""
+    """The next attempt then applies them exactly once."""
     ended = pool.run(refused, 2)
     missing = outstanding_updates([one["state"] for one in ended])
     for one in ended:
@@ -130,7 +130,7 @@ def test_detached_gradient_state_does_not_disable_local_steps(pool: Pool, detach
 
 
 def going(context: Context, folder: str, model: Any, optimizer: Any, apart_at: int) -> SwitchingSync:
-    """Gradients, and from a step on ranks take local steps."""
+    """Exchange gradients at first, and switch to local steps at a given step."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
     for change in (
@@ -144,7 +144,7 @@ def going(context: Context, folder: str, model: Any, optimizer: Any, apart_at: i
 
 
 def squeezed_after(context: Context, folder: str, owes: bool) -> dict[str, Any]:
-    """Gradients that may go apart, from a state of local steps that ended by `detach`."""
+    """Load a detached local-step state into a synchronizer that can switch to local steps."""
     model = fresh()
     optimizer = sgd(model)
     with local_steps(context, wrapped(model), optimizer, f"every(4, tau=4)|{START_CODEC}") as sync:
@@ -182,7 +182,7 @@ def test_detached_local_step_state_does_not_disable_compression(pool: Pool, owes
 
 
 def after_auto(context: Context, folder: str, fixed: bool) -> dict[str, Any]:
-    """From a run that the controller had led apart: a fixed text of local steps, or such a run again."""
+    """Resume a run in which "auto" chose local steps, with fixed local steps or with "auto" again."""
     model = fresh()
     optimizer = sgd(model)
     sync = going(context, folder, model, optimizer, apart_at=2)

@@ -55,7 +55,7 @@ def meet(agreed: torch.Tensor, workers: list[torch.Tensor]) -> float:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_dense_sync_every_step_matches_a_manual_loop_bitwise(pool: Pool, ranks: int) -> None:
-    """And within 2 ulp of averaging the parameters."""
+    """The result is also within 2 ULP of averaging the parameters."""
     ended = pool.run(every_one_dense, ranks)
     for one in ended:
         assert one["model"] == one["center"] == ended[0]["model"]
@@ -131,12 +131,12 @@ def apply(workers: list[nn.Module], begun: list[list[torch.Tensor]], center: Any
     ("ranks", "nesterov", "lag"), [(1, True, 0), (1, False, 3), (2, True, 0), (2, False, 2), (3, True, 3)]
 )
 def test_outer_step_matches_torch_sgd(pool: Pool, ranks: int, nesterov: bool, lag: int) -> None:
-    """One worker, too; at once and delayed, when a local model is corrected by as much as the agreed one has moved."""
+    """Covers one or more workers, and both immediate and delayed rounds."""
     assert max(pool.run(outer_sgd, ranks, lag, nesterov)) < 1e-6
 
 
 def held_wire(context: Context, text: str, free: int) -> list[float]:
-    """The wire of every rank is held from step 3 on until `free` more steps are done: they must not wait for it."""
+    """Block every rank's exchange from step 3 until `free` more steps have finished."""
     model = fresh()
     optimizer = sgd(model)
     gate = threading.Event()
@@ -160,13 +160,13 @@ def held_wire(context: Context, text: str, free: int) -> list[float]:
 
 @pytest.mark.parametrize(("text", "free"), [(f"every(3, delay=1)|{INT4}", 2), (f"every(3, tau=2)|{INT4}", 1)])
 def test_no_step_waits_for_a_delayed_round(pool: Pool, text: str, free: int) -> None:
-    """Were one to wait, the run would not come back."""
+    """The exchange is blocked, so a step that waited for it would hang."""
     for waited in pool.run(held_wire, 2, text, free):
         assert waited == [0.0] * (3 + free)
 
 
 def in_bf16(context: Context) -> dict[str, Any]:
-    """Two rounds in which models change, then two in which they stand still."""
+    """Run two rounds in which the models change, and two in which they do not."""
     model = fresh().to(torch.bfloat16)
     generator = torch.Generator().manual_seed(context.rank)
     seen = []
@@ -181,7 +181,7 @@ def in_bf16(context: Context) -> dict[str, Any]:
 
 
 def test_global_model_of_bf16_workers_is_fp32(pool: Pool) -> None:
-    """What a worker's rounding to bf16 leaves out is no difference: a model that stands still sends zeros."""
+    """Rounding the global model to bf16 is not an update, so an unchanged worker sends zeros."""
     ended = pool.run(in_bf16, 2)
     assert ended[0] == ended[1] and ended[0]["finer"]
     moved, more, *still = ended[0]["seen"]
@@ -189,7 +189,7 @@ def test_global_model_of_bf16_workers_is_fp32(pool: Pool) -> None:
 
 
 def adopts(context: Context) -> list[bool]:
-    """Models that went the same way elsewhere, as under DDP, are the agreed one from there on."""
+    """Adopt identical local weights, as DDP produces, as the global model."""
     model = fresh()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, f"every(2)|{INT4}") as sync:

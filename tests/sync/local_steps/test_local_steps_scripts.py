@@ -62,7 +62,7 @@ def test_gradients_stay_local_regardless_of_the_ddp_sync_flag(pool: Pool, option
 
 
 def loops(context: Context, case: str, text: str) -> dict[str, Any]:
-    """Thirty steps, of which rank 1 leaves one out, each case in its own way; or it has fewer batches."""
+    """Take thirty steps, in which rank 1 skips a step or has fewer batches, depending on the case."""
     model = fresh(seed=1 + context.rank)
     optimizer = sgd(model)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**14, enabled=case.startswith("scaler"))
@@ -99,7 +99,7 @@ CASES = ["scaler", "scaler at first", "scaler at the end", "gradients", "zeros",
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.long_variants
 def test_ranks_stay_aligned_when_one_skips_steps(pool: Pool, case: str) -> None:
-    """Nobody says so: the steps that a loop leaves out are found, and who has fewer batches waits in `settle`."""
+    """Skipped steps are detected automatically, and a rank with fewer batches waits in `settle`."""
     one, other = pool.run(loops, 2, case, f"every({H})|{INT4}")
     assert one["bits"] == other["bits"] and one["finite"]
     assert other["steps"] == {"batch": 10 * H - 1, "fewer": 8}.get(case, 10 * H)
@@ -148,7 +148,7 @@ TOPK = "topk(density=0.05, chunk=4096)|int4"
     [*((case, f"every({H})|{TOPK}") for case in LOADS), ("later", f"every({H}, delay=1, outer_momentum=0.9)|{TOPK}")],
 )
 def test_loaded_weights_take_effect_on_all_ranks(pool: Pool, case: str, text: str) -> None:
-    """Where ranks loaded others, the first one's count."""
+    """If ranks load different weights, those of the lowest rank win."""
     one, other = pool.run(loads, 2, case, text)
     assert one["bits"] == other["bits"]
     assert one["far"] < 1e-3

@@ -21,7 +21,7 @@ GIVEN_UP = "A sync round was dropped on all ranks: a sum was not finite. It is r
 
 
 def spoilt(context: Context, text: str, steps: int) -> dict[str, Any]:
-    """On rank 1 a residual breaks before the last round of the loop."""
+    """Corrupt a residual on rank 1 before the loop's last round."""
     model = fresh()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync, log_lines() as heard:
@@ -50,7 +50,7 @@ def spoilt(context: Context, text: str, steps: int) -> dict[str, Any]:
     ],
 )
 def test_dropped_final_round_is_retried(pool: Pool, text: str, steps: int) -> None:
-    """Whether it was on its way, or had just come back; all of what ranks did is in the model."""
+    """The round is either in flight or just completed. The final model includes every rank's steps."""
     one, other = pool.run(spoilt, 2, text, steps)
     assert torch.equal(one["end"], other["end"])
     assert one["moved"] == [True, False]
@@ -63,7 +63,7 @@ def test_dropped_final_round_is_retried(pool: Pool, text: str, steps: int) -> No
 
 
 def hopeless(context: Context) -> dict[str, Any]:
-    """Differences so large that their sum is not finite, however often it is made."""
+    """Make the updates so large that their sum overflows in every retry."""
     model = fresh()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, "every(2)|none") as sync, log_lines() as heard:
@@ -90,7 +90,7 @@ def test_repeatedly_dropped_final_round_warns_about_lost_steps(pool: Pool) -> No
 
 
 def resumed_after_one(context: Context) -> bool:
-    """A state that is taken after a round was given up knows of its steps."""
+    """Resume from a state that was saved after a dropped round."""
     ends = []
     for cut in (False, True):
         model = fresh()
@@ -149,7 +149,7 @@ def test_detach_returns_synchronization_to_ddp(pool: Pool, resumes: bool) -> Non
 
 
 class Branched(nn.Module):
-    """A layer that only the batches of some ranks pass."""
+    """Has a layer that only some ranks' batches use."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -24,7 +24,7 @@ H = 3
 
 
 def breaks_down(context: Context, at: int, text: str) -> dict[str, Any]:
-    """After step `at` rank 1 holds NaN in a parameter and its moments; it then gives steps up until it is healed."""
+    """Put NaN into rank 1's parameter and moments after step `at`, so that it aborts steps until it is reset."""
     model = fresh()
     optimizer = adamw(model)
     told = []
@@ -50,7 +50,7 @@ def breaks_down(context: Context, at: int, text: str) -> dict[str, Any]:
 @pytest.mark.parametrize("text", [f"every({H})|{INT4}", f"every({H}, delay=1)|{TOPK}", f"every({H}, fragments=2)|none"])
 @pytest.mark.parametrize("at", [H, H + 1])
 def test_diverged_worker_resets_to_the_global_model(pool: Pool, text: str, at: int) -> None:
-    """At a round's end, when its difference is measured; and in mid-round, when its next step is given up."""
+    """Divergence is detected at the end of a round, or in mid-round when a step is aborted."""
     ended = pool.run(breaks_down, 2, at, text)
     assert all(one["sound"] and one["bits"] == ended[0]["bits"] for one in ended)
     assert ended[0]["told"] == []
@@ -62,7 +62,7 @@ def test_diverged_worker_resets_to_the_global_model(pool: Pool, text: str, at: i
 
 
 def without_the_sick(context: Context) -> bool:
-    """What rank 0 alone did is what the round agrees on when rank 1's difference is not finite."""
+    """Run a round in which rank 1's update is not finite, so that only rank 0's counts."""
     model = fresh()
     optimizer = sgd(model)
     healthy = fresh()
@@ -85,7 +85,7 @@ def test_non_finite_update_gets_zero_weight(pool: Pool) -> None:
 
 
 def given_up(context: Context, text: str) -> dict[str, Any]:
-    """A residual that is not finite on rank 1 spoils one round: all drop it, and its differences are sent again."""
+    """Make a residual on rank 1 non-finite, so that all ranks drop one round and resend its updates."""
     model = fresh()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync:
@@ -117,7 +117,7 @@ def test_non_finite_sum_drops_the_round_on_all_ranks(pool: Pool, ranks: int, tex
 
 
 def healed_in_flight(context: Context) -> dict[str, Any]:
-    """Rank 0 is healed while a round flies, which is then given up: its work is gone, and its weight."""
+    """Reset rank 0 during a round that is then dropped, which discards its steps and their weight."""
     model = fresh()
     optimizer = sgd(model)
     first = next(model.parameters())
@@ -143,7 +143,7 @@ def test_reset_rank_loses_the_weight_of_its_discarded_steps(pool: Pool) -> None:
 
 
 def loaded_while_flying(context: Context) -> dict[str, Any]:
-    """A state is loaded while a round of the same synchroniser flies; what follows is what followed the state."""
+    """Load a state while a round of the same synchronizer is in flight."""
     model = fresh()
     optimizer = sgd(model)
     text = f"every({H}, delay=1, decay=0.9)|{TOPK}"
@@ -179,7 +179,7 @@ def test_state_loads_while_a_round_is_in_flight(pool: Pool) -> None:
 
 
 def other_outer_step(context: Context) -> bool:
-    """A state with a round in flight is loaded where the outer step is another one: that round keeps its own."""
+    """Load a state with a round in flight into a synchronizer with different outer optimizer settings."""
     texts = [f"every({H}, delay=1{outer})|none" for outer in ("", ", outer_lr=0.5")]
     states = []
     for text in texts:
@@ -201,7 +201,7 @@ def test_a_round_keeps_the_outer_step_that_it_was_started_with(pool: Pool) -> No
 
 
 def script(context: Context, wrap: bool, scale: float, accumulate: int) -> dict[str, Any]:
-    """A loop of its own: one line, nothing else; with a scale, rank 1's loss overflows in step 4."""
+    """Run a user's loop with one `compress` call. With a loss scale, rank 1 overflows in step 4."""
     model: nn.Module = fresh(seed=1 + context.rank * (not wrap))
     module = DistributedDataParallel(model) if wrap else model
     optimizer = adamw(model)
@@ -229,7 +229,7 @@ def script(context: Context, wrap: bool, scale: float, accumulate: int) -> dict[
 def test_one_compress_call_enables_local_steps_in_a_script(
     pool: Pool, wrap: bool, scale: float, accumulate: int
 ) -> None:
-    """In DDP or bare (then rank 0's model is everybody's), with accumulation, and with a scaler that skips a step."""
+    """Covers models with and without DDP, gradient accumulation, and a GradScaler that skips a step."""
     ended = pool.run(script, 2, wrap, scale, accumulate)
     assert ended[0]["begun"] == ended[1]["begun"]
     same = [a == b for a, b in zip(ended[0]["bits"], ended[1]["bits"], strict=True)]
@@ -332,7 +332,7 @@ def test_single_worker_gets_the_same_validation(text: str, settings: dict[str, A
 
 
 def loses_a_peer(context: Context, text: str) -> dict[str, Any]:
-    """The last rank dies when a round starts; the others say what they saw."""
+    """Kill the last rank when a round starts. The others return their errors."""
     model = fresh()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync:

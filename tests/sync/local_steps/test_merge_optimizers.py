@@ -66,7 +66,7 @@ def _copy(value: Any) -> Any:
 @pytest.mark.parametrize("name", sorted(optimizers()))
 @pytest.mark.parametrize("seen_on", [0, 1, 2])
 def test_missing_optimizer_state_is_merged_as_zeros(pool: Pool, name: str, seen_on: int) -> None:
-    """Whichever rank it is that has one; its counters are everybody's."""
+    """All ranks take the step counters of whichever rank has the state."""
     ended = pool.run(made_one, 3, name, seen_on)
     only, shared = ended[seen_on]["before"]
     assert only and not ended[(seen_on + 1) % 3]["before"][0], "the test says something"
@@ -84,7 +84,7 @@ def test_missing_optimizer_state_is_merged_as_zeros(pool: Pool, name: str, seen_
 
 
 def changed(context: Context, case: str) -> dict[str, Any]:
-    """Rank 1's optimizer is another one than rank 0's, in one way or the other."""
+    """Give rank 1 an optimizer that differs from rank 0's."""
     optimizer = stepped(context.rank, 0, lambda p: torch.optim.AdamW(p, lr=0.01))
     shared = optimizer.param_groups[0]["params"][1]
     if context.rank == 1 and case == "groups":
@@ -125,7 +125,7 @@ def test_unmergeable_state_is_refused_on_all_ranks(pool: Pool, case: str, texts:
 
 
 def quantised(context: Context) -> list[torch.Tensor]:
-    """Codes and what they are multiplied by: means of either alone would say nothing."""
+    """Use a state of quantized codes and scales, which cannot be averaged separately."""
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(4))], lr=0.1)
     state = optimizer.state[optimizer.param_groups[0]["params"][0]]
     state["codes"] = torch.arange(4, dtype=torch.uint8) + context.rank
@@ -155,7 +155,7 @@ def settings(context: Context) -> dict[str, Any]:
 
 
 def test_differing_hyperparameters_are_taken_from_rank_0(pool: Pool) -> None:
-    """As where each rank's schedule followed its own loss."""
+    """This happens if each rank's scheduler follows its own loss."""
     first, second = pool.run(settings, 2)
     assert first["found"] == second["found"] == [(0.01, 0.01), (0.25, 0.0)]
     assert second["is_tensor"] and first["heard"] == []
@@ -167,7 +167,7 @@ def test_differing_hyperparameters_are_taken_from_rank_0(pool: Pool) -> None:
 
 
 class Branched(nn.Module):
-    """A layer of its own that only some batches pass."""
+    """Has a layer that only some batches use."""
 
     def __init__(self) -> None:
         super().__init__()

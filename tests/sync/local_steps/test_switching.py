@@ -88,7 +88,7 @@ CUTS = (2, 3, 6, 9, 13, 18, 27)
 
 
 def resumed(context: Context, folder: str, cuts: Collection[int]) -> list[str]:
-    """Digests of this rank's own model after each step; at each cut everything is built anew from the state."""
+    """Return a digest of this rank's model after each step. At each cut, rebuild everything from the state."""
     model, optimizer, sync = made(context, COURSE, folder)
     digests = []
     for number in range(STEPS):
@@ -113,7 +113,7 @@ def test_resume_across_mode_switches_is_bitwise_exact(pool: Pool, tmp_path: Path
 
 
 def brought_back(context: Context, folder: str) -> dict[str, Any]:
-    """One local step apart, then back to gradients; copies of models and moments before and after."""
+    """Take one local step and switch back to gradients. Return the models and moments before and after."""
     model, optimizer, sync = made(
         context, [LevelChange(0, Level(START_CODEC), "begin"), LevelChange(2, FOUR, "test")], folder
     )
@@ -133,7 +133,7 @@ def brought_back(context: Context, folder: str) -> dict[str, Any]:
 
 
 def test_switching_back_to_gradients_keeps_all_local_updates(pool: Pool, tmp_path: Path) -> None:
-    """The last round travels in four bits, and what it leaves in bf16 after it: no more than that is lost."""
+    """The last round is sent in int4 and its residuals in bf16, so only bf16 rounding is lost."""
     one, other = pool.run(brought_back, 2, str(tmp_path))
     for number, begin in enumerate(one["begin"]):
         assert torch.equal(one["agreed"][number], other["agreed"][number])
@@ -175,7 +175,7 @@ def test_mode_switches_round_trip(tmp_path: Path) -> None:
 
 
 def scripted(context: Context, folder: str) -> str:
-    """A script that does not say its optimizer."""
+    """Run a script that does not pass its optimizer."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     write_change(path, COURSE[0])
     write_change(path, COURSE[1])

@@ -46,7 +46,7 @@ def step(optimizer: Any, sync: Any, number: int, rank: int) -> None:
 
 
 def regrouped(context: Context, folder: str, alone: bool) -> dict[str, Any]:
-    """The last layer joins the optimizer in mid-flight, rates change, a layer is frozen; back at step 12."""
+    """Add a parameter group, change rates and freeze a layer during local steps, and switch back at step 12."""
     model: Any = net()
     optimizer, sync = made(context, folder, model, list(model[:9].parameters()), CHANGES)
     same: list[str] = []
@@ -111,7 +111,7 @@ def test_unfreezing_a_layer_during_local_steps_is_refused(pool: Pool, tmp_path: 
 
 
 def left(context: Context, folder: str, at: int, resumes: bool) -> dict[str, Any]:
-    """Detached while the changes say apart: it stays so."""
+    """Detach while the level changes call for local steps."""
     model: Any = net()
     optimizer, sync = made(context, folder, model, model.parameters(), CHANGES)
     same, local_steps = [], []

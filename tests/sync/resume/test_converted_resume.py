@@ -39,7 +39,7 @@ def from_rank_0(context: Context, codec: str, sgd: bool, save_at: int) -> tuple[
 @pytest.mark.parametrize(
     ("codec", "lost"), [(DILOCO, "optimizer state"), (INT4, "residuals"), (f"hidden|{INT4}", "trial weights")]
 )
-def test_a_rank_that_loads_the_state_of_rank_0_says_what_it_lacks(pool: Pool, codec: str, lost: str):
+def test_loading_the_state_of_rank_0_on_another_rank_warns_of_the_missing_parts(pool: Pool, codec: str, lost: str):
     (weights, _, silent), (same, _, warning) = pool.run(from_rank_0, 2, codec, False, 3)
     assert weights == same and not silent
     assert "not exact: rank-1-of-2 loaded the state of rank-0-of-2" in warning and lost in warning
@@ -125,7 +125,7 @@ def loads(context: Context, codec: str, folder: Path, shards: int) -> tuple[torc
         pytest.param("hidden|none", 2, 3, marks=pytest.mark.slow),
     ],
 )
-def test_another_number_of_ranks_keeps_the_steps_of_all_old_ranks(pool: Pool, tmp_path: Path, codec, old, new):
+def test_changing_the_world_size_keeps_the_local_steps_of_all_old_ranks(pool: Pool, tmp_path: Path, codec, old, new):
     expected = pool.run(saves, old, codec, tmp_path, 0)[0]
     results = pool.run(loads, new, codec, tmp_path, 0)
     assert len({end for _, end, _ in results}) == 1
@@ -134,7 +134,7 @@ def test_another_number_of_ranks_keeps_the_steps_of_all_old_ranks(pool: Pool, tm
 
 
 @pytest.mark.long
-def test_other_shards_continue_from_the_last_sync_round(pool: Pool, tmp_path: Path):
+def test_resharded_resume_warns_and_continues_from_the_last_sync_round(pool: Pool, tmp_path: Path):
     pool.run(saves, 4, DILOCO, tmp_path, 2)
     first, second = pool.run(loads, 2, DILOCO, tmp_path, 0)
     assert first[1] == second[1] and "another part of the model" in first[2]

@@ -124,7 +124,7 @@ def resumes_scaler(context: Context) -> list[int]:
     return counts
 
 
-def test_each_rank_gets_its_own_loss_scale_and_is_warned_if_that_comes_late(pool: Pool):
+def test_loss_scale_is_restored_per_rank_and_a_late_scaler_warns(pool: Pool):
     assert pool.run(resumes_scaler, 2) == [[0, 0], [0, 1]]
 
 
@@ -152,5 +152,5 @@ def loads_another_model(context: Context) -> None:
     torch.testing.assert_close(script.model.state_dict(), initial, rtol=0, atol=1e-6)
 
 
-def test_a_model_from_elsewhere_is_not_overwritten_by_a_loaded_state(pool: Pool):
+def test_loaded_state_does_not_overwrite_weights_from_another_checkpoint(pool: Pool):
     pool.run(loads_another_model, 2)

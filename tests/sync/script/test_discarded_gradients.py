@@ -20,7 +20,7 @@ def backward(ddp: nn.Module, step: int, rank: int) -> None:
 
 
 def skipping(ddp: Any, step: int, rank: int, optimizer: Any, *, none: bool, late: bool) -> bool:
-    """Empties the gradients before the backward, or after the step; some steps are left out."""
+    """Clear the gradients before backward or after the step, and skip some steps."""
     if not late:
         optimizer.zero_grad(set_to_none=none)
     backward(ddp, step, rank)
@@ -98,7 +98,7 @@ LOOPS: dict[str, tuple[Any, dict[str, Any]]] = {
 
 
 def run(context: Context, name: str, explicit: bool) -> tuple[str, str]:
-    """Digests of the model and of what is still owed."""
+    """Return digests of the model and the residuals."""
     loop, settings = LOOPS[name]
     ddp: DistributedDataParallel = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1, fused=True)

@@ -45,7 +45,7 @@ def without_targets(context: Context, codec: str) -> None:
 
 
 def local_steps(context: Context, codec: str) -> bool:
-    """Steps under `no_sync`, and one of a regulariser, are the script's own affair."""
+    """Take steps under `no_sync` and one on a regularizer alone, which need no exchange."""
     ddp = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     with compressed(ddp, codec):
@@ -117,7 +117,7 @@ def drifting(context: Context, codec: str, factor: float, at: int = 2) -> tuple[
 
 
 @pytest.mark.parametrize("codec", ["none", INT4])
-def test_drift_is_the_same_error_on_every_rank(pool: Pool, codec: str) -> None:
+def test_replica_drift_raises_the_same_error_on_every_rank(pool: Pool, codec: str) -> None:
     ((step, text),) = set(pool.run(drifting, 3, codec, 1.1))
     host = socket.gethostname()
     assert step == 4
@@ -130,7 +130,7 @@ def test_a_difference_from_before_the_first_step_is_an_error_only_if_large(pool:
     assert all(pool.run(drifting, 2, "none", 1.5, 0))
 
 
-def test_a_scaled_update_is_drift_but_larger_rounding_noise_is_not() -> None:
+def test_drift_check_flags_scaled_updates_and_tolerates_rounding_noise() -> None:
     for weights, change, noise in torch.randn(200, 3, 16, generator=torch.Generator().manual_seed(0)):
         assert exceeds_rounding(1.06 * change, change, weights)
         assert exceeds_rounding(noise, change, weights)

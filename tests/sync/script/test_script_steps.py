@@ -98,7 +98,7 @@ def unequal_batches(context, sharded, codec):
 @both_wrappers
 @pytest.mark.parametrize("codec", ["all|fp32", "every(1)|none"])
 @pytest.mark.long_variants
-def test_every_rank_counts_by_its_weight(pool, sharded, codec):
+def test_mean_is_weighted_by_sync_weight(pool, sharded, codec):
     model = net()
     for step in range(3):
         sgd_step(model, torch.cat([batch(step, rank, size) for rank, size in enumerate(SAMPLES)]))
@@ -147,6 +147,6 @@ def discriminator_gradients(context, generator_step, use_optimizer):
 
 
 @pytest.mark.parametrize("use_optimizer", [False, True])
-def test_a_generator_step_leaves_no_trace_in_the_discriminator(pool, use_optimizer):
+def test_gan_generator_step_does_not_change_discriminator_gradients(pool, use_optimizer):
     with_generator, without = (pool.run(discriminator_gradients, 2, on, use_optimizer) for on in (True, False))
     assert with_generator == without

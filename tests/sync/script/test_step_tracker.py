@@ -33,7 +33,7 @@ def take_step(model: nn.Module) -> None:
     SGD(model.parameters(), lr=0.1).step()
 
 
-def test_listeners_are_told_in_order_until_they_are_removed() -> None:
+def test_listeners_are_notified_in_order_until_removed() -> None:
     model, tracker, events = nn.Linear(2, 1), StepTracker(), list[str]()
     first, second = Recorder("a", events), Recorder("b", events)
     tracker.add(first, model)

@@ -41,7 +41,7 @@ def on_rank(context: Context, folder: str, balance: Any, options: dict[str, Any]
 @pytest.mark.parametrize(("codec", "within"), [("none", 1e-6), ("all|fp32", 1e-3)])
 @pytest.mark.long_variants
 def test_uneven_shares_match_equal_share_losses(pool: Pool, tmp_path: Path, codec: str, within: float) -> None:
-    """Vectors, embedding and head travel in bf16 where there is a codec."""
+    """With a codec, vectors, the embedding and the head are sent in bf16."""
     found = {}
     for name, balance in (("equal", "off"), ("uneven", [4, 4, 4, 1])):
         ends = pool.run(on_rank, RANKS, str(tmp_path / name), balance, {"codec": codec})
@@ -69,7 +69,7 @@ def test_resume_with_other_shares_keeps_the_sample_order(pool: Pool, tmp_path: P
 def test_out_of_memory_halves_the_share_and_training_continues(
     pool: Pool, tmp_path: Path, where: str, codec: str, within: float
 ) -> None:
-    """Rank 1 can hold six samples: the step is taken by no rank, and its samples come again as 12 and 4."""
+    """Rank 1 has memory for six samples, so all ranks abort the step and repeat it with shares of 12 and 4."""
     options = {"codec": codec, "steps": 8}
     pool.run(on_rank, 2, str(tmp_path / "roomy"), "off", options)
     ends = pool.run(on_rank, 2, str(tmp_path / "tight"), "auto", {**options, "hungry": where})
@@ -112,7 +112,7 @@ def in_own_loop(context: Context, folder: str, balance: Any) -> list[int]:
 
 
 def test_distributed_sampler_follows_uneven_shares(pool: Pool, tmp_path: Path) -> None:
-    """46 samples are five batches of eight and a rest of six, which is halved."""
+    """46 samples give five batches of eight, and a final batch of six that is split equally."""
     equal = pool.run(in_own_loop, 2, str(tmp_path / "equal"), "off")
     uneven = pool.run(in_own_loop, 2, str(tmp_path / "uneven"), [3, 1])
     assert equal == [[*[4] * 5, 3] * 2] * 2 and uneven == [[*[6] * 5, 3] * 2, [*[2] * 5, 3] * 2]

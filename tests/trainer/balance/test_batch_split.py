@@ -50,7 +50,7 @@ def test_no_other_split_with_idle_ranks_finishes_earlier(several: list[Speed], m
 
 
 class Machines:
-    """Ranks of given speeds (samples a second by step), as the follower sees them."""
+    """Simulates ranks with given speeds, in samples per second at each step, for the split policy."""
 
     def __init__(self, speed: Callable[[int, int], float], *, ranks: int = 4, batch: int = 32, noise: float = 0.02):
         self.counts = (batch // ranks,) * ranks
@@ -156,7 +156,7 @@ def test_a_rank_that_still_delays_the_run_is_named(may_idle: bool, update: float
 
 
 def test_no_share_grows_beyond_a_ranks_memory() -> None:
-    """Rank 3 is four times as fast, and holds nine samples; then nobody holds more than now."""
+    """Rank 3 is four times as fast, but has memory for only nine samples. In the second case no rank has room."""
     follower, least = BatchSplitPolicy(4), BatchSplitPolicy(4)
     works = [StepTiming(1, 8, (0.0, 0.1, 0.4 if rank == 3 else 1.9), 0.0) for rank in range(4)]
     moves = [follower.observe(works, left=None, limits=[32, 32, 32, 9]) for _ in range(WARMUP_STEPS + 4)]

@@ -130,7 +130,7 @@ def test_the_workload_counts_accumulation_and_the_trial_step_of_a_hidden_exchang
     assert (hidden.flops, hidden.operations, hidden.parameters) == pytest.approx((3 * plain.flops, 9, 2 * 632))
 
 
-def test_a_smaller_micro_batch_outlasts_a_change_of_members() -> None:
+def test_reduced_micro_batch_size_survives_a_membership_change() -> None:
     before, after = (Dealer("off", rank=0, ranks=ranks) for ranks in (1, 2))
     before.load({SPEEDS_KEY: [[1.0, 0.0]], TOKENS_KEY: 100})
     after.take_over(before)

@@ -193,7 +193,7 @@ def test_the_next_run_starts_from_the_cached_speeds(pool: Pool, tmp_path: Path) 
     assert fast > 2 * slow
 
 
-def test_other_workers_and_another_model_start_from_what_each_worker_has_learned(pool: Pool, tmp_path: Path) -> None:
+def test_cached_worker_speeds_carry_over_to_other_groups_and_models(pool: Pool, tmp_path: Path) -> None:
     options = {"slowdown": 3, "cache": str(tmp_path / "cache")}
     pool.run(train, 2, str(tmp_path / "first"), 14, options | {"workload": Workload(1e6, 3, 100)})
     results = pool.run(train, 3, str(tmp_path / "next"), 3, options | {"workload": Workload(5e7, 30, 4000)})

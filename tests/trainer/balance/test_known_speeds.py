@@ -133,7 +133,7 @@ def trained(context: Context, folder: str, balance: Any, budget: str | None = No
 
 
 def test_a_run_begins_with_the_shares_of_a_cluster_file(pool: Pool, tmp_path: Path) -> None:
-    """Both ranks are on this host, and the probe has seen one of them three times as fast."""
+    """Both ranks are on this host, and the cluster file lists one as three times as fast."""
     hosts = [host(rank, socket.gethostname(), 1) for rank in range(2)]
     path = write_probe(tmp_path / "cluster.toml", hosts, {0: [3e9, 3e9], 1: [1e9, 1e9]})
     assert pool.run(trained, 2, str(tmp_path / "run"), str(path)) == [(12, 4)] * 2

@@ -103,7 +103,7 @@ def test_the_deal_follows_a_slowdown_and_becomes_equal_again() -> None:
     assert len(set(hosts.run(30, noise=0.03).dealers[0].speeds)) == 1 and "equally fast" in hosts.messages[-1]
 
 
-def test_the_slack_of_a_hidden_exchange_balances_what_whole_samples_cannot() -> None:
+def test_hidden_exchange_balances_fractional_shares_across_steps() -> None:
     """No split of 8 equal samples is faster than 3 + 3 + 2 + 0, but the ranks can take turns."""
 
     def step_s(exchange_s: float | None) -> float:
@@ -115,7 +115,7 @@ def test_the_slack_of_a_hidden_exchange_balances_what_whole_samples_cannot() -> 
     assert step_s(3.0) < 1.02 * synchronous_s, "an exchange that fills the step leaves no slack"
 
 
-def test_a_resumed_dealer_repeats_the_deal_in_the_middle_of_a_carry() -> None:
+def test_resumed_dealer_reproduces_batch_splits_that_carry_slack_across_steps() -> None:
     hosts = Hosts(3, lambda rank, step: 4.0 if rank == 2 else 1.0, 5).run(21, exchange_s=0.1)
     resumed, loader = Dealer("auto", rank=0, ranks=3, may_idle=range(3)), Hosts(3, lambda *_: 1.0, 5).loaders[0]
     state = json.loads(json.dumps(hosts.dealers[0].state_dict()))

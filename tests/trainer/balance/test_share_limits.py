@@ -22,7 +22,7 @@ SAMPLE_BYTES = 4 << 20
 
 
 def test_no_share_grows_beyond_a_memory_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Eight samples are held, and the budget is for twelve: a fifth of the rest stays free."""
+    """The rank holds eight samples and its budget allows twelve. A fifth of the headroom stays free."""
     meter, module = TensorMeter(), MemoryHeadroom.__module__
     monkeypatch.setattr(f"{module}.peak_bytes", meter.peak_bytes)
     monkeypatch.setattr(f"{module}.process_bytes", lambda: {"VmRSS": meter.live_bytes()})
@@ -55,7 +55,7 @@ def test_the_memory_estimate_outlasts_a_change_of_members(monkeypatch: pytest.Mo
 
 
 def served(context: Context, unlike: bool) -> tuple[bool, list[str]]:
-    """Whether this rank's loader can be dealt, and what the run says."""
+    """Return whether this rank's loader supports balancing, and the run's notices."""
     said: list[str] = []
     balance = LoadBalancer(
         "auto", rank=context.rank, ranks=context.world_size, notify=lambda event, text: said.append(text)

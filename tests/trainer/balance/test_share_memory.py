@@ -29,7 +29,7 @@ ROOM = 14
 
 
 class Items(Words, Dataset[dict[str, Any]]):
-    """For a DataLoader."""
+    """A dataset for a DataLoader."""
 
     def __getitem__(self, index: int) -> dict[str, Any]:
         return self.sample(index)
@@ -55,7 +55,7 @@ def from_torch(context: Context, folder: str, balance: Any, workers: int, limite
 
 @pytest.mark.parametrize("workers", [0, 2])
 def test_dataloader_repeats_the_step_after_out_of_memory(pool: Pool, tmp_path: Path, workers: int) -> None:
-    """Rank 1 can hold six samples. What its loader had read ahead in old shares is dropped."""
+    """Rank 1 has memory for six samples. Batches that were prefetched with the old shares are discarded."""
     pool.run(from_torch, 2, str(tmp_path / "roomy"), "off", 0, False)
     first, second = pool.run(from_torch, 2, str(tmp_path / "tight"), "auto", workers, True)
     assert first[:4] == [8, 8, 12, 12] and second[:4] == [8, 8, 4, 4]
@@ -64,7 +64,7 @@ def test_dataloader_repeats_the_step_after_out_of_memory(pool: Pool, tmp_path: P
 
 
 def parent_of_groups() -> Path | None:
-    """Where this process can make a group with a limit of memory; None without that right."""
+    """Return a cgroup under which this process may set memory limits, or None."""
     for line in OWN_CGROUPS.read_text(encoding="ascii").splitlines():
         _, names, path = line.split(":", 2)
         home = (CGROUP_ROOT / "memory" if names else CGROUP_ROOT) / path.strip("/")
@@ -75,13 +75,13 @@ def parent_of_groups() -> Path | None:
 
 
 def read(folder: Path, *names: str) -> int:
-    """The first of these files that there is."""
+    """Read the first of these files that exists."""
     return int(next(folder / name for name in names if (folder / name).exists()).read_text())
 
 
 @contextlib.contextmanager
 def limited_group(room_bytes: int) -> Iterator[Path]:
-    """The kernel lets this process grow by so much, and counts how often it wanted more."""
+    """Limit this process's memory growth with a cgroup, which counts how often the limit is reached."""
     parent = parent_of_groups()
     assert parent is not None
     folder = parent / f"trainingkit-test-{os.getpid()}"

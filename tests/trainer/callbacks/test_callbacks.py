@@ -168,7 +168,7 @@ def test_early_stopping_ends_at_the_evaluation_and_stays_stopped(tmp_path: Path)
     assert [step for step, event, _ in events(tmp_path) if event == "early_stop"] == [3, 3]
 
 
-def test_a_failing_hook_fails_the_run_and_the_others_still_end(tmp_path: Path) -> None:
+def test_failing_hook_fails_the_run_and_other_callbacks_still_finish(tmp_path: Path) -> None:
     class Broken(tk.Callback):
         def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
             raise ValueError("first")

@@ -16,7 +16,7 @@ from trainingkit.trainer.state.skipped_batches import read_skips
 
 
 class Without(Counting):
-    """Never gives some of the batches."""
+    """A loader that omits some batches."""
 
     def __init__(self, rank: int, missing: range) -> None:
         super().__init__(rank)
@@ -31,10 +31,7 @@ class Without(Counting):
 def train(
     context: Context, folder: str, spikes: range, missing: range, rollbacks: int, steps: int, stop: int = -1
 ) -> str:
-    """Train as a recipe does, which begins anew where it goes back; the last rank's loss is high in some batches.
-
-    With `stop`, somebody asks for the end during that batch.
-    """
+    """Train with rollbacks while the last rank's loss spikes. With `stop`, request a stop during that batch."""
     settings = config(
         run={"steps": steps},
         step={"spikes": "undo", "rollbacks": rollbacks, "max_aborts": 3 if rollbacks else 20},

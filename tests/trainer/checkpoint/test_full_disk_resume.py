@@ -22,7 +22,7 @@ PAGE = 4096
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system that has room for a few small snapshots and the page."""
+    """Mount a file system with room for a few small snapshots and the HTML report."""
     threads = torch.get_num_threads()
     with small_file_system(tmp_path / "disk", "12m") as folder:
         yield folder
@@ -39,7 +39,7 @@ def script(folder: Path, steps: int, kind: type[torch.optim.Optimizer] = torch.o
 
 
 def fill(folder: Path, free: int) -> None:
-    """Leave that many pages, and no room in the last page of a file that is there."""
+    """Fill the disk except for this many pages, including the last page of existing files."""
     with open(folder / "ballast", "ab", buffering=0) as handle, contextlib.suppress(OSError):
         while True:
             handle.write(bytes(PAGE))

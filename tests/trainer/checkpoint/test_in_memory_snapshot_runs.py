@@ -41,7 +41,7 @@ def train(context: Context, folder: str, memory_every: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize("later", [2, 0])
 def test_killed_run_resumes_from_memory(pool: Pool, tmp_path: Path, later: int) -> None:
-    """Also where the resumed run keeps none in memory any more."""
+    """This also works if the resumed run disables in-memory snapshots."""
     straight = pool.run(train, 2, str(tmp_path / "straight"), 0)
     with pytest.raises(RankFailed):
         faults = [Fault(rank, 7, "kill") for rank in range(2)]

@@ -26,7 +26,7 @@ def optimizer_of(**settings: Any) -> torch.optim.AdamW:
 
 
 def kept_of(optimizer: torch.optim.Optimizer) -> Any:
-    """Its settings as they come out of a journal."""
+    """Return the optimizer's settings after a round trip through the journal."""
     return jsonstate.loads(jsonstate.dumps(list(get_hyperparameters(optimizer)), where="groups"), where="groups")
 
 

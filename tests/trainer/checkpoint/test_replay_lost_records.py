@@ -19,7 +19,7 @@ def state(batches: int, kept: dict[str, Any], **other: Any) -> dict[str, Any]:
 
 
 def taken(tmp_path: Path, before: dict[str, Any], after: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    """What rank 1 goes on with."""
+    """Return the data position with which rank 1 resumes."""
     step = Step(9, 1, {}, {}, {rank: {"extra": extra} for rank, extra in after.items()}, {})
     common = find_common_state(open_alone(tmp_path), Coverage((step,), 1, None, (1,)), before)
     return reconstruct_state(before, next(iter(after.values())), common)

@@ -73,7 +73,7 @@ def test_replay_restores_the_global_model_of_the_last_round(pool: Pool, tmp_path
 
 @pytest.mark.long
 def test_replay_chains_across_two_kills(pool: Pool, tmp_path: Path) -> None:
-    """The second one's journal follows the replay of the first one's, from the same snapshot."""
+    """The second attempt's journal continues the first one's, from the same snapshot."""
     text, folder = f"every(4)|{INT4}", tmp_path / "run"
     killed(pool, folder, text, (5, 0.0), **NO_SNAPSHOT)
     killed(pool, folder, text, (9, 0.0), held=True, **NO_SNAPSHOT)
@@ -142,7 +142,7 @@ def test_round_replay_tolerates_losing_the_journal_of_one_rank(pool: Pool, tmp_p
 
 
 def test_no_round_after_the_snapshot_leaves_nothing_to_replay(pool: Pool, tmp_path: Path) -> None:
-    """The snapshot has more than the round before it: each rank's own steps since then."""
+    """The snapshot is newer than the last round, because it includes each rank's local steps."""
     text, folder = f"every(3)|{INT4}", tmp_path / "run"
     killed(pool, folder, text, (5, 0.0), waits=True, noted=True)
     resumed = run(pool, folder, text, only=True)

@@ -40,7 +40,7 @@ def at_random(draw: random.Random) -> Kill:
 
 
 def check_same(resumed: Any, straight: Any, folder: Path) -> int:
-    """Every rank begins with what it had after that step; returns the step."""
+    """Check that every rank resumes with its state after that step, and return the step."""
     step = resumed[0][1]["step"]
     for rank, (_, begun) in enumerate(resumed):
         expected = straight[rank][0][step]
@@ -55,7 +55,7 @@ Undisturbed = tuple[Any, Path]
 
 @pytest.fixture(scope="module")
 def undisturbed(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Undisturbed:
-    """What a whole run came to, and its folder without the newest snapshot. Tests change copies of it."""
+    """The states of an uninterrupted run, and its folder without the newest snapshot. Tests modify copies."""
     folder = tmp_path_factory.mktemp("undisturbed") / "run"
     states = run(pool, folder, {})
     lose_newest(folder)
@@ -64,7 +64,7 @@ def undisturbed(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Undistu
 
 @pytest.fixture(scope="module")
 def undisturbed_pair(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The same of two ranks."""
+    """Like `undisturbed`, with two ranks."""
     folder = tmp_path_factory.mktemp("pair") / "run"
     run(pool, folder, {}, ranks=2)
     lose_newest(folder)
@@ -182,7 +182,7 @@ def test_saving_a_step_twice_keeps_its_segment(pool: Pool, tmp_path: Path) -> No
 
 
 def test_older_journal_is_not_mistaken_for_an_optimizer_change(pool: Pool, tmp_path: Path) -> None:
-    """Its records do not hold the settings of groups."""
+    """Older records lack the settings of the parameter groups."""
     folder = tmp_path / "run"
     run(pool, folder, {}, ranks=2, older=True)
     lose_newest(folder)
@@ -209,7 +209,7 @@ def test_replay_stops_where_auto_switched_to_plain_ddp(pool: Pool, tmp_path: Pat
 
 
 def lose_newest(folder: Path) -> None:
-    """All snapshots but the oldest go."""
+    """Delete all snapshots but the oldest."""
     for found in find(RunFolder(folder).snapshots)[:-1]:
         shutil.rmtree(found.path)
 
@@ -229,7 +229,7 @@ def test_replay_tolerates_losing_the_files_of_one_rank(pool: Pool, tmp_path: Pat
 
 @pytest.mark.long
 def test_resumed_run_is_journaled_again(pool: Pool, tmp_path: Path) -> None:
-    """What the first attempt wrote goes when every snapshot is newer than the second one's beginning."""
+    """The first attempt's segments are removed once every snapshot is newer than the start of the second."""
     folder = tmp_path / "run"
     longer: State = {"run": {"steps": 20}}
     killed(pool, folder, {}, (5, 0.0), ranks=2)
@@ -242,7 +242,7 @@ def test_resumed_run_is_journaled_again(pool: Pool, tmp_path: Path) -> None:
 
 
 def check_noted(resumed: Any, folder: Path) -> int:
-    """Every rank begins with what it noted last of that step; returns the step."""
+    """Check that every rank resumes with the state that it last logged for that step, and return the step."""
     step = resumed[0][1]["step"]
     for rank, (_, begun) in enumerate(resumed):
         state = {name: value for name, value in begun.items() if name not in ("step", "written")}
@@ -252,7 +252,7 @@ def check_noted(resumed: Any, folder: Path) -> int:
 
 @pytest.mark.long
 def test_a_run_that_dies_again_before_its_next_snapshot_loses_nothing(pool: Pool, tmp_path: Path) -> None:
-    """Twice it is killed a little after a resume, and no snapshot came to its end since the first attempt."""
+    """The run is killed twice soon after a resume, each time before a new snapshot is complete."""
     folder = tmp_path / "run"
     killed(pool, folder, {}, (5, 0.0), ranks=2, noted=True, waits=True)
     killed(pool, folder, {}, (6, 0.0), ranks=2, noted=True, held=True)
@@ -308,7 +308,7 @@ def test_incompatible_journal_is_reported_and_skipped(pool: Pool, tmp_path: Path
 
 
 def test_journal_does_not_change_training_results(pool: Pool, tmp_path: Path, straight: Any) -> None:
-    """Buffers of other ranks than 0 are aligned a moment earlier, which the next step would do anyway."""
+    """The journal only broadcasts rank 0's buffers earlier than the next step would."""
     without = run(pool, tmp_path / "run", {}, journal={"steps": "off"})
     assert without[0][0] == straight[0][0]
     for (states, _), (others, _) in zip(without, straight, strict=True):

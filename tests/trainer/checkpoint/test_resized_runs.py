@@ -24,7 +24,7 @@ SEED = 5
 
 
 class Numbered:
-    """Sample i is a point that is its own, with i beside it."""
+    """A dataset of distinct points, each paired with its index."""
 
     def __len__(self) -> int:
         return SAMPLES
@@ -40,7 +40,7 @@ def wide() -> nn.Module:
 
 
 def train(context: Context, folder: str, codec: str, steps: int) -> dict[str, Any]:
-    """A stretch of a run up to step `steps`: the indices of each step's samples here, and what is owed when it ends."""
+    """Train up to step `steps`. Return this rank's sample indices by step, and the final residuals."""
     warmup = {} if codec == "auto" else {"warmup_steps": 1}
     sync = {"codec": codec, **warmup, "bucket_mb": 0.02, "islands": "off"}
     model = wide()
@@ -72,7 +72,7 @@ def owed(states: list[dict[str, Any]]) -> dict[str, torch.Tensor]:
 )
 @pytest.mark.long_variants
 def test_world_size_changes_preserve_residuals_and_data_position(pool: Pool, tmp_path: Path, codec: str) -> None:
-    """A plain run is the plain loop over the same batches."""
+    """Without compression, the run matches a plain PyTorch loop over the same batches."""
     ended: list[dict[str, Any]] = []
     used: list[int] = []
     before: dict[str, torch.Tensor] = {}
@@ -141,7 +141,7 @@ def walk(context: Context, folder: str, steps: int, sampled: bool) -> list[int]:
 def test_distributed_sampler_resumes_on_another_world_size(
     pool: Pool, tmp_path: Path, first: int, then: int, again: int
 ) -> None:
-    """Where the batches so far divide by the new number of ranks, none is given out twice."""
+    """No sample is repeated if the number of consumed batches is divisible by the new world size."""
     done = {(2, 0): 3, (3, 0): 2, (3, 1): 1}[first, again]
     left = -(-(12 - first * done) // then) + (1 if again else 0)
     before = pool.run(walk, first, str(tmp_path), done, True)

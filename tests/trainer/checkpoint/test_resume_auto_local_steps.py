@@ -57,7 +57,7 @@ def train(context: Context, folder: str, sync: dict[str, Any], steps: int = TOTA
 
 @pytest.fixture(scope="module")
 def sync(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    """Settings that take the course."""
+    """Return sync settings that replay the schedule of level changes."""
     return {"codec": "auto", "replay": moves_file(tmp_path_factory.mktemp("course"))}
 
 
@@ -70,7 +70,7 @@ def straight(pool: Pool, tmp_path_factory: pytest.TempPathFactory, sync: dict[st
 
 @pytest.fixture(scope="module")
 def in_flight(pool: Pool, tmp_path_factory: pytest.TempPathFactory, sync: dict[str, Any]) -> Path:
-    """A run that was killed while its ranks trained apart, with a snapshot of step 8. Tests go on with copies."""
+    """A run that was killed during local steps, with a snapshot of step 8. Tests resume copies of it."""
     folder = tmp_path_factory.mktemp("in_flight") / "run"
     killed(pool, folder, sync, 10, 8)
     return folder

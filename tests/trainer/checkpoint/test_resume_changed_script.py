@@ -56,7 +56,7 @@ def test_another_optimizer_is_refused(tmp_path: Path, kind: Any) -> None:
 
 
 def test_optimizer_class_may_move_to_another_module(tmp_path: Path) -> None:
-    """A script's own class may move to another module."""
+    """The class is defined by the user's script."""
     script(tmp_path, 3)
     moved = script(tmp_path, 6, kind=type("AdamW", (torch.optim.AdamW,), {}))
     assert [at for at, event, _ in events(tmp_path) if event == "resume"] == [3]

@@ -19,7 +19,7 @@ INT4, TOPK = "all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4"
 
 
 def wide() -> nn.Module:
-    """Two matrices that are squeezed, in buckets of their own; the rest is not."""
+    """Return a model with two compressed matrices in separate buckets, and exempt other parameters."""
     torch.manual_seed(1)
     return nn.Sequential(
         nn.Linear(FEATURES, 96), nn.Tanh(), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 64), nn.Linear(64, 3)
@@ -40,7 +40,7 @@ def loss_fn(model: Any, batch: Any) -> torch.Tensor:
 
 
 def train_squeezed(context: Context, folder: str, codec: str, stop_at: int | None) -> dict[str, Any]:
-    """Uneven batches, so that weights count; a stop as a step count that is reached early."""
+    """Train with compression on uneven batches. A lower step count stands in for a stop."""
     steps = TOTAL if stop_at is None else stop_at
     sync = {"codec": codec, "warmup_steps": 3, "bucket_mb": 0.02}
     settings = config(run={"steps": steps}, sync=sync, snapshot={"every": 2})

@@ -48,7 +48,7 @@ def test_resumed_run_matches_an_uninterrupted_run(
 
 
 def test_comparison_detects_a_different_data_order(pool: Pool, tmp_path: Path) -> None:
-    """The comparison can fail: with another order of the data the result is another one."""
+    """This shows that the comparison in the other tests can fail."""
     settings = {"run": {"steps": TOTAL}}
     assert run(pool, 1, tmp_path / "a", settings, loader="shuffled") != run(
         pool, 1, tmp_path / "b", settings, loader="listed"

@@ -27,7 +27,7 @@ def wide() -> nn.Module:
 
 
 def samples(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
-    """Uneven batches, so that weights count."""
+    """Return uneven batches, so that loss weights matter."""
     generator = torch.Generator().manual_seed(100 + rank)
     made = []
     for index in range(5):
@@ -73,7 +73,7 @@ def train(context: Context, folder: str, codec: str, steps: int = TOTAL) -> dict
 )
 @pytest.mark.long_variants
 def test_killed_run_resumes_bitwise(pool: Pool, tmp_path: Path, ranks: int, codec: str) -> None:
-    """From the snapshot of step 8: in the middle of a round, or with rounds in flight."""
+    """The snapshot of step 8 falls in the middle of a round, or has rounds in flight."""
     straight = pool.run(train, ranks, str(tmp_path / "straight"), codec)
     with pytest.raises(RankFailed):
         pool.run(train, ranks, str(tmp_path / "killed"), codec, faults=[Fault(r, 10, "kill") for r in range(ranks)])
@@ -89,7 +89,7 @@ def test_killed_run_resumes_bitwise(pool: Pool, tmp_path: Path, ranks: int, code
 
 
 def test_stop_request_does_not_force_a_sync_round(pool: Pool, tmp_path: Path) -> None:
-    """Agreed on one step later, on all ranks after the same one, in the middle of a round; with buffers and dropout."""
+    """All ranks stop one step after the request, in mid-round. The model has buffers and dropout."""
     settings = {"run": {"steps": 11}, "sync": {"codec": "every(4)|none", "islands": "off"}}
     straight = pool.run(train_rank, 2, str(tmp_path / "straight"), settings, {"loader": "shuffled"})
     options = {"loader": "shuffled", "stop_at": 5, "stop_rank": 1}
@@ -102,7 +102,7 @@ def test_stop_request_does_not_force_a_sync_round(pool: Pool, tmp_path: Path) ->
 
 @pytest.mark.long
 def test_final_exchange_bytes_are_reported(pool: Pool, tmp_path: Path) -> None:
-    """It is in no step's record; and a run that ends before ranks meet says so when it begins."""
+    """The final exchange belongs to no step. A run that is shorter than one round reports that at its start."""
     pool.run(train, 2, str(tmp_path / "over"), f"every(4)|{INT4}")
     told = [(step, text) for step, event, text in events(tmp_path / "over") if event == "sync"]
     assert [step for step, _ in told] == [TOTAL]
@@ -117,7 +117,7 @@ def test_final_exchange_bytes_are_reported(pool: Pool, tmp_path: Path) -> None:
 
 
 def settles(context: Context, folder: str) -> list[str]:
-    """The loop ends early, right after a snapshot in mid-round: what is looked at then is what is saved."""
+    """End the loop early, right after a mid-round snapshot, to compare the visible and the saved model."""
     sync = {"codec": f"every(4)|{INT4}", "bucket_mb": 0.02, "islands": "off"}
     model = wide()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -142,7 +142,7 @@ def test_early_loop_exit_saves_the_synchronized_model(pool: Pool, tmp_path: Path
 
 
 def test_snapshots_hold_the_global_model(pool: Pool, tmp_path: Path) -> None:
-    """In the middle of a round, too: what eval and export read is no rank's own model."""
+    """`eval` and `export` read the global model even from a mid-round snapshot."""
     with pytest.raises(RankFailed):
         pool.run(train, 2, str(tmp_path), f"every(3)|{INT4}", faults=[Fault(r, 6, "kill") for r in range(2)])
     good, _ = newest_good(tmp_path / "snapshots")
@@ -187,7 +187,7 @@ def test_resume_switches_between_local_steps_and_gradients(pool: Pool, tmp_path:
 
 @pytest.mark.long
 def test_resume_accepts_another_sync_interval(pool: Pool, tmp_path: Path) -> None:
-    """From a snapshot in which a round flies, which is applied; then from fragments to one."""
+    """The first resume applies a round in flight, and the second changes from several fragments to one."""
     for wire, end in ((f"every(4, delay=1)|{INT4}", 6), (f"every(3, fragments=2, tau=1)|{INT4}", 10)):
         with pytest.raises(RankFailed):
             pool.run(train, 2, str(tmp_path), wire, faults=[Fault(r, end, "kill") for r in range(2)])

@@ -44,7 +44,7 @@ def train(context: Context, folder: str) -> None:
 
 
 def content(found: SnapshotStatus) -> str:
-    """A hash over all that the snapshot gives to the ranks that made it."""
+    """Return a digest of everything that the snapshot restores on its original ranks."""
     return digest([load_new(found.path, rank=rank, of=rank) for rank in range(RANKS)])
 
 
@@ -58,7 +58,7 @@ def pristine(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def whole(pristine: Path) -> dict[int, str]:
-    """Content by step."""
+    """Return the digest of each snapshot, by step."""
     places = sorted(RunFolder(pristine).snapshots.glob("step-*"))
     return {int(path.name[5:]): content(SnapshotStatus(int(path.name[5:]), path, None, RANKS)) for path in places}
 
@@ -83,7 +83,7 @@ def flip_in(path: Path, rng: random.Random) -> None:
 
 
 def zeros(run: RunFolder, rng: random.Random) -> None:
-    """A block of the disk that never was written."""
+    """Zero one block of a file, as if it had never been written."""
     path = any_file(run, rng)
     raw = bytearray(path.read_bytes())
     begin = rng.randrange(len(raw))
@@ -105,14 +105,14 @@ def missing_snapshot(run: RunFolder, rng: random.Random) -> None:
 
 
 def stale_file(run: RunFolder, rng: random.Random) -> None:
-    """A file of an older snapshot in its place."""
+    """Replace a file with its counterpart from an older snapshot."""
     path = any_file(run, rng)
     older = rng.choice(sorted(run.snapshots.glob("step-*"))[:-1])
     shutil.copy(older / path.name, path)
 
 
 def stale_snapshot(run: RunFolder, rng: random.Random) -> None:
-    """All of an older snapshot under the name of the newest."""
+    """Replace the newest snapshot with an older one."""
     older = rng.choice(sorted(run.snapshots.glob("step-*"))[:-1])
     path = newest(run)
     shutil.rmtree(path)
@@ -129,7 +129,7 @@ def swapped_ranks(run: RunFolder, rng: random.Random) -> None:
 
 
 def wrong_world_size(run: RunFolder, rng: random.Random) -> None:
-    """A manifest that is right by its own checksum, of another number of ranks; or without one of its ranks."""
+    """Write a manifest with a valid checksum, but with another world size or a missing rank."""
     folder = newest(run)
     listed = manifest.read(folder)
     if rng.random() < 0.5:
@@ -150,14 +150,14 @@ def recipe_cut(run: RunFolder, rng: random.Random) -> None:
 
 
 def recipe_digit(run: RunFolder, rng: random.Random) -> None:
-    """Another digit somewhere, so that the file still reads well."""
+    """Change one digit of the recipe, so that it still parses."""
     text = run.recipe.read_text()
     place = rng.choice([at for at, letter in enumerate(text) if letter in "12345678"])
     run.recipe.write_text(text[:place] + str(int(text[place]) + 1) + text[place + 1 :])
 
 
 def several(run: RunFolder, rng: random.Random) -> None:
-    """The two newest snapshots and the recipe at once."""
+    """Damage the two newest snapshots and the recipe at once."""
     flip(run, rng)
     flip_in(rng.choice(sorted(sorted(run.snapshots.glob("step-*"))[-2].iterdir())), rng)
     recipe_flip(run, rng)
@@ -181,7 +181,7 @@ KINDS: list[Callable[[RunFolder, random.Random], None]] = [
 
 
 def verdict(run: RunFolder, whole: dict[int, str], recipe: Recipe) -> str:
-    """What a resume would come to. A wrong one fails here."""
+    """Return the outcome of a resume, and fail if it would restore a wrong state."""
     good, passed_over = newest_good(run.snapshots)
     assert good is not None and good.step in whole
     assert content(good) == whole[good.step], "what is taken is as it was written, bit for bit"
@@ -264,7 +264,7 @@ def journalled(context: Context, folder: str, steps: int) -> dict[int, dict[str,
 
 
 def wait_for_writers(journal: JournalWriter, snapshots: Snapshots) -> None:
-    """Until all is on the disk: what comes back is known then, but for the damage."""
+    """Wait until everything is on disk, so that only the damage decides what a resume restores."""
     with journal._changed:
         journal._changed.wait_for(lambda: journal._queued_records == 0)
     snapshots.wait()
@@ -324,9 +324,7 @@ def journals(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> tuple[list
 def test_corrupt_journal_never_restores_a_wrong_state(
     pool: Pool, tmp_path: Path, journals: tuple[list[dict[int, dict[str, Any]]], Path], seed: int
 ) -> None:
-    """A resume ends at the last step that is left of the journal, in the undisturbed run's state; but for the random
-    numbers and the pass's order of a rank that is said to have lost its records.
-    """
+    """A resume restores the last intact step, except for the RNG state and data order of a rank without records."""
     straight, killed = journals
     run = RunFolder(shutil.copytree(killed, tmp_path / "run"))
     if seed % 2:  # so that the segment before the newest counts, too

@@ -41,7 +41,7 @@ class Clock:
 
 
 def lost_share(interval_s: float, cost_s: float, mtbf_s: float) -> float:
-    """Daly's model of an endless job: wall seconds for a second of progress, restarts for nothing."""
+    """Return the wall seconds per second of progress in Daly's model of an endless job with free restarts."""
     return mtbf_s * (math.exp((interval_s + cost_s) / mtbf_s) - 1.0) / interval_s
 
 
@@ -89,7 +89,7 @@ def test_snapshots_can_be_scheduled_by_steps_or_time() -> None:
 
 
 def test_delayed_snapshot_request_saves_once() -> None:
-    """Ranks that train apart hear in each step what was asked in the one before."""
+    """Under local steps, requests reach the other ranks one step late."""
     clock, saved, heard = Clock(), [], False
     cadence = TimeSchedule(30.0, decides=True, now=clock)
     for step in range(1, 13):
@@ -106,7 +106,7 @@ def test_delayed_snapshot_request_saves_once() -> None:
 
 
 def test_interval_adapts_to_the_snapshot_cost() -> None:
-    """Copies of 20 ms, and ten steps beside the writer that are 8 ms slower: 0.1 s."""
+    """A snapshot costs 0.1 s: 20 ms for staging, and 8 ms in each of ten steps during the write."""
     clock, told = Clock(), []
     cadence = AdaptiveSchedule(3600.0, decides=True, notify=lambda *all_of_it: told.append(all_of_it), now=clock)
     for _ in range(5):

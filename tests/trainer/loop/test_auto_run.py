@@ -59,7 +59,7 @@ def test_a_script_gets_no_hidden_exchange(pool: Pool, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_resumed_replay_has_the_same_bits(pool: Pool, tmp_path: Path) -> None:
+def test_resumed_replay_is_bitwise_exact(pool: Pool, tmp_path: Path) -> None:
     changes = tmp_path / "changes.jsonl"
     for change in (
         LevelChange(0, Level(START_CODEC), "begin"),

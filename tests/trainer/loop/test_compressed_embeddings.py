@@ -79,7 +79,7 @@ def check_error_feedback(context):
         torch.testing.assert_close(received[name] + residuals[name].view_as(parameter) / 2, parameter.grad)
 
 
-def test_nothing_is_lost_and_unused_rows_stay_zero(pool):
+def test_error_feedback_conserves_gradients_and_unused_rows_stay_zero(pool):
     pool.run(check_error_feedback, 2)
 
 

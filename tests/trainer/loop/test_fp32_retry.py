@@ -112,10 +112,10 @@ def test_nan_batch_is_skipped_without_lowering_the_scale(pool: Pool, tmp_path: P
     ("trouble", "kept"),
     [("values", [{"times": "fp32", "large": "fp32"}]), ("function", [{"large": "fp32"}, {"": "fp32"}])],
 )
-def test_a_module_whose_values_are_too_large_stays_in_fp32(
+def test_module_that_overflows_fp16_stays_in_fp32(
     pool: Pool, tmp_path: Path, trouble: str, kept: list[dict[str, str]]
 ) -> None:
-    """Where the numbers come from a function that belongs to no inner module, the one around it follows."""
+    """If the overflow comes from a function outside any submodule, the enclosing module switches too."""
     ends = pool.run(train, 2, str(tmp_path), 5, dict.fromkeys((2, 3, 4, 5), trouble), {})
     assert committed(tmp_path) == [True] * 5 and ends[0]["model"] == ends[1]["model"]
     assert ends[0]["scales"] == [2.0**10] * 5
@@ -132,7 +132,7 @@ def test_excessive_loss_scale_is_corrected_in_one_step(pool: Pool, tmp_path: Pat
 
 
 @pytest.mark.parametrize(("clip", "weights"), [("norm", "bf16"), ("adaptive", None)])
-def test_a_resumed_run_has_the_same_bits(pool: Pool, tmp_path: Path, clip: str, weights: str | None) -> None:
+def test_resumed_run_is_bitwise_exact(pool: Pool, tmp_path: Path, clip: str, weights: str | None) -> None:
     step = {"clip_norm": 0.5, "clip": clip, "spikes": "undo"}
     options = {"settings": {"step": step, "precision": {"weights": weights}}}
     whole = pool.run(train, 2, str(tmp_path / "whole"), 8, {3: "gradient"}, options)

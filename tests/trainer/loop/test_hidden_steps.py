@@ -75,7 +75,9 @@ def run(pool: Pool, ranks: int, folder: Path, **options: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("optimizer", "ranks", "codec", "tolerance"), [("adamw", 3, "none", 1e-4), ("sgd", 2, TOPK, 3e-3)]
 )
-def test_several_ranks_follow_the_update_rule(pool, tmp_path, optimizer, ranks, codec, tolerance):
+def test_hidden_steps_match_the_reference_update_rule_on_several_ranks(
+    pool, tmp_path, optimizer, ranks, codec, tolerance
+):
     result = run(pool, ranks, tmp_path, codec=f"hidden|{codec}", optimizer=optimizer, evaluate=(1, 4))
     expected = follow_rule(optimizer, ranks, sparse=codec == TOPK)
     assert distance(result["weights"], expected[-1]) < tolerance
@@ -118,7 +120,7 @@ CASES = {
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("case", CASES)
-def test_snapshots_and_a_resume_change_no_bit(pool, tmp_path, case):
+def test_snapshots_and_resume_are_bitwise_exact(pool, tmp_path, case):
     ranks, options = CASES[case]
     straight = run(pool, ranks, tmp_path / "straight", **options)
     assert not torch.equal(straight["weights"], flat_weights(runs.make_model()))
@@ -128,7 +130,7 @@ def test_snapshots_and_a_resume_change_no_bit(pool, tmp_path, case):
 
 
 @pytest.mark.parametrize(("ranks", "codec"), [(2, "none"), (1, "hidden")])
-def test_another_run_resumes_with_all_updates(pool, tmp_path, ranks, codec):
+def test_resume_with_another_codec_or_world_size_keeps_the_pending_update(pool, tmp_path, ranks, codec):
     run(pool, 2, tmp_path, codec="hidden|none", settings={"run": {"steps": 4}})
     resumed = run(pool, ranks, tmp_path, codec=codec, settings={"run": {"steps": 4}})
     assert distance(resumed["weights"], follow_rule("adamw", 2)[3]) < 1e-4
@@ -164,7 +166,7 @@ def test_the_codec_changes_while_an_exchange_is_in_flight(pool, tmp_path):
 
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize("residuals", ["device", "host"])
-def test_gpus_follow_the_update_rule(pool, tmp_path, residuals):
+def test_hidden_steps_match_the_reference_update_rule_on_gpus(pool, tmp_path, residuals):
     options = {"codec": "hidden|none", "device": "cuda", "sync": {"residuals": residuals}, "nans": {(3, 1)}}
     run(pool, 2, tmp_path, **options, stop_in=2)
     result = run(pool, 2, tmp_path, **options)
@@ -262,7 +264,7 @@ def receive_nan(context: Context, folder: Path) -> None:
         one_pass(context, folder, step={"max_aborts": 3})
 
 
-def test_means_that_are_not_finite_end_the_run(pool, tmp_path):
+def test_non_finite_mean_gradients_end_the_run(pool, tmp_path):
     pool.run(receive_nan, 2, tmp_path)
 
 

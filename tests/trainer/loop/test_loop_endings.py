@@ -236,7 +236,7 @@ def test_evaluation_is_the_same_on_all_ranks_and_after_a_resume(pool: Pool, tmp_
 
 
 def lane_sums(context: Context) -> list[list[float]]:
-    """Three agreements in a row."""
+    """Run three consecutive control all-reduces."""
     control = ControlSum(context.group, width=2)
     seen = []
     for step in range(3):
@@ -307,7 +307,7 @@ def test_slow_steps_get_a_progress_line_before_log_every(capsys, monkeypatch) ->
 
 
 def test_progress_line_averages_steps_since_the_previous_line(capsys: pytest.CaptureFixture[str]) -> None:
-    """Only each fourth step sends, and none of those that get a line of their own."""
+    """Only every fourth step sends data, and no progress line falls on such a step."""
     lines = LineProgress(None, every=10, start_step=0)
     for step in range(1, 21):
         sent = 400_000 if step % 4 == 3 else 0

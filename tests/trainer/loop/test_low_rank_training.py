@@ -65,12 +65,12 @@ def check_error_feedback(context, device="cpu"):
 
 
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
-def test_every_step_is_compressed_and_nothing_is_lost(pool, ranks):
+def test_every_step_is_compressed_and_gradients_are_conserved(pool, ranks):
     assert len(set(pool.run(check_error_feedback, ranks))) == 1
 
 
 @pytest.mark.gpu(2)
-def test_gpus_agree_and_lose_nothing(pool):
+def test_gpu_replicas_agree_and_conserve_gradients(pool):
     assert len(set(pool.run(check_on_gpu, 2))) == 1
 
 

@@ -17,7 +17,7 @@ from trainingkit.trainer.kit import Kit
 
 
 class Heard(logging.Handler):
-    """Keeps the texts of the log."""
+    """Collects log messages."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -80,7 +80,7 @@ def test_too_many_aborts_in_a_row_end_the_run_with_a_reason(pool: Pool, tmp_path
 
 
 def test_resume_continues_after_aborted_steps(tmp_path: Path) -> None:
-    """The feed and the step number go on over an aborted step; so does a resumed run."""
+    """An aborted step advances the data position and the step number, also in a resumed run."""
     session = open_alone(tmp_path)
     torch.manual_seed(1)
     model = Net(0.0)

@@ -21,7 +21,7 @@ STEPS = 6
 
 
 def attached(folder: Path, stop_in: int | None = None, how: str = "") -> Kit:
-    """Six steps as under `attach`, without its page; in one somebody asks for a stop, by a signal or by the file."""
+    """Take six steps as under `attach`, without a report. A signal or the stop file requests a stop in one."""
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     session = open_alone(folder)
@@ -52,7 +52,7 @@ def test_stop_is_reported_and_the_next_start_resumes(
 
 
 def test_stop_between_consecutive_loops_is_honored(tmp_path: Path) -> None:
-    """As when a pipeline is cut anew: nobody takes steps while the signal comes."""
+    """The signal arrives while no loop runs, as during the repartitioning of a pipeline."""
     before, stop = signal.getsignal(signal.SIGTERM), StopRequest()
     try:
         for number in (1, 2):

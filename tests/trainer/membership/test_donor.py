@@ -41,7 +41,7 @@ def serve(steps):
     return backlog, member, request
 
 
-def test_the_parts_of_two_donors_give_the_next_entries(monkeypatch):
+def test_replies_of_two_donors_combine_into_complete_backlog_entries(monkeypatch):
     monkeypatch.setattr(donor, "REPLY_BYTES", 300)
     _, _, request = serve(10)
     replies = [request(4, (index, 2)) for index in range(2)]
@@ -53,7 +53,7 @@ def test_the_parts_of_two_donors_give_the_next_entries(monkeypatch):
 
 
 @pytest.mark.parametrize(("entries_per_step", "expected"), [(2, 0), (1, 26), (0, donor.MAX_DELAYS)])
-def test_training_waits_only_for_a_joiner_that_is_alive_and_gains_too_little(monkeypatch, entries_per_step, expected):
+def test_training_waits_only_for_a_live_joiner_that_catches_up_too_slowly(monkeypatch, entries_per_step, expected):
     monkeypatch.setattr(donor, "REPLY_BYTES", 400)
     backlog, member, request = serve(10)
     delays = []

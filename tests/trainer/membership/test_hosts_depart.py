@@ -80,7 +80,7 @@ def invite(hosts, count, *overrides, strikes=None):
         (["SIGTERM", "file"], (STOP_FILE_REASON, False)),
     ],
 )
-def test_a_request_to_stop_all_hosts_outweighs_one_to_leave(tmp_path, requests, expected):
+def test_stop_request_takes_precedence_over_a_leave_request(tmp_path, requests, expected):
     stop = StopRequest()
     stop.leaves_on_signal = True
     stop.install(tmp_path / "stop")
@@ -135,7 +135,7 @@ def test_rank_0_hands_over_its_work_in_flight(hosts, codec, count):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("steps", "saved"), [((3, 3, 3), [3, 3, 3]), ((3, 5, 6), [3, 5, 6])], ids=["at once", "apart"])
-def test_a_signal_to_all_hosts_saves(hosts, steps, saved):
+def test_signal_to_all_hosts_saves_a_snapshot(hosts, steps, saved):
     strikes = {host: f"forward:{step}:SIGTERM" for host, step in enumerate(steps)}
     hosts.train("1:3", LEAVES, "snapshot.every=100", strikes=strikes)
     hosts.finish(75, 0, 1, 2)

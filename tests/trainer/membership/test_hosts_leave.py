@@ -44,7 +44,7 @@ def test_training_continues_like_plain_pytorch_after_the_first_host_is_killed(ho
 
 @pytest.mark.long
 @pytest.mark.parametrize("codec", [INT4, pytest.param("auto", marks=pytest.mark.slow)])
-def test_a_kill_in_mid_exchange_and_another_during_the_recovery(hosts, codec):
+def test_run_survives_kills_during_an_exchange_and_during_the_recovery(hosts, codec):
     strikes = {1: "backward:6:SIGKILL", 0: "merge:1:SIGKILL"}
     hosts.train("1:4", f"sync.codec={codec}", "journal.steps=squeezed", strikes=strikes)
     hosts.finish(0, 2, 3)

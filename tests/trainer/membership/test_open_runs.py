@@ -231,7 +231,7 @@ def test_three_hosts_continue_when_the_inviting_one_leaves_and_all_obey_a_stop(n
 
 
 @pytest.mark.slow
-def test_a_long_step_is_not_silence(night):
+def test_long_step_does_not_trigger_the_heartbeat_timeout(night):
     night.invite()
     night.join(1)
     night.pace(1, 6)
@@ -280,7 +280,7 @@ def test_hosts_that_share_a_folder_keep_the_majority_rule(night):
     ],
     ids=["per-host data", "restarts"],
 )
-def test_a_run_whose_hosts_cannot_train_apart_says_so(night, setting, expected):
+def test_run_without_support_for_separate_branches_reports_it(night, setting, expected):
     night.invite(setting)
     night.expect(0, expected)
 

@@ -45,7 +45,7 @@ class Wide(nn.Module):
 
 
 class Net(nn.Module):
-    """Something before the blocks, and something after them."""
+    """Has layers before and after its repeated blocks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -252,7 +252,7 @@ def test_budget_does_not_change_losses_of_a_decoder_with_kv_cache(tmp_path: Path
 
 
 class Counts(Wide):
-    """Gives something else at each call."""
+    """Returns a different output on each call."""
 
     calls = 0
 

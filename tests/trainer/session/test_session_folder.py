@@ -44,7 +44,7 @@ def test_outcomes_of_departed_ranks_are_removed(tmp_path: Path) -> None:
 def test_rank_0_exit_code_ignores_stale_outcomes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: str, code: int
 ) -> None:
-    """Two ranks end, and a third of an earlier, larger launch has left that it failed."""
+    """Two ranks finish, and the folder holds a failed outcome of a third from an earlier launch."""
     run = RunFolder(tmp_path)
     run.create()
     for rank, how in enumerate(("done", status, "failed")):

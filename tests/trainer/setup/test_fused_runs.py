@@ -56,7 +56,7 @@ def train(tmp_path):
     return run
 
 
-def test_the_defaults_train_like_padded_batches_and_say_what_they_do(train):
+def test_default_packing_and_fusion_match_padded_batches_and_are_reported(train):
     plain = train("plain", "batch.packing=off", "run.fused_kernels=off")
     fast, ordered = train("fast", "memory.chunked_loss=on"), train("sorted", "batch.packing=sort")
     for run in (fast, ordered):
@@ -127,7 +127,7 @@ def test_a_model_that_cannot_be_packed_gives_the_reason(train):
 @pytest.mark.parametrize(
     ("setting", "steps"), [((), [1, 3]), (("eval.first_step=0",), [0, 3]), (("eval.first_step=off",), [3])]
 )
-def test_the_baseline_is_evaluated_when_the_recipe_says(train, tmp_path, setting, steps):
+def test_initial_evaluation_follows_the_recipe(train, tmp_path, setting, steps):
     assert list(train("run", *setting).evaluations) == steps
     assert [path.name for path in (tmp_path / "run" / "snapshots").glob("step-*")] == ["step-00000003"]
 

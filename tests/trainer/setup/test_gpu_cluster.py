@@ -22,7 +22,7 @@ from trainingkit.trainer.setup.auto_parallel import RankGpu, describe_cluster
 A100, T4 = RankGpu("a", "NVIDIA A100-SXM4-80GB", 80 << 30), RankGpu("b", "Tesla T4", 15 << 30)
 
 
-def test_the_weakest_gpu_and_the_slowest_link_count() -> None:
+def test_cluster_description_uses_the_weakest_gpu_and_the_slowest_link() -> None:
     cluster = describe_cluster([A100, A100, T4], [PairLink(1, 2, 0.01, 1e8), PairLink(2, 1, 0.01, 25e6)])
     assert cluster is not None
     assert (cluster.gpu.name, cluster.gpu.memory_gib) == (gpu_named("t4").name, 15)

@@ -11,7 +11,7 @@ from trainingkit.trainer.setup.planning import plan_recipe
 
 
 @pytest.mark.parametrize(("recompute", "expected"), [("none", {"none"}), ("full", set())])
-def test_a_split_backward_is_never_checkpointed(tmp_path: Path, recompute: str, expected: set[str]) -> None:
+def test_planner_avoids_activation_checkpointing_with_zbv(tmp_path: Path, recompute: str, expected: set[str]) -> None:
     model = {"layers": 4, "hidden": 32, "feed_forward": 64, "heads": 2, "kv_heads": 2}
     recipe = decoder_recipe(tmp_path, "run", {"parallel.recompute": recompute}, model=model, seq=16)
     plans = plan_recipe(recipe, "h100:1x2", global_batch=4, top=1000).plans

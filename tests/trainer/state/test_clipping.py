@@ -53,7 +53,7 @@ def test_initially_zero_gradient_is_not_clipped_to_zero_later() -> None:
 
 
 def test_clipping_scaled_gradients_matches_unscaled_clipping() -> None:
-    """The same bits as torch's own clipping of gradients that were never scaled."""
+    """The result is bitwise equal to PyTorch's clipping of unscaled gradients."""
     found = []
     for scale in (1.0, 2.0**16):
         torch.manual_seed(1)

@@ -28,7 +28,7 @@ def stream(count: int, rank: int) -> Iterator[Any]:
 
 
 def one_pass(context: Context, folder: str, counts: list[int], accumulate: int, sized: bool) -> tuple[int, str, str]:
-    """Walk uneven data once; steps done, the kit's state, the buffers."""
+    """Iterate over uneven data once. Return the step count, the kit's state and the buffers."""
     torch.manual_seed(1)
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -71,7 +71,7 @@ def test_all_ranks_end_with_the_shortest_data(
 
 
 def test_incomplete_final_step_leaves_state_unchanged(tmp_path: Path) -> None:
-    """Seven micro-batches by twos are three steps: batch norm's buffers do not know of the seventh."""
+    """Seven micro-batches give three steps of two. The seventh must not change BatchNorm's buffers."""
     found = []
     for count in (6, 7):
         torch.manual_seed(1)
@@ -88,7 +88,7 @@ def test_incomplete_final_step_leaves_state_unchanged(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("counted", [True, False])
 def test_accumulation_continues_across_epochs(tmp_path: Path, counted: bool) -> None:
-    """Five epochs of three batches, four to a step: three steps, and a stop inside of `kit.epochs` changes nothing."""
+    """Five epochs of three batches give three steps of four, also with a stop inside `kit.epochs`."""
     found = []
     for stops in ([None], [2, None]) if counted else ([None],):
         for stop_at in stops:
@@ -145,7 +145,7 @@ def test_single_pass_resumes_midway_without_repeating(tmp_path: Path) -> None:
 
 
 def test_manual_epochs_apply_the_saved_position_once(tmp_path: Path) -> None:
-    """`for epoch in ...: for batch in kit.batches(...)`: only the first pass after a resume is a shortened one."""
+    """In a manual epoch loop around `kit.batches`, only the first pass after a resume skips batches."""
     counts = []
     for stop_at in (4, None):
         model = Net(0.0)

@@ -57,7 +57,7 @@ def train(folder: Path, stop_at: int | None, *, epochs: int = EPOCHS, **sections
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], dict[int, float | None]]:
-    """What a run without a stop came to, and its losses."""
+    """The final state and the losses of an uninterrupted run."""
     folder = tmp_path_factory.mktemp("undisturbed")
     return train(folder, None), losses(folder)
 
@@ -99,7 +99,7 @@ def test_step_limit_ends_epochs_early(tmp_path: Path) -> None:
 
 
 class Told:
-    """A loader whose sampler notes which epoch it was told."""
+    """A loader whose sampler records its `set_epoch` calls."""
 
     def __init__(self) -> None:
         self.sampler = self

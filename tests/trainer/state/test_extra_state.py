@@ -22,7 +22,7 @@ class Died(Exception):
 
 
 class Average:
-    """Averaged weights as libraries without modules have them: a list of tensors among plain values."""
+    """Holds averaged weights as a list of tensors beside plain values, without being a module."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self.parameters = list(model.parameters())

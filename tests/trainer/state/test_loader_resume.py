@@ -36,7 +36,7 @@ def seeded(seed: int = 3) -> torch.Generator:
 
 
 class NumpySampler:
-    """No Sampler by type, with a generator of NumPy's."""
+    """A sampler with a NumPy generator that does not subclass `Sampler`."""
 
     def __init__(self) -> None:
         self.rng = np.random.default_rng(3)
@@ -49,7 +49,7 @@ class NumpySampler:
 
 
 class Stream(IterableDataset[Any]):
-    """Shuffles by generators of Python's and of NumPy's older kind."""
+    """Shuffles with Python's generator and NumPy's legacy one."""
 
     def __init__(self) -> None:
         self.rng, self.old = random.Random(3), np.random.RandomState(3)
@@ -62,7 +62,7 @@ class Stream(IterableDataset[Any]):
 
 
 class Keeping:
-    """Keeps its place, with a tensor in its state as torchdata's loader has; its generator is the loop's to keep."""
+    """A stateful loader with a tensor in its state, like torchdata's. The loop must save its generator."""
 
     def __init__(self) -> None:
         self.generator = seeded()
@@ -103,7 +103,7 @@ KINDS: dict[str, Callable[[], Any]] = {
 
 
 def walk(make: Callable[[], Any], stop: int, saved: Any, *, each: bool = False, reseeds: bool = False) -> Any:
-    """What a script sees from its beginning, or from `saved`, to `stop` batches; and what a snapshot keeps there."""
+    """Return the batches from the start, or from `saved`, up to `stop`, and the state that a snapshot stores."""
     seed_all(1)
     kept, generators = saved or (None, None)
     if generators is not None:

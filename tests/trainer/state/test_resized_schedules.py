@@ -125,7 +125,7 @@ def test_a_scheduler_that_the_script_sizes_for_its_new_ranks_is_not_stretched_tw
     assert rates == pytest.approx(plain_rates(MAKERS[kind], 2 * STEPS, 2 * STEPS)[2:])
 
 
-def test_a_script_that_keeps_its_global_batch_keeps_its_pace() -> None:
+def test_resized_script_with_a_constant_global_batch_keeps_its_schedule() -> None:
     script = Script(ENDING["cosine"], STEPS, 2)
     assert script.train(2, 4, 24) + script.train(1, 20, 24) == plain_rates(ENDING["cosine"], STEPS, STEPS)
 
@@ -224,7 +224,9 @@ def run_recipe(context: Context, folder: Path, batch: str, stop_at: int | None) 
     ("batch", "before", "after"), [("batch.size=2", 1, 2), ("batch.size=2", 2, 1), ("batch.global=4", 2, 1)]
 )
 @pytest.mark.long_variants
-def test_a_recipe_resumes_on_its_cosine(pool: Pool, tmp_path: Path, batch: str, before: int, after: int) -> None:
+def test_resized_recipe_continues_its_cosine_schedule(
+    pool: Pool, tmp_path: Path, batch: str, before: int, after: int
+) -> None:
     (tmp_path / "text.txt").write_text("".join(f"line {number} of words\n" for number in range(1000, 1040)))
     total = len(pool.run(run_recipe, before, tmp_path, batch, 0)[0])
     first, second = (pool.run(run_recipe, n, tmp_path, batch, stop)[0] for n, stop in ((before, 4), (after, None)))

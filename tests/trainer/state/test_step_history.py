@@ -11,7 +11,7 @@ from trainingkit.trainer.state.train_state import StepHistory
 
 
 def apart(context: Context) -> list[float]:
-    """Each rank's scale has gone its own way."""
+    """Give each rank a different loss scale."""
     scaler = LossScaler()
     scaler._scale = 2.0 ** (4 + context.rank)
     parts = StepHistory(scaler=scaler, clipper=None)

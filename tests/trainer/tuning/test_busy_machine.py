@@ -56,7 +56,7 @@ def test_the_default_of_torchrun_is_not_a_limit(monkeypatch, launcher_environmen
     assert machine.thread_limit() == limit
 
 
-def test_a_run_honors_omp_num_threads_and_reports_surprises(monkeypatch, tmp_path, capsys):
+def test_run_honors_omp_num_threads_and_suggests_run_threads(monkeypatch, tmp_path, capsys):
     def train(variable, *settings):
         monkeypatch.setenv("OMP_NUM_THREADS", variable)
         Trainer(TINY, [*SHORT_RUN, *settings], run=tmp_path / "run").fit()
@@ -84,7 +84,7 @@ def test_monitor_backs_off_at_once_and_reports_only_lasting_contention():
         assert poll(0.0, CALM_POLLS) == (False, [NOTICE])
 
 
-def test_sleeping_waits_holds_more_threads_than_cpus_and_ends_them(default_wait_policy, monkeypatch):
+def test_sleeping_waits_starts_idle_threads_and_stops_them_on_exit(default_wait_policy, monkeypatch):
     def tasks():
         return set(Path("/proc/self/task").iterdir())
 

@@ -94,5 +94,5 @@ def dtype_of_rank(context: Context, speeds: list[float]) -> str:
 
 
 @pytest.mark.long
-def test_one_slow_rank_decides_for_all(pool: Pool) -> None:
+def test_one_rank_with_slow_bf16_selects_the_dtype_for_all(pool: Pool) -> None:
     assert pool.run(dtype_of_rank, 2, [2.0, 0.8]) == ["fp32", "fp32"]

@@ -91,7 +91,7 @@ def test_tune_command_fills_the_cache_for_later_runs(tmp_path: Path) -> None:
 
 
 class OneRankOnly:
-    """A choice that one rank alone finds worth a trial, or worth its price."""
+    """A choice that only one rank wants to time or to adopt."""
 
     def __init__(self, first: FirstBatch) -> None:
         self.first = first
@@ -264,7 +264,7 @@ def test_compiled_code_runs_only_for_the_inputs_it_was_compiled_for() -> None:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # torch's compiler takes a warning that is an error for one
-def test_a_compiled_run_resumes_to_the_same_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_run_resumes_bitwise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     require_compiler()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(choose, "MIN_MICRO_BATCHES", 0)

@@ -67,7 +67,7 @@ def draw(shape: tuple[int, ...], seed: int, magnitude: float) -> torch.Tensor:
 
 
 def owed(coder: object, shape: tuple[int, ...]) -> torch.Tensor:
-    """What the owner still has to say."""
+    """Return the owner's residual."""
     two_sided = coder.small if isinstance(coder, PowerSGD) else coder
     assert isinstance(two_sided, TwoSided)
     kept = two_sided.owed.get("weight")
@@ -190,7 +190,7 @@ def test_rotation_is_undone_and_evens_out_an_outlier():
 
 
 def test_normalization_preserves_small_coordinates():
-    """Rows of very different size share a block: without normalisation, int3 says nothing of the small ones."""
+    """Rows of very different magnitudes share a block, so plain int3 rounds the small ones to zero."""
     size = torch.tensor([1.0, 0.05]).repeat(32)
     normalised, plain = Normalised(Integers(3)), TwoSided(Integers(3))
     for step in range(20):

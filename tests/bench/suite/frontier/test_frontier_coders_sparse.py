@@ -131,7 +131,7 @@ def test_random_indices_are_shared_by_workers_and_vary_by_step():
 
 
 def test_two_bit_topk_needs_fewer_bits_than_the_smallest_published_payload():
-    """64 of 4096 in two bits: 511 bits of indices, 128 of values, a table of four means for the whole message."""
+    """Selecting 64 of 4096 values takes 511 index bits and 128 value bits, plus four means per message."""
     form = TopK(1 / 64, Centroids())
     assert form.bits(4096 * 64) == 64 * (511 + 128) + 128
     assert form.bits(4096 * 64) / (4096 * 64) < 0.16
@@ -168,7 +168,7 @@ def test_real_codec_propagates_non_finite_values():
 
 
 def test_powersgd_recovers_a_low_rank_matrix():
-    """With warm start it is a power iteration: rank 2 is said exactly, a full matrix by its best part."""
+    """With a warm start, PowerSGD is a power iteration, which converges to the best rank-2 approximation."""
     exact = randoms(40, 2, seed=1) @ randoms(2, 30, seed=2)
     agreed = PowerSGD(2).exchange([exact, exact], "weight", 0)
     torch.testing.assert_close(agreed.mean, exact, rtol=1e-4, atol=1e-4)

@@ -89,7 +89,7 @@ def test_the_frontier_is_marked_by_task():
 
 
 def test_scheme_with_missing_seeds_is_excluded_from_the_frontier():
-    """resnet: 'large' with one lucky seed beats all, yet the line is that of the rows with two."""
+    """The scheme "large" has the best resnet result, but only one of the two seeds."""
     runs = [run for run in resnet_runs() if (run.scheme, run.seed) != ("large", 1)]
     lucky = [run.model_copy(update={"value": 99.0}) if run.scheme == "large" else run for run in runs]
     found = result(lucky)
@@ -195,7 +195,7 @@ def test_chart_points_stay_inside_the_frame():
 @pytest.mark.parametrize("bits", [0.1, 1.0, 4.0, 8.0, 16.0, 32.0])
 @pytest.mark.parametrize("label", ["int4", "PowerSGD rank 16, int4 factors, and as long as the longest name is"])
 def test_chart_labels_stay_inside_the_frame(bits, label):
-    """By 0.6 font sizes a letter. Beyond 80 % of the width a name stands left of its dot."""
+    """Each letter counts as 0.6 font sizes. Beyond 80% of the width, a label is left of its point."""
     more = {"side": "update", "gap": 0.5, "unit": "%", "on_frontier": True}
     rows = [{"label": label, "bits": bits, **more}, {"label": "x", "bits": 0.05, **more}]
     root = ElementTree.fromstring(frontier_svg("T", rows))

@@ -30,7 +30,7 @@ SHAPES = {"2.weight": torch.Size([64, 64]), "2.bias": torch.Size([64])}
 
 
 class Largest:
-    """Says the largest value of each row exactly, for one bit a value."""
+    """Sends the largest value of each row exactly, and counts one bit per value."""
 
     def bits(self, shape: tuple[int, ...]) -> float:
         return float(torch.Size(shape).numel())
@@ -166,7 +166,7 @@ def test_exempt_tensors_use_bf16_with_error_feedback():
 
 @pytest.mark.parametrize("kind", [TwoSided, Normalised])
 def test_residuals_survive_warmup_coder_changes(kind):
-    """All means + what the last owner owes + the mean of what workers owe == all that came in, over two switches."""
+    """The decoded means plus the owner's and the workers' residuals equal the inputs, across two changes."""
     made = []
 
     def maker(form):
@@ -212,7 +212,7 @@ def test_decay_and_residual_format_apply_only_to_compressed_tensors():
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 def test_with_momentum_correction_exempt_parameters_keep_the_optimizers_momentum(optimizer):
-    """After g = 1 and then g = -1 Adam's mean is 0.1 - 0.01 = -0.01; without momentum it is -1."""
+    """Gradients of 1 and -1 almost cancel in Adam's first moment, but not without momentum."""
     task = SmallTask(warmup_steps=0, weight_decay=0.0)
     model = SmallJob(task).build(0)
     scheme = Scheme("d", "d", "gradient", Largest, optimizer=optimizer, momentum_correction=0.9)

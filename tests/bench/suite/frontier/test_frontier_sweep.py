@@ -56,7 +56,7 @@ def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bi
 
 
 def test_cache_keys_match_the_released_ones():
-    """They hold the names of classes, functions and attributes, so a renaming would repeat hours of runs."""
+    """Keys contain the names of classes, functions and attributes, so a rename would invalidate hours of runs."""
     paths = (cache_path(Path(), "decoder", find_task("decoder"), scheme, 0, 4) for scheme in CATALOG.values())
     assert hashlib.sha256(" ".join(sorted(path.name for path in paths)).encode()).hexdigest()[:16] == "a9b9cabba227b838"
 
@@ -194,7 +194,7 @@ def test_empty_sweep_is_refused(field, tmp_path):
 
 
 def test_cached_runs_are_reused_and_only_near_frontier_schemes_get_more_seeds(tmp_path):
-    """Runs that are missing would take minutes and fail the test's deadline; all that should be wanted are kept."""
+    """Every expected run is cached. Any other run would take minutes and exceed the test's deadline."""
     values = {"dense": (2.0, 32.0), "int4": (2.002, 4.5), "sign": (2.5, 1.5), "int8": (2.2, 8.5), "fp8": (None, 8.5)}
     for name, (value, bits) in values.items():
         keep(tmp_path, "decoder", name, 0, value, bits)

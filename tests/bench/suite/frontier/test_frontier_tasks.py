@@ -71,7 +71,7 @@ def model_folder(folder: Path) -> Path:
 
 
 def check_job(task: Task, job: LoadedTask) -> None:
-    """What every task promises."""
+    """Check the contract that every task must satisfy."""
     assert all(torch.equal(a, b) for a, b in zip(job.batch(3, 1).values(), job.batch(3, 1).values(), strict=True))
     assert len(job.batch(0, 0)["labels"]) == task.batch_size
     states = [job.build(seed).state_dict() for seed in (0, 0, 1)]

@@ -107,7 +107,7 @@ def test_a_diverged_trial_is_recorded_and_misses_the_target(cache):
     assert "diverged" in render_bench(result.model_copy(update={"settings": {"part": ["tune"]}}))
 
 
-def test_what_was_not_measured_is_named_and_fails_the_command(tmp_path, capsys):
+def test_missing_measurements_are_listed_and_fail_the_command(tmp_path, capsys):
     with pytest.raises(SystemExit) as ended:
         cli.main(["bench", "headline", "--no-run", "--cases", "lora", "--cache", str(tmp_path)])
     assert ended.value.code == 1

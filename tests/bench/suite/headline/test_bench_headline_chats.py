@@ -64,7 +64,7 @@ def test_a_rival_that_has_not_run_counts_with_its_lower_bound(results):
     assert "side by side" in render_bench(summarize(results))
 
 
-def test_local_sgd_carries_its_share_of_a_round_in_a_shorter_window(results):
+def test_local_sgd_round_time_is_prorated_over_the_timed_steps(results):
     results.add(launch("trainingkit", [20, 30]))
     results.add(launch("powersgd", [25, 50, 75], total_s=180))
     results.add(launch("local-sgd", [15, 30, 81], total_s=160))
@@ -90,7 +90,7 @@ def test_finished_launches_and_hopeless_rivals_are_skipped(results):
     assert list(plan_launches(again.chat_request, CASE, results)) == expected
 
 
-def test_stored_launches_are_kept_and_never_mixed_with_other_work(results, tmp_path):
+def test_stored_launches_are_reused_only_for_the_same_workload(results, tmp_path):
     write(summarize(results), path := tmp_path / "result.json")
     again = ChatResults(MeasurementStore())
     again.store.resume(path, "headline", unpack, pytest.fail)
@@ -111,7 +111,7 @@ def test_stored_launches_are_kept_and_never_mixed_with_other_work(results, tmp_p
         ({"links": "2.5mbit"}, "--links"),
     ],
 )
-def test_options_of_the_other_kind_of_case_are_refused(options, field):
+def test_options_that_do_not_apply_to_the_selected_case_are_refused(options, field):
     with pytest.raises(ConfigError) as caught:
         HeadlineSettings.from_options(options)
     assert caught.value.field == field

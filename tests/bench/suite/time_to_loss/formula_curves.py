@@ -49,13 +49,13 @@ def summary_of(spec: Workload, times: dict[str, Times], find: Any, names: Sequen
 
 
 def loss_after(spec: CurveSpec, steps: int) -> float:
-    """Falls with the steps; lowest at the rates 3e-3 and 2e-2; a seed moves it a little."""
+    """Return a loss that falls with the steps, is lowest at the rates 3e-3 and 2e-2, and varies slightly by seed."""
     kind, best = ("muon", 2e-2) if "muon" in spec.name else ("adamw", 3e-3)
     return 1.0 + 4.0 * 0.5 ** (steps / HALVING[kind]) + 0.1 * abs(math.log2(spec.rate / best)) + 0.001 * spec.seed
 
 
 def made(spec: CurveSpec) -> Curve:
-    """The curve of that formula."""
+    """Return the loss curve that `loss_after` defines."""
     steps = [*range(0, spec.steps, spec.eval_every), spec.steps]
     losses = [[float(at), loss_after(spec, at)] for at in steps]
     return Curve(spec=spec, losses=losses, proof="p", end="e", sent_bytes=1e6, seconds=1.0, torch=torch.__version__)
@@ -67,7 +67,7 @@ def finding(kept: dict[CurveSpec, Curve]) -> Callable[[CurveSpec], Curve | None]
 
 
 def measured(step_s: dict[str, float], rounds: int = 5) -> NetworkMeasurements:
-    """Turns in which every contender's ratio to all others is the same in each round."""
+    """Return trials in which the ratios between contenders are the same in every round."""
     seconds = {name: {number: s * (1 + 0.1 * number) for number in range(rounds)} for name, s in step_s.items()}
     sent = {name: [1e6 * s] * rounds for name, s in step_s.items()}
     return NetworkMeasurements(
@@ -78,7 +78,7 @@ def measured(step_s: dict[str, float], rounds: int = 5) -> NetworkMeasurements:
 def run_all(
     spec: Workload, names: Sequence[str], make: Callable[[CurveSpec], Curve] = made
 ) -> tuple[Callable[[CurveSpec], Curve | None], dict[CurveSpec, Curve]]:
-    """Every run that the plan asks for; how to find them, and all by their settings."""
+    """Generate every run of the plan. Return a lookup function, and the runs by their settings."""
     kept: dict[CurveSpec, Curve] = {}
     find = finding(kept)
     for _ in range(200):
@@ -95,7 +95,7 @@ def shifted(curve: Curve, by: float) -> Curve:
 
 
 def fill(folder: Path, links: Sequence[str], **options: Any) -> Cache:
-    """Cache curves, times, proofs and whole runs of everybody."""
+    """Cache the curves, timings, bitwise checks and whole runs of all contenders."""
     cache = cache_of(folder, **options)
     spec = cache.workload
     names = list_contenders(spec.winner)

@@ -26,7 +26,7 @@ from trainingkit.core.exitcodes import FAILED
 
 
 def test_original_compute_dtype_keeps_existing_cache_keys(monkeypatch):
-    """Names of files that a cache holds since before the arithmetic was a setting."""
+    """These file names were cached before the compute dtype became a setting."""
     monkeypatch.setattr(torch, "__version__", "2.13.0+cpu")
     first = CurveSpec(name="plain", rate=1.5e-3, steps=120)
     assert Cache(Path("cache"), workload()).curve_path(first).name == "7bb5de6c5e241960a3a4.json"

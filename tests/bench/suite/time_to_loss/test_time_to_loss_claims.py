@@ -23,7 +23,7 @@ ONE_SEED = {"winner": WINNER, "steps": 160, "links": ("100mbit",), "seeds": 1}
 
 
 def test_seed_that_misses_the_target_prevents_a_speedup(tmp_path):
-    """Only the last seed of the winner misses, at every length: there is no speedup, and it is said why."""
+    """Only the winner's last seed misses the target. The result has no speedup, and gives the reason."""
     spec = SPEC
 
     def make(one):
@@ -63,7 +63,7 @@ def test_speedup_check_fails_until_all_seeds_have_run():
 
 
 def test_baseline_is_timed_to_its_first_target_crossing():
-    """A seed of it that passes the target before its end is timed until then; one that ends above, until its end."""
+    """A baseline seed that never reaches the target is timed to its last step."""
     spec = SPEC
 
     def make(one):

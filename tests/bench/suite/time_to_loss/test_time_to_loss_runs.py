@@ -131,7 +131,7 @@ def test_local_step_trial_covers_one_complete_round(pool, tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab of this test needs root")
 @pytest.mark.usefixtures("can_lab")
-def test_a_missing_curve_is_run_once_and_has_the_same_bits_on_a_shaped_link(tmp_path, monkeypatch):
+def test_missing_curve_is_computed_once_and_is_bitwise_equal_on_a_shaped_link(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     options = {"hosts": 2, "scale": "tiny", "steps": 8, "sweep_steps": 4, "seeds": 1, "winner": BASELINE}
     cache, statuses = cache_of(tmp_path, **options), []

@@ -153,7 +153,7 @@ def test_search_yields_best_rates_a_target_and_shortest_runs_per_seed():
 
 
 def swept(optimizer, best_of):
-    """A sweep's curves, each the worse the further its rate is from `best_measurements(steps)`."""
+    """Return a sweep's curves, whose loss grows with the distance from the best rate."""
     kept: dict[CurveSpec, Curve] = {}
     while missing := [each for each in Search(SPEC, finding(kept)).sweep(optimizer) if each not in kept]:
         away = abs(math.log2(missing[0].rate / best_of(missing[0].steps)))
@@ -198,7 +198,7 @@ def test_run_lengths_are_multiples_of_the_sync_period():
 
 
 def test_compressed_run_is_extended_to_reach_the_baseline_loss():
-    """A little worse at the baseline's length: the longer run shows when it is there."""
+    """The compressed run is slightly worse at the baseline's length, so it needs more steps."""
 
     def behind(spec: CurveSpec) -> Curve:
         return shifted(made(spec), 0.02) if spec.name == "all|int4" else made(spec)
