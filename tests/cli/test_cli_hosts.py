@@ -91,7 +91,7 @@ def test_refused_host_rejoins_and_losses_match_one_machine(machines):
 
 
 @pytest.mark.parametrize("key", ["optimizer.lr", "data"])
-def test_a_mismatch_ends_both_hosts_with_the_key(machines, key):
+def test_settings_mismatch_stops_both_hosts_and_names_the_key(machines, key):
     machines.write_data(1, lines=201 if key == "data" else 200)
     first = machines.coordinate(0, *TRAIN)
     for end in finish(2, first, machines.join(1, "--set", "run.threads=2" if key == "data" else f"{key}=0.5")):

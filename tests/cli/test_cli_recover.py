@@ -136,7 +136,7 @@ def test_a_folder_without_a_run_is_refused(command: Command, tmp_path: Path) -> 
     assert ended.code == 2 and "holds no recipe.toml" in ended.stderr
 
 
-def test_uncovered_step_is_refused_with_the_recoverable_ranges(command: Command, run: RunFolder) -> None:
+def test_uncovered_step_error_lists_the_recoverable_ranges(command: Command, run: RunFolder) -> None:
     segment = run.journal / "rank-0" / "seg-00000011.a1.tkj"
     data = bytearray(segment.read_bytes())
     data[len(data) // 2] ^= 1

@@ -60,7 +60,7 @@ def test_backend_is_chosen_from_the_hosts_and_settings(
 
 
 @pytest.mark.parametrize("other", [NEWER, OTHER_NCCL])
-def test_nccl_between_different_versions_is_refused_with_the_host(other: HostSoftware) -> None:
+def test_nccl_version_mismatch_error_names_the_host(other: HostSoftware) -> None:
     with pytest.raises(ConfigError, match="on beta and alpha") as caught:
         choose([A, A, other], "none")
     assert other.nccl in str(caught.value.found) and A.nccl in str(caught.value.expected)

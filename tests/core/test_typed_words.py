@@ -65,7 +65,7 @@ def test_equivalent_spellings_parse_to_the_same_value(reader):
 
 
 @pytest.mark.parametrize("reader", REFUSED, ids=lambda reader: reader.__name__)
-def test_ambiguous_value_is_refused_with_the_field_and_an_example(reader):
+def test_ambiguous_value_error_names_the_field_and_gives_an_example(reader):
     for text in REFUSED[reader]:
         with pytest.raises(ConfigError) as caught:
             reader(text, field="--option")

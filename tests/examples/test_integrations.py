@@ -17,7 +17,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", ["accelerate_loop", "lightning_callback", "transformers_trainer"])
-def test_third_party_trainer_learns_with_compress(tmp_path: Path, name: str) -> None:
+def test_third_party_trainer_reduces_the_loss_with_compress(tmp_path: Path, name: str) -> None:
     launch = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     environment = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     run = start_cli([str(EXAMPLES / f"{name}.py")], cwd=tmp_path, command=launch, env=environment)

@@ -180,7 +180,7 @@ def fit_with_broken_peer_to_peer(_context, folder, base, hangs):
 
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize(("hangs", "symptom"), [(True, "did not finish"), (False, "wrong sum")])
-def test_broken_peer_to_peer_transfers_stop_the_run_with_advice_that_works(pool, tmp_path, base, hangs, symptom):
+def test_broken_peer_to_peer_transfers_stop_the_run_with_working_advice(pool, tmp_path, base, hangs, symptom):
     run_settings(tmp_path, base)  # writes the data before the ranks read it
     for message in pool.run(fit_with_broken_peer_to_peer, 2, tmp_path, base, hangs):
         assert symptom in message and "NCCL_P2P_DISABLE=1" in message

@@ -148,7 +148,7 @@ def test_trained_rows_of_the_head_get_their_gradient_without_the_full_logits(tie
 
 @pytest.mark.long
 @pytest.mark.parametrize("family", sorted(set(FAMILIES) - NEVER_PACKED))
-def test_a_row_may_be_longer_than_the_context(family):
+def test_packed_row_may_exceed_the_context_length(family):
     reference, batch = tiny_model(family), chat_batch((120, 110, 100))
     model = copy.deepcopy(reference)
     speed_up(model, batch)
@@ -270,7 +270,7 @@ def test_longrope_keeps_the_frequencies_of_the_padded_length(limit):
     assert bool(remover.computed_tokens) == (limit == 90)
 
 
-def test_a_model_that_mixes_its_samples_keeps_its_padding():
+def test_packing_is_disabled_for_a_model_that_mixes_samples():
     model = tiny_model("llama")
     model.model.norm.register_forward_hook(lambda _module, _args, output: output - output.mean((0, 1)))
     result = remove_padding(model, chat_batch())

@@ -37,7 +37,7 @@ def misplaced_shards(_context: Context, degrees: Degrees) -> list[str]:
 
 
 @pytest.mark.parametrize("degrees", [Degrees(shard=3), Degrees(shard=2, tensor=2), Degrees(shard=4, expert=2)], ids=str)
-def test_a_region_lists_the_elements_of_the_local_shard(pool: Any, degrees: Degrees) -> None:
+def test_shard_region_lists_the_local_elements(pool: Any, degrees: Degrees) -> None:
     assert pool.run(misplaced_shards, degrees.ranks, degrees) == [[]] * degrees.ranks
 
 

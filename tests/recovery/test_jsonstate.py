@@ -53,7 +53,7 @@ def test_a_nan_keeps_its_payload():
 
 
 @pytest.mark.parametrize("alien", [torch.zeros(2), {1, 2}, object(), 1j])
-def test_unserializable_value_is_refused_with_its_path(alien):
+def test_unserializable_value_error_gives_its_path(alien):
     with pytest.raises(CheckpointError, match="not JSON-serializable") as caught:
         jsonstate.dumps({"loader": {"order": [1, alien]}}, where="state")
     assert caught.value.field == "state.loader.order[1]"

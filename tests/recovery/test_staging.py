@@ -52,7 +52,7 @@ def test_staged_copies_hold_the_latest_values(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", DEVICES)
 @pytest.mark.parametrize("staged", [0, 3, 8])
-def test_save_waits_only_for_the_files_beyond_the_limit(tmp_path: Path, kind: str, staged: int) -> None:
+def test_save_blocks_only_for_files_beyond_the_staging_limit(tmp_path: Path, kind: str, staged: int) -> None:
     tensors, written, changed, write = state(kind), [], threading.Event(), store.write
 
     def write_staged_files_late(path, streams):

@@ -115,7 +115,7 @@ def test_another_host_finds_or_names_each_of_several_files(models, tmp_path, mon
 
 
 @pytest.mark.parametrize("size", [1001, 100_000])
-def test_a_row_above_the_limit_is_refused_with_its_line(size, prepare, tmp_path, monkeypatch) -> None:
+def test_oversized_row_error_gives_its_line_number(size, prepare, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(opening, "MAX_ROW_CHARS", 1000)
     rows = [{"messages": chat(1)}] * 2 + [{"prompt": "Hi", "completion": "x" * size}]
     with pytest.raises(DataError, match="line 3: the row is too large") as caught:

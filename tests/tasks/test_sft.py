@@ -245,7 +245,7 @@ def test_batches_are_padded_to_their_longest_row(prepare, tmp_path) -> None:
         ({"messages": json.dumps([USER, {**ANSWER, "content": chr(0xD83D)}])}, "incomplete character"),
     ],
 )
-def test_a_malformed_row_is_refused_with_its_line(row, cause, rows) -> None:
+def test_malformed_row_error_gives_its_line_number(row, cause, rows) -> None:
     with pytest.raises(DataError, match=cause) as caught:
         rows([FORMATS["messages"]] * 70 + [row])
     assert caught.value.found == "chats.jsonl, line 71"

@@ -164,7 +164,7 @@ def test_bad_options_are_refused(folder: Path, option: str) -> None:
 
 
 @slow
-def test_a_terminated_check_leaves_nothing(folder: Path) -> None:
+def test_terminated_verify_cleans_up_after_itself(folder: Path) -> None:
     arguments = ["verify", "my.toml", "--set=model.args.trait=hang"]
     run = start_cli(arguments, cwd=folder, command=(sys.executable, str(folder / "main.py")))
     try:

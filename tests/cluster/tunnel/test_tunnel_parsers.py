@@ -45,7 +45,7 @@ def test_an_invitation_survives_printing_and_a_line_break(invitation: Invitation
     assert Invitation.parse(f" {text[:column]}\n{text[column:]}\n") == invitation
 
 
-def test_every_truncation_is_named_and_not_quoted() -> None:
+def test_truncated_invitation_error_does_not_quote_the_secret() -> None:
     text = EXAMPLE.reveal()
     for length in range(1, len(text)):
         message = refusal(text[:length])

@@ -258,7 +258,7 @@ def test_coverage_can_be_limited_to_a_step(journal: Path) -> None:
 
 
 @pytest.mark.parametrize("step", [9, 31])
-def test_uncovered_step_is_refused_with_the_covered_range(journal: Path, step: int) -> None:
+def test_uncovered_step_error_lists_the_covered_range(journal: Path, step: int) -> None:
     with pytest.raises(CheckpointError) as told:
         check_reaches(covered(journal), BASE, step)
     assert str(told.value) == (

@@ -196,7 +196,7 @@ def other_outer_step(context: Context) -> bool:
     return False
 
 
-def test_a_round_keeps_the_outer_step_that_it_was_started_with(pool: Pool) -> None:
+def test_round_in_flight_keeps_its_original_outer_optimizer_settings(pool: Pool) -> None:
     assert pool.run(other_outer_step, 2) == [True, True]
 
 

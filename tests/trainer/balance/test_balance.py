@@ -80,7 +80,7 @@ def test_out_of_memory_halves_the_share_and_training_continues(
     assert halved["value"] == [12, 4] and "ran out of memory" in halved["reason"]
 
 
-def test_a_batch_that_fits_nowhere_is_refused(pool: Pool, tmp_path: Path) -> None:
+def test_batch_too_large_for_every_rank_is_refused(pool: Pool, tmp_path: Path) -> None:
     with pytest.raises(RankFailed, match="does not fit into the memory of rank 0"):
         pool.run(always_out_of_memory, 2, str(tmp_path))
 

@@ -258,7 +258,7 @@ def test_a_sample_that_does_not_fit_moves_to_another_rank(pool: Pool, tmp_path: 
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_sample_that_fits_nowhere_saves_the_run_before_its_step(pool: Pool, tmp_path: Path, ranks: int) -> None:
+def test_sample_too_large_for_every_rank_saves_the_run_before_its_step(pool: Pool, tmp_path: Path, ranks: int) -> None:
     batches = SampleOrder(100, 0).indices(0, 14 * SAMPLES).reshape(14, SAMPLES)
     has_longest = (batches % 11 == 10).any(1).tolist()
     start = has_longest.index(False, 1)

@@ -115,7 +115,7 @@ def test_a_cpu_worker_streams_when_its_process_grows(job, tmp_path, monkeypatch,
     assert any("are streamed" in notice for notice in observer.notices) == bool(growth)
 
 
-def test_the_long_chat_goes_to_the_large_gpu(pool: Pool, job) -> None:
+def test_long_chat_is_assigned_to_the_gpu_with_more_memory(pool: Pool, job) -> None:
     small, large = pool.run(finetune, 2, job[0], {0: SHORT_CHATS_ONLY}, {0: AMPLE})
     assert small.losses == job[1]
     assert max(small.passes)[0] < 100 < max(large.passes)[0]
