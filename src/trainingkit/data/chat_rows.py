@@ -192,7 +192,7 @@ class ChatRowConverter:
         return ConvertedRow(branches, options, marks, fields.unused_fields(unused, used), notes)
 
     def _add_system(self, messages: list[Any], text: str) -> bool:
-        """Insert a system prompt. Only one that the user named is added to the chat's own; otherwise return False."""
+        """Insert a system prompt. Return False if the chat has a different one and the user did not name this one."""
         if not text or not messages:
             return True
         if role_of(messages[0]) not in ("system", "developer"):
@@ -210,7 +210,7 @@ class ChatRowConverter:
         return bool(re.search(rf"""\b(m|msg|message|turn)(\.|\[["']|\.get\(["']){re.escape(key)}\b""", self.template))
 
     def advise(self, head: Sequence[Row], path: str) -> str:
-        """Tell how to use a field that was left out. `head` holds the first rows."""
+        """Explain how to train on an unused field. `head` holds the first rows."""
         layout = self.layouts[0]
         *prompts, answer = layout.body
         if "[]." in path or layout.name == MESSAGE_ROWS:

@@ -85,7 +85,7 @@ def format_paths(selector: str) -> list[str]:
 def selected_paths(*selectors: str) -> frozenset[str]:
     """Return the selectors together with the paths that they read, with `a[0]` also spelled `a.0`."""
     paths = {path for selector in selectors for path in (selector, *format_paths(selector))}
-    return frozenset({*paths, *map(_with_dots, paths)})
+    return frozenset({*paths, *map(_brackets_to_dots, paths)})
 
 
 def lookup(value: Any, path: str) -> Any:
@@ -94,7 +94,7 @@ def lookup(value: Any, path: str) -> Any:
         value = decode_cell(value)
         if isinstance(value, dict) and path in value:
             return value[path]
-        key, _, path = _with_dots(path).partition(".")
+        key, _, path = _brackets_to_dots(path).partition(".")
         if isinstance(value, dict):
             value = value.get(key)
         elif not isinstance(value, list):
@@ -107,7 +107,7 @@ def lookup(value: Any, path: str) -> Any:
     return value
 
 
-def _with_dots(path: str) -> str:
+def _brackets_to_dots(path: str) -> str:
     return re.sub(r"\[(-?\d+)\]", r".\1", path)
 
 

@@ -82,7 +82,7 @@ class CudaClock:
 
     def read(self, marks: Sequence[torch.Event]) -> list[float]:
         """Return the host time of each event, or infinity if it is still pending."""
-        self._renew_reference()
+        self._update_reference_event()
         return [
             min(self._reference_s + self._reference.elapsed_time(mark) / 1e3, self.now()) if mark.query() else math.inf
             for mark in marks
@@ -93,7 +93,7 @@ class CudaClock:
         event.record(self._idle)
         return event, recorded_s
 
-    def _renew_reference(self) -> None:
+    def _update_reference_event(self) -> None:
         event, recorded_s = self._next
         if not event.query():
             return

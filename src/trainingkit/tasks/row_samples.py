@@ -63,7 +63,7 @@ def task_corpus(
     columns: Sequence[str],
     class_ids: Mapping[str, int] | None = None,
 ) -> Corpus:
-    """Call `row_corpus` with the length limit and the padding of a task's input."""
+    """Build a corpus from encoded rows, using the task's maximum length and padding settings."""
     return row_corpus(
         data.files,
         splits,

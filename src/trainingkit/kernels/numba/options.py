@@ -65,5 +65,5 @@ def specialize(template: Callable[..., Any], tag: str, **names: Any) -> Function
 
 
 def driver(template: Callable[..., Any], tag: str, **names: Any) -> Callable[..., Any]:
-    """Compile `template` with these globals; the machine code is cached on disk under the tag and the digest."""
+    """Compile a copy of `template` with `names` as its globals, cached on disk by `tag` and the source digest."""
     return njit(**DRIVER_OPTIONS)(specialize(template, f"{tag}_{source_digest()}", **names))

@@ -100,7 +100,7 @@ def packs_samples(model: nn.Module) -> bool:
 
 
 def padding_remover(model: nn.Module) -> PaddingRemover | None:
-    """Return the object that packs the samples of this very module into one row, if there is one."""
+    """Return the object that packs this module's samples into one row, if there is one."""
     owners = (getattr(hook, "__self__", None) for hook in forward_pre_hooks(model))
     removers = (each for each in owners if isinstance(each, PaddingRemover))
     return next((each for each in removers if each.form in (Form.SHARED, Form.PACKED)), None)

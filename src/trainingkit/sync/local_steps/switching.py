@@ -184,7 +184,7 @@ class SwitchingSync(Sync):
 
     @property
     def exchanges(self) -> int:
-        """The number of steps so far, including local steps."""
+        """The policy's step counter. A local step counts as an exchange here, even if it sends nothing."""
         return self.gradients.exchanges
 
     def listen(self, on_change: Callable[[LevelChange], None], on_format: Callable[[FormatChoice], None]) -> None:

@@ -329,7 +329,7 @@ class IdleRank:
         self.restart(speed)
 
     def restart(self, speed: Speed) -> None:
-        """Start an idle period. An optimizer time that has already prompted a failed speed test prompts no other."""
+        """Start an idle period. The next early speed trial requires faster updates than in any earlier period."""
         self.speed = speed
         self._reference_s = min(self._reference_s, statistics.median(self._update_s or [speed.seconds(0)]))
         self._update_s.clear()

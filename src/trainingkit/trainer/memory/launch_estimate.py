@@ -118,7 +118,7 @@ class LaunchEstimate:
         return activations.max_tokens(room, activations.blocks) if self.memory.update <= room else 0
 
     def describe_needs(self, tokens: int) -> str:
-        """List the parts of `needed`."""
+        """Describe the required device memory by category."""
         memory, total = self.memory, self.needed(tokens)
         if not self.is_replica:
             return f"{format_bytes(total)} for a worker's part of the weights, gradients and optimizer states"

@@ -133,7 +133,7 @@ def _time_trainer(job: Job, folder: Path) -> Measurement:
     if job.trial.codec == "auto":
         return Measurement(codec=times.codec)
     step_s = [times.step_s[str(step)] for step in range(job.warm_steps + 1, job.steps + 1)]
-    return Measurement(step_s=_by_period(step_s, job.trial.period))
+    return Measurement(step_s=_mean_per_period(step_s, job.trial.period))
 
 
 def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
@@ -154,7 +154,7 @@ def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
     by_host = [own[job.warm_steps - 1 :] for own, *_ in ranks if own]
     if method != "none":
         step_s = _gaps([max(step) for step in zip(*by_host, strict=True)])
-        return Measurement(step_s=_by_period(step_s, job.trial.period))
+        return Measurement(step_s=_mean_per_period(step_s, job.trial.period))
     return Measurement(
         step_s=[max(step) for step in zip(*map(_gaps, by_host), strict=True)],  # as if the hosts waited for each other
         parameters=sum(parameter.numel() for parameter in replica.model.parameters()),
@@ -168,7 +168,7 @@ def _gaps(times_s: list[float]) -> list[float]:
     return [after - before for before, after in pairwise(times_s)]
 
 
-def _by_period(step_s: list[float], period: int) -> list[float]:
+def _mean_per_period(step_s: list[float], period: int) -> list[float]:
     return [statistics.fmean(step_s[start : start + period]) for start in range(0, len(step_s), period)]
 
 

@@ -201,7 +201,7 @@ def plan_launches(request: ChatRequest, case: str, results: ChatResults) -> Iter
 
 
 def summarize(results: ChatResults) -> Result:
-    """Build the result of all cases that have facts. The notes name the checks that could not be computed."""
+    """Build the result of all cases that were started. The notes name the checks that could not be computed."""
     checks, rows, notes = [], [], []
     for case in (name for name in CHAT_CASES if name in results.cases):
         goals = {

@@ -175,7 +175,7 @@ class Search:
         return {
             "rate": rate,
             "steps": self.workload.deciding_steps(optimizer),
-            "loss_by_rate": {f"{curve.spec.rate:g}": curve.last_loss for curve in self._by_rate(runs)},
+            "loss_by_rate": {f"{curve.spec.rate:g}": curve.last_loss for curve in self._curves_by_rate(runs)},
             "half_and_double_worse": rate is not None and {rate / 2, 2 * rate} <= {run.rate for run in runs},
         }
 
@@ -292,10 +292,10 @@ class Search:
 
     def _rank_rates(self, runs: Sequence[CurveSpec]) -> list[float]:
         """Return the runs' learning rates sorted by final loss, or an empty list if a run is missing."""
-        curves = sorted(self._by_rate(runs), key=lambda curve: curve.last_loss)
+        curves = sorted(self._curves_by_rate(runs), key=lambda curve: curve.last_loss)
         return [curve.spec.rate for curve in curves] if len(curves) == len(runs) else []
 
-    def _by_rate(self, runs: Sequence[CurveSpec]) -> list[Curve]:
+    def _curves_by_rate(self, runs: Sequence[CurveSpec]) -> list[Curve]:
         return sorted(filter(None, map(self.find, runs)), key=lambda curve: curve.spec.rate)
 
 
