@@ -60,7 +60,7 @@ _IN_USE: weakref.WeakKeyDictionary[Any, Backends] = weakref.WeakKeyDictionary()
 
 @dataclass(frozen=True)
 class HostSoftware:
-    """What decides whether a host can share an NCCL communicator with another.
+    """The properties of a host that determine whether it can share an NCCL communicator with another.
 
     Args:
         key: Identifies the host, and starts with its name.
@@ -187,7 +187,7 @@ def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, co
     hosts = tuple(HostSoftware(*json.loads(value)) for value in values)
 
     def links() -> Iterable[tuple[HostSoftware, LinkSpeed]]:
-        """Measure each host's link to the store in turn, for as long as the caller asks."""
+        """Lazily measure each host's link to the store, one host at a time."""
         for first in sorted({host.key: at for at, host in reversed(list(enumerate(hosts)))}.values()):
             if rank == first:
                 store.set(f"link/{first}", json.dumps(_measure_link(store)))

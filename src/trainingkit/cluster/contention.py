@@ -41,7 +41,7 @@ NOTICE = (
 
 
 class ContentionMonitor:
-    """Applies `sleeping_waits` while this process's threads queue for CPUs.
+    """Makes idle OpenMP threads sleep instead of spinning while this process has to compete for CPUs.
 
     Args:
         read_waits: Returns each thread's total seconds in the run queue.

@@ -84,7 +84,7 @@ class _AddressTable:
 
 
 class _AddressStore(Store):
-    """One backend's view of the table. `set` is collective, so that nothing else has to wait."""
+    """One Gloo backend's store, backed by an `_AddressTable`. `set` is a collective, so reads never have to wait."""
 
     def __init__(self, table: _AddressTable, prefix: str) -> None:
         super().__init__()

@@ -167,7 +167,7 @@ def is_reconnecting() -> bool:
 
 
 def use_connected(batch: GlooBatch) -> None:
-    """Build the next groups of all ranks on a batch's backends, until a `connecting_within` ends. All ranks call it.
+    """Use the batch's connected backends for new all-rank groups, until `connecting_within` exits. All ranks call it.
 
     Raises:
         PeerLost: If a backend could not be connected.

@@ -99,7 +99,7 @@ def _describe_installation(device: torch.device) -> str:
 
 @contextlib.contextmanager
 def _compiler_lock(markers: Sequence[Path]) -> Iterator[None]:
-    """Keep this host's other processes from compiling, and create the markers on success. Both are optional."""
+    """Hold this host's compile lock, and create the marker files on success. Lock and write errors are ignored."""
     with contextlib.ExitStack() as stack:
         if markers:
             with contextlib.suppress(RunFolderError, OSError):

@@ -138,7 +138,7 @@ class Access:
         return False
 
     def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
-        """Return why this host must stop its workers and meet the others again, or "". Call this while serving joins.
+        """Return why this host must stop its workers and rejoin the others, or "". Call this while serving joins.
 
         Args:
             is_blocked: Whether all of its workers lack a majority.
@@ -158,7 +158,7 @@ class Access:
             yield
 
     def how_to_return(self, member_ip: str) -> str:
-        """Return advice for a host that has dropped out of a run, in which the host at `member_ip` was a member."""
+        """Return advice on how to rejoin a run after dropping out. `member_ip` is the address of one of its members."""
         if command := self.rejoin_command(member_ip):
             return f"The other hosts may still be training. To return: {command}"
         return "The other hosts connect through this one. To return, resume the run here with --invite."
@@ -326,7 +326,7 @@ class InvitedAccess(Access):
         return not self._is_hub and self._lost_hub.wait(GOODBYE_S)
 
     def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
-        """Do what `Access.follow_run` says, and announce the `JoinServer` only while the members could admit a host.
+        """Return why this host must rejoin, or "". Announce the `JoinServer` only while a host could be admitted.
 
         While a member is missing, a returning host therefore stays in its lobby, where blocked hosts can find it.
         """
@@ -392,7 +392,7 @@ class InvitedAccess(Access):
         return LobbyClient(address, print_line, command=self._command, timeout_s=timeout_s, tunneled=connection)
 
     def _claim(self, launch_id: str) -> bool:
-        """Return whether the hub lets this launch train, which it does only if it hears no host of another."""
+        """Request the hub's training lock, and return whether this launch has it."""
         if (state := self._tunnel.state()).own_launch != launch_id:
             self._tunnel.claim(launch_id)
             state = self._tunnel.state()

@@ -166,7 +166,7 @@ def _reopen_streams() -> None:
 
 
 def _open_channel(descriptor: int, *, may_be_terminal: bool) -> tuple[int, int]:
-    """Return the reading and writing end of a replacement for `descriptor`, which is a terminal if that one is."""
+    """Return the (read, write) ends of a pipe to replace `descriptor`, or of a pseudo-terminal if it is a terminal."""
     if may_be_terminal and os.isatty(descriptor):
         with contextlib.suppress(OSError, termios.error):
             size = termios.tcgetwinsize(descriptor)
@@ -178,7 +178,7 @@ def _open_channel(descriptor: int, *, may_be_terminal: bool) -> tuple[int, int]:
 
 
 def _continue_in_background() -> int:
-    """Fork, and return a pipe in the child. The parent exits with 0 on a byte in it, or else with the child's code."""
+    """Fork, and return a pipe in the child. The parent exits when the child writes to it (with 0) or exits itself."""
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         os.close(reader)

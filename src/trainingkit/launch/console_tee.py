@@ -99,7 +99,7 @@ class Log:
 
 
 class Channel:
-    """Copies one output stream of the command to the log, and on a thread that may block, to its destination."""
+    """Copies one of the command's output streams to the log and, from a background thread, to its destination."""
 
     def __init__(self, source: int, destination: int, log: Log) -> None:
         self.source, self.is_open = source, True

@@ -70,8 +70,8 @@ def started_run(origin: Mapping[str, str], folder: Path | None) -> RunFolder | N
     if run := next((run for run, record in runs if record.origin == origin), None):
         if _is_finished(run):
             return None
-        _require_idle(run, "add --new and --listen :PORT with a free port" + _and_another("run.folder", folder))
-        _announce(run, _and_another("run.folder", folder))
+        _require_idle(run, "add --new and --listen :PORT with a free port" + _folder_hint("run.folder", folder))
+        _announce(run, _folder_hint("run.folder", folder))
         return run
     for run, record in runs[:1]:
         if has_snapshots(run) and not _is_finished(run) and not run.is_in_use():
@@ -106,7 +106,7 @@ def joined_run(invitation: Invitation, folder: Path | None, *, name: str = "") -
         if saved is None or saved.secret != invitation.secret:
             continue
         if not record.origin and record.machine == socket.gethostname():  # otherwise hosts may share the folder
-            _require_idle(run, "add --new" + _and_another("--folder", folder))
+            _require_idle(run, "add --new" + _folder_hint("--folder", folder))
         return None if _is_finished(run) or run.is_in_use() else run
     return None
 
@@ -136,7 +136,7 @@ def joining_folder(offer: Offer, target: InviteOptions | None, folder: Path | No
         return RunFolder(new_run_path(run.root.parent, run.root.name)) if is_taken else run
     earlier = joined_run(target.invitation, folder, name=offer.run_name) if offer.resuming else None
     if earlier is not None:
-        _announce(earlier, _and_another("--folder", folder))
+        _announce(earlier, _folder_hint("--folder", folder))
     return earlier or run
 
 
@@ -174,5 +174,5 @@ def _announce(run: RunFolder, further_advice: str) -> None:
     print_line(printable(f"Continuing the unfinished run {short_path(run.root)}. {advice}"))
 
 
-def _and_another(option: str, folder: Path | None) -> str:
+def _folder_hint(option: str, folder: Path | None) -> str:
     return "" if folder is None else f", and choose another {option}"

@@ -52,7 +52,7 @@ def token_overrides(run: RunFolder, tokens: object) -> list[str]:
 
 
 def repeated_overrides(table: toml.Table, run: RunFolder) -> list[str]:
-    """Return the overrides for `train pretrain --resume`: the given settings, with nothing derived again."""
+    """Return the user's settings as overrides for `train pretrain --resume`, keeping the run's derived settings."""
     kept = ("pretrain", "name", "run.folder", "workers", "model.path", "model.config")
     settings = {k: v for k, v in flatten(table).items() if not covered_by(k, kept) and not k.endswith("revision")}
     if batch := toml.read(run.recipe).get("batch", {}).get("global"):

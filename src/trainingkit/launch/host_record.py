@@ -81,7 +81,7 @@ class HostRecord:
 
     @property
     def resume_options(self) -> list[str]:
-        """The words that make `trainingkit resume` use as many hosts as before, connected in the same way."""
+        """The command-line options that make `trainingkit resume` use the same host count and connection method."""
         if self.hosts == 1:
             return []
         if self.invited:  # a hub reuses its --listen and --public by itself

@@ -155,7 +155,7 @@ def invite_early(invite: InviteOptions, hosts: int) -> Iterator[InviteOptions]:
 def open_hub(
     options: InviteOptions, earlier: Invitation | None, on_event: Callable[[TunnelEvent], None], *, relay: bool = False
 ) -> Tunnel:
-    """Listen for invited hosts, with the secret of the given invitation, else that of `earlier`, else a new one."""
+    """Start a hub for invited hosts. It reuses the secret of the given or the `earlier` invitation, if there is one."""
     return (options.early_port or _open_port(options, earlier, on_event, relay=relay)).serve(on_event)
 
 

@@ -162,7 +162,7 @@ class Lobby:
         return True
 
     def _name(self, host_name: str, ip: str) -> str:
-        return _shown(host_name) if self._invited else f"{_shown(host_name)} ({ip})"
+        return _printable_name(host_name) if self._invited else f"{_printable_name(host_name)} ({ip})"
 
     def _timeout_error(self, hosts: int) -> ClusterError:
         count, start = f"Only {len(self._ready) + 1} of {hosts} hosts", "Start the command on the other hosts"
@@ -180,7 +180,7 @@ class Lobby:
                 self._names[sender] = self._name(name, sender.peer_ip)
                 sender.send("offer", _offer_for(version, offer))
                 if version != VERSION:
-                    reason = f"it runs TrainingKit {_shown(version)}, and this host runs {VERSION}."
+                    reason = f"it runs TrainingKit {_printable_name(version)}, and this host runs {VERSION}."
                     self._drop_host(sender, f"could not join: {reason}")
             case (sender, "ready", _) if sender in self._names and sender not in self._ready:
                 self._ready.append(sender)
@@ -356,7 +356,7 @@ def _command_of(offer: Any) -> str:
     return command if command in (DOCTOR, LAUNCH) else "train"
 
 
-def _shown(name: str) -> str:
+def _printable_name(name: str) -> str:
     """Make a name that another host has chosen safe to print within one line."""
     return printable(name[:64].replace("\n", " "))
 

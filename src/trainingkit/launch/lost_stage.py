@@ -32,7 +32,7 @@ POLL_S = 0.2
 
 
 class StageWait:
-    """The time between two launches, during which `status` and `stop` must still find the run.
+    """Keeps a run visible to `status` and `stop` while it waits for a lost host between two launches.
 
     As a context manager, it concludes a wait that a stop request, a signal or the time limit has ended.
 
@@ -56,7 +56,7 @@ class StageWait:
         step, limit = _saved_step(run), format_seconds(recipe.membership.wait_s)
         console.record(run, owns_folder=owns_folder)
         print_line(printable(verdict.message))
-        if _split_snapshots(run):
+        if _split_snapshot_times(run):
             print_line("No other disk has the lost host's shards, so a replacement needs a copy of its run folder.")
         start = f"the snapshot of step {step}" if step else "the beginning, since nothing was saved yet"
         print_line(f"Waiting up to {limit} (membership.wait_s). The run then continues from {start}.")
@@ -69,7 +69,7 @@ class StageWait:
         self._watching.callback(ended.set)
 
     def end(self) -> None:
-        """Leave stop requests to the workers again."""
+        """Stop watching for stop requests, which the workers handle from now on."""
         self._watching.close()
         self._run = None
 
@@ -106,12 +106,12 @@ class StageWait:
 
 
 def with_requirements(offer: Offer, run: RunFolder, hosts: int, *, is_waiting: bool) -> Offer:
-    """Add what a joining host needs to continue this run on as many hosts as before."""
+    """Add the snapshots and worker counts that joining hosts must match to the offer, unless the host count changed."""
     record = HostRecord.read(run)
     if record.hosts != hosts:
         return offer
     counts = [count for position, count in enumerate(record.workers) if position != record.position]
-    return replace(offer, split_snapshots=_split_snapshots(run), worker_counts=counts if is_waiting else [])
+    return replace(offer, split_snapshots=_split_snapshot_times(run), worker_counts=counts if is_waiting else [])
 
 
 def check_own_shards(offer: Offer, run: RunFolder) -> None:
@@ -152,8 +152,8 @@ def _saved_step(run: RunFolder) -> int:
     return max((each.step for each in _intact_snapshots(run)), default=0)
 
 
-def _split_snapshots(run: RunFolder) -> list[float]:
-    """Return the times of this disk's snapshots if each lacks shards that only one rank held, or else nothing."""
+def _split_snapshot_times(run: RunFolder) -> list[float]:
+    """Return the timestamps of this disk's snapshots if all of them need another host's unique shards, or else `[]`."""
     paths = [each.path for each in _intact_snapshots(run)]
     for path in paths:
         try:

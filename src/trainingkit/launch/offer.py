@@ -227,7 +227,7 @@ def _check_same_run(stored: Recipe, offered: Recipe, run: RunFolder) -> None:
 
 
 def host_fingerprint(recipe: Recipe, data: DataInfo) -> dict[str, Any]:
-    """Return what must be equal on all hosts, in the form in which another host receives it."""
+    """Return the settings and input digests that must be equal on all hosts, normalized by a JSON round trip."""
     return json.loads(json.dumps(settings_fingerprint(recipe) | inputs_fingerprint(recipe, data)))
 
 

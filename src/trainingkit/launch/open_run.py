@@ -114,7 +114,7 @@ class OpenRun:
         self._peers.close()
 
     def _search(self, search_s: float) -> Choice:
-        """Look for other hosts until there is something to do."""
+        """Poll the other hosts until this host can choose an action, such as joining them or training alone."""
         own = self._stored_status(State.SEARCHING)
         # Workers finish their step after their branch has lost. Ignore that step, or the branch could win after all.
         own = self._peers.status = replace(own, step=int(min(own.step, self._lost_at_step)))
@@ -255,7 +255,7 @@ class OpenRun:
             print_line(f"After {MAX_FAILURES} failures, that host is not tried again for {format_seconds(AVOID_S)}.")
 
     def _stored_status(self, state: State) -> HostStatus:
-        """Describe this host by its run folder."""
+        """Build this host's status from the snapshots and history in its run folder."""
         folders, lineage = list_snapshot_folders(self._run.snapshots), read_lineage(self._run)
         step = next((each.step for each in folders if verify_snapshot(each, contents=False).problem is None), 0)
         rollbacks = len(read_history(self._run).rollbacks)
@@ -282,7 +282,7 @@ def _lacks_result(other: HostStatus, own: HostStatus) -> bool:
 
 
 def with_majority_rule(options: HostOptions, recipe: Recipe) -> HostOptions:
-    """Return the `--hosts` that replaces an open run whose hosts cannot train apart, and say so."""
+    """Convert an open run's options to `--hosts` if its hosts cannot train independently, and tell the user."""
     if continues_in_process(recipe):
         print_line(
             "Note: With data.per_host, hosts must not train apart, so the majority rule applies: only a majority that "

@@ -213,7 +213,7 @@ class DataServer:
     def _answer(self, connection: socket.socket, _peer_ip: str) -> None:
         connection.settimeout(TIMEOUT_S)
         with contextlib.suppress(ValueError, KeyError), connection.makefile("rb") as requests:
-            paths, files = self._lay_out(_read(requests, _KEYS))
+            paths, files = self._assign_folders(_read(requests, _KEYS))
             sizes = {file.path: file.n_bytes for file in files}
             _write(connection, _Listing(paths, len(files), sum(sizes.values())))
             first_index: dict[Path, int] = {}
@@ -230,7 +230,7 @@ class DataServer:
                         return
                 offset = 0
 
-    def _lay_out(self, keys: Sequence[str]) -> tuple[dict[str, str], list[DataFile]]:
+    def _assign_folders(self, keys: Sequence[str]) -> tuple[dict[str, str], list[DataFile]]:
         """Give each setting a folder, in which its files keep their names. A glob becomes a folder of its matches."""
         paths, files = {}, []
         for number, key in enumerate(dict.fromkeys(keys)):

@@ -102,7 +102,7 @@ def build_compute(
 
 
 def loses_fp16(own: list[Any], offers: list[Any]) -> bool:
-    """Return whether a rank that would use fp16 alone must use fp32 in a run. Both are `ComputePrecision.offers`."""
+    """Return whether joining a run forces a rank from fp16 to fp32. Both arguments are `ComputePrecision.offers`."""
     alone, in_run = (any(formats == WITHOUT_BF16 for formats, _ in each) for each in (own, offers))
     return alone and not in_run
 

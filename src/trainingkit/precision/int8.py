@@ -88,7 +88,7 @@ class InputQuantizer:
         return (latest[key] if self._uses_left else latest.pop(key))[0]
 
     def reseed(self, seed: int) -> None:
-        """Draw the signs of the factors from `seed`. All users must then quantize their weights again."""
+        """Redraw the random signs of the factors from `seed`. All `users` must then requantize their weights."""
         self.factors = _with_random_signs(self.factors, seed)
         self._latest.clear()
 
@@ -141,7 +141,7 @@ class Int8Matmul:
         self._widths: dict[str, int] = dict(zip((FORWARD, BACKWARD), matmul_shape(layer), strict=True))
 
     def __getstate__(self) -> dict[str, Any]:
-        """Make a copied or pickled layer exact. oneDNN's packed weights cannot be copied."""
+        """Disable int8 in a copied or pickled layer, because oneDNN's packed weights cannot be copied."""
         return self.__dict__ | {"_cache": WeightCache(), "_quantizers": {}}
 
     def __call__(self, _forward: Forward, x: Tensor) -> Tensor:
@@ -163,7 +163,7 @@ class Int8Matmul:
         self._cache.get(quantizer, lambda: Int8Copy.of(weight, direction, quantizer.factors))
 
     def disable(self, direction: str) -> None:
-        """Make a pass exact, and free its copy of the weight."""
+        """Stop using int8 in a pass, and free its quantized copy of the weight."""
         self._cache.discard(self._quantizers.pop(direction, None))
 
     def begin_step(self, step: int) -> None:
@@ -240,7 +240,7 @@ def exact_matmul(x: Tensor, weight: Tensor, direction: str) -> Tensor:
 
 @functools.cache
 def unsupported_reason(device: torch.device) -> str | None:
-    """Return why a device's int8 kernel cannot be used, or None. The test has the sums most likely to saturate."""
+    """Return why a device's int8 kernel cannot be used, or None. It is tested on inputs that are likely to saturate."""
     levels, dtype = WEIGHT_LEVELS[device.type], INPUT_DTYPES[device.type]
     try:
         weight = torch.full((64, 64), levels, dtype=torch.int8, device=device)

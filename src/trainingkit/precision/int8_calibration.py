@@ -68,7 +68,7 @@ def calibrate(
 
 
 def accurate_passes(errors: Mapping[Pass, PassError]) -> set[Pass]:
-    """Return as many passes as both limits on the error allow."""
+    """Return as many passes as possible within `MAX_RELATIVE_ERROR` each and `MAX_LOSS_INCREASE` in total."""
     finite = [each for each, error in errors.items() if error.relative <= MAX_RELATIVE_ERROR and error.loss < math.inf]
     total, accepted = 0.0, set()
     for each in sorted(finite, key=lambda each: errors[each].loss):

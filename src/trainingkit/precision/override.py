@@ -80,7 +80,7 @@ class FormatOverride:
 
     @property
     def observer(self) -> Observer | None:
-        """What a fused kernel must call if it bypasses this wrapper. None if it may not, since a format is set."""
+        """The callback for a fused kernel that bypasses this wrapper, or None if a format override forbids that."""
         sets_format = self.pinned or self.high or self.always_fp16 or self.product is not None
         return None if sets_format else self.fused_watcher
 

@@ -45,7 +45,7 @@ def read_lineage(run: RunFolder) -> list[Branch]:
 
 
 def write_lineage(run: RunFolder, lineage: Sequence[Branch]) -> None:
-    """Replace the folder's branches. If that fails, a later `switch_branch` only sets more aside."""
+    """Save the folder's branches. Errors are ignored: at worst, `switch_branch` later moves more files to `aside/`."""
     with contextlib.suppress(OSError):
         write_atomic(run.root / BRANCHES_FILE, json.dumps(lineage))
 
@@ -56,7 +56,7 @@ def extend_lineage(lineage: Sequence[Branch], branch: Branch) -> list[Branch]:
 
 
 def last_common_step(own: Sequence[Branch], other: Sequence[Branch], other_step: int) -> int:
-    """Return the step up to which a lineage agrees with another that has reached `other_step`, or -1.
+    """Return the last step that two lineages share, at most `other_step`, or -1 if they have no branch in common.
 
     >>> last_common_step([Branch("a", 0), Branch("b", 8)], [Branch("a", 0), Branch("c", 7)], 20)
     7

@@ -183,7 +183,7 @@ def mirror_records(
 
 
 def _list_records(run: RunFolder, ranks: int) -> list[tuple[Path, int]]:
-    """Return the run's two files and then two files per rank, each with the rank that writes it."""
+    """Return (path, writing rank) for the decision log, the formats file, and each rank's metrics and timeline."""
     per_rank = [(path, rank) for rank in range(ranks) for path in (run.metrics(rank), run.timeline(rank))]
     return [(run.decisions, 0), (run.formats, 0), *per_rank]
 

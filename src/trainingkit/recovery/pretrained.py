@@ -42,7 +42,7 @@ def mark_pretrained(model: nn.Module, names: Iterable[str]) -> None:
 
 
 def take_digests(model: nn.Module, names: Collection[str]) -> dict[str, str]:
-    """Return the recorded digests and the postponed ones among `names`. The other postponed tensors are released."""
+    """Compute the postponed digests of `names`, discard the other postponed tensors, and return all known digests."""
     postponed = vars(model).pop(_POSTPONED, {})
     return pretrained_digests(model) | {name: _digest(each) for name, each in postponed.items() if name in names}
 

@@ -258,7 +258,7 @@ class _CompressionBuilder:
         )
 
     def _is_safe_to_hide(self, optimizer: Optimizer | None) -> bool:
-        """Return whether this rank lets "auto" hide the exchange without being asked to."""
+        """Return whether "auto" may overlap the exchange with the next step, given this rank's buffers and memory."""
         if optimizer is None or not self.auto.may_hide or has_stateful_buffers(self.ddp.module):
             return False
         return has_room_to_hide(self.ddp.module, optimizer, self.auto.local_workers)
@@ -274,7 +274,7 @@ class _CompressionBuilder:
         levels = [level, Level(START_CODEC)] if level.normalise and self.codec == AUTO_CODEC else [level]  # its warm-up
         codecs = [self._codecs[name] for name in self._codec_names(levels)]
         if trainable_by_name(self.ddp).keys() - compressed_names(self.ddp, with_embeddings=bool(self.embeddings)):
-            codecs.append(self._exempt)
+            codecs.append(self._exempt_codec)
         group, device = ddp_process_group(self.ddp), codec_device(self.ddp, self.residuals)
         compile_on_one_rank(codecs, group, moments=level.normalise, tuner=self.tuner, device=device)
 
@@ -295,7 +295,7 @@ class _CompressionBuilder:
                 sizes.append({})
             sizes[-1][name] = parameter.numel()
         buckets = Buckets(
-            Codecs(self._codecs, self._exempt, setup.exchange),
+            Codecs(self._codecs, self._exempt_codec, setup.exchange),
             setup.communicators,
             compressed_names(model, with_embeddings=self.embeddings is not False),
             clock=StageClock(),
@@ -305,7 +305,7 @@ class _CompressionBuilder:
         return buckets, [BucketShape(tuple(each), each, element_bytes) for each in sizes]
 
     @cached_property
-    def _exempt(self) -> Codec:
+    def _exempt_codec(self) -> Codec:
         return Codec(EXEMPT_CODEC)
 
     @cached_property
@@ -339,7 +339,7 @@ class _CompressionBuilder:
         try:
             compressed = self.make(
                 ddp,
-                Codecs(self._codecs, self._exempt, setup.exchange),
+                Codecs(self._codecs, self._exempt_codec, setup.exchange),
                 setup.communicators,
                 embeddings=bool(self.embeddings if policy.embeddings is None else policy.embeddings),
                 policy=policy,

@@ -68,7 +68,7 @@ class Checkpoints(Protocol):
     rank_name: str
 
     def pack(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Add everything else that belongs to this rank."""
+        """Return the synchronizer's `state` together with this rank's other training state."""
         ...
 
     def load(self, state_dict: dict[str, Any], restore: Callable[[dict[str, Any]], None]) -> None:

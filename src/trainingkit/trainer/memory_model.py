@@ -121,7 +121,7 @@ class MemoryModel:
         compute: str,
         moments: Moments | None = None,
     ) -> MemoryModel:
-        """Count a model without reading or changing it.
+        """Estimate a model's memory without reading or changing its weights.
 
         Args:
             model: The model in its training dtypes. Its weights may be meta or deferred, and not yet quantized.
@@ -159,7 +159,7 @@ class MemoryModel:
         return self.trained + self.gradients + self.states + self.exchange
 
     def temporaries(self, tokens: int) -> int:
-        """Return the most that a fully checkpointed micro-batch or the optimizer step adds."""
+        """Return the peak temporary bytes of a fully checkpointed micro-batch or of the optimizer step, if larger."""
         return max(self.update, self.activations.peak(tokens, self.activations.blocks))
 
     def minimum(self, tokens: int) -> int:
@@ -256,7 +256,7 @@ class ParameterBytes:
         return round(sum(sizes))
 
     def streamable(self) -> int:
-        """Return the most bytes that streaming frees: the frozen blocks, embeddings and head, less the largest."""
+        """Return the bytes that streaming can free: all frozen blocks, embeddings and heads except the largest one."""
         model = self._model
         if not streams_weights(self._config):
             return 0

@@ -38,7 +38,7 @@ class HostMemory(NamedTuple):
 
 @dataclass(frozen=True)
 class Device:
-    """What one worker offers.
+    """The memory and compute speed of one worker's device.
 
     Args:
         capacity: The bytes that its tensors may take.

@@ -47,7 +47,7 @@ def consult_hub(
     state: AgentState | None,
     times_reported_ended: int,
 ) -> HubVerdict:
-    """Apply the rules above.
+    """Decide from the hub's state whether this worker may continue, by the rules in the module docstring.
 
     Args:
         heard: The latest status of each worker that sends heartbeats, by ID.

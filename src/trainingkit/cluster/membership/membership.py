@@ -214,7 +214,7 @@ class Membership:
 
     @property
     def policy(self) -> Policy:
-        """Which sides continue if the current members are separated."""
+        """The policy for which of the current members keep training after a network partition."""
         return self._policy.among(self._heartbeats.status.candidates)
 
     @property
@@ -475,7 +475,7 @@ class Membership:
         return state is not None and (peer.ip in state.busy or state.next_hop(peer.ip) in state.busy)
 
     def _reachable_peers(self) -> dict[str, Status]:
-        """Return the peers that could be in the next roster. Where it is safe, a hub that is down is not waited for."""
+        """Return the peers that could be in the next roster. `ANY_SIDE` omits those behind a hub that is down."""
         heard = self._heartbeats.heard()
         if self._policy == Policy.MAJORITY:
             return heard

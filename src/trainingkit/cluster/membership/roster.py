@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 
 
 class Policy(enum.StrEnum):
-    """Which sides of a partition continue."""
+    """Determines which sides of a network partition keep training."""
 
     MAJORITY = "majority"
     ANY_SIDE = "any side"
@@ -80,7 +80,7 @@ class Roster:
 
     @property
     def branch(self) -> str:
-        """The ID of the steps that these members train. A leader proposes each generation only once."""
+        """The ID of the branch that these members train. It is unique, as a leader proposes each generation once."""
         return f"{self.members[0].id}-{self.generation}"
 
 

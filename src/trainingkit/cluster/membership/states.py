@@ -77,7 +77,7 @@ class HostStatus:
         return self.rollbacks, self.step
 
     def is_apart_from(self, other: HostStatus) -> bool:
-        """Return whether the hosts are on different sides. With a common member, one has yet to notice a change."""
+        """Return whether the two hosts' member lists are disjoint. An overlap may only mean that one is outdated."""
         return set(self.members).isdisjoint(other.members)
 
 
@@ -130,7 +130,7 @@ def choose_action(own: HostStatus, others: Collection[HostStatus], *, may_start:
 
 
 def resolve_tie(earlier: HostStatus, others: Collection[HostStatus]) -> Choice:
-    """Choose between branches that advance equally fast, so that each host keeps finding the other's status behind.
+    """Break a tie between equally fast branches, where polling delay makes each host believe that it is ahead.
 
     Args:
         earlier: This host's status from a few polls ago, which is older than the statuses in `others`.

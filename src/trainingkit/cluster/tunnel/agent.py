@@ -247,7 +247,7 @@ class Agent:
         return None
 
     async def _fails_to_return(self, ip: str, link: Downlink) -> bool:
-        """Return whether a host whose control connection has just been closed may be reported as ended.
+        """Wait for a disconnected host to reconnect, and return whether it may be reported as ended.
 
         A proxy in front of a relay closes the connections of all hosts at once. Reporting all of them would leave the
         run without members, so a relay needs one other host whose connection has survived. Any hub waits longer
@@ -403,7 +403,7 @@ class Agent:
         return hub.peer_ip, self._fan_out_port, steady_ms, self._times_reported_ended, hosts, direct, ended, *launches
 
     async def _dial(self, request: Stream, target: str, port: int) -> None:
-        """Open a connection, and let the requesting process pick it up at a new port of the target's address."""
+        """Connect to `target`, and forward the connection to the requesting process through a single-use local port."""
         try:
             onward = await self._open(self._ip, target, port)
         except OSError as error:
@@ -422,7 +422,7 @@ class Agent:
         near.splice(onward)
 
     def _mirror(self, target: str, port: int) -> str:
-        """Listen at another host's address and port, for a library that must connect to exactly these."""
+        """Listen locally on another host's tunnel address and port, for libraries that must connect there directly."""
         if (target, port) not in self._mirrors:
             try:
                 listener = socket.create_server((target, port), backlog=socket.SOMAXCONN)

@@ -38,7 +38,7 @@ class Rejected(ConnectionError):
 
 
 class Link:
-    """What both sides of a link have in common.
+    """Base class of `Uplink` and `Downlink`, the two ends of a link between agents.
 
     Attributes:
         control: The control connection, or None while there is none.
@@ -171,7 +171,7 @@ class Uplink(Link):
                 message = await control.receive("ping", "call", "hosts", "goodbye", timeout_s=SILENCE_S)
                 self._record_contact()
                 if message[0] == "call":
-                    spawn(self._provide_spare())
+                    spawn(self._serve_spare_connection())
                 elif message[0] != "ping":
                     self._on_message(message)
         except OSError as error:
@@ -210,7 +210,7 @@ class Uplink(Link):
         while self._ready:
             self._ready.pop().close()
 
-    async def _provide_spare(self) -> None:
+    async def _serve_spare_connection(self) -> None:
         stream = Stream()
         try:
             stream = await self._dial()

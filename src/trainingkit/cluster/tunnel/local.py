@@ -71,7 +71,7 @@ class AgentState:
 
     @property
     def is_superseded(self) -> bool:
-        """Whether other hosts may train in another launch than this host's."""
+        """Whether the hub has given its training lock to a different launch than this host's."""
         return bool(self.own_launch) and self.launch not in ("", self.own_launch)
 
 
@@ -117,7 +117,7 @@ class LocalAgent:
         return connection
 
     def dial(self, ip: str, port: int, *, timeout_s: float) -> int:
-        """Open a connection to another host, and return the port at `ip` at which one client can pick it up."""
+        """Connect to another host, and return a single-use port at `ip` that forwards to that connection."""
         return _port_of(self._request(timeout_s, "dial", ip, port))
 
     def mirror(self, ip: str, port: int) -> None:

@@ -227,7 +227,7 @@ class Tunnel:
         try:
             return self._agent.state()
         except OSError as error:
-            raise _agent_ended(error.strerror or str(error)) from error
+            raise _agent_ended_error(error.strerror or str(error)) from error
 
     def real_address(self, ip: str) -> str:
         """Return the address from which a host reaches the hub, for messages. An unknown `ip` is returned unchanged."""
@@ -262,7 +262,7 @@ class Tunnel:
         if kind == "ready":
             return text
         if kind not in _FAILURES:
-            raise _agent_ended(text)
+            raise _agent_ended_error(text)
         problem, next_step = _FAILURES[kind]
         raise ConfigError(problem.format(address), field="INVITE", found=text, next_step=next_step)
 
@@ -353,7 +353,7 @@ def _as_ascii(address: Address) -> Address:
         ) from error
 
 
-def _agent_ended(reason: str) -> TrainingKitError:
+def _agent_ended_error(reason: str) -> TrainingKitError:
     return ClusterError(
         "The process that connects this host to the others has ended.",
         found=reason,

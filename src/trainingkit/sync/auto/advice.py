@@ -205,7 +205,7 @@ def _forecast_level(
 
 
 def _prefers_recipe_codec(own: LevelForecast, best: LevelForecast) -> bool:
-    """Return whether the recipe's codec is clearly faster than the best level, counting their required gains."""
+    """Return whether the recipe's codec is clearly faster than the best level, given the extra steps of each."""
     return own.step_s * (1.0 + own.extra_steps) < best.step_s * (1.0 + best.extra_steps) * (1.0 - MIN_SPEEDUP)
 
 

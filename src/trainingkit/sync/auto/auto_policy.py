@@ -69,13 +69,13 @@ ONE_HOST_ADVICE = (
 
 
 def list_auto_levels(settings: AutoSettings, *, local_steps: bool) -> tuple[Level, ...]:
-    """Return the levels that a run may choose, followed by those at which only a run of version 0.1 may resume."""
+    """Return the levels that "auto" may choose, followed by the legacy levels needed to resume runs of version 0.1."""
     max_every = settings.max_every if local_steps else 1
     return tuple(dict.fromkeys((*all_levels(max_every), *released_levels(1 if settings.for_script else max_every))))
 
 
 class AutoPolicy(Policy):
-    """Chooses each step's compression level by the rule, identically on all ranks.
+    """Chooses each step's compression level with `choose_level`, identically on all ranks.
 
     Args:
         levels: The result of `list_auto_levels`. The rule may also choose their hidden forms.
@@ -126,7 +126,7 @@ class AutoPolicy(Policy):
 
     @property
     def is_starting(self) -> bool:
-        """Whether the first choice has yet to be checked."""
+        """Whether the initial compression level has yet to be checked against measured steps."""
         return not self._checked
 
     @property
@@ -163,7 +163,7 @@ class AutoPolicy(Policy):
         return self._schedule.at(step)
 
     def step_done(self, step: int, measurement: Measurement, load: PredictLoad | None) -> None:
-        """Gather the measurements of all ranks, and decide if that is due.
+        """Gather the measurements of all ranks, and reconsider the compression level if that is due.
 
         Raises:
             RuntimeError: If another rank has failed.
@@ -182,7 +182,7 @@ class AutoPolicy(Policy):
             self._rows_exchange.start(measurement.row())
 
     def choose(self, link: Link, *, local_steps: bool = True) -> Choice:
-        """Apply the rule to this job on `link`, without changing anything. `local_steps` can rule those out."""
+        """Return the best level for `link` without applying it. If `local_steps` is false, exclude local steps."""
         current, plain = self._schedule.latest, Level(PLAIN)
         window, trial_s = self._window, self._costs.trial_s if self._costs.can_hide else None
         uncompressed = choose_level({plain: self._load(plain)}, link, window)
@@ -212,7 +212,7 @@ class AutoPolicy(Policy):
         return next(each.step_s for each in choices if each.level == self._schedule.latest)
 
     def settled(self, step: int) -> bool:
-        """Return whether the first choice has been checked."""
+        """Return whether the initial compression level has been checked against measured steps."""
         return self._checked
 
     def describe(self) -> dict[str, Any]:
@@ -303,7 +303,7 @@ class AutoPolicy(Policy):
         if ranks != state["ranks"]:
             return f"there are {ranks} ranks instead of {state['ranks']}"
         for before in (state["probed"], max(rate, saved_link.bytes_per_s)):
-            if self._network.is_slow(min(before, rate)) and _differ(before, rate):
+            if self._network.is_slow(min(before, rate)) and _differ_significantly(before, rate):
                 return f"the link has changed to {format_rate(rate)}" if self._network.link else "there is one host"
         self._monitor = LinkMonitor(saved_link)
         self._awaits_first_step, self._checked = not state["decided"], state["checked"]
@@ -349,7 +349,7 @@ class AutoPolicy(Policy):
         sent_bytes = self._load(replace(level, hidden=False)).sent_bytes
         if self._monitor.observe(combined, sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
-        if _differ(plain_bytes := self._load(self.levels[0]).sent_bytes, self._decided_bytes):
+        if _differ_significantly(plain_bytes := self._load(self.levels[0]).sent_bytes, self._decided_bytes):
             self._decided_bytes = plain_bytes
             return "the trainable parameters have changed"
         if self._stable_steps >= STABLE_STEPS and not self._limits_lifted and any(self._limits().values()):
@@ -358,7 +358,7 @@ class AutoPolicy(Policy):
         return ""
 
     def _decide(self, step: int, cause: str) -> None:
-        """Apply the rule to the measured steps. Record the result if it is the first, or differs from the last."""
+        """Choose a compression level from the measured steps, and record the decision if it is new."""
         window, is_cold = self._history.window(), self._history.steps == 1
         share = min(1.0, MAX_COLD_FACTOR * self._window.compute_s / window.compute_s) if is_cold else 1.0
         self._window = replace(self._window, compute_s=share * window.compute_s, hide_s=share * window.hide_s)
@@ -428,5 +428,5 @@ class AutoPolicy(Policy):
             log("%s from step %d: %s", change.level.description, change.step + 1, change.reason)
 
 
-def _differ(one: float, other: float) -> bool:
+def _differ_significantly(one: float, other: float) -> bool:
     return one > CHANGE_FACTOR * other or other > CHANGE_FACTOR * one

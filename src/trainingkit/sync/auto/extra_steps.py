@@ -24,7 +24,7 @@ MAX_RANKS = 8
 
 @dataclass(frozen=True)
 class Pretraining:
-    """The properties of a run from random weights that determine what lossy synchronization costs it."""
+    """Predicts how many extra steps lossy synchronization costs a run that trains from scratch."""
 
     ranks: int
     uses_muon: bool

@@ -123,7 +123,7 @@ class Forecast:
 
     @property
     def fits(self) -> bool:
-        """Whether the wait is no longer than that for a hidden exchange which takes `FIT_SHARE` of a step."""
+        """Whether the exchange fits into a step: the wait is at most `FIT_SHARE * DRAINED_SHARE` of compute time."""
         return self.exposed_s <= FIT_SHARE * DRAINED_SHARE * (self.step_s - self.exposed_s)
 
 

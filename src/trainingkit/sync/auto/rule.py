@@ -96,7 +96,7 @@ def choose_level(
     if any(each.level == _HIDDEN_INT8 for each in options):
         # Hiding loses more than rounding to int8 does, so bf16 would only leave the exchange less time to spare.
         options = [each for each in options if each.level != _HIDDEN_BF16]
-    cost_s = partial(_handicapped_s, local_steps_margin=local_steps_margin)
+    cost_s = partial(_penalized_step_s, local_steps_margin=local_steps_margin)
     best = _choose_gradient_level([each for each in options if not is_last_resort(each.level)])
     if pretraining is not None:
         int4_s = loads[int4].sent_bytes / link.bytes_per_s if (int4 := Level(START_CODEC)) in loads else 0.0
@@ -160,7 +160,7 @@ def required_gain(level: Level, local_steps_margin: float = LOCAL_STEPS_MARGIN) 
 def _choose_by_time_to_loss(
     options: Sequence[Choice], update_s: float, local_steps_weight: float, current: Level | None
 ) -> Choice:
-    """Return the mildest of the nearly fastest options, or the current one if it is about as good."""
+    """Return the least lossy option with a near-minimal time to loss, or the current one if it is about as good."""
 
     def cost_s(choice: Choice) -> float:
         weight = local_steps_weight if choice.level.local_steps else 1.0
@@ -173,7 +173,7 @@ def _choose_by_time_to_loss(
 
 
 def _choose_gradient_level(options: Sequence[Choice]) -> Choice | None:
-    """Apply the first two parts of the rule. Returns None if there are no options."""
+    """Choose a level by rules 1 and 2 of the module docstring. Return None if there are no options."""
     if not options:
         return None
     accurate = [each for each in options if is_accurate(each.level)] or options[:1]
@@ -195,7 +195,7 @@ def _list_nearly_fastest(options: Sequence[Choice]) -> list[Choice]:
     return [each for each in options if each.step_s <= shortest_s * (1.0 + SLACK)]
 
 
-def _handicapped_s(choice: Choice, local_steps_margin: float) -> float:
+def _penalized_step_s(choice: Choice, local_steps_margin: float) -> float:
     """Return the step time, increased by the required gain for local steps and sparse gradients."""
     gain = required_gain(choice.level, local_steps_margin) if is_last_resort(choice.level) else 0.0
     return choice.step_s * (1.0 + gain)

@@ -161,7 +161,7 @@ class CompressedSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """The name for hierarchical runs in the notice that their messages cannot be recorded in the journal."""
+        """The phrase that names a hierarchical exchange in the notice that the journal cannot record it."""
         return "the exchange on islands"
 
     @property

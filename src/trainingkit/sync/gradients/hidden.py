@@ -210,7 +210,7 @@ class HiddenSync(CompressedSync):
 
     @property
     def hidden(self) -> HiddenSync:
-        """This object."""
+        """The interface for hidden steps, which this object implements itself."""
         return self
 
     @property
@@ -226,7 +226,7 @@ class HiddenSync(CompressedSync):
     # A step
 
     def begin(self) -> None:
-        """Start a step. Without trial weights, or if it is not hidden, first apply the previous step."""
+        """Start a step. First apply the previous update, unless this step is hidden and has trial weights."""
         self._in_hidden_step = self.hides
         if not self._in_hidden_step:
             self.stop_hiding()
@@ -387,7 +387,7 @@ class HiddenSync(CompressedSync):
         return {parameter: parameter.grad for parameter in self._names if parameter.grad is not None}
 
     def _look_ahead(self, gradients: Mapping[Tensor, Tensor]) -> None:
-        """Take the trial step, with the hyperparameters of the step in flight."""
+        """Take the trial step, using the hyperparameters of the step whose exchange is in flight."""
         assert self._pending is not None
         with using_settings(self._optimizer, self._pending.settings), self.step_tracker.paused():
             self._trial.compute(gradients)

@@ -215,7 +215,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
             self._trial.load()
 
     def _before_gradient(self, parameter: nn.Parameter) -> None:
-        """Detect a backward pass that adds to a mean which the script has neither applied nor cleared."""
+        """Detect gradient accumulation onto an averaged gradient that the script has neither applied nor cleared."""
         if self._own is not None and parameter.grad is not None and bool(parameter.grad.any()):
             self._accumulates = True
         self._own = self._previous = None
@@ -280,7 +280,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
 
     @cpu_default_device()
     def _prepare_step(self) -> None:
-        """Make the optimizer apply the mean with its own step's hyperparameters, or not at all if it is NaN or Inf."""
+        """Make the optimizer apply the previous step's gradient and hyperparameters, or skip a NaN or Inf gradient."""
         if self._own is None or self._pending is None:
             return
         if self.scaler is None and calling_scaler() is not None:

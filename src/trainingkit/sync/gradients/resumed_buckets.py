@@ -77,7 +77,7 @@ class ResumedBuckets:
         return bool(self._held) or (bucket.index() == 0 and list(shape.key) != self._saved["buckets"][0])
 
     def regroup(self, bucket: GradBucket, shape: BucketShape, send: Send) -> Future[Tensor]:
-        """Hold a bucket back. With the last one, exchange all gradients in the saved layout and wait for them."""
+        """Collect buckets until the last one arrives, then exchange all gradients in the saved layout and wait."""
         result = create_bucket_future(bucket.buffer())
         self._held.append((bucket.buffer(), shape, result))
         if not bucket.is_last():

@@ -198,7 +198,7 @@ class SwitchingSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """The name for hierarchical runs in the notice that their messages cannot be recorded in the journal."""
+        """The phrase that names a hierarchical exchange in the notice that the journal cannot record it."""
         return self.gradients.no_messages
 
     def continues(self, state_dict: Mapping[str, Any]) -> bool:

@@ -47,7 +47,7 @@ NOT_STORED = "The resume is not exact: the distributed checkpoint has no state o
 
 
 def add_checkpoints(sync: Sync, model: ScriptModel, group: dist.ProcessGroup | None) -> Sync:
-    """Make the synchronizer's `state_dict` complete for a script, and return the synchronizer.
+    """Extend the synchronizer's `state_dict` with the per-rank state that a script needs, and return `sync`.
 
     Args:
         group: The ranks that hold the same parameters or shards, or None for a single process.
@@ -124,7 +124,7 @@ class ScriptCheckpoints:
             self._pending = PendingRestore(sync, self._model, loaded, weights)
 
     def _end_local_steps(self, state: State) -> Mapping[str, Tensor]:
-        """Write and return the weights of a run that does not continue the checkpoint's local steps, if any."""
+        """On one rank, load and return the checkpoint's merged weights. On several, warn if local steps are dropped."""
         if self._sync.ranks == 1:
             weights = state.get("merged") or final_model([state])
             _write_weights(self._model, weights)
@@ -191,7 +191,7 @@ class PendingRestore(StepListener):
             self._sync.scaler.load_state_dict(self.scaler)
 
     def before_forward(self, module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        """Restore the state for the last time, because training continues."""
+        """Restore the state one last time, just before the first forward pass."""
         finish: Any = torch.compiler.disable(self._finish) if torch.compiler.is_compiling() else self._finish
         finish()
 

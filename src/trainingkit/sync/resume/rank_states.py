@@ -70,14 +70,14 @@ class Place(NamedTuple):
         return (self.shard, self.shards) == (other.shard, other.shards)
 
     def select(self, stored: Collection[Place]) -> list[Place]:
-        """Return the stored states that this process needs: its own, or else all of its shard, or else any one."""
+        """Return the stored states to load: this process's own, else all with the same shard, else the first one."""
         if self in stored:
             return [self]
         return sorted(filter(self.has_same_shard, stored)) or sorted(stored)[:1]
 
 
 class RankStates(dict[str, Any]):
-    """A dict that, when DCP loads into it, asks for the entries that the checkpoint has and this rank needs."""
+    """A dict that adapts its keys during a distributed checkpoint (DCP) load to the stored entries this rank needs."""
 
     _is_adapted = False
 
@@ -112,7 +112,7 @@ def rank_entries(state_dict: Mapping[str, Any]) -> dict[Place, Any]:
 
 
 class Converted(NamedTuple):
-    """What one rank loads.
+    """A stored state, converted for the rank that loads it.
 
     Attributes:
         sync: The state for the synchronizer.
@@ -135,7 +135,7 @@ def convert(state_dict: Mapping[str, Any], own: Place, weights: Mapping[str, tor
     """
     entries = {place: value[0] for place, value in rank_entries(state_dict).items()}
     if not entries:
-        return _convert_released(dict(state_dict), own, weights)
+        return _convert_legacy_state(dict(state_dict), own, weights)
     places = own.select(entries)
     source = places[0]
     saved, lost = entries[source], _list_own_parts(entries[source])
@@ -185,8 +185,8 @@ def _keep_counters(state: State, weights: Mapping[str, torch.Tensor]) -> State:
     }
 
 
-def _convert_released(state: State, own: Place, weights: Mapping[str, torch.Tensor]) -> Converted:
-    """Return a state of an earlier release. If DCP stored it, each entry is that of an unknown rank."""
+def _convert_legacy_state(state: State, own: Place, weights: Mapping[str, torch.Tensor]) -> Converted:
+    """Convert a state saved by an earlier release, whose distributed checkpoints kept only one rank's entries."""
     if OLD_CHECKPOINT not in state:
         return Converted(state, {})
     is_own = bool(state.pop(OLD_CHECKPOINT)) or own == Place()

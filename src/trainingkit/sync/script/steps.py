@@ -165,7 +165,7 @@ class _Exchanged(NamedTuple):
 
 
 class GradientTracker(StepListener):
-    """Finds out what a script does with a model's gradients.
+    """Tracks whether a script applies or discards a model's gradients.
 
     A script skips a step by clearing the gradients instead of calling `optimizer.step()`. The compression error of such
     a gradient must not be fed back into a later step. An exchanged gradient counts as discarded if all of these hold:

@@ -155,12 +155,12 @@ class Balancer:
         return self.width > 0
 
     def take_over(self, previous: Balancer) -> None:
-        """Keep what remains true of this worker after the other members have changed."""
+        """Copy the restart time and the workload from the previous balancer after a membership change."""
         self.restart_s = previous.restart_s
         self.set_workload(previous._workload)
 
     def set_workload(self, workload: Workload | None) -> None:
-        """Describe the model and the data before the first step, so that runs with other models can inform this one."""
+        """Set the workload before the first step, and predict the ranks' speeds on it from earlier runs."""
         self._workload = workload
         if workload is None or self._history is None or self._is_resumed:
             return
@@ -169,7 +169,7 @@ class Balancer:
             self._known = KnownSpeeds(speeds, EARLIER_RUNS, fitting)
 
     def record_hidden_exchange(self, intervals: Sequence[tuple[str, float, float]]) -> None:
-        """Receive `SyncStats.intervals` of a hidden step before `record_step`. Fixed batch sizes have no use for it."""
+        """Record a hidden step's `SyncStats.intervals` before `record_step`. The default does nothing."""
 
     def control_values(self) -> list[float]:
         """Return this rank's timings of the previous step, with zeros in the other ranks' slots."""
@@ -191,14 +191,14 @@ class Balancer:
     def _swap_rows(
         self, agreed: Sequence[float], size: float, phases: Mapping[str, float], *more: float
     ) -> list[Sequence[float]]:
-        """Keep this rank's row for the next `control_values`, and return every rank's row of the previous step."""
+        """Store this rank's timings for the next all-reduce, and return all ranks' timings of the previous step."""
         self.straggler = None
         fixed_s = sum(phases.get(phase, 0.0) for phase in FIXED_PHASES)
         self._own_values = own = [float(size), *(phases.get(kind, 0.0) for kind in SCALING_PHASES), fixed_s, *more]
         return [agreed[at : at + len(own)] for at in range(0, len(agreed), len(own))]
 
     def _conclude_step(self, counts: Sequence[int], *, is_equal: bool) -> None:
-        """Publish a straggler, and store the speeds if they have settled further.
+        """Update `straggler`, and save the measured speeds for later runs once they have been stable long enough.
 
         Args:
             counts: The batch sizes that have fit in memory.
@@ -271,7 +271,7 @@ class LoadBalancer(Balancer):
         return {STATE_KEY: list(self._counts)} if self._counts is not None else {}
 
     def take_over(self, previous: Balancer) -> None:
-        """Also continue the measurement of this rank's memory."""
+        """Copy the previous balancer's state, including its measurement of this rank's memory."""
         super().take_over(previous)
         if isinstance(previous, LoadBalancer) and self._memory is not None and previous._memory is not None:
             self._memory.take_over(previous._memory)
@@ -476,7 +476,7 @@ class MemoryHeadroom:
         self._baseline = process_bytes().get("VmRSS", 0)
 
     def take_over(self, previous: MemoryHeadroom) -> None:
-        """Continue an earlier measurement. A new one would release the free heap, which the next step needs again."""
+        """Copy the previous measurement, because measuring again would release heap pages that the next step needs."""
         self._baseline, self._peak, self._largest_batch = previous._baseline, previous._peak, previous._largest_batch
 
     def max_batch_size(self, samples: int) -> float:
@@ -493,7 +493,7 @@ class MemoryHeadroom:
         return max(self._max_batch, samples)
 
     def expected_batch_size(self, workload: Workload) -> float:
-        """Return a batch size that should fit before any step has run, or 0 under a budget, which must be measured."""
+        """Estimate the largest batch that fits, before any step has run. Return 0 if there is a memory budget."""
         if self._budget is not None:
             return 0.0
         return max(0.0, USABLE_FREE_FRACTION * self.free_bytes() - workload.state_bytes) // workload.sample_bytes

@@ -199,7 +199,7 @@ class StepTiming:
 
 
 class Overhead:
-    """What one rank's forward and backward cost beyond their FLOPs, by robust regression on pairs of nearby steps.
+    """Estimates the part of a rank's compute time that FLOPs do not explain, by robust regression on pairs of steps.
 
     Args:
         samples: The expected fixed cost.
@@ -215,12 +215,12 @@ class Overhead:
         self._pairs: deque[tuple[float, ...]] = deque(maxlen=MAX_PAIRS)
 
     def weigh(self, work: Work) -> float:
-        """Return the time of a pass over `work`, in mean samples."""
+        """Return the time of a pass over `work`, as a multiple of the time for an average sample."""
         weighted = work.samples + self.label * work.labels + self.attention * work.attention
         return self.samples + max(weighted, MIN_WEIGHT * work.samples)
 
     def compare(self, one: tuple[Work, float], other: tuple[Work, float]) -> bool:
-        """Keep the (work, seconds) of two steps for the next `fit`, and return whether they are informative."""
+        """Store two steps' (work, seconds) for `fit` if their work differs enough. Return whether they were stored."""
         (work, seconds), (other_work, other_s) = one, other
         change = max(abs(each - theirs) for each, theirs in zip(work, other_work, strict=True))
         if change < MIN_BATCH_CHANGE * max(work.samples, other_work.samples) or min(seconds, other_s) <= 0:
@@ -234,7 +234,7 @@ class Overhead:
             self.fit()
 
     def fit(self) -> None:
-        """Make both steps of each pair imply the same speed, by Gauss-Newton steps on one coefficient at a time."""
+        """Fit the coefficients by coordinate-wise Gauss-Newton, so that both steps of a pair imply the same speed."""
         samples, labels, attention, seconds = np.array(self._pairs, np.float64).reshape(-1, 2, 4).T  # [2, pairs] each
         largest, smaller = float(samples.max()), math.fsum(samples.min(0).tolist()) / len(self._pairs)
         values = [self.samples, self.label, self.attention]

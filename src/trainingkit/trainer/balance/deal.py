@@ -120,7 +120,7 @@ def deal(
 
 
 def too_long(lengths: Sequence[int], longest: Sequence[float]) -> tuple[tuple[int, int], ...]:
-    """Return the pairs of a rank and a sample that exceeds its `longest`. The largest ranks accept any sample.
+    """Return the (rank, sample) pairs that exceed the rank's length limit. Ranks with the highest limit are exempt.
 
     >>> too_long([10, 90, 900], [50, 400])
     ((0, 1), (0, 2))
@@ -137,7 +137,7 @@ def deal_seconds(shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequence
 def next_leads(
     shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequence[Speed], leads: Sequence[float], slack_s: float
 ) -> tuple[float, ...]:
-    """Return how long before the slowest each rank starts the next step, if none can lead by more than `slack_s`."""
+    """Return each rank's head start over the slowest rank in the next step, in seconds and capped at `slack_s`."""
     ends = list(map(operator.sub, _rank_seconds(shares, costs, speeds), leads))
     return tuple(min(slack_s, max(ends) - end) for end in ends)
 
@@ -158,7 +158,7 @@ def _rank_seconds(shares: Sequence[Sequence[int]], costs: Costs, speeds: Sequenc
 
 
 def _relieve_slowest(shares: list[list[int]], ends: list[float], table: np.ndarray) -> bool:
-    """Make the best move or swap of one sample of the slowest rank. Return False if none finishes sooner."""
+    """Move or swap one of the slowest rank's samples so that it finishes sooner. Return False if nothing helps."""
     slowest = max(range(len(shares)), key=lambda rank: ends[rank] if shares[rank] else -math.inf)
     best_s, best = ends[slowest] - 1e-9 * abs(ends[slowest]), None
     for other in (rank for rank in range(len(shares)) if rank != slowest):

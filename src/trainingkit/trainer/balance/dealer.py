@@ -116,7 +116,7 @@ class Dealer(Balancer):
         self._own_longest = tokens
 
     def agree_on_longest_samples(self, group: dist.ProcessGroup | None) -> None:
-        """Exchange the ranks' offers now. Every rank must call this."""
+        """Exchange the ranks' limits on sample length now. Every rank must call this."""
         self._adopt_offers(max_over_ranks(group, self._offer_slots()))
 
     def fits_elsewhere(self, tokens: int) -> bool:
@@ -124,12 +124,12 @@ class Dealer(Balancer):
         return any(tokens <= each for rank, each in enumerate(self.longest) if rank != self._rank)
 
     def can_pass_on(self, tokens: int) -> bool:
-        """Return whether a lower offer would make the deal give samples of this length to another rank."""
+        """Return whether lowering this rank's length limit would move samples of this length to another rank."""
         is_dealt = self._dealt is not None and self._dealt.deals_by_length
         return is_dealt and tokens <= self.longest[self._rank] and self.fits_elsewhere(tokens)
 
     def control_values(self) -> list[float]:
-        """Return this rank's timings and its offer, with zeros in the other ranks' slots."""
+        """Return this rank's timings and its limit on sample length, with zeros in the other ranks' slots."""
         return [*super().control_values(), *self._offer_slots()]
 
     def load(self, saved: Mapping[str, Any] | None) -> None:
@@ -140,12 +140,12 @@ class Dealer(Balancer):
             self._slack_s, self._tokens = float(saved.get(SLACK_KEY, 0.0)), saved.get(TOKENS_KEY)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the speeds that the deal assumes, and this rank's limit."""
+        """Return the speeds used to assign samples to ranks, and this rank's token limit per micro-batch."""
         speeds = [list(astuple(each)) for each in self._restored or self.speeds]
         return {SPEEDS_KEY: speeds, SLACK_KEY: self._slack_s, TOKENS_KEY: self._tokens}
 
     def take_over(self, previous: Balancer) -> None:
-        """Also keep this rank's limits on its micro-batches and samples."""
+        """Copy the previous balancer's state, including this rank's limits on micro-batch size and sample length."""
         super().take_over(previous)
         if isinstance(previous, Dealer):
             self._tokens, self._own_longest = previous._tokens, previous._own_longest
@@ -153,7 +153,7 @@ class Dealer(Balancer):
     def wrap_loader(
         self, loader: Iterable[Any], group: dist.ProcessGroup | None = None
     ) -> tuple[Iterable[Any], SplitChange | None]:
-        """Start dealing the batches of `loader`. Every rank must call this.
+        """Start distributing the samples of `loader` across ranks. Every rank must call this.
 
         Raises:
             ConfigError: If more ranks need a sample than a step has.
@@ -220,13 +220,13 @@ class Dealer(Balancer):
             self._batches.append(self._dealt.latest.costs)
             self._age += 1
             self._schedule_trials(tracker, timings)
-            change = self._follow_fit(tracker, left) if is_due else None
+            change = self._update_speeds(tracker, left) if is_due else None
             self._dealt.deal_by(self.speeds, self._required | self._on_trial, self._slack_s)
         self._conclude_step([0] * self._ranks, is_equal=self._is_equal)
         return change
 
     def _offer_slots(self) -> list[float]:
-        """Return this rank's length limit plus 1 in its slot. A slot that stays 0 has not been exchanged yet."""
+        """Return one all-reduce slot per rank. This rank's holds its length limit plus 1, so that 0 means unknown."""
         return [self._own_longest + 1.0 if rank == self._rank else 0.0 for rank in range(self._ranks)]
 
     def _adopt_offers(self, slots: Sequence[float]) -> None:
@@ -263,7 +263,7 @@ class Dealer(Balancer):
         return self._describe_speeds(f" {known.source if known else EARLIER_RUNS}") if from_known else None
 
     def _schedule_trials(self, tracker: SpeedTracker, timings: Sequence[StepTiming]) -> None:
-        """Give a rank that stays without samples a trial now and then, as in `split_policy`."""
+        """Periodically give an idle rank samples to measure its speed again, as in `split_policy`."""
         assert self._dealt is not None
         for rank, timing in enumerate(timings):
             if timing.samples:
@@ -282,8 +282,8 @@ class Dealer(Balancer):
                 tracker.begin_trial(rank)
                 self._on_trial.add(rank)
 
-    def _follow_fit(self, tracker: SpeedTracker, left: int | None) -> SplitChange | None:
-        """Adopt the fitted speeds if they deal clearly better, if a refresh is due, or if they have become equal."""
+    def _update_speeds(self, tracker: SpeedTracker, left: int | None) -> SplitChange | None:
+        """Adopt the measured speeds if that clearly shortens the step or a refresh is due. Equalize similar speeds."""
         if (speeds := self._fitted_speeds(tracker)) is None:
             return None
         equal = (Speed(1.0),) * self._ranks
@@ -325,7 +325,7 @@ class Dealer(Balancer):
         return tuple(fitted.get(rank) or scaled(each) for rank, each in enumerate(self.speeds))
 
     def _gain(self, assumed: Sequence[Speed], speeds: Sequence[Speed]) -> float:
-        """Return the fraction of a step that dealing by `speeds` would save, if samples could be divided."""
+        """Return the fraction of step time saved by an ideal split based on `speeds` instead of `assumed`."""
         assert self._dealt is not None
         now_s, then_s = (step_s(ideal_shares(self._dealt.global_batch, each), speeds) for each in (assumed, speeds))
         return 1 - then_s / now_s

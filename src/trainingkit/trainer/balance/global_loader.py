@@ -49,7 +49,7 @@ class DealtBatch(RankBatch):
     groups: Sequence[Sequence[int]] = ()
 
     def regrouped(self, limit: MicroBatchLimit) -> Sequence[Batch]:
-        """Return the micro-batches under a limit that may have changed since they were prefetched."""
+        """Return the micro-batches, regrouped if `limit` has changed since they were prefetched."""
         if not self.samples or (groups := _group(self.samples, limit)) == self.groups:
             return self.micro_batches
         return _collate_groups(self.source, self.samples, groups)
@@ -99,7 +99,7 @@ class GlobalLoader(Loader):
         self._longest: tuple[float, ...] = ()
 
     def deal_by(self, speeds: Sequence[Speed], required: frozenset[int], slack_s: float = 0.0) -> None:
-        """Deal by these speeds from the next step on. All ranks must call this at the same step, with equal values.
+        """Assign samples by these speeds from the next step on. All ranks must pass equal values at the same step.
 
         Args:
             slack_s: The seconds by which a rank can run ahead of the slowest without waiting for it.
@@ -117,11 +117,11 @@ class GlobalLoader(Loader):
 
     @property
     def deals_by_length(self) -> bool:
-        """Whether a long sample can be kept away from a rank."""
+        """Whether the assignment of samples can respect per-rank length limits."""
         return bool(self._costs.sizes) and not isinstance(self, HostLoader)
 
     def limit_tokens(self, tokens: int) -> None:
-        """Lower the size of this rank's micro-batches. Those that are prefetched need `DealtBatch.regrouped`."""
+        """Lower this rank's token limit per micro-batch. Use `DealtBatch.regrouped` for prefetched batches."""
         self.limit = dataclasses.replace(self.limit, tokens=min(tokens, self.limit.tokens))
 
     def eval_batches(
@@ -194,7 +194,7 @@ class GlobalLoader(Loader):
 
 
 class HostGlobalLoader(GlobalLoader, HostLoader):
-    """Serves `data.per_host`. Samples cannot move between hosts, so every rank takes `batch_size` of them."""
+    """The loader for `data.per_host`. Samples cannot move between hosts, so every rank takes `batch_size` of them."""
 
     @property
     def global_batch(self) -> int:

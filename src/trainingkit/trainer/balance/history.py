@@ -122,7 +122,7 @@ class WorkerFile:
 
 @dataclass(frozen=True)
 class SpeedHistory:
-    """What all ranks have learned in earlier runs, and this rank's file for what it learns now.
+    """The speeds of all ranks in earlier runs, and the file in which this rank records its current speed.
 
     Args:
         run: The identifier of this run and its current members.
@@ -157,7 +157,7 @@ class SpeedHistory:
         return tuple(speeds.get(rank) or usual(device) for rank, device in enumerate(self.devices))
 
     def _common_run(self) -> dict[int, RunRecord]:
-        """Return the records of the newest run among those in which the most ranks took part, by rank."""
+        """Return, by rank, the records of the run that included the most of these ranks. The newest run wins a tie."""
         runs: dict[str, dict[int, RunRecord]] = {}
         for rank, records in enumerate(self.records):
             for record in records:
@@ -165,7 +165,7 @@ class SpeedHistory:
         return max(runs.values(), key=len, default={})
 
     def _similar_runs(self, workload: Workload) -> dict[int, RunRecord]:
-        """Return each rank's record with the FLOPs nearest to the workload's, if these are similar to each other."""
+        """Return each rank's record closest to the workload in FLOPs, or nothing if those records differ too much."""
 
         def distance(record: RunRecord) -> float:
             return max(record.flops / workload.flops, workload.flops / record.flops)

@@ -120,7 +120,7 @@ class SpeedTracker:
         self._reported: set[int] = set()
 
     def expect(self, speeds: Sequence[Speed]) -> None:
-        """Start the fits from the overheads that are known before the first step."""
+        """Initialize each rank's overhead estimate from `speeds`, unless a step has already been recorded."""
         if not self._seen:
             self.estimates = [SpeedEstimate(Overhead(each.pass_s / each.sample_s)) for each in speeds]
 
@@ -151,7 +151,7 @@ class SpeedTracker:
         return speeds if len(speeds) == len(self.estimates) else None
 
     def _find_straggler(self, timings: Sequence[StepTiming], seconds: Sequence[float]) -> Straggler | None:
-        """Compare the step with one in which the other ranks share the work of the slowest."""
+        """Track how much the slowest rank delays each step, and return a `Straggler` if the delay persists."""
         work = [timing.work.samples for timing in timings]
         contributing = frozenset(rank for rank, each in enumerate(work) if each > (rank not in self._may_idle))
         last, total = seconds.index(self.step_s), math.fsum(work)
@@ -172,7 +172,7 @@ class SpeedTracker:
 
 
 def is_worthwhile(gain_s: float, now_s: float, margin: float, left: int | None) -> bool:
-    """Return whether a step that is `gain_s` shorter exceeds the relative `margin`, and repays a change in time."""
+    """Return whether saving `gain_s` per step exceeds the relative `margin` and outweighs the cost of rebalancing."""
     return gain_s > margin * now_s and gain_s * min(left or HORIZON_STEPS, HORIZON_STEPS) > CHANGE_COST_S
 
 

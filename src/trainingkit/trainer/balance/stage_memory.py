@@ -141,7 +141,7 @@ class StageMemory:
         return limits
 
     def token_limits(self, stage: int, blocks: int, capacity: float) -> list[int]:
-        """Return, for each block of a stage, the most tokens of a micro-batch in which it is not checkpointed."""
+        """Return, for each block of a stage, the micro-batch token count above which it is checkpointed."""
         room = int(ACTIVATION_SHARE * (capacity / self._chunks - self._state(stage, blocks)))
         peaks = (partial(self._activations, stage, blocks, earlier) for earlier in range(blocks))
         return [bisect.bisect_right(range(1, MAX_TOKENS), room, key=peak) for peak in peaks]
@@ -150,7 +150,7 @@ class StageMemory:
         return blocks * self._block + self._first * (stage == 0) + self._last * (stage == len(self.positions) - 1)
 
     def _activations(self, stage: int, blocks: int, checkpointed: int, tokens: int) -> float:
-        """Return the peak of one micro-batch, with what the others in flight save and with the message buffers."""
+        """Return a stage's peak activation bytes, including all micro-batches in flight and the message buffers."""
         whole, is_last = self._memory.activations, stage == len(self.positions) - 1
         fixed = whole.fixed - whole.cached
         fixed = fixed if is_last else min(fixed, max(self._in_block, self._in_embedding * (stage == 0)))

@@ -141,7 +141,7 @@ class StageFit:
         return f"This stage uses activation checkpointing{f' above about {lowest:,} tokens' if lowest else ''}."
 
     def _decide(self, session: Session, capacities: Sequence[float], blocks: int) -> list[Any]:
-        """Return the block limits and the head's share on rank 0, which records them."""
+        """Choose and record the stages' block limits and the output head's cost factor. Only rank 0 returns them."""
         if session.rank != 0:
             return []
         recorded = {row.get("choice"): row.get("value") for row in decisions.read(session.run.decisions)}

@@ -84,7 +84,7 @@ class Backlog:
     def add(self, step: int, result: StepResult) -> None:
         """Record a finished step. If it cannot be replayed, earlier entries are useless and are dropped."""
         if self._switching is not None and self._switching.rounds is not self._rounds:
-            self._follow_switch(self._switching)
+            self._reset_after_mode_switch(self._switching)
             return
         if self._rounds is not None:
             self._latest = self._latest or self._global_cursor()
@@ -125,7 +125,7 @@ class Backlog:
         return [entry for _, _, entry in entries[first:]] if fits else None
 
     def wait(self, added: int, timeout_s: float) -> None:
-        """Wait until the attribute `added` exceeds this value, or the members change."""
+        """Wait until more than `added` entries have been added, the members change, or the timeout expires."""
         with self._lock:
             self._lock.wait_for(lambda: self.added > added or not self.is_listening, timeout_s)
 
@@ -140,8 +140,8 @@ class Backlog:
         journal, self._rounds = rounds.tap, rounds
         rounds.tap = lambda landed: _call_both_listeners(journal, self._add_sync_round, landed)
 
-    def _follow_switch(self, sync: SwitchingSync) -> None:
-        """Start again when "auto" has begun, changed or ended its local steps, which no message describes."""
+    def _reset_after_mode_switch(self, sync: SwitchingSync) -> None:
+        """Clear the backlog when "auto" starts, changes or ends local steps, because that cannot be replayed."""
         self.clear()
         self.discard_step()
         self._rounds = None

@@ -457,7 +457,7 @@ class Checkpointer:
         return None if self._partly_written is None or self._partly_written.is_local else self._partly_written
 
     def collect(self, *, has_finished: bool) -> None:
-        """Bring the shards of the last snapshot together, if the model spans disks. All ranks must call this."""
+        """Gather the last snapshot's shards if they are spread over several disks. All ranks must call this."""
         if self._collector is not None:
             self._collector.announce_pending()
             self._wait_for_last()

@@ -286,7 +286,7 @@ def set_learning_rate(group: dict[str, Any], lr: float) -> None:
 
 
 def unscheduled_rates(state: TrainState) -> dict[str, Any] | None:
-    """Return the learning rates if replayed updates do not determine them: those set by a loss, or by the script."""
+    """Return the learning rates if the script or a plateau scheduler sets them, since replay cannot recompute those."""
     if state.rate is not None and not isinstance(state.rate, PlateauSchedule):
         return None
     lrs = [float(group["lr"]).hex() for group in state.optimizer.param_groups]

@@ -132,7 +132,7 @@ class SaveCoordinator:
             self._state_at_stop = self._summarize_state()
 
     def after_evaluation(self, step: int, loss: float) -> None:
-        """Save the best model so far if `snapshot.keep_best` is set, and keep the evaluation's effects in a script."""
+        """Save a new best model for `snapshot.keep_best`, or redo a script's snapshot taken before this evaluation."""
         state = self._state
         is_script, is_stopped = state.data is None, state.stopped is not None
         self._holds_records = self._holds_records or state.in_loop_body
@@ -148,7 +148,7 @@ class SaveCoordinator:
             self.save(step, wait=False)  # such a loop has no known end of its body, so this step is already saved
 
     def end_loop_body(self, any_rank: Callable[[bool], bool]) -> None:
-        """Save what has waited for the end of the loop body, or what the body has changed since a stop was saved."""
+        """Write deferred saves after the script's loop body. Save again if the body changed the state after a stop."""
         if self._state_at_stop is not None:
             before, self._state_at_stop = self._state_at_stop, None
             with cpu_default_device():
@@ -206,7 +206,7 @@ class SaveCoordinator:
                 write()
 
     def _summarize_state(self) -> list[Any]:
-        """Return values that differ if the script has changed anything that a snapshot holds."""
+        """Return a fingerprint of the training state, to detect changes that the script makes after a snapshot."""
         state, optimizer = self._state, self._state.optimizer
         rates = [float(group["lr"]) for group in optimizer.param_groups]
         plateau = state.rate.state_dict() if isinstance(state.rate, PlateauSchedule) else None

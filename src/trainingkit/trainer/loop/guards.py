@@ -192,7 +192,7 @@ class OutOfMemoryGuard(StepGuard):
 
 
 class FittingGuard(OutOfMemoryGuard):
-    """Handles an out-of-memory error in a recipe's run that a rank could not overcome by repeating the step alone.
+    """Handles an out-of-memory error in a recipe's run after the affected rank's own retries have failed.
 
     All ranks repeat the step if that rank has another means to reduce its memory, or if others can take its samples.
     Otherwise the run is saved and ends before this step. The others do not wait for a local step, so they complete it
@@ -239,7 +239,7 @@ class FittingGuard(OutOfMemoryGuard):
         return Retry(verdict.reason)
 
     def _can_pass_on(self) -> bool:
-        """Return whether other ranks will take the sample. Raise if this rank must leave an elastic run for that."""
+        """Return whether other ranks will take the oversized sample. Raise if this rank must leave the run first."""
         balance, tokens = self._balance, self._fitter.failed_length
         if isinstance(balance, Dealer) and balance.can_pass_on(tokens):
             return True

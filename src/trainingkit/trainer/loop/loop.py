@@ -55,7 +55,7 @@ OTHER_RANK = "a request to another rank"
 
 
 class Loop:
-    """Advances a `TrainState` on one `Runtime` after another.
+    """Runs the training loop on a `TrainState`. Its `Runtime` is replaced when the process groups change.
 
     A loop gets its first runtime from `restore` or, on a worker that joins a running job, from `install`. `begin` then
     prepares the first step.
@@ -124,7 +124,7 @@ class Loop:
         self._choose_signal_action()
 
     def complete_restored_step(self, saved: Mapping[str, Any]) -> None:
-        """Do what the interrupted run had left to do after its last step, and serve the callbacks' requests to stop."""
+        """After a resume, finish any work left over from the restored step, and apply pending stop requests."""
         state = self.state
         if state.all_done:  # a stop at the last step has prevented this
             self.runtime.settle()
@@ -138,7 +138,7 @@ class Loop:
             self._resumed_random_state = random_state()
 
     def rewind_random_state(self, *, is_final: bool) -> None:
-        """Undo what a resumed script has drawn on its way back into the loop, because the saved state includes that."""
+        """Reset the RNG to its restored state, undoing the draws that a resumed script made before its first step."""
         if self._resumed_random_state is not None and self.state.step == self.state.start_step:
             set_random_state(self._resumed_random_state)
         if is_final:

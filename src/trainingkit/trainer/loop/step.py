@@ -403,12 +403,12 @@ class StepEngine:
 
     @property
     def is_local_step(self) -> bool:
-        """Whether the current or latest step is local or hidden, so that each rank decides alone."""
+        """Whether the current or latest step is local or hidden, so each rank decides alone whether to skip it."""
         return self._kind.is_local
 
     @property
     def next_is_local(self) -> bool:
-        """Whether each rank decides alone on the next step. All ranks must read this together."""
+        """Whether the next step is local or hidden. All ranks must read this together."""
         return self._sync.local_steps or (self._hidden is not None and self._hidden.is_next)
 
     @property

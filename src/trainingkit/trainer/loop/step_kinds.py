@@ -32,11 +32,11 @@ class SynchronousStep:
         self._state, self._sync, self._buffers = state, sync, buffers
 
     def end_backward(self) -> Any:
-        """Get the gradient ready for clipping, and return the clock's mark at which the update began."""
+        """Prepare the gradient for clipping, and return the timestamp at which the update began."""
         return self._state.clock.mark()
 
     def update(self, *, is_skipped: bool) -> bool:
-        """Apply or discard the gradient, and return whether the step now counts even if a peer is lost."""
+        """Apply or discard the gradient. Return whether the step is final, even if a peer is lost afterwards."""
         if is_skipped:
             self._buffers.restore()
             return False

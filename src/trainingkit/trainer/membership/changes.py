@@ -102,7 +102,7 @@ class _Pass(enum.Enum):
 
 
 class _StageClock:
-    """Divides the time of a change among its stages, for the records."""
+    """Times each stage of a membership change."""
 
     def __init__(self, began_s: float) -> None:
         self.seconds: dict[str, float] = {}
@@ -272,7 +272,7 @@ class MembershipChanges:
             raise PeerLost(error.problem, found=error.found, next_step=error.next_step) from error
 
     def _begin_branch(self, session: Session, lineage: list[Branch]) -> None:
-        """In an open run, record that the current members continue `lineage`."""
+        """In an open run, append a branch for the current members to `lineage`, and save it."""
         if not (run_id := self._elastic.open_run):
             return
         self._lineage = extend_lineage(lineage, Branch(self._membership.branch, self._state.step))
@@ -411,7 +411,7 @@ class MembershipChanges:
 
     @cpu_default_device()
     def _recover(self, *, is_fetch: bool = False) -> list[Any]:
-        """Continue after a failure. Return the result of the interrupted operation in a list, if a member has it."""
+        """Regroup after a failure. Return `[result]` if a member completed the interrupted operation, else `[]`."""
         began_s = time.monotonic()
         self._membership.abandon()
         self._loop.report_interrupted()
@@ -486,7 +486,7 @@ class MembershipChanges:
         return merged
 
     def _agree(self, replica: Replica, phase: Phase) -> Roster:
-        """Wait for the new members. In a tunnel, save the state once if the hub or the majority is gone."""
+        """Agree on the new member list. In a tunnel, first save a snapshot if the hub or the majority is lost."""
         membership, was_blocked = self._membership, False
 
         def check(waited_s: float) -> None:
@@ -522,7 +522,7 @@ class MembershipChanges:
             )
 
     def _download(self, replica: Replica, stack: contextlib.ExitStack) -> download.Download:
-        """Catch up as far as the link allows, until the members propose this worker. `stack` closes the result."""
+        """Connect to donors, and download the state while they train if the link allows. `stack` closes the result."""
         members = download.choose_donors(self._membership.running_members(), self._membership.member)
         incoming = download.Download(self._membership, members, timeout_s=self._timeout_s)
         stack.callback(incoming.close)
@@ -567,7 +567,7 @@ class MembershipChanges:
 
     @contextlib.contextmanager
     def _mirroring_records(self, session: Session) -> Iterator[None]:
-        """Give all disks the newest records meanwhile, because the ranks are about to write to each other's files."""
+        """Copy the newest records to all disks in this context, because workers may continue in another rank's file."""
         disks = session.run, session.disks, session.snapshot_group
         mirror = partial(mirror_records, *disks, training=False, barrier=False)
         has_joiner = self._roster is None or not set(self._membership.roster.ids) <= set(self._roster.ids)

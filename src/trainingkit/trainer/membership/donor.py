@@ -108,11 +108,11 @@ class Donor:
             with self._changed:
                 due = [each for each in self._joiners if each.wanted and (is_waiting or each.wanted[0] <= step)]
             if due:
-                self._copy_for(due, views)
+                self._copy_state_for(due, views)
             self._wait_for_lagging_joiners()
         self._stepped_at = time.monotonic()
 
-    def _copy_for(self, joiners: Sequence[_Joiner], views: Callable[[], _StateCopy]) -> None:
+    def _copy_state_for(self, joiners: Sequence[_Joiner], views: Callable[[], _StateCopy]) -> None:
         shared, loop = views()
         fits = tensor_bytes(shared.tensors) <= MAX_COPY_MEMORY_SHARE * available_memory()
         copy = (SharedState(on_host(shared.tensors, copy=True), shared.outline), loop) if fits else None
@@ -217,7 +217,7 @@ def connect_pair(
 
 
 def send_filler(group: dist.ProcessGroup, probe: Mapping[str, Any]) -> None:
-    """Transfer the bytes of a "probe" request. Both sides call this."""
+    """Transfer dummy bytes to measure the link for a "probe" request. Both sides call this."""
     filler = torch.zeros(min(MAX_PROBE_BYTES, probe["bytes"]), dtype=torch.uint8)
     send_tensors([filler], group, source=probe["source"], label="", first_chunk_bytes=len(filler))
 

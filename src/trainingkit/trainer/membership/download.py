@@ -168,14 +168,14 @@ class Download:
         return state_bytes < MIN_PROBED_STATE_BYTES or replies[0]["bytes_per_s"] < MAX_MESSAGE_SHARE * download_rate
 
     def update(self, replica: Replica, progress: LoopProgress, *, should_stop: Callable[[], bool]) -> None:
-        """Download messages or tensors, and return when the members propose this worker or nothing more would help."""
+        """Catch up by replaying messages or copying tensors, until admission begins or no more progress is possible."""
         if replica.has_optimizer and self._follow(replica, should_stop, is_cheapest_only=True):
             return
         if self._copy_state(replica, progress):
             self._follow(replica, should_stop, is_cheapest_only=False)
 
     def finish(self, replica: Replica, *, wait: bool = True) -> None:
-        """Replay the last messages, once the members have stopped for this worker. `merge` makes up for any failure.
+        """Replay the last messages once the members pause to admit this worker. If this fails, `merge` catches up.
 
         Args:
             wait: If false, replay only those that have arrived, and request the rest for the next call.
@@ -194,7 +194,7 @@ class Download:
         self._keep([False] * len(self._connections))
 
     def _follow(self, replica: Replica, should_stop: Callable[[], bool], *, is_cheapest_only: bool) -> bool:
-        """Replay messages until this worker is proposed. Return False if they do not lead to the members' state.
+        """Replay the donors' messages until admission begins. Return False if replay cannot reach their state.
 
         Args:
             is_cheapest_only: Give up if the messages are larger than the state.
@@ -246,7 +246,7 @@ class Download:
         self._start(self._connections, lambda each, part: each.request(request | {"part": part}))
 
     def _copy_state(self, replica: Replica, progress: LoopProgress) -> bool:
-        """Load the tensors that differ, from the donors' copies of one step. Return False if none has memory for it."""
+        """Download the tensors that differ from the donors'. Return False if no donor has memory to copy its state."""
         request = {"kind": "tensors", **replica.request()}
         (clock,) = self._ask(self._connections[:1], {"kind": "step"})
         step = 1 + math.floor(COPY_MARGIN + clock["step"] + (COPY_NOTICE_S + self._round_trip_s) / clock["step_s"])
@@ -267,13 +267,13 @@ class Download:
         return self._collect()
 
     def _start(self, connections: Sequence[_Connection], call: Callable[[_Connection, tuple[int, int]], Any]) -> None:
-        """Run `call` with each connection and its part, which is its index and the number of connections."""
+        """Run `call(connection, (index, count))` in the background for each connection."""
         assert not self._in_flight
         for index, each in enumerate(connections):
             self._in_flight[each] = in_background(partial(call, each, (index, len(connections))), name="download")
 
     def _collect(self, until: Callable[[], bool] = bool) -> list[Any]:
-        """Return the results of `_start`. If `until` holds first, return none, and leave the requests in flight."""
+        """Wait for the results of `_start`. If `until()` is true first, return `[]` and leave the requests pending."""
         while not until():
             if not futures.wait(self._in_flight.values(), WAIT_S).not_done:
                 done, self._in_flight = self._in_flight, {}
@@ -336,7 +336,7 @@ def state_bytes(state: TrainState) -> int:
 
 
 def check_and_prepare(hello: Mapping[str, Any], donor: Member, state: TrainState, session: Session) -> None:
-    """Compare this worker with the donor, adopt its exchange, and compile the codecs before the members must wait.
+    """Check that this worker matches the donor, copy its exchange setting, and compile the codecs before admission.
 
     Raises:
         ConfigError: If the settings, the model, the data or the run folder do not match.

@@ -40,7 +40,7 @@ def is_hub_lost() -> bool:
 
 
 def writes_alone(session: Session) -> bool:
-    """Return whether this worker leads a disk that no other host uses. Another host might still be training."""
+    """Return whether this worker is the leader of a disk that no other host uses, and so can safely save alone."""
     return session.disks.is_leader and len(session.disks.local_ranks) <= session.place.local_world_size
 
 

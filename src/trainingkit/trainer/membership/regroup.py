@@ -146,7 +146,7 @@ class _PastSession(NamedTuple):
 
 
 def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple[TCPStore, list[_PastSession]]:
-    """Connect to the first member's store, and `count` Gloo backends, all at once. Also gather each member's `past`."""
+    """Connect the store and `count` Gloo backends in parallel. Return the store and every member's `past`."""
     roster, pasts = membership.roster, [past]
     first, rank, ranks = roster.members[0], roster.members.index(membership.member), len(roster.members)
 
@@ -166,7 +166,7 @@ def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple
 
 
 def _count_groups(codec: str, *, on_gpu: bool) -> int:
-    """Return how many Gloo groups of all ranks a runtime may need. Any further one would only connect more slowly."""
+    """Return how many all-rank Gloo groups to connect in advance. Additional groups work, but connect more slowly."""
     session, exchange = 3 + on_gpu, 0 if codec == NO_CODEC else 2
     return session + exchange + (2 if codec == AUTO_CODEC else split_hidden(codec)[1])
 
@@ -376,7 +376,7 @@ def _copy_differences(
 def resize_state(
     replica: Replica, merged: MergeResult, session: Session, events: Dispatcher, *, was_current: bool
 ) -> Handover:
-    """Recount the run's steps, restart load balancing, and return what the new runtime takes over.
+    """Update the total steps and load balancing for the new world size, and return the next runtime's `Handover`.
 
     All members must call this after `merge`.
 
@@ -401,7 +401,7 @@ def resize_state(
 
 
 def _may_have_islands(ranks: int, last: RunHandover) -> bool:
-    """Return whether to probe the links. Islands are of equal size, and a replaced host seldom creates any."""
+    """Return whether to probe for islands: if there were some, or the run grew to a new size that divides evenly."""
     is_divisible = any(ranks % size == 0 for size in range(2, ranks))
     is_new_size = ranks > last.world_size and ranks not in last.flat_sizes
     return last.has_islands or (is_divisible and is_new_size)

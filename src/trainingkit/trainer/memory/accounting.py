@@ -174,11 +174,11 @@ class MemoryAccounting:
         )
         if tokens and isinstance(config, Recipe):
             remedies.sort(key=lambda remedy: -remedy.saves)  # The shortfall is unknown.
-            remedies = [*self._truncation(config, tokens), *remedies][:MAX_REMEDIES]
+            remedies = [*self._truncation_remedy(config, tokens), *remedies][:MAX_REMEDIES]
         return format_remedies(remedies, started=isinstance(config, Recipe))
 
-    def _truncation(self, recipe: Recipe, tokens: int) -> Iterator[Remedy]:
-        """Yield a `data.seq_len` that fits even in fp32. The estimate has just failed, so it is at most half."""
+    def _truncation_remedy(self, recipe: Recipe, tokens: int) -> Iterator[Remedy]:
+        """Yield a remedy with a `data.seq_len` that fits even in fp32 and is at most half of `tokens`."""
         on_gpu = self._device.type != "cpu"
         memory = MemoryModel.of(self._model, recipe, ranks=self._ranks, on_gpu=on_gpu, compute="fp32")
         room = device_capacity(recipe, self._device, 1) - memory.streamed_minimum - memory.training_state

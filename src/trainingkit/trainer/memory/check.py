@@ -54,7 +54,7 @@ def host_memory(recipe: Recipe, *, hosts: int = 1) -> HostMemory:
 
 
 def minimum_memory(recipe: Recipe, info: DataInfo, *, hosts: int = 1) -> list[MinimumMemory]:
-    """Return the bounds for each pipeline position."""
+    """Return lower bounds on a worker's memory, one per pipeline position."""
     from trainingkit.trainer.memory.launch_estimate import LaunchEstimator
 
     return LaunchEstimator(info, host_memory(recipe, hosts=hosts)).estimate(recipe).bounds
@@ -150,7 +150,7 @@ def _advise(estimator: LaunchEstimator, estimate: LaunchEstimate, info: DataInfo
 
 
 def _advise_pooling(estimate: LaunchEstimate, info: DataInfo) -> list[str]:
-    """Return a sentence that says how many such hosts hold the model, if any number does."""
+    """Return advice on how many hosts like this one could hold the model together, if that is possible."""
     from trainingkit.trainer.memory.layouts import LayoutComparison, host_devices
     from trainingkit.trainer.setup.open_data import open_data
 

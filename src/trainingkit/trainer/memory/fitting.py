@@ -124,7 +124,7 @@ class MemoryFitter:
         self._release(-self._room)
 
     def limit(self, limit: MicroBatchLimit) -> MicroBatchLimit:
-        """Add the memory's bound to a loader's limit on micro-batches."""
+        """Return the loader's micro-batch limit, further restricted to what fits in memory."""
         if self._recipe.batch.has_size and not self._is_text:  # BatchNorm depends on the size that the user has set.
             return limit
         if self._recipe.run.deterministic:
@@ -173,7 +173,7 @@ class MemoryFitter:
         return self._blocks.checkpointed(count, partial(self._measure, tokens) if measures else None)
 
     def recover(self) -> bool:
-        """Apply the next method after the latest pass ran out of memory. Return False if none is left."""
+        """Apply the next memory-saving measure after an out-of-memory error. Return False if none is left."""
         (samples, length), checkpointed, peak = self._latest
         if self._stream is not None:
             self._stream.reset()
@@ -197,7 +197,7 @@ class MemoryFitter:
         return True
 
     def reserve(self, nbytes: int) -> bool:
-        """Stream more weights to free `nbytes` for use that the memory model misses. Return False if none are left."""
+        """Free `nbytes` for unpredicted allocations by streaming more weights. Return False if nothing was freed."""
         freed = self._stream.release(nbytes) if self._stream is not None and self._stream.releasable_bytes else 0
         self._unexplained += freed
         self._released += freed
@@ -226,7 +226,7 @@ class MemoryFitter:
         return self._memory.frozen - (0 if stream is None else stream.streamed_bytes - stream.working_bytes)
 
     def _process_overhead(self) -> int:
-        """Return what a CPU worker holds beyond its weights and the usual size of a process, such as its data."""
+        """Return a CPU worker's resident bytes other than its weights and `PROCESS_BYTES`, such as its dataset."""
         held = process_bytes().get("RssAnon" if self._recipe.memory.budget is None else "VmRSS", 0)
         return max(0, held - PROCESS_BYTES - self._resident_frozen_bytes() - self._memory.trained)
 
@@ -246,7 +246,7 @@ class MemoryFitter:
         self._offer_longest_sample()
 
     def _measure_held_bytes(self) -> int:
-        """Return what a CPU worker that is short of memory holds between steps, including newly compiled kernels."""
+        """Return a CPU worker's memory use between steps, or 0 if its allocator retains freed memory."""
         if not self._returns_freed_memory:  # The heap still has the previous step's activations.
             return 0
         return_free_pages()
@@ -279,7 +279,7 @@ class MemoryFitter:
         return max(1, memory.activations.max_tokens(room, self._blocks.always_checkpointed))
 
     def _is_left_to_budget(self) -> bool:
-        """Return whether `memory.budget` has measured every block on batches of this size, which is more exact."""
+        """Return whether to leave checkpointing to `memory.budget`, which is more exact for fixed-length samples."""
         is_uniform = self._state.data is None or not self._state.data.variable_length
         return self._recipe.memory.budget is not None and is_uniform and not self._stream and self._ceiling == math.inf
 
@@ -305,7 +305,7 @@ class MemoryFitter:
         self._activations = replace(self._activations, block=saved / tokens + boundary, boundary=boundary, casts=casts)
 
     def _announce(self) -> None:
-        """Say what was chosen and what it costs, when memory first becomes short and whenever streaming changes."""
+        """Report the checkpointing and streaming in use, when memory first runs short and when streaming changes."""
         stream = self._stream if self._stream is not None and self._stream.streamed_bytes else None
         streaming, blocks = stream.describe() if stream else "", len(self._blocks)
         if streaming == self._announced:

@@ -91,12 +91,12 @@ class LaunchEstimate:
 
     @property
     def bound(self) -> MinimumMemory:
-        """The least memory of this host's average worker. One host of several may get the smallest pipeline stage."""
+        """A lower bound on a worker's memory: the mean over pipeline stages, or the minimum with several hosts."""
         columns = zip(*self.bounds, strict=True)
         return MinimumMemory(*(min(sizes) if self.host.hosts > 1 else sum(sizes) // len(sizes) for sizes in columns))
 
     def exceeded_gpu(self) -> tuple[int, int] | None:
-        """Return the size of a GPU on which training cannot run and the tokens that it must take, if there is one."""
+        """Return (GPU bytes, required tokens) for a GPU that is too small to train on, or None."""
         gpus = self.host.gpus
         if not gpus or not self.is_replica:
             return (max(gpus), 0) if gpus and self.bound.gpu > max(gpus) else None
@@ -137,7 +137,7 @@ class LaunchEstimate:
 
     @property
     def capacity(self) -> int:
-        """The bytes of tensors that a worker will allow itself."""
+        """The bytes available for one worker's tensors, within `memory.budget`."""
         usable, budget = self.host.device_bytes, self.recipe.memory.budget_bytes
         usable, overhead = (int(GPU_SHARE * usable), 0) if self.host.gpus else (usable, PROCESS_BYTES)
         return usable if budget is None else max(0, min(usable, budget - overhead))
@@ -185,14 +185,14 @@ class Change(NamedTuple):
 
 
 class LaunchEstimator:
-    """Counts variants of one recipe on one host, and builds each distinct model only once."""
+    """Estimates the memory of variants of one recipe on one host, building each distinct model only once."""
 
     def __init__(self, info: DataInfo, host: HostMemory) -> None:
         self._info, self._host = info, host
         self._models: dict[str, nn.Module] = {}
 
     def estimate(self, recipe: Recipe) -> LaunchEstimate:
-        """Count a recipe. `parallel = "auto"` is assumed to shard over all ranks, unless the base is frozen."""
+        """Estimate a recipe's memory. `parallel = "auto"` is assumed to shard over all ranks, except with LoRA."""
         host = self._host._replace(gpus=()) if recipe.run.device == "cpu" else self._host
         info, section, ranks, on_gpu = self._info, recipe.parallel, host.workers * host.hosts, bool(host.gpus)
         replicas = section.replicate or max(1, ranks // (section.shard * section.tensor * section.pipeline))
@@ -224,12 +224,12 @@ class LaunchEstimator:
             if len(found) >= MAX_REMEDIES and _combine(group).harm > sorted(found)[MAX_REMEDIES - 1].harm:
                 break
             if not _is_redundant(_combine(group), found):
-                change = self._try(recipe, group)
+                change = self._try_changes(recipe, group)
                 found += [change] if change and change.settings and not _is_redundant(change, found) else []
         return sorted(found)[:MAX_REMEDIES]
 
-    def _try(self, recipe: Recipe, group: Sequence[Change]) -> Change | None:
-        """Return the changes if they fit, if necessary together with a shorter `data.seq_len`."""
+    def _try_changes(self, recipe: Recipe, group: Sequence[Change]) -> Change | None:
+        """Return the combined changes if they make the recipe fit, shortening `data.seq_len` too if necessary."""
         host, table = self._host, recipe.model_dump(mode="json", exclude_none=True)
         try:
             changed = check(Recipe, toml.apply_overrides(table, _combine(group).settings), options=True)
@@ -298,7 +298,7 @@ def _combine(changes: Sequence[Change]) -> Change:
 
 
 def _is_redundant(change: Change, found: Sequence[Change]) -> bool:
-    """Return whether fewer of the same settings already suffice."""
+    """Return whether a change in `found` uses a subset of these settings and is no more harmful."""
 
     def keys(each: Change) -> set[str]:
         return {setting.partition("=")[0] for setting in each.settings}

@@ -104,7 +104,7 @@ class LayoutComparison:
         return uncut if uncut and uncut[0] is not ranked[0] and not self._can_cut() else ranked
 
     def hosts_needed(self, host: Sequence[Device]) -> int | None:
-        """Return how many such hosts, at least two, hold the model with a margin, or None if no number does."""
+        """Return how many hosts like this one (at least two) fit the model with a margin, or None if it never fits."""
         host = [replace(each, capacity=int(0.95 * each.capacity)) for each in host]
         return next((n for n in range(2, MAX_HOSTS + 1) if self._pipeline([host] * n, Link(), n * len(host))), None)
 
@@ -202,7 +202,7 @@ class LayoutComparison:
         return CACHE_BYTES * count if count >= MIN_WEIGHTS else math.inf
 
     def _can_cut(self) -> bool:
-        """Return whether a pipeline supports the model, which only a pass with stand-in weights shows."""
+        """Return whether the model can be split into pipeline stages, by running a pass with placeholder weights."""
         if not self._recipe.model_section().is_pretrained():  # Other models cannot be built without their weights.
             return True
         model = self._recipe.build_model(self._corpus.info, weights=False, deferred=True)

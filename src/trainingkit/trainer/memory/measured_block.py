@@ -41,7 +41,7 @@ class MeasuredBlock(CheckpointedBlock):
 
     @property
     def can_save_less(self) -> bool:
-        """Whether checkpointing is off although it is safe."""
+        """Whether activation checkpointing is off for this block but could safely be turned on."""
         return self.gradients_match and not self.checkpointed
 
     def measure_next(self) -> None:

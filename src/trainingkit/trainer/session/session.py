@@ -150,7 +150,7 @@ class Session:
 
     @property
     def has_room_for_third_host(self) -> bool:
-        """Whether this is an elastic run whose range of hosts goes beyond two. An open run has no range."""
+        """Whether this is an elastic run that allows more than two hosts. Always false for an open run."""
         elastic = self.membership and self.membership.elastic
         return elastic is not None and not elastic.open_run and (not elastic.max_hosts or elastic.max_hosts > 2)
 

@@ -146,7 +146,7 @@ def _plan_layout(recipe: Recipe, cluster: Cluster | None, memory_bytes: float, r
 def _fallback_layout(
     recipe: Recipe, memory_bytes: float, ranks: int, why: str, *, on_gpu: bool, is_slow: bool = False
 ) -> list[Any]:
-    """Choose without the planner: replicate a model that fits, otherwise shard it, or cut it if links are slow."""
+    """Choose a layout without the planner: replicas if the model fits, else sharding, or a pipeline on slow links."""
     info = open_data(recipe).info
     if recipe.model_section().parameter_count(info):
         with torch.device("meta"):

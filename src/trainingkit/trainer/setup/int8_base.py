@@ -137,7 +137,7 @@ class Int8Base:
             return set(), ""
         if reason := self._obstacle():
             return set(), reason
-        if (stored := self._stored()) is not None and session.attempt > 1:
+        if (stored := self._stored_passes()) is not None and session.attempt > 1:
             return stored, "chosen when the run started"
         if self._is_forced:
             return set(self._passes), "set in the recipe"
@@ -189,7 +189,7 @@ class Int8Base:
         return faster, f"its matmuls ran at {speedup:.1f} times the speed of {session.compute}"
 
     def _calibrate(self, stage_loss: Callable[[], Tensor] | None) -> tuple[set[Pass], str]:
-        """Leave the chosen passes enabled, and load the weights that have none."""
+        """Enable int8 for the passes that are accurate enough, and load the weights of layers that use no int8."""
         model, stream = self._model, weight_stream(self._model)
         assert stream is not None
         caches = {layer: stream.cache_of(layer.weight) for layer, _ in self._passes}
@@ -226,14 +226,14 @@ class Int8Base:
         return_free_pages()
         return chosen, self._reason if chosen else failure
 
-    def _stored(self) -> set[Pass] | None:
+    def _stored_passes(self) -> set[Pass] | None:
         winner = self._choices.find(self._key)
         return winner and {each for each, bit in zip(self._passes, winner.taken, strict=False) if bit == "1"}
 
     def _store(self, chosen: set[Pass]) -> set[Pass]:
-        """Store a choice unless an earlier attempt or a rank with the same device has, and return the stored one."""
+        """Store and return the chosen passes. One stored by an earlier attempt or another rank takes precedence."""
         with self._choices.measurement_lock():
-            if (stored := self._stored()) is not None:
+            if (stored := self._stored_passes()) is not None:
                 return stored
             self._choices.keep(self._key, Winner(CHOICE, "".join(str(int(each in chosen)) for each in self._passes)))
         return chosen

@@ -174,7 +174,7 @@ def _hub_folder(recipe: Recipe) -> Path | None:
 
 
 def _checkpoint_fingerprint(recipe: Recipe) -> dict[str, str]:
-    """Describe the checkpoint beyond this rank's stage, without reading more than a sample of each tensor."""
+    """Fingerprint the pretrained checkpoint from its Hub file IDs and a sample of each locally available tensor."""
     section = recipe.model_section()
     folder = section.pretrained_folder() if section.is_pretrained() else None
     if folder is None:

@@ -299,7 +299,7 @@ class ResumableLoader:
         return self._fast_forward(resume)
 
     def _start_workers(self) -> None:
-        """Start persistent workers on the side. Their start draws a seed, which an uninterrupted run did in pass 0."""
+        """Start persistent loader workers without advancing the RNG, since the original run seeded them in pass 0."""
         generators = find_generators(self._loader)
         states = get_states(generators)
         with preserved_random_state():

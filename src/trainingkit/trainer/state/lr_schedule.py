@@ -204,7 +204,7 @@ class ScriptSchedule:
         self._catch_up()
 
     def begin_pass(self, ranks: int, accumulate: int, batches: int) -> None:
-        """Adapt the pace if the number of ranks has changed since the previous pass. All ranks call it.
+        """Adjust the scheduler steps per update if the world size changed since the last pass. All ranks call it.
 
         Args:
             accumulate: The batches per update.
@@ -305,7 +305,7 @@ class ScriptSchedule:
         self._scheduler.load_state_dict(decode_arrays(state_dict["scheduler"]))
 
     def _holds_at(self, end: ScheduleEnd) -> bool:
-        """Return whether the scheduler stops at its end. Without a resize, a cosine may be meant to oscillate."""
+        """Return whether to stop the scheduler at `end`: if it would fail afterwards, or if the run was resized."""
         return end.then == "fails" or (self._pacing.is_resized and self._done <= end.last)
 
     def _catch_up(self) -> None:

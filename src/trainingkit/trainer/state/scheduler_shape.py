@@ -52,7 +52,7 @@ def find_end(scheduler: Any) -> ScheduleEnd | None:
 
 
 def _combine(ends: Sequence[ScheduleEnd | None]) -> ScheduleEnd | None:
-    """Return the end of schedules that run side by side: the first that does not stay, or else the last of all."""
+    """Return the end of simultaneous schedules: the earliest after which one rises or fails, or else the latest."""
     known = [end for end in ends if end is not None]
     if unstable := [end for end in known if end.then != "stays"]:
         return min(unstable)
@@ -60,7 +60,7 @@ def _combine(ends: Sequence[ScheduleEnd | None]) -> ScheduleEnd | None:
 
 
 def _find_end_of_function(function: Any) -> ScheduleEnd | None:
-    """Read the end from the keywords with which transformers binds its schedule functions."""
+    """Return the end of a transformers schedule function from its `partial` keywords, or None if it is unknown."""
     if not isinstance(function, partial) or not getattr(function.func, "__module__", "").startswith("transformers."):
         return None
     keywords, name = function.keywords, function.func.__name__

@@ -148,7 +148,7 @@ class TrainState:
         self.stopped = next((reason for reason in RestartReason if reason.value == text), text)
 
     def resize(self, ranks: int) -> None:
-        """Continue with another number of replicas, once `config` has the steps that they need."""
+        """Adapt the LR schedule and the data position to a new number of replicas. Update `config.run.steps` first."""
         config = self.config
         if isinstance(self.rate, RecipeSchedule) and config.run.steps is not None:
             batch = config.samples_per_step(ranks) if isinstance(config, Recipe) else None

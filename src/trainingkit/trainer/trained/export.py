@@ -175,7 +175,7 @@ def _prompting_notes(prompting: files.Prompting) -> Iterator[str]:
 
 
 def _adapter_notes(folder: Path, base: Path, tokenizer: Any, new_stops: list[int]) -> Iterator[str]:
-    """Yield what servers refuse in an adapter, or take from its base model although training changed it."""
+    """Yield warnings about adapter features that vLLM rejects, and about tokenizer changes that servers ignore."""
     config = files.read_json(folder / export.ADAPTER_CONFIG)
     features = {"trainable_token_indices": "trained token rows", "use_dora": "DoRA", "modules_to_save": "whole layers"}
     if refused := [name for key, name in features.items() if config.get(key)]:
@@ -195,7 +195,7 @@ def _adapter_notes(folder: Path, base: Path, tokenizer: Any, new_stops: list[int
 
 
 def is_rounding_notable(run: RunFolder, step: int, *, exact: float, rounded: float) -> bool:
-    """Return whether the rounded model's validation loss has lost much of what training had gained by `step`."""
+    """Return whether rounding notably raises the validation loss, relative to `exact` or to the gain from training."""
     records, _ = read_records(run.metrics(0))
     evals = [each for each in records if isinstance(each, EvalRecord) and each.step <= step]
     losses = {each.step: loss for each in evals if isinstance(loss := each.metrics.get("loss"), float)}

@@ -58,7 +58,7 @@ def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, 
     def gather(own: Any) -> list[Any]:
         return on_all_ranks(session.control_group, lambda: own, doing="choosing between bf16 and fp32")
 
-    has_choice = session.device.type == "cpu" and session.compute == "bf16" and _weighs_speed(config.precision)
+    has_choice = session.device.type == "cpu" and session.compute == "bf16" and _is_chosen_by_speed(config.precision)
     ranks = gather([has_choice, stored_compute_dtype(session.run)])
     if not any(each for each, _ in ranks):
         return session
@@ -85,12 +85,12 @@ def stored_compute_dtype(run: RunFolder) -> str | None:
 
 
 def expects_bf16(section: PrecisionSection, model: nn.Module) -> bool:
-    """Return whether a CPU with bf16 uses it if nothing is timed. The model may be on the meta device."""
-    return not _weighs_speed(section) or _width(model) >= MIN_UNTIMED_WIDTH
+    """Return whether a bf16-capable CPU would choose bf16 without a benchmark. The model may be on the meta device."""
+    return not _is_chosen_by_speed(section) or _width(model) >= MIN_UNTIMED_WIDTH
 
 
-def _weighs_speed(section: PrecisionSection) -> bool:
-    """Return whether speed decides. Emulation and a policy file ask for particular formats instead."""
+def _is_chosen_by_speed(section: PrecisionSection) -> bool:
+    """Return whether the compute dtype is chosen by speed, which requires "auto" without emulation or a policy file."""
     return section.compute == "auto" and not section.emulate and section.policy is None
 
 
