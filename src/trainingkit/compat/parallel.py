@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import dataclasses
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -160,6 +161,10 @@ class ResizableBuffers:
                 if (old := getattr(info, "buffer", None)) is not None:
                     is_input = direction == "forward" and old.requires_grad
                     info.buffer = old.new_empty(shape_of(index, old)).requires_grad_(is_input)
+                elif (meta := getattr(info, "tensor_meta", None)) is not None and not info.is_root_arg:
+                    # PyTorch 2.16 allocates each buffer from this metadata just before receiving.
+                    new = torch.empty(shape_of(index, torch.empty(meta.shape, device="meta")), device="meta")
+                    info.tensor_meta = dataclasses.replace(meta, shape=new.shape, stride=new.stride())
 
     def _validate_stage_tensors(self, *_args: Any, **_kwargs: Any) -> None:
         """Skip the comparison with the inferred shapes."""
