@@ -146,7 +146,7 @@ class Winner:
 
 @dataclass
 class TuningBudget:
-    """The time that all measurements of a run share. None should start once `left_s` is zero.
+    """A run's total time budget for autotuning. No measurement should start once `left_s` is zero.
 
     Args:
         run_s: The expected duration of training.
@@ -225,7 +225,7 @@ class Tuner:
         return result.taken
 
     def announce(self, name: str) -> None:
-        """Report that a choice is about to be measured, by this process or one that it waits for."""
+        """Report that autotuning of `name` is about to start, in this process or in one that it waits for."""
         self._before_measuring(name)
 
     def find(self, choice: Choice) -> Winner | None:

@@ -27,7 +27,7 @@ EXPECTED = "a path, a list of paths, a list of dicts, a pandas DataFrame or a da
 
 
 def data_paths(data: Any, folder: Path, *, field: str) -> list[str]:
-    """Return the paths or Hub name that `data` stands for. Rows in memory are first stored in `folder`.
+    """Convert `data` to a list of paths or Hub names. In-memory rows are first written to `folder`.
 
     Raises:
         DataError: If `data` has an unsupported type, is empty, or holds a value that cannot be stored.

@@ -100,7 +100,7 @@ class LabLauncher:
     def launch(
         self, size: str, wraps: Sequence[CommandWrapper] | None = None, arguments: Sequence[str] = (RECIPE,)
     ) -> None:
-        """Start `train --hosts size` on the first host and `join` on the others, each inside its entry of `wraps`.
+        """Start `train --hosts size` on host 0 and `join` on the others. `wraps[i]` wraps host i's command.
 
         An empty `size` starts an open run. The recipe in `arguments` must set `run.folder` to `RUN_FOLDER`.
         """
@@ -194,7 +194,7 @@ def lab_spec(route: str, links: Sequence[str], *, delay_s: float = 0.0, loss: fl
 
 @contextlib.contextmanager
 def cpu_share(share: float, core: int | None = None) -> Iterator[CommandWrapper]:
-    """Yield a wrapper that limits a command to `share` of a core, and pins it to the `core`th usable one, if given.
+    """Yield a command wrapper that limits CPU use to `share` of a core. `core` optionally pins it to one core.
 
     Raises:
         ClusterError: If there are too few cores, or the limit cannot be set.

@@ -120,7 +120,7 @@ def aa_sentence(result: Result) -> str:
 
 
 def origin_sentences(result: Result) -> list[str]:
-    """Say when and with which code the measurements were taken, unless the result's own labels describe them all."""
+    """Return a sentence that counts the measurements by date, CPU and commit, or [] if these are all the same."""
     counts = Counter(
         f"{origin.date[:10]}, {origin.machine.get('cpu', 'an unknown CPU')}, "
         + (origin.commit or origin.versions.get("trainingkit", "an unknown version"))

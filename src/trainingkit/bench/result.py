@@ -54,7 +54,7 @@ class Check(Section):
 
 
 class Origin(Section):
-    """When, where and from what a measurement was taken. Whatever an earlier release did not record is empty."""
+    """The date, machine, code and data of a measurement. Fields that older releases did not record are empty."""
 
     date: str = Field(description="when it was finished, UTC")
     command: str = ""

@@ -100,7 +100,7 @@ def mean_interval(samples: Sequence[float]) -> Interval:
 
 
 def total_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> Interval:
-    """Return the ratio of the totals of a few paired samples, with Student's interval of the linearized ratio."""
+    """Return sum(numerators) / sum(denominators) for paired samples, with a t interval from the delta method."""
     ratio, scale = sum(numerators) / sum(denominators), statistics.fmean(denominators)
     pairs = zip(numerators, denominators, strict=True)
     return mean_interval([ratio + (one - ratio * other) / scale for one, other in pairs])

@@ -170,7 +170,7 @@ class MeasurementStore:
 
 
 def machine_path(folder: Path, key: object, *about: object) -> Path:
-    """Return the cache file of a measurement that depends on these JSON values, on the CPU and on the versions."""
+    """Return a measurement's cache path, named by a hash of `key`, `about`, the CPU and the package versions."""
     return folder / f"{results.hash_settings([key, [*about, cpu_name(), describe_versions()]])[:24]}.json"
 
 

@@ -36,7 +36,7 @@ class RunTimes(Section):
 
 
 def read_step_times(folders: Sequence[RunFolder]) -> RunTimes:
-    """Read a run from the folders of its hosts. Local steps leave no timed step, since rounds may be incomplete."""
+    """Read a run's step times and losses from its hosts' folders. With local steps, no step times are returned."""
     from trainingkit.sync.every import takes_local_steps
 
     by_step: dict[int, dict[str, StepRecord]] = {}

@@ -32,7 +32,7 @@ ALONE = "one-host"
 
 @dataclass(frozen=True)
 class TrainingTrial:
-    """A recipe with a training method. All fields but `recipe` describe the stock loop.
+    """A recipe with a training method. The fields other than `recipe` configure the plain PyTorch loop.
 
     Attributes:
         method: `ALONE`, "powersgd", "local-sgd", "compressed" (DDP with `codec`), or a contender's name.

@@ -37,7 +37,7 @@ EXIT_CODES = "Exits with 0 if all checks pass, and with 1 otherwise."
 
 
 def __getattr__(name: str) -> cyclopts.App | Callable[..., int]:
-    """Build what an import path names: the group `bench`, or the command of one benchmark."""
+    """Lazily build the command group `bench`, or a benchmark's command for the attribute `run-NAME`."""
     if name == "bench":
         return _make_group()
     if name.startswith("run-"):

@@ -74,7 +74,7 @@ ShareModel = Annotated[
 
 @contextlib.contextmanager
 def hide_invitation(arguments: Sequence[str]) -> Iterator[list[str]]:
-    """Yield the arguments with `PLACEHOLDER` instead of an invitation, which the functions below can then use."""
+    """Yield the arguments with any invitation hidden. In this context, the module's parsers can still read it."""
     if arguments and arguments[0] == "netlab":  # it passes its arguments and environment on to another command
         yield list(arguments)
         return
@@ -168,7 +168,7 @@ def parse_host_options(
 def parse_invite_options(
     listen: str | None, public: str | None, file: Path | None, *, share_data: bool = False
 ) -> InviteOptions:
-    """Validate the options of the machine that invites others. A file takes precedence over the variable."""
+    """Validate the inviting machine's options. An invitation file takes precedence over the environment variable."""
     from trainingkit.launch.invitations import InviteOptions, read_invitation
 
     is_stored = file is not None and os.access(file, os.F_OK)
@@ -214,7 +214,7 @@ def parse_join_target(
 
 
 def has_invitation() -> bool:
-    """Return whether the command was given an invitation as an argument or in the variable."""
+    """Return whether an invitation was passed as an argument or in the environment."""
     return _GIVEN.get() is not None
 
 
@@ -249,7 +249,7 @@ def _given_invitation() -> Invitation | None:
 
 
 def _holds_invitation(path: Path) -> bool:
-    """Return whether a name in the current folder is an invitation's file, and not also the name of a host."""
+    """Return whether `path` is a file that contains an invitation."""
     from trainingkit.cluster.tunnel.invitation import MAX_INVITATION_CHARS, is_invitation
 
     with contextlib.suppress(OSError), open(path, encoding="utf-8-sig", errors="replace") as file:

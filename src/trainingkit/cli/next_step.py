@@ -24,7 +24,7 @@ def resume_command(run: RunFolder) -> str:
 
 
 def resume_alone_lines(run: RunFolder) -> list[str]:
-    """Return a line with the command that needs no other host, if `resume_command` waits for one and this can work."""
+    """Return a line that shows how to resume a multi-host run on this host alone, or [] if that does not apply."""
     from trainingkit.launch.host_record import HostRecord, is_model_parallel
 
     if "--hosts" not in HostRecord.read(run).resume_options or newest_step(run) is None or not run.recipe.is_file():
@@ -53,7 +53,7 @@ def command_after_training(run: RunFolder) -> str:
 
 
 def _advice_without_all_shards(run: RunFolder) -> str:
-    """Return how to get the final model, or "" if this disk has all of it."""
+    """Return advice on obtaining the complete model, or "" if this host already has all of its shards."""
     from trainingkit.cluster.channel import printable
     from trainingkit.recovery.layout import published_path
     from trainingkit.recovery.manifest import FROZEN, MODEL, absent_shards
@@ -72,7 +72,7 @@ def _advice_without_all_shards(run: RunFolder) -> str:
 
 
 def warn_if_unfinished(run: RunFolder) -> None:
-    """Warn that the folder of a host that has left a run, or has not trained to its end, may lack the final model."""
+    """Warn if a multi-host run did not finish on this host, because its folder may lack the final model."""
     from trainingkit.launch.host_record import HostRecord
 
     record = HostRecord.read(run)

@@ -108,7 +108,7 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
 
 
 def answer_lines(run: RunFolder) -> Iterator[str]:
-    """Write the answers that `eval.answers` asks for, and yield a line before that and after a failure."""
+    """Generate and save the sample answers for `eval.answers`, yielding progress and failure messages."""
     from trainingkit.report.rundata import read_run
 
     recipe, info = toml.read(run.recipe) if run.recipe.is_file() else {}, saved_data_info(run)

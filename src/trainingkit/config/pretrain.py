@@ -214,7 +214,7 @@ def _derive_config(size: int, vocab_size: int, data: CorpusData, *, is_required:
 def _plan(
     given: Recipe, target: PretrainSection, config: dict[str, Any], parameters: int, train: int, validation: int
 ) -> sizing.TrainingPlan:
-    """Plan the run around the settings that are given. `train` and `validation` count the tokens of the splits."""
+    """Plan the run, keeping the recipe's explicit settings. `train` and `validation` are token counts."""
     if min(train, validation) < MIN_VALIDATION_TOKENS:
         found = f"{train} training and {validation} validation tokens"
         raise DataError(

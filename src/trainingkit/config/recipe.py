@@ -96,7 +96,7 @@ def load_recipe(name: str, overrides: Iterable[str] = ()) -> Recipe:
 
 
 def inherited_settings(name: str, overrides: Sequence[str]) -> set[str]:
-    """Return which of "batch.global" and "sync.codec" are only bundled defaults that earlier releases did not have."""
+    """Return which of "batch.global" and "sync.codec" come from a bundled recipe's defaults, not from the user."""
     path = find_recipe(name).resolve()
     inherited = {"batch.global"} if _inherits_global_batch(name, overrides) else set()
     if _inherits_auto_codec(toml.apply_overrides({}, overrides), toml.read(path), path):
@@ -105,7 +105,7 @@ def inherited_settings(name: str, overrides: Sequence[str]) -> set[str]:
 
 
 def _inherits_auto_codec(overrides: Mapping[str, Any], table: Mapping[str, Any], path: Path) -> bool:
-    """Return whether the codec is the "auto" of the finetune recipe, which used to be `DEFAULT_CODEC`."""
+    """Return whether `sync.codec` is inherited from the bundled finetune recipe, which sets it to "auto"."""
     if isinstance(sync := overrides.get("sync"), Mapping) and "codec" in sync:
         return False
     bundled = bundled_recipes()

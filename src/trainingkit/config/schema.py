@@ -164,7 +164,7 @@ class Recipe(KitConfig):
         return is_packed and self.parallel.pipeline > 1 and self.parallel.fast_step_obstacle is None
 
     def with_mesh_batches(self, replicas: int) -> Recipe:
-        """Like `with_equal_batches`, but give flexible stages a whole step at once unless it is very large."""
+        """Like `with_equal_batches`, but prefer large batches to gradient accumulation if `has_flexible_stages`."""
         if self.batch.global_size is None or self.batch.has_size or not self.has_flexible_stages:
             return self.with_equal_batches(replicas)
         samples = max(1, round(self.batch.global_size / replicas))
@@ -195,7 +195,7 @@ class Recipe(KitConfig):
 
     @property
     def leaves_layout_open(self) -> bool:
-        """Whether no setting names a mesh or depends on the workers being replicas."""
+        """Whether the layout can be chosen automatically, because no mesh or per-rank setting is specified."""
         is_per_rank = not isinstance(self.balance, str) or not isinstance(self.sync.islands, str)
         return not (self.parallel.spreads or self.parallel.replicate or is_per_rank)
 
@@ -242,7 +242,7 @@ class Recipe(KitConfig):
         return math.ceil(samples / self.samples_per_step(replicas))
 
     def describe_pretraining(self, replicas: int) -> Pretraining | None:
-        """Describe the run for "auto" if it starts from random weights. A Python model may load weights of its own."""
+        """Return the pretraining facts that the "auto" codec uses, or None for a pretrained or custom Python model."""
         if self.model["kind"] == "python" or self.model_section().is_pretrained():
             return None
         return Pretraining(replicas, uses_muon=self.optimizer["kind"] == "muon")

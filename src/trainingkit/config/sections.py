@@ -179,12 +179,12 @@ class BatchSection(_WithGlobal):
 
     @property
     def has_size(self) -> bool:
-        """Whether `size` applies. Under `global`, its default does not."""
+        """Whether `size` takes effect. If `global` is set, it does so only when given explicitly."""
         return self.global_size is None or "size" in self.model_fields_set
 
     @property
     def micro_size(self) -> int:
-        """The samples in a micro-batch of fixed size, such as that of a trial or of `trainingkit evaluate`."""
+        """The micro-batch size to use where a fixed one is needed, such as in `trainingkit evaluate`."""
         return self.size if self.has_size else DEFAULT_MICRO_BATCH
 
     @model_serializer(mode="wrap")

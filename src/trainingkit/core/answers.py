@@ -17,7 +17,7 @@ MAX_FILE_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class Answer:
-    """A prompt, what the model wrote before and after training, and the answer in the data, if it is from there."""
+    """A prompt, the model's answers before and after training, and the dataset's reference answer, if any."""
 
     prompt: str
     before: str
@@ -27,7 +27,7 @@ class Answer:
 
 @dataclass(frozen=True)
 class Answers:
-    """The answers of the model at `step`. `note` qualifies them, or says why there are none."""
+    """The model's sample answers at `step`. `note` holds a caveat, or the reason why there are no answers."""
 
     step: int
     rows: tuple[Answer, ...] = ()

@@ -156,7 +156,7 @@ def explain_out_of_memory(error: BaseException) -> BaseException:
 
 
 def explain_broken_import(error: BaseException) -> BaseException:
-    """Convert an error that a failing import of an installed package caused. Return other errors unchanged.
+    """Convert a failed import to an error that names the broken package. Return other errors unchanged.
 
     transformers imports lazily and reports such a failure as a missing class, which hides the package at fault.
     """

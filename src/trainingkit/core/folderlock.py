@@ -41,7 +41,7 @@ def hold(path: Path, *, wait_s: float = 0.0, shared: bool = False, joins: bool =
 
 
 def is_held(path: Path) -> bool:
-    """Return whether a job holds the lock file at `path`. Without support for locks, any job is assumed to."""
+    """Return whether a job holds the lock file at `path`. If the file exists but cannot be locked, return True."""
     try:
         with open(path, "r+", encoding="utf-8") as handle:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -83,7 +83,7 @@ class ResolvedSource:
 
 @dataclass(frozen=True, order=True)
 class HubFile:
-    """The weight file `name` of the model `repository`, which belongs in the cached commit's `folder`.
+    """A weight file of a Hub model, which may not have been downloaded to its cache `folder` yet.
 
     Its methods raise ConfigError if they need the Hub and cannot reach it. `size` is 0 if it is unknown.
     """
@@ -236,7 +236,7 @@ def missing_weight_bytes(name: str | Path, folder: Path) -> int:
 
 
 def absent_shards(name: str | Path, folder: Path) -> list[HubFile]:
-    """Return the files that the index in a cached model's `folder` names, and that have not been downloaded."""
+    """Return the weight shards of a cached model that have not been downloaded yet."""
     sizes = {file.path: file.size for file in _cached_listing(name, folder)}
     shards = _Request(str(name), folder.name, list(WEIGHT_FILES), "model", "model.path").missing_shards(folder)
     return [HubFile(str(name), folder, shard, sizes.get(shard, 0)) for shard in shards if shard in sizes or not sizes]

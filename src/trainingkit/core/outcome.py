@@ -139,7 +139,7 @@ def read(run: RunFolder) -> dict[int, Outcome]:
 
 
 def saved_elsewhere_verdict(outcome: Outcome) -> Verdict:
-    """Return the verdict on the host of a rank that could not write the last snapshot."""
+    """Return the failure result for a host that could not write the last snapshot, although other hosts have it."""
     return Verdict(exitcodes.FAILED, SAVED_ELSEWHERE, outcome.message, outcome.rank, outcome.step, advised=True)
 
 

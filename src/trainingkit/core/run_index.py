@@ -71,7 +71,7 @@ def new_startup_log() -> Path:
 
 
 def list_startup_logs() -> dict[int, Path]:
-    """Return the logs of the commands that have no run folder yet by process ID, and remove those of killed ones."""
+    """Map process IDs to the logs of commands that have no run folder yet. Delete the logs of dead processes."""
     logs = {}
     for path in cache_folder("runs").glob("*.log"):
         with contextlib.suppress(OSError, ValueError):

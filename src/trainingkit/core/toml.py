@@ -104,7 +104,7 @@ def extend(
 def find_origin(
     table: Mapping[str, Any], path: Path, section: str, key: str, *, named: Mapping[str, Path]
 ) -> Path | None:
-    """Return the file that sets `section.key` for a table that `extend` has accepted, or None if none does."""
+    """Follow the `extends` chain from `table`, and return the first file that sets `section.key`, or None."""
     while not (isinstance(values := table.get(section), Mapping) and key in values):
         if table.get("extends") is None:
             return None

@@ -108,7 +108,7 @@ def as_messages(value: Any) -> list[Any] | None:
 
 
 def row_layout(values: dict[str, Any], known: Sequence[ChatFormat], *, is_message: bool = False) -> ChatFormat | None:
-    """Return a row's layout, or None if it is not a chat. `is_message` tells that its file has one message per row."""
+    """Return a row's chat format, or None if it is not a chat. Set `is_message` if each row is a single message."""
     filled = {name: value for name, value in values.items() if value is not None}
     layout = chats.detect_format(filled) or next((each for each in known if values.keys() >= set(each.body)), None)
     if layout is None and role_of(values) and (is_message or replies_key(values)):
@@ -186,7 +186,7 @@ class ChatRowConverter:
             notes += _blank_part_notes(values, layout)
         marks = {key: each for key, each in rest.items() if key.strip().lower() in _CHECKED_NAMES}
         marks = {k: v for k, v in marks.items() if k.lower() not in conversations.MEDIA_COLUMNS or not is_prose(v)}
-        unused = [(path, each) for path, each in unused if not self._is_printed(path.removeprefix(prefix))]
+        unused = [(path, each) for path, each in unused if not self._template_reads(path.removeprefix(prefix))]
         unused += [(key, each) for key, each in rest.items() if not _is_copy(key, each, branches[0])]
         options = {"tools": convert_tools(tools), "chat_template_kwargs": variables}
         return ConvertedRow(branches, options, marks, fields.unused_fields(unused, used), notes)
@@ -203,8 +203,8 @@ class ChatRowConverter:
             messages[0] = messages[0] | {"content": f"{own}\n\n{text}"}
         return True
 
-    def _is_printed(self, key: str) -> bool:
-        """Return whether the template reads a key of a message that has no meaning of its own here."""
+    def _template_reads(self, key: str) -> bool:
+        """Return whether the chat template reads the message field `key`, other than a content or reasoning field."""
         if key not in self.template or key in (*CONTENT_KEYS, *conversations.REASONING_KEYS):
             return False
         return bool(re.search(rf"""\b(m|msg|message|turn)(\.|\[["']|\.get\(["']){re.escape(key)}\b""", self.template))
@@ -230,7 +230,7 @@ class ChatRowConverter:
 
 
 def _read_turns(row: Row, layout: ChatFormat, history: Any, rest: dict[str, Any]) -> list[Any]:
-    """Return a row's messages as they were written. Cells that turn out not to be used are added to `rest`."""
+    """Return a row's raw messages, and add any unused prompt cells to `rest`."""
     cells = {column: row.values.get(column) for column in layout.body}
     first, last = layout.body[0], layout.body[-1]
     if first == last:
@@ -248,7 +248,7 @@ def _read_turns(row: Row, layout: ChatFormat, history: Any, rest: dict[str, Any]
 
 
 def _pair_cell(column: str, value: Any) -> Any:
-    """Return a prompt or an answer as text or messages, or tell how to select text from any other list or object."""
+    """Return a prompt or answer cell as text or messages. Raise RowError with advice for other nested values."""
     if not isinstance(value, dict | list) or conversations.as_turns(value) or conversations.has_parts(value):
         return value
     if not value or (isinstance(value, list) and len(value) == 1 and not isinstance(value[0], dict | list)):
@@ -288,7 +288,7 @@ def _system_text(value: Any, column: str, unused: Unused) -> str:
 
 
 def _blank_part_notes(values: Mapping[str, Any], layout: ChatFormat) -> list[str]:
-    """Warn of a blank question in a prompt that other columns fill. In Alpaca rows, `input` may be the question."""
+    """Return a warning for each blank question column of a nonempty prompt, unless Alpaca's `input` is filled."""
     paths = [path for column in layout.body[:-1] for path in fields.format_paths(column) or [column]]
     filled = [path for path in paths if not is_blank(fields.lookup(values, path))]
     if not filled or "input" in filled:
@@ -298,7 +298,7 @@ def _blank_part_notes(values: Mapping[str, Any], layout: ChatFormat) -> list[str
 
 
 def _is_copy(column: str, value: Any, messages: list[Any]) -> bool:
-    """Return whether a cell repeats the chat or one of its first messages, as `prompt` or a rendered `text` may."""
+    """Return whether a cell duplicates the chat or one of its first messages, as a `prompt` column often does."""
     if not isinstance(value, str):
         return value == messages
     texts = [each["content"] for each in messages[:4] if isinstance(each, dict) and type(each.get("content")) is str]

@@ -155,7 +155,7 @@ def check_selector(selector: str, rows: Iterable[Row], setting: str) -> None:
 
 
 def unused_fields(values: Iterable[tuple[str, Any]], used: Collection[str] = ()) -> dict[str, str]:
-    """Return the start of the longest value at each path that is not blank and not in `used`.
+    """Map each non-blank field path that is not in `used` to an excerpt of its longest value.
 
     Args:
         values: Pairs of a path and a value, which may be nested.
@@ -182,7 +182,7 @@ def unused_fields(values: Iterable[tuple[str, Any]], used: Collection[str] = ())
 
 @dataclass
 class FieldStats:
-    """What an unused field holds, as far as is needed to tell content from identifiers and categories.
+    """Statistics of an unused field's values, which distinguish real content from identifiers and categories.
 
     Args:
         first: The location of the first row that has the field.
@@ -214,7 +214,7 @@ class FieldStats:
                 self.checksums.append(zlib.crc32(text.encode(errors="replace")))
 
     def merged(self, other: FieldStats) -> FieldStats:
-        """Return the statistics over the rows of both."""
+        """Return the combined statistics of `self` and `other`."""
         largest = {key: max(getattr(self, key), getattr(other, key)) for key in ("numbers", "words", "sentences")}
         return replace(self, rows=self.rows + other.rows, checksums=self.checksums + other.checksums, **largest)
 
@@ -267,7 +267,7 @@ class UnusedFieldReport:
 
 
 def may_be_questions(rows: Sequence[Row], column: str) -> bool:
-    """Return whether a column of running text looks like one half of a table of questions and answers."""
+    """Return whether a text column appears to hold the questions of a question-and-answer table."""
     asked = sum(str(row.values.get(column)).rstrip().endswith(("?", "\uff1f", "=")) for row in rows)
     is_pair = column.lower() not in TEXT_NAMES and all(len(row.values) == 2 for row in rows)
     return 2 * asked > len(rows) or is_pair or name_kind(column) == "question"
@@ -291,7 +291,7 @@ def setting_advice(purpose: str, **settings: str) -> str:
 
 
 def pair_advice(prompts: Sequence[str], answer: str, path: str) -> str:
-    """Tell how to use a field beside the columns of a prompt and an answer."""
+    """Suggest settings that use the field `path` as reasoning, as the answer or as part of the prompt."""
     prompt = join_selectors(*prompts) if len(prompts) > 1 else prompts[0]
     if name_kind(path) == "reasoning":
         target = f"<think>{{{path}}}</think>{join_selectors(answer)}"

@@ -108,7 +108,7 @@ def _ids(message: dict[str, Any]) -> dict[str, str]:
 
 
 def _find_parents(messages: Iterable[dict[str, Any]]) -> list[int | None]:
-    """Return the index of each message's parent. The id is in the column that most parents refer to."""
+    """Return the index of each message's parent, using the id column that matches the most parent ids."""
     parents: list[str] = []
     columns: dict[str, dict[str, int]] = {}
     for index, message in enumerate(messages):
@@ -121,7 +121,7 @@ def _find_parents(messages: Iterable[dict[str, Any]]) -> list[int | None]:
 
 
 def _chat_of_each_row(head: Sequence[Row], rows: Iterable[Row]) -> list[Hashable] | None:
-    """Return a key per row that is equal within a chat, or None if nothing in the rows tells the chats apart."""
+    """Return a key for each row that identifies its chat, or None if the rows cannot be grouped into chats."""
     key, first = find_key(head[0].values, _CHAT_KEYS), head[0].values
     if key is None and any(find_key(row.values, _PARENT_KEYS) for row in head):
         roots = [n if each is None else each for n, each in enumerate(_find_parents(row.values for row in rows))]

@@ -36,7 +36,7 @@ def _walk(root: Any, names: tuple[str, ...]) -> Iterator[Any]:
 
 
 def count_batches(loader: Any) -> int:
-    """Return the length of a loader, or 0 if it has none. A stream's length may not be that of this rank's part."""
+    """Return `len(loader)`, or 0 if it has no length or reads an `IterableDataset`, whose length is unreliable."""
     with contextlib.suppress(TypeError, NotImplementedError):
         return 0 if isinstance(getattr(loader, "dataset", loader), IterableDataset) else len(loader)
     return 0
@@ -79,7 +79,7 @@ class EpochSetter:
 
 @contextlib.contextmanager
 def without_padding(loader: Iterable[Any]) -> Generator[Iterable[Any]]:
-    """Yield the loader without the repeated samples by which a sampler gives all ranks the same number.
+    """Yield the loader without the duplicate samples that its sampler adds to give all ranks equal counts.
 
     This covers `DistributedSampler`, also inside batch samplers, and the `even_batches` of Accelerate.
     """
@@ -104,7 +104,7 @@ def _pads_at_the_end(sampler: Any) -> bool:
 
 
 def _find_padding(sampler: Any) -> Counter[int]:
-    """Return the indices that this rank gets only to fill up its share."""
+    """Return the duplicate indices with which a distributed sampler pads this rank's samples."""
     own = len(range(sampler.rank, len(sampler.dataset), sampler.num_replicas))
     return Counter(int(index) for index in list(sampler)[own:] if isinstance(index, Integral))
 

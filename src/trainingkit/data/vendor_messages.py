@@ -33,7 +33,7 @@ _JSON_TYPES |= {"dict": "object"} | {name: name for name in (*_JSON_TYPES.values
 
 
 def find_key(values: Mapping[str, Any], names: Sequence[str]) -> str | None:
-    """Return the key for the first of `names` in any spelling, preferring one whose value is not blank."""
+    """Return the key whose snake_case form is in `names`, preferring non-blank values and then earlier names."""
     keys = [key for key in values if snake_case(str(key)) in names]
     return min(keys, key=lambda key: (is_blank(values[key]), names.index(snake_case(key))), default=None)
 

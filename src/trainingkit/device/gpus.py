@@ -148,7 +148,7 @@ def reserved_bytes(device: torch.device) -> int:
 
 
 def unreserved_bytes(device: torch.device) -> int:
-    """Return the bytes that no process has reserved, as far as `cap_allocator` lets this one have them."""
+    """Return the GPU's free bytes, limited to what this process may still reserve under `cap_allocator`."""
     if not is_gpu(device):
         return 0
     free, cap = torch.cuda.mem_get_info(device)[0], _CAPS.get(_index(device)) if _CAPS else None

@@ -77,20 +77,20 @@ class Compress(Callback):
             load_rank_files(self.sync, _rank_folder(Path(path).resolve()), step=trainer.global_step)
 
     def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
-        """Merge the latest steps, so that all ranks validate the same model."""
+        """Synchronize any pending updates, so that all ranks validate the same model."""
         self._settle()
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        """Merge the latest steps."""
+        """Synchronize any pending updates, so that all ranks have the same weights."""
         self._settle()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        """Merge the latest steps."""
+        """Synchronize any pending updates, so that all ranks end with the same weights."""
         self._settle()
         self._is_training = False
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        """Stop merging, because other ranks may have failed."""
+        """Disable further synchronization by this callback, because other ranks may have failed."""
         self._is_training = False
 
     def _settle(self) -> None:

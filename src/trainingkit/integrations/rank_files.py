@@ -67,7 +67,7 @@ def save_rank_file(sync: Sync, folder: Path, *, step: int | None = None, extra: 
 
 
 def load_rank_files(sync: Sync, folder: Path, *, step: int | None = None) -> Any:
-    """Load the best state that all ranks can read, and warn unless it is their own. All ranks must call this.
+    """Restore the synchronizer's state from `folder`, and warn if that is not exact. All ranks must call this.
 
     Returns:
         The `extra` state if this rank loaded its own file, otherwise None.

@@ -68,12 +68,12 @@ class Compress(TrainerCallback):
                 group["lr"] = rate
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Merge the latest steps if the Trainer is about to save or evaluate the model."""
+        """Synchronize any pending updates if the Trainer is about to save or evaluate the model."""
         if control.should_save or control.should_evaluate:
             self.sync.settle()
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Merge the latest steps. The Trainer also calls this when it stops in the middle of an epoch."""
+        """Synchronize any pending updates. The Trainer also calls this when it stops in the middle of an epoch."""
         self.sync.settle()
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -44,7 +44,7 @@ _ADDED_TOKEN_FLAGS = ("single_word", "lstrip", "rstrip", "normalized", "special"
 
 @dataclass(frozen=True)
 class Prompting:
-    """How a model was prompted in training, beyond what its chat template says. An export keeps it in `CHAT_CONFIG`.
+    """The prompt settings from training that are not in the chat template. An export saves them in `CHAT_CONFIG`.
 
     Attributes:
         system, tools: The system prompt and the tool definitions that all training rows had.
@@ -197,7 +197,7 @@ def _class_name(model: Any, config: Any) -> str:
 
 
 def add_version_4_keys(path: Path) -> None:
-    """Repeat the rotary settings and the dtype of a config.json from transformers 5 under the keys of version 4."""
+    """Add the RoPE and dtype keys that transformers 4 expects to a config.json written by transformers 5."""
     values = read_json(path)
     rope = dict(values.get("rope_parameters") or {})
     if "rope_theta" in rope:

@@ -204,7 +204,7 @@ def _mlp_forward(
 
 
 def _mergeable_operands(module: nn.Module, names: Sequence[str]) -> list[Operands] | None:
-    """Return the operands of the named layers if all are frozen and one has an adapter, which saves their input."""
+    """Return the named layers' operands if they can be fused: all must be frozen, and at least one must use LoRA."""
     merged = []
     for layer in map(child_table(module).get, names):
         operands = operands_of(layer, VERSION) if layer is not None and can_bypass(layer) else None
@@ -256,7 +256,7 @@ def _always_projects_input(attention: nn.Module) -> bool:
 
 
 def _projections_forward(attention: nn.Module, _compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    """Run attention with its projections shadowed, for this call only, by their outputs."""
+    """Compute the query, key and value projections in one fused call, then run attention with those outputs."""
     x: Any = args[0] if args else kwargs.get("hidden_states")
     merged = _mergeable_operands(attention, ATTENTION_INPUTS) if is_plain(x) else None
     if merged is None:
@@ -274,7 +274,7 @@ def _projections_forward(attention: nn.Module, _compiled: bool, forward: Forward
 
 
 class _Precomputed:
-    """Stands in for a layer whose output for the input `x` is known. It hands that output over once."""
+    """Replaces a layer, and returns a precomputed output on the first call with `x`. Other calls run the layer."""
 
     def __init__(self, layer: Any, x: Tensor, output: Tensor) -> None:
         self._layer, self._x, self._unused = layer, x, [output]

@@ -38,7 +38,7 @@ SLOW_TRANSPOSE_DEVICES = ("cpu",)
 
 
 class LayerOptions(NamedTuple):
-    """What a layer needs besides its tensors.
+    """The non-tensor settings of one layer in `fused_linear`.
 
     Args:
         matmul: Multiplies by the weight, if that is quantized.
@@ -72,7 +72,7 @@ def fused_linear(
 
 
 def operands_of(layer: Any, version: int) -> Operands | None:
-    """Return the weights of a linear or LoRA layer, or None if the fused form does not cover its current forward.
+    """Return the weights of a linear or LoRA layer, or None if `fused_linear` does not support the layer as it is.
 
     Args:
         version: The value of `run.fused_version`. Version 1 covers neither dropout nor 4-bit weights.
@@ -178,7 +178,7 @@ def _observer(module: nn.Module) -> Observer | None:
 
 
 class _FusedLinear(torch.autograd.Function):
-    """Implements `fused_linear`. Its last arguments are the weights of all layers, then their biases, As and Bs."""
+    """Implements `fused_linear`. `tensors` holds all weights, then all biases, LoRA A and LoRA B matrices."""
 
     @staticmethod
     def forward(ctx: Any, settings: Any, x: Tensor, up: Tensor | None, *tensors: Any) -> tuple[Tensor, ...]:
@@ -250,7 +250,7 @@ class _FusedLinear(torch.autograd.Function):
 
 
 def _adapter_groups(options: Sequence[LayerOptions], a: Sequence[Tensor | None]) -> list[range]:
-    """Return the ranges of layers whose As are stacked into one matrix. With dropout, each has its own input."""
+    """Return the index ranges of layers whose LoRA A matrices can be stacked. Dropout prevents stacking."""
     alone = [range(index, index + 1) for index, each in enumerate(a) if each is not None]
     if len(alone) < max(2, len(a)):
         return alone
@@ -278,7 +278,7 @@ def _input_gradient(gradients: Sequence[Tensor], weights: Sequence[Tensor], opti
 
 
 def _b_backward(gradient: Tensor, low_rank: Tensor, b: Tensor, options: LayerOptions) -> tuple[Tensor, Tensor]:
-    """Return the gradient of `low_rank`, which includes dropout's factor, and that of B."""
+    """Backpropagate through LoRA's B matrix. Return the gradients of `low_rank` (with dropout's scale) and of B."""
     if observe := options.observers[2]:
         observe(low_rank, b, gradient)
     b, scale = _cast(b, gradient.dtype), options.scale

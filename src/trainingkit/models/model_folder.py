@@ -34,7 +34,7 @@ def model_files(path: Path, revision: str | None, files: tuple[str, ...]) -> Pat
 
 
 def download_absent_shards(path: Path, folder: Path) -> None:
-    """Complete a partly cached Hub model, such as that of a pipeline stage's host, and report each file."""
+    """Download the missing weight shards of a partly cached Hub model, and print the progress."""
     files = hub.absent_shards(path, folder)
     for index, file in enumerate(files):
         left = format_bytes(sum(each.size for each in files[index:]))

@@ -25,7 +25,7 @@ _aten: Any = torch.ops.aten
 
 @contextlib.contextmanager
 def stand_in_weights(model: nn.Module, *, dense: bool = False) -> Iterator[None]:
-    """Replace the model's deferred parameters with stand-ins inside the context. Tied weights stay tied.
+    """Temporarily replace deferred parameters with random placeholders. Tied weights stay tied.
 
     Args:
         dense: Use plain random tensors. Those of equal shape share memory, so all blocks take as much as one.

@@ -89,7 +89,7 @@ class ModelSection(Section):
         """Download any weights that are not cached. Launchers call this so that the progress bar is visible."""
 
     def download_common(self) -> None:
-        """Download the weights that every pipeline stage needs, wherever the model is cut."""
+        """Download the weights that every pipeline stage needs, regardless of how the model is partitioned."""
         self.download()
 
 

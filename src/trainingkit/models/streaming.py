@@ -87,7 +87,7 @@ def load_within(
 
 
 def weight_stream(model: nn.Module) -> WeightStream | None:
-    """Return the stream of a model or of its wrapper, or None if no weight can be streamed. It may be idle."""
+    """Return the `WeightStream` of a possibly wrapped model, even if idle, or None if no weight can be streamed."""
     return next((vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)), None)
 
 
@@ -104,7 +104,7 @@ def retry_with_streaming(model: nn.Module, function: Callable[[], T]) -> T:
 
 
 class WeightCache:
-    """Holds what is derived from an offloaded weight, until that weight is overwritten or streamed."""
+    """Caches values computed from an offloaded weight, until that weight is overwritten or streamed."""
 
     def __init__(self) -> None:
         self._entries: dict[Hashable, Any] = {}
@@ -162,7 +162,7 @@ class _Unit:
 
     @property
     def resident_bytes(self) -> int:
-        """The device memory that the unit takes unless it is streamed. In flight, it takes `nbytes`."""
+        """The unit's device memory when it is not streamed. A streamed unit takes `nbytes` while it is loaded."""
         return sum(weight.nbytes for weight in self.weights)
 
 
@@ -231,14 +231,14 @@ class WeightStream:
 
     @property
     def working_bytes(self) -> int:
-        """The most device memory that the units in flight take."""
+        """The peak device memory of the streamed weights that are loaded at the same time."""
         streamed = [unit for unit in self._units if unit.is_streamed]
         blocks = sorted(unit.nbytes for unit in streamed if unit.block is not None)
         return max([sum(blocks[-2:]) if self._prefetches else 0, *(unit.nbytes for unit in streamed)])
 
     @property
     def loaded_bytes(self) -> int:
-        """The part of `working_bytes` that is on the device now. The last units of a pass stay for the next one."""
+        """The bytes of streamed weights that are on the device now, including those left from the last pass."""
         return sum(unit.nbytes for unit in self._transfers)
 
     @property
@@ -249,11 +249,11 @@ class WeightStream:
 
     @property
     def cached_bytes(self) -> int:
-        """The device memory that stands in for offloaded weights now."""
+        """The device memory that is currently reserved for the caches of offloaded weights."""
         return sum(each.nbytes for unit in self._units if not unit.is_streamed for each in unit.weights if each.cache)
 
     def cache_sizes(self) -> dict[Tensor, int]:
-        """Return the device memory of each offloaded parameter, as long as it is not streamed."""
+        """Return the device bytes reserved for each offloaded parameter's cache while it is not streamed."""
         return {tensor: weight.nbytes for tensor, weight in self._weights.items() if weight.cache}
 
     def cache_of(self, parameter: Any) -> WeightCache | None:

@@ -73,7 +73,7 @@ def rows_to_train(model: Any) -> dict[str, list[int]]:
 
 
 def record_token_rows(model: nn.Module, *, trained: set[int], frozen: set[int]) -> None:
-    """Record for `describe_token_rows` which rows LoRA trains, and which it should train but may not."""
+    """Record for `describe_token_rows` the token rows that LoRA trains, and those that need training but are frozen."""
     setattr(model, _OUTCOME, (sorted(trained), sorted(frozen)))
 
 
@@ -94,7 +94,7 @@ def describe_token_rows(model: nn.Module, tokenizer: Any) -> list[str]:
 
 
 def _untrained(weight: Tensor, candidates: set[int]) -> set[int]:
-    """Return the candidates whose rows nearly equal another row. Only this matrix is read, and converted in chunks."""
+    """Return the candidate tokens whose rows in `weight` look untrained, because they nearly equal another row."""
     tokens = torch.tensor(sorted(token for token in candidates if token < len(weight)), dtype=torch.int64)
     if not len(tokens):
         return set()

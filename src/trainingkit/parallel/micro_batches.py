@@ -36,7 +36,7 @@ Batch = Mapping[str, Any]
 
 @dataclass(frozen=True)
 class MicroBatches:
-    """The micro-batches of one run of a schedule.
+    """The micro-batches for one call of a pipeline schedule.
 
     Args:
         parts: The micro-batches. Those after the first `real` only fill the schedule, and have no weight.
@@ -120,7 +120,7 @@ def micro_batch_count(tokens: float, samples: int, ranks: int, fewest: int) -> i
 
 
 def pack_rows(lengths: np.ndarray, count: int) -> list[list[int]]:
-    """Assign the indices of samples to at least `count` rows, of which the first and the last are the shortest."""
+    """Pack sample indices into at least `count` rows, with the shortest rows first and last."""
     order, limit = np.argsort(-lengths, kind="stable").tolist(), max(MAX_ROW_TOKENS, lengths.max())
     count = max(count, math.ceil(lengths.sum() / limit))
     ends = [order.pop(), order.pop()] if count > 2 else []

@@ -176,7 +176,7 @@ def check_cuts(
     sample: Mapping[str, Any],
     loss: Callable[[Any], torch.Tensor],
 ) -> bool:
-    """Check that stages can begin at the blocks `starts`, and return whether the model has side paths without effect.
+    """Check that pipeline stages can begin at the blocks `starts`, and return the result of `check_side_paths`.
 
     This reads no deferred weights and needs no other rank.
 
@@ -191,12 +191,12 @@ def check_cuts(
 
 
 def _without_router_loss(model: nn.Module, outline: ModelOutline, sample: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Turn the load-balancing loss off. It is no side path, because stages pass their router logits on."""
+    """Disable the MoE router loss. Stages forward their router logits, so it must not count as a side path."""
     return {**sample, "output_router_logits": False} if has_router_loss(model, outline) else sample
 
 
 def _excerpt(sample: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the `CHECK_TOKENS` tokens up to the last label, if all of the sample's tensors have a value per token."""
+    """Crop a sample to `CHECK_TOKENS` tokens that include its last label, if all its tensors are per-token."""
     shapes = {getattr(each, "shape", None) for each in sample.values()}
     if len(shapes) > 1 or not {"input_ids", "labels"} <= sample.keys():
         return sample

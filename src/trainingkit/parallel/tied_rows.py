@@ -40,7 +40,7 @@ def can_lend_rows(model: Any, outline: ModelOutline) -> bool:
 
 
 class TiedRows:
-    """One end of the exchange of rows between a pipeline's first and last rank.
+    """Exchanges rows of a tied embedding, and their gradients, between a pipeline's first and last rank.
 
     Args:
         model: The model of the first or the last stage. The first loses its embedding's parameter.
@@ -59,9 +59,9 @@ class TiedRows:
         """On the first stage: the borrowed rows, each token's position among them, and that of the padding token."""
         if not self._is_owner:
             del self._layer.weight
-            self._hide_rows()
-            self._layer.register_forward_pre_hook(self._show_rows)
-            self._layer.register_forward_hook(self._hide_rows, always_call=True)
+            self._restore_meta_weight()
+            self._layer.register_forward_pre_hook(self._use_borrowed_rows)
+            self._layer.register_forward_hook(self._restore_meta_weight, always_call=True)
 
     @contextlib.contextmanager
     def exchange(self, input_ids: Tensor, count: Callable[[int], None]) -> Iterator[None]:
@@ -101,8 +101,8 @@ class TiedRows:
             gradient = message.zero_() if rows.grad is None else message.copy_(rows.grad)
             dist.send(gradient, group_dst=self._peer, group=self._group)
 
-    def _show_rows(self, layer: Any, args: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """Make the layer's own `forward`, which may scale its output, look up the borrowed rows."""
+    def _use_borrowed_rows(self, layer: Any, args: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        """Point the embedding at the rows received from the last stage, and remap the token ids to index them."""
         ids = args[0]
         if self._table is None:  # Tuning and kernel checks run the stage alone, and need only plausible values.
             rows = torch.arange(_PROBE_ROWS * self._meta.shape[1], device=ids.device).sin().view(_PROBE_ROWS, -1)
@@ -113,5 +113,5 @@ class TiedRows:
         layer.weight = rows.to(self._meta.dtype) if torch.is_autocast_enabled(ids.device.type) else rows
         return ids, *args[1:]
 
-    def _hide_rows(self, *_call: Any) -> None:
+    def _restore_meta_weight(self, *_call: Any) -> None:
         self._layer.weight, self._layer.padding_idx = self._meta, self._padding

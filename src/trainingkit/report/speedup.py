@@ -28,7 +28,7 @@ class Speedup:
 
 
 def estimate_speedup(run: RunData) -> Speedup | None:
-    """Scale each host's measured forward and backward time to the tokens of all hosts, and add its update time.
+    """Estimate the run's speedup over its fastest host alone, from each host's measured compute and update times.
 
     The result is None for one host, and for model parallelism, whose compute time includes communication.
     """

@@ -242,7 +242,7 @@ def locate_answer(template: ChatTemplate, chat: Conversation, index: int) -> Ans
 
 
 def _continue_prompt(template: ChatTemplate, chat: Conversation, index: int) -> tuple[str, str, bool]:
-    """Return an answer's prompt, the rendered answer, and whether the prompt's ending precedes it when rendered."""
+    """Return the prompt, the rendered answer, and whether the rendered chat keeps the generation prompt intact."""
     context, message = chat.messages[:index], chat.messages[index]
     prompt = template.render(chat, context, prompt=True)
     whole = template.render(chat, [*context, message])

@@ -226,7 +226,7 @@ class ChatTemplate:
         return match.end() if match else 0
 
     def end_earlier_answers(self, text: str) -> str:
-        """Insert the stop token into a rendered chat wherever a question follows an answer that lacks it."""
+        """Add any missing stop token to each answer that is followed by another question in a rendered chat."""
         opening, start = self._closing.removeprefix(self._stop), self.answer_start(text)
         if not start or opening == self._closing or not opening.strip():
             return text

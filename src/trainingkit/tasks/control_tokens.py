@@ -47,7 +47,7 @@ _TEMPLATE_TOKEN = r"<\|\w{1,40}\|>|<(?:start|end)_of_turn>|</s>"
 
 
 def describe_control_tokens(data: TaskInput, corpus: Corpus) -> Corpus:
-    """Record in a causal language model's corpus which control tokens it uses, and whether it holds chats."""
+    """Return the corpus with metadata on the control tokens that it uses, and on whether it holds chats."""
     model, tokenizer = data.model, data.model.tokenizer
     if not corpus.info.is_chat:
         corpus = _recognize_chats(data, corpus)
@@ -87,7 +87,7 @@ def matching_template(tokenizer: Any, texts: Sequence[str]) -> ChatTemplate | No
 
 
 def adopt_text_template(data: TaskInput, texts: Sequence[str], *, add_tokens: bool) -> str | None:
-    """Give the tokenizer the template of `texts`, if they are chats in a common format other than its own.
+    """Replace the tokenizer's chat template if `texts` are chats that were rendered in another common format.
 
     Args:
         add_tokens: Whether to make single tokens of the format's tags. Token ids that exist already cannot use them.
@@ -112,7 +112,7 @@ def adopt_text_template(data: TaskInput, texts: Sequence[str], *, add_tokens: bo
 
 
 def _infer_template(model: Pretrained, chats: list[str], user: str, assistant: str, *, add_tokens: bool) -> str:
-    """Write a Jinja template from the text that most chats have around their first question and answer."""
+    """Infer a Jinja chat template from the most common delimiters around the chats' first question and answer."""
     eos, bos = model.tokenizer.eos_token, model.tokenizer.bos_token or ""
     closing = re.compile(rf"\s*(?:(?:{_TEMPLATE_TOKEN}|<end>|<s>|{re.escape(eos)})\s*)*\Z")
 

@@ -230,7 +230,7 @@ class PaddedSource:
 
     @property
     def sample_size(self) -> object:
-        """The source's method of this name, or None."""
+        """The wrapped source's `sample_size` method, or None if it has none."""
         return getattr(self.source, "sample_size", None)
 
 

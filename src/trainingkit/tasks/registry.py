@@ -85,7 +85,7 @@ class TaskInput:
         return self.settings.preparation == CURRENT_PREPARATION
 
     def as_current(self) -> TaskInput:
-        """Return a copy of this input that prepares rows as a new run does, with a column for each format string."""
+        """Return a copy that uses the current preprocessing version, and adds a column for each selector."""
         settings = self.settings.model_copy(update={"preparation": CURRENT_PREPARATION})
         select = partial(with_selected, list(self.selectors.values()))
         return replace(self, settings=settings, files=replace(self.files, select=select))

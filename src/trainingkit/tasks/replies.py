@@ -89,14 +89,14 @@ class ReplyParser:
                 return Reply("", reasoning)
             text = self._without_opening(text)
             text = text.partition(call_starts[0])[0] if call_starts else text
-            return Reply(_withhold(text, [self._closing, *call_starts]), reasoning)
+            return Reply(_strip_partial_marker(text, [self._closing, *call_starts]), reasoning)
         text, calls = self._split_calls(text)
         if calls:
             text = text.removeprefix(self._around_remark[0]).removesuffix(self._around_remark[1])
         return Reply(text.removesuffix(self._closing), reasoning, calls)
 
     def history_message(self, reply: Reply, text: str) -> Message:
-        """Return the message with which the template prints a reply as in training. `text` is the unparsed reply."""
+        """Convert a reply to a chat history message that renders as in training. `text` is the unparsed reply."""
         if self._has_reasoning_syntax or not reply.reasoning or self._think_end not in text:
             return reply.message()
         rest = text.partition(self._think_end)[2].lstrip()
@@ -110,7 +110,7 @@ class ReplyParser:
             return "", text
         reasoning, closed, rest = stripped.removeprefix(self._think_start).partition(self._think_end)
         if partial and not closed:
-            reasoning = _withhold(reasoning, [self._think_end])
+            reasoning = _strip_partial_marker(reasoning, [self._think_end])
         return reasoning.strip(), rest.lstrip()
 
     def _split_calls(self, text: str) -> tuple[str, list[dict[str, Any]]]:
@@ -199,11 +199,11 @@ def _between(text: str, left: str, right: str) -> str:
 
 
 def _pattern(text: str) -> str:
-    """Return a regular expression for a probe's text, in which function names, call ids and numbers may differ."""
+    """Return a regular expression that matches `text` with any function names, call ids and numbers."""
     return _NAME.join(map(re.escape, re.split(rf"{_FIRST}|\bc?\d+\b", text)))
 
 
-def _withhold(text: str, markers: Iterable[str]) -> str:
-    """Remove the longest suffix of `text` with which a marker starts, and any whitespace before it."""
+def _strip_partial_marker(text: str, markers: Iterable[str]) -> str:
+    """Strip a complete or partial marker from the end of `text`, along with the whitespace before it."""
     sizes = (size for marker in markers for size in range(len(marker) + 1) if text.endswith(marker[:size]))
     return text[: len(text) - max(sizes, default=0)].rstrip()

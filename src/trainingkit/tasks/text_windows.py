@@ -114,7 +114,7 @@ def _encode_column(data: TaskInput, outdated: bool) -> tuple[encoding.EncodedSpl
 def encode_text_column(
     data: TaskInput, encode: encoding.Encode, columns: Sequence[str], *key: Any
 ) -> encoding.EncodedSplits:
-    """Tokenize a column of running text, and report the other fields, which may hold answers to that text."""
+    """Tokenize a plain-text column, and warn of unused fields, such as a column of answers."""
     can_answer = data.model.family == "decoder"
     lacks_answers = can_answer and fields.may_be_questions(data.files.head, columns[0])
     switches = {} if data.settings.task == "auto" else {"task": "sft"}

@@ -72,7 +72,7 @@ class TraceRecorder(Callback):
 
 
 def _full_tensors(kit: RunContext, kind: Kind) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield unsharded CPU copies for the trainable parameters of this rank's pipeline stages."""
+    """Yield unsharded CPU copies of the trainable weights, or of their gradients, in this rank's pipeline stages."""
     for name, shard in cast(Kit, kit).local_model.named_parameters():
         tensor = shard if kind == "weights" else shard.grad
         if tensor is None or not shard.requires_grad:

@@ -20,7 +20,7 @@ class ComparableRecipe(Recipe):
     """A recipe whose model has no dropout."""
 
     def build_model(self, info: DataInfo, *, weights: bool = True, deferred: bool = False) -> nn.Module:
-        """Build the model and change it as the reference does."""
+        """Build the model with dropout disabled and fp32 weights, like the reference model."""
         model = super().build_model(info, weights=weights, deferred=deferred)
         make_comparable(model)
         return model

@@ -73,7 +73,7 @@ class LinkRuns(Section):
 
 @dataclass(frozen=True)
 class Measurements:
-    """The work that all runs share, the runs by link, and whether the benchmark was interrupted."""
+    """The workload's settings, the training runs by link, and whether the benchmark was interrupted."""
 
     work: dict[str, Any]
     links: dict[str, LinkRuns]
@@ -132,7 +132,7 @@ def _unpack(stored: Result) -> Cases:
 
 
 def train_in_turn(job: tuple[list[str], list[str], str], worker: Worker) -> dict[str, list[RunTimes]]:
-    """Train once with each codec of a plan, on one core. `job` holds the recipe's overrides, the plan and the link."""
+    """Train once per codec, pinned to one core. `job` is (recipe overrides, codecs in order, link)."""
     from trainingkit.trainer.trainer import Trainer
 
     overrides, plan, link = job

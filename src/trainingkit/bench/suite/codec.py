@@ -152,7 +152,7 @@ def _check_options(settings: CodecSettings) -> None:
 
 
 def time_steps(settings: CodecSettings, shapes: Sequence[tuple[int, int]], context: Context) -> StepTimings:
-    """Time the codec's share of a step on one thread. A rank's own messages stand in for those of the others."""
+    """Time a step's encoding and decoding on one thread, simulating peers with copies of this rank's messages."""
     specs = {name: parse(name, field="--codecs") for name in settings.codecs or [STEP_CODEC]}
     import torch
 
@@ -176,7 +176,7 @@ def time_steps(settings: CodecSettings, shapes: Sequence[tuple[int, int]], conte
 def _repeat_exchange(
     codec: Codec, shapes: Sequence[tuple[int, int]], ranks: int, noise: torch.Tensor
 ) -> Iterator[tuple[float, float]]:
-    """Run the exchange that training uses again and again, and yield the seconds before and in its last stage."""
+    """Repeat the gradient exchange forever, and yield the seconds of its sending stages and its receiving stage."""
     from trainingkit.advise.codec_time import Loopback
     from trainingkit.codec.low_rank import matrix_codec
     from trainingkit.exchange.parts import Layout, Part, Residuals, Values

@@ -55,7 +55,7 @@ class FinalLoss(Section):
 
 
 def measure(settings: RatesSettings, context: Context) -> list[dict[str, Any]]:
-    """Return a row for each corpus and size, with the final bits per byte at each multiple of the derived rates."""
+    """Train at multiples of the default learning rates. Return a row of final bits per byte per corpus and size."""
     from trainingkit.config.local_settings import as_overrides
     from trainingkit.config.recipe import load_recipe
     from trainingkit.data.sources.stdlib import write_stdlib_text
@@ -92,7 +92,7 @@ def _train(recipe: Recipe) -> FinalLoss:
 
 
 def summarize(settings: RatesSettings, rows: list[dict[str, Any]]) -> Result:
-    """Check that the derived rates end within 1% of the best multiple."""
+    """Check that the default learning rates give a final loss within 1% of that of the best rates tried."""
     checks = []
     for row in rows:
         gap = 100 * (row["x1"] / min(row[f"x{factor}"] for factor in FACTORS) - 1)

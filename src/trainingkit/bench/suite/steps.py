@@ -196,7 +196,7 @@ def _claim(worker: Worker, *unit: object) -> bool:
 def _run_unit(
     settings: StepsSettings, unit: tuple[str, str | int], store: MeasurementStore, report: Callable[..., None]
 ) -> Any:
-    """Return the search for a (task, optimizer), or the comparison for a (task, seed), which reuses both searches."""
+    """Tune the learning rate if `unit` is (task, optimizer), or compare the tuned optimizers if it is (task, seed)."""
     (train, steps), choice = _cached_trainer(settings, unit[0], store, report), unit[1]
     if isinstance(choice, str):
         return tune(train, choice, steps, settings.trials)
@@ -205,7 +205,7 @@ def _run_unit(
 
 
 def fill_cache(job: tuple[StepsSettings, list[tuple[str, str | int]]], worker: Worker) -> None:
-    """Carry out the searches or comparisons that no other worker has taken."""
+    """Run the learning-rate searches or optimizer comparisons that no other worker has claimed."""
     settings, units = job
     for unit in (unit for unit in units if _claim(worker, *unit)):
         _run_unit(settings, unit, MeasurementStore(), worker.files.report)

@@ -108,7 +108,7 @@ def measure(settings: TunnelSettings, context: Context) -> tuple[list[Comparison
                 comparisons.append(Comparison(hosts))
                 context.show(Status(f"{hosts} hosts", 0.0, text="starting"))
                 with _started_runs(settings, hosts) as runs:
-                    _take_turns(runs, comparisons[-1], settings.rounds, context)
+                    _time_routes_alternately(runs, comparisons[-1], settings.rounds, context)
     except Hang as error:
         raise ClusterError(
             "A run of the benchmark stopped making progress.",
@@ -140,7 +140,7 @@ def _started_runs(settings: TunnelSettings, hosts: int) -> Iterator[dict[str, La
         yield runs
 
 
-def _take_turns(runs: dict[str, LabRun], comparison: Comparison, rounds: int, context: Context) -> None:
+def _time_routes_alternately(runs: dict[str, LabRun], comparison: Comparison, rounds: int, context: Context) -> None:
     steps = max(2, 6 // comparison.hosts)
     for number in range(rounds):
         context.show(Status(f"{comparison.hosts} hosts", number / rounds, text=f"round {number + 1} of {rounds}"))
@@ -155,7 +155,7 @@ def _take_turns(runs: dict[str, LabRun], comparison: Comparison, rounds: int, co
 
 
 def _time_steps(run: LabRun, steps: int) -> float:
-    """Thaw a run, and return the mean time of `steps` steps after the one that was interrupted."""
+    """Unpause a run, and return its mean step time over `steps` steps, excluding the step that was paused."""
     host = run.names([0])
     first = len(run.history.steps(host))
     _signal_hosts(run, signal.SIGCONT)

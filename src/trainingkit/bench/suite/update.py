@@ -315,7 +315,7 @@ def _final_loss(folder: Path, states: str, seed: int) -> float:
 
 
 def _time_thread_counts(busy: int, budget_s: float, pace: ProgressEstimator) -> Turns:
-    """Time the steps of new runs on the CPU, so that each must notice the busy processes by itself."""
+    """Time the default and fixed thread counts while `busy` processes load the CPU. Each trial is a new run."""
     from trainingkit.bench.workers import run_records
     from trainingkit.core.records import StepRecord
     from trainingkit.trainer.trainer import Trainer

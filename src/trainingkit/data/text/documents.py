@@ -66,7 +66,7 @@ def split_documents(files: Sequence[DataFile], share: float) -> tuple[list[Span]
 
 
 def split_tail(files: Sequence[DataFile], share: float, reach: int = BLOCK_BYTES) -> tuple[list[Span], list[Span]]:
-    """Hold out the last `share` of the concatenated files, from a line or row that starts within `reach` bytes."""
+    """Hold out the last `share` of the text for validation, cutting at the next line or row within `reach` bytes."""
     border = total_bytes(files) - round(total_bytes(files) * share)
     train: list[Span] = []
     validation: list[Span] = []

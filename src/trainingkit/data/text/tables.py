@@ -198,7 +198,7 @@ def table_texts(
         raise NoTextColumn(
             f"{path.name} has no rows.", found=str(path), expected="at least one row", next_step="Export it again."
         )
-    read = _read_documents if preparation >= 3 else _read_stored_documents
+    read = _read_documents if preparation >= 3 else _read_legacy_documents
     used: dict[str, None] = {}
     source: str | ChatFormat = "text"
     for row, source, text in read(sample, column, column_field, summary.warnings.append):
@@ -226,7 +226,7 @@ def table_texts(
 def _read_documents(
     sample: list[Row], column: str | None, column_field: str, warn: Callable[[str], None]
 ) -> Iterator[tuple[Row, str | ChatFormat, Any]]:
-    """Yield each row of the sample's file with the source of its text and that text, and warn of unused fields."""
+    """Yield (row, text column or chat format, text) for the file that `sample` is from. Warn of unused fields."""
     path, names = sample[0].path, {name.strip().lower() for row in sample for name in row.values}
     selectors = [column] if column and column.strip().lower() not in names and re.search(r"[{.\[]", column) else []
     for selector in selectors:
@@ -274,10 +274,10 @@ def _read_documents(
         warn(warning)
 
 
-def _read_stored_documents(
+def _read_legacy_documents(
     sample: list[Row], column: str | None, column_field: str, warn: Callable[[str], None]
 ) -> Iterator[tuple[Row, str | ChatFormat, Any]]:
-    """Read rows as runs with `data.preparation` below 3 do. The text must not change."""
+    """Read rows in the legacy way (`data.preparation` < 3). Older runs need exactly this text to resume."""
     formats = (detect_format(row.values) for row in sample)
     chat = None if column is not None or _has_text_column(sample) else next(filter(None, formats), None)
     columns = chat.columns if chat else _document_columns(sample, column, column_field)
@@ -381,7 +381,7 @@ def _render_converted(convert: ChatRowConverter, notes: dict[str, None], row: Ro
 
 
 def _explain_failure(render: Callable[[Row], Any], row: Row, chat: ChatFormat, sample: Sequence[Row]) -> Any:
-    """Return `render(row)`, or raise a TableError about the row, or about the file if its first rows fail alike."""
+    """Return `render(row)`, or raise a TableError. It blames the file if all `sample` rows have the same error."""
     try:
         return render(row)
     except ValueError as error:

@@ -56,7 +56,7 @@ CHUNKS_PER_SAVE = 256
 
 @dataclass
 class TokenCounts:
-    """What has been tokenized of a split. `replaced` counts invalid UTF-8 bytes, and `unknown` unknown tokens."""
+    """A split's tokenization progress. `replaced` counts invalid UTF-8 bytes, and `unknown` counts unknown tokens."""
 
     chunks: int = 0
     text_bytes: int = 0
@@ -170,7 +170,7 @@ def _append_tokens(
 
 
 def _chunks(spans: Iterable[Span]) -> Iterator[list[tuple[Span, bool]]]:
-    """Cut large files at line starts and group small ones. The flag says whether a part is the end of its file."""
+    """Split the text at line starts into chunks of about `CHUNK_BYTES`, each a list of (span, is end of file)."""
     chunk, size = [], 0
     for span in spans:
         start = span.start

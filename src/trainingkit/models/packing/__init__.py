@@ -45,7 +45,7 @@ Context = Callable[[], contextlib.AbstractContextManager[Any]]
 
 @dataclass(frozen=True)
 class PackingResult:
-    """How a model computes its batches.
+    """The result of `remove_padding`: the packing mode that the model now uses.
 
     Attributes:
         reason: Why the samples are not packed into one row, if they are not and `sort_only` was not set.
@@ -151,7 +151,7 @@ def _in_stored_dtype(model: nn.Module, device: torch.device) -> contextlib.Abstr
 def _first_exact_form(
     model: Any, remover: PaddingRemover, trial: dict[str, Tensor], forms: list[Form]
 ) -> tuple[Form, str]:
-    """Return the first of `forms` whose results match the padded batch's, and why the previous one failed."""
+    """Return the first packing mode that reproduces the padded batch's results, and why the previous one failed."""
     try:
         expected = _loss_and_logits(model, trial)
     except Exception as error:  # Training reports the error, unless only the trial's samples cause it.

@@ -81,7 +81,7 @@ class PaddingRemover:
         )
 
     def set_form(self, form: Form) -> None:
-        """Select the form, and the attention implementation that it needs."""
+        """Switch to the packing mode `form`, and to the attention implementation that it needs."""
         self.form, self.computed_tokens = form, 0
         packs = form in (Form.SHARED, Form.PACKED)
         name = register_packed_attention(self._base_attention) if packs else self._base_attention
@@ -97,7 +97,7 @@ class PaddingRemover:
             hook.remove()
 
     def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, Layout]:
-        """Return the layout of the inputs under False, and that of a decoder's labels under True.
+        """Return the packed layouts as {False: inputs, True: decoder labels}. Only encoder-decoders have both.
 
         The result is empty if the batch is computed as it is.
         """

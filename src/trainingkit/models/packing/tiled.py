@@ -37,14 +37,14 @@ def find_tiled_attention(model: nn.Module) -> list[Fusion]:
 
 
 def with_tiles(attend: Forward, module: nn.Module) -> Forward:
-    """Return transformers' "sdpa" attention function `attend`, or its tiled form if the module has chosen that."""
+    """Return the tiled version of the SDPA function `attend` if tiling is enabled for `module`, or else `attend`."""
     wrapper = vars(module).get(_ATTRIBUTE)
     return attend if wrapper is None else partial(wrapper, attend)
 
 
 @dataclass(frozen=True)
 class _TiledFusion(Fusion):
-    """Attention modules. `wrapper` surrounds their attention function, and `width` is the size of a head."""
+    """Installs tiled attention. `wrapper` wraps each module's attention function, and `width` is the head size."""
 
     saves_memory: ClassVar = False
 

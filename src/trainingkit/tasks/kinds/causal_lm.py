@@ -68,7 +68,7 @@ def _first_texts(data: TaskInput) -> list[str]:
 
 
 def _find_template(data: TaskInput) -> tuple[ChatTemplate | None, list[str]]:
-    """Give the tokenizer the template that was applied to a text column. Return it, if there is one, and warnings."""
+    """Detect and install the chat template of preformatted text. Return (the template or None, warnings)."""
     named = data.settings.chat_template
     if (named or "").lower() == "none":
         return None, []

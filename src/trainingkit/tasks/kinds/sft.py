@@ -75,7 +75,7 @@ class SupervisedFineTuning(Task):
         corpus = task_corpus(data, splits, " and ".join(dict.fromkeys(each.name for each in formats)), columns)
         corpus = corpus.with_info(end_of_turn_id=tokenizer.convert_tokens_to_ids(end_of_turn))
         if data.is_current:
-            corpus = _keep_prompting(data, corpus, splits.train.cache.stats.prompting, own_template)
+            corpus = _keep_prompt_defaults(data, corpus, splits.train.cache.stats.prompting, own_template)
         corpus = corpus.with_warnings(
             *(f"The chat template ignores data.chat_template_kwargs.{name}." for name in unread)
         )
@@ -151,8 +151,8 @@ def _merge_branches(results: list[EncodedRow | DroppedRow], row: chat_rows.Conve
     return replace(merged, notes=tuple(dict.fromkeys(notes)), unused=row.unused)
 
 
-def _keep_prompting(data: TaskInput, corpus: Corpus, shared: dict[str, Any], own_template: Any) -> Corpus:
-    """Make what the prompts of all rows have in common the default for `chat` and the export."""
+def _keep_prompt_defaults(data: TaskInput, corpus: Corpus, shared: dict[str, Any], own_template: Any) -> Corpus:
+    """Keep the system prompt, tools and template variables that all rows share, as defaults for chat and export."""
     tokenizer, settings = data.model.tokenizer, data.settings
     corpus = corpus.with_info(is_chat=True, system_prompt=shared.get("system"), tools=tuple(shared.get("tools") or ()))
     if fields.format_paths(settings.text_column or ""):
@@ -205,7 +205,7 @@ def _encoder(data: TaskInput, layouts: list[chats.ChatFormat]) -> tuple[Encode, 
 
 
 def _optional_columns(data: TaskInput) -> list[str | None]:
-    """Return the columns that are read besides those of the layout, with None for each that is missing."""
+    """Return the names of optional chat columns, such as the system prompt and tools, with None for missing ones."""
     if not data.is_current:
         return list(map(data.files.find_column, ["tools"] if data.is_legacy else conversations.EXTRA_COLUMNS))
     system, *others = (find_key(dict.fromkeys(data.files.columns), names) for names in chat_rows.OPTIONAL_NAMES)

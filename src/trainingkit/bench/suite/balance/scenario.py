@@ -112,7 +112,7 @@ class BalanceSettings(Settings):
         return caps
 
     def trial_steps(self) -> dict[str, int]:
-        """Return the steps per trial of each selected contender, followed by its rival."""
+        """Return the steps per trial for each selected contender and for its variant without the slowest worker."""
         chosen = [name for name in CONTENDERS if name in self.contenders]
         return {each: TRIAL_STEPS[name] for name in chosen for each in (name, WITHOUT_SLOWEST.get(name, name))}
 

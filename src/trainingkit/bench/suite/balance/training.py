@@ -24,7 +24,7 @@ from trainingkit.trainer.trainer import Trainer
 
 
 class Trial(NamedTuple):
-    """One rank's timing of some steps: `time.perf_counter` values, all ranks' mean samples, and its own waiting."""
+    """One rank's timing of several steps: start and end times, the mean global batch size, and its stall time."""
 
     began_s: float
     ended_s: float
@@ -54,7 +54,7 @@ class BalancedTraining:
         return self.split()
 
     def split(self) -> list[float]:
-        """Return each rank's batch size, or under `batch.global` the mean samples that the deal aims to give it."""
+        """Return each rank's batch size. With `batch.global`, this is its ideal share of the global batch."""
         if isinstance(balance := self._loop.state.balance, Dealer):
             return ideal_shares(self._loader.global_batch, balance.speeds)
         return list(map(float, self._loader.counts))

@@ -66,7 +66,7 @@ def time_scenarios(settings: BalanceSettings, worker: Worker) -> list[Scenario]:
 
 
 def _use_own_cache(worker: Worker) -> None:
-    """Keep later runs from taking a CPU limit for a host's speed. Downloaded models stay where they are."""
+    """Use a private cache, so that later runs do not reuse throttled host speeds. The Hub cache is still shared."""
     os.environ.setdefault("HF_HOME", str(cache_folder("").parent / "huggingface"))
     os.environ["XDG_CACHE_HOME"] = str(worker.folder / "cache")
 
@@ -115,7 +115,7 @@ class _BalancedRank:
             return
         if self._with_first_split:
             self._worker.report(f"training another model at {scenario.name}", 0.0)
-            self._start_taught_runs(scenario, cap)
+            self._start_with_cached_speeds(scenario, cap)
         self._worker.report(f"each worker alone at {scenario.name}", 0.0)
         self._measure_alone(scenario, cap)
         self._worker.report(f"balancing at {scenario.name}", 0.0)
@@ -126,15 +126,15 @@ class _BalancedRank:
         self._run_rounds(scenario, self._trainings, steps, cap, end_s, max_rounds=self._settings.rounds)
 
     def _adapting_steps(self, contender: str, speeds: Sequence[float]) -> int:
-        """Return the untimed steps of a contender. On chats, its rival takes as many, so both get the same chats."""
+        """Return the number of untimed steps before timing. Contenders compared on chats take the same number."""
         if contender == EQUAL:
             return 1
         rivals_are_balanced = len(set(sorted(speeds)[1:])) == 1 and len(self.scenarios) == 1
         is_balanced = contender.partition(" ")[0] in self._taught if self._on_chats else contender not in CONTENDERS
         return WARM_UP_STEPS if rivals_are_balanced and is_balanced else ADAPTING_STEPS
 
-    def _start_taught_runs(self, scenario: Scenario, cap: CpuCap) -> None:
-        """Train another model at this scenario's speeds, then start the contenders and record their first split."""
+    def _start_with_cached_speeds(self, scenario: Scenario, cap: CpuCap) -> None:
+        """Cache the workers' speeds by training another model, then record each contender's initial batch split."""
         from trainingkit.bench.suite.balance.training import BalancedTraining
 
         number, sizes = len(self.scenarios), BALANCE_SCALES[self._settings.scale].model

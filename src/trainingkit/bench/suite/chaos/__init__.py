@@ -143,7 +143,7 @@ def _build_checks(findings: Findings) -> list[Check]:
 
 
 def _overnight_checks(findings: Findings, duration: int) -> list[Check]:
-    """Check that each run finished after all its mishaps, the default codec's pauses, and the uncompressed loss."""
+    """Build the overnight checks: fault count, finished hosts, pause lengths, and loss against a fault-free run."""
     checks = []
     for part, mishaps in findings.mishaps.items():
         checks.append(_range_check(f"mishaps@{part}", [mishaps], f">= {duration}", "count"))

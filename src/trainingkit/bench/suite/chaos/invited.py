@@ -49,8 +49,8 @@ def measure_hub(experiment: Experiment) -> None:
             "short cut": partial(cut_link_briefly, run),
             "partition": partial(disconnect_host, run, HOSTS - 1),
             "late join": partial(_replace_host, run, rng, HOSTS - 1),
-            "hub cut off": partial(_lose_hub, run, "hub cut off", partial(connect, False), partial(connect, True)),
-            "hub killed": partial(_lose_hub, run, "hub killed", partial(run.kill, 0), run.restart_hub),
+            "hub cut off": partial(_interrupt_hub, run, "hub cut off", partial(connect, False), partial(connect, True)),
+            "hub killed": partial(_interrupt_hub, run, "hub killed", partial(run.kill, 0), run.restart_hub),
         }
 
     _run_faults(experiment, "tunnel", HUB, faults)
@@ -62,7 +62,7 @@ def measure_relay(experiment: Experiment) -> None:
     def faults(run: LabRun, rng: random.Random) -> dict[str, Callable[[], None]]:
         kills = {f"kill of {run.lab.name(host)}": partial(_restart_host, run, rng, host) for host in range(HOSTS)}
         kill_relay = partial(run.kill, HOSTS)
-        return kills | {"relay killed": partial(_lose_hub, run, "relay killed", kill_relay, run.restart_hub)}
+        return kills | {"relay killed": partial(_interrupt_hub, run, "relay killed", kill_relay, run.restart_hub)}
 
     _run_faults(experiment, "relay", RELAY, faults)
 
@@ -97,8 +97,8 @@ def _restart_host(run: LabRun, rng: random.Random, host: int) -> None:
     rejoin_host(run, host, f"return of {name}", partial(run.join, host))
 
 
-def _lose_hub(run: LabRun, fault: str, begin: Callable[[], object], end: Callable[[], None]) -> None:
-    """Remove the hub or relay for longer than the grace period, see who continues or saves, and bring it back."""
+def _interrupt_hub(run: LabRun, fault: str, begin: Callable[[], object], end: Callable[[], None]) -> None:
+    """Take the hub or relay down past the grace period, count the hosts that continue or save, then restore it."""
     hosts, fault_s = set(run.alive), time.time()
     attempt = run.history.steps()[-1].attempt
     begin()

@@ -199,7 +199,7 @@ class LabRun(LabLauncher):
         return self._history
 
     def own_history(self, host: int) -> History:
-        """Return the records on one host's disk. In `history`, the two sides of a split run would hide each other."""
+        """Return one host's records only. The merged `history` cannot distinguish the sides of a partition."""
         history = History()
         for path in self.run_folder(host).metrics_folder.glob("rank-*.jsonl"):
             history.add(int(path.stem.removeprefix("rank-")), read_records(path)[0])

@@ -67,7 +67,7 @@ def paced_model(info: DataInfo, pace_file: str = "") -> nn.Module:
 
 
 def overnight_recipe(experiment: Experiment, series: str, pace_file: str = "") -> dict[str, Any]:
-    """Return the recipe, which leaves membership at its defaults, and also the codec unless the part is plain."""
+    """Return the recipe of an overnight run. It uses the default codec, or none for `OVERNIGHT_PLAIN`."""
     settings, is_plain = experiment.settings, series == OVERNIGHT_PLAIN
     steps = math.ceil(settings.duration * PERIOD_S / (MEAN_PLAIN_STEP_S if is_plain else MEAN_STEP_S))
     shared = settings.recipe(
@@ -82,13 +82,13 @@ def overnight_recipe(experiment: Experiment, series: str, pace_file: str = "") -
 
 
 def plan_mishaps(count: int, rng: random.Random) -> list[tuple[str, int]]:
-    """Draw each mishap and its victim. Every ten hold all of `MISHAPS`. The first host keeps its disk and secret."""
+    """Draw `count` (fault, host) pairs from repeated shuffles of `MISHAPS`. Host 0 never loses its disk."""
     kinds = [kind for _ in range(0, count, len(MISHAPS)) for kind in rng.sample(MISHAPS, len(MISHAPS))]
     return [(kind, rng.randrange(int(kind == NEW_DISK), HOSTS)) for kind in kinds[:count]]
 
 
 def longest_pause(steps: Sequence[Step], begin_s: float, end_s: float) -> tuple[float, float]:
-    """Return one host's longest pause among the gaps that end in a period, and the step time that it excludes.
+    """Return a host's longest pause beyond the normal step time in a time window, and that normal step time.
 
     That step time is the median since `begin_s` with the same members, or the fastest if they took too few steps. An
     interrupted step may be recorded in the middle of a recovery, so a change of members includes the gap before it.
@@ -109,7 +109,7 @@ def longest_pause(steps: Sequence[Step], begin_s: float, end_s: float) -> tuple[
 
 
 class StepLog:
-    """The steps that one host has computed itself, including those of branches that it has since set aside.
+    """Reads the steps that one host has computed, including those on branches of the run that it later abandoned.
 
     Branches reuse attempt numbers, so the attempts of these steps count this host's memberships instead.
     """
@@ -145,7 +145,7 @@ class StepLog:
 
 
 class Night:
-    """Causes the mishaps of one run of `total_steps`, and records their pauses."""
+    """Injects faults into an overnight run of `total_steps` steps, and records how long each pauses training."""
 
     def __init__(self, run: LabRun, series: str, total_steps: int, pace_file: Path) -> None:
         self._run = run
@@ -169,7 +169,7 @@ class Night:
         write_atomic(self._pace_file, str(min(MAX_PACE, max(MIN_PACE, factor))))
 
     def wait_until(self, due_s: float, began_s: float, duration_s: float) -> None:
-        """Let the run train until `due_s`, at the pace that makes it last for `duration_s`."""
+        """Wait until `due_s`, adjusting the training speed so that the whole run takes `duration_s`."""
         while (now := time.time()) < due_s and not self.is_over:
             ahead_s = self.step / self._total_steps * duration_s - (now - began_s)
             self.set_pace(1 + 3 * ahead_s / PERIOD_S if now < due_s - SETTLE_S else 1)
@@ -177,7 +177,7 @@ class Night:
         self.set_pace(1)
 
     def wait_for_steps(self, since_s: float, *, deadline_s: float = HANG_S) -> dict[int, Step]:
-        """Wait until each living host trains, with all others if none is missing, and return its first such step.
+        """Wait until all live hosts are training, and return each one's first step in its current membership.
 
         The result is empty if the run finishes first.
         """
@@ -197,9 +197,9 @@ class Night:
         return result if isinstance(result, dict) else {}
 
     def cause(self, kind: str, host: int) -> None:
-        """Cause a mishap, undo it once the others train without the victim, and wait until all train together."""
+        """Inject a fault on `host`, repair it once the others have resumed, and wait for the host to rejoin."""
         run, name, fault_s = self._run, self._run.lab.name(host), time.time()
-        others, repairs = run.alive - {host}, self._break(kind, host)
+        others, repairs = run.alive - {host}, self._inject_fault(kind, host)
         if repairs:
             run.alive.discard(host)
         self._record(f"{kind} of {name}", fault_s, self.wait_for_steps(time.time()), others, is_join=False)
@@ -210,8 +210,8 @@ class Night:
             run.alive.add(host)
             self._record(f"return of {name}", returned_s, self.wait_for_steps(returned_s), run.alive, is_join=True)
 
-    def _break(self, kind: str, host: int) -> list[Callable[[], object]]:
-        """Begin a mishap, and return the actions that end it."""
+    def _inject_fault(self, kind: str, host: int) -> list[Callable[[], object]]:
+        """Inject a fault, and return the functions that repair it."""
         run, lab = self._run, self._run.lab
         repairs: list[Callable[[], object]] = []
         if kind in (PARTITION, POWER_LOSS, BRIEF_CUT):
@@ -238,7 +238,7 @@ class Night:
     def _record(
         self, fault: str, begin_s: float, resumed: dict[int, Step], hosts: Collection[int], *, is_join: bool
     ) -> None:
-        """Record the longest pause of any of `hosts`, or for a join, that of the host which the others have joined."""
+        """Record a fault's pause: the maximum over `hosts`, or the minimum for a join, which ignores the joiner."""
         if not resumed:
             return
         logs = {host: self._logs[host].read() for host in hosts}
@@ -251,7 +251,7 @@ class Night:
 
 
 def measure_overnight(experiment: Experiment, series: str) -> float | None:
-    """Train through one mishap per minute, and return the final validation loss, or None if the run did not finish."""
+    """Train with one fault per minute, and return the final validation loss, or None if the run did not finish."""
     settings, findings, pace_file = experiment.settings, experiment.findings, experiment.folder / f"{series}.pace"
     recipe, rng = overnight_recipe(experiment, series, str(pace_file)), random.Random(f"{settings.seed}/{series}")
     total_steps, duration_s = recipe["run"]["steps"], settings.duration * PERIOD_S

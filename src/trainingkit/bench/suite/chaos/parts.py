@@ -295,7 +295,7 @@ def measure_seeds(experiment: Experiment) -> None:
 
 
 def measure_plain_night(experiment: Experiment) -> None:
-    """Train through mishaps without compression, and then train the same recipe in one undisturbed process."""
+    """Train without compression under injected faults, then repeat the recipe in one process without faults."""
     if (loss := measure_overnight(experiment, OVERNIGHT_PLAIN)) is not None:
         recipe = toml.dump(overnight_recipe(experiment, OVERNIGHT_PLAIN))
         experiment.findings.overnight_losses = [loss, *_train_seeds(experiment, [recipe], name="undisturbed")]

@@ -130,7 +130,7 @@ class EfficiencySettings(Settings):
 
 @dataclass(frozen=True)
 class Progress:
-    """The store and the command, whether it was interrupted, and the options that `--no-run` takes from the file."""
+    """The benchmark's state: its context, its time limit, and the options that `--no-run` reads from `--json`."""
 
     context: Context
     limit: TimeLimit
@@ -174,7 +174,7 @@ def open_waterfall(
     settings: EfficiencySettings,
     run: Callable[[Trial], Measurement] | None = None,
 ) -> Waterfall:
-    """Return a waterfall of a case's stored trials. It takes a missing one with `run`, or raises `NotMeasured`."""
+    """Build a case's `Waterfall` from stored trials. Missing trials call `run`, or without it raise `NotMeasured`."""
     workload = WORKLOADS[case].model_copy(update=store.work.get(case))
     return Waterfall(workload, link, settings.seeds, 60 * settings.failure_minutes, partial(_find, store, case, run))
 
@@ -275,7 +275,7 @@ def _checks(waterfall: Waterfall, name: str) -> list[Check]:
 
 
 def _rows(waterfall: Waterfall, settings: EfficiencySettings) -> Iterator[dict[str, Any]]:
-    """Yield the rows of the baseline, the stages, the total and the rivals. A factor is the gain of a row."""
+    """Yield table rows for the baseline, each technique, the total and the rivals. "factor" is a row's speedup."""
 
     def row(kind: str, name: str, cost: Cost, before: Cost) -> dict[str, Any]:
         steps, hours = statistics.fmean(cost.steps), cost.seconds * cost.machines / sum(SPEEDS) / 3600

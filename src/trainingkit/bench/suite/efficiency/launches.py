@@ -130,7 +130,7 @@ class Launcher:
 
 
 def _observe_failure(run: LabRun, wrap: CommandWrapper, period: int) -> Measurement:
-    """Count the first host's steps from just before the kill until both hosts have trained together for a while."""
+    """Kill and restart host 1, and count host 0's steps until the rejoined run is stable or time runs out."""
     survivor = run.names([0])
     before, killed_s = run.history.steps(survivor)[-1], run.kill(1)
     run.join(1, wrap=wrap)
@@ -146,7 +146,7 @@ def _observe_failure(run: LabRun, wrap: CommandWrapper, period: int) -> Measurem
 
 
 def _chat_sources(model: str, chats: Path, samples: int, folder: Path) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the tables for training on all chats, and those for timing, which repeat one typical batch."""
+    """Return two sets of [model] and [data] settings: one with all chats, and one with a typical batch for timing."""
     recipe = load_recipe("finetune", source_overrides("finetune", model=model, data=str(chats)))
     recipe.model_section().download()
     Batches.of_recipe(recipe, 1)  # It refuses other data than chats, and fills the cache of tokens.

@@ -29,7 +29,7 @@ WARMUP_SHARE, FINAL_LR_SHARE = 0.05, 0.1
 
 @dataclass(frozen=True)
 class GptJob:
-    """A launch, the arguments of `Gpt`, and a file of the training tokens [samples, seq_len] and validation rows."""
+    """The inputs of a plain GPT run: its settings, the arguments of `Gpt`, and the file of tokenized data."""
 
     launch: Launch
     shape: dict[str, int]

@@ -107,14 +107,14 @@ class Outcome(Section):
         return math.inf if self.loss is None else self.loss
 
     def tokens_to(self, target: float) -> int:
-        """Predict a budget that just reaches `target`, within a factor of two of this run's."""
+        """Predict the token count needed to reach the loss `target`, clamped to 0.5 to 2 times this run's count."""
         ratio = self.final_loss / (target * (1 - MAX_OVERSHOOT / 2))
         return round(self.tokens * min(2.0, max(0.5, ratio**TOKEN_EXPONENT)))
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """Decides which launches to make. Its decisions depend only on their outcomes, so it can replay stored ones.
+    """Chooses which training runs to launch, based only on earlier results, so that stored runs can be replayed.
 
     Attributes:
         tokens: The budget of the plain GPT, and of the one host that two hosts are compared with.
@@ -127,7 +127,7 @@ class Comparison:
     run: Callable[[Launch], Outcome]
 
     def measure(self, parts: Sequence[str]) -> None:
-        """Make the launches of some `PARTS`, and those that they depend on. The contenders alternate."""
+        """Launch the runs that the selected `PARTS` need, alternating between the contenders."""
         if "tune-gpt" in parts:
             self.tuned(GPT)
         for method in (ONE_HOST, POWERSGD, LOCAL_SGD) if "tune-rivals" in parts else ():
@@ -139,7 +139,7 @@ class Comparison:
             self.to_target(method, seed)
 
     def tuned(self, method: str) -> Launch:
-        """Return the best of a contender's tuning runs. The recipe has only one, which predicts its first budget."""
+        """Return a contender's best settings from a grid search. TrainingKit is not tuned, and gets one short run."""
         if method == GPT:
             start = Launch(GPT, self.tokens, lr=2e-3, batch=4)
             grid = {"lr": [2e-3 * 2.0**power for power in range(-5, 5)], "batch": _powers_of_two(2, 1024)}
@@ -184,7 +184,7 @@ class Comparison:
 
     @cached_property
     def link(self) -> tuple[str, float]:
-        """The rate of the slow link, and the share of its step for which fp32 DDP was measured to wait on it."""
+        """The slow link's rate, and the measured fraction of an fp32 DDP step that is spent waiting for the link."""
         probe = Launch(DDP, self.reference(TWO_HOSTS, 1).tokens, seed=1, max_steps=PROBE_STEPS)
         free_s = self.run(probe).step_s
         rate = f"{32e-6 * self.parameters / free_s * (1 - WAIT_SHARE) / WAIT_SHARE:.1f}mbit"
@@ -192,7 +192,7 @@ class Comparison:
 
     @cached_property
     def _gpt(self) -> Launch:
-        """The tuned GPT at its full length, compiled if a short probe with a warm cache predicts a gain."""
+        """The settings of the tuned GPT's full run. It uses `torch.compile` if a short test predicts a speedup."""
         eager = replace(self.tuned(GPT), tokens=self.tokens, seed=1)
 
         def predicted_s(launch: Launch) -> float:
@@ -223,7 +223,7 @@ def _descend(best: Launch, grid: Mapping[str, Sequence[float]], cost: Callable[[
 
 
 def summarize(comparison: Comparison, bytes_per_token: float) -> tuple[list[Check], list[dict[str, Any]], list[str]]:
-    """Return the checks, rows and notes of the seeds that are complete. A missed target of ours yields no check."""
+    """Return checks, rows and notes for the finished seeds. A check is omitted if TrainingKit missed the target."""
     checks, rows, notes, seeds = [], [], [], comparison.seeds
     for ours, other, goal in (
         (ONE_HOST, GPT, 2.0),
@@ -253,7 +253,7 @@ def summarize(comparison: Comparison, bytes_per_token: float) -> tuple[list[Chec
 
 
 def _pairs(comparison: Comparison, ours: str, other: str, seeds: int) -> Iterator[tuple[Outcome, Outcome, float]]:
-    """Yield the runs of two contenders and their target, for each seed up to the first that is incomplete."""
+    """Yield (our run, the other run, target loss) for each seed, stopping at the first seed with a missing run."""
     with contextlib.suppress(NotMeasured):
         for seed in range(1, seeds + 1):
             reference = comparison.reference(ours, seed)

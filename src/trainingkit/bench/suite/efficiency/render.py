@@ -151,7 +151,7 @@ def waterfall_svg(result: Result) -> str:
 
 
 def _panel(rows: list[Row]) -> list[str]:
-    """Draw a waterfall. Each technique's bar leads from the machine-seconds before it to those with it."""
+    """Draw a waterfall chart, in which each bar shows how one technique changes the cost in machine-seconds."""
     bars, rival = [row for row in rows if row["kind"] != "rival"], next(row for row in rows if row.get("best"))
     values = [row["machine_s"] for row in (*bars, rival) if row.get("reached") or row["kind"] != "stage"]
     low, high = min(values) / 2, max(values)

@@ -45,7 +45,7 @@ class NotMeasured(Exception):
 
 
 class Workload(Section):
-    """What all trials of a case share."""
+    """The model, batch size and run lengths that all trials of a benchmark case share."""
 
     title: str
     samples: int = Field(description="samples per step, over both hosts")
@@ -64,7 +64,7 @@ class Workload(Section):
 
 
 class Trial(Section):
-    """One launch: a loss curve, some timed steps, or a whole run that is followed by a failure."""
+    """The settings of one run, which records a loss curve, times some steps, or trains fully and then loses a host."""
 
     kind: Literal["curve", "steps", "whole"] = "steps"
     method: Method = Field(default="trainer", description="TrainingKit's trainer, or a stock loop; 'none' never syncs")
@@ -92,7 +92,7 @@ class Trial(Section):
 
     @property
     def dense_bits(self) -> float:
-        """The bits per parameter and step of an exchange that sends all values as floats, or 0 for any other."""
+        """The bits sent per parameter and step by an fp32 or bf16 exchange, or 0 for other methods."""
         if (self.method, self.codec) == ("trainer", "none"):
             return 32
         return {"plain": 32, "bf16": 16, "local-sgd": 16 / LOCAL_SGD_PERIOD}.get(self.method, 0)
@@ -144,7 +144,7 @@ class Cost:
         return SPEEDS[0] if self.trial.method == "one-host" else sum(SPEEDS)
 
     def gain_over(self, other: Cost) -> Interval:
-        """Return the ratio of machine-seconds. Its bounds are the seeds' range, widened by the step times' errors."""
+        """Return `other`'s machine-seconds divided by this cost's, with bounds for seed and step-time variation."""
         value = other.seconds * other.machines / (self.seconds * self.machines)
         by_seed = [theirs / own for theirs, own in zip(other.steps, self.steps, strict=True)]
         per_step = value * sum(self.steps) / sum(other.steps)
@@ -156,7 +156,7 @@ class Cost:
 
 @dataclass(frozen=True)
 class Stage:
-    """One technique on top of those that were kept before it. If it was not measured, `note` says why."""
+    """The cost before and after adding one technique. If it was not measured, `note` says why."""
 
     name: str
     before: Cost
@@ -176,7 +176,7 @@ def restart_slowdown(step_s: float, save_s: float, restart_s: float, mtbf_s: flo
 
 
 def elastic_slowdown(step_s: float, save_s: float, failure: Measurement, mtbf_s: float) -> float:
-    """Return the slowdown of an elastic run that saves as often, from one failure after which the host rejoined."""
+    """Estimate an elastic run's slowdown from checkpoints and failures, given one measured failure and rejoin."""
     lost_s = max(0.0, failure.failure_s - failure.failure_steps * step_s)
     lost_share = lost_s / max(failure.failure_s, mtbf_s)
     return (1 + save_s / _checkpoint_interval_s(step_s, save_s, mtbf_s)) / max(0.01, 1 - lost_share)
@@ -229,7 +229,7 @@ class Waterfall:
 
     @cached_property
     def muon_lr(self) -> float:
-        """Muon's tuned rate. The parameters that it leaves to AdamW keep AdamW's."""
+        """Muon's tuned learning rate. Parameters that Muon does not handle use AdamW's tuned rate."""
         return self._tune(self.adamw, "muon_lr", self.workload.muon_lr).muon_lr
 
     @cached_property
@@ -253,14 +253,14 @@ class Waterfall:
 
     @cached_property
     def stages(self) -> list[Stage]:
-        """The techniques in order. One that gains nothing is left out of the later stages."""
+        """The result of adding each technique in turn. A technique that saves no time is dropped again."""
         # The later techniques need the trainer, so the first one stays in any case.
         stages = [Stage("Packing, fused kernels", self.baseline, self._cost(self.adamw), kept=True)]
 
         def add(name: str, note: str, **changes: Any) -> None:
             before = _last_kept(stages)
             cost = self._cost(before.trial.using(**changes)) if changes else None
-            stages.append(Stage(name, before, cost, _gains(cost, before), note))
+            stages.append(Stage(name, before, cost, _is_improvement(cost, before), note))
 
         if self.workload.has_bf16:
             add("Mixed precision", "bf16", compute="bf16")
@@ -282,7 +282,7 @@ class Waterfall:
             return [*stages, Stage("Recovery", before, None, False, "the host was not back in time")]
         slowdown = elastic_slowdown(before.step_s.value, max(self.free.save_s), whole, self.mtbf_s)
         cost = replace(before, slowdown=slowdown)
-        return [*stages, Stage("Recovery", before, cost, _gains(cost, before))]
+        return [*stages, Stage("Recovery", before, cost, _is_improvement(cost, before))]
 
     @property
     def final(self) -> Cost:
@@ -291,13 +291,13 @@ class Waterfall:
 
     @cached_property
     def rivals(self) -> list[Cost]:
-        """The stock rivals, with the final precision and optimizer. One host takes the optimizer that suits it."""
+        """The costs of the plain PyTorch rivals with `final`'s settings. A single host tries both optimizers."""
         stock = self.final.trial.using(codec="none", balance=False)
         alone = fastest(self._cost(stock.using(method="one-host", muon_lr=rate)) for rate in (0.0, self.muon_lr))
         return [alone, *(self._cost(stock.using(method=method)) for method in ("bf16", self.workload.rival))]
 
     def whole_run(self, cost: Cost) -> Measurement | None:
-        """Run the first seed's steps to the target on the link, and then kill a host.
+        """Train on the link for as many steps as the first seed needed to reach the target, then kill a host.
 
         Return None if that would be too slow, or if a stored result lacks it. The other stages do not depend on it.
         """
@@ -316,7 +316,7 @@ class Waterfall:
         return trial.using(kind="curve", steps=self.workload.steps)
 
     def _tune(self, trial: Trial, name: str, start: float) -> Trial:
-        """Try three learning rates, and more while the best is at an edge. Both optimizers get this search."""
+        """Return the trial with the best learning rate. Try three, and widen the range while an endpoint is best."""
 
         def candidate(power: int) -> Trial:
             return trial.using(**{name: float(f"{start * RATE_FACTOR**power:.2g}")})
@@ -356,7 +356,7 @@ class Waterfall:
         return period * math.ceil(crossing / period) - (period - 1) * ("tau=1" in trial.codec), True
 
     def _step_s(self, trial: Trial) -> Interval:
-        """Time a step. A dense one is timed on the faster link only, and its bytes are charged for the difference."""
+        """Return the step time. For fp32 or bf16 exchange on a slow link, extrapolate it from `half_link`."""
         if trial.method == "one-host":
             return mean_interval(self.measure(trial).step_s)
         link, extra_s = self.link, 0.0
@@ -377,7 +377,7 @@ def _last_kept(stages: list[Stage]) -> Cost:
     return next(stage.cost for stage in reversed(stages) if stage.kept and stage.cost is not None)
 
 
-def _gains(cost: Cost | None, before: Cost) -> bool:
+def _is_improvement(cost: Cost | None, before: Cost) -> bool:
     return cost is not None and cost.reached and cost.seconds < before.seconds
 
 

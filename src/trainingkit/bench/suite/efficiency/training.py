@@ -109,7 +109,7 @@ def train_curve(job: Job, worker: Worker) -> Run | None:
 
 
 def serve(launched_s: float, worker: Worker) -> None:
-    """Time the job on each line of the standard input. Rank 0 writes the measurement to `answer_path`."""
+    """Read one JSON job per line of stdin and time it. Rank 0 writes each measurement to `answer_path`."""
     for number, line in enumerate(sys.stdin):
         job = check(Job, json.loads(line))
         if job.trial.method == "trainer":
@@ -137,7 +137,7 @@ def _time_trainer(job: Job, folder: Path) -> Measurement:
 
 
 def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
-    """Time a stock loop. The one without communication is the first job of its processes, and also times a restart."""
+    """Time a plain PyTorch loop. For the method "none", also time the process start-up and a checkpoint."""
     method = job.trial.method
     with _stock_replica(job, worker) as (rank, replica):
         restart_s, ends_s, tokens = time.time() - launched_s, [], []

@@ -116,7 +116,7 @@ class WholeRuns:
         }
 
     def run(self, launch: Launch) -> Outcome:
-        """Make one launch. Raise ClusterError if it fails."""
+        """Run a contender, after a warm-up run if it needs one. Raise ClusterError if it fails."""
         is_ours, is_timed = launch.method in (ONE_HOST, TWO_HOSTS), launch.seed != TUNING_SEED
         start, kind = self._run_recipe if is_ours else self._run_stock_loop, (launch.method, launch.compiled)
         self._show(Status(TITLES.get(launch.method, "fp32 DDP"), text=launch.describe("method")))

@@ -58,7 +58,7 @@ class Exchange:
         self.module.register_comm_hook(self._state, powersgd.powerSGD_hook)
 
     def micro_batch(self, *, is_last: bool) -> contextlib.AbstractContextManager[object]:
-        """Return the context of forward and backward, in which only a step's last micro-batch sends gradients."""
+        """Return a context that skips DDP's gradient synchronization on all but a step's last micro-batch."""
         return contextlib.nullcontext() if is_last or self._settings["method"] == "local-sgd" else self.module.no_sync()
 
     def after_step(self, step: int) -> None:

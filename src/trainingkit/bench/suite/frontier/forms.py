@@ -308,7 +308,7 @@ class Centroids:
 
 @dataclass(frozen=True)
 class Rotated:
-    """Applies another form in rotated coordinates. A remainder shorter than a block is not rotated.
+    """Rotates each block of values before quantizing it with `form`. A final partial block is not rotated.
 
     Random signs and a Hadamard transform spread outliers over a block (Suresh et al., "Distributed Mean Estimation with
     Limited Communication", ICML 2017). The signs come from a shared seed and are not sent. Transforming s^2 values

@@ -145,7 +145,7 @@ class Job(Section):
         return as_overrides(flatten(self.case.workload | tables))
 
     def recipe(self) -> Recipe:
-        """Return the settings as a recipe that extends no other."""
+        """Return the settings as a standalone recipe, without `extends`."""
         from trainingkit.config.recipe import Recipe
 
         return check(Recipe, toml.apply_overrides({}, self.overrides()), options=True)

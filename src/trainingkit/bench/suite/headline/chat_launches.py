@@ -85,7 +85,7 @@ class Work:
     facts: dict[str, Any]
 
     def shortened(self) -> Work:
-        """Return the work of a short trial of TRL, which takes the first chats of the first steps."""
+        """Return a copy for a short TRL trial, with fewer steps and fewer chats per step."""
         steps = [step[: whole_job.TRIAL_CHATS] for step in self.prepared.batches.steps[: whole_job.TRIAL_STEPS]]
         return replace(self, prepared=replace(self.prepared, batches=workload.Batches(steps)))
 
@@ -197,7 +197,7 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
 def _read_launch(
     launcher: LabLauncher, turn: Turn, name: str, hosts: Sequence[int], steps: int, launched_s: float
 ) -> dict[str, Any]:
-    """Return what a launch has measured, as fields of `Launch`. A short trial that is still running is ended."""
+    """Return a run's measurements as fields of `Launch`. Kill its process if it is still running."""
     host = next((host for host in hosts if launcher.processes[host].poll()), hosts[0])
     process, times = launcher.processes[host], NOT_TIMED
     if process.poll() is None:
@@ -230,7 +230,7 @@ def _hosts_per_core(hosts: int) -> int:
 def _start(
     work: Work, name: str, launcher: LabLauncher, hosts: Sequence[int], wraps: Sequence[CommandWrapper]
 ) -> float:
-    """Start a contender on its hosts, and return the time. A `+` in its name introduces a variant of the whole job."""
+    """Start a contender and return its start time. `name` may end in variants, such as "+bf16" or "+compile"."""
     (base, *variants), is_job = name.split("+"), work.case is whole_job.CASE
     for host in hosts:
         (caches := launcher.lab.disk(host).home / ".cache" / "trainingkit").mkdir(parents=True)

@@ -76,7 +76,7 @@ class ChatRequest:
 
 @dataclass(frozen=True)
 class Turn:
-    """The launches that share one lab: a distributed contender, or one-host contenders in their starting order.
+    """The runs that share one emulated network: a distributed contender, or single-host contenders in start order.
 
     Attributes:
         limit_s: If given, they are short trials. With a finite limit, one that fails or exceeds it is only recorded.
@@ -113,7 +113,7 @@ class Launch(Section):
 
 
 def launch_name(contender: str, link: str, number: int = 0) -> str:
-    """Return the name of a contender's launch in the round `number`. The launch of one host serves all links."""
+    """Return a run's storage key, "contender,link,round". Single-host runs have the same key for every link."""
     return f"{contender},{FREE if contender.startswith(ALONE) else link},{number}"
 
 
@@ -165,7 +165,7 @@ class ChatResults:
         return {step: count * token_s for step, count in tokens.items()}
 
     def _lower_bound(self, case: str, rival: str, link: str) -> dict[str, float]:
-        """Return the wire time of a rival's bytes, plus a perfectly even share of TRL's time on one host, if known."""
+        """Return a lower bound on each of a rival's step times: transfer time plus perfectly parallel compute."""
         facts, alone = self.cases[case], self.step_s(case, TRL_ALONE, link)
         wire_s, bounds = 8 * facts["rival_bytes"][rival] / parse_rate(link, field="--links"), {}
         for index in range(1, facts["steps"]):
@@ -176,14 +176,14 @@ class ChatResults:
         return bounds
 
     def is_hopeless(self, case: str, rival: str, link: str) -> bool:
-        """Return whether a rival's lower bound is slower than a rival that has run, so that it cannot be the best."""
+        """Return whether a rival can be skipped, because even its best possible time exceeds a measured rival's."""
         measured = [name for name in (TRL_ALONE, *DISTRIBUTED_RIVALS) if self.find(case, name, link)]
         bound_s = sum(self._lower_bound(case, rival, link).values())
         return any(bound_s > sum(self.step_s(case, name, link).values()) for name in measured if name != rival)
 
 
 def plan_launches(request: ChatRequest, case: str, results: ChatResults) -> Iterator[tuple[list[str], str]]:
-    """Yield the contenders and the link of each launch. It reads `results` as they grow, to skip hopeless rivals."""
+    """Yield (contenders, link) for each run to launch, skipping rivals that cannot beat the results so far."""
 
     def is_wanted(name: str, link: str) -> bool:
         is_due = request.again or not results.store.is_current(case, launch_name(name, link))
@@ -229,7 +229,7 @@ def summarize(results: ChatResults) -> Result:
 
 
 def _ratios(results: ChatResults, case: str, link: str) -> dict[str, tuple[Interval, str]]:
-    """Return each speedup in throughput, with the contender that it is taken against."""
+    """Return TrainingKit's speedups over one host and over the best rival, each with that baseline's name."""
     ours, ratios = results.step_s(case, OURS, link), {}
     over = {name: ratio for name in CONTENDERS if (ratio := speedup(results.step_s(case, name, link), ours))}
     if OURS_ALONE in over:

@@ -49,7 +49,7 @@ def projected_s(trial: Launch, facts: Mapping[str, Any]) -> float:
 
 
 def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
-    """Yield the trials and launches that are missing. It reads `results` as they grow."""
+    """Yield the missing trials and full runs. Add each one's result to `results` before requesting the next."""
     store, facts = results.store, results.cases[CASE.name]
     launches: dict[str, Launch] = store.cases[CASE.name]
     # A change of our code leaves TRL's trials valid. Its launches are repeated, because they must alternate with ours.
@@ -84,7 +84,7 @@ def plan_turns(request: ChatRequest, results: ChatResults) -> Iterator[Turn]:
 
 
 def extend(result: Result, results: ChatResults) -> Result:
-    """Add the whole job's checks, rows and notes to a result. The goals for the job apply to the defaults."""
+    """Add the end-to-end job's checks, rows and notes to `result`. Its time goals apply to the default settings."""
     facts, checks, rows, notes = results.cases[CASE.name], [], [], []
     series: dict[tuple[str, str], list[Launch]] = {}
     for each in results.store.cases[CASE.name].values():

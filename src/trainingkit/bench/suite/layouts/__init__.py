@@ -55,7 +55,7 @@ TIMING_FILE, ERRORS_FILE = "timing.json", "errors.txt"
 
 @dataclass(frozen=True)
 class Scenario:
-    """A cluster and what it trains.
+    """An emulated cluster, with the model and batch size to train on it.
 
     Attributes:
         network: The arguments of `LabSpec`, except for the number of hosts.
@@ -134,7 +134,7 @@ class LayoutsSettings(CachedSettings):
 
 
 class Timing(Section):
-    """The layout of one launch and the times of all its steps, or why it has none. `reason` is that of "auto"."""
+    """A run's parallel layout and its step times or failure. `reason` explains why "auto" chose the layout."""
 
     layout: str
     setup_s: float | None = None
@@ -150,7 +150,7 @@ class Timing(Section):
 
 @dataclass(frozen=True)
 class Job:
-    """What the hosts of one cluster launch. `layouts` holds the recipe settings of each launch, by name."""
+    """The runs to time on one cluster. `layouts` maps each layout's name to its recipe settings."""
 
     scenario: Scenario
     layouts: dict[str, dict[str, Any]]
@@ -159,7 +159,7 @@ class Job:
 
 
 def run_host(job: Job, worker: Worker) -> None:
-    """Launch each layout on this host, as a fork that skips the imports. Rank 0 reports each start and result."""
+    """Time each layout in a forked process, so that modules are imported once. Rank 0 reports the results."""
     if job.scenario.memory_bytes is not None:
         enter_cgroup(job.limits[worker.rank].memory)  # The libraries count toward the limit.
     defer_full_collections()
@@ -175,7 +175,7 @@ def run_host(job: Job, worker: Worker) -> None:
 
 
 def _launch(job: Job, name: str, worker: Worker, folder: Path) -> Timing:
-    """Train in a fork until that of any host has ended, and wait until all hosts have stopped theirs."""
+    """Train one layout in a forked process, and return its timing. All hosts stop as soon as one process exits."""
     kills, end_s = sum(each.oom_kills() for each in job.limits), time.monotonic() + DEADLINE_S + job.seconds
     ended = [folder / f"ended-{rank}" for rank in range(worker.world_size)]
     fork = multiprocessing.get_context("fork").Process(target=_train, args=(job, name, worker.rank, folder))
@@ -244,7 +244,7 @@ def _describe(recipe: Any, ranks: int) -> str:
 
 
 def list_layouts(cores: Sequence[float]) -> dict[str, dict[str, Any]]:
-    """Return the recipe settings of "auto" and of every mesh by name, with the rule of thumb's candidates in order."""
+    """Return recipe settings by layout name: "auto", then all meshes, starting with DDP and then FSDP."""
     from trainingkit.parallel.section import possible_meshes
 
     layouts: dict[str, dict[str, Any]] = {AUTO: {"parallel.auto": "true"}}
@@ -322,7 +322,7 @@ def speedup(auto: Timing, other: Timing) -> Interval:
 
 
 def find_rivals(timings: Mapping[str, Timing]) -> dict[str, str]:
-    """Return the rule of thumb's mesh and the fastest mesh, by the names of their checks.
+    """Return the two baselines for "auto" by check name: the first DDP or FSDP mesh that fits, and the fastest mesh.
 
     A rival is missing if no mesh fits, or if one that might have been the rival failed for another reason.
     """

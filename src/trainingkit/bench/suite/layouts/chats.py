@@ -70,7 +70,7 @@ class _Launcher:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             limits = [stack.enter_context(host_limits(2.0, int(memory_gb * 1e9) if memory_gb else None)) for _ in "ab"]
             cores = [stack.enter_context(cpu_share(1, host)) for host in range(2)]
-            wraps = [partial(_confined, each.memory, core) for each, core in zip(limits, cores, strict=True)]
+            wraps = [partial(_command_in_cgroup, each.memory, core) for each, core in zip(limits, cores, strict=True)]
             lab = stack.enter_context(Lab(replace(lab_spec(HUB, [LINK] * 2, delay_s=DELAY_S), disks=folder / "disks")))
             title = names[0] + (f" with {memory_gb:g} GB" if memory_gb else "")
             launcher = LabLauncher(lab, folder, title, HUB, os.environ | {"CUDA_VISIBLE_DEVICES": ""})
@@ -103,7 +103,7 @@ class _Launcher:
         return _describe(launcher, name, memory_gb, host).model_copy(update=measured)
 
 
-def _confined(cgroup: Path, pinned: CommandWrapper, argv: Sequence[str]) -> Sequence[str]:
+def _command_in_cgroup(cgroup: Path, pinned: CommandWrapper, argv: Sequence[str]) -> Sequence[str]:
     return CpuCap(cgroup, cgroup.parent).command(pinned(argv))
 
 
@@ -146,7 +146,7 @@ def measure_chats(
 
 
 def summarize_chats(launches: Sequence[ChatLaunch]) -> Result:
-    """Build the checks that the launches allow, and a row for each launch."""
+    """Build one row per run, and each check for which measurements exist."""
     checks, timed = [], [each for each in launches if each.step_s]
     if stages := next((each for each in timed if each.layout == PIPELINE), None):
         checks.append(make_check("computed_tokens", total_ratio(stages.computed_tokens, stages.real_tokens), "<= 1.2"))

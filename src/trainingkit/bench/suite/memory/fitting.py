@@ -44,7 +44,7 @@ BUDGET_GROWTH, BUDGET_TRIALS = 1.1, 8
 
 @dataclass(frozen=True)
 class TimingJob:
-    """A timed part, the overrides of the `finetune` recipe, and the number of trials of each contender."""
+    """The benchmark part to time, the overrides of the `finetune` recipe, and the trials per contender."""
 
     part: str
     overrides: list[str]
@@ -129,7 +129,7 @@ def _start_run(name: str, job: TimingJob, folder: Path) -> FixedBatchTraining:
 
 
 def _least_memory(case: workload.Case, machine: workload.Machine, context: Context) -> PartResult:
-    """Launch TRL with its most frugal settings, and our command with a growing budget until it finishes."""
+    """Compare the lowest peak memory of TRL and TrainingKit, raising `memory.budget` until our run succeeds."""
     returning = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(MIN_RETURNED_BYTES))
     rival = launch_contender(case, FRUGAL, replace(machine, environment=machine.environment | returning), context, "1")
     budget, ours = _estimated_minimum(case, machine), None

@@ -33,7 +33,7 @@ NOTES = ["Kept is the fall of the validation loss divided by its fall on one hos
 def measure(
     name: str, overrides: Sequence[str], codecs: Sequence[str], ranks: int, seeds: int, cache: Path, context: Context
 ) -> list[dict[str, Any]]:
-    """Return a row for each seed's run of the recipe `name` on one worker and, with several ranks, for each codec.
+    """Train the recipe `name` on one worker and, if `ranks` > 1, with each codec. Return a row per run and seed.
 
     Raises:
         ConfigError, DataError, ModelError: If a setting or an input cannot be used.

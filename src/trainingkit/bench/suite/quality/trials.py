@@ -92,7 +92,7 @@ class Trial(Section):
 
 
 class Outcome(Section):
-    """What a run measured.
+    """The losses, traffic and CPU time of one run.
 
     Attributes:
         first_loss: The validation loss before training. Only the run with plain DDP measures it.

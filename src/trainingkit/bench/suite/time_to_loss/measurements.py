@@ -383,7 +383,7 @@ class Summary:
 
 
 def bits_checks(bits: Mapping[str, bool | None], *, claims: bool) -> list[Check]:
-    """Check that all these contenders are bitwise reproducible. There is no check if none was tested or claimed."""
+    """Check that all contenders are bitwise reproducible. Return [] if none was tested and `claims` is False."""
     if not claims and all(same is None for same in bits.values()):
         return []
     return [make_check("same_bits", all(bits.values()), ">= 1", bounds="no bounds: all or not")]
