@@ -46,7 +46,9 @@ class PretrainSection(Section):
     """The `[pretrain]` table, from which all settings that a recipe leaves open are derived."""
 
     size: int | None = Field(default=None, description="parameters, such as '30M'; default: what the corpus supports")
-    tokens: int | None = Field(default=None, description="tokens to train on; default: 20 per parameter")
+    tokens: int | None = Field(
+        default=None, description="tokens to train on; default: 20 per parameter, up to four epochs"
+    )
 
     @model_validator(mode="before")
     @classmethod

@@ -365,7 +365,7 @@ RULES: tuple[Rule, ...] = (
         Status.DEGRADED,
         F.JOURNAL,
         (F.AUTO_CODEC, F.LOCAL_STEPS),
-        "The journal records compressed steps and sync rounds, but not uncompressed or local steps.",
+        "The journal records compressed steps and sync rounds, but not uncompressed, hidden or local steps.",
         "Use a fixed gradient codec to record every step.",
         at_run_time=True,
     ),

@@ -101,7 +101,12 @@ class KitConfig(Section):
 class Recipe(KitConfig):
     """The settings of `trainingkit train`. Each table with a `kind` is validated by its registry entry."""
 
-    workers: int = Field(default=2, ge=1, description="worker processes on this host, when there is no outer launcher")
+    workers: int = Field(
+        default=2,
+        ge=1,
+        description="worker processes on this host, when there is no outer launcher; if you do not set it, `train` "
+        "uses one per GPU",
+    )
     model: dict[str, Any] = Field(description="the model to train; `kind` selects how it is built or loaded")
     data: dict[str, Any] = Field(description="the training and validation data; `kind` selects the source")
     optimizer: dict[str, Any] = Field(default={"kind": "adamw"}, description="the optimizer and its hyperparameters")

@@ -53,7 +53,8 @@ class RunSection(Section):
     )
     tune: bool = Field(
         default=True,
-        description="autotune kernels, threads and torch.compile once per machine; false uses fixed defaults",
+        description="autotune codec kernels, threads and torch.compile, and cache the results; a large model's fused "
+        "layers and precision are timed regardless",
     )
     compile: Literal["auto", "on", "off"] = Field(
         default="auto",
@@ -61,8 +62,8 @@ class RunSection(Section):
     )
     fused_kernels: Literal["auto", "on", "off"] = Field(
         default="auto",
-        description="fused LoRA, RMSNorm, rotary embeddings, gated MLP and loss; 'auto' uses those that are faster on "
-        "this device in a pretrained model; default in `attach`: 'off'",
+        description="fused LoRA, RMSNorm, rotary embeddings, gated MLP and loss; 'auto' uses them with model.kind = "
+        "'hf', unless they prove inexact or clearly slower; default in `attach`: 'off'",
     )
     fused_version: int = Field(
         default=2,
@@ -70,7 +71,9 @@ class RunSection(Section):
         le=2,
         description="the set of fused kernels, which a resumed run keeps; 1 rounds as release 0.3 did, and is slower",
     )
-    device: Literal["auto", "cpu", "cuda"] = Field(default="auto", description="'auto' uses CUDA if available")
+    device: Literal["auto", "cpu", "cuda"] = Field(
+        default="auto", description="'auto' uses CUDA if every worker has a usable GPU"
+    )
     deterministic: bool = Field(
         default=False, description="use only deterministic kernels, which a bitwise exact resume on GPUs needs"
     )
@@ -82,14 +85,16 @@ class RunSection(Section):
     grace_s: float = Field(default=60.0, gt=0, description="seconds to finish a step and save after SIGTERM")
     restarts: int = Field(default=0, ge=0, description="maximum number of restarts after a worker dies")
     min_workers: int | None = Field(
-        default=None, ge=1, description="fewest workers to continue with after failures; default: restart all"
+        default=None, ge=1, description="on one host: fewest workers to continue with after failures; default: all"
     )
 
 
 class StepSection(Section):
     """The `[step]` table: gradient accumulation, clipping and loss spikes."""
 
-    accumulate: int = Field(default=1, ge=1, description="micro-batches per step")
+    accumulate: int = Field(
+        default=1, ge=1, description="micro-batches per step; with batch.global, their least number"
+    )
     clip_norm: float = Field(default=1.0, ge=0, description="clip the gradient's norm to this; 0: never")
     clip: Literal["norm", "adaptive"] = Field(
         default="norm",
@@ -97,7 +102,8 @@ class StepSection(Section):
     )
     spikes: Literal["keep", "undo"] = Field(
         default="keep",
-        description="'undo': skip steps whose loss or gradient norm is beyond 6 sigma of the last 128",
+        description="'undo': skip steps whose loss or gradient norm is 6 sigma and 10% above the mean of the last 128 "
+        "steps, once there are 32",
     )
     rollbacks: int = Field(
         default=3,
@@ -120,7 +126,7 @@ class MemorySection(Section):
     chunked_loss: Literal["auto", "on", "off"] = Field(
         default="auto",
         description="compute the loss without the full logits; 'auto' does so for vocabularies of at least 16,384 "
-        "tokens; default in `attach`: 'off'",
+        "tokens, and without fused kernels only from 2^24 logits; default in `attach`: 'off'",
     )
 
     @field_validator("budget")
@@ -146,8 +152,8 @@ _GLOBAL_FIELD: dict[str, Any] = {
             default=None,
             ge=1,
             le=MAX_GLOBAL_BATCH,
-            description="samples per optimizer step on any number of workers; they are dealt by predicted time, and "
-            "each worker forms micro-batches that fit its memory",
+            description="samples per optimizer step on any number of workers; rounded to equal shares with model "
+            "parallelism or data.per_host",
         ),
     )
 }
@@ -162,12 +168,13 @@ class BatchSection(_WithGlobal):
     size: int = Field(
         default=8,
         ge=1,
-        description="samples per worker and micro-batch; if `global` is set too, the most samples in a micro-batch",
+        description="samples per worker and micro-batch, before load balancing; if `global` is set too, the most "
+        "samples in a micro-batch",
     )
     packing: Literal["auto", "sort", "off"] = Field(
         default="auto",
         description="how to avoid computing padding: 'auto' packs a micro-batch into one row if that is exact for the "
-        "model, and otherwise acts like 'sort', which runs samples of similar length together",
+        "model, and otherwise tries 'sort', which runs samples of similar length together",
     )
     threads: int = Field(default=1, ge=1, description="background threads that read samples")
     depth: int = Field(default=4, ge=1, description="batches read ahead")
@@ -195,24 +202,28 @@ class BatchSection(_WithGlobal):
 class EvalSection(Section):
     """The `[eval]` table: validation and early stopping."""
 
-    every: int = Field(default=40, ge=0, description="steps between evaluations; 0: only at the end")
+    every: int = Field(
+        default=40, ge=0, description="steps between evaluations; 0: only at `first_step` and at the end"
+    )
     first_step: NonNegativeInt | Literal["off"] = Field(
         default=0, description="the step after which the baseline is evaluated; 0: before training; 'off': never"
     )
     samples: NonNegativeInt | Literal["auto"] = Field(
         default=256,
-        description="validation samples, evenly spread; 0: all; 'auto': as many as take about 5% of the run, up to 128",
+        description="validation samples, evenly spread; 0: all; 'auto': as many as take about 5% of the run (more for "
+        "tiny models), up to 128",
     )
     patience: int = Field(default=0, ge=0, description="stop after this many evaluations without improvement; 0: never")
     prompt: str | None = Field(
-        default=None, description="text that the model continues or answers when the `train` or `resume` command ends"
+        default=None,
+        description="text that a causal language model continues or answers when `train` or `resume` finishes the run",
     )
     answers: int = Field(
         default=0,
         ge=0,
         le=MAX_ANSWERS,
         description="validation prompts that the report shows with the answers before and after training, for a "
-        "pretrained model that generates text",
+        "pretrained causal language model",
     )
 
 
@@ -223,8 +234,8 @@ class SnapshotSection(Section):
 
     every: int | str = Field(
         default=50,
-        description="steps between snapshots, a time such as '30s', or 'auto' (least lost time); 0: only at the end "
-        "and on a signal",
+        description="steps between snapshots, a time such as '30s', or 'auto' (least lost time); 0: no periodic "
+        "snapshots",
     )
     max_interval: str = Field(
         default="10min",
@@ -240,16 +251,18 @@ class SnapshotSection(Section):
         description="if the model spans disks, copy LoRA's snapshots to all hosts, or else the final weights to rank 0",
     )
     memory_every: int = Field(
-        default=0, ge=0, description="steps between snapshots in the RAM of each host and its neighbor; 0: none"
+        default=0,
+        ge=0,
+        description="steps between snapshots in RAM, with a copy on the next rank that shares the run folder; 0: none",
     )
     mtbf: str = Field(
         default="24h", description="with 'auto': mean time between failures, refined by observed failures"
     )
     staging: str = Field(
         default="auto",
-        description="host memory per worker for writing snapshots in the background, such as '4GB'; training waits for "
-        "the rest; 'auto': half of the available memory with GPUs, 64 MiB on a CPU (256 MiB in an elastic run, 0 "
-        "with memory.budget)",
+        description="host memory per worker for writing snapshots in the background, such as '4GB'; training waits "
+        "for the rest; 'auto': GPU workers share half of the available memory, and a CPU worker takes up to 64 MiB "
+        "(256 MiB in an elastic run, 0 with memory.budget)",
     )
 
     @field_validator("staging", mode="before")
@@ -291,7 +304,8 @@ class JournalSection(Section):
 
     steps: Literal["off", "squeezed"] = Field(
         default="off",
-        description="'squeezed': log every step with compressed gradients, and every sync round; 'off': none",
+        description="'squeezed': log compressed steps and sync rounds, except with hidden steps, islands or model "
+        "parallelism; 'off': none",
     )
     fsync_s: float = Field(default=5.0, ge=0, description="seconds between fsyncs, which bounds the loss in a crash")
     queue_mb: float = Field(default=64.0, gt=0, description="write queue size in MB; training waits when it is full")
@@ -302,23 +316,28 @@ class MembershipSection(Section):
 
     on_failure: Literal["continue", "restart"] = Field(
         default="continue",
-        description="'continue': surviving workers keep their state; 'restart': they restart from the last snapshot",
+        description="in an elastic run, 'continue': surviving workers keep their state; 'restart': they restart from "
+        "the last snapshot",
     )
     on_signal: Literal["auto", "leave", "stop"] = Field(
         default="auto",
-        description="on SIGTERM or Ctrl-C, 'leave': only this host stops; 'stop': all do; 'auto': leave with --invite",
+        description="on SIGTERM or Ctrl-C in an elastic run, 'leave': only this host stops; 'stop': all do; 'auto': "
+        "leave with --invite",
     )
     drop_slow: bool = Field(
-        default=False, description="make a host leave if it slows the run down even with as few samples as possible"
+        default=False,
+        description="let an elastic run drop a host that slows it down even with as few samples as possible",
     )
     min_hosts: int = Field(
         default=0,
         ge=0,
         description="in `attach` or under another launcher: fewest hosts to continue with; 0: the hosts are fixed",
     )
-    grace_s: float = Field(default=60.0, ge=4, description="seconds without a heartbeat before a worker is dropped")
+    grace_s: float = Field(
+        default=60.0, ge=4, description="seconds without a heartbeat before an elastic run drops a worker"
+    )
     open_grace_s: float = Field(
-        default=10.0, ge=4, description="replaces grace_s in an open run, where a dropped host keeps training"
+        default=10.0, ge=4, description="replaces grace_s in an open run, unless hosts share a run folder"
     )
     start_s: float = Field(
         default=60.0, ge=0, description="seconds that MIN ready hosts wait for another one before training starts"

@@ -41,7 +41,8 @@ class LoraSection(Section):
     alpha: float | None = Field(default=None, gt=0, description="scales adapters by alpha / rank; default: 2 * rank")
     targets: Patterns | None = Field(
         default=None,
-        description="layers to adapt, such as ['q_proj', 'v_proj']; default: all linear layers except the head",
+        description="layers to adapt, such as ['q_proj', 'v_proj']; default: the linear layers, except heads and "
+        "tied, frozen or fused ones",
     )
     dropout: float = Field(default=0.0, ge=0, lt=1, description="dropout probability of the adapters' inputs")
     rslora: bool = Field(default=False, description="scale adapters by alpha / sqrt(rank) (rank-stabilized LoRA)")

@@ -23,8 +23,8 @@ class PrecisionSection(Section):
 
     compute: Literal["auto", "bf16", "fp16", "fp32", "fp8", "loss-rate"] = Field(
         default="auto",
-        description="precision of matmuls; 'auto' measures each layer and picks the fastest format that is "
-        "accurate enough",
+        description="precision of matmuls; 'auto' picks the fastest of the device's formats that is accurate enough "
+        "for each hidden linear layer",
     )
     weights: Literal["fp32", "bf16"] | None = Field(
         default=None,
@@ -33,9 +33,9 @@ class PrecisionSection(Section):
     )
     frozen: Literal["auto", "checkpoint", "fp32", "exact", "int8"] = Field(
         default="auto",
-        description="format of a frozen base; 'checkpoint' keeps 16-bit weights as is; 'exact' does so except on CPUs "
-        "that compute in fp32; 'int8' multiplies in int8 where the error is small; 'auto' is 'int8' on CPUs where that "
-        "is faster and `compute` is 'auto', and otherwise 'exact'",
+        description="format of a frozen base; 'checkpoint' keeps 16-bit weights as is; 'exact' does so except in CPU "
+        "runs that compute in fp32 or are elastic; 'int8' multiplies in int8 where the error is small; 'auto' may "
+        "choose 'int8' for a large decoder on a CPU, and is otherwise 'exact'",
     )
     auto_int8: bool = Field(
         default=True, description="let `frozen = 'auto'` choose int8; false in runs that began before it could"
@@ -67,7 +67,7 @@ class PrecisionSection(Section):
     )
     emulate: bool = Field(
         default=False,
-        description="emulate formats that the device lacks, to test their effect on a model; slower",
+        description="with 'auto' or 'fp8': emulate fp8, and a missing bf16, to test their effect on a model; slower",
     )
 
     @field_validator("policy")

@@ -41,12 +41,13 @@ class SyncSection(Section):
     warmup_steps: int | None = Field(
         default=None,
         ge=0,
-        description="steps sent in 8 bits at the start; default: 40 with top-k, 10 if normalised with at most 3 bits, "
-        "else 0",
+        description="with a fixed gradient codec: steps sent in 8 bits at the start; default: 40 with top-k, 10 if "
+        "normalised with at most 3 bits, else 0",
     )
     normalise: bool = Field(
         default=False,
-        description="divide gradients by the root of their second moment before encoding; helps low-bit codecs",
+        description="with a fixed gradient codec: divide matrices' gradients by the root of their second moment "
+        "before encoding; helps low-bit codecs",
     )
     embeddings: bool | None = Field(
         default=None,
@@ -60,10 +61,13 @@ class SyncSection(Section):
     )
     islands: str | list[list[int]] = Field(
         default=AUTO_ISLANDS,
-        description="which ranks share a fast network, such as [[0, 1], [2, 3]]; 'auto': measured; 'off': no groups",
+        description="which ranks share a fast network, such as [[0, 1], [2, 3]]; 'auto': measured, from four ranks on "
+        "several hosts; 'off': no groups",
     )
     max_ratio: float | None = Field(
-        default=None, ge=1, description="with 'auto': maximum compression ratio until 200 stable steps; default: any"
+        default=None,
+        ge=1,
+        description="with 'auto': maximum compression ratio of a message until 200 stable steps; default: any",
     )
     min_density: float | None = Field(
         default=None,
@@ -74,9 +78,8 @@ class SyncSection(Section):
     max_every: int | None = Field(
         default=None,
         ge=1,
-        description="with 'auto': maximum number of local steps between exchanges, used if no gradient exchange "
-        "fits into a step; 1 disables them. If this is set, they are chosen when they are 5% faster; otherwise up to "
-        "32 are allowed, and they must be 20% faster",
+        description="with 'auto': maximum number of local steps between exchanges, up to the default of 32; 1 "
+        "disables them; if this is set, they need only a quarter of the usual gain",
     )
     replay: str | None = Field(
         default=None, description="with 'auto': the decisions.jsonl of a run whose compression levels are replayed"
@@ -84,11 +87,13 @@ class SyncSection(Section):
     bucket_mb: float | None = Field(
         default=None,
         gt=0,
-        description="size of a gradient bucket in MB of fp32; default: a 24th of the model, from 2 to 25",
+        description="size of a gradient bucket in MB of fp32; default: a 24th of the trainable parameters, from 2 to "
+        "25",
     )
     residuals: ResidualPlace = Field(
         default="auto",
-        description="on a GPU: where residuals are kept and the codec runs; 'auto': on the GPU if they fit",
+        description="on a GPU: where residuals are kept and the codec runs; 'auto': on the GPU if they fit and there "
+        "is no memory.budget",
     )
     timeout_s: float = Field(default=300.0, gt=0, description="timeout of one collective, in seconds")
     join_s: float = Field(default=120.0, gt=0, description="how long to wait for all ranks at the start")

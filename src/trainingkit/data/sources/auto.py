@@ -36,7 +36,9 @@ class AutoData(HubDatasetSection):
 
     path: str = Field(min_length=1, description="a file, a folder, a glob, or OWNER/NAME of a Hub dataset")
     extra_paths: list[str] | None = Field(default=None, description="more local paths, read after `path`")
-    max_rows: int | None = Field(default=None, ge=1, description="read only this many rows of the training tables")
+    max_rows: int | None = Field(
+        default=None, ge=1, description="read only this many rows of the training tables; text only"
+    )
     task: str = Field(default="auto", description="a task such as 'sft'; 'auto' infers it from the model and columns")
     seq_len: int | None = Field(
         default=None, ge=2, description="maximum tokens per sample; default: 1024, or the model's context if shorter"
