@@ -95,6 +95,19 @@ def scale_reductions(model: nn.Module, factor: Callable[[], float]) -> list[Scal
     return [ScaledReduceScatter(group, factor) for group in groups.values()]
 
 
+def allow_schedule_in_backward(stage: Any) -> None:
+    """Let a pipeline schedule run a sharded module from within another graph's backward pass.
+
+    PyTorch 2.16's schedules switch FSDP to manual finalization, whose public setter refuses during any backward pass.
+    """
+
+    def set_mode(enabled: bool) -> None:
+        stage._get_fsdp_state()._state_ctx.manual_backward_finalization = enabled
+
+    if hasattr(stage, "set_manual_backward_finalization"):
+        stage.set_manual_backward_finalization = set_mode
+
+
 class WithoutWarmUpToSelf:
     """A mixin for `PipelineStage` that drops the warm-up messages between two stages of one rank.
 

@@ -28,7 +28,7 @@ RotationKernel = Callable[[Tensor, Tensor, int, Tensor, Tensor], None]
 
 
 class QuantizedRows(NamedTuple):
-    """Codes [rows, columns] and fp32 scales [rows, 1]. A row with NaN or Inf has such a scale."""
+    """Codes [rows, columns] and fp32 scales [rows, 1]. A row with NaN or Inf gets a non-finite scale."""
 
     codes: Tensor
     scales: Tensor

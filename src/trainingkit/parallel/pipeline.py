@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.compat.parallel import ResizableBuffers
+from trainingkit.compat.parallel import ResizableBuffers, allow_schedule_in_backward
 from trainingkit.parallel.boundary import UNCOMPRESSED, CompressedStage, StageLink
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.micro_batches import BatchDivider, MicroBatches
@@ -295,6 +295,7 @@ class TimedStage(ResizableBuffers, CompressedStage):
 
     def __init__(self, stage: Stage, *args: Any, timer: Timer, **kwargs: Any) -> None:
         super().__init__(stage, *args, **kwargs)
+        allow_schedule_in_backward(stage)
         self._timer = timer
         self._divided: MicroBatches | None = None
         # PyTorch infers shapes with an extra pass before the first micro-batch. If that pass left a trace, the first
