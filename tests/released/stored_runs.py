@@ -101,15 +101,16 @@ def arithmetic() -> str:
     return hashlib.sha256(repr((cpu, limits, libraries, os.confstr("CS_GNU_LIBC_VERSION"))).encode()).hexdigest()[:16]
 
 
-def observe(root: Path, name: str) -> dict[str, Any]:
-    """Evaluate, export and resume a run in `root`, which is modified."""
+def observe(root: Path, name: str, verb: str = "resume") -> dict[str, Any]:
+    """Evaluate, export and resume a run in `root`, which is modified. The verb "train" repeats its first command."""
     case, folder = CASES[name], _folders(root, name)[0]
     evaluation = json.loads(_succeed(folder, ["eval", name, "--json"]))
     _succeed(folder, ["export", name, "exported", "--merge", "--dtype", "fp32"])
     saved = _steps(folder / name)[-1]["step"]
     length = "run.epochs=1.6" if case.model else f"run.steps={saved + 3}"
     workers = ["--workers", "2"] if ":" in case.workers else []
-    _launch(root, name, ["resume", name, "--set", length, *workers])
+    command = ["resume", name] if verb == "resume" else [*_train_command(root, name), "--resume"]
+    _launch(root, name, [*command, "--set", length, *workers])
     # With several hosts, the last rank's records show that its own disk was resumed too.
     (run,) = _folders(root, name)[-1].glob(f"**/{name}/metrics")
     resumed = [step for step in _steps(run.parent, case.hosts - 1) if step["step"] > saved]
@@ -202,7 +203,7 @@ def _write_inputs(root: Path) -> None:
     (root / "text.toml").write_text(TEXT_RECIPE)
 
 
-def _train(root: Path, name: str) -> None:
+def _train_command(root: Path, name: str) -> list[str]:
     case = CASES[name]
     words, settings = ["train", "text.toml"], [f"run.folder={name}", "run.threads=1", "run.tune=false"]
     if not any(setting.startswith("precision.") for setting in case.settings):
@@ -211,6 +212,11 @@ def _train(root: Path, name: str) -> None:
         words = ["train", "finetune", "--model", str(root / case.model), "--data", str(root / case.data)]
         settings += ["run.epochs=0.6", "optimizer.lr=0.01", "snapshot.keep=1"]
     words += ["--workers", case.workers, *(word for each in (*settings, *case.settings) for word in ("--set", each))]
+    return words
+
+
+def _train(root: Path, name: str) -> None:
+    case, words = CASES[name], _train_command(root, name)
     for folder in _folders(root, name):
         folder.mkdir(exist_ok=True)
     if ":" not in case.workers:

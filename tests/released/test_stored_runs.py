@@ -30,12 +30,14 @@ TOLERANCES = {
 
 
 @pytest.mark.parametrize(
-    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.long) for name in CASES]
+    ("name", "verb"),
+    [pytest.param(name, "resume", marks=() if name in QUICK else pytest.mark.long) for name in CASES]
+    + [pytest.param(name, "train", marks=pytest.mark.long) for name in ("lora", "seq2seq", "lowrank", "global-batch")],
 )
-def test_a_run_evaluates_exports_and_resumes_as_in_its_release(tmp_path: Path, name: str) -> None:
+def test_a_run_evaluates_exports_and_resumes_as_in_its_release(tmp_path: Path, name: str, verb: str) -> None:
     (saved,) = (Path(__file__).with_name(f"saved-{commit}") for commit, cases in RELEASES.items() if name in cases)
     recorded = json.loads((saved / "expected.json").read_text())
-    observed, expected = observe(shutil.copytree(saved, tmp_path / "copy"), name), recorded["runs"][name]
+    observed, expected = observe(shutil.copytree(saved, tmp_path / "copy"), name, verb), recorded["runs"][name]
     is_same_machine = arithmetic() == recorded["arithmetic"]
     tolerance = 1e-4 if is_same_machine else TOLERANCES.get(name, 1e-4)
     assert observed["validation loss"] == pytest.approx(expected["validation loss"], abs=tolerance)

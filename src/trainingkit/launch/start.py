@@ -25,6 +25,7 @@ from trainingkit.config.recipe import (
     read_recipe,
     save_recipe,
 )
+from trainingkit.config.saved import with_stored_defaults
 from trainingkit.core import exitcodes, outcome, toml
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
@@ -107,10 +108,9 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             "data.validation_revision",
             "data.tokenizer_revision",
             *planned,
-            *(() if "max_interval" in given.snapshot.model_fields_set else ("snapshot.max_interval",)),
             *(inherited & {"sync.codec"}),
         )
-        settings = flatten(given.model_dump(mode="json", exclude_none=True))
+        settings = flatten(with_stored_defaults(given, run).model_dump(mode="json", exclude_none=True))
         changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, unchanged)})
         _note_kept_settings(given, run, ignore=(*planned, *(["workers"] if hosts or workers_given(overrides) else [])))
         return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
