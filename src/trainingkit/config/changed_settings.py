@@ -24,6 +24,7 @@ from trainingkit.config.recipe import (
     load_run_recipe,
     resolved_text,
 )
+from trainingkit.config.saved import stored_kernel_settings
 from trainingkit.core import decisions, toml
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.runfolder import RunFolder
@@ -161,7 +162,8 @@ def script_setting_changes(run: RunFolder, config: KitConfig) -> list[SettingCha
     after = _flatten_settings(config)
     stored = flatten(toml.load(run.recipe))
     lacks_recipe_keys = isinstance(config, Recipe) and "model.kind" in stored and after.keys() - stored.keys()
-    before = {**_flatten_settings(load_run_recipe(run) if lacks_recipe_keys else load_kit_config(None)), **stored}
+    defaults = load_run_recipe(run) if lacks_recipe_keys else load_kit_config(stored_kernel_settings(run))
+    before = {**_flatten_settings(defaults), **stored}
     for name in [name for name in before if name not in after and find_resume_rule(name) is None]:
         del before[name]
     for name in FOLDER_SETTINGS:

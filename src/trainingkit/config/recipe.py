@@ -8,7 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.config.pretrain import expand_pretrain, without_pretrain
-from trainingkit.config.saved import as_saved, check_recipe_file, resolved_text, save_recipe, with_stored_defaults
+from trainingkit.config.saved import (
+    as_saved,
+    check_recipe_file,
+    resolved_text,
+    save_recipe,
+    stored_kernel_settings,
+    with_stored_defaults,
+)
 from trainingkit.config.schema import KitConfig, Recipe
 from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core import toml
@@ -261,6 +268,8 @@ def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -
         own, path = toml.read(path), path.resolve()
         given = _drop_inherited_recipe_keys(own, given)
     config = check(KitConfig, toml.overlay(ATTACH_DEFAULTS, given))
+    if config.run.folder and (stored := stored_kernel_settings(RunFolder(config.run.folder))):
+        config = check(KitConfig, toml.overlay(toml.overlay(ATTACH_DEFAULTS, stored), given))
     if _needs_fixed_codec(config.sync) and _inherits_auto_codec({}, own, path):
         config = config.with_codec(DEFAULT_CODEC)
     if config.run.epochs is not None:

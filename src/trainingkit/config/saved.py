@@ -101,17 +101,13 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherited: Co
         inherited: The result of `inherited_settings`. The run keeps its `batch.size` and its codec in their place.
     """
     run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
-    if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
-        return recipe
-    try:
-        stored = toml.load(run.recipe)
-    except ConfigError:  # Resuming reports a damaged recipe.
+    if not (stored := _resumable_table(run)):
         return recipe
     batch = stored.get("batch", {})
     if "sync.codec" in inherited and (codec := stored.get("sync", {}).get("codec", AUTO_CODEC)) != AUTO_CODEC:
         recipe = recipe.with_codec(codec)
     if "batch.global" in inherited and recipe.batch.global_size and "size" in batch and "global" not in batch:
-        recipe = recipe.with_batch_size(batch["size"], accumulate=recipe.step.accumulate)
+        recipe = recipe.with_batch_size(batch["size"], accumulate=_resumed_accumulation(recipe, stored))
     for name, values in _versioned_settings(stored).items():
         given = getattr(recipe, name)
         if isinstance(given, Section):
@@ -128,6 +124,35 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherited: Co
         if old.get("kind") == new.get("kind"):
             update[name] = {**{key: old[key] for key in keys if key in old}, **new}
     return recipe.model_copy(update=update)
+
+
+def stored_kernel_settings(run: RunFolder) -> toml.Table:
+    """Return the settings that preserve the rounding of a script's stored run, if that run uses fused kernels.
+
+    Other runs get none, so that a host with an empty run folder still has the same settings as its peers.
+    """
+    stored = _resumable_table(run)
+    if stored.get("run", {}).get("fused_kernels") != "on":
+        return {}
+    values = _versioned_settings(stored)
+    return {name: {key: values[name][key]} for name, key in (("run", "fused_version"), ("precision", "fused_sampling"))}
+
+
+def _resumable_table(run: RunFolder | None) -> toml.Table:
+    """Return the stored recipe of a run that has a snapshot, or else an empty table."""
+    if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
+        return {}
+    try:
+        return toml.load(run.recipe)
+    except ConfigError:  # Resuming reports a damaged recipe.
+        return {}
+
+
+def _resumed_accumulation(recipe: Recipe, stored: Mapping[str, Any]) -> int:
+    """Return `step.accumulate` for a resume. A model-parallel run has derived its own from `batch.global`."""
+    is_split = any(stored.get("parallel", {}).get(axis, 1) > 1 for axis in ("shard", "tensor", "pipeline", "expert"))
+    is_given = recipe.step.accumulate > 1
+    return stored.get("step", {}).get("accumulate", 1) if is_split and not is_given else recipe.step.accumulate
 
 
 def _older_defaults(data: Mapping[str, Any]) -> dict[str, Any]:

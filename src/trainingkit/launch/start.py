@@ -110,7 +110,8 @@ def start_or_resume(name: str, overrides: Sequence[str], hosts: HostOptions | No
             *planned,
             *(inherited & {"sync.codec"}),
         )
-        settings = flatten(with_stored_defaults(given, run).model_dump(mode="json", exclude_none=True))
+        resumed = with_stored_defaults(given, run, inherited=inherited)
+        settings = flatten(resumed.model_dump(mode="json", exclude_none=True))
         changes = as_overrides({key: value for key, value in settings.items() if not covered_by(key, unchanged)})
         _note_kept_settings(given, run, ignore=(*planned, *(["workers"] if hosts or workers_given(overrides) else [])))
         return resume_run(run, [*changes, *workers_given(overrides)], hosts, conclude)
