@@ -58,6 +58,14 @@ def test_named_splits_are_kept_apart(folder, pattern):
     assert decoded(folder) == [prose(900) + END, prose(50) + END]
 
 
+def test_a_linked_validation_table_is_excluded_from_training(folder, tmp_path):
+    """`--share-data` gives a joining host such a link."""
+    for name, words in (("a", 900), ("b", 50)):
+        (folder / f"{name}.jsonl").write_text(json.dumps({"text": prose(words)}) + "\n")
+    (link := tmp_path / "b.jsonl").symlink_to(folder / "b.jsonl")
+    assert decoded(folder, validation_path=str(link)) == [prose(900) + END, prose(50) + END]
+
+
 def test_one_huge_file_among_small_ones_gets_the_usual_validation_share(folder):
     for number in range(30):
         (folder / f"{number}.txt").write_bytes(prose(1 if number else 5000).encode())

@@ -147,20 +147,23 @@ class CorpusData(HubDatasetSection):
             warnings.extend(skipped)
             return converted
 
-        files, held_out = [], []
+        train, validation, field = [], [], "data.path"
         for path in (self.local_path(), *(self.extra_paths or ())):
-            train_files, validation_files, skipped = corpus_files(path, "data.path")
+            train_files, validation_files, skipped = corpus_files(path, field)
             warnings += skipped
-            files += convert(train_files, path, "data.path")
-            held_out += [] if self.validation_path else convert(validation_files, path, "data.path")
+            train.append((path, train_files))
+            validation.append((path, validation_files))
         if path := self.local_validation_path():
-            train_files, validation_files, _ = corpus_files(path, "data.validation_path")
-            held_out = convert(validation_files or train_files, path, "data.validation_path")
+            field = "data.validation_path"
+            train_files, validation_files, _ = corpus_files(path, field)
+            validation = [(path, validation_files or train_files)]
+        # Compare the original files, because a file and a link to it are converted separately.
+        kept = set(without_files([f for _, each in train for f in each], (f for _, each in validation for f in each)))
+        files = [file for path, each in train for file in convert([f for f in each if f in kept], path, "data.path")]
+        held_out = [file for path, each in validation for file in convert(each, path, field)]
         if held_out and self.validation_share:
             warnings.append("data.validation_share has no effect, because the data has a validation split.")
-        splits = (
-            (whole_files(without_files(files, held_out)), whole_files(held_out)) if held_out else self._split(files)
-        )
+        splits = (whole_files(files), whole_files(held_out)) if held_out else self._split(files)
         return CorpusText(*splits, tuple(notes), tuple(dict.fromkeys(warnings)))
 
     def _split(self, files: list[DataFile]) -> tuple[list[Span], list[Span]]:
