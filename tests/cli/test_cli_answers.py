@@ -42,7 +42,8 @@ def greedy_answer(folder, question):
 
 @pytest.mark.parametrize("rank", [4, pytest.param(0, marks=pytest.mark.long)], ids=["lora", "full"])
 def test_answers_match_the_base_model_and_the_export(train, command, tmp_path, rank):
-    _, answers = train(*CHATS, f"lora.rank={rank}", "eval.prompt=<b>Why?")
+    output, answers = train(*CHATS, f"lora.rank={rank}", "eval.prompt=<b>Why?")
+    assert "Generating answers" in output
     assert command("export", "run", "tuned", *["--merge"] * bool(rank)).code == 0
     assert [row.prompt for row in answers.rows] == ["<b>Why?", chat(100)[0]["content"], chat(101)[0]["content"]]
     assert chat(100)[1]["content"].startswith(answers.rows[1].reference.removesuffix(" …")) and answers.step == 2
@@ -84,4 +85,5 @@ def test_a_failure_is_a_note_on_the_screen_and_in_the_report(train, tmp_path, mo
     monkeypatch.setattr("trainingkit.trainer.trained.generate.available_memory", lambda: 1000)
     shown, answers = train(*CHATS)
     assert "eval.answers was skipped. Generating text needs" in shown and not answers.rows
+    assert "Generating answers" not in shown
     assert "and 1 kB is free" in (tmp_path / "run/report.html").read_text(encoding="utf-8")

@@ -258,6 +258,13 @@ def test_other_kinds_of_fine_tuning_download_only_their_stages(hub, tmp_path, se
 
 
 @pytest.mark.slow
+def test_only_the_host_with_all_weights_announces_answers(hub, tmp_path):
+    first, second = on_two_hosts(tmp_path, finetune(tmp_path, tmp_path / "base", **{"lora.rank": 0}))
+    assert "Generating answers" in succeed(first, second)
+    assert "eval.answers was skipped" in second.stdout and "Generating answers" not in second.stdout
+
+
+@pytest.mark.slow
 def test_a_run_with_two_copies_of_a_tied_embedding_can_resume_with_one(hub, tmp_path):
     model = tiny_chat_model(tmp_path / "tied", tie_word_embeddings=True)
     settings = {"lora.rank": 0, "parallel.tied_rows": "false", "precision.compute": "fp32", "optimizer.lr": 0.01}

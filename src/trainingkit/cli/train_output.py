@@ -108,7 +108,7 @@ def sample_lines(run: RunFolder) -> Iterator[str]:
 
 
 def answer_lines(run: RunFolder) -> Iterator[str]:
-    """Generate and save the sample answers for `eval.answers`, yielding progress and failure messages."""
+    """Generate and save the sample answers for `eval.answers`, and yield a note if they are skipped."""
     from trainingkit.report.rundata import read_run
 
     recipe, info = toml.read(run.recipe) if run.recipe.is_file() else {}, saved_data_info(run)
@@ -118,12 +118,15 @@ def answer_lines(run: RunFolder) -> Iterator[str]:
         if info is None or info.objective is None:  # The finetune recipe also serves tasks that have no answers.
             yield "Note: eval.answers was skipped. It needs a pretrained language model and its tokenizer."
         return
-    yield "Generating answers before and after training for the report (eval.answers=0 skips this)."
     from trainingkit.trainer.trained.answers import generate_answers
+
+    def announce() -> None:
+        print_line("Generating answers before and after training for the report (eval.answers=0 skips this).")
 
     training_s = max((sum(step.step_s for step in rank.steps) for rank in read_run(run).ranks), default=0.0)
     try:
-        generate_answers(run, parameters=_parameter_count(run), training_s=training_s).write(run.answers)
+        answers = generate_answers(run, parameters=_parameter_count(run), training_s=training_s, announce=announce)
+        answers.write(run.answers)
     except Exception as error:  # Training has succeeded, so no failure here may change the exit code.
         yield printable(f"Note: eval.answers was skipped. {_reason(error)}")
         with contextlib.suppress(OSError):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -26,7 +26,7 @@ from trainingkit.data.contract import IGNORED, Sample
 from trainingkit.tasks.replies import Reply
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.trained.generate import TextModel, base_of, check_memory, from_run, shares_base
-from trainingkit.trainer.trained.load import TrainedModel, check_base_is_cached, load_trained
+from trainingkit.trainer.trained.load import TrainedModel, check_base_is_cached, check_shards_are_local, load_trained
 
 MAX_NEW_TOKENS, ANSWER_SECONDS = 64, 10.0
 """The limits of one answer."""
@@ -53,22 +53,29 @@ class Prompt:
     has_reasoning: bool = False
 
 
-def generate_answers(run: RunFolder, *, parameters: int, training_s: float) -> Answers:
+def generate_answers(
+    run: RunFolder, *, parameters: int, training_s: float, announce: Callable[[], None] = lambda: None
+) -> Answers:
     """Answer up to `eval.answers` prompts greedily with the trained model and its base, on a GPU if there is one.
+
+    Args:
+        announce: Called once this host is known to have the weights and enough memory.
 
     Raises:
         TrainingKitError: If a model or the data cannot be loaded, or there is no prompt.
     """
     with without_full_collections(), ContentionMonitor().watching(torch.get_num_threads()):
-        return _answer_prompts(run, parameters, min(max(TIME_SHARE * training_s, MIN_SECONDS), MAX_SECONDS))
+        return _answer_prompts(run, parameters, min(max(TIME_SHARE * training_s, MIN_SECONDS), MAX_SECONDS), announce)
 
 
-def _answer_prompts(run: RunFolder, parameters: int, left_s: float) -> Answers:
+def _answer_prompts(run: RunFolder, parameters: int, left_s: float, announce: Callable[[], None]) -> Answers:
     recipe = load_run_recipe(run)
+    check_shards_are_local(run, recipe)
     check_base_is_cached(recipe)
     device = agree_device("cpu" if recipe.run.device == "cpu" else "auto", None).device
     if device.type == "cpu":
         check_memory(parameters, recipe)
+    announce()
     with _without_progress_bars():
         trained = load_trained(run.root, device=device)
     tuned = from_run(trained)

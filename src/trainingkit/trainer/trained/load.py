@@ -25,9 +25,10 @@ from trainingkit.models.quantization import round_to_4bit
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import SnapshotStatus, find, newest_good
+from trainingkit.recovery.layout import published_paths
 from trainingkit.recovery.manifest import MODEL, absent_shards
 from trainingkit.recovery.pretrained import load_weights
-from trainingkit.recovery.reading import best_snapshot
+from trainingkit.recovery.reading import best_snapshot, check_all_shards
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data, saved_data_info
@@ -65,7 +66,7 @@ def load_trained(
 ) -> TrainedModel:
     """Load a run's model from the snapshot of `step`, the best snapshot, or by default the newest intact one.
 
-    Frozen weights that do not fit on `device` are streamed, as in training. After model parallelism, any weights are.
+    Frozen weights that do not fit on `device` are streamed, as in training. A model-parallel run may stream any.
 
     Args:
         deferred: Leave the matrices on disk, for export. A 4-bit base then appears as its dequantized values.
@@ -108,6 +109,12 @@ def check_base_is_cached(recipe: Recipe) -> None:
         raise ModelError(
             "This host has only its part of the base model.", next_step="`trainingkit chat` downloads the rest."
         )
+
+
+def check_shards_are_local(run: RunFolder, recipe: Recipe) -> None:
+    """Raise CheckpointError if other hosts have a part of a fully trained model, without reading any weights."""
+    if not recipe.lora.rank and (newest := max(published_paths(run.snapshots), default=None)):
+        check_all_shards(newest)
 
 
 def evaluate_run(
