@@ -2,6 +2,7 @@
 
 import base64
 import json
+import shutil
 import sys
 
 import pytest
@@ -16,6 +17,7 @@ from support.exports import edit_json, finetune, read_json, tensors_in
 from support.families import tiny_checkpoint
 from support.pretrained import CHATML, chat, tiny_chat_model, tiny_encoder, tiny_image_model, tiny_tokenizer, write_rows
 from support.task_oracles import write_data
+from trainingkit.core import decisions
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.models import export_files
 from trainingkit.models.gguf import ollama_template
@@ -117,6 +119,14 @@ def test_the_card_has_the_run_and_neither_paths_nor_data(command, lora, tmp_path
     for text in ("version of `base`", "| lora.rank | `8` |", "| optimizer.lr | `0.01` |", f"| {loss:.4f} |"):
         assert text in card
     assert "| Name | `` <b>`x` ¦ y.json `` |" in card
+
+
+@pytest.mark.parametrize("matmuls", ["int8", "exact"])
+def test_the_card_says_whether_training_used_int8_matmuls(command, lora, tmp_path, matmuls):
+    run = RunFolder(shutil.copytree(lora[1], tmp_path / "copy"))
+    decisions.record(run.decisions, step=0, choice=decisions.FROZEN_MATMULS, value=matmuls, reason="measured")
+    export(command, run.root, out := tmp_path / "out")
+    assert ("| frozen matmuls in training | `int8` |" in (out / "README.md").read_text()) == (matmuls == "int8")
 
 
 @pytest.mark.long_variants

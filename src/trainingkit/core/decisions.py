@@ -20,6 +20,9 @@ TUNED = "tuned: "
 KEPT_DEFAULT = "as usual"
 """The recorded value when autotuning kept the default."""
 
+FROZEN_MATMULS = "frozen matmuls"
+"""The choice between "int8" and "exact" for the matmuls of a frozen base."""
+
 COLLECTED = "final weights on"
 """The choice that names the host and folder with all weights of a model that spanned disks."""
 

@@ -23,6 +23,7 @@ from trainingkit.cluster.machine import cpu_name
 from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import NO_INT8, Feature
+from trainingkit.core.decisions import FROZEN_MATMULS
 from trainingkit.core.errors import is_out_of_memory
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
@@ -99,7 +100,7 @@ class Int8Base:
         chosen, reason = self._calibrate(stage_loss) if self._wanted else (set(), self._reason)
         if not reason:
             return None
-        self._session.record_decision(0, "frozen matmuls", "int8" if chosen else "exact", reason)
+        self._session.record_decision(0, FROZEN_MATMULS, "int8" if chosen else "exact", reason)
         if not chosen:
             return f"{'Note: ' * self._is_forced}Frozen weights do not use int8: {reason}."
         where = " of this stage" * (self._pipeline is not None)

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path, PurePath
 from typing import Any
 
-from trainingkit.core import hub
+from trainingkit.core import decisions, hub
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.records import EvalRecord, StartRecord, StepRecord, read_records
 from trainingkit.core.version import __version__
@@ -115,6 +115,7 @@ def _settings(trained: TrainedModel, records: list[Any]) -> dict[str, Any]:
         tables["lora"] = recipe.lora.model_dump() | {"alpha": recipe.lora.alpha or 2 * recipe.lora.rank}
         if recipe.lora.adapter:
             tables["lora"]["adapter"] = PurePath(recipe.lora.adapter).name
+    choices = [(row.get("choice"), row.get("value")) for row in decisions.read(trained.run.decisions)]
     settings = {
         "workers": next((each.world_size for each in reversed(records) if isinstance(each, StartRecord)), None),
         "run.epochs": recipe.run.epochs,
@@ -127,6 +128,7 @@ def _settings(trained: TrainedModel, records: list[Any]) -> dict[str, Any]:
         "model.quantization": recipe.quantization,
         "added tokens": len(trained.info.added_token_ids) or None,
         "precision.compute": recipe.precision.compute,
+        "frozen matmuls in training": "int8" if (decisions.FROZEN_MATMULS, "int8") in choices else None,
         **{f"{name}.{key}": value for name, table in tables.items() for key, value in table.items()},
     }
     if settings.get("schedule.warmup_share") is not None:
