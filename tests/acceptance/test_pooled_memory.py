@@ -108,7 +108,8 @@ def test_full_finetune_survives_a_kill_and_exports(wheel_bin, environment, large
         start(1, "join", invitation)
         expect(first, rf"(?s)Layout: a pipeline of 2 stages.*step +{SAVED_STEP}/")
         (run,) = (lab.disk(0).work / "runs").iterdir()
-        until(lambda: any(run.glob("snapshots/step-*")), deadline_s=DEADLINE_S, what="a snapshot")
+        copies = [lab.disk(host).work / "runs" / run.name / "snapshots" for host in range(2)]
+        until(lambda: all(any(each.glob("step-*")) for each in copies), deadline_s=DEADLINE_S, what="a snapshot")
         lab.signal_host(1, signal.SIGKILL)
         expect(first, "continues from the snapshot of step")
         second = start(1, "join", invitation)
