@@ -191,7 +191,7 @@ class BatchSection(_WithGlobal):
 
     @property
     def micro_size(self) -> int:
-        """The micro-batch size to use where a fixed one is needed, such as in `trainingkit evaluate`."""
+        """The micro-batch size to use where a fixed one is needed, such as in `trainingkit eval`."""
         return self.size if self.has_size else DEFAULT_MICRO_BATCH
 
     @model_serializer(mode="wrap")

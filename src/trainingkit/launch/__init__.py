@@ -2,6 +2,8 @@
 
     start, hosts               prepare a run on one host, or meet the other hosts
     group_start                agree with the admitted hosts on the run and the ranks
+    layout, lost_stage         choose how to split a model, and wait for a lost host that had a part of it
+    extension                  continue a pretraining run from before its decay phase
     checks, worker_count       refuse bad input before any worker starts, and fit the workers to the GPUs
     lobby, offer, host_group   the connections between launchers, and the recipe that they share
     access, invitations        reach other hosts by address or with an invitation, and keep that invitation

@@ -97,9 +97,8 @@ class StageWait:
                 verdict = Verdict(exitcodes.PREEMPTED, "preempted", "This host has stopped waiting for the lost one.")
             with contextlib.suppress(OSError):
                 outcome.clear(run)
-                Outcome(0, verdict.status, verdict.exit_code, _saved_step(run), verdict.message, advised=True).write(
-                    run
-                )
+                step = _saved_step(run)
+                Outcome(0, verdict.status, verdict.exit_code, step, verdict.message, advised=True).write(run)
                 run.stop.unlink()
             self.exit_code = self._conclude(run, verdict)
         return True

@@ -145,9 +145,8 @@ class LaunchEstimate:
     @property
     def fits_whole(self) -> bool:
         """Whether each worker can train a replica on the longest sample without streaming."""
-        return self.memory.minimum(self.tokens) <= self.capacity and not self.memory.streamed(
-            self.capacity, self.tokens
-        )
+        memory = self.memory
+        return memory.minimum(self.tokens) <= self.capacity and not memory.streamed(self.capacity, self.tokens)
 
     @property
     def streamed_from_disk(self) -> int:
