@@ -48,3 +48,12 @@ def test_the_subset_does_not_depend_on_the_world_size(world_size: int) -> None:
         for index in batch["x"]
     }
     assert got == set(range(0, 100, 10))
+
+
+def test_a_token_limit_divides_only_batches_with_long_samples() -> None:
+    class Rows(Numbers):
+        def sample(self, index: int) -> dict[str, np.ndarray]:
+            return {"input_ids": np.full({5: 50, 9: 300}.get(index, 10), index)}
+
+    batches = [batch["input_ids"][:, 0].tolist() for batch in eval_batches(Rows(11), 4, max_tokens=100)]
+    assert batches == [[0, 1, 2, 3], [4, 5], [6, 7], [8], [9], [10]]

@@ -76,16 +76,26 @@ def sample_length(sample: Sample) -> int:
 
 
 def eval_batches(
-    source: Source, batch_size: int, rank: int = 0, world_size: int = 1, limit: int | None = None
+    source: Source,
+    batch_size: int,
+    rank: int = 0,
+    world_size: int = 1,
+    limit: int | None = None,
+    *,
+    max_tokens: int | None = None,
 ) -> Iterator[Batch]:
     """Yield this rank's batches without shuffling. The last one may be smaller, and a rank may get none.
 
     Args:
         limit: The total number of samples over all ranks, or None for all. The subset is the same for any world size.
+        max_tokens: A batch with more tokens than this, including padding, is divided. One sample is always allowed.
     """
     indices = select_indices(len(source), limit)[rank::world_size]
     for start in range(0, len(indices), batch_size):
-        yield gather(source, indices[start : start + batch_size])
+        part = indices[start : start + batch_size]
+        samples = read_samples(source, part, range(len(part)))
+        size = max(1, max_tokens // max(map(sample_length, samples))) if max_tokens else batch_size
+        yield from (collate_for(source, samples[first : first + size]) for first in range(0, len(samples), size))
 
 
 def select_indices(n: int, limit: int | None) -> np.ndarray:

@@ -32,6 +32,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.models.parameters import describe_model
 from trainingkit.models.token_rows import describe_token_rows
+from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.dealer import Dealer
@@ -292,8 +293,11 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
             return loader.eval_batches(
                 corpus.validation, index, balance.speeds[:count], samples, _fitted_limit(kit, loader)
             )
-        parts = recipe.parallel.micro_batches if recipe.has_flexible_stages else 1  # Evaluation has no micro-batches.
-        return eval_batches(corpus.validation, max(1, recipe.batch.size // parts), index, count, samples)
+        if not recipe.has_flexible_stages:
+            return eval_batches(corpus.validation, recipe.batch.size, index, count, samples)
+        # A pipeline evaluates each batch whole, and its stages are sized for one micro-batch.
+        size = max(1, recipe.batch.size // recipe.parallel.micro_batches)
+        return eval_batches(corpus.validation, size, index, count, samples, max_tokens=MAX_ROW_TOKENS)
 
     def evaluate() -> None:
         kit.evaluate(validation_batches)
