@@ -182,7 +182,7 @@ def corpus_files(path: str, field: str) -> tuple[list[DataFile], list[DataFile],
     content = [file for file in files if not _METADATA.fullmatch(file.path.name)] or files
     is_tables = 2 * total_bytes(file for file in content if is_table(file.path)) > total_bytes(content)
     try:
-        train, validation = _group_by_split(content)
+        train, validation = _group_by_split(content, dotted=True)
     except DataError:  # There are several subsets, all of which are text to learn from.
         train, validation = content, []
     if 2 * total_bytes(train) <= total_bytes(content) or not validation:
@@ -211,13 +211,18 @@ def _validation_tables(path: str) -> list[DataFile]:
     return validation or train
 
 
-def _group_by_split(tables: list[DataFile]) -> tuple[list[DataFile], list[DataFile]]:
-    """Return the training and validation tables. Without a split named like "train", all are training data."""
+def _group_by_split(tables: list[DataFile], *, dotted: bool = False) -> tuple[list[DataFile], list[DataFile]]:
+    """Return the training and validation tables. Without a split named like "train", all are training data.
+
+    Args:
+        dotted: Also look for the split between dots, as in wiki.train.raw.
+    """
     splits: dict[str, list[DataFile]] = {}
     subsets: dict[str, set[str]] = {}
     for file in tables:
         *folders, name = file.name.split("/")
         parts = [*folders, re.sub(r"-\d+-of-\d+.*|[-_]?\d+$", "", name.partition(".")[0])]
+        parts += name.split(".")[1:-1] if dotted else []
         depth = next((depth for depth, part in enumerate(parts) if any(find_splits([part]))), len(folders))
         splits.setdefault(parts[depth], []).append(file)
         subsets.setdefault(parts[depth], set()).add("/".join(parts[:depth]) or ".")

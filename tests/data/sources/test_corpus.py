@@ -50,7 +50,7 @@ def test_tokens_decode_to_the_documents_with_one_separator_after_each(folder, tm
     assert validation == prose(50) + END
 
 
-@pytest.mark.parametrize("pattern", ["{}.txt", "{}/part.txt"])
+@pytest.mark.parametrize("pattern", ["{}.txt", "{}/part.txt", "wiki.{}.raw"])
 def test_named_splits_are_kept_apart(folder, pattern):
     for name, words in (("train", 900), ("valid", 50), ("test", 60)):
         (path := folder / pattern.format(name)).parent.mkdir(exist_ok=True)
