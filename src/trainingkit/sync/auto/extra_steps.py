@@ -18,6 +18,8 @@ LOCAL_STEPS, PER_LOCAL_STEP = 0.05, 0.02
 HIDING_WITHOUT_MUON, LOCAL_STEPS_WITHOUT_MUON = 3.0, 2.0
 PER_COMPRESSION = 0.1
 """A message that is n times smaller than in int4 costs n - 1 times this."""
+WORKLOAD_FACTOR = 2.0
+"""The constants above fit the smaller of two measured workloads. The larger one needs three times the extra steps."""
 MAX_RANKS = 8
 """More ranks have not been measured, and count as this many."""
 
@@ -38,7 +40,7 @@ class Pretraining:
             staleness = LOCAL_STEPS + PER_LOCAL_STEP * level.every
             staleness *= 1.0 if self.uses_muon else LOCAL_STEPS_WITHOUT_MUON
         staleness *= (min(self.ranks, MAX_RANKS) + 4) / 6
-        return staleness + PER_COMPRESSION * max(0.0, self._compression(level, loads) - 1.0)
+        return WORKLOAD_FACTOR * (staleness + PER_COMPRESSION * max(0.0, self._compression(level, loads) - 1.0))
 
     def _compression(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return how many times smaller a message is than in int4. With low rank, that depends on the model."""
