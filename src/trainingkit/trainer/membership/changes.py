@@ -163,7 +163,7 @@ class MembershipChanges:
             )
 
     def join(self) -> None:
-        """Download the state of a running job, wait to be admitted, and install the first runtime."""
+        """Download the state of a running job, wait to be admitted, and build this worker's `Runtime`."""
         session = self._loop.session
         assert session.joins is not None
         self._enter(State.JOINING)
