@@ -38,7 +38,7 @@ def check_strangers(address):
     assert json.loads(answer) == ["offer", [socket.gethostname(), VERSION, None]]
 
 
-def test_a_waiting_lobby_tells_strangers_nothing_and_still_admits_a_host():
+def test_lobby_rejects_invalid_clients_and_still_admits_a_host():
     shown = []
     with contextlib.closing(Lobby(LOCAL, shown.append)) as lobby, ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(lobby.wait_for_hosts, 2, OFFER, timeout_s=100)
@@ -56,7 +56,7 @@ def test_a_waiting_lobby_tells_strangers_nothing_and_still_admits_a_host():
     ]
 
 
-def test_a_training_host_tells_strangers_nothing_and_does_not_announce_them():
+def test_join_server_neither_serves_nor_announces_invalid_clients():
     announced = []
     with contextlib.closing(JoinServer(LOCAL, lambda ip: OFFER | {"seen_as": ip}, announced.append)) as server:
         check_strangers(server.address)

@@ -72,7 +72,7 @@ def test_non_optimizer_is_refused_with_advice_on_combining_two() -> None:
     check_optimizer(pair[0])
 
 
-def test_parameters_that_an_optimizer_leaves_out_are_named() -> None:
+def test_parameters_missing_from_the_optimizer_are_reported() -> None:
     model = Words()
     assert describe_missing_parameters(model, tk.muon(model)) is None
     some = torch.optim.SGD([model.up.weight, model.down.weight])

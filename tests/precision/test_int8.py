@@ -78,7 +78,7 @@ def test_the_estimated_loss_increase_matches_the_kl_divergence():
     assert errors[layer, FORWARD].loss == pytest.approx(float(divergence), rel=0.2)
 
 
-def test_the_least_accurate_passes_stay_exact():
+def test_least_accurate_passes_do_not_use_int8():
     errors = {"a": (0.01, 0.016), "nan": (0.01, math.nan), "b": (0.01, 0.008), "c": (0.01, 0.001), "large": (0.5, 0)}
     assert accurate_passes({name: PassError(*each) for name, each in errors.items()}) == {"b", "c"}
 
@@ -211,7 +211,7 @@ def test_a_new_run_uses_int8_by_default_where_it_is_faster(tmp_path, base):
         assert any(map(frozen_matmul, kit.model.modules()))
 
 
-def test_auto_leaves_a_small_model_exact_without_timing(tmp_path, base):
+def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
     with mock.patch.object(int8_base, "time_matmul", None), opened(tmp_path, base, AUTO, "run.steps=999") as kit:
         assert not any(map(frozen_matmul, kit.model.modules()))
 
@@ -232,7 +232,7 @@ def test_frozen_layers_stay_exact_when_a_setting_rules_out_int8(tmp_path, base, 
 
 
 @pytest.mark.long
-def test_a_model_without_an_accurate_pass_trains_exactly(tmp_path, base, capsys):
+def test_int8_is_disabled_if_no_pass_is_accurate_enough(tmp_path, base, capsys):
     with mock.patch("trainingkit.precision.int8_calibration.MAX_RELATIVE_ERROR", -1):
         assert torch.equal(train(tmp_path, base, INT8), train(tmp_path / "exact", base))
     assert "its error is too large" in capsys.readouterr().out
@@ -240,7 +240,7 @@ def test_a_model_without_an_accurate_pass_trains_exactly(tmp_path, base, capsys)
 
 @pytest.mark.long
 @pytest.mark.parametrize(("first", "later"), [(2, 1), (1, 2)])
-def test_a_resumed_run_keeps_its_choice(tmp_path, base, capsys, first, later):
+def test_resume_on_another_cpu_keeps_the_int8_decision(tmp_path, base, capsys, first, later):
     with cpu_with(first):
         expected = train(tmp_path / "whole", base, "run.steps=2")
         train(tmp_path, base)
@@ -250,7 +250,7 @@ def test_a_resumed_run_keeps_its_choice(tmp_path, base, capsys, first, later):
 
 
 @pytest.mark.long
-def test_a_run_of_an_earlier_release_stays_exact(tmp_path, base):
+def test_resuming_an_earlier_release_does_not_enable_int8(tmp_path, base):
     expected, recipe = train(tmp_path / "whole", base, "run.steps=2"), tmp_path / "run" / "recipe.toml"
     train(tmp_path, base)
     recipe.write_text(re.sub(r"\A.*\n|auto_int8 = true\n", "", recipe.read_text()))
@@ -265,7 +265,7 @@ def train_on_own_cpu(context, settings):
 
 
 @pytest.mark.long
-def test_hosts_that_choose_differently_train_and_resume_together(tmp_path, base, pool):
+def test_hosts_with_and_without_int8_train_and_resume_together(tmp_path, base, pool):
     shared = ("optimizer.kind=sgd", "sync.codec=none", "balance=off", "batch.global=2", AUTO)
     for name, steps in (("whole", 2), ("resumed", 1), ("resumed", 2)):
         pool.run(train_on_own_cpu, 2, run_settings(tmp_path / name, base, *shared, f"run.steps={steps}"))

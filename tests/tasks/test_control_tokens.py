@@ -56,12 +56,12 @@ def test_every_layout_trains_its_reserved_tokens_and_keeps_its_prompt_and_stop(t
 
 
 @pytest.mark.parametrize(("version", "more"), [(2, []), (3, ["<call>", "</call>", "<spare0>"])])
-def test_listed_and_reserved_tokens_are_trained_only_in_new_runs(tmp_path, base, version, more):
+def test_added_and_reserved_tokens_are_trained_since_preparation_version_3(tmp_path, base, version, more):
     settings = ("data.added_tokens=['<spare0>']", f"data.preparation={version}")
     assert trained_tokens(*prepare(tmp_path, base, [MESSAGES], *settings)) == ["<|im_end|>", *more]
 
 
-def test_tokens_that_stay_frozen_are_named(tmp_path, base):
+def test_warning_lists_tokens_with_frozen_embeddings(tmp_path, base):
     recipe, corpus = prepare(tmp_path, base, [MESSAGES], "lora.train_tokens=false")
     (warning,) = describe_token_rows(build_initial_model(recipe, corpus.info), corpus.preprocessor)
     assert "cannot learn" in warning and "'<call>'" in warning

@@ -108,7 +108,7 @@ def test_a_chat_may_start_with_an_answer(rows) -> None:
     assert answers(corpus) == ["Hello<|im_end|>", "Yes<|im_end|>"]
 
 
-def test_a_system_prompt_that_only_the_generation_prompt_has_is_kept(rows) -> None:
+def test_system_prompt_is_kept_when_the_template_moves_it_to_the_last_user_turn(rows) -> None:
     moved = "{{ messages[0].content if loop.last and m.role == 'user' }}"
     template = CHATML.replace("in messages %}", "in messages if m.role != 'system' %}" + moved)
     corpus = rows([{"system": "Be brief.", "messages": [USER, ANSWER]}], template=template)

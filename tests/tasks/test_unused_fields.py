@@ -163,7 +163,7 @@ def test_the_advised_settings_use_the_field(reader, row, read) -> None:
     assert len(warnings) == ("response" in row)  # The answer that was replaced is now the unused one.
 
 
-def test_a_column_that_only_a_late_row_has_is_reported_and_can_be_used(read) -> None:
+def test_column_first_seen_in_a_late_row_is_reported_and_usable(read) -> None:
     rows = [{"text": "A box"}] * 250 + [{"text": "A box", "note": "404"}]
     assert read(rows)[1][0].endswith("This affects 1 row (first: rows.jsonl, line 251).")
     assert "A box 404" in read(rows, text_column="{text} {note}")[0]

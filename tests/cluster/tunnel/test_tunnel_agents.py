@@ -176,7 +176,7 @@ def test_one_port_listens_outside_loopback_and_no_agent_shows_the_secret(run, ho
     assert text[-20:] not in visible and run[0].invitation.secret.hex() not in visible
 
 
-def test_strangers_obtain_nothing_and_do_not_disturb_a_transfer(run, hosts) -> None:
+def test_unauthenticated_clients_get_no_data_and_do_not_disturb_a_transfer(run, hosts) -> None:
     hub, callers = run[0], []
     private = hosts.serve(hub.ip, lambda connection, peer: (callers.append(peer), connection.sendall(b"weights")))
     request = encode("open", run[1].ip, *private)

@@ -202,7 +202,7 @@ def branches(context: Context, folder: str, aside_on: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("aside_on", [0, 1])
-def test_state_of_a_layer_used_by_one_rank_reaches_all(pool: Pool, aside_on: int, tmp_path: Path) -> None:
+def test_optimizer_state_of_one_rank_is_merged_into_all_ranks(pool: Pool, aside_on: int, tmp_path: Path) -> None:
     ended = pool.run(branches, 2, str(tmp_path), aside_on)
     assert ended[aside_on]["kept"] == [False] + [True] * 6
     assert ended[1 - aside_on]["kept"] == [False] * 4 + [True] * 3

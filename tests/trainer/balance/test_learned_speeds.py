@@ -127,7 +127,7 @@ def test_resumed_dealer_reproduces_batch_splits_that_carry_slack_across_steps() 
 
 
 @pytest.mark.parametrize(("update", "named"), [(0.05, []), (0.5, [(2, frozenset({0, 1}))])])
-def test_a_rank_whose_update_alone_delays_the_others_is_named_once(update: float, named: list[Any]) -> None:
+def test_rank_with_a_slow_optimizer_step_is_reported_once(update: float, named: list[Any]) -> None:
     hosts = Hosts(3, lambda rank, step: 30.0 if rank == 2 else 1.0).run(60, update=update)
     assert [(each.rank, each.contributing) for each in hosts.stragglers] == named
 

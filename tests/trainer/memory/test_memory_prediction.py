@@ -230,7 +230,7 @@ def held_of_a_shard(context: Context) -> dict[str, int]:
     return MemoryAccounting(model, optimizer, torch.device("cpu"), KitConfig(), ranks=context.world_size).parts(0)
 
 
-def test_a_rank_holds_its_own_part_of_a_sharded_model(pool: Pool) -> None:
+def test_memory_accounting_counts_only_local_shards(pool: Pool) -> None:
     for held in pool.run(held_of_a_shard, 2):
         assert held[PARAMETERS] == held["gradients"] == 4 * 64 * 64 // 2
         assert held[STATES] == 2 * held[PARAMETERS] + 4, "and the count of steps"
