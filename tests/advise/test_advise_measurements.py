@@ -72,7 +72,7 @@ def test_bandwidth_is_estimated_from_the_largest_all_reduce():
     assert stated.latency_s == 0.02 and stated_link("unshaped", "0ms") is None
 
 
-def test_forecast_inputs_from_numbers_round_trip_through_json():
+def test_estimated_forecast_inputs_round_trip_through_json():
     asked = StatedWorkload(params=1_000_000_000, step_s=2.0, ranks=8, link=Link(1e8, 1e-3))
     facts = estimate_inputs(asked)
     again = ForecastInputs.from_json(facts.to_json())

@@ -61,7 +61,7 @@ def test_embeddings_setting_distinguishes_levels() -> None:
     assert not named("none").index_in(LADDER, compress_more=True).added
 
 
-def test_auto_and_every_step_recipes_name_no_codec() -> None:
+def test_read_recipe_codec_returns_none_for_auto_and_every_1() -> None:
     assert read_recipe_codec(load_kit_config(None).sync) is None
     assert read_recipe_codec(load_kit_config({"sync": {"codec": "every(1)|all|int4"}}).sync) is None
 

@@ -46,7 +46,7 @@ def test_compress_loads_only_what_it_needs() -> None:
     assert not loaded & LIBRARIES
 
 
-def test_the_root_and_the_api_provide_the_same_objects() -> None:
+def test_top_level_package_and_api_module_export_the_same_objects() -> None:
     assert api.__all__ == trainingkit.__all__ and set(api.__all__) <= set(dir(api))
     for name in api.__all__:
         assert getattr(api, name) is getattr(trainingkit, name)

@@ -128,7 +128,7 @@ def test_failure_during_training_is_raised(program, tmp_path):
     finish(program(code))
 
 
-def test_bad_input_raises_the_error_of_the_command(tmp_path, monkeypatch, capsys):
+def test_bad_input_raises_cli_errors_as_python_exceptions(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigError, match="whole number") as caught:
         trainingkit.train(hosts="many")

@@ -83,13 +83,13 @@ def parse(name: str, words: list[str]) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_help_is_the_docstring_and_describes_each_option(name: str) -> None:
+def test_benchmark_help_matches_the_docstring_and_describes_each_option(name: str) -> None:
     assert read_help(name) == (importlib.import_module(module_name(name)).__doc__ or "").strip()
     assert [key for key, field in load_benchmark(name).settings.model_fields.items() if not field.description] == []
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_defaults_the_examples_and_the_smallest_run_are_valid(name: str) -> None:
+def test_benchmark_defaults_and_example_arguments_are_valid(name: str) -> None:
     benchmark = load_benchmark(name)
     examples = [line for line in read_help(name).splitlines() if line.startswith(f"  trainingkit bench {name}")]
     assert examples
@@ -126,7 +126,7 @@ def has_images() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", NAMES)
-def test_the_smallest_run_writes_its_result_and_page(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_minimal_benchmark_run_writes_json_and_html(name: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     if name in NEEDS:
         request.getfixturevalue(NEEDS[name])
     benchmark = load_benchmark(name)
@@ -203,7 +203,7 @@ def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFi
     sys.modules.pop(module_name("toy-sum"), None)
 
 
-def test_a_new_file_is_listed_and_has_help(toy: Toy) -> None:
+def test_new_benchmark_module_is_listed_and_has_help(toy: Toy) -> None:
     assert "Add some numbers." in toy("--help")[1]
     shown = toy("toy-sum", "--help")[1]
     for text in ("--terms 1,2", "Exits with 0", "The numbers to add. [default: 1,2.5]", "--repeat-count", "--page"):
@@ -211,7 +211,7 @@ def test_a_new_file_is_listed_and_has_help(toy: Toy) -> None:
     assert "--no-quick" not in shown and "--empty-set" not in shown
 
 
-def test_a_new_file_runs_and_records_its_settings(toy: Toy, tmp_path: Path) -> None:
+def test_new_benchmark_module_runs_and_records_settings(toy: Toy, tmp_path: Path) -> None:
     words = ["toy-sum", "--terms", "1, 3", "--scale", "TINY", "--set", "a", "--set", "b,c", "--quick"]
     code, stdout, stderr = toy(*words, "--json", "toy.json", "--page=toy.html")
     assert code == 0 and "Result: toy.json\nPage: toy.html\n" in stdout and "adding" in stderr

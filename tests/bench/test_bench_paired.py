@@ -35,7 +35,7 @@ def steady(costs: dict[str, float], noise: float = 0.0, seed: int = 0) -> Callab
 COSTS = {"none": 1.0, "none again": 1.0, "ours": 1.1, "plain": 10.0}
 
 
-def test_the_order_is_the_same_on_all_ranks_and_changes_from_round_to_round():
+def test_contender_order_is_deterministic_and_reshuffled_each_round():
     orders = [tuple(shuffle_round(NAMES, number, seed=3)) for number in range(50)]
     assert orders == [tuple(shuffle_round(NAMES[::-1], number, seed=3)) for number in range(50)]
     assert all(sorted(found) == sorted(NAMES) for found in orders)
@@ -83,7 +83,7 @@ def test_time_budget_applies_only_after_the_minimum_trials():
     assert measure(plan(rounds=100, budget_s=0.0), steady(COSTS)).rounds == wanted.guest_turns
 
 
-def test_drift_that_is_slower_than_a_round_cancels():
+def test_paired_ratios_cancel_slow_timing_drift():
     clock = itertools.count()
 
     def take_turn(name: str) -> float:

@@ -44,7 +44,7 @@ def test_check_without_bounds_fails():
     assert (found.low, found.high, found.holds) == (None, None, False)
 
 
-def test_a_check_that_claims_more_than_its_bounds_is_refused():
+def test_check_cannot_pass_if_the_confidence_bounds_miss_the_goal():
     values = {"name": "kept_share", "value": 0.97, "low": 0.94, "high": 1.0, "unit": "ratio", "goal": ">= 0.95"}
     with pytest.raises(ConfigError, match=r"holds = False for goal >= 0\.95 and bounds 0\.94, 1\.0"):
         check(Check, {**values, "holds": True}, field="checks")

@@ -45,6 +45,6 @@ def test_median_interval_has_ninety_percent_coverage(n, shape):
     assert 0.84 <= hits / tries <= 0.97
 
 
-def test_the_same_samples_give_the_same_bounds():
+def test_median_interval_is_deterministic():
     samples = [1.0, 1.1, 0.9, 1.05, 0.97, 1.2]
     assert median_interval(samples) == median_interval(samples)

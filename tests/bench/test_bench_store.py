@@ -92,7 +92,7 @@ def test_a_cache_file_without_an_origin_gets_its_file_date_and_no_version(tmp_pa
     ("name", "options"),
     [("efficiency", {}), ("headline-chats", {"cases": "chat-lora"}), ("headline", {"cache": "empty"})],
 )
-def test_no_run_reproduces_the_checks_and_labels_of_a_stored_result(tmp_path, monkeypatch, name, options):
+def test_no_run_option_reproduces_the_checks_and_labels_of_a_stored_result(tmp_path, monkeypatch, name, options):
     monkeypatch.chdir(tmp_path)
     path = Path(shutil.copy(RELEASED_RESULTS / f"{name}.json", tmp_path))
     stored = read(path)

@@ -49,7 +49,7 @@ def importable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
 
 
-def test_the_job_and_the_value_of_rank_zero_keep_their_types() -> None:
+def test_worker_arguments_and_results_round_trip_with_types_preserved() -> None:
     job, reports = Job(json_=Path("out.json")), []
     measured = run_here(work, job, workers=2, on_report=lambda **line: reports.append(line))
     assert (measured.job, measured.world_size, measured.turns.seconds) == (job, 2, {"plain": {7: 0.25}})
@@ -67,7 +67,7 @@ def test_a_crash_names_the_rank() -> None:
 
 
 @pytest.mark.long
-def test_an_interruption_carries_the_saved_value() -> None:
+def test_interrupted_exception_carries_the_partial_result() -> None:
     with pytest.raises(Interrupted) as caught:
         run_here(work, Job(ending="interrupt", caller=os.getpid()))
     assert caught.value.partial.world_size == 1 and not caught.value.partial.turns.seconds

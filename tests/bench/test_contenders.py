@@ -69,7 +69,7 @@ def test_every_contender_trains_and_synchronizes_as_declared(pool):
 
 
 @pytest.mark.parametrize("option", ["broadcast_buffers", "forward_sync_buffers"])
-def test_buffer_broadcasts_are_turned_off_with_the_option_that_torch_has(monkeypatch, option):
+def test_ddp_buffer_broadcast_is_disabled_on_old_and_new_pytorch(monkeypatch, option):
     def torch_2_11(module, process_group, init_sync, broadcast_buffers=True):
         return {"broadcast_buffers": broadcast_buffers}
 

@@ -37,7 +37,7 @@ def test_on_a_fast_link_plain_ddp_is_advised(capsys: pytest.CaptureFixture[str])
     assert re.search(r"best\s+plain DDP", shown)
 
 
-def test_a_recipe_is_measured_by_two_processes_for_a_job_of_four(tmp_path: Path):
+def test_advise_extrapolates_from_two_workers_to_four_ranks(tmp_path: Path):
     argv = ["advise", *SMALL, "--workers", "2", "--link", "1mbit", "--delay", "5ms", "--ranks", "4"]
     argv += ["--set", "sync.codec=every(4)|all|int4"]
     done = run_cli([*argv, "--json", "a.json"], cwd=tmp_path, deadline_s=110)

@@ -41,7 +41,7 @@ def greedy_answer(folder, question):
 
 
 @pytest.mark.parametrize("rank", [4, pytest.param(0, marks=pytest.mark.long)], ids=["lora", "full"])
-def test_answers_match_the_base_model_and_the_export(train, command, tmp_path, rank):
+def test_sample_answers_match_greedy_decoding_of_the_base_and_exported_models(train, command, tmp_path, rank):
     output, answers = train(*CHATS, f"lora.rank={rank}", "eval.prompt=<b>Why?")
     assert "Generating answers" in output
     assert command("export", "run", "tuned", *["--merge"] * bool(rank)).code == 0
@@ -56,7 +56,7 @@ def test_answers_match_the_base_model_and_the_export(train, command, tmp_path, r
 
 
 @pytest.mark.gpu(1)
-def test_a_gpu_generates_the_answers(train, tmp_path, monkeypatch):
+def test_sample_answers_are_generated_on_the_gpu(train, tmp_path, monkeypatch):
     monkeypatch.setattr("trainingkit.trainer.trained.generate.available_memory", lambda: 0)  # rules out the CPU
     shown, answers = train(*CHATS, "run.device=cuda", "eval.answers=1")
     assert len(answers.rows) == 1, shown
@@ -65,7 +65,7 @@ def test_a_gpu_generates_the_answers(train, tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-def test_the_time_limit_ends_the_answers_after_the_first_prompt(train, monkeypatch):
+def test_answer_generation_stops_at_the_time_limit(train, monkeypatch):
     monkeypatch.setattr("trainingkit.trainer.trained.answers.MAX_SECONDS", 0.0)
     _, answers = train(*CHATS, "model.quantization=nf4")
     assert len(answers.rows) == 1 and answers.note == "The time limit allowed 1 of 3 prompts."
@@ -81,7 +81,7 @@ def test_plain_text_prompts_are_continued(train, tmp_path):
 
 
 @pytest.mark.long
-def test_a_failure_is_a_note_on_the_screen_and_in_the_report(train, tmp_path, monkeypatch):
+def test_answer_generation_failure_is_shown_on_screen_and_in_the_report(train, tmp_path, monkeypatch):
     monkeypatch.setattr("trainingkit.trainer.trained.generate.available_memory", lambda: 1000)
     shown, answers = train(*CHATS)
     assert "eval.answers was skipped. Generating text needs" in shown and not answers.rows

@@ -78,7 +78,7 @@ def test_single_prompt_works_and_sampling_is_reproducible(command, folder):
     assert sample(1) == sample(1) != sample(2)
 
 
-def test_a_full_context_forgets_the_oldest_turns(command, folder, monkeypatch):
+def test_chat_drops_the_oldest_turns_when_the_context_is_full(command, folder, monkeypatch):
     pipe(monkeypatch, "a" * 150 + "\n" + "b" * 150 + "\n" + "c" * 300)
     ended = command("chat", folder / "merged", *GREEDY)
     assert ended.stdout == "".join(reference(folder / "merged", [letter * 150])[0] for letter in "ab")
@@ -145,5 +145,5 @@ def test_chat_distinguishes_a_waiting_run_from_a_wrong_folder(command, tmp_path)
     assert "not a run folder" in command("watch", run.root).stderr
 
 
-def test_the_hint_after_training_names_chat(folder):
+def test_hint_after_training_suggests_the_chat_command(folder):
     assert "\nTry it: trainingkit chat " in command_after_training(RunFolder(folder / "run"))

@@ -41,7 +41,7 @@ def report_row(run):
     return generate_answers(RunFolder(run), parameters=1, training_s=3600).rows[0]
 
 
-def test_reasoning_tool_calls_and_answers_stay_apart(command, tmp_path, monkeypatch):
+def test_chat_prints_reasoning_tool_calls_and_answers_separately(command, tmp_path, monkeypatch):
     base = reserved_token_model(tmp_path / "base", chat_template=CHANNELS)
     data = write_rows(tmp_path / "rows.jsonl", [{"messages": TURNS, "system": "Hi", "tools": [{"name": "f"}]}])
     run = finetune(base, tmp_path, *MEMORIZE, "lora.rank=0", f"data.validation_path={data}", data=data)
@@ -62,7 +62,7 @@ def test_reasoning_tool_calls_and_answers_stay_apart(command, tmp_path, monkeypa
 
 
 @pytest.mark.long
-def test_lora_learns_reserved_tokens_from_formatted_text_and_resumes_on_other_rows(command, tmp_path):
+def test_lora_learns_reserved_tokens_and_keeps_the_token_list_on_resume_with_new_data(command, tmp_path):
     base, answer = reserved_token_model(tmp_path / "base"), "<call>It</call>"
     text = f"<|im_start|>user\nWhere<|im_end|>\n<|im_start|>assistant\n{answer}<|im_end|>\n"
     data = write_rows(tmp_path / "rows.jsonl", [{"text": text}] * 4)
@@ -87,7 +87,7 @@ def test_lora_learns_reserved_tokens_from_formatted_text_and_resumes_on_other_ro
 
 
 @pytest.mark.long
-def test_an_adapter_of_plain_text_has_the_runs_new_rows(command, tmp_path):
+def test_plain_text_adapter_export_includes_added_token_embeddings(command, tmp_path):
     data = write_rows(tmp_path / "rows.jsonl", [{"text": "It is a parcel."}] * 8)
     settings = ("data.added_tokens=parcel", "lora.train_tokens=false")
     run = finetune(tiny_chat_model(tmp_path / "base"), tmp_path, *settings, data=data)
@@ -100,7 +100,7 @@ def test_an_adapter_of_plain_text_has_the_runs_new_rows(command, tmp_path):
 
 
 @pytest.mark.long
-def test_an_update_that_rounding_erases_is_reported_without_the_data(command, tmp_path):
+def test_export_detects_updates_lost_in_bf16_without_needing_the_dataset(command, tmp_path):
     run = finetune(tiny_chat_model(tmp_path / "base", dtype=torch.bfloat16), tmp_path, "optimizer.lr=1e-5")
     (tmp_path / "chats.jsonl").unlink()
     printed = command("export", run, "rounded", "--merge").stdout

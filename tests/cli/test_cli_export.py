@@ -80,7 +80,7 @@ def lora(tmp_path_factory):
 
 
 @pytest.mark.parametrize("rank", [8, 0])
-def test_only_the_trained_tensors_and_the_card_differ(command, lora, tmp_path, rank):
+def test_export_changes_only_trained_tensors_and_the_model_card(command, lora, tmp_path, rank):
     base, run = lora if rank else (published_model(tmp_path / "base"), None)
     export(command, run or finetune(base, tmp_path, "lora.rank=0"), out := tmp_path / "out", "--merge")
     assert changed_files(base, out) == {"model.safetensors", "README.md"}
@@ -107,7 +107,7 @@ def test_an_adapter_has_the_tokenizer_and_license_of_the_base(command, lora, tmp
     assert [name for name, text in files_in(out).items() if bytes(base.parent) in text] == ["adapter_config.json"]
 
 
-def test_the_card_has_the_run_and_neither_paths_nor_data(command, lora, tmp_path):
+def test_model_card_lists_run_settings_without_local_paths_or_training_data(command, lora, tmp_path):
     base, run = lora
     export(command, run, out := tmp_path / "out", "--merge")
     card = (out / "README.md").read_text()
@@ -139,7 +139,7 @@ def test_the_card_says_whether_training_used_int8_matmuls(command, lora, tmp_pat
         ("mistral3", []),
     ],
 )
-def test_a_vision_language_model_stays_whole(command, tmp_path, family, settings):
+def test_vision_language_export_keeps_the_vision_weights(command, tmp_path, family, settings):
     base = tiny_checkpoint(tmp_path / "base", family)
     for name in ("preprocessor_config.json", "video_preprocessor_config.json"):
         (base / name).write_text("{ }")
@@ -152,7 +152,7 @@ def test_a_vision_language_model_stays_whole(command, tmp_path, family, settings
     assert_same_logits(run, out, transformers.AutoModelForImageTextToText)
 
 
-def test_a_classifier_gets_its_class_and_labels(command, tmp_path):
+def test_classifier_export_sets_the_architecture_and_label_maps(command, tmp_path):
     base = tiny_encoder(tmp_path / "base")
     rows = write_rows(tmp_path / "rows.jsonl", ({"text": "a" * n, "label": "xyz"[n % 3]} for n in range(1, 13)))
     run = finetune(base, tmp_path, data=rows)
@@ -197,7 +197,7 @@ def test_a_tokenizer_whose_files_have_changed_is_saved_from_the_run(tmp_path):
     assert settings["tokenizer_class"] == "PreTrainedTokenizerFast" and "extra_special_tokens" not in settings
 
 
-def test_an_adapter_names_the_classes_that_its_base_left_to_config_json(command, tmp_path):
+def test_adapter_export_records_the_tokenizer_and_image_processor_classes(command, tmp_path):
     base = tiny_checkpoint(tmp_path / "text", "gpt2")
     edit_json(base / "tokenizer_config.json", "tokenizer_class")
     tokenizer = transformers.AutoTokenizer.from_pretrained(base)
@@ -322,7 +322,7 @@ def test_unusable_options_are_refused_before_the_export(command, lora, hub, tmp_
     assert ended.code == 2 and message in ended.stderr and not (tmp_path / "out").exists() and not hub.requests
 
 
-def test_a_hub_base_is_completed_online_and_exports_offline(command, hub, tmp_path, monkeypatch):
+def test_export_fetches_remaining_base_files_online_and_also_works_offline(command, hub, tmp_path, monkeypatch):
     base = published_model(tmp_path / "base")
     commit = hub.publish(files_in(base))
     run = finetune(mock.NAME, tmp_path)
@@ -367,7 +367,7 @@ def test_template_text_is_escaped_for_ollama():
     assert ollama_template(tiny_tokenizer([], chat_template=numbered)) is None
 
 
-def test_the_modelfile_keeps_a_system_prompt_in_the_last_question():
+def test_ollama_template_supports_a_system_prompt_in_the_last_user_turn():
     source = (
         "{% for m in messages if m.role != 'system' %}{{ m.role[0] }}"
         "{{ messages[0].content if loop.last and messages[0].role == 'system' }}{{ m.content }}{% endfor %}"

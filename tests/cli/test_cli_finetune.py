@@ -97,7 +97,7 @@ def test_a_run_with_bf16_weights_evaluates_and_exports(command, base, rank):
 
 @pytest.mark.parametrize("settings", ["lora.rank=4", "lora.rank=0", "model.quantization=fp4 precision.weights=bf16"])
 @pytest.mark.long_variants
-def test_a_streamed_export_equals_one_from_memory(command, base, tmp_path, monkeypatch, request, settings):
+def test_a_streamed_export_matches_an_in_memory_export(command, base, tmp_path, monkeypatch, request, settings):
     def export(name, *options):
         printed = succeed(command, "export", "run", name, *options)
         assert {path.stat().st_mode & 0o777 for path in (tmp_path / name).iterdir()} == {0o640}
@@ -178,7 +178,7 @@ def test_lora_on_two_workers_resumes_and_exports(command, base, tmp_path, axis):
 
 
 @pytest.mark.long
-def test_a_run_stays_on_its_hub_commit(command, base, tmp_path, monkeypatch):
+def test_resume_and_export_use_the_pinned_hub_commit(command, base, tmp_path, monkeypatch):
     with mock_hub(monkeypatch, tmp_path / "cache") as hub:
         commit = hub.publish(base)
         succeed(command, "plan", "--model", NAME, "--cluster", "h100:1x2", "--seq", 64, "--global-batch", 4)
@@ -232,12 +232,12 @@ def test_the_best_snapshot_survives_a_diverging_run(command, base):
     ("overrides", "lr"),
     [([], 2e-5), (["lora.rank=4"], 2e-4), (["model.from_scratch=true"], 3e-3), (["optimizer.lr=0.003"], 3e-3)],
 )
-def test_the_default_learning_rate_follows_the_weights(base, overrides, lr):
+def test_default_learning_rate_depends_on_the_training_method(base, overrides, lr):
     recipe = load_recipe("default", [*source_overrides("default", model=str(base)), *overrides])
     assert recipe.optimizer_section().lr == pytest.approx(lr)
 
 
-def test_steps_and_epochs_replace_each_other():
+def test_steps_and_epochs_are_mutually_exclusive():
     run = load_recipe("default", ["run.epochs=2"]).run
     assert (run.steps, run.epochs) == (None, 2)
     with pytest.raises(ConfigError, match="both settings"):

@@ -90,7 +90,7 @@ def test_help_names_the_values_of_options(command: Command) -> None:
 
 
 @pytest.mark.parametrize("words", [[], ["train"]], ids=names)
-def test_help_does_little_work_and_imports_nothing_heavy(words: list[str]) -> None:
+def test_help_stays_within_a_call_budget_and_avoids_heavy_imports(words: list[str]) -> None:
     argv = [sys.executable, "-c", COUNTED, *words, "--help"]
     ended = subprocess.run(argv, cwd=Path(__file__).parents[1], check=True, capture_output=True, text=True)
     calls, *modules = ended.stderr.split()

@@ -103,7 +103,7 @@ def test_settings_mismatch_stops_both_hosts_and_names_the_key(machines, key):
     ("host", "number"), [(1, signal.SIGINT), pytest.param(0, signal.SIGTERM, marks=pytest.mark.slow)]
 )
 @pytest.mark.long
-def test_a_signal_stops_both_hosts_and_either_resumes(machines, host, number):
+def test_a_signal_stops_both_hosts_and_either_host_can_resume_the_run(machines, host, number):
     runs = [machines.coordinate(0, *TRAIN, *ENDLESS, "--set", "snapshot.keep=7")]
     runs.append(machines.join(1, "--set", "snapshot.keep=8"))
     wait_for_step(runs[0], 2)
@@ -174,7 +174,7 @@ def test_a_single_machine_run_listens_on_loopback_only(machines):
     assert {each.laddr.ip for each in sockets if each.status == psutil.CONN_LISTEN} == {"127.0.0.1"}
 
 
-def test_a_requeued_command_continues_even_after_the_project_moved(machines, tmp_path):
+def test_a_requeued_command_resumes_after_the_project_folder_is_moved(machines, tmp_path):
     model = 'model={kind = "llama", layers = 1, hidden = 16, feed_forward = 16, heads = 2, kv_heads = 1}'
     requeued = (*TRAIN, "--resume", "--workers", "1", "--set", model)
     finish(0, machines.start(0, *requeued, "--set", "sync.bucket_mb=3"))

@@ -111,7 +111,7 @@ def visit_as_strangers(hosts, text, stack):
             assert connection.recv(100) == b""
 
 
-def test_a_host_without_data_trains_resumes_and_exports_while_strangers_get_nothing(hosts, tmp_path):
+def test_invited_host_without_data_trains_resumes_and_exports_and_uninvited_clients_are_refused(hosts, tmp_path):
     (tmp_path / "h0/private").mkdir(parents=True)
     (tmp_path / "h0/private/own.txt").write_text("".join(f"line {n} of a text\n" for n in range(2000)))
     # This path names another file for each host, as on separate disks.
@@ -157,7 +157,7 @@ def test_a_host_without_data_trains_resumes_and_exports_while_strangers_get_noth
         pytest.param("2", RESTARTS, marks=pytest.mark.slow),
     ],
 )
-def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, overrides):
+def test_killed_inviting_host_resumes_and_the_surviving_host_rejoins(hosts, span, overrides):
     listen = ("--listen", f"127.0.0.1:{reserve_port()}")  # The hub needs the same port again.
     hosts.start(0, "train", "job.toml", *settings(*ENDLESS, *overrides), "--hosts", span, "--invite", *listen)
     text = hosts.expect(0, JOIN_LINE)[1]
@@ -179,7 +179,7 @@ def test_a_killed_hub_returns_and_the_survivor_continues_with_it(hosts, span, ov
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["hub", "first host behind a relay"])
-def test_survivor_of_a_silent_first_host_saves_and_reconnects_when_it_resumes(hosts, lost):
+def test_surviving_host_saves_and_reconnects_after_the_first_host_hangs_and_resumes(hosts, lost):
     words = ("train", "job.toml", *settings(*ENDLESS, "snapshot.every=100000", "membership.grace_s=8"), "--hosts", "2")
     if lost == "hub":
         hosts.start(0, *words, "--invite", *LOCAL)
@@ -201,7 +201,7 @@ def test_survivor_of_a_silent_first_host_saves_and_reconnects_when_it_resumes(ho
 
 
 @pytest.mark.slow
-def test_a_survivor_that_reconnects_after_the_hub_has_resumed_alone_joins_it(hosts):
+def test_surviving_host_rejoins_after_the_inviting_host_resumed_alone(hosts):
     overrides = settings(*ENDLESS, "snapshot.every=2", "membership.start_s=5")
     hosts.start(0, "train", "job.toml", *overrides, "--hosts", "1:2", "--invite", *LOCAL)
     hosts.start(1, "join", hosts.expect(0, JOIN_LINE)[1], "--allow-code")
@@ -219,7 +219,7 @@ def test_a_survivor_that_reconnects_after_the_hub_has_resumed_alone_joins_it(hos
 
 
 @pytest.mark.slow
-def test_first_host_returning_to_its_relay_joins_the_newer_launch(hosts):
+def test_first_host_reconnects_through_the_relay_and_joins_the_restarted_run(hosts):
     hosts.start(5, "relay", *LOCAL)
     text, overrides = hosts.expect(5, JOIN_LINE)[1], settings(*ENDLESS, "snapshot.every=2", "membership.start_s=5")
     hosts.start(0, "train", "job.toml", *overrides, "--hosts", "1:2", "--invite", text)
@@ -236,7 +236,7 @@ def test_first_host_returning_to_its_relay_joins_the_newer_launch(hosts):
 
 
 @pytest.mark.slow
-def test_through_a_relay_the_first_host_and_the_relay_may_die_and_trackers_never_see_the_secret(hosts, tmp_path):
+def test_relayed_run_survives_first_host_and_relay_failures_without_leaking_the_secret(hosts, tmp_path):
     relay = ("relay", "--listen", f"127.0.0.1:{reserve_port()}")
     hosts.start(5, *relay)
     text = hosts.expect(5, JOIN_LINE)[1]
@@ -301,7 +301,7 @@ def launch_script(hosts, tmp_path, span, steps):
 
 
 @pytest.mark.long
-def test_a_script_trains_with_an_invitation_that_it_never_sees(hosts, tmp_path):
+def test_invitation_is_not_exposed_to_the_launched_script(hosts, tmp_path):
     join = launch_script(hosts, tmp_path, "2", 5)
     hosts.finish(0, 0, 1)
     first, second = (hosts.expect(host, r"(?s)2 ranks.*weights (.*?)\n")[1] for host in (0, 1))

@@ -36,7 +36,7 @@ def restore_log_level(monkeypatch):
         (VAST | {"VAST_TCP_PORT_70001": "41000"}, Address("", 8000), 8000, None, "only 22, 41000"),
     ],
 )
-def test_the_public_address_comes_from_the_providers_variables(environment, listen, inner, outer, note):
+def test_public_address_is_read_from_cloud_provider_environment_variables(environment, listen, inner, outer, note):
     chosen, public, text = find_mapped_port(listen, environment)
     assert chosen == Address("", inner) and public == (outer and Address("203.0.113.5", outer))
     assert note in text and bool(text) == bool(note)
@@ -91,7 +91,7 @@ def test_no_error_repeats_a_misplaced_or_damaged_invitation(command, words):
     assert ended.code == 2 and SECRET[:12] not in ended.stdout + ended.stderr, ended.stderr
 
 
-def test_the_variable_is_named_in_errors_and_removed_from_the_environment(command, monkeypatch):
+def test_invitation_env_var_is_named_in_errors_and_then_unset(command, monkeypatch):
     monkeypatch.setenv(INVITATION_VARIABLE, TEXT[:-1])
     ended = command("join")
     assert ended.code == 2 and INVITATION_VARIABLE in ended.stderr and SECRET[:12] not in ended.stderr
@@ -107,7 +107,7 @@ def test_invitation_split_by_a_space_is_repaired_and_other_urls_are_unchanged():
         assert words == others
 
 
-def test_only_a_new_invitation_without_a_file_is_printed(tmp_path):
+def test_invitation_secret_is_printed_only_if_new_and_not_saved_to_a_file(tmp_path):
     assert f"join {TEXT}\n" in describe_joining("join {}", INVITATION, InviteOptions())
     assert SECRET not in describe_joining("join {}", INVITATION, InviteOptions(INVITATION))
     moved = describe_joining("join {}", replace(INVITATION, address=Address("127.0.0.2", 7)), InviteOptions(INVITATION))
@@ -120,7 +120,7 @@ def test_only_a_new_invitation_without_a_file_is_printed(tmp_path):
 @pytest.mark.parametrize(
     ("options", "count"), [("--hosts 2", 1), ("", 0), ("--hosts 2 --resume", 0), ("--hosts 2 --dry-run", 0)]
 )
-def test_early_invitation_needs_a_new_run_with_hosts_and_an_error_frees_its_port(command, options, count):
+def test_invitation_is_printed_early_only_for_new_multi_host_runs_and_errors_free_the_port(command, options, count):
     ended = command("train", "missing.toml", "--invite", "--listen", "127.0.0.1:0", *options.split())
     printed = re.findall(r"trainingkit join (tk\S+)", ended.stdout)
     assert ended.code == 2 and len(printed) == count

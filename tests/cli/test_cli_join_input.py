@@ -41,7 +41,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_an_unusable_offer_is_refused_before_anything_is_written(command, case):
+def test_join_refuses_an_invalid_run_offer_before_writing_files(command, case):
     line, code, message = CASES[case]
 
     def serve():
@@ -58,7 +58,7 @@ def test_an_unusable_offer_is_refused_before_anything_is_written(command, case):
     assert not Path("runs").exists()
 
 
-def test_the_offer_chooses_neither_the_run_folder_nor_trackers(tmp_path):
+def test_remote_recipe_cannot_set_the_local_run_folder_or_trackers(tmp_path):
     (tmp_path / "a.txt").touch()
     tables = {"run": {"steps": 1, "folder": str(tmp_path / "chosen")}, "trackers": [{"kind": "tensorboard"}]}
     offer = Offer(RECIPE | tables, "job", "1", resuming=False)
@@ -82,7 +82,7 @@ def test_bad_options_are_refused(command, words, message):
     assert ended.code == 2 and message in ended.stderr
 
 
-def test_a_deleted_input_is_not_replaced_by_a_namesake_in_the_same_project(tmp_path):
+def test_deleted_input_is_not_replaced_by_another_file_of_the_same_name(tmp_path):
     (tmp_path / "a.txt").touch()
     assert moved_inputs({"data": {"path": str(tmp_path / "data/a.txt")}}, tmp_path / "runs/job") == {}
 

@@ -63,7 +63,7 @@ def test_given_settings_take_precedence():
     assert (recipe.optimizer["kind"], recipe.run.steps) == ("adamw", 7)
 
 
-def test_model_configuration_named_tokenizer_and_token_folder(command):
+def test_model_config_file_works_with_a_tokenizer_file_or_token_folder(command):
     config = {"model_type": "gpt2", "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32, "vocab_size": 270}
     Path("tiny.json").write_text(json.dumps(config))
     assert command("data", "build", "corpus.txt", "tokens", "--train-bpe", 300).code == 0

@@ -31,7 +31,7 @@ def train(command, tmp_path):
     return run
 
 
-def test_the_sample_continues_the_training_text(train, monkeypatch):
+def test_generated_sample_continues_the_training_text(train, monkeypatch):
     monkeypatch.setattr("trainingkit.trainer.trained.generate.TEMPERATURE", 0.01)
     assert "model:\n  | abcd\n  | abcd\n" in train("--set", "run.steps=50")
 
@@ -56,7 +56,7 @@ def test_an_encoder_is_skipped(train, tmp_path):
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("chat", [True, False])
-def test_a_model_with_a_tokenizer_gives_a_sample(train, tmp_path, chat):
+def test_sample_generation_works_with_a_tokenizer(train, tmp_path, chat):
     chats = ["--set", "data.kind=auto", "--set", f"data.path={write_chats(tmp_path / 'chats.jsonl')}"]
     shown = train("--model", tiny_chat_model(tmp_path / "model"), *(chats if chat else []))
     assert "model:\n  | ab" + ("\n" if chat else "") in shown

@@ -73,7 +73,7 @@ def test_stop_request_saves_and_exits_with_75(tmp_path: Path, how: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["raise", "kill"])
-def test_a_rank_that_fails_ends_the_run_with_its_reason(tmp_path: Path, kind: str) -> None:
+def test_a_rank_failure_ends_the_run_and_prints_the_cause(tmp_path: Path, kind: str) -> None:
     faults = [Fault(1, 6, kind)]
     with running(["train", str(recipe(tmp_path, every=2))], tmp_path, faults) as run:
         wait_for_step(run, 5)
@@ -101,7 +101,7 @@ def test_a_killed_command_leaves_no_worker(tmp_path: Path) -> None:
     assert saved_step(tmp_path / "run") >= 2, "the workers saw that their parent is gone, and saved"
 
 
-def test_a_second_interrupt_ends_at_once(tmp_path: Path) -> None:
+def test_a_second_interrupt_exits_immediately_without_saving(tmp_path: Path) -> None:
     """Rank 1 takes an hour for a step, so that the first Ctrl-C has to wait."""
     with running(["train", str(recipe(tmp_path))], tmp_path, [Fault(1, 3, "slow", seconds=3600.0)]) as run:
         wait_for_step(run, 2)

@@ -102,7 +102,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.mark.timeout(900)
-def test_a_requeued_job_continues_exactly_and_a_signal_stops_it(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_requeued_slurm_job_resumes_exactly_and_stops_on_a_signal(cluster: Cluster, tmp_path: Path) -> None:
     recipe(tmp_path, steps=ENDLESS, every=0, pause_s=0.05)
     (tmp_path / "job.sh").write_text(SCRIPT.format(folder=tmp_path, python=sys.executable))
     run, log = RunFolder(tmp_path / "run"), tmp_path / "job.log"

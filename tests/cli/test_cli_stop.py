@@ -13,7 +13,7 @@ def run(tmp_path):
     return RunFolder(tmp_path)
 
 
-def test_an_idle_folder_is_refused_and_gets_no_request(run):
+def test_stop_refuses_a_folder_without_a_running_job(run):
     with run.locked():
         pass
     with pytest.raises(RunFolderError, match="No job on this machine"):
@@ -24,7 +24,7 @@ def test_an_idle_folder_is_refused_and_gets_no_request(run):
             stop(path)
 
 
-def test_the_request_holds_if_the_job_does_not_stop_in_time(run):
+def test_stop_request_persists_after_the_wait_times_out(run):
     with run.locked(shared=True):
         assert stop(run.root, wait="0s") == 0 and run.stop.exists()
         with pytest.raises(ClusterError, match="The request still holds"):

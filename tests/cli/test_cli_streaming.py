@@ -53,7 +53,7 @@ def test_every_command_works_on_a_gpu_that_is_smaller_than_the_weights(command, 
 
 @pytest.mark.gpu(1, simulated=True)
 @pytest.mark.slow
-def test_a_host_that_streams_a_4bit_base_joins_a_running_host_that_does_not(tmp_path):
+def test_host_with_weight_streaming_joins_a_4bit_run_without_streaming(tmp_path):
     base = tiny_chat_model(tmp_path / "base", **SIZES | {"num_hidden_layers": 20})
     train = ["train", "finetune", "--model", str(base), "--data", str(write_chats(tmp_path / "chats.jsonl"))]
     train += settings("run.folder=runs/job", "run.steps=100000", "run.log_every=1", "run.threads=1", "batch.global=2")

@@ -98,7 +98,7 @@ def wait_for_more_steps(folder):
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize(("kind", "workers"), [("terminal", 1), ("nohup", 2), ("pipe", 2)])
-def test_run_outlives_its_output_and_logs_it(stack, tmp_path, kind, workers):
+def test_run_continues_and_writes_the_log_after_stdout_closes(stack, tmp_path, kind, workers):
     screen, folder = Screen(kind, tmp_path / "pipe", stack), RunFolder(tmp_path / "run")
     path = recipe(tmp_path, pause_s=0.02, steps=100_000, workers=workers)
     run = start(stack, tmp_path, "train", path, "--set", "eval.every=2", **screen.options)
@@ -115,7 +115,7 @@ def test_run_outlives_its_output_and_logs_it(stack, tmp_path, kind, workers):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("size", "kinds"), [((), ("terminal", "pipe")), (("--hosts", "2"), ("nohup", "terminal"))])
-def test_invited_hosts_outlive_their_terminals(stack, command, tmp_path, size, kinds):
+def test_invited_hosts_keep_training_after_the_terminals_close(stack, command, tmp_path, size, kinds):
     hosts, screens = Hosts(tmp_path, stack), [Screen(kind, tmp_path / "pipe", stack) for kind in kinds]
     words = ("train", "job.toml", *size, "--invite", "--listen", "127.0.0.1:0", *settings(*ENDLESS))
     hosts.start(0, *words, **screens[0].options)
@@ -159,7 +159,7 @@ def test_detached_run_is_listed_stopped_resumed_and_killed(stack, command, tmp_p
 
 
 @pytest.mark.long
-def test_detach_prints_the_invitation_and_status_names_the_wait(stack, command, tmp_path):
+def test_detach_prints_the_invitation_and_status_shows_waiting_for_hosts(stack, command, tmp_path):
     hosts, folders = Hosts(tmp_path, stack), [str(tmp_path / f"h{host}/runs/job") for host in (0, 1)]
     hosts.start(0, "train", "job.toml", "--hosts", "2", "--invite", "--listen", "127.0.0.1:0", "--detach")
     hosts.finish(0, 0)
@@ -187,7 +187,7 @@ def test_detach_reports_bad_input_with_its_exit_code(stack, command, tmp_path):
     assert command("status", "nowhere").code == 2
 
 
-def test_join_without_a_folder_is_listed_and_can_be_interrupted_before_it_detaches(stack, command, tmp_path):
+def test_pending_detached_join_appears_in_status_and_can_be_interrupted(stack, command, tmp_path):
     run = start(stack, tmp_path, "join", f"127.0.0.1:{reserve_port()}", "--detach")
     wait_for_status(command, None, lambda each: "Waiting for" in each["message"])
     run.interrupt()
@@ -196,7 +196,7 @@ def test_join_without_a_folder_is_listed_and_can_be_interrupted_before_it_detach
 
 
 @pytest.mark.parametrize(("every", "interval", "saves"), [(50, "1ms", True), (50, "off", False), (0, "1ms", False)])
-def test_run_also_saves_by_the_clock(command, tmp_path, every, interval, saves):
+def test_snapshot_max_interval_triggers_time_based_saves(command, tmp_path, every, interval, saves):
     path = recipe(tmp_path, pause_s=0.01, steps=3, every=every, workers=1)
     assert command("train", path, "--set", f"snapshot.max_interval={interval}").code == 0
     assert (len(list(tmp_path.glob("run/snapshots/step-*"))) > 1) == saves

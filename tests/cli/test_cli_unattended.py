@@ -40,7 +40,7 @@ def hosts(tmp_path):
 
 
 @pytest.mark.long
-def test_a_host_without_model_and_data_joins_despite_a_reset_and_resumes_alone(hosts, tmp_path):
+def test_host_downloads_model_and_data_despite_a_connection_reset_and_resumes_alone(hosts, tmp_path):
     tiny_chat_model(tmp_path / "h0/base")
     write_chats(tmp_path / "h0/chats.jsonl", 48)
     (script := tmp_path / "interrupting.py").write_text(INTERRUPTING_HOST)
@@ -61,7 +61,7 @@ def test_a_host_without_model_and_data_joins_despite_a_reset_and_resumes_alone(h
 
 
 @pytest.mark.long
-def test_the_same_commands_continue_an_open_run_and_new_starts_afresh(hosts, tmp_path):
+def test_repeated_train_and_join_commands_resume_unless_the_new_flag_is_given(hosts, tmp_path):
     (recipe := tmp_path / "dated.toml").write_text(RECIPE.replace(', folder = "runs/job"', ""))
     options = ("--invite", "--listen", f"127.0.0.1:{reserve_port()}")
     train = ("train", str(recipe), *settings(*ENDLESS, "snapshot.every=2"), *options)
@@ -88,7 +88,9 @@ def test_the_same_commands_continue_an_open_run_and_new_starts_afresh(hosts, tmp
         pytest.param((), 1, 12, marks=pytest.mark.long, id="fixed, last snapshot in the background"),
     ],
 )
-def test_with_one_full_disk_the_other_host_succeeds_and_both_name_the_result(hosts, tmp_path, options, full, steps):
+def test_with_one_full_disk_the_other_host_saves_and_both_print_the_snapshot_location(
+    hosts, tmp_path, options, full, steps
+):
     (tmp_path / f"h{full}").mkdir()
     with small_file_system(tmp_path / f"h{full}/runs", "16m") as disk:
         special = {full: {"env": {"TMPDIR": str(disk)}, "strike": "update:3:SIGSTOP"}, 1 - full: {}}

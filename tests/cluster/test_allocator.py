@@ -41,7 +41,7 @@ def faults(mode: str) -> int:
 
 
 @pytest.mark.long
-def test_freed_memory_is_used_again() -> None:
+def test_retaining_freed_memory_reduces_page_faults() -> None:
     if not keep_freed_memory():
         pytest.skip("the C library is not glibc")
     kept, given_back = faults("kept"), faults("given back")

@@ -88,7 +88,7 @@ def islands_without_a_measurement(context: Context, hosts: str) -> str:
 
 
 @pytest.mark.parametrize(("hosts", "islands"), [("abab", "0,2 + 1,3"), ("abcd", "0,1,2,3"), ("aaab", "0,1,2,3")])
-def test_hosts_are_the_islands_if_the_links_are_too_slow_to_measure(pool: Pool, hosts: str, islands: str) -> None:
+def test_ranks_are_grouped_by_host_if_link_measurement_times_out(pool: Pool, hosts: str, islands: str) -> None:
     assert pool.run(islands_without_a_measurement, 4, hosts) == [islands] * 4
 
 
@@ -152,7 +152,7 @@ def train_invited(context: Context, hosts: str, settings: list[str]) -> Observer
         pytest.param("abcd", "boundary=int8 schedule=interleaved", marks=pytest.mark.slow),
     ],
 )
-def test_invited_stages_use_gloo_and_have_the_losses_of_nccl(pool: Pool, hosts: str, settings: str) -> None:
+def test_tunneled_pipeline_stages_use_gloo_and_match_nccl_losses(pool: Pool, hosts: str, settings: str) -> None:
     layout = ["model.layers=4", "model.tie_embeddings=true", "batch.size=4", "parallel.pipeline=2"]
     layout += [f"sync.codec={INT4}", *(f"parallel.{each}" for each in settings.split())]
     apart = pool.run(train_invited, len(hosts), hosts, layout, deadline_s=200)

@@ -22,7 +22,7 @@ def restore_thresholds():
     gc.set_threshold(*before)
 
 
-def test_resuming_restores_the_default_thresholds():
+def test_resume_full_collections_restores_gc_thresholds():
     gc.set_threshold(700, 10, 10)
     before = gc.get_threshold()
     defer_full_collections()
@@ -32,7 +32,7 @@ def test_resuming_restores_the_default_thresholds():
 
 
 @usual_collector()
-def test_imports_are_frozen_only_after_deferring():
+def test_freeze_imports_acts_only_while_gc_is_deferred():
     gc.set_threshold(DEFAULT_YOUNG_THRESHOLD, 10, 10)
     freeze_imports()
     assert gc.get_freeze_count() == 0

@@ -38,11 +38,11 @@ def connect_together(context):
     return [int(value) for value in values], next(exchanges), new_keys
 
 
-def test_groups_are_independent_and_share_one_exchange_of_addresses(pool):
+def test_batched_gloo_groups_are_independent_and_share_one_rendezvous(pool):
     assert pool.run(connect_together, 3) == [([6, 60, 600], 1, 0)] * 3
 
 
-def test_a_failed_exchange_ends_all_backends_of_the_batch():
+def test_failed_rendezvous_fails_all_batched_gloo_backends():
     def all_gather(_text):
         raise PeerLost("A member was lost.")
 

@@ -67,7 +67,7 @@ def abandon_exchange(context, kind):
 
 
 @pytest.mark.parametrize("kind", ["none", "auto", "all-gather"])
-def test_a_blocked_exchange_fails_after_a_cut_and_its_group_can_be_discarded(pool, kind):
+def test_interrupted_collective_raises_and_the_process_group_can_be_discarded(pool, kind):
     pool.run(abandon_exchange, 2, kind)
 
 

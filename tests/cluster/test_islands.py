@@ -83,7 +83,7 @@ def test_islands_split_at_the_slowest_gap_despite_one_fast_pair() -> None:
     assert find_islands(costs_s).islands.groups == ((0, 1), (2, 3))
 
 
-def test_latency_counts_as_well_as_bandwidth() -> None:
+def test_transfer_time_includes_latency_and_bandwidth() -> None:
     assert transfer_seconds(0.0, 8 * 262_144) == 1.0
     assert transfer_seconds(0.03, 1e9) > 4 * transfer_seconds(0.0002, 1e9)
 

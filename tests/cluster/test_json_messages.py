@@ -34,5 +34,5 @@ def test_an_oversized_message_fails_on_all_ranks_and_the_group_stays_usable(pool
     assert pool.run(exceed_limit, 2) == [[0, 1]] * 2
 
 
-def test_a_single_process_gets_the_decoded_value():
+def test_json_collectives_round_trip_values_without_a_process_group():
     assert all_gather_json({1: (2,)}, None) == [broadcast_json({1: (2,)}, None)] == [{"1": [2]}]

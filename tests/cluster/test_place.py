@@ -30,7 +30,7 @@ SRUN = {
 }
 
 
-def test_without_a_launcher_there_is_one_process() -> None:
+def test_world_size_is_one_without_a_launcher() -> None:
     assert find_place({}) == ALONE
     assert find_place({}).alone
     assert find_place({"SLURM_PROCID": "0", "SLURM_STEP_ID": "0", "SLURM_NTASKS": "1"}) == ALONE
@@ -100,11 +100,11 @@ def test_rank_and_world_size_round_trip(world: int, data: st.DataObject) -> None
         {"SLURM_STEP_ID": "4294967290"},  # salloc with an interactive step
     ],
 )
-def test_a_single_task_of_a_larger_allocation_is_alone(change: dict[str, str]) -> None:
+def test_single_slurm_task_in_a_larger_allocation_is_not_distributed(change: dict[str, str]) -> None:
     assert find_place({**SRUN, **change}).alone
 
 
-def test_two_steps_of_an_allocation_are_two_jobs() -> None:
+def test_slurm_job_steps_get_different_ports_and_job_ids() -> None:
     one, two = (find_place({**SRUN, "SLURM_STEP_ID": step}) for step in "01")
     assert one.master_port != two.master_port and one.job != two.job
 

@@ -34,7 +34,7 @@ def test_incompatible_tensor_is_refused(which, tensor, words):
     assert all(word in str(caught.value) for word in words), str(caught.value)
 
 
-def test_the_new_residual_may_not_share_memory():
+def test_output_residual_must_not_alias_the_inputs():
     codec = Codec("all|int4")
     x, residual, message, _ = buffers(codec, 100)
     for taken, name in ((x, "x"), (residual, "residual")):

@@ -147,7 +147,7 @@ def test_omitting_the_output_residual_keeps_the_message(spec):
 
 
 @pytest.mark.parametrize("kernel", ABLE)
-def test_topk_keeps_what_torch_topk_keeps(kernel):
+def test_topk_selection_matches_torch_topk(kernel):
     x = values("normal", 4096 * 3, 8)
     codec = Codec("topk(0.05)|fp32", kernel=kernel)
     _, message, _ = encoded(codec, x, None)

@@ -34,7 +34,7 @@ def round_trip(matrix: torch.Tensor, residual: torch.Tensor | None = None):
 @pytest.mark.parametrize("shape", [(200, 150), (83, 401), (2000, 96)])
 @pytest.mark.parametrize("decay", [0.5, 0.9])
 @pytest.mark.parametrize("scale", [1e-12, 1.0, 1e9])
-def test_the_error_is_near_that_of_the_truncated_svd(shape, decay, scale):
+def test_low_rank_error_is_close_to_truncated_svd_error(shape, decay, scale):
     matrix = scale * with_spectrum(*shape, decay)
     _, finite, message, decoded, error = round_trip(matrix)
     best = torch.linalg.svdvals(matrix.double())[16:].norm()
@@ -43,7 +43,7 @@ def test_the_error_is_near_that_of_the_truncated_svd(shape, decay, scale):
     assert error.double().norm() < 1.3 * best + 0.13 * matrix.double().norm()
 
 
-def test_decoding_is_exact_so_that_all_devices_agree():
+def test_low_rank_decoding_matches_the_fp64_product_exactly():
     matrix = torch.randn(300, 200) * torch.logspace(-8, 3, 300)[:, None]
     _, _, message, decoded, _ = round_trip(matrix)
     blocks = message[1:].view(500, ROW_BYTES)
@@ -55,7 +55,7 @@ def test_decoding_is_exact_so_that_all_devices_agree():
 
 @pytest.mark.parametrize("rows", [200, 3], ids=["factors", "rows"])
 @pytest.mark.parametrize("weight", [1.0, -1.0, 0.3])
-def test_weights_and_sums_are_rounded_separately(rows, weight):
+def test_weighted_decode_matches_unfused_multiply_and_add_bitwise(rows, weight):
     matrix = torch.randn(200, 150)
     matrix[rows:] = 0
     codec, _, message, decoded, _ = round_trip(matrix)
@@ -74,7 +74,7 @@ def test_error_feedback_delivers_a_full_rank_matrix():
     assert error.norm() < 0.01 * matrix.norm()
 
 
-def test_zero_rows_and_columns_stay_zero():
+def test_low_rank_codec_preserves_zero_rows_and_columns():
     matrix = with_spectrum(200, 150, 0.1)
     matrix[:5], matrix[:, 7] = 0, 0
     decoded = round_trip(matrix)[3]
@@ -83,7 +83,7 @@ def test_zero_rows_and_columns_stay_zero():
     assert finite and not decoded.any()
 
 
-def test_the_touched_rows_of_an_embedding_are_sent_before_old_residuals():
+def test_embedding_rows_with_new_gradients_are_sent_before_old_residuals():
     matrix, touched = torch.zeros(2000, 128), torch.randperm(2000)[:100]
     matrix[touched] = 0.01 * torch.randn(100, 128)
     residual = torch.randn(2000, 128)
@@ -98,7 +98,7 @@ def test_the_touched_rows_of_an_embedding_are_sent_before_old_residuals():
 
 @pytest.mark.parametrize("rows", [200, 3], ids=["factors", "rows"])
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), -float("inf")])
-def test_nan_and_inf_are_reported(rows, value):
+def test_low_rank_encoder_flags_nan_and_inf(rows, value):
     matrix = torch.randn(200, 150)
     matrix[rows:], matrix[1, 77] = 0, value
     _, finite, _, decoded, _ = round_trip(matrix)
@@ -106,7 +106,7 @@ def test_nan_and_inf_are_reported(rows, value):
 
 
 @pytest.mark.parametrize("byte", [0, 4])
-def test_a_damaged_form_or_index_is_refused(byte):
+def test_low_rank_decoder_rejects_a_corrupt_format_byte_or_row_index(byte):
     codec, _, message, decoded, _ = round_trip(torch.zeros(200, 150))
     message[byte] = 99
     with pytest.raises(StepError, match="damaged"):
@@ -163,7 +163,7 @@ def product_in_fp64(message: torch.Tensor, shape: tuple[int, int], bits: int) ->
 @pytest.mark.parametrize(
     ("rank", "bits", "shape"), [(8, 4, (64, 96)), (16, 4, (203, 150)), (24, 3, (401, 283)), (256, 4, (1001, 990))]
 )
-def test_both_decoders_give_the_exact_weighted_sum(monkeypatch, max_threads, rank, bits, shape):
+def test_numba_and_torch_decoders_give_the_exact_weighted_sum(monkeypatch, max_threads, rank, bits, shape):
     monkeypatch.setattr(cpu_kernels, "MAX_THREADS", max_threads)
     codec, messages = encode_random(f"lowrank({rank})|int{bits}", shape, 3)
     blocks = messages[2, 1:].view(sum(shape), -1)
@@ -177,7 +177,7 @@ def test_both_decoders_give_the_exact_weighted_sum(monkeypatch, max_threads, ran
 
 @pytest.mark.parametrize("spec", ["lowrank(8)|int4", "lowrank(24)|int3"])
 @pytest.mark.parametrize("value", [0.0, 1e20, float("nan"), -float("inf")])
-def test_both_quantizers_write_the_same_message(monkeypatch, spec, value):
+def test_numba_and_torch_quantizers_write_the_same_message(monkeypatch, spec, value):
     codec = LowRankCodec(Codec(spec), (400, 300))
     factors = torch.randn(700, codec.spec.selection.rank) * torch.logspace(-42, 14, 700)[:, None]
     factors[500], factors[600, 3] = 0, value
@@ -189,7 +189,7 @@ def test_both_quantizers_write_the_same_message(monkeypatch, spec, value):
     assert torch.equal(messages[0], messages[1])
 
 
-def test_a_sum_may_mix_factors_and_rows():
+def test_decode_sum_accepts_mixed_low_rank_and_sparse_row_messages():
     sparse = torch.zeros(200, 150)
     sparse[7] = 1.0
     (codec, _, first, one, _), (_, _, second, two, _) = round_trip(torch.randn(200, 150)), round_trip(sparse)
@@ -200,7 +200,7 @@ def test_a_sum_may_mix_factors_and_rows():
 
 @pytest.mark.parametrize("kind", ["full", "steep", "rank one", "every 16th row", "rows that cancel"])
 @pytest.mark.parametrize("scale", [1e-14, 1.0, 1e14])
-def test_cholesky_qr_keeps_as_much_as_householder_qr(monkeypatch, kind, scale):
+def test_cholesky_qr_is_about_as_accurate_as_householder_qr(monkeypatch, kind, scale):
     matrix = with_spectrum(640, 200, {"steep": 0.4, "rank one": 0.0}.get(kind, 0.9))
     if kind == "every 16th row":
         matrix[torch.arange(640) % 16 > 0] = 0

@@ -49,7 +49,7 @@ def test_default_packing_is_the_smallest_and_appears_in_the_spec(density, chunk)
 @pytest.mark.parametrize(
     ("density", "packing"), [(0.0002, "bits"), (0.015625, "elias_fano"), (0.05, "elias_fano"), (0.5, "bitmap")]
 )
-def test_each_packing_is_the_default_at_some_density(density, packing):
+def test_default_index_packing_depends_on_topk_density(density, packing):
     assert parse(f"topk({density})|int4").names[2] == packing
 
 

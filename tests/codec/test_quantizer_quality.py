@@ -64,7 +64,7 @@ def test_int2_saturates_and_underflows_outside_its_scale_range():
     assert torch.equal(errors("all|int2", x * 0 + 2.0**-48), x * 0 + 2.0**-48), "kept until there is more of it"
 
 
-def test_an_outlier_is_sent_in_several_rounds_and_nothing_is_lost():
+def test_error_feedback_delivers_an_outlier_over_several_rounds():
     x, codec = torch.full((64,), 0.01), Codec("all|int2")
     x[5] = 50.0
     message, out = torch.empty(codec.message_bytes(64), dtype=torch.uint8), torch.empty(64)

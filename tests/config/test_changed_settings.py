@@ -38,7 +38,7 @@ def settings_of(section: type[BaseModel], prefix: str = "") -> list[str]:
     return names
 
 
-def test_every_setting_has_one_rule_and_every_rule_a_setting() -> None:
+def test_resume_rules_cover_exactly_the_recipe_settings() -> None:
     names = settings_of(Recipe)
     assert {name: find_resume_rule(name) for name in names if find_resume_rule(name) is None} == {}
     rules = [*NEUTRAL, *REPORTED, *LOCKED]

@@ -87,11 +87,11 @@ def test_compatibility_page_covers_every_feature_pair() -> None:
             assert rule.feature.value in rows[other.value][column]
 
 
-def test_the_default_recipe_gets_no_notice() -> None:
+def test_default_recipe_has_no_compatibility_notices() -> None:
     assert check_compatibility(load_recipe("default"), world_size=2) == []
 
 
-def test_a_refusal_comes_before_any_worker_starts(tmp_path: Path) -> None:
+def test_incompatible_settings_fail_before_workers_start(tmp_path: Path) -> None:
     settings = ["--set", "parallel.tensor=2", "--set", "memory.budget=8GiB"]
     done = run_cli(["train", str(write_recipe(tmp_path, steps=1)), *settings], cwd=tmp_path, deadline_s=60)
     assert done.code == 2 and "parallel.recompute = 'full'" in done.stderr
@@ -125,7 +125,7 @@ def test_a_restart_has_a_valid_mesh(settings: str, lost: int, expected: int) -> 
 @pytest.mark.parametrize(
     ("lost", "fewest", "expected"), [({1}, 2, [0, 3]), ({3}, 2, [0, 1]), ({0}, 2, []), ({1}, 3, []), ({1}, 0, [])]
 )
-def test_a_restart_across_hosts_keeps_every_shard(lost: set[int], fewest: int, expected: list[int]) -> None:
+def test_hosts_selected_for_a_restart_cover_every_shard(lost: set[int], fewest: int, expected: list[int]) -> None:
     assert restart_hosts(load_recipe("default", ["parallel.shard=2"]), range(4), lost, fewest) == expected
 
 

@@ -35,7 +35,7 @@ def test_only_the_requested_files_are_downloaded(server):
     assert contents(resolve(files=hub.WEIGHT_FILES)) == METADATA | SHARDS
 
 
-def test_a_branch_follows_the_hub_and_a_cached_commit_needs_no_request(server):
+def test_branch_resolves_to_the_latest_commit_and_cached_commit_needs_no_request(server):
     first = resolve().commit
     second = server.publish(METADATA | {"config.json": b"new"})
     assert resolve().commit == second != first
@@ -73,7 +73,7 @@ def test_the_cache_is_used_when_the_hub_is_unavailable(server, monkeypatch, caps
         resolve(files=hub.WEIGHT_FILES)
 
 
-def test_errors_name_their_cause(server):
+def test_errors_distinguish_missing_models_missing_revisions_and_gated_models(server):
     with pytest.raises(ConfigError, match="no local path and no accessible Hub model"):
         resolve("acme/tiyn")
     with pytest.raises(ConfigError, match="no such revision"):
@@ -92,7 +92,7 @@ def test_files_that_another_program_did_not_cache_are_fetched(server, pinned):
     assert contents(resolve(revision=commit if pinned else None)) == files
 
 
-def test_an_unverified_commit_waits_for_the_hub_only_once(server, monkeypatch):
+def test_hub_timeout_is_not_repeated_for_a_partly_cached_commit(server, monkeypatch):
     hf_hub_download(NAME, "config.json")
     monkeypatch.setattr(hub, "CACHED_TIMEOUT_S", 0.05)
     server.responding.clear()
@@ -102,7 +102,7 @@ def test_an_unverified_commit_waits_for_the_hub_only_once(server, monkeypatch):
 
 
 @pytest.mark.parametrize("shard", ["model.safetensors", "pytorch_model-1-of-1.safetensors", "parts/a[0].safetensors"])
-def test_the_index_names_the_weight_files(server, shard):
+def test_only_weight_files_listed_in_the_safetensors_index_are_downloaded(server, shard):
     index = json.dumps({"weight_map": {"w": shard}}).encode()
     commit = server.publish(METADATA | UNUSED | {"model.safetensors.index.json": index, shard: b"w"})
     resolved = resolve(files=hub.WEIGHT_FILES)

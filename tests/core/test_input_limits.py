@@ -44,7 +44,7 @@ def test_oversized_input_is_refused_with_a_short_message(
     assert len(str(caught.value)) < 2500
 
 
-def test_overrides_have_the_same_limits() -> None:
+def test_oversized_overrides_are_refused() -> None:
     for override in ("a." * 5000 + "a=1", "steps=" + "9" * 5000):
         with pytest.raises(ConfigError):
             check(Run, toml.apply_overrides({}, [override]))

@@ -11,7 +11,7 @@ RECIPE = {"seed": 3, "data": {"kind": "stdlib", "seq_len": 256}, "optimizer": {"
 
 
 @pytest.mark.parametrize("order", list(permutations(["data.kind=text", 'data.path="books/"', "data.seq_len=8"])))
-def test_a_setting_given_before_its_kind_is_kept(order):
+def test_override_is_kept_when_the_section_kind_is_set_afterwards(order):
     data = apply_overrides(RECIPE, order)["data"]
     assert data == {"kind": "text", "path": "books/", "seq_len": 8}
 

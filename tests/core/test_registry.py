@@ -30,6 +30,6 @@ def test_each_module_of_a_package_is_scanned(toys: Registry[str], tmp_path: Path
     assert toys.names() == ["ball", "kite"]
 
 
-def test_one_module_can_hold_all_entries(toys: Registry[str], tmp_path: Path) -> None:
+def test_registry_finds_several_entries_in_one_module(toys: Registry[str], tmp_path: Path) -> None:
     (tmp_path / "toys.py").write_text(ENTRY.format(name="kite") + ENTRY.format(name="ball"))
     assert toys.names() == ["ball", "kite"]

@@ -40,7 +40,7 @@ def test_ranks_partition_an_evenly_spaced_subset(n, batch_size, world_size, limi
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 3])
-def test_the_subset_does_not_depend_on_the_world_size(world_size: int) -> None:
+def test_evaluation_subset_is_independent_of_world_size(world_size: int) -> None:
     got = {
         int(index)
         for rank in range(world_size)

@@ -16,7 +16,7 @@ def take(loader, batches):
 
 
 @pytest.mark.parametrize("local_rank", [0, 1])
-def test_a_host_reads_its_whole_dataset_and_resumes_from_another_hosts_position(local_rank):
+def test_host_loader_reads_all_local_data_and_loads_the_state_of_another_host(local_rank):
     data, options = Numbers(range(23)), {"batch_size": 3, "seed": 5, "threads": 0}
     expected = take(Loader(data, rank=local_rank, world_size=2, **options), 9)
     loader = HostLoader(data, local_rank=local_rank, local_world_size=2, rank=1 + local_rank, world_size=3, **options)

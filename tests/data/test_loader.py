@@ -97,7 +97,7 @@ def test_resume_at_any_position_gives_the_same_batches(before: int, threads: int
     second.close()
 
 
-def test_another_world_size_and_batch_size_continue_the_same_stream() -> None:
+def test_sample_order_is_preserved_across_world_size_and_batch_size_changes() -> None:
     loaders = [Loader(Numbers(50), 2, 9, rank, 4, threads=2) for rank in range(4)]
     for each in loaders:
         take(each, 5)
@@ -147,7 +147,7 @@ def test_no_more_than_depth_batches_are_read_ahead() -> None:
     loader.close()
 
 
-def test_an_error_is_raised_at_its_own_batch_and_the_position_stays() -> None:
+def test_prefetch_error_is_raised_at_the_failing_batch_without_advancing_the_loader() -> None:
     order = SampleOrder(40, 1).indices(0, 40).tolist()
     for threads in (0, 2):
         loader = Loader(Numbers(40, broken=order[9]), 2, seed=1, threads=threads, depth=8)
@@ -202,7 +202,7 @@ def test_unreferenced_loader_is_collected_and_stops_its_threads() -> None:
         ({"samples": "12"}, "loader.samples"),
     ],
 )
-def test_a_state_of_other_data_is_refused(change: dict, field: str) -> None:
+def test_loader_refuses_state_saved_for_different_data(change: dict, field: str) -> None:
     loader = Loader(Numbers(40), 2, seed=1)
     with pytest.raises(DataError, match="other data or another sample order") as caught:
         loader.load_state_dict(loader.state_dict() | change)

@@ -65,7 +65,7 @@ def test_bad_options_are_named(words, capsys):
     assert f"field:     {words.split()[0]}" in capsys.readouterr().err
 
 
-def test_waiting_ends_with_an_error_that_names_the_port(lobby, capsys):
+def test_doctor_timeout_error_names_the_address(lobby, capsys):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         for address in (Address(*closed.getsockname()), lobby.address):  # one refuses, and one stays silent
@@ -98,7 +98,7 @@ def test_all_hosts_get_the_same_result_and_shared_folders_are_found(lobby, host,
     assert [path.name for path in tmp_path.rglob("*")] == ["other"]
 
 
-def test_another_server_at_the_address_does_not_count_as_the_host():
+def test_link_check_rejects_a_server_with_the_wrong_token():
     with contextlib.closing(LinkServer("127.0.0.1")) as server:
         assert translated_address(server.address, server.token) == ""
         with pytest.raises(ConnectionError, match="another program or machine"):
@@ -124,7 +124,7 @@ def test_differences_between_hosts_are_named(host):
         (LinkSpeed(1, 0, error="timed out"), ["transfer"]),
     ],
 )
-def test_only_the_bad_direction_is_named(back, expected):
+def test_link_diagnosis_reports_only_the_faulty_direction(back, expected):
     findings = list(diagnose_speeds(["A", "B"], [LinkSpeed(0, 1, 9e8), back]))
     assert [finding.kind for finding in findings] == expected
     assert all("B to A" in finding.problem and "A to B" not in finding.problem for finding in findings)

@@ -66,7 +66,7 @@ def test_rounds_overlap(queue: OrderedQueue) -> None:
 
 
 @pytest.mark.parametrize("stage", range(STAGES))
-def test_an_error_ends_its_round_and_all_later_ones(queue: OrderedQueue, stage: int) -> None:
+def test_stage_error_fails_the_current_and_all_later_queued_rounds(queue: OrderedQueue, stage: int) -> None:
     log = Log()
     boom = RuntimeError("boom")
 

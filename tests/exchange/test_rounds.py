@@ -183,7 +183,7 @@ def test_mean_matches_the_reference_bitwise_on_all_ranks(pool: Pool, ranks: int)
                     assert torch.equal(got, want), f"{case}, rank {rank}, step {step}"
 
 
-def test_two_ranks_gather_and_more_are_sharded() -> None:
+def test_exchange_is_all_gather_for_two_ranks_and_sharded_for_more() -> None:
     assert [pick_exchange(ranks) for ranks in (2, 3, 4, 64)] == ["gather", "sharded", "sharded", "sharded"]
 
 

@@ -61,14 +61,14 @@ def lora_model():
     return inject_adapter_in_model(LoraConfig(r=4, target_modules=".*_proj"), tiny_model("qwen3")).to(GPU)
 
 
-def test_a_deterministic_run_measures_its_precision(tmp_path, base):
+def test_deterministic_mode_works_with_auto_precision(tmp_path, base):
     assert fit(tmp_path, base, "run.deterministic=true", "run.steps=2").steps == 2
 
 
 @pytest.mark.parametrize(
     ("capability", "setting"), [("7.5", "run.seed=0"), ("7.5", "batch.packing=off"), ("8.9", "precision.compute=fp32")]
 )
-def test_grouped_heads_avoid_the_math_kernel(tmp_path, base, monkeypatch, capability, setting):
+def test_grouped_query_attention_avoids_the_sdpa_math_kernel(tmp_path, base, monkeypatch, capability, setting):
     kernels, attend = set(), torch.nn.functional.scaled_dot_product_attention
 
     def recording(*args, **options):
@@ -83,7 +83,7 @@ def test_grouped_heads_avoid_the_math_kernel(tmp_path, base, monkeypatch, capabi
     assert kernels and all("Flash" in name for name in kernels)
 
 
-def test_long_bidirectional_samples_avoid_cudnn(monkeypatch):
+def test_long_bidirectional_attention_avoids_the_cudnn_backend(monkeypatch):
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", "9.0")
     layout, x = Layout(np.array([150, 10]), 150, GPU), torch.randn(160, 1, 8, device=GPU).half()
     output = attention._varlen(attention.Segments(layout, layout), x, x, x, causal=False, scale=None)
@@ -109,7 +109,7 @@ def test_an_fp16_base_takes_as_little_memory_as_a_bf16_base(tmp_path):
 
 
 @pytest.mark.parametrize("checkpointing", ["none", "full"])
-def test_a_measured_step_has_the_memory_and_gradients_of_any_other(checkpointing):
+def test_precision_measurement_adds_no_peak_memory_and_keeps_gradients(checkpointing):
     model, tokens = lora_model(), IDS.repeat(8, 1).to(GPU)
     checkpoint_blocks(model, model.model.layers, checkpointing)
     for fusion in find_fusions(model):
@@ -147,7 +147,7 @@ def test_a_nearly_full_gpu_keeps_the_fused_kernels(tmp_path, base, monkeypatch, 
 
 
 @pytest.mark.parametrize("family", ["llama", "gpt2", "falcon", "gpt_neo", "bloom", "mpt"])
-def test_packing_is_checked_without_room_for_fp32_weights(family):
+def test_packing_self_check_works_when_fp32_weights_do_not_fit(family):
     model, batch = tiny_model(family).to(GPU), {"input_ids": IDS.to(GPU), "labels": IDS.to(GPU)}
     model.config.use_cache = False
     expected = remove_padding(copy.deepcopy(model), batch).form

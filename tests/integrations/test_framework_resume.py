@@ -159,7 +159,7 @@ def resumes_inexactly(context: Context, checkpoint: Path, codec: str = DILOCO) -
         pytest.param(with_accelerate, marks=pytest.mark.slow),
     ],
 )
-def test_a_resume_is_exact(pool: Pool, tmp_path: Path, train: Train):
+def test_third_party_trainers_resume_exactly(pool: Pool, tmp_path: Path, train: Train):
     try:
         first, second = pool.run(resumes, 2, train, tmp_path, deadline_s=180)
         assert first == second and all(first)
@@ -191,7 +191,7 @@ def test_lightning_does_not_resume_from_a_checkpoint_that_it_has_only_validated(
 
 
 @pytest.mark.slow
-def test_trainer_continues_in_one_process(pool: Pool, tmp_path: Path):
+def test_hf_trainer_resumes_a_two_rank_checkpoint_in_one_process(pool: Pool, tmp_path: Path):
     try:
         pool.run(resumes, 2, with_trainer, tmp_path, deadline_s=180)
         pool.close()

@@ -142,7 +142,7 @@ def test_a_faulty_kernel_is_disabled_with_one_warning(monkeypatch, caplog, encod
         Codec("all|int4(block=64)", kernel="triton").warm(device="cuda")
 
 
-def test_compression_is_refused_if_the_fallback_differs_too(monkeypatch):
+def test_compression_is_refused_if_no_kernel_matches_the_reference(monkeypatch):
     monkeypatch.setattr(triton_support, "unavailable_reason", lambda: "triton is not installed")
     monkeypatch.setattr(TorchKernel, "encode_async", flip_a_bit)
     with pytest.raises(ConfigError, match=r"No kernel for int4.* matches the reference"):

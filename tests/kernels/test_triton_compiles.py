@@ -66,7 +66,7 @@ def test_kernels_compile_without_spills_and_round_each_operation(compiled, targe
 
 
 @pytest.mark.parametrize("target", ["gfx942", pytest.param("sm_90", marks=pytest.mark.slow)])
-def test_the_widest_row_fits_in_one_program(compiled, target):
+def test_topk_kernel_compiles_for_the_maximum_chunk_size(compiled, target):
     for kernel in compiled(target, "topk(0.1, chunk=16384)|int4|elias_fano"):
         assert kernel.threads == 1024
         assert_launchable_and_exact(kernel, target)

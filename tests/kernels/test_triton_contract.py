@@ -93,7 +93,7 @@ def test_same_bits_as_the_reference(triton, spec, kind, n, seed, weight, with_re
 
 
 @pytest.mark.parametrize("weight", [-0.0, 1e-45, 3e38, 0.1])
-def test_the_weight_is_rounded_to_fp32_and_keeps_its_sign(triton, weight):
+def test_triton_applies_decode_weights_like_the_reference(triton, weight):
     x = values("normal", 100, 6)
     for spec in ("all|int4", "topk(0.3, chunk=100)|bf16|bits"):
         same(triton, runs(parse(spec), 100)[0].plan, x, None, x, weight)
@@ -177,11 +177,11 @@ def test_rows_beyond_the_maximum_width_are_unsupported(triton):
 
 
 @every_spec
-def test_every_plan_that_is_tested_here_is_supported(triton, spec):
+def test_triton_supports_every_tested_codec_spec(triton, spec):
     assert triton.submit(worker.supports, runs(parse(spec), 1024)[0].plan).result()
 
 
-def test_auto_never_takes_the_interpreter(triton):
+def test_auto_never_selects_the_triton_interpreter(triton):
     plan = runs(parse("all|int4"), 64)[0].plan
     assert triton.submit(worker.chosen_by_auto, plan, "cpu").result() != "triton"
     assert KERNELS.get("triton").speed < KERNELS.get("torch").speed

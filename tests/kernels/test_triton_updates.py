@@ -32,7 +32,7 @@ def self_checks():
 
 
 @pytest.mark.timeout(300)
-def test_the_kernels_pass_the_check_before_first_use(triton):
+def test_triton_update_kernels_pass_the_self_check(triton):
     assert [(each.status, each.detail) for each in triton.submit(self_checks).result()] == [("ok", "")] * 4
 
 
@@ -102,7 +102,7 @@ def fold(values):
 
 
 @pytest.mark.long
-def test_more_sums_than_fit_in_a_tile_are_added_in_the_reference_order(triton):
+def test_multi_tile_reduction_matches_the_reference_summation_order(triton):
     from trainingkit.kernels.reference.bits import _sum_by_halving
 
     values = torch.randn(4999, generator=torch.Generator().manual_seed(0))

@@ -50,7 +50,7 @@ def unfinished(name, **record):
     return run
 
 
-def test_the_newest_run_of_a_command_continues_until_it_has_finished(capsys):
+def test_repeated_command_selects_the_newest_matching_run_unless_finished(capsys):
     unfinished("replaced", origin=origin())
     run = unfinished("newer", origin=origin())
     unfinished("other", origin=origin("run.seed=5"))
@@ -62,7 +62,7 @@ def test_the_newest_run_of_a_command_continues_until_it_has_finished(capsys):
 
 
 @pytest.mark.parametrize("change", ["optimizer.lr=0.5", "run.steps=13", "run.seed=1", "data.path", "model.ref"])
-def test_other_settings_or_contents_start_a_new_run_and_name_the_difference(change, capsys):
+def test_changed_settings_or_inputs_start_a_new_run_and_are_reported(change, capsys):
     run, (key, _, value) = unfinished("job", origin=origin()), change.partition("=")
     if not value:
         file = Path("text.txt" if key == "data.path" else "elastic_models.py")
@@ -75,13 +75,13 @@ def test_other_settings_or_contents_start_a_new_run_and_name_the_difference(chan
 
 
 @pytest.mark.parametrize(("change", "continues"), [("run.log_every=7", True), ("optimizer.lr=0.5", False)])
-def test_run_resumed_with_other_training_settings_no_longer_matches_its_command(change, continues):
+def test_auto_resume_skips_a_run_resumed_with_changed_training_settings(change, continues):
     run = unfinished("job", origin=origin())
     report_changes(run, resumed_recipe(run, [change])[1], record=False)
     assert (started_run(origin(), None) == run) == continues
 
 
-def test_a_running_run_is_not_continued():
+def test_auto_resume_refuses_an_active_run():
     with unfinished("first", origin=origin()).locked(shared=True):
         with pytest.raises(RunFolderError, match="already running"):
             started_run(origin(), None)
@@ -90,7 +90,7 @@ def test_a_running_run_is_not_continued():
         joined_run(INVITATION, None)
 
 
-def test_join_continues_its_newest_folder_of_the_run_unless_new_is_given():
+def test_join_reuses_the_newest_run_folder_unless_the_new_flag_is_given():
     offer, run = Offer({}, "job", "1", resuming=True), unfinished("job")
     assert joining_folder(offer, InviteOptions(INVITATION), None) == run
     fresh = joining_folder(offer, InviteOptions(INVITATION, new=True), None)

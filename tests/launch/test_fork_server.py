@@ -74,7 +74,7 @@ def test_every_launch_forks_its_workers_and_leaves_no_process(tmp_path: Path, en
 
 
 @pytest.mark.parametrize("cause", ["thread", "server dies", "TRAININGKIT_NO_FORK"])
-def test_workers_start_without_the_server(tmp_path: Path, cause: str) -> None:
+def test_workers_start_without_the_fork_server(tmp_path: Path, cause: str) -> None:
     env = {cause: "1"} if cause.isupper() else {}
     assert not any(each["forked"] for each in launch_three_times(tmp_path, cause, **env))
 

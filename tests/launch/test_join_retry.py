@@ -45,7 +45,7 @@ def test_a_download_that_makes_progress_is_retried_past_the_limit(clock):
     assert clock.monotonic() == 20
 
 
-def test_a_failure_after_a_long_attempt_is_retried_past_the_limit(clock, capsys):
+def test_long_join_attempt_resets_the_retry_deadline(clock, capsys):
     backoff = JoinRetry(3600)
     for _ in range(3):
         backoff.wait_or_raise(LobbyClosed("Closed."))
@@ -53,7 +53,7 @@ def test_a_failure_after_a_long_attempt_is_retried_past_the_limit(clock, capsys)
     assert capsys.readouterr().out.count("Retrying in") == 3
 
 
-def test_an_unreachable_hub_is_retried_and_an_unknown_model_is_not(clock, monkeypatch, tmp_path):
+def test_join_retries_hub_outages_but_not_unknown_models(clock, monkeypatch, tmp_path):
     with mock_hub(monkeypatch, tmp_path), pytest.raises(ModelError) as unknown:
         model_folder(Path("acme/unknown"))
     with pytest.raises(ModelError):
@@ -64,14 +64,14 @@ def test_an_unreachable_hub_is_retried_and_an_unknown_model_is_not(clock, monkey
     assert clock.monotonic() == 1
 
 
-def test_dialing_an_address_ends_at_the_limit():
+def test_connection_retries_stop_at_the_timeout():
     address = Address("127.0.0.1", reserve_port())
     with joining_host(address, timeout_s=0) as access, pytest.raises(ClusterError, match="Cannot connect"):
         access.connect()
 
 
 @pytest.mark.long
-def test_a_wrong_secret_is_named_at_the_start_and_when_another_run_takes_the_port():
+def test_wrong_secret_is_reported_on_connect_and_on_reconnect():
     address, events = Address("127.0.0.1", reserve_port()), queue.SimpleQueue()
     with contextlib.ExitStack() as stack:
         first = stack.enter_context(contextlib.closing(Tunnel.host(address)))

@@ -82,7 +82,9 @@ def test_a_dry_run_says_how_the_model_fits_without_downloading(hub, settings, ma
     ],
 )
 @pytest.mark.long
-def test_a_refusal_lists_settings_that_pass_the_check(hub, settings, machine, tmp_path, gpus, given, first):
+def test_settings_suggested_by_the_memory_error_make_the_model_fit(
+    hub, settings, machine, tmp_path, gpus, given, first
+):
     machine(*gpus)
     with pytest.raises(ConfigError, match="does not fit in this GPU's memory") as caught:
         check_launch(tmp_path, [*settings, *given])
@@ -93,7 +95,7 @@ def test_a_refusal_lists_settings_that_pass_the_check(hub, settings, machine, tm
     assert not requested_weights(hub)
 
 
-def test_a_small_gpu_may_leave_long_samples_to_another(settings, machine, tmp_path):
+def test_samples_too_long_for_one_gpu_only_warn_with_multiple_workers(settings, machine, tmp_path):
     machine(2.7, 24)
     for more, hosts in (([], 2), (["workers=2"], 1)):
         warnings = check_launch(tmp_path, [*settings, *more], hosts=hosts).warnings
@@ -111,7 +113,7 @@ def test_a_joining_host_downloads_only_a_model_that_fits(hub, settings, machine,
     assert "will be streamed" in capsys.readouterr().out and requested_weights(hub)
 
 
-def test_a_full_disk_refuses_only_weights_that_are_not_cached(hub, settings, machine, tmp_path, monkeypatch):
+def test_disk_space_check_ignores_cached_weights(hub, settings, machine, tmp_path, monkeypatch):
     machine(24)
     monkeypatch.setattr("trainingkit.recovery.diskspace.free_bytes", lambda _folder: 1000)
     with pytest.raises(ConfigError, match="do not fit on the disk"):

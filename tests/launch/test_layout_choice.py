@@ -131,7 +131,7 @@ def test_insufficient_pooled_memory_falls_back_to_streaming_replicas(tmp_path, h
 
 @pytest.mark.gpu(2, simulated=True)
 @pytest.mark.slow
-def test_the_gpus_of_one_host_pool_their_budgets_and_checkpoint_long_samples(tmp_path, hosts):
+def test_tight_budget_on_two_gpus_selects_a_pipeline_with_activation_checkpointing(tmp_path, hosts):
     train = small_finetune(tmp_path, FULL, "run.steps=4", lengths=[20] * 7 + [400])
     hosts.start(0, *train, "--workers", "2", *settings("memory.budget=30MB"))
     hosts.start(1, *train, *settings("run.device=cpu"))

@@ -65,7 +65,7 @@ def test_join_server_neither_serves_nor_announces_invalid_clients():
     assert json.loads(answer)[1][2] == OFFER | {"seen_as": "127.0.0.1"} and announced == ["127.0.0.1"]
 
 
-def test_idle_connections_displace_each_other_and_release_0_2_0_gets_no_offer():
+def test_join_server_evicts_oldest_idle_connections_and_rejects_version_0_2_0():
     with contextlib.closing(JoinServer(LOCAL, lambda _: OFFER, print)) as server, contextlib.ExitStack() as stack:
         idle = [
             stack.enter_context(socket.create_connection(server.address, 60)) for _ in range(MAX_SERVED_CONNECTIONS + 2)

@@ -107,7 +107,7 @@ def test_replacing_a_full_finetune_stage_requires_its_folder_and_matching_settin
 
 
 @pytest.mark.slow
-def test_the_first_host_returns_with_join_and_a_waiting_host_can_stop_and_take_over(hosts):
+def test_killed_first_stage_rejoins_and_a_waiting_host_can_resume_as_coordinator(hosts):
     hosts.begin(ENDLESS)
     hosts.signal(0, signal.SIGKILL)
     hosts.expect(1, WAITING)
@@ -128,7 +128,7 @@ def test_the_first_host_returns_with_join_and_a_waiting_host_can_stop_and_take_o
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("silent", "stages"), [(0, 2), (1, 3)])
-def test_a_silent_host_is_waited_for_and_returns_by_itself(hosts, silent, stages):
+def test_pipeline_waits_for_an_unresponsive_host_and_resumes_automatically(hosts, silent, stages):
     hosts.begin(FULL, "membership.grace_s=4", stages=stages)
     hosts.signal(silent, signal.SIGSTOP)
     for host in set(range(stages)) - {silent}:

@@ -73,7 +73,7 @@ def scripted(body, *, name="0/a.bin", path="0/a.bin", announced=None, content=CO
         yield server.address, requests
 
 
-def test_a_folder_arrives_without_hidden_files_and_its_validation_file_stays_held_out(data, cache):
+def test_shared_folder_omits_hidden_files_and_keeps_the_validation_split(data, cache):
     shown = []
     paths = fetch_from({KEY: data, "data.validation_path": data / "held.jsonl"}, show=shown.append)
     assert contents(paths[KEY]) == {name: text for name, text in contents(data).items() if name != ".env"}
@@ -86,7 +86,7 @@ def test_a_folder_arrives_without_hidden_files_and_its_validation_file_stays_hel
     assert not any(map(is_downloaded, (data, cache, cache / "*/*", paths[KEY] / "../../../..")))
 
 
-def test_a_glob_sends_only_its_matches_and_a_subset_only_its_folder(data):
+def test_data_sharing_sends_only_files_selected_by_the_glob_or_subset(data):
     assert set(contents(fetch_from({KEY: data / "*.jsonl"})[KEY])) == {"a.jsonl", "held.jsonl"}
     with contextlib.closing(DataServer("127.0.0.1", {KEY: data}, subset="more")) as server:
         assert set(contents(fetch(server.shared.address)[KEY])) == {"more/b.jsonl"}
@@ -94,7 +94,7 @@ def test_a_glob_sends_only_its_matches_and_a_subset_only_its_folder(data):
             fetch(server.shared.address, ["model.path"])
 
 
-def test_files_that_are_not_read_and_links_to_other_folders_are_named(data, tmp_path):
+def test_data_sharing_warns_about_unused_files_and_external_symlinks(data, tmp_path):
     def warnings():
         with contextlib.closing(DataServer("127.0.0.1", {KEY: data})) as server:
             return server.warnings()
@@ -131,7 +131,7 @@ def test_an_interrupted_download_is_not_used_and_continues(cache):
     assert requests == [[0, 300_000]]
 
 
-def test_wrong_contents_and_sizes_are_refused(cache):
+def test_download_refuses_checksum_mismatches_and_oversized_data(cache):
     with scripted(CONTENT[::-1]) as (address, _), pytest.raises(DataError, match="SHA-256"):
         fetch(address)
     with scripted(CONTENT) as (address, requests), pytest.raises(DataError, match="--max-data"):

@@ -13,7 +13,7 @@ from trainingkit.launch.pool import AGENT_SIGNALS, LaunchResult, WorkerPool, lau
 WAIT_FOREVER = ("-S", "-c", "import signal; signal.pause()")
 
 
-def test_a_signal_before_the_agent_runs_starts_no_worker(tmp_path: Path) -> None:
+def test_signal_before_launch_prevents_workers_from_starting(tmp_path: Path) -> None:
     started = tmp_path / "started"
     with WorkerPool(("-S", "-c", f"open({str(started)!r}, 'w')"), 1, threads=1, grace_s=1) as pool:
         signal.raise_signal(signal.SIGTERM)
@@ -30,7 +30,7 @@ def test_progress_bar_does_not_overwrite_the_leave_notice(capsys, monkeypatch) -
     assert "Leaving." in screen[:-3], "a bar of three lines erases the cursor's line and the two above it"
 
 
-def test_a_signal_is_forwarded_to_workers_that_were_started_singly() -> None:
+def test_signals_are_forwarded_to_individually_started_workers() -> None:
     with WorkerPool(WAIT_FOREVER, 1, threads=1, grace_s=60) as pool:
         pool.start(0, {})
         signal.raise_signal(signal.SIGUSR1)

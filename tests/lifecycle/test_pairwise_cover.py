@@ -36,17 +36,17 @@ def test_cover_contains_every_accepted_pair() -> None:
             assert not any(accepted(context.using(*pair)) for context in contexts), pair
 
 
-def test_lossless_pairs_are_in_lossless_cases() -> None:
+def test_every_lossless_feature_pair_is_covered_by_a_lossless_case() -> None:
     lossless = {pair for pair in pairs_in(cover()) if LOSSY.isdisjoint(pair) and is_required(pair)}
     assert lossless <= pairs_in(case for case in cover() if case.lossless)
 
 
-def test_the_quick_subset_has_every_value() -> None:
+def test_the_quick_subset_covers_every_feature_value() -> None:
     assert {value for case in quick_subset() for value in case} >= DIMENSION_OF.keys() - TWO_AXES
     assert set(quick_subset()) < set(cover())
 
 
-def test_each_case_is_accepted_and_has_the_features_of_its_recipe() -> None:
+def test_pairwise_cases_are_valid_and_match_the_generated_recipes() -> None:
     for case in cover():
         assert accepted(case), case
         if case.entry == "recipe":
@@ -55,7 +55,7 @@ def test_each_case_is_accepted_and_has_the_features_of_its_recipe() -> None:
 
 
 @pytest.mark.parametrize("family", DIMENSIONS["family"])
-def test_each_family_has_the_features_of_its_model(family: str, tmp_path: Path) -> None:
+def test_declared_model_family_features_match_detected_features(family: str, tmp_path: Path) -> None:
     case = DEFAULT.using(family)
     model = workloads.load(case, workloads.save_pretrained(case, tmp_path))
     assert model_features(model) == set(DIMENSIONS["family"][family])

@@ -88,11 +88,11 @@ def test_mixed_precision_differs_by_rounding_only(compute: str, weights: str | N
 
 
 @pytest.mark.gpu
-def test_a_gpu_computes_the_same_loss() -> None:
+def test_chunked_loss_matches_the_full_loss_on_gpu() -> None:
     assert compare(build().cuda()).call.full is None
 
 
-def test_adapters_work_except_on_the_head() -> None:
+def test_chunked_loss_supports_lora_except_on_the_lm_head() -> None:
     model, adapted_head = build(), build("GraniteForCausalLM")
     add_adapters(model, LoraSection(rank=2))
     add_adapters(adapted_head, LoraSection(rank=2, targets=["lm_head"]))
@@ -117,7 +117,7 @@ def masked(logits: Any, labels: torch.Tensor, **_: Any) -> torch.Tensor:
 
 
 @pytest.mark.parametrize(("loss", "name"), [(z_loss, "logsumexp"), (smoothed, "cross_entropy"), (masked, "setitem")])
-def test_other_uses_of_the_logits_materialize_them_with_one_notice(loss: Any, name: str) -> None:
+def test_custom_loss_falls_back_to_full_logits_with_one_notice(loss: Any, name: str) -> None:
     model = build()
     model.loss_function = loss
     compare(model)

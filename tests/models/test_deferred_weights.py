@@ -72,7 +72,7 @@ def test_weights_buffers_and_random_state_equal_ordinary_loading(tmp_path, make,
     assert_same(model, expected)
 
 
-def test_a_model_that_edits_its_weights_while_loading_is_loaded_whole(tmp_path, monkeypatch):
+def test_deferred_loading_supports_models_that_modify_weights_during_loading(tmp_path, monkeypatch):
     tiny_chat_model(tmp_path)
     monkeypatch.setattr(
         transformers.LlamaForCausalLM, "tie_weights", lambda self, **_: self.lm_head.weight.data.mul_(2)
@@ -114,7 +114,7 @@ def load_part(_context, folder, degrees):
         pytest.param(mixtral, {"shard": 2, "tensor": 2}, marks=pytest.mark.slow),
     ],
 )
-def test_a_rank_holds_its_part_and_about_one_block(pool, tmp_path, make, degrees):
+def test_peak_loading_memory_is_the_local_shard_plus_about_one_block(pool, tmp_path, make, degrees):
     make(tmp_path, dtype=torch.bfloat16, num_hidden_layers=6, intermediate_size=2048)
     ranks = Degrees(**degrees).ranks
     for fraction in pool.run(load_part, ranks, tmp_path, degrees):
@@ -122,7 +122,7 @@ def test_a_rank_holds_its_part_and_about_one_block(pool, tmp_path, make, degrees
 
 
 @pytest.mark.parametrize("make", [tied, mixtral], ids=["tied", "fused-experts"])
-def test_saving_holds_one_file_at_a_time(tmp_path, monkeypatch, make):
+def test_sharded_export_does_not_load_the_whole_model_into_memory(tmp_path, monkeypatch, make):
     monkeypatch.setattr(export_shards, "SHARD_BYTES", 1)
     base, out = make(tmp_path / "base", dtype=torch.bfloat16, num_hidden_layers=6), tmp_path / "out"
     out.mkdir()

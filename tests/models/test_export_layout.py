@@ -42,18 +42,18 @@ def assert_round_trip(loader, base, tmp_path):
     [name if name in QUICK else pytest.param(name, marks=pytest.mark.slow) for name in FAMILIES + VISION_FAMILIES],
 )
 @pytest.mark.filterwarnings("ignore:Casting complex values")  # Llama 4 has a complex buffer, which is not saved.
-def test_every_family_keeps_its_tensors(tmp_path, monkeypatch, family):
+def test_export_preserves_checkpoint_tensors_for_every_model_family(tmp_path, monkeypatch, family):
     monkeypatch.setattr(export_shards, "SHARD_BYTES", 20_000)
     base = tiny_checkpoint(tmp_path / "base", family)
     edit(base, lambda tensors: tensors | {"mtp.fc.weight": torch.rand(3, 4).half(), "mtp.ids": torch.arange(3)})
     assert_round_trip(auto_class(family), base, tmp_path)
 
 
-def test_a_text_only_class_keeps_the_vision_tower(tmp_path):
+def test_export_of_a_text_only_model_class_keeps_the_vision_tower(tmp_path):
     assert_round_trip(transformers.AutoModelForCausalLM, tiny_checkpoint(tmp_path / "base", "qwen3_5"), tmp_path)
 
 
-def test_names_without_the_prefix_are_kept(tmp_path):
+def test_export_preserves_tensor_names_without_the_base_model_prefix(tmp_path):
     base = tiny_checkpoint(tmp_path / "base", "gpt2")
     edit(base, lambda tensors: {name.removeprefix("transformer."): tensor for name, tensor in tensors.items()})
     assert_round_trip(transformers.AutoModelForCausalLM, base, tmp_path)
@@ -65,7 +65,7 @@ def test_tied_weights_that_are_stored_twice_are_kept(tmp_path):
     assert_round_trip(transformers.AutoModelForCausalLM, base, tmp_path)
 
 
-def test_legacy_names_are_kept_and_a_new_head_replaces_the_old_one(tmp_path):
+def test_export_preserves_legacy_tensor_names_and_replaces_the_task_head(tmp_path):
     base = tiny_encoder(tmp_path / "base")
     edit(base, lambda tensors: {name.replace("Norm.weight", "Norm.gamma"): tensor for name, tensor in tensors.items()})
     assert_round_trip(transformers.AutoModelForMaskedLM, base, tmp_path)

@@ -9,7 +9,7 @@ from torch import nn
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward, wrap_forward
 
 
-def test_nesting_does_not_depend_on_the_order_of_calls() -> None:
+def test_forward_wrapper_nesting_is_independent_of_registration_order() -> None:
     generator = random.Random(0)
     for _ in range(1000):
         added, removed = (generator.sample(list(Slot), len(Slot)) for _ in range(2))
@@ -22,7 +22,7 @@ def test_nesting_does_not_depend_on_the_order_of_calls() -> None:
         assert vars(module).keys() == vars(nn.Identity()).keys()
 
 
-def test_the_patch_of_another_library_survives() -> None:
+def test_wrapping_forward_preserves_a_third_party_patch() -> None:
     module = nn.Identity()
     module.__dict__["forward"] = lambda value: value + 1
     wrap_forward(module, Slot.PRECISION, lambda forward, value: 2 * forward(value))

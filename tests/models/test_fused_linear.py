@@ -104,7 +104,7 @@ def test_fused_qlora_with_dropout_matches_peft_on_a_gpu():
 
 
 @pytest.mark.parametrize(("options", "nodes"), [({}, 7), ({"lora_dropout": 0.3}, 0), ({"quantized": True}, 0)])
-def test_version_1_fuses_only_single_plain_layers(options, nodes):
+def test_fused_version_1_fuses_only_individual_plain_lora_layers(options, nodes):
     assert fused_nodes(fused_copy(lora_model(**options), 1)) == nodes
 
 
@@ -117,7 +117,7 @@ def test_hooks_on_merged_projections_still_run(name):
     assert_same_gradients(model, reference)
 
 
-def test_a_failed_pass_restores_the_projections():
+def test_fused_projections_are_restored_after_a_forward_exception():
     model = fused_copy(lora_model("qwen3"))
     attention = model.model.layers[0].self_attn
     attention.q_norm.register_forward_hook(lambda *_: 1 / 0)

@@ -57,7 +57,7 @@ def test_dropout_rslora_and_dora_reach_peft_and_both_exports(tmp_path, base):
 
 @pytest.mark.long
 @pytest.mark.parametrize("family", ["llama", "gpt2"])
-def test_dora_on_a_4_bit_base_computes_what_it_exports(tmp_path, family):
+def test_dora_on_a_4_bit_base_matches_the_merged_export(tmp_path, family):
     base = tiny_checkpoint(tmp_path / "base", family, **({"n_embd": 64, "n_inner": 128} if family == "gpt2" else WIDE))
     train(tmp_path, base, "lora.dora=true", "model.quantization=nf4")
     assert_same_logits(load_trained(tmp_path / "run").model, AUTO.from_pretrained(export(tmp_path, merge=True)))
@@ -84,7 +84,7 @@ def test_older_runs_keep_their_adapters_on_mamba_projections():
     assert names[False] - names[True] == {"model.layers.0.mamba.out_proj.lora_A"}
 
 
-def test_older_runs_keep_the_text_only_class(tmp_path):
+def test_older_runs_load_multimodal_checkpoints_as_text_only_models(tmp_path):
     base = tiny_checkpoint(tmp_path / "base", "qwen3_5")
     assert type(initial_model(tmp_path, base, "model.whole_checkpoint=false")) is transformers.Qwen3_5ForCausalLM
 
@@ -178,7 +178,7 @@ def untrained_end_of_turn(folder, **config):
 
 
 @pytest.mark.parametrize("tied", [True, pytest.param(False, marks=pytest.mark.long)])
-def test_a_base_model_learns_to_end_its_turn(tmp_path, tied):
+def test_lora_teaches_a_base_model_the_end_of_turn_token(tmp_path, tied):
     base = untrained_end_of_turn(tmp_path / "base", tie_word_embeddings=tied)
     answer = [{"role": "user", "content": "Where"}, {"role": "assistant", "content": "It is"}]
     write_rows(tmp_path / "chats.jsonl", [{"messages": answer}] * 8)
@@ -246,7 +246,7 @@ NF4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_
         pytest.param("llama", {"load_in_8bit": True}, marks=pytest.mark.long),
     ],
 )
-def test_a_bitsandbytes_checkpoint_trains_on_its_own_values_and_exports(tmp_path, family, options):
+def test_a_bitsandbytes_checkpoint_keeps_quantized_values_for_training_and_exports(tmp_path, family, options):
     base = tiny_checkpoint(tmp_path / "base", family, **({"n_embd": 64, "n_inner": 128} if family == "gpt2" else WIDE))
     quantized = AUTO.from_pretrained(base, quantization_config=transformers.BitsAndBytesConfig(**options))
     quantized.save_pretrained(base)
@@ -287,7 +287,7 @@ def test_a_bitsandbytes_checkpoint_stays_in_4_bits_in_a_pipeline(tmp_path, pool)
 @pytest.mark.long
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("layout", ["parallel.shard=2", "parallel.pipeline=2"])
-def test_token_rows_and_dora_train_alike_on_a_mesh(tmp_path, pool, layout, tied):
+def test_model_parallel_dora_with_added_tokens_matches_one_process(tmp_path, pool, layout, tied):
     base = tiny_chat_model(tmp_path / "base", dtype=torch.bfloat16, tie_word_embeddings=tied)
     settings = ["data.added_tokens=parcel", "lora.dora=true", "optimizer.kind=sgd", "optimizer.lr=0.5"]
     settings += ["sync.codec=none", "precision.frozen=checkpoint", "run.steps=2"]

@@ -78,7 +78,7 @@ def sample_losses(model, batch):
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_every_family_keeps_its_loss_and_gradients_and_samples_stay_apart(family):
+def test_packing_preserves_loss_gradients_and_sample_isolation_for_every_family(family):
     reference, batch = tiny_model(family), chat_batch()
     model = copy.deepcopy(reference)
     result = speed_up(model, batch)
@@ -95,7 +95,7 @@ def test_every_family_keeps_its_loss_and_gradients_and_samples_stay_apart(family
 
 
 @pytest.mark.parametrize("family", ["llama", "qwen2", "gemma2", "gpt2", "gpt_oss", "deepseek_v3", "lfm2"])
-def test_adapters_get_the_gradients_of_peft(family):
+def test_packed_lora_gradients_match_peft(family):
     reference, batch = with_adapters(tiny_model(family)), chat_batch()
     model = copy.deepcopy(reference)
     speed_up(model, batch)
@@ -135,7 +135,7 @@ def test_rotary_embeddings_are_fused_when_their_function_has_become_a_module(fam
 
 
 @pytest.mark.parametrize("tied", [False, True])
-def test_trained_rows_of_the_head_get_their_gradient_without_the_full_logits(tied):
+def test_trainable_token_embeddings_get_gradients_without_materializing_logits(tied):
     reference, batch = tiny_model("llama", tie_word_embeddings=tied), chat_batch()
     rows = batch["labels"][0, 5:7].tolist()
     tokens = {"embed_tokens": rows} | ({} if tied else {"lm_head": rows})
@@ -155,7 +155,7 @@ def test_packed_row_may_exceed_the_context_length(family):
     assert_same_step(model, reference, batch)
 
 
-def test_the_prefix_and_the_tokens_after_the_last_prediction_are_not_computed():
+def test_packing_computes_a_shared_prefix_once_and_skips_unlabeled_trailing_tokens():
     model, batch = tiny_model("llama"), chat_batch()
     speed_up(model, batch)
     rows = []
@@ -225,7 +225,7 @@ def test_encoder_decoder_models_skip_the_padding_of_both_sides(family, form):
     assert result.remover.computed_tokens < 0.4 * (batch["input_ids"].numel() + batch["labels"].numel())
 
 
-def test_a_recomputed_block_sees_the_same_samples():
+def test_packing_preserves_gradients_under_activation_checkpointing():
     reference, batch = tiny_model("gemma2"), chat_batch()
     model = copy.deepcopy(reference)
     checkpoint_blocks(model, model.model.layers, "full")
@@ -247,7 +247,7 @@ def test_packing_leaves_generation_and_unsupported_batches_unchanged():
     assert remover.computed_tokens == 0
 
 
-def test_an_unpacked_call_may_come_between_forward_and_recomputation():
+def test_unpacked_forward_before_backward_does_not_break_activation_checkpointing():
     reference, batch = tiny_model("llama"), chat_batch()
     model = copy.deepcopy(reference)
     checkpoint_blocks(model, model.model.layers, "full")

@@ -37,6 +37,6 @@ def test_outputs_and_gradients_match_the_dequantized_weight(width, transposed):
         assert model(x).dtype == torch.bfloat16
 
 
-def test_trained_layers_and_rows_of_partial_blocks_are_not_quantized():
+def test_quantization_skips_trainable_layers_and_widths_not_divisible_by_block_size():
     model = nn.Sequential(nn.Linear(64, 96), nn.Linear(96, 64), Conv1D(96, 64), Conv1D(64, 96)).requires_grad_(False)
     assert quantizable_layers(model.append(nn.Linear(64, 64))) == ["0", "2"]

@@ -105,7 +105,7 @@ def test_a_streamed_model_can_be_copied_and_pickled(tmp_path, base):
         assert_equal(replica.gradients(), expected)
 
 
-def test_a_replaced_checkpoint_is_never_streamed(tmp_path):
+def test_weight_streaming_detects_a_replaced_checkpoint_file(tmp_path):
     base = tiny_checkpoint(tmp_path / "base", "llama")
     streamed, loaded = Replica(tmp_path, base, NO_ROOM), Replica(tmp_path, base)
     expected = loaded.gradients()
@@ -137,7 +137,7 @@ def gradients_after_alignment(context, bases):
 
 
 @pytest.mark.long
-def test_weights_received_from_rank_0_are_streamed_instead_of_the_own_checkpoint(tmp_path, base, pool):
+def test_weight_streaming_uses_rank_0_weights_instead_of_the_local_checkpoint(tmp_path, base, pool):
     other = tiny_checkpoint(
         tmp_path / "other", "llama", dtype=torch.bfloat16, tie_word_embeddings=True, initializer_range=0.1, **WIDE
     )
@@ -161,7 +161,9 @@ def test_a_large_head_is_upcast_in_slices_with_the_same_result():
         ([NF4], False, "a temporary file"),
     ],
 )
-def test_release_frees_the_gpu_memory_that_it_reports(tmp_path, base, monkeypatch, settings, has_host_memory, source):
+def test_releasing_weights_frees_the_reported_amount_of_gpu_memory(
+    tmp_path, base, monkeypatch, settings, has_host_memory, source
+):
     monkeypatch.setattr(streaming, "available_memory", lambda: EVERYTHING * has_host_memory)
     replica = Replica(tmp_path, base, "precision.compute=bf16", *settings, device=GPU)
     expected = replica.gradients()

@@ -17,7 +17,7 @@ def test_command_runs_on_every_host_with_prefixed_output(capfd: pytest.CaptureFi
     assert sorted(err.splitlines()) == [f"h{rank} | hm" for rank in range(3)]
 
 
-def test_the_first_failure_gives_the_exit_code(capfd: pytest.CaptureFixture[str]):
+def test_netlab_returns_the_exit_code_of_the_first_failed_rank(capfd: pytest.CaptureFixture[str]):
     assert netlab("sh", "-c", "test $RANK = 1 && exit 7; sleep 60", hosts=2) == 7
     assert "error: rank 1 on h1 failed first: it ended with exit code 7." in capfd.readouterr().err
     assert netlab("sh", "-c", "test $RANK = 0 && kill -9 $$; sleep 60", hosts=2) == 137

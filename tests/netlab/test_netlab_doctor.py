@@ -81,7 +81,7 @@ def test_doctor_reports_nat(lab):
 
 
 @pytest.mark.usefixtures("nft")
-def test_a_launch_behind_a_firewall_ends_with_one_message_on_each_host(lab):
+def test_a_launch_behind_a_firewall_fails_with_one_error_per_host(lab):
     configure(lab, "nft", FIREWALL)
     recipe = Path(__file__).parents[1] / "trainer" / "tiny.toml"
     codes, outputs = run_both(lab, ["train", str(recipe), "--hosts", "2"], ["join"])

@@ -27,7 +27,7 @@ def output(lab: Lab, host: int, *argv: str) -> str:
         return process.stdout.read().decode().strip()
 
 
-def test_a_signal_reaches_other_sessions_of_the_host_and_no_other_host() -> None:
+def test_signal_host_reaches_all_processes_of_only_the_target_host() -> None:
     with Lab(LabSpec(hosts=2)) as lab:
         victim = lab.run(0, ["sh", "-c", "setsid sh -c 'echo; exec sleep 999' & wait"], stdout=subprocess.PIPE)
         other = lab.run(1, ["sleep", "999"])
@@ -39,7 +39,7 @@ def test_a_signal_reaches_other_sessions_of_the_host_and_no_other_host() -> None
         assert victim.wait(60) == -signal.SIGKILL and other.poll() is None
 
 
-def test_a_cut_link_is_silent_until_it_is_restored() -> None:
+def test_disconnected_link_drops_packets_until_restored() -> None:
     with Lab(LabSpec(hosts=2)) as lab:
         lab.set_connected(1, False)
         assert output(lab, 0, sys.executable, "-c", CONNECT, lab.address(1), "0.2") == "TimeoutError"

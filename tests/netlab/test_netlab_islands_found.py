@@ -13,7 +13,7 @@ pytestmark = pytest.mark.usefixtures("can_lab")
 
 @pytest.mark.alone
 @pytest.mark.long
-def test_hosts_behind_a_slow_link_are_islands() -> None:
+def test_topology_detection_splits_hosts_at_the_slow_link() -> None:
     job = IslandJob(ExchangeSettings(size="200kB").workload(), [[0, 1], [2, 3]], rounds=1, budget_s=0.1)
     with Lab(LabSpec(hosts=4, islands=(2, 2), between="10mbit")) as lab:
         trials = run_in_lab(lab, time_islands, job, deadline_s=100.0, env={"OMP_NUM_THREADS": "1"})

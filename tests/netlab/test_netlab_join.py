@@ -18,7 +18,7 @@ TRAIN = "train finetune --model ./base --data chats.jsonl --hosts 2 --set run.ep
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("can_lab")
-def test_hosts_listen_on_one_address_stop_together_and_export_alone(tmp_path):
+def test_hosts_bind_one_address_stop_together_and_export_without_peers(tmp_path):
     logs = [tmp_path / "0.log", tmp_path / "1.log"]
 
     def start(host, words):
@@ -53,7 +53,7 @@ def test_hosts_listen_on_one_address_stop_together_and_export_alone(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("can_lab")
-def test_under_another_launcher_the_survivor_prints_a_full_message_that_names_its_peer(tmp_path):
+def test_lost_peer_error_names_both_hosts_under_an_external_launcher(tmp_path):
     recipe = Path(__file__).parents[1] / "trainer" / "tiny.toml"
     command = [sys.executable, "-m", "trainingkit", "train", str(recipe), "--no-tune"]
     command += ["--set", "run.steps=100000", "--set", "run.log_every=1", "--set", "sync.codec=all|int4"]

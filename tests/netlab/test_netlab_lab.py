@@ -129,7 +129,7 @@ def test_closed_lab_kills_its_programs_and_refuses_new_ones():
 
 
 @pytest.mark.usefixtures("can_lab")
-def test_a_dead_relay_is_an_error():
+def test_lab_raises_if_the_delay_relay_process_dies():
     with Lab(LabSpec(delay_s=0.001)) as lab:
         if lab.netem:
             pytest.skip("this kernel has netem, so there is no relay")

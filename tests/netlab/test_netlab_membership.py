@@ -89,7 +89,7 @@ def test_a_link_that_is_cut_for_20_seconds_is_named_and_survived(tmp_path, span)
     assert set(check_each_sample_once(job.runs)) == {2} and not changes(job.runs[0], "leave")
 
 
-def test_an_open_run_survives_a_full_link_a_reset_and_a_killed_hub(tmp_path):
+def test_elastic_run_survives_congestion_a_connection_reset_and_a_killed_first_host(tmp_path):
     with Lab(LabSpec(hosts=2, link="20mbit", disks=tmp_path / "disks")) as lab:
         job = Job(lab, tmp_path, "", *ENDLESS, "sync.bucket_mb=4")
         job.expect(1, r"has joined.*\nstep \d+/")
@@ -110,7 +110,7 @@ def test_an_open_run_survives_a_full_link_a_reset_and_a_killed_hub(tmp_path):
     assert check_each_sample_once(job.runs[1:])[-1] == 1
 
 
-def test_a_saturated_link_evicts_nobody(tmp_path):
+def test_a_saturated_link_does_not_evict_hosts(tmp_path):
     """Each step sends 16 MB per host, which takes longer than the grace period."""
     model = 'model={kind = "llama", layers = 3, hidden = 256, feed_forward = 1024, heads = 4, kv_heads = 4}'
     overrides = (model, "run.steps=3", "sync.bucket_mb=4", "membership.grace_s=10")

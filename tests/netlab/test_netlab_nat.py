@@ -67,7 +67,7 @@ def send(lab: Lab, host: int, address: str, port: int, size: int = 0, timeout_s:
     return output(lab, host, sys.executable, "-IS", "-c", CLIENT, address, port, size, timeout_s)
 
 
-def test_a_host_behind_nat_dials_out_and_accepts_only_at_its_mapped_port(lab: Lab):
+def test_nat_allows_outbound_connections_and_inbound_only_on_the_mapped_port(lab: Lab):
     assert lab.private_address(1) != lab.address(1)
     assert f"inet {lab.private_address(1)}/" in output(lab, 1, "ip", "address")
     assert send(lab, 1, lab.address(2), 7000) == f"{lab.address(1)} 0"
@@ -77,11 +77,11 @@ def test_a_host_behind_nat_dials_out_and_accepts_only_at_its_mapped_port(lab: La
     assert output(lab, 0, "nft", "list", "ruleset") == ""
 
 
-def test_a_host_has_no_name_server_to_wait_for(lab: Lab):
+def test_lab_hosts_have_no_dns_server_configured(lab: Lab):
     assert "nameserver" not in output(lab, 1, "cat", "/etc/resolv.conf")
 
 
-def test_a_cut_link_behind_nat_is_silent_until_it_is_restored(lab: Lab):
+def test_disconnected_link_behind_nat_drops_packets_until_restored(lab: Lab):
     lab.set_connected(0, False)
     assert send(lab, 1, lab.address(0), 40123, timeout_s=0.1) == "TimeoutError"
     lab.set_connected(0, True)
@@ -97,7 +97,7 @@ def test_the_upload_rate_limits_only_outgoing_traffic(lab: Lab):
     lab.set_rate(0, "100mbit", upload="50mbit")
 
 
-def test_a_capture_holds_what_was_sent_with_public_addresses(lab: Lab):
+def test_packet_capture_records_payloads_and_public_addresses(lab: Lab):
     with lab.capture(1) as capture:
         send(lab, 1, lab.address(0), 40123, 200_000)
     (request,) = [stream for stream in capture.streams if stream.destination == (lab.address(0), 40123)]
@@ -119,7 +119,7 @@ def test_segments_are_reassembled_in_any_order_across_the_wraparound(data: bytes
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 @pytest.mark.usefixtures("can_lab")
-def test_another_user_owns_its_disk_and_sees_only_what_it_was_given(tmp_path: Path):
+def test_unprivileged_user_owns_the_host_disk_and_sees_only_allowed_paths(tmp_path: Path):
     tmp_path.chmod(0o700)
     for name in ("given", "withheld"):
         (tmp_path / name).mkdir(0o755)

@@ -123,7 +123,7 @@ def test_packet_loss_matches_the_setting_and_is_counted():
     assert lost <= on_purpose <= lost + 40
 
 
-def test_the_interface_counts_what_was_sent(plain_lab: Lab):
+def test_interface_counters_match_the_bytes_sent(plain_lab: Lab):
     n_bytes = 5_000_000
     before = [plain_lab.counters(host) for host in plain_lab.hosts]
     argv = [sys.executable, "-I", "-S", str(COUNT_LOST)]

@@ -50,7 +50,7 @@ def test_updates_match_torch_muon_and_adamw_bitwise(kind: str, fused: bool | Non
     }
 
 
-def test_the_memory_format_of_convolutions_changes_nothing() -> None:
+def test_channels_last_does_not_change_muon_updates() -> None:
     """If the weight cannot be viewed as a matrix, Muon updates a copy."""
     model, last = make("pixels"), channels_last(make("pixels"))
     pairs = list(zip(model.parameters(), last.parameters(), strict=True))
@@ -149,7 +149,7 @@ def test_parameter_without_a_gradient_is_unchanged_and_gets_no_state() -> None:
         ("muon_lr", 0.1),
     ],
 )
-def test_each_setting_reaches_torchs_muon(name: str, value: Any) -> None:
+def test_muon_hyperparameters_have_the_same_effect_as_in_torch_muon(name: str, value: Any) -> None:
     model, twin = make("words"), make("words")
     optimizer = muon(model, **{name: value})
     by_hand = ByHand(twin, HIDDEN["words"])
@@ -175,7 +175,7 @@ def test_weight_decay_applies_to_both_optimizers_except_vectors() -> None:
 
 
 @pytest.mark.parametrize(("name", "value"), [("beta1", 0.5), ("beta2", 0.5), ("eps", 1.0), ("lr", 0.5)])
-def test_each_setting_reaches_adamw(name: str, value: float) -> None:
+def test_adamw_hyperparameters_apply_only_to_adamw_groups(name: str, value: float) -> None:
     groups = muon(make("words"), **{name: value}).param_groups
     key = {"beta1": "betas", "beta2": "betas"}.get(name, name)
     expected = {"beta1": (0.5, 0.95), "beta2": (0.9, 0.5)}.get(name, value)
@@ -183,7 +183,7 @@ def test_each_setting_reaches_adamw(name: str, value: float) -> None:
     assert groups[0].get(key) != expected
 
 
-def test_a_schedule_keeps_the_ratio_of_the_two_rates() -> None:
+def test_schedule_preserves_the_muon_to_adamw_lr_ratio() -> None:
     optimizer = muon(make("words"), lr=0.004, muon_lr=0.02)
     rate = RecipeSchedule(optimizer, _Halving(), 3)
     for update in range(3):

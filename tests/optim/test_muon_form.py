@@ -65,7 +65,7 @@ def test_resume_on_another_cpu_keeps_the_muon_form(tmp_path, bf16, settings):
     assert attached_loop(tmp_path / "moved", 4, bf16=not bf16) == expected
 
 
-def test_a_state_dict_or_journal_without_a_form_means_iterated():
+def test_missing_ns_form_in_saved_state_defaults_to_iterated():
     old = tk.muon(make("words"), ns_form="iterated")
     assert "ns_form" not in old.param_groups[0]
     expected = plain_loop(bf16=True)

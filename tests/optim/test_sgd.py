@@ -15,7 +15,7 @@ def build(model: nn.Module, **settings: object) -> torch.optim.Optimizer:
     return choose(OPTIMIZERS, {"kind": "sgd", **settings}, field="optimizer").build(model)
 
 
-def test_matrices_decay_and_vectors_do_not() -> None:
+def test_sgd_applies_weight_decay_only_to_matrices() -> None:
     model = nn.Linear(3, 2)
     optimizer = build(model, lr=0.5, momentum=0.0, weight_decay=0.1)
     before = [each.detach().clone() for each in model.parameters()]

@@ -28,7 +28,7 @@ def make_model():
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_a_trial_step_predicts_the_real_one(name):
+def test_trial_step_matches_the_optimizer_step_without_changing_state(name):
     model, hooks = make_model(), []
     optimizer = OPTIMIZERS[name](model)
     optimizer.register_step_post_hook(lambda *_: hooks.append(None))
@@ -47,14 +47,14 @@ def test_a_trial_step_predicts_the_real_one(name):
     assert trial_step_seconds(optimizer) > 0
 
 
-def test_both_cpu_kernels_agree():
+def test_numba_and_torch_trial_step_kernels_agree():
     weight, gradient, mean, numba, plain = torch.randn(5, 1000)
     for kernel, out in ((with_numba, numba), (with_torch, plain)):
         kernel(out, weight, gradient, mean, mean * mean, Coefficients.at(3, 0.01, (0.9, 0.95), 1e-8, 0.1))
     torch.testing.assert_close(numba, plain)
 
 
-def test_adamw_copies_no_moments():
+def test_adamw_trial_step_does_not_copy_optimizer_state():
     weight = nn.Parameter(torch.ones(1 << 18))
     weight.grad = torch.ones_like(weight)
     optimizer = torch.optim.AdamW([weight])
@@ -64,7 +64,7 @@ def test_adamw_copies_no_moments():
     assert allocator_peak(lambda: trial.compute({weight: weight.grad})) < weight.nbytes / 10
 
 
-def test_earlier_settings_apply_temporarily():
+def test_using_settings_overrides_and_restores_optimizer_hyperparameters():
     optimizer = torch.optim.AdamW(make_model().parameters(), lr=torch.tensor(0.5), betas=(0.5, 0.6))
     group, earlier = optimizer.param_groups[0], read_settings(optimizer)
     rate = group["lr"].fill_(0.25)

@@ -68,7 +68,7 @@ def test_non_sequential_blocks_are_refused(how: str, why: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["selective", "full"])
-def test_recomputing_changes_neither_gradients_nor_statistics(how: str) -> None:
+def test_activation_checkpointing_preserves_gradients_and_batch_norm_statistics(how: str) -> None:
     found = []
     for each in ("none", how):
         torch.manual_seed(0)
@@ -96,7 +96,7 @@ class Stateful(nn.Module):
 
 
 @pytest.mark.parametrize("how", ["selective", "full"])
-def test_recomputing_repeats_no_side_effects(how: str) -> None:
+def test_activation_checkpointing_does_not_repeat_side_effects(how: str) -> None:
     found = []
     for mode in ("none", how):
         torch.manual_seed(0)
@@ -150,19 +150,19 @@ def test_a_gradient_that_bypasses_a_stage_is_refused(how: str, starts: list[int]
         has_side_paths(model, starts, lambda: model(torch.ones(1, 4)))
 
 
-def test_a_side_path_without_a_gradient_is_only_reported() -> None:
+def test_stage_bypass_without_a_gradient_is_detected_but_allowed() -> None:
     model = Bypass("switched off")
     assert has_side_paths(model, [2], lambda: model(torch.ones(1, 4)))
 
 
 @pytest.mark.parametrize("name", ["drifting", "balanced"])
-def test_auxiliary_losses_of_blocks_are_side_paths(name: str) -> None:
+def test_pipeline_refuses_blocks_with_auxiliary_losses(name: str) -> None:
     model = getattr(combinations, name)()
     with pytest.raises(ConfigError, match="auxiliary loss"):
         has_side_paths(model, [1], lambda: model(**tiny_models.batch("llama", 1))["loss"])
 
 
 @pytest.mark.parametrize("family", ["tied", "neox", "mixtral", "bert", "vit", "resnet"])
-def test_ordinary_models_have_no_side_paths(family: str) -> None:
+def test_standard_models_have_no_tensors_that_bypass_a_pipeline_stage(family: str) -> None:
     model = tiny_models.MODELS[family]()
     assert not has_side_paths(model, [1], lambda: model(**tiny_models.batch(family, 1)).loss)

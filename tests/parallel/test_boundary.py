@@ -48,7 +48,7 @@ def test_non_finite_activation_propagates_as_nan() -> None:
 
 
 @pytest.mark.parametrize(("kind", "schedule"), [("bf16", "1f1b"), ("int8", "interleaved")])
-def test_training_stays_near_one_process(pool: Pool, kind: str, schedule: str) -> None:
+def test_training_with_compressed_activations_stays_close_to_one_process(pool: Pool, kind: str, schedule: str) -> None:
     options = {"schedule": schedule, "micro_batches": 4, "boundary": kind}
     found = max(pool.run(worst_difference, 2, "plain", {"pipeline": 2}, options))
     assert 0 < found < KINDS[kind]
@@ -100,7 +100,7 @@ def passes_with_a_late_last_stage(context: Context) -> str:
     return "".join(order)
 
 
-def test_a_stage_on_a_slow_link_computes_ahead_of_its_receiver(pool: Pool) -> None:
+def test_pipeline_stage_runs_extra_forward_passes_while_the_next_stage_is_delayed(pool: Pool) -> None:
     assert pool.run(passes_with_a_late_last_stage, 2) == ["fffbfbbb", "fbfbfbfb"]
 
 

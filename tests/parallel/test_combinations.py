@@ -57,7 +57,7 @@ def test_training_matches_one_process(tmp_path: Path, model: str, data: str, set
 
 
 @pytest.mark.long
-def test_a_snapshot_holds_a_buffer_that_the_model_replaced(tmp_path: Path) -> None:
+def test_sharded_resume_restores_a_reassigned_buffer(tmp_path: Path) -> None:
     runs.train(tmp_path, "drifting", "identical", SHARD | FULL)
     runs.command(tmp_path, "resume", "run", "--set", "run.steps=3")
     assert runs.update_error(tmp_path, "drifting", "identical", steps=3) < 2e-3
@@ -69,7 +69,7 @@ def test_a_notice_is_printed_once_for_all_workers(tmp_path: Path) -> None:
     assert done.stdout.count("run.tune with parallel.pipeline") == 1
 
 
-def test_recompute_takes_effect_without_a_mesh(tmp_path: Path) -> None:
+def test_activation_checkpointing_works_without_model_parallelism(tmp_path: Path) -> None:
     runs.train(tmp_path, "watched", "padded", FULL, workers=1)
     blocks, steps = 4, 2
     assert runs.matmuls(tmp_path) == {"torch.float32": 2 * blocks * steps}
@@ -141,7 +141,7 @@ def test_stages_with_different_compression_levels_agree_on_a_tied_gradient(pool:
 
 
 @pytest.mark.slow
-def test_the_finetune_recipe_gives_the_same_model_on_every_axis(tmp_path: Path) -> None:
+def test_finetuning_gives_the_same_model_for_every_parallelism_type(tmp_path: Path) -> None:
     model, chats = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
     exports = {}
     for axis, workers, size in (("replicate", 1, 4), ("shard", 2, 2), ("tensor", 2, 4), ("pipeline", 2, 4)):

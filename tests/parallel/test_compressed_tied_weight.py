@@ -47,7 +47,7 @@ def tied_update(_context, local_steps):
 
 
 @pytest.mark.parametrize("local_steps", [False, True])
-def test_all_copies_get_the_same_update(pool, local_steps):
+def test_tied_weight_gets_the_same_update_on_all_ranks(pool, local_steps):
     first, *others = pool.run(tied_update, 4, local_steps)
     assert first.any() and all(torch.equal(first, other) for other in others)
 

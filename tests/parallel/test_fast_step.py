@@ -120,7 +120,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.param("interleaved", PIPELINE | {"parallel.schedule": "interleaved"}, marks=slow),
     ],
 )
-def test_the_fast_step_has_the_losses_of_one_process(folder: Path, name: str, settings: dict[str, Any]) -> None:
+def test_model_parallel_packing_and_fusion_match_single_process_losses(
+    folder: Path, name: str, settings: dict[str, Any]
+) -> None:
     notices = finetune(folder, name, settings)
     assert f"Samples are {'sorted' if name == 'sorted' else 'packed'}" in notices
     assert "Fused kernels: LoRA" in notices
@@ -132,7 +134,7 @@ def test_the_fast_step_has_the_losses_of_one_process(folder: Path, name: str, se
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
-def test_a_stored_pipeline_keeps_its_padding_and_its_rounded_batch(folder: Path) -> None:
+def test_older_pipeline_run_resumes_without_packing_or_fusion(folder: Path) -> None:
     run = RunFolder(folder / "stored")
     finetune(folder, "stored", PIPELINE | {"parallel.fast_step": "false", "run.steps": 1})
     run.recipe.write_text(re.sub(r"(?m)^(# crc32|fast_step =).*\n", "", run.recipe.read_text()))

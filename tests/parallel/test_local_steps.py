@@ -36,7 +36,7 @@ def test_model_parallel_replicas_match_unsplit_replicas(pool: Pool, family: str,
 
 
 @pytest.mark.parametrize("mesh", ["shard", "pipeline"])
-def test_all_ranks_of_a_replica_drop_an_update_that_one_cannot_send(pool: Pool, mesh: str) -> None:
+def test_unsendable_update_on_one_rank_is_dropped_by_the_whole_replica(pool: Pool, mesh: str) -> None:
     check(pool, "plain", mesh, "every(3)|none", "head.weight")
 
 

@@ -38,7 +38,7 @@ def matrices_on(_context: Context) -> list[str]:
     return [name for name, parameter in placed.shards.named_parameters() if id(parameter) in found]
 
 
-def test_the_ranks_of_a_pipeline_give_muon_the_matrices_of_the_whole_model(pool: Pool) -> None:
+def test_muon_selects_the_same_matrices_with_and_without_a_pipeline(pool: Pool) -> None:
     model = MODELS["llama"]()
     whole = {id(parameter) for parameter in hidden_matrices(model)}
     expected = [name for name, parameter in model.named_parameters() if id(parameter) in whole]

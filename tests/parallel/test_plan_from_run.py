@@ -41,7 +41,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     return RunFolder(folder / "run")
 
 
-def test_the_job_has_the_parameters_and_bytes_that_the_run_recorded(run: RunFolder) -> None:
+def test_planner_job_matches_the_recorded_parameter_count_and_traffic(run: RunFolder) -> None:
     observed, (records, _) = observe_run(run), read_records(run.metrics(0))
     trained = next(each for each in records if isinstance(each, StartRecord)).model["trainable"]
     assert observed.job.trainable.parameters == trained
@@ -50,7 +50,7 @@ def test_the_job_has_the_parameters_and_bytes_that_the_run_recorded(run: RunFold
     assert [len(rank) for host in observed.hosts for rank in host.ranks] == [6, 6]
 
 
-def test_calibrate_needs_no_other_option_and_its_plan_keeps_the_recipe(run: RunFolder, tmp_path: Path) -> None:
+def test_calibrate_option_works_alone_and_preserves_recipe_settings(run: RunFolder, tmp_path: Path) -> None:
     done = run_cli(["plan", "--calibrate", str(run.root), "--json", "-o", "plan.toml"], cwd=tmp_path, deadline_s=300)
     assert done.code == 0, done.stderr
     assert any(line.startswith("Calibrated on 6 steps") for line in json.loads(done.stdout)["reasons"])
@@ -58,7 +58,7 @@ def test_calibrate_needs_no_other_option_and_its_plan_keeps_the_recipe(run: RunF
     assert (after.sync, after.lora, after.workers) == (before.sync, before.lora, 2)
 
 
-def test_a_folder_with_only_its_own_rank_is_usable_and_a_short_one_is_refused(run: RunFolder, tmp_path: Path) -> None:
+def test_calibration_accepts_metrics_of_one_rank_and_refuses_short_runs(run: RunFolder, tmp_path: Path) -> None:
     own = RunFolder(shutil.copytree(run.root, tmp_path / "run"))
     own.metrics(0).unlink()
     cluster = calibrate(observe_run(own))

@@ -35,7 +35,7 @@ def same_batch_twice(context, schedule):
 
 
 @pytest.mark.parametrize("schedule", ["1f1b", "interleaved"])
-def test_the_first_batch_is_computed_like_later_ones(pool, schedule):
+def test_pipeline_shape_inference_does_not_affect_the_first_batch(pool, schedule):
     for (first, second), micro_batches_seen in pool.run(same_batch_twice, 2, schedule):
         assert first == second > 0
         assert micro_batches_seen == {8}

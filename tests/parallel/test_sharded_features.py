@@ -126,7 +126,7 @@ def resume_from_step_two(folder: Path, settings: dict[str, Any]) -> None:
         slow({"parallel.tensor": 2}, 4, name="tensor"),
     ],
 )
-def test_bf16_shards_follow_plain_training(tmp_path: Path, settings: Any, workers: int) -> None:
+def test_sharded_bf16_training_stays_close_to_plain_training(tmp_path: Path, settings: Any, workers: int) -> None:
     train(tmp_path, "wide", SHARD | BF16_WEIGHTS | settings, workers)
     assert error(tmp_path) < 0.25  # stochastic rounding
     assert error(tmp_path, vectors=True) < 0.05
@@ -156,7 +156,7 @@ def test_bf16_shards_with_8_bit_states_resume_exactly(tmp_path: Path, codec: str
 
 
 @pytest.mark.slow
-def test_8_bit_states_move_between_meshes(tmp_path: Path) -> None:
+def test_8_bit_optimizer_states_resume_on_different_meshes(tmp_path: Path) -> None:
     train(tmp_path, "wide", SMALL_STATES | {"run.steps": 1}, workers=1)
     for step, (shard, tensor) in enumerate([(2, 1), (1, 2), (1, 1)], 2):
         layout = {"parallel.shard": shard, "parallel.tensor": tensor, "workers": shard * tensor}
@@ -165,7 +165,7 @@ def test_8_bit_states_move_between_meshes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_budget_stops_checkpointing_sharded_blocks_that_fit(tmp_path: Path) -> None:
+def test_ample_memory_budget_disables_activation_checkpointing_of_sharded_blocks(tmp_path: Path) -> None:
     output = train(tmp_path, "wide", SHARD | {"memory.budget": "64GiB", "run.steps": 4})
     assert "All activations are kept" in output
     assert error(tmp_path, 4) < 1e-3
@@ -185,7 +185,7 @@ def test_a_sharded_block_can_compute_a_loss_from_its_output(tmp_path: Path, mode
         slow("tuned", SHARD | {"run.tune": True}, 2, name="tuned-shard"),
     ],
 )
-def test_compiled_blocks_follow_plain_training(
+def test_compiled_blocks_stay_close_to_eager_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: str, settings: Any, workers: int
 ) -> None:
     require_compiler()

@@ -71,7 +71,7 @@ def test_sharded_run_resumes_collects_its_shards_and_exports(tmp_path: Path, axi
 
 
 @pytest.mark.parametrize("collect", ["true", "false"], ids=["no_room", "turned_off"])
-def test_the_advice_for_an_uncollected_model_leads_to_an_export(tmp_path: Path, collect: str) -> None:
+def test_suggested_shard_collection_command_enables_export(tmp_path: Path, collect: str) -> None:
     settings = {"workers": 2, "parallel.pipeline": 2, "run.folder": "run", "batch.size": 4}
     train = ["train", str(write_recipe(tmp_path, steps=2)), *overrides(settings), f"--set=snapshot.collect={collect}"]
     shown = on_hosts(tmp_path, "ab", *train, prelude=NO_ROOM_FOR_COPIES)

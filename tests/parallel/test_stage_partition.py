@@ -115,7 +115,7 @@ def test_repartition_must_repay_the_restart_cost() -> None:
     assert not follow([[1.0, 1.05]] * 100)
 
 
-def test_no_stage_gets_more_blocks_than_its_memory_holds() -> None:
+def test_repartitioning_respects_stage_memory_limits() -> None:
     """Rank 0 has memory for seven blocks, and starts with six."""
     follower = RepartitionPolicy(EVEN, [0, 1], cost_s=0.0)
     found = [follower.observe([1.0, 2.0], left=None, headroom=[1.2, 9.0]) for _ in range(2 * WINDOW)]

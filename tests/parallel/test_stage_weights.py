@@ -114,7 +114,7 @@ def test_the_offline_error_names_the_missing_file_and_its_folder(hub, tmp_path, 
     assert not downloaded(hub)
 
 
-def test_a_4_bit_checkpoint_is_opened_without_its_files(hub, tmp_path, weights):
+def test_a_4_bit_checkpoint_downloads_weight_files_lazily(hub, tmp_path, weights):
     functional, folder = pytest.importorskip("bitsandbytes.functional"), tmp_path / "base"
     name = "model.layers.1.self_attn.q_proj.weight"
     packed, state = functional.quantize_4bit(weights[name].float(), quant_type="nf4")
@@ -143,7 +143,7 @@ VERDICTS = {"llama": False, "qwen3_moe": False, "gpt2": False, "gemma4_text": "r
 
 
 @pytest.mark.parametrize("family", [pytest.param(f, marks=() if f in VERDICTS else pytest.mark.slow) for f in FAMILIES])
-def test_the_split_check_reaches_the_same_verdict_without_weights(family):
+def test_pipeline_split_check_gives_the_same_result_without_loading_weights(family):
     model = transformers.AutoModelForCausalLM.from_config(tiny_config(family))
     model.config.use_cache = False
     expected = cut_verdict(model)
@@ -208,7 +208,7 @@ def succeed(*results):
 
 
 @pytest.mark.long
-def test_each_host_downloads_its_stage_and_a_merge_fetches_the_rest(hub, tmp_path, weights):
+def test_each_host_downloads_only_local_stage_weights_and_merging_fetches_the_rest(hub, tmp_path, weights):
     succeed(*on_two_hosts(tmp_path, finetune(tmp_path, NAME)))
     assert downloaded(hub) == FILES
     assert sorted(path.name for path in tmp_path.glob("a/cache/*/snapshots/*/*.safetensors")) == FILES[:2]
@@ -252,20 +252,20 @@ def test_hosts_with_different_base_weights_are_refused(hub, tmp_path, weights, s
         ({"data.added_tokens": "extra"}, 6),
     ],
 )
-def test_other_kinds_of_fine_tuning_download_only_their_stages(hub, tmp_path, settings, downloads):
+def test_finetuning_variants_download_only_local_stage_weights(hub, tmp_path, settings, downloads):
     succeed(*on_two_hosts(tmp_path, finetune(tmp_path, NAME, **settings)))
     assert len(downloaded(hub)) == downloads
 
 
 @pytest.mark.slow
-def test_only_the_host_with_all_weights_announces_answers(hub, tmp_path):
+def test_only_the_host_with_all_weights_generates_sample_answers(hub, tmp_path):
     first, second = on_two_hosts(tmp_path, finetune(tmp_path, tmp_path / "base", **{"lora.rank": 0}))
     assert "Generating answers" in succeed(first, second)
     assert "eval.answers was skipped" in second.stdout and "Generating answers" not in second.stdout
 
 
 @pytest.mark.slow
-def test_a_run_with_two_copies_of_a_tied_embedding_can_resume_with_one(hub, tmp_path):
+def test_enabling_tied_rows_on_resume_preserves_losses(hub, tmp_path):
     model = tiny_chat_model(tmp_path / "tied", tie_word_embeddings=True)
     settings = {"lora.rank": 0, "parallel.tied_rows": "false", "precision.compute": "fp32", "optimizer.lr": 0.01}
     succeed(*on_two_hosts(tmp_path, finetune(tmp_path, model, **settings, **{"parallel.boundary": "none"})))
@@ -281,7 +281,7 @@ def test_a_run_with_two_copies_of_a_tied_embedding_can_resume_with_one(hub, tmp_
 
 @pytest.mark.slow
 @pytest.mark.gpu(1, simulated=True)
-def test_invited_hosts_download_their_parts_of_an_automatic_layout(hub, tmp_path):
+def test_invited_hosts_download_only_local_stage_weights_with_auto_layout(hub, tmp_path):
     sizes = {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 8, "tie_word_embeddings": True}
     base = tiny_chat_model(tmp_path / "large", **sizes)
     transformers.AutoModelForCausalLM.from_pretrained(base).save_pretrained(base, max_shard_size="1MB")

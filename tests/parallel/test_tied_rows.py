@@ -93,10 +93,10 @@ def test_tied_rows_are_disabled_for_masked_untied_and_frozen_embeddings():
     "values",
     ["muon ragged accumulate recompute", "bf16 bf16_weights adamw_8bit", "bf16_weights local_steps", "fp16 int4"],
 )
-def test_a_run_completes_the_life_cycle(pool, tmp_path, values):
+def test_pipeline_with_tied_embeddings_trains_resumes_and_exports(pool, tmp_path, values):
     check_life_cycle(pool, DEFAULT.using("tied", "pipeline", *values.split()), tmp_path)
 
 
 @pytest.mark.gpu(2, simulated=True)
-def test_a_run_completes_the_life_cycle_on_gpus(pool, tmp_path):
+def test_pipeline_with_tied_embeddings_trains_resumes_and_exports_on_gpus(pool, tmp_path):
     check_life_cycle(pool, DEFAULT.using("tied", "pipeline"), tmp_path, device="cuda")

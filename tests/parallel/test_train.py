@@ -45,7 +45,7 @@ def alone(recipe: Path) -> Path:
     ids=["shard", "pipeline", "shard-tensor", "replicate-pipeline"],
 )
 @pytest.mark.long_variants
-def test_a_mesh_trains_as_one_process(
+def test_model_parallel_training_matches_one_process(
     recipe: Path, alone: Path, workers: int, settings: dict[str, object], request: pytest.FixtureRequest
 ) -> None:
     folder, run = train(recipe, request.node.callspec.id, workers, settings)

@@ -30,7 +30,7 @@ def observed(wire_s: float, device: str = "NVIDIA GeForce RTX 4090") -> Observed
 
 
 @pytest.mark.parametrize("device", ["cpu", "NVIDIA GeForce RTX 4090"])
-def test_speeds_and_the_link_are_recovered(device: str) -> None:
+def test_calibration_recovers_host_speeds_and_link_bandwidth(device: str) -> None:
     cluster = calibrate(observed(BITS / 25e6, device))
     assert cluster.hosts[1].speed / cluster.hosts[0].speed == pytest.approx(3)
     assert cluster.far_gbit * cluster.far_share == pytest.approx(0.025, rel=0.02)
@@ -39,7 +39,7 @@ def test_speeds_and_the_link_are_recovered(device: str) -> None:
     assert alone.step_s == pytest.approx(1.2)
 
 
-def test_waiting_for_a_slow_host_is_not_taken_for_a_slow_link() -> None:
+def test_calibration_does_not_attribute_straggler_wait_to_the_link() -> None:
     stated = find_cluster({"node_gbit": 100, "gpu": "rtx4090", "hosts": [{"memory_gib": 20}, {"speed": 0.5}]})
     cluster = calibrate(observed(0.1), stated)
     assert cluster.far_gbit == 100
@@ -47,14 +47,14 @@ def test_waiting_for_a_slow_host_is_not_taken_for_a_slow_link() -> None:
     assert "may be faster" in calibrate(observed(0.1)).calibration.notes[1]
 
 
-def test_constants_carry_over_to_more_hosts() -> None:
+def test_calibration_extrapolates_to_more_hosts() -> None:
     cluster = calibrate(observed(100), find_cluster("rtx4090:8x1"))
     time = timed_plan(replace(JOB, global_batch=64), cluster, replace(LAYOUT, dp=8)).time
     assert (time.busy_s, time.exchange_s) == pytest.approx((3, 175), rel=0.02)
 
 
 @pytest.mark.parametrize(("gbit", "fitted"), [(0.1, "link rate"), (1000, "device speed")])
-def test_a_model_parallel_run_fits_the_dominant_constant(gbit: float, fitted: str) -> None:
+def test_model_parallel_calibration_fits_the_bottleneck_speed(gbit: float, fitted: str) -> None:
     run = replace(observed(10), layout=replace(LAYOUT, shard=3))
     cluster = calibrate(run, find_cluster({"gpu": "rtx4090", "nodes": 2, "per_node": 1, "node_gbit": gbit}))
     assert fitted in cluster.calibration.notes[1]
@@ -70,6 +70,8 @@ def test_a_model_parallel_run_fits_the_dominant_constant(gbit: float, fitted: st
         (replace(observed(1), layout=replace(LAYOUT, shard=3)), None, "node_gbit"),
     ],
 )
-def test_a_run_that_does_not_describe_the_cluster_is_refused(run: ObservedRun, cluster: str | None, words: str) -> None:
+def test_calibration_refuses_a_run_that_does_not_match_the_cluster(
+    run: ObservedRun, cluster: str | None, words: str
+) -> None:
     with pytest.raises(ConfigError, match=words):
         calibrate(run, cluster and find_cluster(cluster))

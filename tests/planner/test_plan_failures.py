@@ -50,12 +50,12 @@ def test_goodput_matches_a_simulation(hosts: int, mtbf_s: float, costs: Recovery
 
 
 @pytest.mark.parametrize("between_s", [3.0, 600.0, 20_000.0])
-def test_no_other_snapshot_interval_is_better(between_s: float) -> None:
+def test_chosen_snapshot_interval_maximizes_goodput(between_s: float) -> None:
     best = max(Recovery(40.0, 2.0 * steps, 5.0).goodput(1 / between_s) for steps in range(1, 2000))
     assert with_best_interval(40.0, 2.0, 5.0, 1 / between_s).goodput(1 / between_s) == best
 
 
-def test_goodput_falls_with_the_host_count_and_only_plain_replicas_recover_in_process() -> None:
+def test_goodput_falls_with_host_count_and_model_parallel_recovery_needs_a_restart() -> None:
     estimates = plan("gpt2", "rtx4090:4x1", link="10gbit", fix="tp=1,pp=1,shard=0").failures(30 * DAY_S)
     by_kind: dict[tuple[str, str], list[float]] = {}
     for each in estimates:
@@ -73,7 +73,7 @@ def test_extreme_rates_give_numbers_or_a_clear_error() -> None:
         answer.failures(0.0)
 
 
-def test_the_command_labels_the_model(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_labels_failure_estimates_as_modeled_rather_than_measured(capsys: pytest.CaptureFixture[str]) -> None:
     def output(*more: str) -> str:
         with pytest.raises(SystemExit) as ended:
             cli.main(["plan", "--model", "gpt2", "--cluster", "h100:2x1", "--mtbf", "7d", *more])

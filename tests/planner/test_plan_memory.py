@@ -52,7 +52,7 @@ def test_higher_sharding_stages_use_less_memory() -> None:
     assert states[0].total > states[1].total > states[2].total
 
 
-def test_the_first_stage_holds_most_micro_batches_and_the_last_the_logits() -> None:
+def test_first_stage_stores_more_activations_and_last_stage_stores_logits() -> None:
     layout = Layout(tp=8, pp=8, dp=16, recompute="full")
     first, last = (stage_memory(JOB, WHERE, layout, stage) for stage in (0, 7))
     assert first.activations > last.activations

@@ -48,7 +48,7 @@ def test_invalid_model_size_names_the_field(field: str, value: object) -> None:
     assert caught.value.field == f"model.{named}"
 
 
-def test_no_plan_splits_a_width_that_does_not_divide() -> None:
+def test_planner_avoids_tensor_parallelism_for_an_indivisible_mlp_width() -> None:
     odd = from_config("odd", {**LLAMA, "intermediate_size": 11009})
     even = from_config("even", LLAMA)
     assert any(each.layout.tp > 1 for each in plan(even, "h100:1x8", top=200, global_batch=8).plans)

@@ -28,7 +28,9 @@ def predicted_s(folder: Path, *rows: dict[str, Any], stack: Stack | None = None)
 
 
 @pytest.mark.parametrize(("name", "faster", "slower"), FASTER_AND_SLOWER)
-def test_a_feature_changes_plans_and_scores(tmp_path: Path, name: str, faster: Any, slower: Any) -> None:
+def test_software_stack_features_change_the_predicted_step_time(
+    tmp_path: Path, name: str, faster: Any, slower: Any
+) -> None:
     fast, slow = (
         plan("llama3.2-3b", "h100:1x2", global_batch=1, precision="fp8", fix="tp=2", stack=Stack(**{name: value})).best
         for value in (faster, slower)
@@ -42,12 +44,12 @@ def test_a_feature_changes_plans_and_scores(tmp_path: Path, name: str, faster: A
 
 
 @pytest.mark.parametrize("column", ["sequence_parallel", "tp_overlap", "flash", "compile", "fused_loss"])
-def test_columns_apply_on_gpus_without_fp8(tmp_path: Path, column: str) -> None:
+def test_software_feature_columns_affect_predictions_on_gpus_without_fp8(tmp_path: Path, column: str) -> None:
     with_s, without_s = predicted_s(tmp_path, {**GPT, column: "yes"}, {**GPT, column: "no"})
     assert with_s < without_s
 
 
-def test_a_column_overrides_the_notes(tmp_path: Path) -> None:
+def test_explicit_feature_column_overrides_free_text_notes(tmp_path: Path) -> None:
     noted = {**FSDP2, "notes": "float8 rowwise + AsyncTP"}
     stated = {**FSDP2, "tp_overlap": "yes", "fp8_scaling": "Row-wise"}
     overridden = {**noted, "tp_overlap": "no", "fp8_scaling": "tensorwise"}
@@ -70,7 +72,7 @@ def test_fp8_scaling_needs_fp8() -> None:
         plan("gpt2", "h100:1x1", stack=Stack(fp8_scaling="rowwise"))
 
 
-def test_options_reach_the_plan_file(tmp_path: Path) -> None:
+def test_software_stack_options_are_written_to_the_plan_file(tmp_path: Path) -> None:
     words = "plan --model gpt2 --cluster h100:1x1 --no-sequence-parallel --fused-loss -o plan.toml"
     done = run_cli(words.split(), cwd=tmp_path, deadline_s=60)
     assert done.code == 0, done.stderr

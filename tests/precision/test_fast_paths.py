@@ -43,7 +43,7 @@ def counting_compiler(calls: list[Any]) -> Callable[..., Any]:
 
 
 @pytest.mark.parametrize(("kind", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])
-def test_experts_follow_autocast(kind: str, dtype: torch.dtype) -> None:
+def test_moe_experts_use_the_autocast_dtype(kind: str, dtype: torch.dtype) -> None:
     torch.manual_seed(0)
     experts = tiny_models.mixtral().get_submodule("model.layers.0.mlp.experts")
     inputs = (10 * torch.randn(6, 16), torch.arange(12).view(6, 2) % 4, torch.rand(6, 2))
@@ -102,7 +102,7 @@ def test_layers_of_many_shapes_all_stay_compiled() -> None:
     ("capability", "usual", "dtypes"),
     [("7.5", "fp32", {torch.float16, torch.float32}), ("8.0", "bf16", {torch.bfloat16})],
 )
-def test_a_gpu_without_bf16_uses_fp16_beside_a_newer_one(
+def test_gpu_without_bf16_uses_fp16_in_a_mixed_gpu_run(
     monkeypatch: pytest.MonkeyPatch, capability: str, usual: str, dtypes: set[torch.dtype]
 ) -> None:
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", capability)

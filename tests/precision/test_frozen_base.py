@@ -127,7 +127,7 @@ def train_as_rank(context, folder, base, extra):
 
 
 @pytest.mark.parametrize("extra", [(), pytest.param(("parallel.shard=2",), marks=pytest.mark.long)])
-def test_ranks_with_different_compute_formats_store_the_base_alike(tmp_path, pool, base, extra):
+def test_frozen_base_dtype_is_equal_on_ranks_with_different_compute_dtypes(tmp_path, pool, base, extra):
     run_settings(tmp_path, base)  # writes the data before the ranks read it
     assert pool.run(train_as_rank, 2, tmp_path, base, extra) == [{"torch.bfloat16"}] * 2
 

@@ -44,7 +44,7 @@ def calibrated(layer, loss, targets=1):
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("outputs", [75, 30_001])
-def test_both_passes_are_accurate_despite_an_outlier_channel(outputs, device):
+def test_int8_forward_and_backward_are_accurate_despite_an_outlier_channel(outputs, device):
     layer, (sample, x) = nn.Linear(100, outputs), torch.randn(2, 9, 100) * torch.tensor([300.0] + [1.0] * 99)
     layer.weight.data[:, 0] /= 300
     upstream, x = torch.randn(9, outputs), x.clone().requires_grad_()
@@ -126,7 +126,7 @@ def assert_near_exact_gradients(folder, base, *settings):
 
 
 @pytest.mark.parametrize("family", [pytest.param(f, marks=[] if f == "gpt2" else pytest.mark.slow) for f in FAMILIES])
-def test_gradients_stay_near_the_exact_ones_in_each_family(tmp_path, family):
+def test_int8_gradients_are_close_to_unquantized_gradients_for_every_family(tmp_path, family):
     assert_near_exact_gradients(tmp_path, tiny_checkpoint(tmp_path / "base", family, initializer_range=0.05))
 
 
@@ -141,7 +141,7 @@ def test_gradients_stay_near_the_exact_ones_in_each_family(tmp_path, family):
         "precision.compute=fp16",
     ],
 )
-def test_gradients_stay_near_the_exact_ones_with_other_settings(tmp_path, base, setting):
+def test_int8_gradients_are_close_to_unquantized_gradients_across_settings(tmp_path, base, setting):
     assert_near_exact_gradients(tmp_path, base, setting)
 
 
@@ -161,7 +161,7 @@ def test_int8_takes_two_bytes_per_weight_and_streams_with_equal_gradients(tmp_pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("device", DEVICES)
-def test_a_run_that_resumes_without_room_for_its_weights_computes_identically(tmp_path, base, device):
+def test_resume_with_streamed_int8_weights_is_bitwise_exact(tmp_path, base, device):
     settings = (INT8, f"run.device={device}")
     expected = train(tmp_path / "whole", base, *settings, "run.steps=2")
     train(tmp_path, base, *settings)
@@ -226,7 +226,7 @@ def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
         ([INT8, "lora.rank=0"], "no frozen pretrained linear layers"),
     ],
 )
-def test_frozen_layers_stay_exact_when_a_setting_rules_out_int8(tmp_path, base, settings, notice):
+def test_incompatible_settings_disable_int8_with_a_notice(tmp_path, base, settings, notice):
     with cpu_with(2), opened(tmp_path, base, AUTO, *settings) as kit:
         assert not any(map(frozen_matmul, kit.model.modules())) and notice in str(kit.session.notes)
 

@@ -30,7 +30,7 @@ def behavior(device: str, peers: list[Any], offers: list[Any] | None = None, com
     return built.offers, (lengths, built.needs_scaling, built.uses_low_precision)
 
 
-def test_a_joiner_behaves_like_the_members() -> None:
+def test_joining_rank_adopts_the_precision_behavior_of_existing_ranks() -> None:
     for first, second, joiner in itertools.product(DEVICES, repeat=3):
         offers, expected = behavior(first, behavior(second, [])[0])
         assert behavior(joiner, [], offers) == (offers, expected), (first, second, joiner)
@@ -38,6 +38,6 @@ def test_a_joiner_behaves_like_the_members() -> None:
         assert build.loses_fp16(behavior(joiner, [])[0], offers) == is_only_t4, (first, second, joiner)
 
 
-def test_ranks_that_set_bf16_and_fp32_both_retry_in_fp32() -> None:
+def test_mixed_bf16_and_fp32_ranks_both_enable_the_fp32_retry() -> None:
     offers, expected = behavior("bf16", [], compute="bf16")
     assert behavior("plain", offers, compute="fp32")[1] == expected == ([], False, True)

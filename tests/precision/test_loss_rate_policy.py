@@ -16,7 +16,7 @@ def build() -> ComputePrecision:
     return build_compute(section, "bf16", torch.device("cpu"), nn.Linear(2, 2), max_reduce=list, gather=lambda x: [x])
 
 
-def test_format_follows_the_loss_rate_and_survives_resume() -> None:
+def test_compute_dtype_follows_the_loss_slope_and_survives_resume() -> None:
     losses = [4.0 * 0.98**step for step in range(3 * LOSS_WINDOW)] + [1.2] * 5 * LOSS_WINDOW
     losses += [1.2 - 0.01 * step for step in range(3 * LOSS_WINDOW)]
     compute, moves = build(), {}

@@ -75,7 +75,7 @@ def test_outlier_raises_the_layer_precision_on_all_ranks(pool: Pool, tmp_path: P
     assert "signal to noise" in rows[-1]["reason"]
 
 
-def test_steps_of_several_micro_batches_are_measured_too(tmp_path: Path) -> None:
+def test_auto_precision_works_with_gradient_accumulation(tmp_path: Path) -> None:
     found, _ = train(open_alone(tmp_path), 4, 99, precision=AUTO, step={"accumulate": 2})
     assert set(found.values()) == {"fp8"}, "layers that bear it have come down"
 

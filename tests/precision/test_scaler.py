@@ -21,7 +21,7 @@ def test_loss_scale_is_halved_only_on_the_second_overflow() -> None:
     assert scaler.get_scale() >= INITIAL_SCALE
 
 
-def test_unproven_loss_scale_drops_at_once_to_fit_the_gradient() -> None:
+def test_overflow_at_the_initial_loss_scale_lowers_the_scale_to_fit_in_one_step() -> None:
     scaler = LossScaler(2.0**24)
     assert scaler.record_overflow(largest=2.0**10 * FP16_MAX)
     assert scaler.get_scale() == 2.0**12

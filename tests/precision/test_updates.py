@@ -55,7 +55,7 @@ class Trained:
         return [parameter.detach().clone() for parameter in self.model.parameters()]
 
 
-def test_small_updates_need_stochastic_rounding_or_are_reported_once() -> None:
+def test_small_bf16_updates_survive_with_stochastic_rounding_and_otherwise_warn_once() -> None:
     plain, random = Trained("AdamW", weights=None), Trained("AdamW")
     assert torch.equal(plain.take(100)[0], torch.ones(160, 32).bfloat16()), "1e-4 is nothing beside 1 in bf16"
     assert len(plain.notes) == 1 and "do not change in an update" in plain.notes[0]

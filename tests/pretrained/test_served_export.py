@@ -66,7 +66,7 @@ def in_version_5(run):
 
 
 @pytest.mark.skipif("TRANSFORMERS_4" not in os.environ, reason="TRANSFORMERS_4 names no folder with transformers 4")
-def test_transformers_4_gives_the_same_answer(run, in_version_5):
+def test_export_gives_the_same_answer_in_transformers_4_and_5(run, in_version_5):
     found = generate(run / "export", PYTHONPATH=os.environ["TRANSFORMERS_4"])
     print("transformers", found["version"], repr(found["text"]))
     assert found["version"].startswith("4.")
@@ -76,7 +76,7 @@ def test_transformers_4_gives_the_same_answer(run, in_version_5):
 
 @pytest.mark.skipif("LLAMA_CPP" not in os.environ, reason="LLAMA_CPP names no checkout of llama.cpp")
 @pytest.mark.skipif(not shutil.which("llama-completion"), reason="llama.cpp's programs are not on the PATH")
-def test_llama_cpp_gives_the_same_answer_and_stops(run, in_version_5, tmp_path):
+def test_gguf_export_gives_the_expected_answer_and_stops_in_llama_cpp(run, in_version_5, tmp_path):
     export(run, tmp_path / "out", gguf=[], llama_cpp=Path(os.environ["LLAMA_CPP"]))
     model = ("-m", tmp_path / "out/model.gguf")
     (tmp_path / "prompt.txt").write_text(in_version_5["rendered"])

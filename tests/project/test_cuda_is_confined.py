@@ -24,7 +24,7 @@ def _uses_cuda(code: str) -> bool:
     return any(name.split(".")[:2] == ["torch", "cuda"] for node in nodes for name in _names(node))
 
 
-def test_other_packages_go_through_the_device_package() -> None:
+def test_torch_cuda_is_used_only_in_allowed_packages() -> None:
     users = [path.relative_to(SOURCE) for path in SOURCE.rglob("*.py") if _uses_cuda(path.read_text(encoding="utf-8"))]
     assert users
     assert [path for path in users if path.parts[0] not in ALLOWED] == []

@@ -116,7 +116,7 @@ def test_pages_named_in_messages_and_docstrings_exist() -> None:
     assert named and [(file, path) for file, path in named if not (ROOT / path).exists()] == []
 
 
-def test_nothing_installs_the_package_by_name_because_it_is_on_no_index() -> None:
+def test_docs_and_messages_never_suggest_pip_install_trainingkit() -> None:
     by_name = re.compile(r"""pip install (?:-\S+ )*['"]?trainingkit(?![\w./-]| @)""")
     assert [_name(file) for file in [*PAGES, *SOURCES] if by_name.search(file.read_text(encoding="utf-8"))] == []
 
@@ -145,6 +145,6 @@ def test_docstring_examples_pass() -> None:
     assert runner.summarize(verbose=False).failed == 0
 
 
-def test_generated_parts_are_current(tmp_path: Path) -> None:
+def test_generated_docs_are_up_to_date(tmp_path: Path) -> None:
     done = run_cli([str(ROOT / "docs" / "generate.py"), "--check"], cwd=tmp_path, command=(sys.executable,))
     assert done.code == 0, done.stderr

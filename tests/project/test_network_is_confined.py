@@ -54,7 +54,7 @@ def _creations(code: str) -> list[str]:
     return [".".join(parts) for parts in resolved if parts[-1] in CREATORS]
 
 
-def test_other_modules_go_through_the_network_module() -> None:
+def test_sockets_are_created_only_in_the_network_module_and_exempt_packages() -> None:
     sources = {path.relative_to(SOURCE).as_posix(): path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py")}
     candidates = {path: code for path, code in sources.items() if any(name in code for name in CREATORS)}
     creators = {path: calls for path, code in candidates.items() if (calls := _creations(code))}

@@ -6,7 +6,7 @@ import pytest
 from private_names import defined_names, foreign_names, uses_outside_compat
 
 
-def test_other_packages_go_through_compat():
+def test_private_third_party_names_are_used_only_in_compat():
     assert uses_outside_compat() == []
 
 
@@ -35,6 +35,6 @@ def test_checker_finds_each_form_of_private_name_use(code):
     assert names_in(code) == ["_secret"]
 
 
-def test_our_own_and_documented_names_are_allowed():
+def test_checker_allows_project_private_names_and_documented_underscore_apis():
     code = "class A:\n  def __init__(self): self._own = os._exit\n  def same(self, other): return other._own.__name__"
     assert names_in(code) == []

@@ -23,7 +23,7 @@ def say_so() -> list[str]:
     return [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in found]
 
 
-def test_modules_that_say_they_need_no_torch_load_none() -> None:
+def test_modules_declared_torch_free_do_not_import_torch() -> None:
     names = say_so()
     assert "trainingkit.core" in names
     done = subprocess.run(

@@ -37,7 +37,7 @@ def test_fault_variable_is_parsed_and_validated() -> None:
         from_text("0:0:explode")
 
 
-def test_output_code_and_faults_reach_the_caller(tmp_path: Path) -> None:
+def test_cli_helper_passes_faults_and_returns_output_and_exit_code(tmp_path: Path) -> None:
     code = "import sys, ranks.faults as f; print(f.from_environment()); print('e', file=sys.stderr); sys.exit(3)"
     done = start_cli([code], cwd=tmp_path, faults=[Fault(1, 2, "kill")], command=PYTHON).wait(20)
     assert (done.code, done.stderr) == (3, "e\n")
@@ -56,7 +56,7 @@ def test_deadline_shows_stacks_and_kills_the_whole_run(tmp_path: Path) -> None:
     assert orphans(run.marker) == []
 
 
-def test_an_orphan_is_found(tmp_path: Path) -> None:
+def test_orphaned_child_process_is_detected(tmp_path: Path) -> None:
     code = "import subprocess; subprocess.Popen(['sleep', '60'], start_new_session=True)"
     run = start_cli([code], cwd=tmp_path, command=PYTHON)
     assert run.wait(20).code == 0

@@ -154,7 +154,7 @@ def test_ranks_share_a_store(pool: Pool) -> None:
     assert pool.run(talk_over_store, 3) == [b"1", b"2", b"0"]
 
 
-def test_first_failure_is_shown_and_not_the_connection_error(pool: Pool) -> None:
+def test_pool_reports_the_root_cause_instead_of_peer_connection_errors(pool: Pool) -> None:
     with pytest.raises(RankFailed) as caught:
         pool.run(fail_quietly, 3)
     error = caught.value
@@ -195,7 +195,7 @@ def test_injected_raise_names_rank_and_step(pool: Pool) -> None:
     assert InjectedFault.__name__ in caught.value.traceback
 
 
-def test_interrupt_reaches_the_function(pool: Pool) -> None:
+def test_injected_sigint_interrupts_the_rank_function(pool: Pool) -> None:
     assert pool.run(catch_interrupt, 2, faults=[Fault(1, 1, "int")]) == ["ran", "interrupted"]
 
 
@@ -308,7 +308,7 @@ def _workers(folder: Path) -> list[int]:
 
 @pytest.mark.parametrize("end", [None, signal.SIGINT, signal.SIGKILL])
 @pytest.mark.long
-def test_nothing_is_left_after_a_session(tmp_path: Path, end: signal.Signals | None) -> None:
+def test_no_pool_process_outlives_the_pytest_session(tmp_path: Path, end: signal.Signals | None) -> None:
     session = _inner_session(tmp_path, "test_runs" if end is None else "test_waits")
     try:
         if end is not None:

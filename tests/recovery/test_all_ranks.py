@@ -29,5 +29,5 @@ def exchange(context: Context) -> None:
         gather(len if context.rank else None)
 
 
-def test_values_keep_their_types_and_functions_are_refused(pool: Pool) -> None:
+def test_rank_value_exchange_preserves_types_and_rejects_functions(pool: Pool) -> None:
     pool.run(exchange, 2)

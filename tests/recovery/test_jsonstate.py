@@ -46,7 +46,7 @@ def test_state_round_trips_bitwise(value):
     assert bits(jsonstate.loads(jsonstate.dumps(value, where="state"), where="state")) == bits(value)
 
 
-def test_a_nan_keeps_its_payload():
+def test_json_state_preserves_nan_payload_bits():
     odd = struct.unpack(">d", bytes.fromhex("fff8000000001234"))[0]
     back = jsonstate.loads(jsonstate.dumps([odd, -0.0, math.inf], where="state"), where="state")
     assert bits(back) == bits([odd, -0.0, math.inf])

@@ -14,7 +14,7 @@ def test_manifest_round_trips():
     assert EXAMPLE.total_bytes == 10
 
 
-def test_every_flipped_bit_is_noticed():
+def test_manifest_parser_detects_every_bit_flip():
     raw = render(EXAMPLE).encode()
     for position in range(len(raw) * 8):
         damaged = bytearray(raw)
@@ -33,7 +33,7 @@ def test_truncated_or_foreign_manifest_is_refused(data):
 
 
 @pytest.mark.parametrize("name", ["../x", "", ".", "a/b", "manifest.json"])
-def test_names_that_leave_the_folder_are_refused(name):
+def test_manifest_rejects_path_traversal_in_file_names(name):
     with pytest.raises(BadManifest, match="not the name of a file"):
         parse(render(Manifest(1, 1, 0.0, {name: FileRecord(1, 1)})).encode())
 
@@ -41,7 +41,7 @@ def test_names_that_leave_the_folder_are_refused(name):
 @pytest.mark.parametrize(
     "text", ["[]", "1", "null", '{"format": 1}', '{"format": 2}', '{"format": 1, "files": []}', "[" * 99999]
 )
-def test_json_of_another_shape_is_refused(text):
+def test_manifest_with_the_wrong_json_structure_is_refused(text):
     with pytest.raises(BadManifest):
         parse(text.encode())
 

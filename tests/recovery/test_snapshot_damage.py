@@ -88,7 +88,7 @@ def test_symlink_in_a_snapshot_is_rejected(folder):
     assert find(folder)[0].problem == "rank-0.json is not a regular file"
 
 
-def test_problems_say_what_was_found_and_expected(folder):
+def test_snapshot_damage_messages_give_found_and_expected_values(folder):
     newest = folder / "step-00000002"
     size = (newest / "rank-0.json").stat().st_size
     (newest / "rank-0.json").write_bytes(b"x")
@@ -101,7 +101,7 @@ def test_problems_say_what_was_found_and_expected(folder):
     assert find(folder)[0].problem == "manifest.json: there is none, so the snapshot was not finished"
 
 
-def test_a_renamed_snapshot_is_noticed(folder):
+def test_renamed_snapshot_folder_fails_validation(folder):
     (folder / "step-00000002").rename(folder / "step-00000009")
     assert find(folder)[0].problem == "manifest.json belongs to another snapshot: found step 2, expected 9"
 

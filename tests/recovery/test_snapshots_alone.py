@@ -114,7 +114,7 @@ def test_tensors_without_dense_data_are_refused(tmp_path, snapshots, tensor):
     assert find(tmp_path / "snapshots") == []
 
 
-def test_names_of_other_ranks_are_refused(snapshots):
+def test_save_rejects_tensor_keys_with_the_prefix_of_another_rank(snapshots):
     with pytest.raises(CheckpointError, match="rank-1/x"):
         snapshots.save(1, {"rank-1/x": torch.zeros(1)}, {})
 
@@ -149,7 +149,7 @@ def test_insufficient_space_is_detected_before_writing(tmp_path, snapshots):
     diskspace.require_space(tmp_path, 0)
 
 
-def test_a_write_that_hits_a_limit_leaves_the_earlier_snapshot(tmp_path, snapshots):
+def test_file_size_limit_error_keeps_the_previous_snapshot(tmp_path, snapshots):
     folder = tmp_path / "snapshots"
     snapshots.save(1, {"w": torch.ones(2)}, {}, wait=True)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)

@@ -82,7 +82,7 @@ def staged_tensors(context: Context, folder: Path) -> list[int]:
         return [allocator_peak(lambda o=o: snapshots.save(1, tensors, {}, **o)) // TENSOR_BYTES for o in calls]
 
 
-def test_a_rank_stages_only_what_it_writes_and_reuses_the_buffer(pool: Pool, tmp_path: Path) -> None:
+def test_each_rank_stages_only_assigned_tensors_and_reuses_the_buffer(pool: Pool, tmp_path: Path) -> None:
     for blocking, limited, unlimited, repeated in pool.run(staged_tensors, 2, tmp_path):
         assert (blocking, limited, repeated) == (0, 1, 0)
         assert 3 <= unlimited <= 4
@@ -114,7 +114,7 @@ def test_failed_write_unblocks_training(tmp_path: Path) -> None:
     assert find(tmp_path) == []
 
 
-def test_an_interrupted_wait_invalidates_the_live_files() -> None:
+def test_interrupting_a_save_of_unstaged_tensors_fails_the_write() -> None:
     live = staging.LiveFiles(["file"])
     with mock.patch.object(live._released, "wait", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         live.wait()

@@ -21,12 +21,12 @@ def test_nested_state_round_trips():
 @pytest.mark.parametrize(
     "state", [{"a/b": torch.ones(1), "a": {"b": torch.zeros(1)}}, {1: torch.ones(1), "1": torch.zeros(1)}]
 )
-def test_two_tensors_of_one_name_are_refused(state):
+def test_duplicate_tensor_names_are_refused(state):
     with pytest.raises(CheckpointError, match="same name"):
         detach_tensors(state, "x")
 
 
-def test_lost_peer_is_a_secondary_failure():
+def test_peer_loss_during_a_save_is_not_reported_as_the_root_cause():
     error = peer_lost("writing a snapshot", RuntimeError("Connection closed by peer"))
     assert isinstance(error, CheckpointError) and isinstance(error, PeerLost)
     assert failed(0, 3, error).secondary

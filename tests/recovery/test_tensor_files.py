@@ -54,7 +54,7 @@ def test_casting_and_transposing_allocate_two_chunks_and_reading_allocates_none(
 
 
 @pytest.mark.parametrize("limit", [1, 256])
-def test_opened_tensors_behave_like_loaded_ones(tmp_path: Path, monkeypatch, limit: int) -> None:
+def test_lazily_opened_tensors_match_loaded_tensors(tmp_path: Path, monkeypatch, limit: int) -> None:
     monkeypatch.setattr(reading, "MAX_LAZY_PER_FILE", limit)
     saved = every_kind()
     write(tmp_path, saved | {"rank-1/own": torch.ones(1)})

@@ -84,13 +84,13 @@ def test_moved_names_stay_importable_from_their_old_module(toy):
 
 
 @pytest.mark.parametrize("parent", ["toy.shapes", "toy.folder"])
-def test_an_old_submodule_does_not_replace_a_function_of_its_name(toy, parent):
+def test_aliased_submodule_does_not_shadow_a_function_of_the_same_name(toy, parent):
     importlib.import_module(f"{parent}.area")
     assert importlib.import_module(parent).area() == 4
 
 
 @pytest.mark.parametrize("statement", ["import toy.never", "import toy.shapes.never", "from toy.old import never"])
-def test_paths_that_never_existed_still_fail(toy, statement):
+def test_unknown_module_paths_still_raise_import_error(toy, statement):
     with pytest.raises(ImportError, match="never"):
         imported(statement)
 
@@ -129,6 +129,6 @@ def old_paths_in(path):
     return paths & TABLE.keys()
 
 
-def test_the_source_the_examples_and_the_manual_use_no_old_path():
+def test_source_examples_and_docs_use_no_legacy_import_paths():
     files = [*ROOT.glob("src/**/*.py"), *ROOT.glob("examples/**/*.py"), *ROOT.glob("docs/**/*.md"), ROOT / "README.md"]
     assert {str(path): old for path in files if (old := old_paths_in(path))} == {}

@@ -78,7 +78,9 @@ def test_stored_run_resumes(saved: Path, run: str, before: int) -> None:
         ("fp16", [5.132720, 5.099748, 5.088508, 5.064012]),
     ],
 )
-def test_a_run_resumes_with_the_losses_of_its_release(saved: Path, run: str, losses: list[float]) -> None:
+def test_run_from_an_earlier_release_resumes_with_the_original_losses(
+    saved: Path, run: str, losses: list[float]
+) -> None:
     go(saved, "resume", run, "--set", "run.steps=14")
     records = map(json.loads, (saved / run / "metrics/rank-0.jsonl").read_text().splitlines())
     assert [record["loss"] for record in records if record["kind"] == "step"][10:] == pytest.approx(losses, abs=1e-4)

@@ -36,7 +36,9 @@ def test_a_model_parallel_run_keeps_its_global_batch(tmp_path: Path, layout: str
 
 
 @pytest.mark.parametrize(("fused", "expected"), [("on", (1, False)), ("off", (2, True))])
-def test_a_script_keeps_the_kernels_of_its_release(tmp_path: Path, fused: str, expected: tuple[int, bool]) -> None:
+def test_resumed_script_keeps_the_stored_fused_kernel_version(
+    tmp_path: Path, fused: str, expected: tuple[int, bool]
+) -> None:
     settings = {"folder": str(tmp_path / "run"), "fused_kernels": fused}
     run = stored_run(tmp_path / "run", load_kit_config({"run": settings}))
     run.recipe.write_text(re.sub(r"(?m)^(# crc32|fused_version =|fused_sampling =).*\n", "", run.recipe.read_text()))

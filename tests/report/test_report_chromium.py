@@ -56,7 +56,7 @@ def page(tmp_path_factory) -> Path:
 
 @pytest.mark.parametrize("width", [390, 1280])
 @pytest.mark.long_variants
-def test_every_plot_draws_nothing_is_fetched_and_nothing_overflows(browser, page, width):
+def test_report_renders_all_plots_without_network_requests_or_overflow(browser, page, width):
     show(browser, page, width)
     shapes = browser.execute_script(SHAPES)
     assert sorted(shapes) == sorted(PLOTS)
@@ -92,7 +92,7 @@ def test_user_supplied_names_are_escaped_in_the_browser(browser, tmp_path):
 
 
 @pytest.mark.long
-def test_small_values_get_no_milli_or_micro_on_an_axis(browser, tmp_path):
+def test_axis_ticks_omit_si_prefixes_for_small_values(browser, tmp_path):
     slow = [runs.step(n, 1e-5 * n, tokens=1, wire_bytes=0, step_s=1.2) for n in (1, 2, 3)]
     quick = [runs.step(n, step_s=2e-5, phases={"forward": 2e-5}) for n in (1, 2, 3)]
     for name, steps in (("slow", slow), ("quick", quick)):

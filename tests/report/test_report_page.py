@@ -46,14 +46,14 @@ def test_typical_report_has_all_plots_tables_and_summaries(tmp_path):
         assert words in text
 
 
-def test_one_process_has_no_network_and_no_ranks_to_compare(tmp_path):
+def test_single_process_report_omits_network_and_rank_comparison(tmp_path):
     page = render(read_run(runs.realistic(tmp_path / "run", ranks=1)))
     assert list(figures_in(page)) == ["loss-step", "loss-time", "throughput", "phases"]
     for words in ("Speed and network", "a rank sent", "Which rank", "Exchange between", "fastest host"):
         assert words not in outside_scripts(page)
 
 
-def test_the_loss_plot_marks_what_happened_during_training_only(tmp_path):
+def test_loss_plot_marks_training_events_and_omits_setup_events(tmp_path):
     rows: list[Record] = [runs.event(0, "packing", "Samples are packed."), runs.step(1), runs.event(1, "rung")]
     page = render(read_run(runs.make_run(tmp_path / "run", {0: rows})))
     assert [trace["name"] for trace in figures_in(page)["loss-step"]["data"]] == ["training", "compression level (1)"]
@@ -72,7 +72,7 @@ def test_answers_are_escaped_and_bounded(tmp_path):
 
 
 @pytest.mark.parametrize("content", [b"\xff", b'{"step": 1, "rows": [{"prompt": 3}]}', b"[" * 2_000_000], ids=len)
-def test_damaged_answers_are_a_warning(tmp_path, content):
+def test_corrupt_answers_file_gives_a_report_warning(tmp_path, content):
     run = runs.make_run(tmp_path / "run", {0: [runs.start(), runs.step(1)]})
     run.answers.write_bytes(content)
     assert "answers.json could not be read" in render(read_run(run))

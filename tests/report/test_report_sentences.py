@@ -55,7 +55,7 @@ def test_summary_falls_back_to_training_loss_without_evaluations(tmp_path):
     assert text.endswith("No evaluation on held-out data is recorded.")
 
 
-def test_one_aborted_step_near_the_end_does_not_spoil_the_training_loss(tmp_path):
+def test_loss_summary_ignores_a_single_aborted_final_step(tmp_path):
     rows: list[Record] = [runs.step(n, 4.0 - n / 20) for n in range(1, 41)]
     rows[-1] = runs.step(40, None, committed=False)
     assert said(runs.make_run(tmp_path / "a", {0: rows})).startswith("Training loss fell from 3.92 to 2.05")
@@ -63,7 +63,7 @@ def test_one_aborted_step_near_the_end_does_not_spoil_the_training_loss(tmp_path
     assert said(runs.make_run(tmp_path / "b", {0: rows})).startswith("Training loss is NaN or Inf at the end")
 
 
-def test_one_evaluation_shows_no_change(tmp_path):
+def test_summary_reports_no_trend_after_a_single_evaluation(tmp_path):
     rows: list[Record] = [runs.start(), runs.step(1, 3.0), runs.step(2, 1.0), runs.evaluation(2, 1.0)]
     assert said(runs.make_run(tmp_path, {0: rows})).endswith("was evaluated only once, so it shows no change.")
 
@@ -122,13 +122,13 @@ def ranked(folder: Path, *own_s: float, step_s: float = 1.0) -> summary.Comparis
     return summary.compare(read_run(runs.make_run(folder, rows)))
 
 
-def test_the_slowest_of_two_is_compared_with_the_other(tmp_path):
+def test_two_rank_summary_compares_the_slower_rank_with_the_faster_rank(tmp_path):
     text = sentences.rank_sentence(ranked(tmp_path, 0.5, 0.9))
     expected = "Rank 1 on host-b was slowest: its own work took 1.80x rank 0's, which waited 500 ms per step"
     assert text == f"{expected} for it and the network."
 
 
-def test_the_slowest_of_many_is_compared_with_the_median_of_the_others(tmp_path):
+def test_slowest_rank_is_compared_with_the_median_of_the_other_ranks(tmp_path):
     comparison = ranked(tmp_path, 0.5, 0.5, 0.8, 0.4)
     assert comparison.slowest is not None and comparison.slowest.rank == 2
     assert "its own work took 1.60x the median of the others, and they waited" in sentences.rank_sentence(comparison)

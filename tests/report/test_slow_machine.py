@@ -37,7 +37,7 @@ def test_slow_machine_is_identified_under_equal_batches() -> None:
     )
 
 
-def test_a_balanced_run_still_names_its_slow_machine() -> None:
+def test_slow_machine_is_identified_under_balanced_batches() -> None:
     found = slow_machine(ranks([40, 40, 40, 10], [10, 10, 10, 2]))
     assert found is not None and found.rank == 3 and "balance =" not in found.text
 
@@ -49,7 +49,7 @@ def test_no_machine_is_named_with_equal_speeds_or_little_data() -> None:
     assert slow_machine([]) is None
 
 
-def test_a_pipeline_names_the_machine_that_is_slow_for_its_blocks() -> None:
+def test_report_identifies_the_slow_pipeline_stage_and_suggests_a_partition() -> None:
     """Both ranks have six blocks and rank 1 is half as fast, so a split of 8 to 4 would balance them."""
     cut = StagePartition((1.0,) * 12, (6, 6), "1f1b", 4)
     starts = [

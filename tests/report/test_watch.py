@@ -55,13 +55,13 @@ def test_cost_per_token_is_independent_of_delayed_remote_records(tmp_path, remot
     assert ("share this disk" in state_card(run, table).sentences[-1]) == (remote_steps < 10)
 
 
-def test_a_disk_without_rank_zero_does_not_claim_that_nothing_was_evaluated(tmp_path):
+def test_report_without_rank_0_metrics_explains_the_missing_evaluations(tmp_path):
     run = read_run(runs.make_run(tmp_path / "run", {1: [runs.start(1, 2), runs.step(1)]}))
     warnings = " ".join(collect_warnings(run, steptable.build(run.ranks)))
     assert "rank 0 records them" in warnings and "Nothing was evaluated" not in warnings
 
 
-def test_the_state_names_hosts_that_changed_and_the_latest_level(tmp_path):
+def test_status_card_lists_host_changes_and_the_latest_compression_level(tmp_path):
     second = {"attempt": 2, "start_step": 5}
     levels = [runs.event(step, "rung", f"Level {step}.", attempt=2) for step in (6, 7)]
     records = {

@@ -41,7 +41,7 @@ def count_devices(context: Context) -> int:
 
 
 @pytest.mark.parametrize("count", [pytest.param(count, marks=pytest.mark.gpu(count)) for count in (1, 3)])
-def test_the_mark_sets_the_device_count(pool: Pool, count: int) -> None:
+def test_gpu_marker_sets_the_simulated_device_count(pool: Pool, count: int) -> None:
     assert torch.accelerator.device_count() == count
     assert pool.run(count_devices, 1) == [count]
 
@@ -68,7 +68,7 @@ def test_transfers_are_counted_and_only_pageable_downloads_block(pinned: bool) -
     assert len(traced.synchronizations) == (0 if pinned else 1)
 
 
-def test_an_event_orders_only_the_work_before_it() -> None:
+def test_event_wait_orders_only_previously_recorded_work() -> None:
     early = mark()
     event = torch.cuda.current_stream().record_event()
     late = mark()
@@ -115,7 +115,7 @@ def test_waiting_for_a_finished_event_is_not_counted() -> None:
 
 
 @pytest.mark.parametrize("mask", [None, torch.ones(5, 5, dtype=torch.bool).tril(), torch.eye(5).expand(2, 5, 5)])
-def test_attention_and_its_gradient_equal_the_cpus(mask: torch.Tensor | None) -> None:
+def test_simulated_attention_output_and_gradient_match_cpu(mask: torch.Tensor | None) -> None:
     inputs = torch.randn(3, 1, 2, 5, 8, generator=torch.Generator().manual_seed(0), requires_grad=True)
     results = []
     for device in ("cpu", "cuda"):
@@ -142,7 +142,7 @@ def test_grouped_heads_without_flash_attention_use_the_math_kernel(
     assert ("Flash" in output.grad_fn.name()) == (torch.__version__ >= "2.14")
 
 
-def test_4_bit_kernels_equal_the_cpus_and_allocate_only_their_results() -> None:
+def test_simulated_4_bit_kernels_match_cpu_and_allocate_only_outputs() -> None:
     from bitsandbytes.functional import dequantize_4bit, quantize_4bit
 
     weight = torch.randn(64, 256, device="cuda")

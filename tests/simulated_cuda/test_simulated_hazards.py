@@ -150,7 +150,7 @@ FAULTS = {
 
 @pytest.mark.parametrize("correct", [False, True])
 @pytest.mark.parametrize("program", FAULTS)
-def test_only_the_planted_fault_is_reported(program: Callable[[bool], None], correct: bool) -> None:
+def test_hazard_detector_reports_only_the_injected_fault(program: Callable[[bool], None], correct: bool) -> None:
     program(correct)
     torch.cuda.synchronize()
     assert hazard_kinds() == (set() if correct else {FAULTS[program]})
@@ -173,7 +173,7 @@ def use_collectives(context: Context, correct: bool) -> tuple[float, float]:
 
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize("correct", [False, True])
-def test_collectives_need_their_waits(pool: Pool, correct: bool) -> None:
+def test_missing_wait_on_a_collective_is_reported_as_a_hazard(pool: Pool, correct: bool) -> None:
     assert pool.run(use_collectives, 2, correct) == [(16.0, 16.0)] * 2
     assert hazard_kinds() == (set() if correct else {RACE, PINNED})
 

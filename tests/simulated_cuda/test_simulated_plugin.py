@@ -32,7 +32,7 @@ def run_session(folder: Path, *options: str, **variables: str) -> str:
 
 
 @pytest.mark.gpu(simulated=True)
-def test_a_hazard_fails_only_its_own_test(tmp_path: Path) -> None:
+def test_cuda_hazard_fails_only_the_offending_test(tmp_path: Path) -> None:
     output = run_session(tmp_path, XDG_CACHE_HOME=str(Path(os.environ[LIBRARY_VARIABLE]).parents[1]))
     assert "1 failed, 1 passed" in output
     assert "pinned buffer in flight" in output
@@ -46,6 +46,6 @@ def test_a_missing_compiler_skips_unless_required(tmp_path: Path, options: tuple
     assert "no-such-compiler is not installed" in output
 
 
-def test_only_sessions_without_cpu_tests_are_simulated() -> None:
+def test_cuda_is_simulated_only_in_gpu_only_pytest_sessions() -> None:
     assert all(map(selects_only_gpu_tests, ["gpu", "gpu and not slow", "not (slow or hub) and gpu"]))
     assert not any(map(selects_only_gpu_tests, ["", "not gpu", "gpu and slow or long", "not (slow and gpu and long)"]))

@@ -65,7 +65,7 @@ def broadcast_buffers(context):
         assert (buffers["mean"] == step + 1).all() and buffers["mask"].all()
 
 
-def test_a_buffer_that_starts_to_change_is_still_aligned(pool):
+def test_previously_constant_buffer_is_broadcast_after_a_change(pool):
     pool.run(broadcast_buffers, 3)
 
 

@@ -23,7 +23,7 @@ def summed(context, max_direct_ranks):
 
 
 @pytest.mark.parametrize("max_direct_ranks", [3, 2])
-def test_all_ranks_get_the_same_sums_even_where_the_order_matters(pool, max_direct_ranks):
+def test_order_sensitive_float_sums_are_identical_on_all_ranks(pool, max_direct_ranks):
     first, *others = pool.run(summed, 3, max_direct_ranks)
     assert others == [first, first]
     assert [(sums[0], sums[2]) for sums in first] == [(3.0, math.inf), (6.0, math.inf)]

@@ -72,7 +72,7 @@ def case(name: str, ranks: int, codec: str, **options: Any) -> Any:
         case("local-steps-on-islands", 4, DILOCO, islands=ISLANDS),
     ],
 )
-def test_gpus_match_cpus(pool: Pool, ranks: int, codec: str, options: dict[str, Any]) -> None:
+def test_compressed_sync_matches_on_gpu_and_cpu(pool: Pool, ranks: int, codec: str, options: dict[str, Any]) -> None:
     assert len(set(pool.run(compare, ranks, codec, options))) == 1
 
 
@@ -84,7 +84,9 @@ def test_gpus_match_cpus(pool: Pool, ranks: int, codec: str, options: dict[str, 
         case("adaptive", 2, INT4, normalise=True, adaptive=True),
     ],
 )
-def test_larger_cases_match_cpus(pool: Pool, ranks: int, codec: str, options: dict[str, Any]) -> None:
+def test_compressed_sync_matches_on_gpu_and_cpu_for_larger_configurations(
+    pool: Pool, ranks: int, codec: str, options: dict[str, Any]
+) -> None:
     assert len(set(pool.run(compare, ranks, codec, options))) == 1
 
 
@@ -104,12 +106,12 @@ def load_on_one_rank(context: Context, kind: str) -> list[str]:
 
 
 @pytest.mark.gpu(2)
-def test_weights_that_a_script_loads_match_cpus(pool: Pool) -> None:
+def test_loading_weights_on_one_rank_gives_equal_results_on_gpu_and_cpu(pool: Pool) -> None:
     assert pool.run(load_on_one_rank, 2, "cuda") == pool.run(load_on_one_rank, 2, "cpu")
 
 
 @pytest.mark.gpu(2)
-def test_level_changes_match_cpus(pool: Pool, tmp_path: Any) -> None:
+def test_compression_level_changes_match_on_gpu_and_cpu(pool: Pool, tmp_path: Any) -> None:
     levels = {0: Level(PLAIN), 1: Level(INT4), 4: Level(INT4, every=2, tau=1), 7: Level(PLAIN), 9: Level(INT4)}
     for step, level in levels.items():
         write_change(tmp_path / "levels", LevelChange(step, level, ""))
@@ -156,6 +158,6 @@ def test_state_moves_to_the_host_when_memory_is_short(pool: Pool, codec: str) ->
     assert not no_notices
 
 
-def test_an_unknown_location_is_refused() -> None:
+def test_unknown_residual_location_is_refused() -> None:
     with pytest.raises(ConfigError, match="Unknown location for the residuals"):
         compress(torch.nn.Linear(2, 2), residuals="gpu")

@@ -191,7 +191,9 @@ def troubled_rounds(context: Context, kind: str, dtype: torch.dtype, threshold: 
         pytest.param("cuda", 2, torch.float32, marks=pytest.mark.gpu(2)),
     ],
 )
-def test_recomputed_rounds_equal_stored_ones(pool: Pool, kind: str, ranks: int, dtype: torch.dtype) -> None:
+def test_sync_rounds_match_with_recomputed_and_stored_updates(
+    pool: Pool, kind: str, ranks: int, dtype: torch.dtype
+) -> None:
     recomputed = pool.run(troubled_rounds, ranks, kind, dtype, 0)
     assert recomputed == pool.run(troubled_rounds, ranks, kind, dtype, math.inf)
     assert [events for _, _, events in recomputed[1]] == [0, 1, 0, 1, 0]

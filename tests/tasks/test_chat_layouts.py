@@ -168,7 +168,7 @@ def test_vendor_layouts_match_openai_tokens_and_labels(vendor, read) -> None:
         assert tokens(corpus, "labels") == tokens(expected, "labels") and not corpus.info.warnings, kind
 
 
-def test_other_spellings_of_a_pair_give_the_same_tokens_and_text(read, tmp_path) -> None:
+def test_question_answer_formats_give_the_same_tokens_and_text(read, tmp_path) -> None:
     corpus = read(PAIRS)
     assert tokens(corpus) == [corpus.preprocessor.apply_chat_template(PAIR)["input_ids"]] * len(PAIRS)
     assert not corpus.info.warnings
@@ -193,7 +193,7 @@ def random_trees(count: int) -> tuple[list[dict], list[dict], list[list[dict]]]:
 
 
 @pytest.mark.parametrize("layout", ["nested", "wrapped", "flat", "flat csv"])
-def test_each_branch_of_a_tree_is_a_chat_and_each_answer_is_taught_once(layout, read) -> None:
+def test_conversation_tree_gives_one_chat_per_branch_and_labels_each_answer_once(layout, read) -> None:
     trees, flat, chats = random_trees(6)
     rows = {"nested": trees, "wrapped": [{"tree_state": "ready", "prompt": each} for each in trees]}.get(layout, flat)
     corpus = read(rows, "csv" if "csv" in layout else "jsonl")

@@ -95,7 +95,7 @@ def test_several_files_are_combined_under_a_row_limit(prepare, chats, tmp_path) 
         prepare(first, extra_paths=[str(tmp_path / "b.txt")])
 
 
-def test_another_host_finds_or_names_each_of_several_files(models, tmp_path, monkeypatch) -> None:
+def test_joining_host_resolves_or_overrides_multiple_data_files(models, tmp_path, monkeypatch) -> None:
     for name in ("first/a", "first/b", "second/a", "second/b", "second/x", "second/y"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         write_chats(tmp_path / f"{name}.jsonl")
@@ -168,7 +168,9 @@ def test_worker_processes_give_the_same_samples_and_errors(prepare, tmp_path, mo
     ],
     ids=["unchanged", "history", "preferences", "preformatted"],
 )
-def test_a_stored_run_keeps_its_samples_and_counts_the_wrong_rows(rows, differing, models, tmp_path) -> None:
+def test_older_run_keeps_legacy_preprocessing_and_warns_with_the_affected_row_count(
+    rows, differing, models, tmp_path
+) -> None:
     path, run = write_rows(tmp_path / "a.jsonl", rows), RunFolder(tmp_path / "run")
     run.root.mkdir()
     save_recipe(

@@ -122,12 +122,12 @@ def shown(prepare, tmp_path):
 
 
 @pytest.mark.parametrize("expected", SPELLINGS, ids=["tools", "masked", "history", "reasoning", "masked part"])
-def test_every_spelling_gives_the_same_sample(expected, shown, tmp_path) -> None:
+def test_equivalent_chat_formats_give_the_same_sample(expected, shown, tmp_path) -> None:
     rows = SPELLINGS[expected]
     assert shown(write_rows(tmp_path / "rows.jsonl", rows)) == [expected] * len(rows)
 
 
-def test_every_writer_gives_the_same_samples(shown, tmp_path) -> None:
+def test_files_written_by_pandas_and_datasets_give_the_same_samples(shown, tmp_path) -> None:
     rows = [
         tool_row("stock", {"item": 'it\'s a "saw"\n {x}'}),
         tool_row("open", {"day": "2024-05-01"}, answer="[1, 2]"),
@@ -165,7 +165,7 @@ def test_content_of_mixed_types_is_decoded_from_parquet(shown, tmp_path) -> None
     assert shown(tmp_path / "rows.parquet") == [f"{ASKED}[[Yes.<|im_end|>]]"]
 
 
-def test_a_null_that_the_user_wrote_is_kept(shown, tmp_path) -> None:
+def test_explicit_null_tool_argument_is_preserved(shown, tmp_path) -> None:
     assert '[[stock{"item": null}' in shown(write_rows(tmp_path / "rows.jsonl", [tool_row("stock", {"item": None})]))[0]
 
 
@@ -212,7 +212,7 @@ def test_a_malformed_row_never_crashes_the_encoder() -> None:
         json.dumps([Q, YES]),
     ],
 )
-def test_text_that_looks_like_messages_stays_text(text):
+def test_prompt_text_resembling_a_message_list_is_not_parsed(text):
     for prompt, answer in ((text, "Done."), ("Write it as JSON.", text)):
         row = Row({"prompt": prompt, "completion": answer}, Path("chats.jsonl"), 1)
         messages = read_conversation(row, detect_layout(row)).messages
@@ -220,7 +220,7 @@ def test_text_that_looks_like_messages_stays_text(text):
 
 
 @pytest.mark.parametrize("column", [{"history": "asthma since 2010"}, {"tools": "hammer, saw"}, {"video": "Lecture 3"}])
-def test_a_description_in_a_reserved_column_is_reported(column):
+def test_free_text_in_a_reserved_chat_column_is_reported(column):
     row = Row({"prompt": "Saws?", "completion": "Yes.", **column}, Path("chats.jsonl"), 1)
     conversation = read_conversation(row, detect_layout(row))
     assert conversation.messages == [Q, YES] and "plain text" in conversation.notes[0]

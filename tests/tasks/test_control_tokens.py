@@ -39,7 +39,7 @@ def prompt_of(corpus, *messages):
 
 
 @pytest.mark.parametrize("layout", ["messages", "table", "formatted prompt", "text", "ids", "labeled ids"])
-def test_every_layout_trains_its_reserved_tokens_and_keeps_its_prompt_and_stop(tmp_path, base, layout):
+def test_all_data_formats_give_the_same_trainable_tokens_prompt_and_stop_token(tmp_path, base, layout):
     text = f"{PROMPT}{CALL}<|im_end|>"
     ids = transformers.AutoTokenizer.from_pretrained(base).encode(text)
     row, *settings = {
@@ -67,7 +67,7 @@ def test_warning_lists_tokens_with_frozen_embeddings(tmp_path, base):
     assert "cannot learn" in warning and "'<call>'" in warning
 
 
-def test_untrained_rows_are_found_among_many_candidates():
+def test_untrained_token_embeddings_are_detected_among_many_candidates():
     weight = torch.randn(3000, 128)
     weight[2000:2100] = weight[2999] + 1e-3 * torch.randn(100, 128)
     assert _untrained(weight.bfloat16(), set(range(1800, 2300))) == set(range(2000, 2100))
@@ -97,14 +97,14 @@ def test_chat_template_is_inferred_from_preformatted_text(tmp_path, base, start,
 
 @pytest.mark.parametrize(("second", "shared"), [("Be brief.", "Be brief."), ("Be kind.", None)])
 @pytest.mark.parametrize("rendered", [False, True])
-def test_a_system_prompt_is_kept_only_if_all_rows_have_it(tmp_path, base, second, shared, rendered):
+def test_system_prompt_is_saved_only_if_shared_by_all_rows(tmp_path, base, second, shared, rendered):
     texts = {each: f"<|im_start|>system\n{each}<|im_end|>\n{PROMPT}It" for each in ("Be brief.", second)}
     rows = [{"text": text} if rendered else MESSAGES | {"system": system} for system, text in texts.items()]
     info = prepare(tmp_path, base, rows)[1].info
     assert info.system_prompt == shared and "Be brief" not in str(info.summary())
 
 
-def test_the_thinking_mode_of_all_answers_becomes_the_default(tmp_path):
+def test_generation_prompt_defaults_to_the_thinking_mode_of_the_training_data(tmp_path):
     base = tiny_chat_model(tmp_path / "base", chat_template=(FOLDER / "qwen3_5_nothink.jinja").read_text("utf-8"))
     answer = {"role": "assistant", "content": "It is", "reasoning_content": "Odd."}
     _, corpus = prepare(tmp_path, base, [{"messages": [QUESTION, answer]}])

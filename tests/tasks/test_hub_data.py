@@ -43,7 +43,7 @@ def test_validation_data_loads_by_hub_name(server, models) -> None:
     assert (info.train_samples, info.validation_samples) == (7, 2)
 
 
-def test_a_subset_must_be_chosen(server, prepare) -> None:
+def test_dataset_with_multiple_configs_requires_a_subset(server, prepare) -> None:
     server.publish({"en/train.jsonl": chats(5), "de/train.jsonl": chats(3)})
     assert prepare(NAME, subset="de").info.train_samples == 2
     with pytest.raises(DataError, match="several subsets"):

@@ -148,7 +148,7 @@ def test_unused_content_is_reported_with_its_row_count(row, warning, rows) -> No
         ({"problem": "What is the sum of two and two?", "solution": "The sum of both is four."}, "data.target_column"),
     ],
 )
-def test_other_kinds_of_training_data_are_refused_with_the_remedy(row, remedy, rows) -> None:
+def test_non_sft_datasets_are_refused_with_advice(row, remedy, rows) -> None:
     with pytest.raises(DataError) as caught:
         rows([row])
     assert remedy in caught.value.next_step
@@ -164,7 +164,7 @@ def test_other_kinds_of_training_data_are_refused_with_the_remedy(row, remedy, r
         {"instruction": "Hi", "input": "there", "chosen": "Yes"},
     ],
 )
-def test_chosen_answers_are_taught_once_when_named(row, rows) -> None:
+def test_target_column_selects_the_chosen_answer_of_preference_data(row, rows) -> None:
     corpus = rows([row | {"rejected": "No"}], target_column="chosen")
     assert corpus.train.sample(0)["input_ids"].tolist() == chat_labels(corpus.preprocessor, [USER, ANSWER])[0]
 
@@ -178,12 +178,12 @@ def test_preformatted_text_is_one_sample_per_row_with_one_bos_and_eos(bos, end, 
     assert found == [f"<s>{text}<|im_end|>"] * 3
 
 
-def test_long_documents_with_bos_and_eos_get_no_second_ones(rows) -> None:
+def test_bos_and_eos_are_not_duplicated_in_long_documents(rows) -> None:
     plain, framed = (rows([{"text": form.format("word " * 60)}] * 2, seq_len=16) for form in ("{}", "<s>{}<|im_end|>"))
     assert plain.info.sha256 == framed.info.sha256
 
 
-def test_tool_calls_are_answers_and_tool_results_are_not(rows) -> None:
+def test_loss_includes_tool_calls_and_excludes_tool_results(rows) -> None:
     call = {"role": "assistant", "content": None, "tool_calls": [{"name": "find"}]}
     values = [{"messages": [USER, call, {"role": "tool", "content": "7"}, ANSWER]}]
     template = CHATML.replace("m['content']", "(m.tool_calls[0].name if m.tool_calls else m['content'])")
@@ -192,7 +192,7 @@ def test_tool_calls_are_answers_and_tool_results_are_not(rows) -> None:
     assert answers(without_calls) == ["Yes<|im_end|>"] and "discards tool calls" in without_calls.info.warnings[0]
 
 
-def test_answers_inside_a_prompt_are_context(rows) -> None:
+def test_assistant_turns_inside_a_prompt_are_excluded_from_the_loss(rows) -> None:
     assert answers(rows([{"prompt": [*chat(1), USER], "completion": [ANSWER]}])) == ["Yes<|im_end|>"]
 
 
@@ -203,7 +203,7 @@ def test_a_template_without_a_closing_token_gets_eos_and_a_fixed_date(rows) -> N
     assert r"sample:   2025#Hi\n\nthere [[#Yes<|im_end|>]]" in corpus.info.overview
 
 
-def test_a_model_without_a_template_gets_the_fallback_and_saves_it(rows, tmp_path) -> None:
+def test_fallback_chat_template_is_applied_and_saved_with_the_tokenizer(rows, tmp_path) -> None:
     corpus = rows([FORMATS["Alpaca"]], tiny_chat_model(tmp_path / "base", chat_template=None))
     assert "the model has no chat template" in "".join(corpus.info.overview)
     corpus.preprocessor.save_pretrained(tmp_path / "saved")
@@ -256,7 +256,7 @@ def test_a_broken_template_is_refused(rows) -> None:
         rows([FORMATS["messages"]], template="{% for %}")
 
 
-def test_the_cache_is_reused_repaired_and_follows_the_file(prepare, tmp_path) -> None:
+def test_sample_cache_is_reused_and_rebuilt_after_corruption_or_data_changes(prepare, tmp_path) -> None:
     path = write_chats(tmp_path / "chats.jsonl")
     info = prepare(path).info
     (values,) = tmp_path.glob(".cache/trainingkit/samples/*/labels.values")

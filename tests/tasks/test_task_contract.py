@@ -16,7 +16,7 @@ CPU = torch.device("cpu")
 
 
 @pytest.mark.parametrize("name", TASKS.names())
-def test_the_example_is_recognized_and_opens_the_same_on_another_host(name, prepare, models, tmp_path) -> None:
+def test_task_is_detected_from_example_data_and_digests_are_path_independent(name, prepare, models, tmp_path) -> None:
     task = TASKS.get(name)()
     path = task.example(tmp_path)
     corpus = prepare(path, task.families[0])

@@ -26,7 +26,7 @@ def samples(source) -> list[dict]:
     return [{key: value.tolist() for key, value in source.sample(index).items()} for index in range(len(source))]
 
 
-def test_text_uses_the_models_tokenizer_unless_plain(prepare, book) -> None:
+def test_text_uses_the_model_tokenizer_unless_preprocessing_is_plain(prepare, book) -> None:
     corpus = prepare(book, kind="text", seq_len=32)
     windows = [each["input_ids"] for each in samples(corpus.train) + samples(corpus.validation)]
     assert "".join(corpus.preprocessor.decode(windows, skip_special_tokens=True)) == TEXT
@@ -43,7 +43,7 @@ def test_a_token_folder_must_come_from_the_models_tokenizer(prepare, models, boo
         prepare(tmp_path / "encoder-decoder", kind="tokens", seq_len=32)
 
 
-def test_masks_spare_special_tokens_and_depend_only_on_sample_and_epoch(prepare, book) -> None:
+def test_mlm_masks_skip_special_tokens_and_depend_only_on_sample_and_epoch(prepare, book) -> None:
     source = prepare(book, "encoder", seq_len=32).train
     loader = Loader(source, len(source), seed=0, threads=0, shuffle=False)
     first, second = next(loader), next(loader)
@@ -66,7 +66,7 @@ def test_pretokenized_labels_and_masks_are_kept(settings, prepare, tmp_path) -> 
 
 
 @pytest.mark.parametrize("family", ["decoder", "encoder"])
-def test_own_samples_of_unequal_length_are_padded(family, prepare, tmp_path) -> None:
+def test_python_source_samples_of_unequal_length_are_padded(family, prepare, tmp_path) -> None:
     rows = [{"input_ids": ids, "labels": ids} for ids in ([1, 9, 2], [1, 8, 2, 2, 2])]
     (tmp_path / f"{family}.py").write_text(f"def data():\n    return {rows}, {rows}\n")
     batch = next(eval_batches(prepare(None, family, kind="python", ref=f"{tmp_path}/{family}.py:data").train, 2))
@@ -74,7 +74,7 @@ def test_own_samples_of_unequal_length_are_padded(family, prepare, tmp_path) -> 
     assert batch["labels"][0].tolist() == ([1, 9, 2] if family == "decoder" else [-100, 9, -100]) + [-100, -100]
 
 
-def test_labels_that_the_first_row_lacks_are_not_ignored(prepare, tmp_path) -> None:
+def test_labels_missing_only_from_the_first_row_raise_an_error(prepare, tmp_path) -> None:
     rows = [{"input_ids": [5, 6], "labels": None}, {"input_ids": [5, 6], "labels": [-100, 6]}]
     with pytest.raises(DataError, match="the row has 'labels', but the first training row does not"):
         prepare(write_rows(tmp_path / "rows.jsonl", rows))

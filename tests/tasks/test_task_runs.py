@@ -19,7 +19,7 @@ LAYOUTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_two_workers_train_on_chats_like_one(layout, models, tmp_path) -> None:
+def test_two_worker_chat_finetuning_matches_one_worker(layout, models, tmp_path) -> None:
     settings = [*COMMON, f"model.path={models['decoder']}", f"data.path={write_chats(tmp_path / 'chats.jsonl')}"]
     settings += ["optimizer.kind=sgd", "optimizer.lr=0.05", "step.clip_norm=0", "schedule.kind=constant"]
     alone = Trainer("finetune", [*settings, f"run.folder={tmp_path / 'alone'}"]).fit()
@@ -52,7 +52,7 @@ def test_a_dry_run_shows_the_rows_and_the_loss_tokens(models, tmp_path) -> None:
         assert shown in result.stdout
 
 
-def test_a_script_continues_an_older_run_with_its_reader_and_learning_rate(models, tmp_path) -> None:
+def test_older_run_resumes_with_the_original_table_reader_and_learning_rate(models, tmp_path) -> None:
     (tmp_path / "rows.csv").write_text("id,text\n" + "".join(f"{n},It is parcel {n}, unquoted\n" for n in range(100)))
     script = [*COMMON, "data.kind=text", f"data.path={tmp_path / 'rows.csv'}", "data.seq_len=16"]
     script += [f"model.path={models['decoder']}", "schedule.kind=constant", f"run.folder={tmp_path}/run"]

@@ -154,7 +154,7 @@ def test_identifiers_and_categories_get_no_warning(reader, read) -> None:
         ("plain", {"text": "A box", "title": "404"}),
     ],
 )
-def test_the_advised_settings_use_the_field(reader, row, read) -> None:
+def test_settings_suggested_by_the_warning_include_the_unused_field(reader, row, read) -> None:
     rows = [row | {"category": name} for name in "ab"]
     text, (warning,) = read(rows, reader)
     advised = {key: json.loads(value) for key, value in re.findall(r'data\.(\w+) (?:=|to) (".*?")', warning)}

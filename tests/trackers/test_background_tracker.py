@@ -33,7 +33,7 @@ def start(open_tracker, steps, *, key=None, **options):
     return tracker
 
 
-def test_a_blocked_tracker_keeps_the_newest_points_and_counts_the_rest():
+def test_blocked_tracker_keeps_the_newest_records_and_counts_dropped_records():
     sink = Sink(blocked=True)
     tracker = start(lambda: sink, [0], capacity=3)
     assert sink.entered.wait(60)

@@ -62,11 +62,11 @@ def test_a_missing_package_is_reported(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("table", "advice"), [({"kind": "tensorbord"}, "tensorboard"), ({"kind": "wandb", "projekt": "x"}, "project")]
 )
-def test_a_misspelling_is_refused(table, advice):
+def test_misspelled_tracker_setting_gets_a_suggestion(table, advice):
     with pytest.raises(ConfigError, match=f"Did you mean '{advice}'"):
         load_kit_config({"trackers": [table]})
 
 
 @pytest.mark.parametrize("value", ["tensorboard", ["tensorboard"], {"kind": "tensorboard"}])
-def test_short_forms_name_the_same_tracker(value):
+def test_tracker_shorthand_expands_to_the_full_config(value):
     assert load_kit_config({"trackers": value}).trackers == [{"kind": "tensorboard"}]

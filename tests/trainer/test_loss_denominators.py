@@ -45,13 +45,13 @@ def test_evaluation_equals_the_loss_of_one_large_batch(masked: bool, size: int) 
     assert metrics["loss"] == pytest.approx(model(**batches(len(LENGTHS))[0]).item(), rel=1e-6)
 
 
-def test_the_masking_hook_spares_padding() -> None:
+def test_mlm_masking_hook_skips_padding() -> None:
     (batch,) = batches(len(LENGTHS))
     _, masked = MaskInputs(31, 31)(nn.Identity(), (), batch | {"labels": batch["input_ids"]})
     assert (masked["labels"] != -100).sum(1).tolist() == [1, 1, 6, 1, 1, 4] and not (masked["labels"] == 0).any()
 
 
-def test_a_loss_with_an_opaque_graph_has_the_same_weight() -> None:
+def test_loss_weight_is_unchanged_by_postprocessing_the_loss() -> None:
     (batch,) = batches(len(LENGTHS))
     loss = LossOnly(shift=1)(**batch)
     assert loss_weight(loss.abs(), batch) == loss_weight(loss, batch) == sum(LENGTHS) - len(LENGTHS)

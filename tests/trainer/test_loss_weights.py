@@ -70,7 +70,7 @@ def too_large(model: Any, one: dict[str, torch.Tensor]) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_a_batch_that_fails_has_no_weight(tmp_path: Path, accumulate: int) -> None:
+def test_failed_micro_batch_does_not_affect_loss_weighting(tmp_path: Path, accumulate: int) -> None:
     """A script may skip a batch that runs out of memory, and continue."""
     found = []
     for fails in (False, True):

@@ -11,7 +11,7 @@ from trainingkit.sync.auto.policy import FixedPolicy
 from trainingkit.trainer.setup.open_data import open_data, open_data_once
 
 
-def test_data_are_reused_only_for_equal_settings_and_only_on_request(tmp_path: Path) -> None:
+def test_open_data_once_reuses_the_corpus_only_for_equal_data_settings(tmp_path: Path) -> None:
     model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
     overrides = source_overrides("finetune", model=str(model), data=str(data))
     recipe = load_recipe("finetune", overrides)
@@ -26,6 +26,6 @@ def test_data_are_reused_only_for_equal_settings_and_only_on_request(tmp_path: P
 
 
 @pytest.mark.parametrize("warmup_steps", [0, 1, 5])
-def test_exactly_the_levels_that_steps_use_are_compiled(warmup_steps: int) -> None:
+def test_initial_compression_levels_match_the_levels_used_in_training(warmup_steps: int) -> None:
     policy = FixedPolicy(Level("all|int4", False), Level("all|int8", False), warmup_steps)
     assert set(policy.initial_levels) == {policy.at(step) for step in range(10)}

@@ -78,7 +78,7 @@ def test_cached_choice_is_not_measured_again(cache: ChoiceCache) -> None:
     assert second.calls > 0
 
 
-def test_a_process_that_waits_for_another_ones_measurement_announces_it(cache: ChoiceCache) -> None:
+def test_autotuning_is_announced_while_waiting_for_another_process(cache: ChoiceCache) -> None:
     own, asked = Counted(), []
 
     @contextlib.contextmanager
@@ -203,7 +203,7 @@ def test_incorrect_kernel_is_never_chosen(
     assert again._kernel_for_tensor(values) is codec._kernel_for_tensor(values)
 
 
-def test_a_candidate_that_fails_or_differs_is_left_out(cache: ChoiceCache) -> None:
+def test_autotuner_rejects_failing_and_inaccurate_candidates(cache: ChoiceCache) -> None:
     def broken() -> torch.Tensor:
         raise RuntimeError("no such instruction")
 
@@ -229,7 +229,7 @@ def test_corrupt_cache_is_recreated(cache: ChoiceCache, caplog: pytest.LogCaptur
     assert "cannot be read and will be recreated" in caplog.text
 
 
-def test_the_cache_is_bounded(cache: ChoiceCache, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tuning_cache_evicts_the_oldest_entries(cache: ChoiceCache, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuning, "MAX_ENTRIES", 3)
     for number in range(5):
         cache.keep({"choice": str(number)}, Winner(str(number), "fast"))

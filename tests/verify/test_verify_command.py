@@ -66,7 +66,7 @@ def verify(folder: Path, *settings: str, code: int, steps: int = 3) -> tuple[dic
     return json.loads((folder / "result.json").read_text()), done.stdout
 
 
-def test_a_correct_model_matches_and_every_change_is_shown(folder: Path) -> None:
+def test_verify_passes_a_correct_model_and_lists_overridden_settings(folder: Path) -> None:
     tracker = f"trackers=[{{kind='tensorboard', log_dir='{folder / 'board'}'}}]"
     result, output = verify(folder, "precision.compute=bf16", "step.accumulate=8", tracker, code=0)
     assert result["compared"][:5] == ["body.weight", "body.bias", "head.weight", "head.bias", "gate.weight"]
@@ -78,14 +78,14 @@ def test_a_correct_model_matches_and_every_change_is_shown(folder: Path) -> None
         assert text in output
 
 
-def test_a_statistic_across_samples_is_traced_to_its_parameter(folder: Path) -> None:
+def test_verify_names_the_parameter_affected_by_batch_statistics(folder: Path) -> None:
     result, output = verify(folder, "model.args.trait=batch mean", code=1)
     assert [each["parameter"] for each in result["differences"] if each["parameter"]] == ["gate.weight"]
     assert "At step 1, the gradient of gate.weight differs" in output
     assert "depends on how the batch is split" in output
 
 
-def test_adam_and_clipping_do_not_hide_a_wrong_scale(folder: Path) -> None:
+def test_verify_detects_a_wrong_gradient_scale_despite_adam_and_clipping(folder: Path) -> None:
     result, _ = verify(folder, "model.args.trait=sum", code=1)
     half = pytest.approx(0.5, abs=1e-3)
     assert result["differences"][0] == {"step": 1, "quantity": "gradient", "parameter": "body.weight", "error": half}
@@ -102,7 +102,9 @@ def test_adam_and_clipping_do_not_hide_a_wrong_scale(folder: Path) -> None:
         ("batch norm", 0, "Batch normalization depends on the micro-batch"),
     ],
 )
-def test_model_traits_get_the_expected_verdict(folder: Path, trait: str, code: int, text: str) -> None:
+def test_verify_gives_the_expected_verdict_for_each_model_variant(
+    folder: Path, trait: str, code: int, text: str
+) -> None:
     assert text in verify(folder, f"model.args.trait={trait}", code=code)[1]
 
 
@@ -139,7 +141,7 @@ def test_one_lora_step_on_one_worker_reports_what_was_not_checked(folder: Path) 
         ("data.args.augment=true", "different values each time"),
     ],
 )
-def test_an_impossible_comparison_starts_no_workers(folder: Path, setting: str, text: str) -> None:
+def test_verify_is_inconclusive_before_launch_for_unsupported_settings(folder: Path, setting: str, text: str) -> None:
     result, output = verify(folder, setting, code=3)
     assert result["status"] == "inconclusive"
     assert text in output and "Starting" not in output
@@ -181,6 +183,6 @@ def test_terminated_verify_cleans_up_after_itself(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("frozen", "changes"), [("auto", []), ("int8", ["precision.frozen = 'exact' instead of 'int8'"])]
 )
-def test_the_exact_run_changes_only_lossy_settings(folder: Path, frozen: str, changes: list[str]) -> None:
+def test_verify_reference_recipe_overrides_only_lossy_settings(folder: Path, frozen: str, changes: list[str]) -> None:
     recipe = load_recipe(str(folder / "my.toml"), [f"precision.frozen={frozen}"])
     assert exact_recipe(recipe, equal_batches=False)[1] == changes

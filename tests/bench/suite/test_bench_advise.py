@@ -56,7 +56,7 @@ def test_link_check_requires_accurate_levels_and_enough_trials():
     assert rows[1]["error"] == pytest.approx(-0.2) and rows[1]["sent_mb"] == rows[1]["said_mb"]
 
 
-def test_a_level_that_failed_is_named():
+def test_error_names_the_compression_level_that_could_not_be_timed():
     broken = comparison()
     broken.turns.failed["all|bf16"] = "rank 1: Connection reset"
     with pytest.raises(ClusterError, match="could not be timed") as caught:

@@ -15,7 +15,7 @@ def runs(scale, steps=(2, 3, 4)):
     return [RunTimes(began_s=0, step_s=step_s, last_exchange_s=0, losses=[], codec="", reason="")] * 2
 
 
-def test_auto_is_checked_against_the_fastest_contender_on_the_steps_that_both_timed():
+def test_auto_codec_is_compared_with_the_fastest_fixed_codec_on_the_same_steps():
     links = {
         "10mbit": {"auto": runs(1.0, steps=(3, 4)), "none": runs(2.0), "all|int4": runs(0.9)},
         "unshaped": {"auto": runs(1.0), "none": runs(0.99)},

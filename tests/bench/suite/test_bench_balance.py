@@ -59,7 +59,7 @@ def test_results_are_labeled_with_measured_speeds() -> None:
     assert result.rows[1]["measured_speeds"] == "7.4:7.2:7.4:1.0" and "7.4:7.2:7.4:1.0" in result.notes[0]
 
 
-def test_the_rival_leaves_out_the_slowest_worker_and_keeps_the_global_batch() -> None:
+def test_baseline_without_the_slowest_worker_keeps_the_global_batch_size() -> None:
     settings = BalanceSettings(speeds=("4:1:3:2",), cores=10)
     assert settings.caps([4, 1, 3, 2], "auto without slowest") == [4, 3, 2, 1]
     assert {"batch.size=32", "workers=3", "balance='auto'"} <= set(settings.overrides("auto without slowest"))
@@ -84,7 +84,7 @@ def test_selecting_a_contender_adds_its_baseline_and_checks() -> None:
 @pytest.mark.parametrize(
     ("name", "codec"), [("hidden-int4", "hidden|all|int4"), ("overlapped", "every(4, tau=2)|none")]
 )
-def test_further_contenders_and_their_rivals_change_only_the_codec(name: str, codec: str) -> None:
+def test_codec_variants_differ_only_in_the_codec_setting(name: str, codec: str) -> None:
     settings, speeds = BalanceSettings(contenders=(name,)), [4.0, 4.0, 4.0, 1.0]
     for contender in settings.trial_steps():
         hidden = settings.overrides(contender.replace(name, "hidden"))
@@ -94,7 +94,7 @@ def test_further_contenders_and_their_rivals_change_only_the_codec(name: str, co
     assert {each.name: each.value for each in checks}[f"of_ideal@4:4:4:1, {name}"] == pytest.approx(12.2 / 13)
 
 
-def test_stages_have_a_check_and_a_row() -> None:
+def test_pipeline_balancing_result_has_a_check_and_a_table_row() -> None:
     """Six blocks take 1 s on rank 0 and 2 s on rank 1, so the ideal time for 12 blocks is 1.33 s."""
     cuts = [StagePartition((1.0,) * 12, blocks, "1f1b", 8).to_table() for blocks in ((6, 6), (8, 4))]
     result = result_of(scenarios(12.6), StageTimes(cuts, [2.4] * 6, [1.6] * 6, compute_s=[1.0, 2.0]))
@@ -116,7 +116,7 @@ def test_invalid_speeds_are_refused(speeds: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="caps on processor time need root")
-def test_a_small_run_ends_with_a_result(tmp_path: Path) -> None:
+def test_small_balancing_benchmark_writes_a_result(tmp_path: Path) -> None:
     json = tmp_path / "balance.json"
     words = ["bench", "balance", "--speeds", "3:1", "--scale", "tiny", "--minutes", "2", "--no-stages"]
     with pytest.raises(SystemExit) as ended:

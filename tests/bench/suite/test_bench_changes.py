@@ -38,7 +38,9 @@ def test_checks_pass_when_compression_follows_the_link() -> None:
         (found(same=False), {"same_decisions", "replay_same_bits"}),
     ],
 )
-def test_each_check_detects_its_own_failure(given: ChangesMeasurements, fails: set[str]) -> None:
+def test_link_change_checks_fail_on_the_matching_faulty_measurement(
+    given: ChangesMeasurements, fails: set[str]
+) -> None:
     result = summarize(SPEC, given)
     assert {check.name for check in result.checks if not check.holds} == fails
 

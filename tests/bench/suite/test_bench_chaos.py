@@ -45,7 +45,7 @@ def test_history_computes_the_pause_and_lost_steps(resumes_at: int, lost: int) -
     assert history.steps_lost(10.4, resumed, "bc") == lost
 
 
-def test_a_step_that_only_the_dead_host_completed_neither_shortens_the_pause_nor_is_lost() -> None:
+def test_pause_and_lost_steps_ignore_a_step_completed_only_by_the_killed_host() -> None:
     history = History()
     train(history, 1, "abc", range(1, 11), 1.0)
     history.add(0, [StepRecord(1, 11, 11.0, 1.0, 1, 1.0, {}, 0, 0.0)])
@@ -63,7 +63,7 @@ def test_unequal_replicas_and_miscounted_samples_are_found() -> None:
     assert history.digests_equal() == history.samples_counted(2) == [True, False]
 
 
-def test_a_host_that_continues_as_rank_0_is_found() -> None:
+def test_history_detects_which_host_became_rank_0() -> None:
     history = History()
     train(history, 1, "abc", range(1, 11), 1.0)
     history.add(0, [StartRecord(3, 30.0, 0, 1, "c", 0, 1, 10, None)])  # It has regrouped, but taken no step.
@@ -92,14 +92,14 @@ def test_goodput_counts_pauses_slowed_steps_and_repeated_steps_as_losses() -> No
 
 
 @pytest.mark.parametrize("count", [1, 2, 7, 20])
-def test_kills_cover_every_kind_and_a_recovery_follows_a_kill(count: int) -> None:
+def test_kill_plan_covers_every_kind_and_never_starts_with_a_kill_during_recovery(count: int) -> None:
     for seed in range(20):
         runs = plan_kills(count, random.Random(seed))
         assert sum(map(len, runs)) == count and all(run[0] != RECOVERY for run in runs)
         assert all(set(run) == {ANY, FIRST, EXCHANGE, RECOVERY} for run in runs[: count // 4])
 
 
-def test_findings_become_checks_that_ignore_the_rivals() -> None:
+def test_chaos_checks_exclude_torchrun_baseline_results() -> None:
     kills = [Outcome("kills", ANY, 2, 0.1 * number, 1.0, 0) for number in range(5, 16)]
     findings = Findings([*kills, Outcome("torchrun", ANY, 2, 40.0, 1.0, 3)], comparisons=[True], goodput=[0.95, 0.85])
     findings.loss, findings.seed_losses = 2.05, [2.0, 2.1, 1.9]

@@ -126,12 +126,12 @@ def test_slower_technique_is_shown_but_not_adopted(muon_speed: float, verdict: s
     assert verdict in (page := render_markdown("", [result])) and "(efficiency.svg)" in page
 
 
-def test_one_host_keeps_adamw_if_muon_pays_only_on_a_slow_link() -> None:
+def test_single_host_baseline_uses_adamw_if_muon_is_faster_only_on_a_slow_link() -> None:
     rows = rows_on(summary(run_formula(muon_s=5.0)[1]), HEADLINE)
     assert rows["Optimizer"]["kept"] and (rows["One host"]["note"], rows["One host"]["step_s"]) == ("AdamW", 3.0)
 
 
-def test_local_steps_count_whole_rounds() -> None:
+def test_local_step_count_is_rounded_up_to_whole_sync_rounds() -> None:
     rows = rows_on(summary(run_formula(codec="every(8, tau=1)|all|int4")[1]), HALF)
     assert (rows["Compression"]["note"], rows["Compression"]["steps"]) == ("every(8)|all|int4", 16)
     assert rows["Overlap"]["note"] == "every(8, tau=1)|all|int4"
@@ -155,7 +155,7 @@ def test_restart_cost_matches_a_simulation() -> None:
     assert restart_slowdown(step_s, save_s, restart_s, mtbf_s) == pytest.approx(total_s / (saved * step_s), rel=0.01)
 
 
-def test_recovery_stage_counts_the_pause_and_the_time_without_the_host() -> None:
+def test_recovery_cost_includes_the_pause_and_the_host_downtime() -> None:
     failure = Measurement(failure_s=90.0, failure_steps=60, rejoined=True)
     assert elastic_slowdown(1.0, 0.0, failure, 600.0) == pytest.approx(600 / 570)
     back, away = (rows_on(summary(run_formula(rejoined=each)[1]), HALF)["Recovery"] for each in (True, False))
@@ -188,7 +188,7 @@ def test_stored_result_is_reused_only_for_the_same_workload(tmp_path: Path) -> N
         BENCHMARK.run(EfficiencySettings(**options))
 
 
-def test_separate_chats_have_the_loss_of_the_padded_batch() -> None:
+def test_unpadded_loss_matches_the_padded_batch_loss() -> None:
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=32, **sizes))
     tokens, mask = torch.randint(32, (3, 9)), torch.arange(9) < torch.tensor([[9], [4], [6]])

@@ -78,7 +78,7 @@ def test_a_round_that_the_time_limit_cut_short_does_not_count() -> None:
     assert speedups(Turns({FLAT: {0: 3.0}, TWIN: {0: 2.0, 1: 4.0}, HIERARCHICAL: {0: 1.0, 1: 0.5}})) == [2.0]
 
 
-def test_flatness_is_the_larger_growth_of_ram_and_ring_relative_bytes() -> None:
+def test_footprint_growth_is_the_maximum_of_memory_growth_and_traffic_growth() -> None:
     few = Footprint(round(1.5 * 4 * WORKLOAD.elements), 1000)
     ring = Footprint(round(2 * 63 / 64 * 4 * WORKLOAD.elements), 1000)
     assert (

@@ -30,7 +30,7 @@ def rival(name: str, slower: float, **changes: object) -> Launch:
     return replace(OURS, contender=name, step_s=[slower * each for each in STEP_S], **changes)
 
 
-def test_the_fastest_rival_counts_and_steps_are_paired() -> None:
+def test_speedup_is_computed_per_step_against_the_fastest_trl_variant() -> None:
     rivals = [
         rival("trl-default", 5.0, host_bytes=500, startup_s=20.0),
         rival("trl-unpadded", 3.0, host_bytes=800, startup_s=12.5),
@@ -48,7 +48,7 @@ def test_the_fastest_rival_counts_and_steps_are_paired() -> None:
     assert (result.rows[0]["tokens_per_s"], result.rows[0]["share_of_matmul_peak"]) == (50, 0.5)
 
 
-def test_one_slow_step_lowers_the_ratio_and_defaults_are_not_called_best() -> None:
+def test_speedup_over_trl_defaults_includes_slow_outlier_steps() -> None:
     result = summarize(
         FinetuneSettings(), Measurements([replace(OURS, step_s=[*STEP_S[:-1], 12.0]), rival("trl-default", 3.0)], FACTS)
     )
@@ -85,7 +85,7 @@ def test_useful_flops_match_the_count_of_pytorch(tmp_path: Path) -> None:
     assert batches.useful_flops(folder, lora=False) == [pytest.approx(counts["aten.mm"] + causal_half, rel=1e-3)]
 
 
-def test_without_trl_it_says_how_to_install_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_trl_gives_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     code = "import sys; sys.modules['trl'] = None; from trainingkit.cli import main; main()"
     done = run_cli(["bench", "finetune"], cwd=tmp_path, command=(sys.executable, "-c", code))
     assert (done.code, "pip install trl" in done.stderr) == (2, True), done.stderr
@@ -102,7 +102,7 @@ def test_bad_options_are_refused(tmp_path: Path, option: tuple[str, str]) -> Non
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_both_trainers_do_the_same_work_and_parts_are_merged(tmp_path: Path) -> None:
+def test_trainingkit_and_trl_losses_match_and_results_merge_into_one_file(tmp_path: Path) -> None:
     model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl", 40)
     command = ["bench", "finetune", "--model", str(model), "--data", str(data), "--cases", "full", "--threads", "1"]
     for name in ("trl-unpadded", "trainingkit"):

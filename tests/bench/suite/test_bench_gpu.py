@@ -72,7 +72,7 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
 
 
 @pytest.mark.gpu(simulated=True)
-def test_one_gpu_is_enough(tmp_path: Path) -> None:
+def test_gpu_benchmark_passes_on_a_single_gpu(tmp_path: Path) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT, "--only", "steps,resume,sharding"], cwd=tmp_path, deadline_s=DEADLINE_S)
     assert statuses(tmp_path) == ["passed", "passed", "skipped"], done.stdout
     assert done.code == 0
@@ -110,7 +110,7 @@ def test_ctrl_c_leaves_a_report(tmp_path: Path) -> None:
     ("options", "message"),
     [((), "no GPU to check"), (("--only", "speed"), "no choice called 'speed'"), (("--minutes", "0"), "--minutes")],
 )
-def test_a_refusal_keeps_the_previous_report(tmp_path: Path, options: tuple[str, ...], message: str) -> None:
+def test_usage_error_keeps_the_previous_gpu_report(tmp_path: Path, options: tuple[str, ...], message: str) -> None:
     (tmp_path / "gpu-report.json").write_text("previous")
     done = run_cli([*COMMAND, *options], cwd=tmp_path, env={"CUDA_VISIBLE_DEVICES": ""})
     assert done.code == 2
@@ -128,5 +128,5 @@ def test_losses_must_be_complete_finite_and_close(ending: list[float], status: s
 
 
 @pytest.mark.parametrize(("error", "equal", "count"), [(0.1, True, 0), (0.7, True, 1), (math.nan, False, 2)])
-def test_wrong_gradients_and_unequal_replicas_are_problems(error: float, equal: bool, count: int) -> None:
+def test_gradient_errors_and_replica_mismatches_are_reported(error: float, equal: bool, count: int) -> None:
     assert len(find_problems({"int4": {"gradient_error": error, "replicas_equal": equal}})) == count

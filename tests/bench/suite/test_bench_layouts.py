@@ -29,7 +29,7 @@ def checks(step_s: dict[str, float], crashed: str = "") -> dict[str, float]:
     return {check.name: check.value for check in result.checks}
 
 
-def test_the_rule_shards_over_the_fewest_ranks_that_fit() -> None:
+def test_heuristic_baseline_uses_the_smallest_shard_degree_that_fits() -> None:
     step_s = {AUTO: 2.0, "2 x replicate, 2 x shard": 8.0, "4 x shard": 6.0, "4 x pipeline": 1.0}
     assert checks(step_s) == {"vs_rule[islands]": 4.0, "of_best[islands]": 0.5}
     assert checks(step_s | {"4 x replicate": 3.0})["vs_rule[islands]"] == 1.5
@@ -39,7 +39,7 @@ def test_auto_scores_zero_if_its_layout_does_not_fit() -> None:
     assert checks({"4 x shard": 6.0}) == {"vs_rule[islands]": 0.0, "of_best[islands]": 0.0}
 
 
-def test_a_mesh_that_crashes_is_not_replaced_by_a_weaker_rival() -> None:
+def test_speedup_check_is_omitted_if_the_baseline_layout_crashes() -> None:
     assert checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x replicate") == {}
     assert checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x tensor") == {"vs_rule[islands]": 3.0}
 
@@ -51,7 +51,7 @@ def test_a_speedup_uses_all_steady_steps_of_both_launches() -> None:
     assert math.isnan(speedup(auto, Timing(layout="2 x shard", step_s=[9.0, 6.0])).low)
 
 
-def test_the_chosen_layout_is_scored_only_against_a_rival_that_was_launched() -> None:
+def test_chosen_layout_is_compared_only_with_measured_alternatives() -> None:
     tokens = {"real_tokens": [100, 200], "computed_tokens": [120, 210]}
     launches = [
         ChatLaunch(layout=ALONE, memory_gb=None, step_s=[6, 12]),
@@ -66,6 +66,6 @@ def test_the_chosen_layout_is_scored_only_against_a_rival_that_was_launched() ->
     assert found == pytest.approx(expected)
 
 
-def test_only_a_pipeline_on_unequal_hosts_is_given_their_speeds() -> None:
+def test_host_speeds_are_passed_only_to_pipelines_on_unequal_hosts() -> None:
     assert [name for name, each in list_layouts((0.9, 0.3)).items() if "balance" in each] == ["2 x pipeline"]
     assert not any("balance" in each for each in list_layouts((0.9, 0.9)).values())

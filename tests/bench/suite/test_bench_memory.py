@@ -9,7 +9,7 @@ from trainingkit.bench.result import read
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_each_fitting_part_has_a_check_and_two_rows(tmp_path):
+def test_memory_fitting_benchmark_gives_one_check_and_two_rows_per_part(tmp_path):
     tiny_chat_model(tmp_path / "tiny", num_hidden_layers=6)
     words = ["bench", "memory", "--fitting", "streaming,least,ample", "--model", "tiny", "--json", "result.json"]
     ended = run_cli(words, cwd=tmp_path, deadline_s=540)

@@ -39,7 +39,7 @@ def test_result_lists_every_check_with_its_goal(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize(("name", "count"), [("published_runs.csv", 488), ("unseen_runs.csv", 65)])
-def test_the_measured_runs_are_in_the_repository_and_described(name: str, count: int) -> None:
+def test_planner_reference_runs_are_bundled_and_documented(name: str, count: int) -> None:
     file = measured_runs().with_name(name)
     rows = read_rows(file)
     assert len(rows) == count

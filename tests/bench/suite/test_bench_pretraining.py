@@ -44,7 +44,7 @@ def run(path: Path | None, outcome: Callable[[Launch], Outcome] = formula, **mor
     return result, [call.args[0] for call in runs.return_value.run.call_args_list]
 
 
-def test_ratios_compare_runs_that_reach_the_tuned_baselines_loss() -> None:
+def test_speedups_are_measured_at_the_loss_of_the_tuned_baseline() -> None:
     result, launches = run(None)
     timed = {(each.lr, each.batch, each.compiled) for each in launches if each.method == "gpt" and each.seed > 1}
     assert timed == {(0.008, 8, True)} and not result.notes
@@ -56,7 +56,7 @@ def test_ratios_compare_runs_that_reach_the_tuned_baselines_loss() -> None:
     assert sum(each.method == "powersgd" and each.seed > 0 for each in launches) == 3
 
 
-def test_a_source_change_repeats_only_our_timed_launches(tmp_path: Path) -> None:
+def test_source_change_invalidates_only_cached_trainingkit_timings(tmp_path: Path) -> None:
     path, options = tmp_path / "result.json", {"parts": ("one-host",), "seeds": 1}
     assert {each.seed for each in run(path, parts=("tune-gpt",))[1]} == {0}
     first, _ = run(path, **options)
@@ -73,7 +73,7 @@ def test_a_diverged_recipe_passes_no_check() -> None:
     assert not result.checks and not BENCHMARK.passed(result) and "misses the target" in markdown(result, 0)[0]
 
 
-def test_the_baseline_has_the_size_of_the_recipes_model() -> None:
+def test_baseline_parameter_count_matches_the_recipe_model() -> None:
     config = sizing.model_config(10**6, 2048)
     model = Gpt(**matching_shape(config, size := sizing.parameter_count(config), 128))
     assert sum(each.numel() for each in model.parameters()) == pytest.approx(size, rel=0.01)

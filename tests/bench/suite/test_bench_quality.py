@@ -56,7 +56,7 @@ def test_wrong_options_are_refused_before_any_run(options, words):
 
 
 @pytest.mark.slow
-def test_a_real_run_counts_the_bytes_and_is_cached(tmp_path):
+def test_quality_benchmark_counts_sent_bytes_and_caches_the_result(tmp_path):
     model = tiny_chat_model(tmp_path / "model", hidden_size=256, intermediate_size=512)
     (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 400)
     arguments = ["bench", "quality", "--task", "lora", "--model", str(model), "--text", "text.txt", "--steps", "8"]

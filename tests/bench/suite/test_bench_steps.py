@@ -26,12 +26,12 @@ def test_five_trials_find_the_best_rate(best: float) -> None:
     assert (runs[0].exponent, len(runs)) == (round(2 * best) / 2, 5)
 
 
-def test_the_search_retreats_from_rates_that_diverge() -> None:
+def test_learning_rate_search_moves_lower_after_divergence() -> None:
     assert tune(trainer(1.0, -2.0, diverges_from=-1), MUON, 100, 5)[0].exponent == -2
 
 
 @pytest.mark.parametrize(("needs", "expected"), [(0.3, 0.3), (0.7, 0.7), (1.0, 1.0), (1.6, 1.6), (0.01, 1 / 8)])
-def test_the_steps_to_equal_loss_are_found_whichever_optimizer_wins(needs: float, expected: float) -> None:
+def test_steps_to_target_ratio_is_correct_whichever_optimizer_is_faster(needs: float, expected: float) -> None:
     found = compare(trainer(needs), {ADAMW: 0.0, MUON: 0.0}, 1, 64)
     assert (found.steps_ratio, found.time_ratio) == pytest.approx((expected, 2 * expected))
     assert [(run.optimizer, run.steps) for run in found.runs[:2]] == [(ADAMW, 64), (MUON, 64)]

@@ -19,7 +19,7 @@ def compared(hosts: int, ratio: float, unequal_losses: int = 0) -> Comparison:
     return comparison
 
 
-def test_each_number_of_hosts_has_its_own_goal() -> None:
+def test_tunnel_overhead_goal_depends_on_the_host_count() -> None:
     measured = [compared(2, 1.1), compared(3, 9.0, unequal_losses=1), compared(4, 1.1), Comparison(8)]
     result = summarize(TunnelSettings(), (measured, TimeLimit(None)))
     holds = {check.name: check.holds for check in result.checks}

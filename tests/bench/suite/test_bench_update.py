@@ -41,7 +41,7 @@ def test_all_implementations_compute_the_same_update() -> None:
 
 
 @pytest.mark.slow
-def test_busy_compares_the_default_with_fixed_thread_counts(tmp_path: Path) -> None:
+def test_busy_option_compares_default_and_fixed_thread_counts(tmp_path: Path) -> None:
     argv = ["bench", "update", "--busy", "1", "--minutes", "0.01", "--json", "busy.json"]
     done = run_cli(argv, cwd=tmp_path, deadline_s=110)
     assert done.code in (0, 1), done.stderr

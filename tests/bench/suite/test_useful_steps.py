@@ -5,7 +5,7 @@ from __future__ import annotations
 from trainingkit.bench.suite.precision.useful_steps import NAN, VALUES, draw_faults, useful_steps
 
 
-def test_only_nan_batches_are_lost() -> None:
+def test_fault_injection_skips_only_steps_with_nan_batches() -> None:
     steps = 60
     trouble = draw_faults(steps, seed=2)
     found = useful_steps(steps, seed=2)

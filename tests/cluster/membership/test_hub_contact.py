@@ -22,7 +22,7 @@ def continues(members: list[Member], side: list[Member], state: AgentState | Non
     return verdict.may_continue and has_quorum(present, roster, verdict.exited)
 
 
-def test_no_host_continues_without_the_hub_or_before_peers_can_reconnect() -> None:
+def test_dropping_a_host_requires_a_stable_tunnel_hub_connection() -> None:
     for size, state in itertools.product((1, 2), (LOST, None, replace(STEADY, steady_s=SETTLE_S / 2))):
         assert not any(continues([A, B, C], list(side), state) for side in itertools.combinations([A, B, C], size))
     assert continues([A, B, C], [A, B], STEADY) and not continues([A, B, C], [C], STEADY)
@@ -34,7 +34,7 @@ def test_host_without_peer_heartbeats_yet_is_waited_for() -> None:
     assert consult_hub(own, {"b": peer}, (), STEADY, 0).may_continue
 
 
-def test_the_hub_is_not_needed_if_no_other_host_is_missing() -> None:
+def test_directly_connected_hosts_continue_without_the_tunnel_hub() -> None:
     assert continues([A, B, C], [A, B, C], replace(LOST, direct=[A.ip, B.ip, C.ip]))
     assert not continues([A, B, C], [A, B, C], LOST), "new connections through the hub would fail"
     assert not continues([A, B, C], [A, B, C], replace(STEADY, steady_s=SETTLE_S / 2)), "B may not hear C yet"
@@ -42,20 +42,20 @@ def test_the_hub_is_not_needed_if_no_other_host_is_missing() -> None:
     assert continues([A, replace(B, ip=A.ip)], [A], LOST)
 
 
-def test_a_host_that_was_reported_as_ended_never_continues_beside_the_other() -> None:
+def test_host_wrongly_reported_as_dead_stops_training() -> None:
     assert continues([A, B], [B], STEADY, exited="a")
     reported = replace(STEADY, times_reported_ended=1)
     assert not continues([A, B], [A], LOST) and not continues([A, B], [A], reported)
     assert consult_hub(Status(A, Phase.REGROUPING, 1, Roster(1, (A, B))), {}, (), reported, 0).is_dropped
 
 
-def test_not_even_a_majority_continues_while_another_launch_may_train() -> None:
+def test_majority_stops_training_when_a_newer_launch_exists() -> None:
     assert continues([A, B, C], [B, C], replace(STEADY, launch="old", own_launch="old"))
     assert not continues([A, B, C], [B, C], replace(STEADY, launch="new", own_launch="old"))
     assert not continues([A, B], [B], replace(STEADY, ended_hubs=[A.ip], launch="new", own_launch="old"))
 
 
-def test_a_replaced_hub_has_no_vote_once_all_other_hosts_are_heard() -> None:
+def test_quorum_excludes_a_replaced_tunnel_hub_if_all_other_hosts_respond() -> None:
     replaced = replace(STEADY, ended_hubs=[A.ip])
     assert continues([A, B], [B], replaced) and not continues([A, B], [B], STEADY)
     assert not continues([A, B, C], [B], replaced)

@@ -49,7 +49,7 @@ def held(context: Context, leaves_a_child: bool) -> str:
 
 
 @pytest.mark.parametrize(("lost", "leaves_a_child"), [(0, False), (1, False), (1, True), (2, False)])
-def test_the_others_name_the_rank_that_died(pool: Pool, lost: int, leaves_a_child: bool) -> None:
+def test_surviving_ranks_report_which_rank_died(pool: Pool, lost: int, leaves_a_child: bool) -> None:
     with pytest.raises(RankFailed) as caught:
         pool.run(held, 3, leaves_a_child, faults=[Fault(lost, 0, "kill")], deadline_s=20)
     assert caught.value.died == {lost: signal.SIGKILL}

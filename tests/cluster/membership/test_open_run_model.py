@@ -326,7 +326,7 @@ def finish(model, steps):
 
 @pytest.mark.long_variants
 @pytest.mark.parametrize("seeds", [range(300), range(300, 3000)], ids=["300", "2700 more"])
-def test_connected_survivors_finish_one_branch_that_applied_each_batch_once(seeds):
+def test_random_fault_schedules_converge_to_one_run_that_applies_each_batch_once(seeds):
     events = Counter()
     for seed in seeds:
         try:
@@ -339,7 +339,7 @@ def test_connected_survivors_finish_one_branch_that_applied_each_batch_once(seed
         assert events[event], f"the schedules never reach {event}"
 
 
-def test_tied_branches_never_merge_without_the_tie_rule(monkeypatch):
+def test_partition_simulation_fails_if_tie_breaking_is_disabled(monkeypatch):
     monkeypatch.setattr(states, "resolve_tie", lambda *_: Choice(Action.CONTINUE))
     with pytest.raises(AssertionError, match="level branches never united"):
         for seed in range(0, 300, 5):
@@ -347,13 +347,13 @@ def test_tied_branches_never_merge_without_the_tie_rule(monkeypatch):
 
 
 @pytest.mark.parametrize(("shares_folder", "continues"), [(False, True), (True, False)])
-def test_a_minority_continues_unless_hosts_share_a_folder(shares_folder, continues):
+def test_minority_partition_keeps_training_unless_hosts_share_a_folder(shares_folder, continues):
     members = tuple(Member(str(n), "h", str(n), "127.0.0.1", n, 0, shares_folder and n == 1) for n in range(3))
     own = Status(members[2], Phase.REGROUPING, 1, Roster(1, members))
     assert (next_status(own, {}, (), has_room, Policy.ANY_SIDE).phase == Phase.TRAINING) == continues
 
 
-def test_a_rollback_outranks_the_steps_that_it_has_discarded():
+def test_rolled_back_host_takes_precedence_over_a_host_with_more_steps():
     rolled_back = HostStatus("a", State.TRAINING, 5, 1, "a", (Address("a", 1),))
     ahead = HostStatus("b", State.TRAINING, 50, 0, "b", (Address("b", 1),))
     assert choose_action(ahead, [rolled_back]) == (Action.JOIN, rolled_back)

@@ -17,7 +17,7 @@ def first_roster(count):
     ("count", "present", "exited", "continues"),
     [(2, "0", "", True), (2, "1", "", False), (2, "1", "0", True), (3, "0", "", False), (3, "12", "", True)],
 )
-def test_a_majority_or_half_with_the_first_member_continues(count, present, exited, continues):
+def test_quorum_needs_a_majority_or_half_including_the_first_member(count, present, exited, continues):
     assert has_quorum(set(present), first_roster(count), set(exited)) == continues
 
 
@@ -76,7 +76,7 @@ class Simulation:
         return {roster for roster in current if current.count(roster) == len(roster.members)}
 
 
-def test_two_sides_never_train_at_once():
+def test_network_partitions_never_cause_split_brain_training():
     changes = 0
     for seed in range(150):
         simulation = Simulation(2 + seed % 4, seed)
@@ -91,7 +91,7 @@ def test_two_sides_never_train_at_once():
     assert changes > 100
 
 
-def test_the_survivors_of_any_crashes_agree():
+def test_surviving_workers_agree_on_membership_after_random_crashes():
     for seed in range(40):
         simulation = Simulation(5, seed)
         for _ in range(1 + seed % 4):

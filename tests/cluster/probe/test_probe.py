@@ -36,7 +36,7 @@ def links(ranks: int, slow: dict[int, float], **more) -> list[PairLink]:
     return [PairLink(a, b, more.get("latency_s", 1e-4), rate(a, b)) for a, b in pairs]
 
 
-def test_one_slow_link_is_named_once_and_its_peers_are_not():
+def test_probe_attributes_a_slow_link_only_to_the_affected_host():
     found = describe_outliers([host(rank) for rank in range(4)], links(4, {2: 20e6}))
     assert len(found) == 1
     assert found[0].startswith("rank 2 (h2) has a slow link: 20 Mbit/s, where the median is 100.")
@@ -44,7 +44,7 @@ def test_one_slow_link_is_named_once_and_its_peers_are_not():
     assert host_rates_bps(links(4, {2: 20e6})) == {0: 100e6, 1: 100e6, 2: 20e6, 3: 100e6}
 
 
-def test_one_slow_direction_between_healthy_hosts_is_named():
+def test_probe_reports_a_link_that_is_slow_in_one_direction():
     every = links(4, {})
     every[0] = PairLink(0, 1, 1e-4, 10e6)
     found = describe_outliers([host(rank) for rank in range(4)], every)

@@ -110,7 +110,7 @@ def test_forwarded_data_arrives_before_the_close_and_both_ends_see_host_addresse
         assert read_all(connection) == run[source].ip.encode() + data
 
 
-def test_only_bulk_data_makes_a_link_busy(hosts) -> None:
+def test_tunnel_link_is_reported_busy_only_during_bulk_transfers(hosts) -> None:
     hub = hosts.hub()
     host = hosts.join(hub)
     with connect(host, hosts.serve(hub.ip, echo)) as connection, connection.makefile("rb") as file:
@@ -154,7 +154,7 @@ def test_the_network_module_uses_the_active_tunnel(run, hosts, monkeypatch) -> N
     assert interface.own_address(run[0].ip) == interface.source_address(run[0].ip) == run[1].ip
 
 
-def test_a_service_on_all_addresses_is_not_forwarded(run) -> None:
+def test_tunnel_does_not_forward_to_services_bound_to_the_wildcard_address(run) -> None:
     with socket.create_server(("0.0.0.0", 0)) as service:
         port = service.getsockname()[1]
         assert [outcome(run[1], Address(target.ip, port)) for target in (run[0], run[2])] == ["refused"] * 2
@@ -165,7 +165,7 @@ def test_a_service_on_all_addresses_is_not_forwarded(run) -> None:
             service.accept()
 
 
-def test_one_port_listens_outside_loopback_and_no_agent_shows_the_secret(run, hosts, monkeypatch) -> None:
+def test_tunnel_opens_one_public_port_and_keeps_the_secret_out_of_argv_and_environment(run, hosts, monkeypatch) -> None:
     text = run[0].invitation.reveal()
     monkeypatch.setenv(INVITATION_VARIABLE, text)
     monkeypatch.setenv("COPY", f"trainingkit join {text}")
@@ -210,7 +210,7 @@ def test_unauthenticated_clients_get_no_data_and_do_not_disturb_a_transfer(run, 
     assert ask(request, tls_context(hub.invitation.secret, is_server=False), limit=13) == b'["result","ok'
 
 
-def test_a_joiner_refuses_a_hub_without_the_secret(run, hosts) -> None:
+def test_joining_host_rejects_a_server_without_the_shared_secret(run, hosts) -> None:
     with pytest.raises(ConfigError, match="does not belong to the run at"):
         Tunnel.join(replace(run[0].invitation, secret=os.urandom(32)))
     web = hosts.serve("127.0.0.1", lambda each, _: (each.recv(4096), each.sendall(b"HTTP/1.1 400 Bad Request\r\n")))
@@ -218,7 +218,7 @@ def test_a_joiner_refuses_a_hub_without_the_secret(run, hosts) -> None:
         hosts.join(run[0], through=web)
 
 
-def test_another_version_is_rejected_and_the_hub_continues(run) -> None:
+def test_tunnel_hub_rejects_another_protocol_version_and_keeps_serving(run) -> None:
     context = tls_context(run[0].invitation.secret, is_server=False)
     with context.wrap_socket(socket.create_connection(run[0].address, DEADLINE_S)) as connection:
         connection.sendall(encode("register", 999, "127.64.0.1"))
@@ -253,7 +253,7 @@ def test_fan_out_gathers_in_order_and_fails_when_a_rank_leaves(run) -> None:
             fan_out.all_gather([memoryview(bytearray(4)) for _ in run]).result(DEADLINE_S)
 
 
-def test_behind_a_relay_a_killed_host_is_refused_and_another_lobby_is_found(hosts) -> None:
+def test_relay_refuses_connections_to_a_killed_host_and_lists_only_live_hosts(hosts) -> None:
     relay = hosts.hub(relay=True)
     first, second = hosts.join(relay), hosts.join(relay)
     first.announce(1001)
@@ -289,7 +289,7 @@ def test_killed_hub_appears_unresponsive_and_hosts_reconnect_on_return(hosts) ->
     assert (outcome(one, server), outcome(one, Address(returned.ip, on_hub.port))) == ("silence", "refused")
 
 
-def test_a_host_with_a_port_is_reached_directly_in_both_directions(hosts) -> None:
+def test_host_with_a_listening_port_connects_to_peers_without_the_tunnel_hub(hosts) -> None:
     hub = hosts.hub()
     pair = hosts.join(hub, listen=ANY_PORT), hosts.join(hub)
     wait_for(lambda: all(len(set(each.state().direct) - {hub.ip}) == 1 for each in pair), "the direct link")
@@ -297,7 +297,7 @@ def test_a_host_with_a_port_is_reached_directly_in_both_directions(hosts) -> Non
     assert [outcome(source, hosts.serve(target.ip, echo)) for source, target in (pair, pair[::-1])] == ["ok", "ok"]
 
 
-def test_an_uplink_to_a_port_that_another_host_has_taken_over_stops(hosts) -> None:
+def test_direct_link_is_dropped_when_another_host_takes_over_the_port(hosts) -> None:
     hub, port = hosts.hub(), Address("127.0.0.1", reserve_port())
     events: list[TunnelEvent] = []
     dialer = hosts.join(hub, on_event=events.append)
@@ -313,7 +313,7 @@ def test_an_uplink_to_a_port_that_another_host_has_taken_over_stops(hosts) -> No
     assert stale.ip not in dialer.state().direct
 
 
-def test_launch_keeps_the_training_lock_while_any_of_its_hosts_is_connected(hosts) -> None:
+def test_launch_holds_the_training_lock_while_at_least_one_host_is_connected(hosts) -> None:
     relay = hosts.hub(relay=True)
     new, old = hosts.join(relay), hosts.join(relay)
     old.claim("old")
@@ -331,7 +331,7 @@ def test_launch_keeps_the_training_lock_while_any_of_its_hosts_is_connected(host
     assert not new.state().is_superseded
 
 
-def test_a_returning_hub_waits_for_its_port_and_a_joiner_is_told_what_to_check(hosts) -> None:
+def test_restarted_tunnel_hub_waits_for_a_busy_port_and_joining_host_gets_advice(hosts) -> None:
     port, events = Address("127.0.0.1", reserve_port()), list[TunnelEvent]()
     earlier = hosts.hub(port)
     returned = hosts.hub(port, secret=earlier.invitation.secret, on_event=lambda _: earlier.close())
@@ -403,7 +403,7 @@ def test_host_with_an_idle_connection_is_not_reported_as_killed() -> None:
     assert [asyncio.run(close(*case)) for case in ((3, 0), (3, 1), (0, 0))] == [True, False, False]
 
 
-def test_the_wire_is_encrypted_and_a_host_learns_that_it_was_reported_as_ended(hosts) -> None:
+def test_tunnel_encrypts_traffic_and_notifies_a_host_wrongly_reported_as_dead(hosts) -> None:
     hub = hosts.hub()
     proxy = Proxy(hosts, hub.address)
     joiner = hosts.join(hub, through=proxy.address)

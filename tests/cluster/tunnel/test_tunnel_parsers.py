@@ -53,7 +53,7 @@ def test_truncated_invitation_error_does_not_quote_the_secret() -> None:
         assert text[-CODE_CHARS:][:6] not in message
 
 
-def test_every_wrong_character_of_the_secret_is_noticed() -> None:
+def test_invitation_checksum_detects_every_single_character_error() -> None:
     text = EXAMPLE.reveal()
     for position in range(len(text) - CODE_CHARS, len(text)):
         for char in set("abcdefghijklmnopqrstuvwxyz234567A/") - {text[position]}:
@@ -61,7 +61,7 @@ def test_every_wrong_character_of_the_secret_is_noticed() -> None:
                 Invitation.parse(text[:position] + char + text[position + 1 :])
 
 
-def test_only_reveal_shows_the_secret() -> None:
+def test_invitation_secret_is_absent_from_repr_str_and_errors() -> None:
     text = EXAMPLE.reveal()
     code = text[-CODE_CHARS:]
     damaged = [text[3:], code, f"'{text}'", f"tk1://{code}:99999/{code}", text + "x" * MAX_INVITATION_CHARS]

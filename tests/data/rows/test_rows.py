@@ -82,7 +82,7 @@ READABLE = {
 
 
 @pytest.mark.parametrize("name", READABLE)
-def test_layouts_give_the_same_documents(tmp_path: Path, name: str) -> None:
+def test_all_file_formats_give_the_same_documents(tmp_path: Path, name: str) -> None:
     documents, said = read(write(tmp_path / name, READABLE[name]))
     assert documents == TEXTS
     assert f"12 rows read, 0 dropped. First text: {TEXTS[0]!r}" in said
@@ -115,7 +115,7 @@ def test_malformed_table_names_the_file_and_cause(tmp_path: Path, name: str) -> 
     assert name in caught.value.problem and "Name the column" not in str(caught.value)
 
 
-def test_an_array_that_is_cut_anywhere_is_refused(tmp_path: Path) -> None:
+def test_json_array_truncated_at_any_position_is_refused(tmp_path: Path) -> None:
     whole = json.dumps(RECORDS[:2], indent=1)
     for length in range(1, len(whole)):
         with pytest.raises(TableError, match="cut off"):
@@ -132,7 +132,7 @@ def test_an_array_that_is_cut_anywhere_is_refused(tmp_path: Path) -> None:
         TURNS,
     ],
 )
-def test_chats_keep_question_and_answer(tmp_path: Path, row) -> None:
+def test_chat_rows_are_converted_to_text_with_both_roles(tmp_path: Path, row) -> None:
     documents, said = read(write(tmp_path / "a.jsonl", jsonl([row] * 2)))
     assert documents == ["user: Say hi.\nassistant: Hi there."] * 2 and "train finetune" in said
 
@@ -147,7 +147,7 @@ def test_late_non_ascii_character_determines_the_encoding(tmp_path: Path) -> Non
     assert read(write(tmp_path / "a.csv", content.encode("cp1252")))[0][-1] == "Grüße aus Köln"
 
 
-def test_late_keys_and_dropped_rows_are_reported_from_the_cache_too(tmp_path: Path) -> None:
+def test_late_columns_are_read_and_the_dropped_row_report_is_cached(tmp_path: Path) -> None:
     path = write(tmp_path / "a.jsonl", jsonl([*RECORDS * 10, {"content": "last"}, {"text": None}]))
     documents, said = read(path)
     assert documents[-1] == "last" and "122 rows read, 1 dropped" in said and "a.jsonl, line 122" in said

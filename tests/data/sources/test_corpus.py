@@ -66,7 +66,7 @@ def test_a_linked_validation_table_is_excluded_from_training(folder, tmp_path):
     assert decoded(folder, validation_path=str(link)) == [prose(900) + END, prose(50) + END]
 
 
-def test_one_huge_file_among_small_ones_gets_the_usual_validation_share(folder):
+def test_validation_fraction_is_respected_with_skewed_file_sizes(folder):
     for number in range(30):
         (folder / f"{number}.txt").write_bytes(prose(1 if number else 5000).encode())
     train, validation = decoded(folder)
@@ -80,7 +80,7 @@ def test_long_last_line_is_cut_for_validation(folder):
     assert (train + validation).replace(END, "") == text and len(validation) > 0.03 * len(text)
 
 
-def test_another_host_trains_the_same_tokenizer_or_is_refused(folder, tmp_path):
+def test_tokenizer_training_is_reproducible_across_hosts_and_mismatch_raises(folder, tmp_path):
     (folder / "a.txt").write_bytes(prose(3000).encode())
     first = CorpusData(path=str(folder), vocab_size=280, seq_len=8).open().info
     copy = (folder / "a.txt").rename(tmp_path / "copy.txt")

@@ -114,7 +114,7 @@ def test_missing_datasets_package_gives_an_install_hint(saved: Path, monkeypatch
         open_data(saved / "one", text_column="text")
 
 
-def test_the_digest_follows_the_content(saved: Path, tmp_path: Path) -> None:
+def test_dataset_digest_depends_only_on_content(saved: Path, tmp_path: Path) -> None:
     before = open_data(saved / "one", text_column="text", seq_len=8).info.sha256
     assert open_data(saved / "one", input_ids_column="ids", seq_len=2).info.sha256 == before
     datasets.Dataset.from_dict({"text": ["other text"] * 50}).save_to_disk(tmp_path / "other")

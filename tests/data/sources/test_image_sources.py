@@ -48,7 +48,7 @@ def test_idx_files_give_normalised_images(tmp_path: Path, packed: bool) -> None:
     np.testing.assert_allclose(plain[0], held[5] / 127.5 - 1, rtol=1e-5, atol=1e-6)
 
 
-def test_without_t10k_a_share_of_train_is_held_out(tmp_path: Path) -> None:
+def test_idx_dataset_without_test_files_holds_out_training_images(tmp_path: Path) -> None:
     images, _ = write_idx(tmp_path, "train", 40, 1)
     corpus = open_data(path=str(tmp_path), validation_share=0.25)
     assert (len(corpus.train), len(corpus.validation)) == (30, 10) and "random share" in corpus.info.notes[0]
@@ -79,7 +79,7 @@ def test_class_folders_give_images(tmp_path: Path) -> None:
         assert round(float(sample["pixel_values"][0, 0, 0]) * 255) == 80 * int(sample["labels"])
 
 
-def test_a_validation_folder_is_used(tmp_path: Path) -> None:
+def test_images_in_the_val_folder_become_the_validation_split(tmp_path: Path) -> None:
     write_folders(tmp_path / "train", mode="L")
     write_folders(tmp_path / "val", mode="L")
     corpus = open_data(path=str(tmp_path))
@@ -167,7 +167,7 @@ def test_top_level_folder_names_the_class(tmp_path: Path) -> None:
     assert info.classes == 3 and "first folder names the class" in " ".join(info.notes)
 
 
-def test_classes_that_repeat_below_other_folders_are_refused(tmp_path: Path) -> None:
+def test_ambiguous_nested_class_folders_are_refused(tmp_path: Path) -> None:
     write_folders(tmp_path / "part1")
     write_folders(tmp_path / "part2")
     with pytest.raises(DataError, match="not clear which folders name the classes"):

@@ -106,7 +106,7 @@ def test_windows_never_cross_the_split_boundary(n: int, share: float, seq_len: i
         held.sample(len(held))
 
 
-def test_few_files_keep_the_tail_for_validation(make) -> None:
+def test_corpus_with_few_files_holds_out_the_end_for_validation(make) -> None:
     folder = make({"b.txt": b"b" * 500, "a.txt": b"a" * 500, "empty.txt": b"", ".hidden": b"h"})
     corpus = open_data(kind="text", path=str(folder), seq_len=10, validation_share=0.1)
     assert everything(corpus.train).startswith(b"a" * 500 + b"\0b")
@@ -115,7 +115,7 @@ def test_few_files_keep_the_tail_for_validation(make) -> None:
     assert "1 hidden files were skipped." in corpus.info.notes
 
 
-def test_many_files_are_split_by_name(make) -> None:
+def test_corpus_with_many_files_holds_out_whole_files_for_validation(make) -> None:
     folder = make({f"{i:03d}.txt": bytes([i]) * 40 for i in range(1, 61)})
     corpus = open_data(kind="text", path=str(folder), seq_len=8, validation_share=0.2)
     train, held = set(everything(corpus.train)) - {0}, set(everything(corpus.validation)) - {0}

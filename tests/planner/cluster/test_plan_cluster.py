@@ -144,7 +144,7 @@ def test_default_batch_is_divisible_by_the_device_count(devices: int) -> None:
 
 
 @pytest.mark.parametrize(("mbit", "island"), [((1000, 100, 1000), 2), ((1000, 100, 1000, 1000), 1)])
-def test_a_slow_link_among_fast_ones_is_not_averaged_away(mbit: tuple[int, ...], island: int) -> None:
+def test_probed_cluster_uses_the_slowest_link_rather_than_the_mean(mbit: tuple[int, ...], island: int) -> None:
     first = tomllib.loads(PROBED)["hosts"][0]
     hosts = [first | {"rank": rank, "name": f"h{rank}"} for rank in range(len(mbit) + 1)]
     pairs = [(host + way, host + 1 - way, rate) for host, rate in enumerate(mbit) for way in (0, 1)]

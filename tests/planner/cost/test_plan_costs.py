@@ -135,6 +135,6 @@ def test_a_slower_link_never_gives_a_faster_step(gpu, nodes, per_node, kind, gbi
     assert slowest > 2 * fast, "the network is ignored"
 
 
-def test_fast_links_end_at_the_host_except_in_a_rack() -> None:
+def test_nvlink_domain_is_one_host_except_on_rack_scale_systems() -> None:
     assert cluster(8, gpu="h100", per_node=1).island == 1
     assert cluster(16, gpu="gb200", per_node=4).island == 64

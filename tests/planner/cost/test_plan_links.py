@@ -96,13 +96,13 @@ def test_transfer_time_dominates_on_a_very_slow_link(kind: str) -> None:
     assert timed_plan(job, cluster, layout).step_s == pytest.approx(8 * n_bytes / 0.8e6, rel=0.13)
 
 
-def test_the_trainer_keeps_a_pipeline_within_a_host_and_sends_gradients_between_hosts() -> None:
+def test_cost_model_places_pipelines_within_hosts_and_replicas_across_hosts() -> None:
     job = TrainingJob(MODEL, SEQ, 4, trainer=TrainerSettings())
     cluster = cluster_of({"gpu": "h100", "nodes": 2, "per_node": 2, "node_gbit": 1})
     assert timed_plan(job, cluster, Layout(pp=2, dp=2)).step_s > 32 * PARAMETERS / 1e9
 
 
-def test_only_a_slow_link_gets_alternatives_that_change_the_training() -> None:
+def test_compression_and_lora_are_suggested_only_for_slow_links() -> None:
     slow, fast = (
         plan("gpt2", "rtx4090:3x1", global_batch=96, link=link, space=SMALL) for link in ("10mbit", "400gbit")
     )
@@ -122,7 +122,7 @@ def test_lora_fits_where_full_training_does_not() -> None:
     assert plan("gpt2-xl", "t4:1x1", global_batch=1, lora=8).best.verdict == "fits"
 
 
-def test_tight_plans_are_returned_if_none_is_certain_to_fit() -> None:
+def test_marginal_plans_are_returned_if_no_plan_is_certain_to_fit_in_memory() -> None:
     needed = plan("gpt2", "h100:1x1", global_batch=1, space=SMALL).best.memory.total
     cluster = {"gpu": "h100", "per_node": 1, "device": {"memory_gib": needed / 2**30}}
     answer = plan("gpt2", cluster, global_batch=1, space=SMALL)
@@ -139,7 +139,7 @@ def test_alternatives_use_the_speed_memory_and_link_of_the_remaining_hosts() -> 
     assert (answer.cluster.far_gbit, without.plan.cluster.far_gbit) == (60, 100)
 
 
-def test_a_faster_host_takes_more_samples_as_far_as_its_memory_allows() -> None:
+def test_batch_shares_follow_host_speed_within_memory_limits() -> None:
     job, layout = TrainingJob(find_model("gpt2"), 1024, 32), Layout(dp=2, micro_batch=16)
 
     def cluster(**fast: float):

@@ -157,7 +157,7 @@ def test_hub_name_resolves_to_the_published_parameter_count(name: str) -> None:
 @pytest.mark.parametrize(
     "name", ["gpt2-tiny", "llama3-7b", "bert-base-multilingual-cased", "facebook/opt-125m", "albert-base", "resnet18"]
 )
-def test_no_model_of_another_size_or_kind_is_suggested(name: str) -> None:
+def test_name_suggestions_exclude_models_of_another_size_or_type(name: str) -> None:
     with pytest.raises(ModelError, match="hf download") as caught:
         find_model(name)
     assert "Did you mean" not in str(caught.value)
@@ -196,7 +196,7 @@ def test_unknown_model_name_gets_a_suggestion() -> None:
     assert "Did you mean 'llama3-70b'?" in str(caught.value)
 
 
-def test_unknown_kinds_and_missing_sizes_are_named(tmp_path: Path) -> None:
+def test_config_errors_name_an_unknown_model_type_or_missing_size(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match=r"model\.model_type"):
         from_config("x", {"model_type": "lstm"})
     with pytest.raises(ModelError, match=r"model\.num_hidden_layers"):

@@ -31,7 +31,7 @@ def test_complete_row_has_one_configuration_and_an_accurate_prediction(tmp_path:
     assert score.checks["mape_factor"] == pytest.approx(0.0)
 
 
-def test_missing_cells_are_marginalised_with_weights_that_add_up() -> None:
+def test_missing_cells_expand_to_configurations_with_weights_summing_to_one() -> None:
     open_row = {**GPT, "recompute": "", "inter_node_gbps": "", "micro_batch": ""}
     ways = list_configurations(Row(open_row))
     assert not isinstance(ways, str)

@@ -52,13 +52,13 @@ def test_every_layout_is_legal_and_uses_every_device() -> None:
 
 
 @pytest.mark.long
-def test_no_plan_is_above_the_achievable_rate() -> None:
+def test_planned_throughput_never_exceeds_the_achievable_hardware_rate() -> None:
     for model in ("llama3-8b", "gpt3-175b", "bert-large", "vit-large"):
         for found in plan(model, "h100:64x8", top=3).plans:
             assert found.of_achievable < 1.0
 
 
-def test_the_whole_space_of_gpt3_on_1024_is_pruned() -> None:
+def test_search_prunes_most_layouts_for_gpt3_on_1024_gpus() -> None:
     found, calls = count_calls(lambda: plan("gpt3-175b", "a100-80g:128x8", global_batch=1536).found)
     assert calls < 14_000_000, "more work than the reference machine does in 5 s"
     assert found.considered > 10_000
@@ -110,7 +110,7 @@ def test_out_of_memory_error_names_the_smallest_layout() -> None:
     assert "nodes, on which a plan fits; or a device with more memory" in text
 
 
-def test_an_impossible_batch_names_one_that_works() -> None:
+def test_invalid_global_batch_error_suggests_a_valid_size() -> None:
     with pytest.raises(ConfigError) as caught:
         plan("resnet-50", "a100-80g:1x8", global_batch=12)
     assert "--global-batch 16" in str(caught.value)

@@ -79,7 +79,9 @@ def test_coverage_ends_with_the_rank_that_was_killed_first(journal: Path, behind
 
 
 @pytest.mark.parametrize(("behind", "end", "lost"), [(LAG_STEPS, 95, ()), (LAG_STEPS + 1, 95, (1,))])
-def test_a_file_that_ends_far_earlier_counts_as_lost(tmp_path: Path, behind: int, end: int, lost: Any) -> None:
+def test_journal_file_lagging_beyond_the_writer_queue_counts_as_lost(
+    tmp_path: Path, behind: int, end: int, lost: Any
+) -> None:
     """A kill explains a lag of up to the writer's queue length. A larger lag means that records were lost."""
     for rank in range(RANKS):
         write(tmp_path, rank, range(11, 96 + (0 if lost else behind)))
@@ -126,7 +128,7 @@ def test_losing_an_older_segment_keeps_coverage(rotated: Path, how: str) -> None
 
 
 @pytest.mark.parametrize("at", [20, 21, 28])
-def test_kill_after_a_segment_starts_limits_coverage_without_counting_as_loss(rotated: Path, at: int) -> None:
+def test_kill_after_segment_rotation_shortens_replay_without_marking_files_lost(rotated: Path, at: int) -> None:
     """The rank's newest segment exists, so no records were lost even though it is empty."""
     path = [slot.path for slot in slots(rotated) if slot.rank == 1][-1]
     starts = next(each.entries for each in scans(rotated) if each.slot.path == path)

@@ -240,7 +240,7 @@ def test_journal_leaves_a_reserve_of_disk_space(tmp_path: Path, monkeypatch: pyt
     assert [entry.step for entry in found.entries] == [11]
 
 
-def test_a_full_queue_waits_and_loses_nothing(tmp_path: Path) -> None:
+def test_journal_writer_blocks_on_a_full_queue_without_dropping_records(tmp_path: Path) -> None:
     writer = JournalWriter(tmp_path, fsync_s=60.0, queue_bytes=1)
     writer.begin(origin(0), oldest_step=0)
     big = {"row/0/0": bytes(1 << 20)}

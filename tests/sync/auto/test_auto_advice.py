@@ -42,7 +42,7 @@ def test_fast_link_gets_plain_ddp():
     assert found.rho == pytest.approx(60e6 / 1.25e9 / 2.1)
 
 
-def test_least_lossy_level_that_overlaps_is_advised_with_its_speedup():
+def test_advice_picks_the_least_lossy_codec_that_overlaps_with_compute():
     found = advise(situation(60))
     assert str(found.chosen.level) == "all|int4(block=64)"
     assert found.chosen.hides and not found.rows[2].hides

@@ -34,7 +34,7 @@ MUON = Pretraining(2, uses_muon=True)
     ],
     ids=str,
 )
-def test_extra_steps_are_twice_those_of_the_smaller_workload(level: Level, measured: float) -> None:
+def test_predicted_extra_steps_from_compression_are_twice_the_measured_value(level: Level, measured: float) -> None:
     loads = {each: load_of(each, SHAPES, 2) for each in all_levels()}
     assert MUON.extra_steps(level, loads) / 2 == pytest.approx(measured, rel=0.15, abs=0.015)
 
@@ -53,19 +53,19 @@ def trained(mbit: float, auto: AutoSettings) -> Job:
     return Job(mbit, SHAPES, compute_s=1.0, estimate_s=1.0, settings=auto).run(10)
 
 
-def test_only_fine_tuning_hides_an_exchange_for_a_small_gain() -> None:
+def test_exchange_overlap_with_a_small_gain_is_used_only_for_finetuning() -> None:
     scratch = AutoSettings(pretraining=Pretraining(2, uses_muon=False))
     assert trained(6, replace(scratch, finetuning=True)).used[-1].hidden
     assert not any(level.hidden or level.local_steps for level in trained(6, scratch).used)
     assert trained(10_000, scratch).used[-1] == Level(PLAIN)
 
 
-def test_a_slow_link_takes_local_steps_and_reports_their_cost() -> None:
+def test_pretraining_on_a_slow_link_selects_local_steps_and_reports_the_extra_steps() -> None:
     job = trained(0.5, AutoSettings(pretraining=MUON))
     assert job.used[-1].local_steps and "% more steps to the same loss" in job.policy.changes[-1].reason
 
 
-def test_a_stored_run_keeps_its_hidden_exchange() -> None:
+def test_resumed_pretraining_keeps_the_overlapped_exchange() -> None:
     job = trained(6, AutoSettings()).resume(settings=AutoSettings(pretraining=Pretraining(2, uses_muon=False))).run(10)
     assert job.used[9].hidden and set(job.used[9:]) == {job.used[9]}
 

@@ -179,7 +179,7 @@ def test_resume_across_level_changes_is_bitwise_exact(pool: Pool, tmp_path: Path
     assert pool.run(resumed, 2, COURSE, str(tmp_path), CUTS) == whole
 
 
-def test_a_schedule_keeps_its_levels_through_its_state_and_reads_older_rows() -> None:
+def test_compression_schedule_state_round_trips_and_loads_the_older_format() -> None:
     course, again = LevelSchedule(Level(START_CODEC)), LevelSchedule(Level(START_CODEC))
     for level in (Level(START_CODEC, every=4, tau=1), Level(START_CODEC, hidden=True)):
         course.change(10, level)

@@ -41,7 +41,7 @@ class LaggingClock:
         return [mark if mark <= self.reached_s else math.inf for mark in marks]
 
 
-def test_timings_arrive_late_if_the_host_is_ahead() -> None:
+def test_step_timer_defers_measurements_until_gpu_work_completes() -> None:
     clock, module = LaggingClock(), torch.nn.Identity()
     timer = StepTimer(module, WireMeter(), StageClock(), clock)
 
@@ -92,7 +92,7 @@ def name_in_float64(context: Context) -> str:
 
 
 @pytest.mark.gpu
-def test_a_model_that_codecs_do_not_support_stays_plain(pool: Pool) -> None:
+def test_auto_falls_back_to_plain_ddp_for_float64_models(pool: Pool) -> None:
     assert pool.run(name_in_float64, 2) == ["plain DDP, fp32 wire"] * 2
 
 
@@ -112,7 +112,7 @@ def attached_on_a_slow_link(context: Context, max_every: int) -> tuple[list[Leve
 
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize("max_every", [1, 2])
-def test_the_trainer_compresses_on_gpus_and_records_it(pool: Pool, max_every: int) -> None:
+def test_trainer_enables_and_records_auto_compression_on_gpus(pool: Pool, max_every: int) -> None:
     (first, second), seen = pool.run(attached_on_a_slow_link, 2, max_every)[0]
     assert first.codec == second.codec == "all|int4(block=64)"
     assert second.every == max_every

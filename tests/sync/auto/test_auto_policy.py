@@ -45,20 +45,20 @@ def test_measured_exchanges_correct_an_optimistic_link_probe() -> None:
     assert job.run(10).policy.link == link_of(1.5)
 
 
-def test_a_change_to_a_slower_level_gives_its_reason() -> None:
+def test_switch_to_a_slower_compression_level_cites_accuracy() -> None:
     job = Job(100, SMOLLM2_LORA, cold=0.1).run(10)
     assert job.used[1].codec != PLAIN and job.used[-1] == Level(PLAIN)
     assert job.policy.changes[-1].reason.startswith("its better accuracy is worth a longer step; at ")
 
 
-def test_finetuning_starts_hiding_without_compiling_another_codec() -> None:
+def test_finetuning_enables_exchange_overlap_without_compiling_another_codec() -> None:
     from_scratch = Job(6, SMOLLM2_LORA, cold=0.5).run(2)
     assert from_scratch.used[0].codec != from_scratch.used[1].codec
     job = Job(6, SMOLLM2_LORA, cold=0.5, settings=AutoSettings(finetuning=True)).run(2)
     assert job.used == [Level(START_CODEC), Level(START_CODEC, hidden=True)] and job.compiled == {START_CODEC}
 
 
-def test_finetuning_keeps_hiding_the_exchange_until_a_synchronous_one_is_faster() -> None:
+def test_finetuning_overlaps_the_exchange_until_synchronous_exchange_is_faster() -> None:
     from_scratch = Job(4.5, SMOLLM2_LORA, cold=0.5).run(10)
     assert from_scratch.used[1].hidden and not from_scratch.used[-1].hidden
     job = Job(4.5, SMOLLM2_LORA, cold=0.5, settings=AutoSettings(finetuning=True)).run(10)
@@ -90,23 +90,23 @@ def test_auto_follows_link_changes_and_ignores_short_dips() -> None:
     assert job.policy.changes[-1].reason.startswith("the link has become faster; at 9.5 Gbit/s")
 
 
-def test_small_messages_that_look_fast_do_not_end_compression() -> None:
+def test_burst_bandwidth_on_small_messages_does_not_disable_compression() -> None:
     job = Job(100, SMOLLM2_LORA, compute_s=0.1, estimate_s=0.1, burst=1e6, can_hide=False).run(300)
     assert max(switches(job), default=0) <= 6 and job.used[-1].codec != PLAIN
 
 
-def test_false_link_speedups_back_off() -> None:
+def test_auto_backs_off_after_spurious_bandwidth_increases() -> None:
     job = Job(2.5, SMOLLM2_LORA, burst=2e6).run(1000)
     assert 0 < len(switches(job)) < 20 and sum(level.codec == PLAIN for level in job.used) < 40
 
 
-def test_unfreezing_parameters_leads_to_a_new_decision() -> None:
+def test_unfreezing_parameters_reselects_the_compression_level() -> None:
     job = Job(100, SMOLLM2_LORA).run(10)
     job.shapes = DISTILGPT2
     assert job.run(3).used[-1].codec != PLAIN == job.used[9].codec
 
 
-def test_limits_hold_until_the_run_has_proved_stable() -> None:
+def test_compression_limits_apply_until_training_is_stable() -> None:
     job = Job(10, settings=AutoSettings(max_ratio=8.0, max_every=1)).run(STABLE_STEPS + 5)
     assert {level.codec for level in job.used[:STABLE_STEPS]} == {START_CODEC} and job.used[-1].low_rank
     sparse = Job(0.01, SMOLLM2_LORA, settings=AutoSettings(min_density=0.1, max_every=1)).run(8)
@@ -119,7 +119,7 @@ def test_script_waits_for_several_timed_steps_before_starting_local_steps() -> N
         assert [level.local_steps for level in job.used].index(True) == start
 
 
-def test_local_steps_end_only_if_the_link_can_carry_the_optimizer_states() -> None:
+def test_local_steps_end_only_if_bandwidth_suffices_to_merge_optimizer_states() -> None:
     job = Job(0.05, SMOLLM2_LORA).run(10)
     job.mbit = 0.4
     assert job.run(20).used[-1].local_steps
@@ -127,7 +127,7 @@ def test_local_steps_end_only_if_the_link_can_carry_the_optimizer_states() -> No
     assert not job.run(20).used[-1].local_steps
 
 
-def test_a_resumed_run_keeps_its_level_although_the_probe_and_the_batches_differ() -> None:
+def test_resume_keeps_the_compression_level_despite_small_measurement_changes() -> None:
     job = Job(2.5).run(10)
     state = job.policy.state_dict()
     resumed = job.resume(mbit=3.5, estimate_s=1.0)
@@ -144,7 +144,7 @@ def test_a_resumed_run_keeps_its_level_although_the_probe_and_the_batches_differ
         (2.5, {"settings": AutoSettings(max_ratio=8.0)}, "the level exceeded the new compression limits"),
     ],
 )
-def test_a_resumed_run_decides_before_its_first_step_if_something_has_changed(
+def test_resume_reselects_the_compression_level_immediately_if_conditions_changed(
     before: float, change: dict[str, Any], reason: str
 ) -> None:
     job = Job(before).run(10).resume(**change).run(1)
@@ -157,7 +157,7 @@ def test_a_resumed_run_decides_before_its_first_step_if_something_has_changed(
 
 
 @pytest.mark.parametrize("version", [{}, {"version": 2}])
-def test_older_states_resume_at_every_released_level(version: dict[str, int]) -> None:
+def test_older_policy_states_load_for_every_released_compression_level(version: dict[str, int]) -> None:
     job = Job(10_000, settings=AutoSettings(max_every=32))
     for level in all_levels() if version else released_levels(8):
         course = [[0, level.codec, level.normalise, level.every, level.tau]]
@@ -172,6 +172,6 @@ def test_an_unknown_level_is_refused() -> None:
         Job(2.5).policy.load_state_dict({**state, "course": [[0, "all|fp8", False, 1, 0]]})
 
 
-def test_without_hiding_no_level_is_hidden() -> None:
+def test_auto_never_selects_exchange_overlap_when_unavailable() -> None:
     job = replace(Job(2.5), can_hide=False).run(10)
     assert not any(level.hidden for level in job.used)

@@ -87,18 +87,18 @@ def test_a_choice_is_kept_when_the_rule_is_applied_again(job: dict[str, Any]) ->
     assert choose(**job, current=choice.level) == choice
 
 
-def test_equally_fast_format_is_kept_but_a_lower_rank_is_replaced() -> None:
+def test_auto_keeps_an_equally_fast_codec_but_raises_the_factorization_rank() -> None:
     assert choose(SMOLLM2_LORA, 2, 30, current=Level(START_CODEC)).level == Level(START_CODEC)
     assert choose(DISTILGPT2, 2, 10, current=Level("lowrank(rank=16)|int4(block=64)")).level.rank == 48
     assert choose(SMOLLM2_LORA, 2, 100, current=Level(START_CODEC)).level.codec == PLAIN
 
 
-def test_the_rank_is_lowered_no_further_than_needed() -> None:
+def test_factorization_rank_decreases_gradually_with_bandwidth() -> None:
     ranks = [choose(DISTILGPT2, 2, mbit / 10).level.rank for mbit in range(25, 7, -1)]
     assert ranks == sorted(ranks, reverse=True) and set(ranks) == {48, 40, 32, 24, 16, 8}
 
 
-def test_hidden_bf16_is_chosen_only_if_int8_is_not_allowed() -> None:
+def test_overlapped_bf16_exchange_is_chosen_only_if_int8_is_not_allowed() -> None:
     bf16 = Level("all|bf16")
     assert replace(bf16, hidden=True) not in {choose(SMOLLM2_LORA, 2, mbit).level for mbit in range(2, 40)}
     loads = {level: load_of(level, SMOLLM2_LORA, 2) for level in (Level(PLAIN), bf16)}
@@ -106,16 +106,16 @@ def test_hidden_bf16_is_chosen_only_if_int8_is_not_allowed() -> None:
     assert chosen.level == replace(bf16, hidden=True)
 
 
-def test_an_expensive_trial_step_is_avoided() -> None:
+def test_auto_avoids_exchange_overlap_if_the_extra_optimizer_step_is_slow() -> None:
     assert not choose(SMOLLM2_LORA, 2, 2.5, trial_s=6.0).level.hidden
 
 
-def test_adapters_get_fewer_bits_before_local_steps() -> None:
+def test_auto_prefers_int2_to_local_steps_for_lora() -> None:
     assert choose(SMOLLM2_LORA, 2, 0.6).level == Level("all|int2(block=256)", normalise=True, hidden=True)
     assert choose(SMOLLM2_LORA, 2, 0.1).level.local_steps
 
 
-def test_asking_for_local_steps_lowers_their_required_gain() -> None:
+def test_requesting_local_steps_lowers_the_speedup_threshold() -> None:
     level = Level(START_CODEC, every=4, tau=1)
     assert (required_gain(level), required_gain(level, 0.05)) == (0.4, 0.1)
     assert required_gain(replace(level, every=2)) == 0.2 and required_gain(Level("all|bf16")) == 0.0

@@ -80,7 +80,7 @@ def first_steps(context: Context) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
-def test_no_step_is_uncompressed_although_ddp_rebuilds_its_buckets(pool: Pool, ranks: int) -> None:
+def test_all_steps_are_compressed_across_the_ddp_bucket_rebuild(pool: Pool, ranks: int) -> None:
     first, *others = pool.run(first_steps, ranks)
     assert first["steps"] == 6 and first["sent_bytes"] < FP32_BYTES / 2 and first["embeddings"] and not first["local"]
     assert all(other["weights"] == first["weights"] for other in others)
@@ -164,7 +164,7 @@ def from_a_release(context: Context) -> list[Any]:
     return found
 
 
-def test_a_state_from_a_release_keeps_its_limits_and_sends_embeddings_in_bf16(pool: Pool) -> None:
+def test_state_from_an_earlier_release_keeps_compression_limits_and_bf16_embeddings(pool: Pool) -> None:
     sent, wire_format, local_steps, ratio = pool.run(from_a_release, 2)[0]
     assert sent == pytest.approx(2 * 2 * VOCABULARY * WIDTH + 4.25 / 8 * WIDTH**2, rel=0.01)
     dense = ["all|bf16", "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)", "all|int8(block=64)"]
@@ -206,7 +206,7 @@ def moved_to_another_link(context: Context) -> list[Any]:
     return found
 
 
-def test_a_state_of_plain_ddp_is_not_resumed_uncompressed_on_a_slow_link(pool: Pool) -> None:
+def test_plain_ddp_state_resumes_with_compression_on_a_slow_link(pool: Pool) -> None:
     name, sent_bytes, change = pool.run(moved_to_another_link, 2)[0]
     assert name == "auto: none" and sent_bytes < FP32_BYTES / 10
     assert change.step == 3 and change.reason == "the link has changed to 0.08 Mbit/s"

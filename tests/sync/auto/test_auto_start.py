@@ -50,7 +50,7 @@ def test_planner_assumes_the_strongest_level_within_the_limits(max_ratio: float,
 
 
 @pytest.mark.parametrize(("name", "value"), [("max_ratio", 0.5), ("min_density", 1.5)])
-def test_limits_that_allow_nothing_are_refused(name: str, value: float) -> None:
+def test_unsatisfiable_compression_limits_are_refused(name: str, value: float) -> None:
     with pytest.raises(ConfigError) as caught:
         initial_level(**{"max_ratio": 10.0, "min_density": 0.05, name: value})
     text = str(caught.value)
@@ -75,7 +75,7 @@ def begins(context: Context, max_ratio: float, rate: float | None) -> tuple[str,
 @pytest.mark.parametrize(
     ("max_ratio", "rate", "codec"), [(4.0, 1e3, INT8), (8.0, 1e3, START_CODEC), (8.0, 1e9, PLAIN), (8.0, None, PLAIN)]
 )
-def test_the_first_exchange_is_within_the_limits_and_nothing_else_is_compiled(
+def test_initial_codec_respects_limits_and_unused_codecs_are_not_compiled(
     pool: Pool, max_ratio: float, rate: float | None, codec: str
 ) -> None:
     for first, compiled, ratio in pool.run(begins, 2, max_ratio, rate):

@@ -97,7 +97,7 @@ def test_bucket_parts_contain_each_element_once(
     assert torch.equal(bucket, before * 2)
 
 
-def test_only_a_bucket_on_the_cpu_in_fp32_is_used_in_place() -> None:
+def test_only_fp32_cpu_buckets_are_encoded_in_place() -> None:
     part = BucketPart([Segment("a", 3, 0, 5), Segment("b", 9, 5, 30)], owners=1, granule=8, direct_elements=16)
     bucket = torch.arange(40.0)
     in_place = {dtype: in_place_elements(part, bucket.to(dtype)) for dtype in (torch.float32, torch.float16)}

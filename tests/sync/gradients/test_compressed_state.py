@@ -149,7 +149,7 @@ def plain_ignores(context: Context) -> list[str]:
     return said
 
 
-def test_plain_ddp_says_that_it_drops_residuals(pool: Pool) -> None:
+def test_plain_ddp_reports_dropping_saved_residuals(pool: Pool) -> None:
     assert pool.run(plain_ignores, 2) == [["the snapshot's residuals were dropped: plain DDP has no use for them"]] * 2
 
 

@@ -103,5 +103,5 @@ def steps_without_waiting(context: Context) -> None:
 
 
 @pytest.mark.gpu(2)
-def test_plain_steps_never_wait_for_the_gpu(pool: Pool) -> None:
+def test_uncompressed_steps_cause_no_cuda_sync(pool: Pool) -> None:
     pool.run(steps_without_waiting, 2)

@@ -80,12 +80,12 @@ def check_rule(pool: Any, ranks: int, options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(("ranks", "options"), [(2, {}), (3, {"fused": True})])
-def test_an_ordinary_loop_follows_the_update_rule(pool, ranks, options):
+def test_overlapped_exchange_in_a_custom_loop_matches_the_reference_update(pool, ranks, options):
     check_rule(pool, ranks, options)
 
 
 @pytest.mark.gpu(2)
-def test_a_loop_on_gpus_follows_the_update_rule(pool):
+def test_overlapped_exchange_in_a_custom_loop_matches_the_reference_update_on_gpus(pool):
     check_rule(pool, 2, {"device": "cuda"})
 
 
@@ -114,7 +114,7 @@ def train_with_closures(context: Context) -> torch.Tensor:
     return flat_weights(ddp)
 
 
-def test_hidden_exchange_handles_closures_and_its_own_clipping(pool):
+def test_overlapped_exchange_supports_closures_and_gradient_clipping(pool):
     assert distance(pool.run(train_with_closures, 2)[0], follow_rule("sgd", 2)[-1]) < 1e-4
 
 
@@ -172,7 +172,7 @@ def look_at_the_model(context: Context, training: bool) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("training", [True, False])
-def test_evaluating_and_saving_use_the_shared_weights(pool, training):
+def test_overlapped_exchange_evaluates_and_saves_synchronized_weights(pool, training):
     assert distance(pool.run(look_at_the_model, 2, training)[0], follow_rule("sgd", 2)[-1]) < 1e-4
 
 
@@ -203,5 +203,5 @@ def make_mistakes(context: Context) -> None:
     script.sync.close()
 
 
-def test_loops_that_cannot_work_are_refused(pool):
+def test_overlapped_exchange_refuses_unsupported_training_loops(pool):
     pool.run(make_mistakes, 2)

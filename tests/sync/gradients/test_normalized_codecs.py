@@ -328,7 +328,7 @@ def foreign(context: Context) -> None:
         sync.load_state_dict({"steps": 1, "own": {}, "answer": {}, "moment": {"first": torch.ones(3)}})
 
 
-def test_the_moment_of_another_model_is_refused(pool: Pool) -> None:
+def test_second_moment_with_a_mismatched_size_is_refused(pool: Pool) -> None:
     with pytest.raises(RankFailed) as caught:
         pool.run(foreign, 2)
     told = caught.value.traceback
@@ -389,7 +389,7 @@ def test_single_rank_applies_denormalized_residuals() -> None:
     assert torch.allclose(model.weight.grad.flatten(), normalization_unit(square), rtol=1e-6, atol=0.0)
 
 
-def test_normalization_unit_is_the_floored_root_or_one() -> None:
+def test_normalization_unit_is_the_clamped_square_root_and_defaults_to_one() -> None:
     square = torch.tensor([0.0, 1e-6, 4.0, 36.0])
     assert torch.allclose(normalization_unit(square), torch.tensor([0.10001, 0.10001, 2.0, 6.0]), rtol=1e-4)
     for nothing in ([0.0] * 5, [1.0, math.inf], [math.nan, 1.0], []):

@@ -55,14 +55,14 @@ def _train(ddp: nn.Module, context: Context) -> list[str]:
 @pytest.mark.parametrize("ranks", [2, 3, 5])
 @pytest.mark.parametrize("unused", [True, False])
 @pytest.mark.long_variants
-def test_a_detached_hook_is_plain_ddp(pool: Pool, ranks: int, unused: bool) -> None:
+def test_detached_hook_matches_plain_ddp(pool: Pool, ranks: int, unused: bool) -> None:
     options = {"find_unused_parameters": unused}
     expected = pool.run(plain, ranks, options)
     assert pool.run(detached, ranks, options) == expected
     assert len(set(map(str, expected))) == 1, "all ranks agree"
 
 
-def test_a_detached_hook_is_plain_ddp_in_bf16(pool: Pool) -> None:
+def test_detached_hook_matches_plain_ddp_in_bf16(pool: Pool) -> None:
     options = {"gradient_as_bucket_view": True}
     assert pool.run(detached, 3, options, "bfloat16") == pool.run(plain, 3, options, "bfloat16")
 

@@ -47,7 +47,7 @@ def buckets(context: Context) -> list[list[list[int]]]:
     return steps
 
 
-def test_vectors_are_in_the_last_bucket_and_nothing_is_rebuilt(pool: Pool) -> None:
+def test_ddp_buckets_are_stable_with_1d_parameters_in_the_last_bucket(pool: Pool) -> None:
     for steps in pool.run(buckets, 2):
         assert steps[0] == steps[1] == steps[2]
         *first, last = steps[0]

@@ -80,7 +80,7 @@ def made_by_the_exchange(context: Context, codec: str) -> list[str]:
 
 
 @pytest.mark.parametrize("codec", ["all|int4(block=64)"])
-def test_a_steady_step_allocates_only_its_messages(pool: Pool, codec: str) -> None:
+def test_steady_state_exchange_allocates_only_message_buffers(pool: Pool, codec: str) -> None:
     head_and_biases = 256 * 256 + 2 * 256
     message = HEADER_BYTES + message_bytes(codec, 256 * 256) + 2 * head_and_biases
     for steady in pool.run(made_by_the_exchange, 2, codec):

@@ -108,7 +108,7 @@ def test_ranks_stay_aligned_when_one_skips_steps(pool: Pool, case: str) -> None:
 @pytest.mark.parametrize(
     "text", [f"every({H}, tau=2)|none", f"every({H}, fragments=3)|none", f"every({H}, delay=1)|none"]
 )
-def test_unequal_loops_settle_with_rounds_in_flight(pool: Pool, text: str) -> None:
+def test_settle_synchronizes_ranks_with_unequal_step_counts_and_pending_rounds(pool: Pool, text: str) -> None:
     one, other = pool.run(loops, 2, "fewer", text)
     assert one["bits"] == other["bits"] and one["finite"]
 

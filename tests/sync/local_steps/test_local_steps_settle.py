@@ -180,6 +180,6 @@ def leaves_branches(context: Context) -> list[str]:
     return seen
 
 
-def test_ddp_does_not_wait_for_layers_that_were_used_before(pool: Pool) -> None:
+def test_ddp_handles_layers_that_become_unused_after_detach(pool: Pool) -> None:
     one, other = pool.run(leaves_branches, 2)
     assert one[2:] == other[2:]

@@ -349,7 +349,7 @@ def loses_a_peer(context: Context, text: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("ranks", "text"), [(2, f"every({H})|{INT4}"), (3, f"every({H}, delay=1)|{INT4}")])
-def test_a_lost_peer_is_noticed_at_the_round(pool: Pool, ranks: int, text: str) -> None:
+def test_lost_peer_is_detected_at_the_next_sync_round(pool: Pool, ranks: int, text: str) -> None:
     with pytest.raises(RankFailed) as caught:
         pool.run(loses_a_peer, ranks, text, faults=[Fault(ranks - 1, H, "kill")], grace_s=20.0)
     assert caught.value.died == {ranks - 1: signal.SIGKILL}

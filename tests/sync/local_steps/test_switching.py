@@ -158,7 +158,7 @@ def measured_rounds(context: Context) -> dict[str, Any]:
     return {"changes": sync.policy.changes, "bits": bits, "measured": measured}
 
 
-def test_the_policy_gets_timings_once_per_round_after_its_first_steps(pool: Pool) -> None:
+def test_policy_gets_timings_once_per_sync_round_after_warmup(pool: Pool) -> None:
     one, other = pool.run(measured_rounds, 2)
     assert (one["changes"], one["bits"]) == (other["changes"], other["bits"])
     assert [(change.step, change.level.every) for change in one["changes"]] == [(0, 1), (1, 4)]

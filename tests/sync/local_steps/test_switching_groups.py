@@ -77,7 +77,7 @@ def test_parameter_groups_can_change_during_local_steps(pool: Pool, tmp_path: Pa
     assert one["moved"] and one["rates"] == other["rates"] == [(0.002, 0.1), (0.05, 0.01)]
 
 
-def test_groups_that_one_rank_alone_has_changed_are_refused_on_all(pool: Pool, tmp_path: Path) -> None:
+def test_param_group_change_on_one_rank_raises_on_all_ranks(pool: Pool, tmp_path: Path) -> None:
     one, other = pool.run(regrouped, 2, str(tmp_path), True)
     assert one["error"] == other["error"]
     assert "The optimizers of rank 0 and rank 1 hold different parameters." in one["error"]

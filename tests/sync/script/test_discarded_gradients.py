@@ -143,5 +143,5 @@ def turns(context: Context, codec: str, normalise: bool) -> list[bool]:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("normalise", [False, True])
-def test_residuals_of_an_unused_head_wait_until_it_is_used(pool: Pool, ranks: int, normalise: bool) -> None:
+def test_residuals_of_an_unused_head_are_kept_until_the_next_use(pool: Pool, ranks: int, normalise: bool) -> None:
     assert pool.run(turns, ranks, TOPK, normalise) == [[True] * 3] * ranks

@@ -61,7 +61,7 @@ def local_steps(context: Context, codec: str) -> bool:
 
 
 @pytest.mark.parametrize("codec", ["none", INT4])
-def test_a_rank_that_exchanges_nothing_is_named(pool: Pool, codec: str) -> None:
+def test_rank_that_bypasses_gradient_synchronization_is_reported(pool: Pool, codec: str) -> None:
     assert all("the bare model" in text for text in pool.run(bare, 2, codec))
     assert all(pool.run(local_steps, 2, codec))
     with pytest.raises(RankFailed, match="a loss that does not depend on the model"):
@@ -125,7 +125,7 @@ def test_replica_drift_raises_the_same_error_on_every_rank(pool: Pool, codec: st
     assert pool.run(drifting, 3, codec, 1 + 1e-6) == [None] * 3
 
 
-def test_a_difference_from_before_the_first_step_is_an_error_only_if_large(pool: Pool) -> None:
+def test_initial_replica_mismatch_raises_only_above_the_tolerance(pool: Pool) -> None:
     assert pool.run(drifting, 2, "none", 1.01, 0) == [None] * 2
     assert all(pool.run(drifting, 2, "none", 1.5, 0))
 

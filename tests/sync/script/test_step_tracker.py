@@ -58,7 +58,7 @@ def test_evaluation_and_copies_of_the_model_are_not_reported() -> None:
     assert not events
 
 
-def test_only_the_model_keeps_the_tracker_alive() -> None:
+def test_step_tracker_is_garbage_collected_with_the_model() -> None:
     model, tracker = nn.Linear(2, 1), StepTracker()
     tracker.add(StepListener(), model)
     reference = weakref.ref(tracker)

@@ -91,7 +91,7 @@ def test_unequal_machines_are_balanced_within_ten_steps() -> None:
     assert reason.startswith("rank 3: 4.") and "x slower in backward;" in reason
 
 
-def test_a_change_of_speed_is_followed_within_ten_steps() -> None:
+def test_batches_are_rebalanced_within_ten_steps_of_a_speed_change() -> None:
     """Rank 0 slows down, rank 3 recovers."""
     machines = Machines(lambda rank, step: 10.0 if rank == (3 if step <= 60 else 0) else 40.0)
     machines.run(120)
@@ -121,7 +121,7 @@ def test_transient_straggler_causes_no_rebalancing() -> None:
     assert machines.moves == {}
 
 
-def test_a_rank_that_delays_every_step_gets_no_samples_and_its_trials_cost_little() -> None:
+def test_very_slow_rank_gets_no_samples_and_is_rechecked_with_little_overhead() -> None:
     machines = Machines(lambda rank, step: 1.0 if rank == 3 else 40.0)
     machines.run(6000, update=0.1, may_idle=True)
     first, trial, again, *_ = machines.moves.values()
@@ -133,7 +133,7 @@ def test_a_rank_that_delays_every_step_gets_no_samples_and_its_trials_cost_littl
 
 
 @pytest.mark.parametrize(("update", "within"), [(0.2, 30), (0.0, 1300)])
-def test_an_idle_rank_that_recovers_gets_its_share_back(update: float, within: int) -> None:
+def test_idle_rank_regains_an_equal_batch_share_after_recovery(update: float, within: int) -> None:
     """A faster update reveals the recovery at once. Otherwise the next trial does."""
     machines = Machines(lambda rank, step: 1.0 if rank == 3 and step <= 50 else 40.0)
     machines.run(50 + within, update=update, may_idle=True)
@@ -141,21 +141,21 @@ def test_an_idle_rank_that_recovers_gets_its_share_back(update: float, within: i
     assert machines.counts == (8, 8, 8, 8)
 
 
-def test_a_rank_that_contributes_keeps_its_samples() -> None:
+def test_moderately_slow_rank_always_gets_samples() -> None:
     machines = Machines(lambda rank, step: 10.0 if rank == 3 else 40.0, noise=0.1)
     machines.run(200, may_idle=True)
     assert all(min(move.counts) > 0 and "without" not in move.reason for move in machines.moves.values())
 
 
 @pytest.mark.parametrize(("may_idle", "update", "count"), [(False, 0.0, 1), (True, 2.0, 0)])
-def test_a_rank_that_still_delays_the_run_is_named(may_idle: bool, update: float, count: int) -> None:
+def test_balancer_reports_when_removing_a_rank_would_be_faster(may_idle: bool, update: float, count: int) -> None:
     machines = Machines(lambda rank, step: 1.0 if rank == 3 else 40.0)
     machines.run(20, update=update, may_idle=may_idle)
     (move,) = machines.moves.values()
     assert move.counts[3] == count and move.reason.endswith("the run would be faster without rank 3")
 
 
-def test_no_share_grows_beyond_a_ranks_memory() -> None:
+def test_batch_shares_respect_per_rank_memory_limits() -> None:
     """Rank 3 is four times as fast, but has memory for only nine samples. In the second case no rank has room."""
     follower, least = BatchSplitPolicy(4), BatchSplitPolicy(4)
     works = [StepTiming(1, 8, (0.0, 0.1, 0.4 if rank == 3 else 1.9), 0.0) for rank in range(4)]

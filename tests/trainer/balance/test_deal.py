@@ -52,13 +52,13 @@ def test_slowest_rank_is_within_two_percent_of_the_mean(samples: int, rates: lis
     assert np.mean(ratios) < 1.02
 
 
-def test_equal_samples_are_dealt_by_speed_and_a_very_slow_rank_gets_none() -> None:
+def test_samples_are_assigned_by_speed_and_skip_a_very_slow_rank() -> None:
     speeds = [Speed(1.0), Speed(3.0), Speed(50.0)]
     assert [len(share) for share in deal([1.0] * 16, speeds)] == [12, 4, 0]
     assert len(deal([1.0] * 16, speeds, required={2})[2]) == 1
 
 
-def test_the_cost_counts_frozen_and_trained_weights_and_the_head() -> None:
+def test_sample_cost_accounts_for_frozen_weights_trainable_weights_and_the_head() -> None:
     model = nn.Sequential(nn.Embedding(50, 4), nn.Linear(4, 8), nn.Linear(8, 4), nn.Linear(4, 50, bias=False))
     model[1].requires_grad_(False)
     assert CostModel.of_model(model, head_skips_unlabeled=True).cost(10, 3) == 10 * (4 * 32 + 6 * 32) + 3 * 6 * 200
@@ -116,7 +116,7 @@ def test_hosts_with_different_memory_settings_predict_the_same_times() -> None:
     assert time.label > 0
 
 
-def test_the_workload_counts_accumulation_and_the_trial_step_of_a_hidden_exchange() -> None:
+def test_workload_estimate_includes_accumulation_and_exchange_overlap_overhead() -> None:
     model = nn.Sequential(nn.Embedding(50, 4), nn.Linear(4, 8, bias=False), nn.Linear(8, 50, bias=False))
     corpus: Any = SimpleNamespace(train=Sentences(), info=SimpleNamespace(task="language"))
     plain, hidden = (

@@ -92,13 +92,13 @@ def finetune(_context: Context, settings: list[str]) -> list[float]:
 @pytest.mark.parametrize(
     ("workers", "more"), [(1, []), (2, ["batch.size=3", "balance=[3,1]"]), (3, []), (3, ["balance=[1,30,30]"])]
 )
-def test_any_number_of_workers_has_the_losses_of_plain_pytorch(pool: Pool, chats, tmp_path, workers, more) -> None:
+def test_losses_match_plain_pytorch_for_any_worker_count(pool: Pool, chats, tmp_path, workers, more) -> None:
     settings, expected, validation = chats
     results = pool.run(finetune, workers, [*settings, *more, f"run.folder={tmp_path / 'run'}"])
     assert results == [pytest.approx([*expected, validation], rel=2e-5)] * workers
 
 
-def test_a_run_resumes_on_other_workers_with_the_same_samples(pool: Pool, chats, tmp_path: Path) -> None:
+def test_resume_with_another_worker_count_preserves_losses(pool: Pool, chats, tmp_path: Path) -> None:
     (settings, expected, _), seen = chats, []
     for workers, steps in ((3, 1), (1, 2), (2, STEPS)):
         seen += pool.run(finetune, workers, [*settings, f"run.steps={steps}", f"run.folder={tmp_path / 'run'}"])[0][:-1]
@@ -107,13 +107,13 @@ def test_a_run_resumes_on_other_workers_with_the_same_samples(pool: Pool, chats,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", ["parallel.tensor=2", "parallel.pipeline=2 parallel.micro_batches=7"])
-def test_a_model_parallel_run_takes_the_same_samples(pool: Pool, chats, tmp_path: Path, layout: str) -> None:
+def test_model_parallelism_preserves_the_global_batch_losses(pool: Pool, chats, tmp_path: Path, layout: str) -> None:
     settings, expected, _ = chats
     pool.run(finetune, 2, [*settings, *layout.split(), f"run.folder={tmp_path / 'run'}"])
     assert list(losses(tmp_path / "run").values()) == pytest.approx(expected, rel=2e-5)
 
 
-def test_a_run_that_began_with_a_batch_size_keeps_it(chats, tmp_path: Path) -> None:
+def test_resume_keeps_a_stored_per_rank_batch_size(chats, tmp_path: Path) -> None:
     settings = [each for each in chats[0] if "batch." not in each] + [f"run.folder={tmp_path / 'run'}"]
     trainingkit.Trainer("finetune", [*settings, "batch.size=4", "run.steps=1"]).fit()
     assert trainingkit.Trainer("finetune", [*settings, "batch.global=16"]).recipe.samples_per_step(2) == 16
@@ -175,7 +175,7 @@ def assert_plain_weights(results: list[dict[str, Any]], batches: Any) -> None:
         torch.testing.assert_close(each["weights"], nn.utils.parameters_to_vector(model.parameters()).detach())
 
 
-def test_a_slow_rank_gets_its_share_and_a_resumed_run_keeps_the_deal(pool: Pool, tmp_path: Path) -> None:
+def test_batch_split_follows_rank_speed_and_survives_resume(pool: Pool, tmp_path: Path) -> None:
     whole = pool.run(train, 2, str(tmp_path / "whole"), 20, {"slowdown": 3})
     fast, slow = (sum(each["tokens"][10:]) for each in whole)
     assert fast / slow == pytest.approx(3, rel=0.15)
@@ -246,7 +246,7 @@ def test_out_of_memory_in_a_local_step_loses_no_sample(pool: Pool, tmp_path: Pat
     torch.testing.assert_close(first["weights"], expected["weights"], atol=1e-4, rtol=0)
 
 
-def test_a_rank_that_can_hold_no_sample_gets_no_speed_trial(pool: Pool, tmp_path: Path) -> None:
+def test_rank_without_memory_for_any_sample_stays_idle(pool: Pool, tmp_path: Path) -> None:
     results = pool.run(train, 2, str(tmp_path / "run"), 45, {"slowdown": 1, "longest": {1: 1}})
     assert not any(results[1]["tokens"][20:])
     assert_plain_weights(results, range(45))
@@ -284,7 +284,7 @@ def test_compressed_and_local_steps_keep_the_replicas_equal(pool: Pool, tmp_path
     assert second["tokens"][-1] == 0 < first["tokens"][-1]
 
 
-def test_the_ranks_of_a_host_divide_its_own_data() -> None:
+def test_per_host_data_is_partitioned_among_local_ranks() -> None:
     def loader(rank: int) -> HostGlobalLoader:
         place = {"seed": 0, "rank": rank, "world_size": 3, "local_rank": rank, "local_world_size": 2, "threads": 0}
         return HostGlobalLoader(

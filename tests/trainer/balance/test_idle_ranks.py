@@ -73,7 +73,9 @@ def plain_pytorch(ranks: int) -> tuple[list[Any], torch.Tensor]:
     ("codec", "ranks", "within"), [("none", 2, 1e-5), ("all|int4(block=64)", 3, 0.02), ("every(4)|none", 2, 0.1)]
 )
 @pytest.mark.long_variants
-def test_a_slow_rank_idles_and_returns(pool: Pool, tmp_path: Path, codec: str, ranks: int, within: float) -> None:
+def test_slow_rank_gets_no_samples_until_recovery(
+    pool: Pool, tmp_path: Path, codec: str, ranks: int, within: float
+) -> None:
     ends = pool.run(train, ranks, str(tmp_path), codec, STEPS)
     sizes = [len(batch) for batch in ends[0]["seen"][::ACCUMULATE]]
     assert sizes[0] == sizes[-1] == SIZE and sizes[RECOVERS - 1] == 0
@@ -95,19 +97,19 @@ def test_a_rank_that_was_idle_resumes_with_one_sample(pool: Pool, tmp_path: Path
     assert torch.allclose(after[0]["weights"], plain_pytorch(2)[1], atol=1e-5)
 
 
-def test_a_script_always_gets_a_real_batch_and_is_told_about_the_slow_rank(pool: Pool, tmp_path: Path) -> None:
+def test_custom_loop_gets_nonempty_batches_and_a_slow_rank_notice(pool: Pool, tmp_path: Path) -> None:
     ends = pool.run(train, 2, str(tmp_path), "none", 12, False)
     assert min(map(len, ends[0]["seen"])) == 1
     assert any("the run would be faster without rank 0 (" in text for _, _, text in events(tmp_path))
 
 
-def test_ranks_whose_forward_pass_others_depend_on_never_idle() -> None:
+def test_ranks_needed_for_batch_norm_synchronization_never_idle() -> None:
     assert list(ranks_that_may_idle(Net(norm=False), 3)) == [0, 1, 2]
     assert list(ranks_that_may_idle(Net(), 3)) == [1, 2]
     assert list(ranks_that_may_idle(nn.SyncBatchNorm.convert_sync_batchnorm(Net()), 3)) == []
 
 
-def test_a_member_that_keeps_its_rank_also_returns_to_equal_batches(tmp_path: Path) -> None:
+def test_membership_change_resets_batch_shares_even_if_the_rank_is_unchanged(tmp_path: Path) -> None:
     """Otherwise it would disagree about the samples with a member that has just joined."""
     loader = Loader(Words(), SIZE, 3, 0, 2, threads=0)
     loader.deal((0, 2 * SIZE))

@@ -78,7 +78,7 @@ class Hosts:
         return self
 
 
-def test_the_fit_finds_the_fixed_token_and_attention_costs_despite_outliers_and_a_change_of_speed() -> None:
+def test_speed_estimate_recovers_cost_coefficients_despite_outliers_and_a_slowdown() -> None:
     draw, estimate = random.Random(0), SpeedEstimate()
     for step in range(120):
         samples = draw.uniform(2, 8)
@@ -92,18 +92,18 @@ def test_the_fit_finds_the_fixed_token_and_attention_costs_despite_outliers_and_
 
 
 @pytest.mark.parametrize(("ranks", "noise"), [(2, 0.1), (4, 0.05), (4, 0.2)])
-def test_equal_hosts_stay_evenly_dealt_under_timing_noise(ranks: int, noise: float) -> None:
+def test_equal_hosts_keep_equal_batch_shares_under_timing_noise(ranks: int, noise: float) -> None:
     hosts = Hosts(ranks, lambda rank, step: 0.5).run(50, noise=noise, exchange_s=0.1)
     assert hosts.messages == [] and len(set(hosts.dealers[0].speeds)) == 1
 
 
-def test_the_deal_follows_a_slowdown_and_becomes_equal_again() -> None:
+def test_batch_shares_adapt_to_a_slowdown_and_to_recovery() -> None:
     hosts = Hosts(2, lambda rank, step: 1.5 if rank and step <= 30 else 0.5).run(30, noise=0.03)
     assert ideal_shares(16, hosts.dealers[0].speeds) == pytest.approx([12.1, 3.9], abs=0.3)
     assert len(set(hosts.run(30, noise=0.03).dealers[0].speeds)) == 1 and "equally fast" in hosts.messages[-1]
 
 
-def test_hidden_exchange_balances_fractional_shares_across_steps() -> None:
+def test_overlapped_exchange_balances_fractional_batch_shares_across_steps() -> None:
     """No split of 8 equal samples is faster than 3 + 3 + 2 + 0, but the ranks can take turns."""
 
     def step_s(exchange_s: float | None) -> float:
@@ -115,7 +115,7 @@ def test_hidden_exchange_balances_fractional_shares_across_steps() -> None:
     assert step_s(3.0) < 1.02 * synchronous_s, "an exchange that fills the step leaves no slack"
 
 
-def test_resumed_dealer_reproduces_batch_splits_that_carry_slack_across_steps() -> None:
+def test_batch_splits_under_overlapped_exchange_are_reproduced_after_resume() -> None:
     hosts = Hosts(3, lambda rank, step: 4.0 if rank == 2 else 1.0, 5).run(21, exchange_s=0.1)
     resumed, loader = Dealer("auto", rank=0, ranks=3, may_idle=range(3)), Hosts(3, lambda *_: 1.0, 5).loaders[0]
     state = json.loads(json.dumps(hosts.dealers[0].state_dict()))
@@ -141,12 +141,12 @@ def predicted(records: list[list[RunRecord]], devices: str) -> list[float] | Non
     return speeds and [round(each.sample_s / 0.3, 6) for each in speeds]
 
 
-def test_a_speed_carries_over_to_another_model() -> None:
+def test_cached_worker_speed_is_rescaled_for_another_model() -> None:
     speed = RunRecord.of_speed("run", Speed(0.01, 0.014, 0.02, 0.004), SMALL).speed(LARGE)
     assert (speed.sample_s, speed.pass_s, speed.fixed_s) == pytest.approx((0.3, 0.02, 0.12))
 
 
-def test_workers_are_compared_by_a_common_run_or_else_by_similar_ones() -> None:
+def test_speed_prediction_prefers_a_shared_run_and_falls_back_to_similar_runs() -> None:
     assert predicted([[record("alone", 9), record("both", 1)], [record("both", 3)]], "aa") == [1, 3]
     assert predicted([[record("old", 1)], [record("old", 3)], []], "aba") == [1, 3, 1]
     assert predicted([[record("one", 1)], [record("two", 3)]], "ab") == [1, 3]
@@ -155,7 +155,7 @@ def test_workers_are_compared_by_a_common_run_or_else_by_similar_ones() -> None:
     assert predicted([[], []], "ab") is None
 
 
-def test_a_worker_keeps_its_latest_runs_and_ignores_a_damaged_file() -> None:
+def test_speed_cache_keeps_recent_runs_and_ignores_a_corrupt_file() -> None:
     file = WorkerFile("a")
     for run in "0123456788":
         file.store(record(run, 1))

@@ -82,7 +82,7 @@ def test_round_averages_over_the_tokens_of_all_ranks(pool: Pool, tmp_path: Path,
     assert all(end["model"] == ends[0]["model"] for end in ends)
 
 
-def test_out_of_memory_costs_a_rank_one_local_step_and_half_its_share(pool: Pool, tmp_path: Path) -> None:
+def test_out_of_memory_aborts_one_local_step_and_halves_the_batch_share(pool: Pool, tmp_path: Path) -> None:
     ends = pool.run(trained, 2, str(tmp_path), "auto", True)
     assert {(end["step"], end["counts"]) for end in ends} == {(STEPS, (6, 2))}
     assert ends[0]["model"] == ends[1]["model"]

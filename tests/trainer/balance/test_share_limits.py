@@ -21,7 +21,7 @@ CPU = torch.device("cpu")
 SAMPLE_BYTES = 4 << 20
 
 
-def test_no_share_grows_beyond_a_memory_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_max_batch_size_respects_the_memory_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """The rank holds eight samples and its budget allows twelve. A fifth of the headroom stays free."""
     meter, module = TensorMeter(), MemoryHeadroom.__module__
     monkeypatch.setattr(f"{module}.peak_bytes", meter.peak_bytes)
@@ -38,7 +38,7 @@ def test_no_share_grows_beyond_a_memory_budget(monkeypatch: pytest.MonkeyPatch) 
     assert memory.max_batch_size(8) == most[-1]
 
 
-def test_the_memory_estimate_outlasts_a_change_of_members(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_estimate_survives_a_membership_change(monkeypatch: pytest.MonkeyPatch) -> None:
     meter, module = TensorMeter(), MemoryHeadroom.__module__
     monkeypatch.setattr(f"{module}.peak_bytes", meter.peak_bytes)
     monkeypatch.setattr(f"{module}.reset_peak", meter.reset_peak)

@@ -83,7 +83,7 @@ def test_hooks_fire_in_order_and_logged_values_reach_the_records(tmp_path: Path)
     assert [(each.step, each.values) for each in records if isinstance(each, LogRecord)] == [(2, {"accuracy": 0.5})]
 
 
-def test_a_retried_step_and_a_skipped_one_are_reported_once(tmp_path: Path) -> None:
+def test_callbacks_see_retried_and_skipped_steps_once(tmp_path: Path) -> None:
     trace, factors = Trace(), iter([math.inf, 1.0, math.inf, math.inf])
     with make_kit(dataclasses.replace(open_alone(tmp_path), compute="bf16"), trace) as kit:
         for batch in batches(2):
@@ -130,7 +130,7 @@ def requested(context: Context, folder: Path, codec: str) -> tuple[list[str], in
 
 
 @pytest.mark.parametrize(("codec", "delay"), [("none", 1), (LOCAL, 2)])
-def test_one_ranks_requests_reach_all_ranks(pool: Pool, tmp_path: Path, codec: str, delay: int) -> None:
+def test_callback_requests_from_one_rank_apply_to_all_ranks(pool: Pool, tmp_path: Path, codec: str, delay: int) -> None:
     assert pool.run(requested, 2, tmp_path, codec) == [([f"save {1 + delay}", f"save {5 + delay}", "done"], 0)] * 2
 
 

@@ -79,7 +79,7 @@ def test_an_outcome_that_cannot_be_written_does_not_hide_the_error(
     torch.set_num_threads(threads)
 
 
-def test_a_log_that_cannot_be_written_is_closed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_log_handler_is_removed_even_if_closing_fails(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     before = list(logging.getLogger().handlers)
     undo = to_file(tmp_path / "log")
     mine = next(handler for handler in logging.getLogger().handlers if handler not in before)

@@ -98,7 +98,7 @@ def stop_at_snapshot(pool: Pool, folder: Path, text: str) -> Any:
 
 
 @pytest.mark.long
-def test_a_round_in_flight_in_the_snapshot_is_replayed_after_a_kill(pool: Pool, tmp_path: Path) -> None:
+def test_sync_round_pending_at_snapshot_time_is_replayed_after_a_kill(pool: Pool, tmp_path: Path) -> None:
     text = f"every(4, tau=2, outer_momentum=0.5)|{INT4}"
     straight = stop_at_snapshot(pool, tmp_path, text)
     killed(pool, tmp_path, text, (10, 0.0), **NO_SNAPSHOT)
@@ -106,7 +106,7 @@ def test_a_round_in_flight_in_the_snapshot_is_replayed_after_a_kill(pool: Pool, 
 
 
 @pytest.mark.long
-def test_a_loaded_round_that_a_replay_dropped_stays_dropped(pool: Pool, tmp_path: Path) -> None:
+def test_pending_sync_round_dropped_by_replay_is_not_applied_by_a_later_replay(pool: Pool, tmp_path: Path) -> None:
     """The snapshot has two rounds in flight, and the first replay ends between the steps that apply them."""
     text = f"every(4, tau=3, fragments=2)|{INT4}"
     straight = stop_at_snapshot(pool, tmp_path, text)
@@ -118,7 +118,9 @@ def test_a_loaded_round_that_a_replay_dropped_stays_dropped(pool: Pool, tmp_path
 
 
 @pytest.mark.long
-def test_a_replay_from_an_earlier_snapshot_ends_before_a_loaded_round(pool: Pool, tmp_path: Path) -> None:
+def test_replay_from_an_older_snapshot_stops_before_a_sync_round_that_spans_a_resume(
+    pool: Pool, tmp_path: Path
+) -> None:
     text = f"every(2, tau=1)|{INT4}"
     straight = stop_at_snapshot(pool, tmp_path, text)
     run_unsaved(pool, tmp_path, text)
@@ -141,7 +143,7 @@ def test_round_replay_tolerates_losing_the_journal_of_one_rank(pool: Pool, tmp_p
     assert {begun["agreed"] for _, begun in resumed} == {straight[0][0][STEPS]["agreed"]}
 
 
-def test_no_round_after_the_snapshot_leaves_nothing_to_replay(pool: Pool, tmp_path: Path) -> None:
+def test_replay_is_skipped_if_the_snapshot_is_newer_than_the_last_sync_round(pool: Pool, tmp_path: Path) -> None:
     """The snapshot is newer than the last round, because it includes each rank's local steps."""
     text, folder = f"every(3)|{INT4}", tmp_path / "run"
     killed(pool, folder, text, (5, 0.0), waits=True, noted=True)

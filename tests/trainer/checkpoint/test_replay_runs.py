@@ -107,7 +107,7 @@ def test_replay_is_exact_for_twenty_random_kills(pool: Pool, tmp_path: Path, str
     ids=["normalised", "topk", "two ranks, accumulating", "aborted step", "the loop's own rate and settings"],
 )
 @pytest.mark.long_variants
-def test_without_its_newest_snapshots_a_run_is_replayed_to_its_end(
+def test_journal_restores_the_final_step_after_the_newest_snapshots_are_lost(
     pool: Pool, tmp_path: Path, sync: State, ranks: int, options: State
 ) -> None:
     folder = tmp_path / "run"
@@ -251,7 +251,7 @@ def check_noted(resumed: Any, folder: Path) -> int:
 
 
 @pytest.mark.long
-def test_a_run_that_dies_again_before_its_next_snapshot_loses_nothing(pool: Pool, tmp_path: Path) -> None:
+def test_repeated_kills_between_snapshots_lose_no_steps(pool: Pool, tmp_path: Path) -> None:
     """The run is killed twice soon after a resume, each time before a new snapshot is complete."""
     folder = tmp_path / "run"
     killed(pool, folder, {}, (5, 0.0), ranks=2, noted=True, waits=True)
@@ -264,7 +264,7 @@ def test_a_run_that_dies_again_before_its_next_snapshot_loses_nothing(pool: Pool
 
 
 @pytest.mark.long
-def test_a_journal_that_is_switched_on_covers_the_next_step(pool: Pool, tmp_path: Path) -> None:
+def test_journal_enabled_on_resume_records_steps_immediately(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     killed(pool, folder, {}, (5, 0.0), ranks=2, journal={"steps": "off"}, waits=True)
     killed(pool, folder, {}, (7, 0.0), ranks=2, noted=True)

@@ -83,7 +83,7 @@ def test_changed_script_settings_are_reported_once_and_recorded(tmp_path: Path) 
     assert changed(tmp_path) == said, "the second time nothing has changed"
 
 
-def test_a_seed_that_changed_is_refused(tmp_path: Path) -> None:
+def test_resume_refuses_a_changed_seed(tmp_path: Path) -> None:
     script(tmp_path, 3)
     before = RunFolder(tmp_path).recipe.read_bytes()
     with pytest.raises(ConfigError, match="This setting cannot change when a run is resumed") as caught:

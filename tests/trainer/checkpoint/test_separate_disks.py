@@ -142,7 +142,7 @@ def test_a_damaged_copy_is_replaced_from_a_peer(pool: Pool, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_a_kill_between_the_renames_loses_nothing(pool: Pool, tmp_path: Path) -> None:
+def test_resume_is_exact_if_only_one_disk_finalized_the_snapshot(pool: Pool, tmp_path: Path) -> None:
     train(pool, tmp_path, "ab", stop=5)
     folder = tmp_path / "b/snapshots"
     layout.published_path(folder, 5).rename(layout.hidden_path(folder, 5, "partial"))
@@ -178,7 +178,7 @@ def test_memory_snapshots_survive_the_loss_of_a_host(pool: Pool, tmp_path: Path)
 
 
 @pytest.mark.parametrize("after", ["nmc", *(pytest.param(disks, marks=pytest.mark.slow) for disks in ("abc", "cab"))])
-def test_a_rollback_on_one_disk_is_replayed_on_all(pool: Pool, tmp_path: Path, after: str) -> None:
+def test_rollback_on_one_disk_applies_to_all_hosts(pool: Pool, tmp_path: Path, after: str) -> None:
     first = pool.run(journal_runs.train, 3, str(tmp_path / "disks-abc"), {}, None, {})
     roll_back(RunFolder(tmp_path / "c"), 10)
     resumed = pool.run(journal_runs.train, 3, str(tmp_path / f"disks-{after}"), {}, None, {"only": True})
@@ -190,7 +190,7 @@ def test_a_rollback_on_one_disk_is_replayed_on_all(pool: Pool, tmp_path: Path, a
         assert [path.name for path in (tmp_path / "a/journal").glob("rank-*")] == ["rank-0"], "no segment was copied"
 
 
-def test_drifted_replicas_are_not_saved(pool: Pool, tmp_path: Path) -> None:
+def test_snapshot_fails_if_replica_weights_have_diverged(pool: Pool, tmp_path: Path) -> None:
     errors = train(pool, tmp_path, "ab", drift=7, factor=1.5, fails=True)
     assert all("step 8 was not saved" in error and FROZEN in error for error in errors)
     train(pool, tmp_path, "cd", drift=7, factor=1 + 1e-6)

@@ -182,7 +182,7 @@ def test_a_resumed_script_equals_an_uninterrupted_one(
     assert resumed == whole
 
 
-def test_a_run_that_has_finished_on_request_continues_when_it_is_started_again(pool: Pool, tmp_path: Path) -> None:
+def test_run_ended_by_a_finish_request_resumes_on_restart(pool: Pool, tmp_path: Path) -> None:
     assert pool.run(script, 1, tmp_path, {"finish request at 3"}, "snapshot", False)[0]["step"] == AT
     assert pool.run(script, 1, tmp_path, set(), "snapshot", False)[0]["step"] == EPOCHS * EPOCH
 
@@ -214,7 +214,7 @@ def test_a_request_to_finish_at_the_end_does_not_stop_an_extended_run(pool: Pool
     assert pool.run(train_to, 1, tmp_path, 2 * AT, set())[0][0] == 2 * AT
 
 
-def test_a_run_keeps_its_exchange_when_it_is_resumed_with_another_range_of_hosts(pool: Pool, tmp_path: Path) -> None:
+def test_resume_with_another_host_range_keeps_the_exchange_algorithm(pool: Pool, tmp_path: Path) -> None:
     whole = {room: pool.run(train_to, 2, tmp_path / f"whole-{room}", 2 * AT, set(), room) for room in (False, True)}
     assert whole[False] != whole[True]
     for room, expected in whole.items():
@@ -222,7 +222,7 @@ def test_a_run_keeps_its_exchange_when_it_is_resumed_with_another_range_of_hosts
         assert pool.run(train_to, 2, tmp_path / f"cut-{room}", 2 * AT, set(), not room) == expected
 
 
-def test_a_run_keeps_its_exchange_when_it_is_resumed_with_a_journal(pool: Pool, tmp_path: Path) -> None:
+def test_enabling_the_journal_on_resume_keeps_the_exchange_algorithm(pool: Pool, tmp_path: Path) -> None:
     whole = pool.run(train_to, 2, tmp_path / "whole", AT + 2, set(), True)
     pool.run(train_to, 2, tmp_path / "cut", AT, set(), True)
     for replays in (0, 1):

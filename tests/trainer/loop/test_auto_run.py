@@ -53,7 +53,7 @@ def test_level_changes_are_recorded_and_replay_bitwise(pool: Pool, tmp_path: Pat
     assert losses(tmp_path / "b") == losses(tmp_path / "a")
 
 
-def test_a_script_gets_no_hidden_exchange(pool: Pool, tmp_path: Path) -> None:
+def test_auto_does_not_select_overlapped_exchange_for_custom_loops(pool: Pool, tmp_path: Path) -> None:
     pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 3, True)
     assert [bool(row["value"].get("hidden")) for row in rungs(tmp_path)] == [False, False]
 

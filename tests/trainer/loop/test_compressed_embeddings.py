@@ -53,7 +53,7 @@ def bits_per_parameter(context, codec, embeddings):
 
 
 @pytest.mark.parametrize(("codec", "ranks", "period"), [(INT4, 2, 1), (INT4, 4, 1), (f"every(2)|{INT4}", 2, 2)])
-def test_the_whole_model_is_sent_at_the_size_of_the_codec(pool, codec, ranks, period):
+def test_embedding_compression_reduces_traffic_to_the_codec_bit_rate(pool, codec, ranks, period):
     assert pool.run(bits_per_parameter, ranks, codec, True) == pytest.approx([BITS / period] * ranks, rel=0.02)
     assert min(pool.run(bits_per_parameter, ranks, codec, False)) > 15 / period
 
@@ -116,6 +116,6 @@ def notice(_context, embeddings, trainable):
         return unused_codec_notice(sync, model)
 
 
-def test_the_setting_is_suggested_when_embeddings_dominate_the_traffic(pool):
+def test_embedding_compression_is_suggested_when_embeddings_dominate_traffic(pool):
     assert "sync.embeddings = true" in pool.run(notice, 2, False, True)[0]
     assert pool.run(notice, 2, True, True) == pool.run(notice, 2, False, False) == [None, None]

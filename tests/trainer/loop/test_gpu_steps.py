@@ -84,14 +84,14 @@ SCRIPTS = {
 
 
 @pytest.mark.parametrize(("ranks", "name"), [(1, "accumulating"), *((2, name) for name in SCRIPTS)])
-def test_a_script_waits_once_per_step_and_matches_the_cpu(pool: Pool, ranks: int, name: str) -> None:
+def test_custom_loop_has_one_cuda_sync_per_step_and_matches_cpu(pool: Pool, ranks: int, name: str) -> None:
     on_gpu, on_cpu = (pool.run(run_script, ranks, device, SCRIPTS[name]) for device in ("cuda", "cpu"))
     assert [each.results for each in on_gpu] == [each.results for each in on_cpu]
     assert_one_wait_per_step(on_gpu)
 
 
 @pytest.mark.parametrize("compute", ["auto", "fp16"])
-def test_the_default_codec_in_mixed_precision_waits_once_per_step(pool: Pool, compute: str) -> None:
+def test_default_codec_in_mixed_precision_has_one_cuda_sync_per_step(pool: Pool, compute: str) -> None:
     sections = {"sync": {"codec": "auto"}, "precision": {"compute": compute}, "step": {"clip_norm": 0.1}}
     assert_one_wait_per_step(pool.run(run_script, 2, "cuda", sections))
 
@@ -128,7 +128,7 @@ def finetune(_context: Context, settings: list[str]) -> tuple[StepWatcher, dict[
     return watcher, Trainer("finetune", settings, callbacks=[watcher]).fit().metrics
 
 
-def test_training_on_padded_chats_waits_once_per_step_and_eval_uses_the_gpu(pool: Pool, tmp_path: Path) -> None:
+def test_training_on_padded_chats_has_one_cuda_sync_per_step_and_eval_uses_the_gpu(pool: Pool, tmp_path: Path) -> None:
     model, chats, folder = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl"), tmp_path / "run"
     settings = [f"model.path={model}", f"data.path={chats}", f"run.folder={folder}", f"run.steps={STEPS}"]
     settings += ["run.tune=false", "precision.compute=fp32", "sync.codec=none", "snapshot.every=0", "batch.size=2"]
@@ -147,7 +147,7 @@ def test_training_on_padded_chats_waits_once_per_step_and_eval_uses_the_gpu(pool
             evaluate_run(folder, device="cuda")
 
 
-def test_a_global_batch_on_gpus_waits_once_per_step_and_matches_the_cpu(pool: Pool, tmp_path: Path) -> None:
+def test_global_batch_training_has_one_cuda_sync_per_step_and_matches_cpu(pool: Pool, tmp_path: Path) -> None:
     model, chats = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl")
     settings = [f"model.path={model}", f"data.path={chats}", f"run.steps={STEPS}", "batch.global=5", "balance=off"]
     settings += ["precision.compute=fp32", "sync.codec=none", "snapshot.every=0"]
@@ -175,7 +175,7 @@ def train_until_killed(context: Context, folder: Path) -> None:
             kit.step(loss_fn, batch)
 
 
-def test_the_survivor_of_a_killed_rank_ends_with_an_outcome(pool: Pool, tmp_path: Path) -> None:
+def test_surviving_rank_records_the_peer_failure_in_the_outcome_file(pool: Pool, tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as caught:
         pool.run(train_until_killed, 2, tmp_path, faults=[Fault(1, 5, "kill")], grace_s=60, deadline_s=120)
     assert list(caught.value.results) == [0]

@@ -28,7 +28,7 @@ def keep_gradients(context: Context, folder: str, codec: str) -> list[bool]:
 
 
 @pytest.mark.parametrize("codec", ["none", "all|int4(block=64)"])
-def test_a_script_can_keep_and_detach_its_gradients(pool: Pool, tmp_path: Path, codec: str) -> None:
+def test_custom_loop_can_retain_and_detach_gradients(pool: Pool, tmp_path: Path, codec: str) -> None:
     assert pool.run(keep_gradients, 2, str(tmp_path), codec) == [[True] * 3] * 2
 
 
@@ -40,5 +40,5 @@ def recipe_uses_bucket_views(context: Context, folder: str) -> bool:
         return bool(kit._runtime.sync.module.gradient_as_bucket_view)
 
 
-def test_a_recipe_keeps_its_gradients_in_the_buckets(pool: Pool, tmp_path: Path) -> None:
+def test_recipe_training_uses_gradients_as_bucket_views(pool: Pool, tmp_path: Path) -> None:
     assert pool.run(recipe_uses_bucket_views, 2, str(tmp_path)) == [True, True]

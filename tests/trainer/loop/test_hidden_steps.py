@@ -75,7 +75,7 @@ def run(pool: Pool, ranks: int, folder: Path, **options: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("optimizer", "ranks", "codec", "tolerance"), [("adamw", 3, "none", 1e-4), ("sgd", 2, TOPK, 3e-3)]
 )
-def test_hidden_steps_match_the_reference_update_rule_on_several_ranks(
+def test_overlapped_exchange_matches_the_reference_update_on_several_ranks(
     pool, tmp_path, optimizer, ranks, codec, tolerance
 ):
     result = run(pool, ranks, tmp_path, codec=f"hidden|{codec}", optimizer=optimizer, evaluate=(1, 4))
@@ -146,7 +146,7 @@ def replay(path: Path, levels: dict[int, Level]) -> dict[str, Any]:
     return {"codec": "auto", "sync": {"replay": str(path), "warmup_steps": None}}
 
 
-def test_a_policy_turns_hiding_on_and_off(pool, tmp_path):
+def test_toggling_exchange_overlap_matches_the_reference_update(pool, tmp_path):
     hidden, plain = Level("all|fp32", hidden=True), Level("none")
     options = replay(tmp_path / "decisions.jsonl", {0: plain, 1: hidden, 4: plain, 5: hidden})
     result = run(pool, 2, tmp_path / "run", **options, settings={"journal": {"steps": "squeezed"}})
@@ -166,7 +166,7 @@ def test_the_codec_changes_while_an_exchange_is_in_flight(pool, tmp_path):
 
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize("residuals", ["device", "host"])
-def test_hidden_steps_match_the_reference_update_rule_on_gpus(pool, tmp_path, residuals):
+def test_overlapped_exchange_matches_the_reference_update_on_gpus(pool, tmp_path, residuals):
     options = {"codec": "hidden|none", "device": "cuda", "sync": {"residuals": residuals}, "nans": {(3, 1)}}
     run(pool, 2, tmp_path, **options, stop_in=2)
     result = run(pool, 2, tmp_path, **options)
@@ -196,13 +196,13 @@ def held_bytes(context: Context, folder: Path) -> tuple[int, int]:
         return tensor_bytes(added), tensor_bytes(sync.state_views())
 
 
-def test_the_extra_memory_is_predicted(pool, tmp_path):
+def test_memory_overhead_of_overlapped_exchange_matches_the_prediction(pool, tmp_path):
     sizes = SyncedParameters(2 * runs.WIDTH**2, 0, runs.WIDTH**2)
     hidden, plain = (sync_footprint(codec, sizes, 2) for codec in (f"hidden|{INT4}", INT4))
     assert pool.run(held_bytes, 2, tmp_path)[0] == (hidden.peak - plain.peak, hidden.saved)
 
 
-def test_auto_hides_only_if_the_memory_suffices():
+def test_automatic_exchange_overlap_requires_enough_memory():
     with torch.device("meta"):
         huge = torch.nn.Linear(1 << 21, 1 << 21)
     small = runs.make_model()
@@ -211,7 +211,7 @@ def test_auto_hides_only_if_the_memory_suffices():
     assert not has_room_to_hide(huge, OPTIMIZERS["adamw"](huge.parameters()))
 
 
-def test_auto_hides_only_with_known_optimizers_and_buffers():
+def test_automatic_exchange_overlap_requires_supported_optimizers_and_buffers():
     class Unknown(torch.optim.SGD):
         pass
 
@@ -237,7 +237,7 @@ def one_pass(context: Context, folder: Path, lr: float = 0.5, **sections: Any) -
         return flat_weights(model)
 
 
-def test_the_code_after_the_loop_sees_the_last_update(pool, tmp_path):
+def test_last_overlapped_update_is_applied_when_the_loop_ends(pool, tmp_path):
     assert distance(pool.run(one_pass, 2, tmp_path)[0], follow_rule("sgd", 2)[-1]) < 1e-4
 
 
@@ -268,7 +268,7 @@ def test_non_finite_mean_gradients_end_the_run(pool, tmp_path):
     pool.run(receive_nan, 2, tmp_path)
 
 
-def test_a_snapshot_without_its_last_update_says_so(tmp_path):
+def test_snapshot_missing_the_last_update_warns_on_save_and_resume(tmp_path):
     model, notices = runs.make_model(), []
     optimizer = OPTIMIZERS["sgd"](model.parameters())
     with Kit(open_alone(tmp_path), model, optimizer, config()) as kit:

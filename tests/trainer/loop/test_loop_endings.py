@@ -202,7 +202,7 @@ def test_attach_accepts_a_dict_of_settings(tmp_path: Path) -> None:
     assert (logging.getLogger().level, logging.getLogger().handlers) == (level, handlers)
 
 
-def test_stop_waits_for_the_step_and_a_second_interrupt_does_not(tmp_path: Path) -> None:
+def test_first_signal_stops_after_the_step_and_second_interrupt_raises_immediately(tmp_path: Path) -> None:
     kit = loop(tmp_path, lambda kit: os.kill(os.getpid(), signal.SIGTERM))
     assert (kit.step_number, kit.stopped, kit.exit_code) == (1, "SIGTERM", 75)
     assert read_outcomes(RunFolder(tmp_path))[0].status == "preempted"

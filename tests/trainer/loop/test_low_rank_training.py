@@ -144,7 +144,7 @@ def description(_context, codec):
     ("codec", "flags"),
     [("all|int4", set()), ("all|int4 + Normalise", {"normalise"}), ("every(2)|all|int4+embeddings", {"embeddings"})],
 )
-def test_a_flag_turns_on_its_setting_in_scripts_and_recipes(pool, codec, flags):
+def test_codec_flag_enables_the_matching_setting_in_scripts_and_recipes(pool, codec, flags):
     assert pool.run(description, 2, codec) == [flags] * 2
     expected = SyncSection(codec=codec.partition("+")[0], **dict.fromkeys(flags, True))
     assert check(SyncSection, {"codec": codec}) == expected

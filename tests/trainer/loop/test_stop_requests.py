@@ -103,7 +103,7 @@ def test_stop_exits_with_zero_only_under_a_restarting_launcher(stopped: str | No
 
 
 @pytest.mark.slow
-def test_a_stop_is_final_where_torchrun_restarts_ranks(tmp_path: Path) -> None:
+def test_torchrun_does_not_restart_ranks_after_a_stop_request(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     stopped = torchrun(tmp_path, "stop")
     assert stopped.code == 0, stopped.stderr

@@ -12,7 +12,7 @@ from trainingkit.trainer.membership.donor import Donor, join_parts, select_part
 
 
 @pytest.mark.parametrize("parts", [1, 2, 3, 4])
-def test_parts_cover_each_tensor_once_and_are_about_equal(parts):
+def test_state_transfer_is_split_into_disjoint_parts_of_similar_size(parts):
     rng = random.Random(parts)
     tensors = {f"t{number}": torch.zeros(rng.randrange(1, 100)) for number in range(40)}
     shuffled = dict(rng.sample(list(tensors.items()), len(tensors)))
@@ -41,7 +41,7 @@ def serve(steps):
     return backlog, member, request
 
 
-def test_replies_of_two_donors_combine_into_complete_backlog_entries(monkeypatch):
+def test_partial_catch_up_replies_from_two_peers_merge_into_complete_entries(monkeypatch):
     monkeypatch.setattr(donor, "REPLY_BYTES", 300)
     _, _, request = serve(10)
     replies = [request(4, (index, 2)) for index in range(2)]
@@ -53,7 +53,7 @@ def test_replies_of_two_donors_combine_into_complete_backlog_entries(monkeypatch
 
 
 @pytest.mark.parametrize(("entries_per_step", "expected"), [(2, 0), (1, 26), (0, donor.MAX_DELAYS)])
-def test_training_waits_only_for_a_live_joiner_that_catches_up_too_slowly(monkeypatch, entries_per_step, expected):
+def test_training_pauses_only_for_a_responsive_joining_host_that_lags(monkeypatch, entries_per_step, expected):
     monkeypatch.setattr(donor, "REPLY_BYTES", 400)
     backlog, member, request = serve(10)
     delays = []

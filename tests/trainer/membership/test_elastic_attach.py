@@ -38,7 +38,7 @@ def test_every_epoch_uses_each_sample_once_when_rank_0_is_killed(hosts):
 
 
 @pytest.mark.long
-def test_a_scheduler_that_was_sized_for_three_ranks_ends_with_the_data_on_two(hosts):
+def test_lr_schedule_follows_the_sample_count_after_losing_a_rank(hosts):
     start(hosts, 3, "2", "0", "16", strikes={2: "backward:5:SIGKILL"})
     hosts.finish(0, 0, 1)
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.1)
@@ -53,7 +53,7 @@ def test_a_scheduler_that_was_sized_for_three_ranks_ends_with_the_data_on_two(ho
 
 
 @pytest.mark.long
-def test_a_script_joins_with_the_kept_state(hosts):
+def test_joining_script_receives_registered_extra_state(hosts):
     start(hosts, 2, "9999", "0.05", strikes={})
     address = hosts.expect(0, r"TRAININGKIT_JOIN=(\S+)")[1]
     hosts.expect(0, "step 3 ")

@@ -124,7 +124,7 @@ def test_either_of_two_invited_hosts_leaves_and_returns(hosts):
 @pytest.mark.parametrize(
     ("codec", "count"), [(f"hidden|{INT4}", 3), (f"hidden|{INT4}", 2), (f"every(4)|{INT4}", 3), ("every(4, tau=2)", 2)]
 )
-def test_rank_0_hands_over_its_work_in_flight(hosts, codec, count):
+def test_rank_0_leaves_without_losing_pending_updates(hosts, codec, count):
     hosts.train(f"1:{count}", LEAVES, f"sync.codec={codec}", strikes={0: "forward:5:SIGTERM"})
     hosts.finish(75, 0)
     hosts.finish(0, *range(1, count))
@@ -147,7 +147,7 @@ def test_signal_to_all_hosts_saves_a_snapshot(hosts, steps, saved):
 
 
 @pytest.mark.slow
-def test_below_the_minimum_the_others_save_and_wait_and_can_leave_too(hosts):
+def test_remaining_hosts_save_and_wait_interruptibly_below_the_minimum_host_count(hosts):
     hosts.train("3:3", LEAVES, strikes={2: "forward:3:SIGTERM"})
     hosts.finish(75, 2)
     hosts.expect(2, "Only 2 of at least 3 hosts remain, so they save and wait")
@@ -161,7 +161,7 @@ def test_below_the_minimum_the_others_save_and_wait_and_can_leave_too(hosts):
 
 
 @pytest.mark.slow
-def test_all_hosts_save_if_they_depend_on_a_hub_that_leaves(hosts):
+def test_all_hosts_save_and_stop_when_the_tunnel_hub_leaves(hosts):
     invite(hosts, 3, strikes={0: "forward:3:SIGTERM"})
     hosts.finish(75, 0, 1, 2)
     assert all("trainingkit relay" in command.stdout() for command in hosts.commands.values())
@@ -196,7 +196,7 @@ def test_a_launched_script_leaves_in_mid_epoch_and_still_evaluates(hosts):
 @pytest.mark.parametrize(
     ("mode", "code", "text"), [("drop", 75, "Dropping "), ("keep", 0, "membership.drop_slow = true")]
 )
-def test_a_host_that_slows_the_run_is_named_or_dropped(hosts, tmp_path, mode, code, text):
+def test_straggler_host_is_reported_or_dropped(hosts, tmp_path, mode, code, text):
     (script := tmp_path / "script.py").write_text(SLOW_SCRIPT)
     hosts.start(0, "launch", "--hosts", "1:2", *INVITE, str(script), mode)
     hosts.start(1, "launch", "--join", hosts.expect(0, JOIN_LINE)[1], str(script), mode)
@@ -207,7 +207,7 @@ def test_a_host_that_slows_the_run_is_named_or_dropped(hosts, tmp_path, mode, co
 
 
 @pytest.mark.slow
-def test_a_dropped_host_leaves_but_the_hub_is_never_dropped(hosts, tmp_path):
+def test_any_host_except_the_tunnel_hub_can_be_dropped(hosts, tmp_path):
     (script := tmp_path / "script.py").write_text(SCRIPT)
     hosts.start(0, "launch", "--hosts", "1:2", *INVITE, str(script), "drop")
     hosts.start(1, "launch", "--join", hosts.expect(0, JOIN_LINE)[1], str(script), "drop")
@@ -227,7 +227,7 @@ def test_a_dropped_host_leaves_but_the_hub_is_never_dropped(hosts, tmp_path):
         ("own loop", (75, 75), (4, 4)),
     ],
 )
-def test_a_script_without_a_launcher_leaves_or_stops_if_it_cannot(hosts, tmp_path, mode, codes, steps):
+def test_leave_request_without_a_launcher_removes_the_rank_or_stops_the_run(hosts, tmp_path, mode, codes, steps):
     (script := tmp_path / "script.py").write_text(SCRIPT)
     job = {"WORLD_SIZE": "2", "LOCAL_RANK": "0", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     for rank in range(2):

@@ -17,7 +17,7 @@ def check_no_step_is_lost(runs, momentum=0.0):
 
 
 @pytest.mark.long
-def test_survivors_repeat_an_interrupted_exchange_and_a_host_joins(hosts):
+def test_overlapped_exchange_loses_no_step_when_a_host_dies_and_rejoins(hosts):
     # The fifth update applies step 5, so this host dies before it sends step 6.
     overrides = f"sync.codec=hidden|{INT4}+embeddings", "optimizer.momentum=0.5"
     hosts.train("1:3", *ENDLESS, *overrides, strikes={2: "update:5:SIGKILL"})
@@ -32,7 +32,7 @@ def test_survivors_repeat_an_interrupted_exchange_and_a_host_joins(hosts):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strike", ["update:6:SIGKILL", "forward:7:SIGKILL", "update:11:SIGKILL"])
-def test_a_lone_survivor_applies_its_own_gradient(hosts, strike):
+def test_last_surviving_host_applies_the_pending_local_gradient(hosts, strike):
     hosts.train("1:2", f"sync.codec=hidden|{INT4}", "run.log_every=100", strikes={1: strike})
     hosts.finish(0, 0)
     assert check_no_step_is_lost([hosts.run(0)]) == 12

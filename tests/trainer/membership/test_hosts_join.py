@@ -40,7 +40,7 @@ def own_join(hosts, host):
 
 
 @pytest.mark.slow
-def test_a_global_batch_keeps_its_samples_when_a_host_joins(hosts):
+def test_global_batches_are_unchanged_when_a_host_joins(hosts):
     hosts.train("1:3", *ENDLESS, f"batch.global={2 * BATCH}", "balance=auto", strikes={0: "forward:3:SIGKILL"})
     hosts.expect(1, "has exited")
     hosts.finish(1, 0)
@@ -74,7 +74,7 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
 
 
 @pytest.mark.long
-def test_a_host_that_could_never_catch_up_receives_the_state_only_once(hosts):
+def test_joining_host_on_a_very_slow_link_downloads_the_state_only_once(hosts):
     hosts.train("1:2", *ENDLESS, f"sync.codec={INT4}", strikes={1: "forward:3:SIGKILL"})
     hosts.finish(1, 1)
     shutil.rmtree(hosts.run(1).root)
@@ -87,7 +87,7 @@ def test_a_host_that_could_never_catch_up_receives_the_state_only_once(hosts):
 
 
 @pytest.mark.long
-def test_a_frozen_host_is_named_and_dropped_and_rejoins_when_it_thaws(hosts):
+def test_suspended_host_is_dropped_and_rejoins_after_sigcont(hosts):
     overrides = (*ENDLESS, f"sync.codec={INT4}", "membership.grace_s=5")
     hosts.train("1:2", *overrides, strikes={1: "forward:3:SIGSTOP"})
     hosts.expect(0, r"Waiting for \S+ \(rank 1\): no heartbeat")
@@ -128,7 +128,7 @@ def test_a_returning_host_replays_the_messages_that_it_missed(hosts):
     assert joined["received_bytes"] < weights_and_momentum
 
 
-def test_only_hosts_that_stay_with_another_number_of_workers_are_reported():
+def test_resized_hosts_lists_only_remaining_hosts_with_a_changed_worker_count():
     def members(*hosts):
         return [SimpleNamespace(host=host, host_id=host) for host in hosts]
 
@@ -148,7 +148,7 @@ def test_a_host_joins_under_local_steps(hosts, every):
 
 
 @pytest.mark.slow
-def test_a_host_catches_up_from_the_rounds_of_local_steps_that_auto_has_chosen(hosts, tmp_path):
+def test_joining_host_catches_up_under_automatically_selected_local_steps(hosts, tmp_path):
     levels = [{"codec": INT4, "normalise": False, "embeddings": True, "every": every} for every in (1, 2)]
     for step, level in zip((0, 2), levels, strict=True):
         decisions.record(tmp_path / "levels.jsonl", step=step, choice=LEVEL_KEY, value=level, reason="for the test")
@@ -181,7 +181,7 @@ def test_a_host_without_bf16_says_that_it_joins_in_fp32(hosts):
 
 
 @pytest.mark.slow
-def test_a_host_with_other_settings_or_one_that_dies_while_joining_does_not_harm_the_run(hosts):
+def test_run_survives_joining_hosts_that_crash_or_have_mismatched_settings(hosts):
     hosts.train("1:2", *ENDLESS, strikes={1: "forward:2:SIGKILL"})
     hosts.finish(1, 1)
     hosts.join(2, "--set", "optimizer.lr=0.5", via=0)
@@ -220,7 +220,7 @@ def test_a_host_with_an_int8_base_rejoins(hosts, tmp_path):
     check_replicas([hosts.run(0), hosts.run(1)])
 
 
-def test_the_backlog_reports_the_recent_rate_of_its_entries(monkeypatch):
+def test_catch_up_backlog_reports_recent_bytes_per_second(monkeypatch):
     clock = SimpleNamespace(now_s=0.0)
     monkeypatch.setattr(backlog, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
     entries = backlog.Backlog(10**6)

@@ -53,7 +53,7 @@ def test_run_survives_kills_during_an_exchange_and_during_the_recovery(hosts, co
 
 @pytest.mark.long
 @pytest.mark.parametrize("accumulate", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_a_survivor_does_not_finish_a_backward_pass_that_cannot_be_exchanged(hosts, accumulate):
+def test_backward_pass_is_abandoned_after_a_peer_dies(hosts, accumulate):
     strikes = {0: "late:7:SIGKILL", 1: "forward:7:SIGKILL"}
     hosts.train("1:2", f"sync.codec={INT4}", f"step.accumulate={accumulate}", strikes=strikes)
     hosts.finish(0, 0)
@@ -64,7 +64,7 @@ def test_a_survivor_does_not_finish_a_backward_pass_that_cannot_be_exchanged(hos
 
 @pytest.mark.long
 @pytest.mark.parametrize("codec", [INT4, pytest.param("none", marks=pytest.mark.slow)])
-def test_a_survivor_that_is_one_step_behind_takes_the_newer_state(hosts, codec):
+def test_surviving_host_one_step_behind_receives_the_newer_state(hosts, codec):
     strikes = {0: "last_bucket:7:SIGKILL", 2: "forward:8:SIGKILL"}
     hosts.train("2:3", f"sync.codec={codec}", f"sync.normalise={str(codec == INT4).lower()}", strikes=strikes)
     hosts.finish(0, 0, 1)
@@ -92,7 +92,7 @@ def test_local_steps_lose_only_the_unsynchronized_work_of_the_dead_host(hosts, s
 
 
 @pytest.mark.long
-def test_workers_of_one_host_continue_and_are_replaced_below_the_minimum(hosts):
+def test_killed_local_workers_are_replaced_only_below_the_minimum_worker_count(hosts):
     strike = "forward:3:SIGKILL:0,update:6:SIGKILL:2"
     hosts.start(0, "train", "job.toml", "--workers", "2:3", *settings(f"sync.codec={INT4}"), strike=strike)
     hosts.finish(0, 0)
@@ -103,7 +103,7 @@ def test_workers_of_one_host_continue_and_are_replaced_below_the_minimum(hosts):
 
 
 @pytest.mark.slow
-def test_a_run_that_dies_after_a_change_resumes_from_its_journal(hosts):
+def test_run_killed_after_a_membership_change_resumes_from_the_journal(hosts):
     overrides = (f"sync.codec={INT4}", "journal.steps=squeezed", "snapshot.every=100", "journal.fsync_s=0")
     strikes = {0: "forward:4:SIGKILL", 1: "forward:40:SIGSTOP", 2: "forward:40:SIGSTOP"}
     hosts.train("1:3", *overrides, "run.steps=50", "model.args.pause_s=0.05", strikes=strikes)
@@ -118,7 +118,7 @@ def test_a_run_that_dies_after_a_change_resumes_from_its_journal(hosts):
 
 
 @pytest.mark.long
-def test_a_global_batch_keeps_its_samples_when_a_host_is_killed(hosts):
+def test_global_batches_are_unchanged_when_a_host_is_killed(hosts):
     hosts.train("2:3", f"batch.global={2 * BATCH}", "balance=auto", strikes={0: "forward:7:SIGKILL"})
     hosts.finish(0, 1, 2)
     assert world_sizes(hosts.run(1), 12) == [3] * 6 + [2] * 6
@@ -127,7 +127,7 @@ def test_a_global_batch_keeps_its_samples_when_a_host_is_killed(hosts):
 
 
 @pytest.mark.slow
-def test_the_old_runtime_is_freed_before_the_first_step_after_a_kill_and_after_a_leave(hosts):
+def test_old_runtime_is_freed_before_training_continues_without_a_host(hosts):
     strikes = {0: "census:1:SIGKILL", 1: "backward:3:SIGKILL", 2: "update:5:SIGTERM"}
     hosts.train("1:3", f"sync.codec={INT4}", "membership.on_signal=leave", strikes=strikes)
     hosts.finish(0, 0)
@@ -170,7 +170,7 @@ def test_the_survivors_roll_back_after_loss_spikes(hosts):
 
 
 @pytest.mark.slow
-def test_a_sharded_run_says_that_it_restarts_and_continues_on_a_valid_mesh(hosts):
+def test_sharded_run_restarts_on_a_valid_mesh_after_losing_a_host(hosts):
     hosts.train("2:4", "parallel.shard=2", "snapshot.every=2", strikes={1: "forward:8:SIGSTOP"})
     hosts.expect(0, "step 7/")
     hosts.commands[1].kill()
@@ -182,7 +182,7 @@ def test_a_sharded_run_says_that_it_restarts_and_continues_on_a_valid_mesh(hosts
 
 
 @pytest.mark.slow
-def test_the_launcher_ends_although_a_dropped_worker_stays_frozen(hosts):
+def test_launcher_exits_even_if_a_dropped_worker_stays_suspended(hosts):
     overrides = settings("membership.grace_s=4", "run.grace_s=5")
     hosts.start(0, "train", "job.toml", "--workers", "2:3", *overrides, strike="forward:3:SIGSTOP:2")
     hosts.finish(0, 0)

@@ -12,7 +12,7 @@ from support.elastic_runs import ENDLESS, INT4, Hosts, check_each_sample_once, f
 @pytest.mark.parametrize(
     "codec", [pytest.param(INT4, marks=pytest.mark.long), pytest.param(f"every(3)|{INT4}", marks=pytest.mark.slow)]
 )
-def test_the_survivor_of_a_hub_saves_its_last_step_and_resumes_without_it(hosts: Hosts, codec: str) -> None:
+def test_surviving_host_saves_and_resumes_alone_after_losing_the_tunnel_hub(hosts: Hosts, codec: str) -> None:
     overrides = settings(*ENDLESS, "snapshot.every=100000", f"sync.codec={codec}")
     hosts.start(0, "train", "job.toml", *overrides, "--hosts", "2", "--invite", "--listen", "127.0.0.1:0")
     hosts.start(1, "join", hosts.expect(0, r"trainingkit join (tk\S+)\s")[1], "--allow-code")

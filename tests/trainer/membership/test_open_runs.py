@@ -110,7 +110,7 @@ def night(hosts):
 
 
 @pytest.mark.long
-def test_an_open_run_trains_at_once_and_admits_a_late_host(night):
+def test_run_without_a_host_count_starts_immediately_and_admits_a_late_host(night):
     night.invite(grace_s=60)
     night.expect(0, TWO_STEPS)
     night.join(1)
@@ -125,7 +125,7 @@ def test_an_open_run_trains_at_once_and_admits_a_late_host(night):
         pytest.param(0, ("workers=2",), marks=pytest.mark.slow),
     ],
 )
-def test_both_sides_of_a_partition_train_and_the_one_with_more_steps_wins(night, loser, overrides):
+def test_healed_network_partition_keeps_the_side_with_more_steps(night, loser, overrides):
     night.invite(*overrides)
     night.join(1)
     night.router.is_up.clear()
@@ -143,7 +143,7 @@ def test_both_sides_of_a_partition_train_and_the_one_with_more_steps_wins(night,
 
 
 @pytest.mark.long
-def test_a_short_outage_drops_nobody(night):
+def test_short_network_outage_does_not_drop_hosts(night):
     night.invite(grace_s=60)
     night.join(1)
     night.router.is_up.clear()
@@ -154,7 +154,7 @@ def test_a_short_outage_drops_nobody(night):
 
 
 @pytest.mark.parametrize("sleeper", [pytest.param(0, marks=pytest.mark.long), pytest.param(1, marks=pytest.mark.slow)])
-def test_a_host_that_has_slept_joins_again(night, sleeper):
+def test_suspended_host_rejoins_after_waking(night, sleeper):
     night.invite()
     night.join(1)
     night.hosts.signal(sleeper, signal.SIGSTOP)
@@ -165,7 +165,7 @@ def test_a_host_that_has_slept_joins_again(night, sleeper):
 
 
 @pytest.mark.long
-def test_a_joiner_continues_without_the_first_host_even_after_both_reboot(night):
+def test_invited_host_continues_without_the_first_host_and_both_recover_from_restarts(night):
     night.invite()
     night.join(1)
     night.kill(0)
@@ -179,7 +179,7 @@ def test_a_joiner_continues_without_the_first_host_even_after_both_reboot(night)
 
 
 @pytest.mark.long
-def test_a_host_that_returns_too_late_to_train_copies_the_result(night):
+def test_host_that_returns_after_training_ends_downloads_the_result(night):
     night.invite()
     night.join(1)
     night.router.is_up.clear()
@@ -196,7 +196,7 @@ def test_a_host_that_returns_too_late_to_train_copies_the_result(night):
 
 
 @pytest.mark.long
-def test_hosts_reunite_when_the_relay_returns_and_finish_alone_when_it_is_gone(night):
+def test_hosts_train_separately_without_the_relay_and_merge_after_a_relay_restart(night):
     night.start(RELAY, "relay", *night.route[:2])
     night.invitation = night.hosts.expect(RELAY, INVITATION)[1]
     night.invite()
@@ -213,7 +213,7 @@ def test_hosts_reunite_when_the_relay_returns_and_finish_alone_when_it_is_gone(n
 
 
 @pytest.mark.slow
-def test_three_hosts_continue_when_the_inviting_one_leaves_and_all_obey_a_stop(night):
+def test_three_host_run_survives_the_inviting_host_leaving_and_stops_on_request(night):
     night.invite()
     night.join(1)
     night.join(2)
@@ -255,7 +255,7 @@ def test_descriptors_and_threads_do_not_grow_with_the_steps(night):
 
 
 @pytest.mark.long
-def test_hosts_that_share_a_folder_keep_the_majority_rule(night):
+def test_hosts_that_share_a_folder_need_a_quorum_to_train(night):
     night.invite("membership.grace_s=4")
     night.join(1, "--folder", str(night.hosts.run(0).root))
     night.expect(0, "the majority rule applies")
@@ -280,7 +280,7 @@ def test_hosts_that_share_a_folder_keep_the_majority_rule(night):
     ],
     ids=["per-host data", "restarts"],
 )
-def test_run_without_support_for_separate_branches_reports_it(night, setting, expected):
+def test_settings_that_prevent_training_during_a_partition_are_reported(night, setting, expected):
     night.invite(setting)
     night.expect(0, expected)
 
@@ -293,7 +293,7 @@ def test_a_host_with_other_settings_is_refused_instead_of_training_alone(night):
     assert "differ in optimizer.lr" in night.hosts.commands[1].stderr()
 
 
-def test_exactly_one_of_two_equally_fast_branches_yields():
+def test_tie_between_network_partitions_makes_exactly_one_side_rejoin():
     def at(branch, step):
         return HostStatus(branch, State.TRAINING, step, branch=branch)
 

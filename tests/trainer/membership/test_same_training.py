@@ -58,7 +58,7 @@ def validation_losses(*runs):
 
 
 @pytest.mark.slow
-def test_without_compression_the_losses_are_equal_up_to_rounding(hosts):
+def test_membership_changes_preserve_uncompressed_losses_up_to_rounding(hosts):
     runs, reference = train_disturbed(hosts), train_undisturbed(hosts, 5)
     found, expected = printed_losses(hosts, range(5)), printed_losses(hosts, [5])
     assert sorted(found) == sorted(expected) == list(range(1, STEPS + 1))
@@ -76,7 +76,7 @@ def test_without_compression_the_losses_are_equal_up_to_rounding(hosts):
 
 
 @pytest.mark.slow
-def test_with_a_codec_the_final_loss_is_within_the_spread_of_seeds(hosts):
+def test_membership_changes_keep_the_compressed_final_loss_within_seed_variation(hosts):
     codec = "sync.codec=lowrank(8)|int4"
     found = validation_losses(train_disturbed(hosts, codec)[4])
     seeds = [validation_losses(train_undisturbed(hosts, 5 + n, codec, f"run.seed={n}"))[STEPS] for n in range(3)]

@@ -165,7 +165,9 @@ def exceed_on_last_rank(context: Context, folder: str, phase: str) -> tuple[str,
 
 
 @pytest.mark.parametrize(("phase", "last_step"), [("step", 4), ("evaluation", 6), ("snapshot", 8)])
-def test_an_overrun_fails_all_ranks_after_a_snapshot(pool: Pool, tmp_path: Path, phase: str, last_step: int) -> None:
+def test_exceeding_the_memory_budget_saves_a_snapshot_and_fails_all_ranks(
+    pool: Pool, tmp_path: Path, phase: str, last_step: int
+) -> None:
     for message, step in pool.run(exceed_on_last_rank, 2, str(tmp_path), phase):
         assert f"on rank 1. Step {last_step} is saved" in message and f"2 GB in the {phase} phase" in message
         assert step == last_step
@@ -183,7 +185,9 @@ def test_a_run_that_finishes_above_its_budget_only_warns(tmp_path: Path, steps: 
     assert "exceeded memory.budget (1 MB)" in (tmp_path / "metrics" / "rank-0.jsonl").read_text()
 
 
-def test_one_large_step_is_corrected_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_over_the_memory_budget_enables_checkpointing_and_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     peaks = reported_peaks(monkeypatch)
     kit, batch = begin(tmp_path, 7, "1GB")
     with kit:
@@ -195,7 +199,7 @@ def test_one_large_step_is_corrected_and_reported(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.long
-def test_a_run_that_loads_above_its_budget_fails_and_can_be_resumed(tmp_path: Path) -> None:
+def test_exceeding_the_memory_budget_while_loading_fails_and_allows_resume(tmp_path: Path) -> None:
     settings = ["--set", "memory.budget=1MB", "--set", "run.folder=run", "--set", "run.steps=3"]
     failed = run_cli(["train", str(Path(__file__).parents[1] / "tiny.toml"), *settings], cwd=tmp_path, deadline_s=110)
     assert failed.code == 1 and "in the loading phase" in failed.stderr and "Step 1 is saved" in failed.stderr
@@ -224,7 +228,7 @@ def _train_with_local_steps(context: Context, budget: str | None) -> tuple[list[
     return live, digests[0]
 
 
-def test_a_budget_frees_the_gradients_before_a_sync_round(pool: Pool) -> None:
+def test_memory_budget_frees_gradients_before_a_sync_round(pool: Pool) -> None:
     (kept, expected), _ = pool.run(_train_with_local_steps, 2, None)
     (freed, weights), _ = pool.run(_train_with_local_steps, 2, "900GB")
     assert min(kept) > 0 and freed == [0] * len(kept)

@@ -80,7 +80,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], object]:
     return settings, pytest.approx([*observer.losses, result.metrics["loss"]], rel=1e-4)
 
 
-def test_only_the_long_chat_is_checkpointed(pool: Pool, job) -> None:
+def test_activation_checkpointing_applies_only_to_the_long_chat(pool: Pool, job) -> None:
     (run,) = pool.run(finetune, 1, job[0], {0: CHECKPOINTING})
     assert run.losses == job[1]
     (notice,) = run.notices
@@ -88,7 +88,7 @@ def test_only_the_long_chat_is_checkpointed(pool: Pool, job) -> None:
     assert max(run.passes)[1] > 1 and min(wrapped for _, wrapped in run.passes) == 0
 
 
-def test_a_budget_covers_a_long_chat_after_short_ones(pool: Pool, job) -> None:
+def test_long_chat_after_short_chats_stays_within_the_memory_budget(pool: Pool, job) -> None:
     (run,) = pool.run(finetune, 1, [*job[0], f"memory.budget={CHECKPOINTING}B"], {0: AMPLE})
     assert run.losses == job[1] and not any("exceeded" in each for each in run.notices)
 

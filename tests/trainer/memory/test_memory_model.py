@@ -31,7 +31,7 @@ def load(folder, *settings, layers=2):
 
 
 @pytest.mark.parametrize("setting", ["lora.rank=0", "lora.rank=8", "model.quantization=nf4"])
-def test_the_count_before_loading_equals_the_loaded_tensors(tmp_path, setting):
+def test_meta_device_memory_estimate_matches_the_loaded_tensors(tmp_path, setting):
     recipe, info, model = load(tmp_path, setting)
     shapes = build_on_meta(lambda: recipe.build_model(info, weights=False))
     cast_for_prediction(shapes, recipe, on_gpu=True)
@@ -63,7 +63,7 @@ def test_advice_before_the_first_step_does_not_count_a_frozen_base_as_trained(tm
 
 
 @pytest.mark.parametrize(("free", "expected"), [((3, 3), [8, 8]), ((1, 0.5), [6, 3]), ((0.4, 3), [2, 8])])
-def test_pipeline_stages_get_frozen_blocks_by_their_memory(tmp_path, monkeypatch, free, expected):
+def test_frozen_block_limit_per_pipeline_stage_depends_on_free_memory(tmp_path, monkeypatch, free, expected):
     """`free` is each stage's memory, as a multiple of the checkpoint's size."""
     recipe, _, model = load(tmp_path, "lora.rank=1", "parallel.pipeline=2", layers=8)
     size = (tmp_path / "base/model.safetensors").stat().st_size

@@ -58,7 +58,7 @@ def test_parameter_and_state_bytes_match_a_manual_count(words: Path) -> None:
     )
 
 
-def test_twice_the_batch_has_twice_the_activations(words: Path) -> None:
+def test_predicted_activation_memory_scales_linearly_with_batch_size(words: Path) -> None:
     one, two = (found(small(words, f"batch.size={size}")).phases["step"][ACTIVATIONS] for size in (8, 16))
     assert two == pytest.approx(2 * one, rel=0.1)
 
@@ -96,7 +96,9 @@ def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path:
 @pytest.mark.parametrize(
     ("axis", "low", "high"), [("shard", 0.95, 1.05), ("tensor", 0.6, 0.95), ("pipeline", 0.1, 0.4)]
 )
-def test_a_mesh_divides_parameters_and_activations(words: Path, axis: str, low: float, high: float) -> None:
+def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
+    words: Path, axis: str, low: float, high: float
+) -> None:
     whole = found(small(words)).phases["step"]
     part = found(small(words, f"parallel.{axis}=2", "parallel.micro_batches=4"), ranks=2)
     assert part.how == FAKE_TENSOR_METHOD
@@ -108,7 +110,7 @@ def test_a_mesh_divides_parameters_and_activations(words: Path, axis: str, low: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("setting", ["optimizer.kind=muon", "lora.rank=4", "memory.chunked_loss=on"])
-def test_the_predicted_step_matches_the_tensors_of_a_real_one(words: Path, setting: str) -> None:
+def test_predicted_step_memory_matches_the_measured_peak(words: Path, setting: str) -> None:
     recipe = small(words, setting)
     prediction, info = found(recipe), recipe.data_section().open().info
     with TensorMeter() as meter:
@@ -127,7 +129,7 @@ def test_the_predicted_step_matches_the_tensors_of_a_real_one(words: Path, setti
 
 
 @pytest.mark.long
-def test_a_frozen_base_counts_in_its_stored_format(words: Path, tmp_path: Path) -> None:
+def test_frozen_base_memory_is_predicted_from_the_storage_dtype(words: Path, tmp_path: Path) -> None:
     from transformers import LlamaConfig, LlamaForCausalLM
 
     sizes = {"hidden_size": 512, "intermediate_size": 512, "num_hidden_layers": 2, "vocab_size": 256}
@@ -154,7 +156,7 @@ def test_free_pages_are_released_before_a_large_embedding_gradient(rows: int, ex
     assert seen == expected
 
 
-def test_memory_counts_until_it_is_freed() -> None:
+def test_allocation_tracer_counts_only_live_tensors_in_the_peak() -> None:
     with AllocationTracer() as log:
         with log.named("kept"):
             kept = torch.zeros(1000)
@@ -176,7 +178,7 @@ def test_convolution_prediction_includes_temporary_copies() -> None:
     assert taken > 1.5 * result.nbytes or not torch.backends.mkldnn.is_available()
 
 
-def test_remedies_are_the_cheapest_that_suffice(words: Path) -> None:
+def test_memory_advice_prefers_the_cheapest_sufficient_remedy(words: Path) -> None:
     held = {PARAMETERS: 100, "gradients": 100, STATES: 200, ACTIVATIONS: 600}
     recipe = small(words)
     first, *rest = find_remedies(held, recipe, ranks=4, blocks=4)

@@ -28,7 +28,9 @@ UNLIMITED = 80 << 30
         for method in METHODS
     ],
 )
-def test_a_run_matches_the_unlimited_one_or_is_refused_with_working_advice(tmp_path, monkeypatch, family, method):
+def test_limited_gpu_run_matches_unlimited_losses_or_is_refused_with_working_advice(
+    tmp_path, monkeypatch, family, method
+):
     rng = random.Random(f"{family} {method}")
     lengths = [*(min(48, round(14 * rng.paretovariate(3))) for _ in range(5)), rng.randrange(80, 120)]
     is_deep = (family, method) == ("llama", "lora")  # With eight blocks, a third of the weights is below the minimum.

@@ -54,7 +54,7 @@ def test_logits_cannot_be_computed_from_an_updated_head(tmp_path: Path) -> None:
         outputs[0].logits.argmax(-1)
 
 
-def test_scripts_and_runs_from_before_the_setting_keep_their_full_logits(tmp_path: Path) -> None:
+def test_chunked_loss_defaults_to_off_for_scripts_and_older_runs(tmp_path: Path) -> None:
     run, overrides = RunFolder(tmp_path), [f"run.folder='{tmp_path}'"]
     text = resolved_text(load_recipe("default", overrides))
     (run.snapshots / "step-1").mkdir(parents=True)

@@ -110,7 +110,7 @@ def test_partial_rotary_embeddings_are_fused():
     assert fused[0].grad_fn.next_functions[0][0].name() == "_FusedRotaryBackward"
 
 
-def test_the_check_upcasts_the_experts_of_one_layer_at_a_time():
+def test_packing_self_check_upcasts_moe_experts_one_layer_at_a_time():
     model, seen = tiny_model("qwen3_moe").bfloat16(), []
     experts = [layer.mlp.experts for layer in model.model.layers]
     with torch.no_grad(), packing_and_fusion._in_fp32(model):
@@ -156,12 +156,12 @@ def test_automatic_evaluation_takes_at_most_a_twentieth_of_the_run(samples, epoc
     assert 0.03 < limit * evaluations / 2 / (samples * epochs) <= 0.05
 
 
-def test_a_kernel_that_differs_from_the_model_is_not_used(train, monkeypatch):
+def test_inaccurate_fused_kernel_is_not_used(train, monkeypatch):
     monkeypatch.setattr(norm, "_weight_offset", lambda _module: 0.5)
     assert train("run").events["fused_kernels"].endswith("Not fused, as slower or inexact here: RMSNorm.")
 
 
-def test_timed_choices_are_cached_and_a_resumed_run_keeps_its_own(train, tmp_path, monkeypatch):
+def test_kernel_choices_are_cached_and_preserved_on_resume(train, tmp_path, monkeypatch):
     monkeypatch.setattr(packing_and_fusion, "MIN_TIMED_PARAMETERS", 0)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     train("run")
@@ -198,7 +198,7 @@ def test_norms_of_each_width_are_timed_separately():
 
 
 @pytest.mark.parametrize("checkpointing", ["none", "full"])
-def test_fused_layers_report_the_rounding_errors_of_unfused_ones(checkpointing):
+def test_precision_statistics_match_for_fused_and_unfused_layers(checkpointing):
     def measure(implementation, checkpointing):
         torch.manual_seed(0)
         adapters = LoraConfig(r=8, target_modules=".*(up|down|o)_proj", init_lora_weights=False)

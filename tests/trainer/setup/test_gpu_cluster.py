@@ -30,7 +30,7 @@ def test_cluster_description_uses_the_weakest_gpu_and_the_slowest_link() -> None
     assert (cluster.far_gbit, cluster.far_latency_us) == pytest.approx((0.025, 10_000))
 
 
-def test_an_unknown_gpu_on_any_rank_gives_no_description() -> None:
+def test_describe_cluster_returns_none_for_an_unknown_gpu() -> None:
     assert describe_cluster([A100, RankGpu("a", "Unheard-of", 1 << 30)], []) is None
 
 
@@ -65,13 +65,13 @@ def chain(*mbit: float) -> tuple[list[RankGpu], list[PairLink]]:
         ((100, 1e4, 100), 1),
     ],
 )
-def test_equal_groups_of_hosts_with_fast_links_are_islands(mbit: tuple[float, ...], island: int) -> None:
+def test_cluster_description_groups_hosts_connected_by_fast_links(mbit: tuple[float, ...], island: int) -> None:
     cluster = describe_cluster(*chain(*mbit))
     assert cluster is not None
     assert (cluster.island, cluster.island * cluster.far_gbit) == (island, pytest.approx(0.1))
 
 
-def test_sharding_inside_an_island_is_searched_and_uses_its_fast_link() -> None:
+def test_planner_considers_hybrid_sharding_within_fast_host_groups() -> None:
     cluster = describe_cluster(*chain(1e4, 100, 1e4))
     assert cluster is not None
     job = plan("gpt2", cluster, global_batch=8).job

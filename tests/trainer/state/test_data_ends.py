@@ -49,7 +49,7 @@ ENDS = [([5, 5], 1, 5), ([5, 3], 1, 3), ([0, 3], 1, 0), ([5, 4], 2, 2), ([4, 7],
     ("sized", "end"),
     crossed([True, False], ENDS, quick=list(zip([True, False, True, True, False, False], ENDS, strict=True))),
 )
-def test_all_ranks_end_with_the_shortest_data(
+def test_all_ranks_stop_when_the_shortest_loader_is_exhausted(
     pool: Pool, tmp_path: Path, sized: bool, end: tuple[list[int], int, int]
 ) -> None:
     counts, accumulate, steps = end
@@ -117,7 +117,7 @@ def test_too_few_data_for_one_step_is_an_error(tmp_path: Path) -> None:
     assert read_outcomes(RunFolder(tmp_path))[0].status == "failed"
 
 
-def test_leaving_the_loop_in_mid_step_saves_the_last_whole_one(tmp_path: Path) -> None:
+def test_break_during_accumulation_saves_the_last_complete_step(tmp_path: Path) -> None:
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     settings = config(run={"steps": 9}, step={"accumulate": 2})

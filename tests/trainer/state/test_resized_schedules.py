@@ -108,7 +108,7 @@ class Script:
 
 @pytest.mark.parametrize("kind", MAKERS)
 @pytest.mark.parametrize("batches", [None, 0], ids=["sized", "stream"])
-def test_a_scheduler_follows_the_samples(kind: str, batches: int | None) -> None:
+def test_lr_schedule_follows_the_sample_count_across_world_size_changes(kind: str, batches: int | None) -> None:
     planned, script = plain_rates(MAKERS[kind], STEPS, STEPS), Script(MAKERS[kind], STEPS, 2)
     rates = script.train(2, 3, batches) + script.train(1, 6, batches)
     script = Script(MAKERS[kind], STEPS, 3, resumed=script)
@@ -118,7 +118,7 @@ def test_a_scheduler_follows_the_samples(kind: str, batches: int | None) -> None
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-def test_a_scheduler_that_the_script_sizes_for_its_new_ranks_is_not_stretched_twice(kind: str) -> None:
+def test_scheduler_already_sized_for_the_new_world_size_is_not_rescaled(kind: str) -> None:
     first = Script(MAKERS[kind], STEPS, 2)
     first.train(2, 1)
     rates = Script(MAKERS[kind], 2 * STEPS, 1, resumed=first).train(1, 46)
@@ -131,14 +131,14 @@ def test_resized_script_with_a_constant_global_batch_keeps_its_schedule() -> Non
 
 
 @pytest.mark.parametrize("kind", ENDING)
-def test_a_resized_run_that_outlasts_its_scheduler_keeps_the_final_rate_and_says_so(kind: str) -> None:
+def test_resized_run_holds_the_final_lr_after_the_schedule_ends_and_warns(kind: str) -> None:
     script = Script(ENDING[kind], 8, 2)
     rates = script.train(2, 6) + script.train(4, 10)
     assert len(set(rates[7:])) == 1 and 0 <= rates[-1] <= rates[6]
     assert len([text for text in script.notices if "past the end" in text and "stays at" in text]) == 1
 
 
-def test_without_a_resize_a_cosine_oscillates_as_in_pytorch_and_a_cycle_does_not_fail() -> None:
+def test_after_the_schedule_ends_cosine_matches_pytorch_and_one_cycle_holds_the_final_lr() -> None:
     cosine, cycle = Script(ENDING["cosine"], 4, 2), Script(ENDING["one cycle"], 8, 2)
     assert cosine.train(2, 12) == plain_rates(ENDING["cosine"], 4, 12)
     assert len(cosine.notices) == 1 and "rises again" in cosine.notices[0]
@@ -147,7 +147,7 @@ def test_without_a_resize_a_cosine_oscillates_as_in_pytorch_and_a_cycle_does_not
 
 
 @pytest.mark.parametrize("kind", ["cosine", "sequence", "transformers cosine"])
-def test_a_joining_worker_takes_over_the_members_schedule(kind: str) -> None:
+def test_joining_worker_adopts_the_current_lr_schedule(kind: str) -> None:
     member, joiner = Script(ENDING[kind], STEPS, 2), Script(ENDING[kind], 2 * STEPS, 1)
     member.train(2, 6)
     joiner.rate.adopt(json.loads(json.dumps(member.rate.state_dict())))
@@ -167,7 +167,7 @@ def test_a_scheduler_that_takes_metrics_gets_the_loss() -> None:
     assert script.optimizer.param_groups[0]["lr"] < 0.1
 
 
-def test_stored_runs_of_earlier_releases_still_count_updates() -> None:
+def test_schedules_from_earlier_releases_advance_by_steps_instead_of_samples() -> None:
     optimizer, cosine = make_optimizer(), CosineSection(warmup_steps=0)
     rate = RecipeSchedule(optimizer, cosine, 30, batch=8, epochs=2.0)
     rate.load_state_dict({"update": 20, "peaks": [0.1]})

@@ -97,7 +97,7 @@ def test_generators_round_trip_through_json(seed: int, draws: int) -> None:
 @pytest.mark.parametrize(
     ("done", "size", "first", "repeated"), [(2, 8, 16, 0), (2, 2, 16, 0), (2, 5, 15, 1), (4, 1, 30, 0), (4, 7, 30, 0)]
 )
-def test_other_ranks_with_another_batch_size_resume_at_the_same_sample(
+def test_loader_resumes_at_the_same_sample_with_a_new_world_size_and_batch_size(
     done: int, size: int, first: int, repeated: int
 ) -> None:
     def open_loader(ranks: int, batch_size: int) -> ResumableLoader:

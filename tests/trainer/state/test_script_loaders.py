@@ -83,7 +83,7 @@ def test_epoch_from_an_earlier_release_finishes_in_its_original_order() -> None:
 
 
 @pytest.mark.long
-def test_a_stream_of_the_datasets_library_has_the_orders_of_a_plain_loop() -> None:
+def test_hf_iterable_dataset_order_matches_a_manual_set_epoch_loop() -> None:
     datasets = pytest.importorskip("datasets")
 
     def make() -> Any:
@@ -99,7 +99,7 @@ def test_a_stream_of_the_datasets_library_has_the_orders_of_a_plain_loop() -> No
 
 
 @pytest.mark.parametrize("offset", [None, 10])
-def test_an_epoch_that_the_script_sets_itself_is_kept(tmp_path: Path, offset: int | None) -> None:
+def test_manual_set_epoch_is_not_overridden(tmp_path: Path, offset: int | None) -> None:
     model, loader, seen = Net(0.0), STREAMS["plain"](), []
     with Kit(open_alone(tmp_path), model, torch.optim.SGD(model.parameters(), lr=0.1), config()) as kit:
         for epoch in kit.epochs(3):
@@ -129,7 +129,7 @@ PADDED: dict[str, Callable[[Any, int, int], Any]] = {
 
 
 @pytest.mark.parametrize("kind", PADDED)
-def test_the_ranks_together_get_each_sample_once_and_the_loader_stays_as_it_was(kind: str) -> None:
+def test_without_padding_yields_each_sample_once_and_restores_the_loader(kind: str) -> None:
     for rows, ranks in itertools.product((1, 2, 7, 12, 13), (1, 2, 3, 4)):
         seen = []
         for rank in range(ranks):
@@ -149,6 +149,6 @@ def validate(context: Context, folder: Path) -> tuple[float, float]:
         return kit.evaluate(loader, loss_fn)["loss"], loss_fn(model, data.tensors).item()
 
 
-def test_the_validation_loss_is_that_of_one_pass(pool: Pool, tmp_path: Path) -> None:
+def test_distributed_validation_loss_counts_each_sample_once(pool: Pool, tmp_path: Path) -> None:
     for found, expected in pool.run(validate, 2, tmp_path):
         assert found == pytest.approx(expected, rel=1e-6)

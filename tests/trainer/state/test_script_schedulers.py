@@ -43,7 +43,7 @@ def test_extended_run_follows_the_longer_schedule(tmp_path: Path, kind: str) -> 
     assert rates(tmp_path / "run", MAKERS[kind], 8, 8) == pytest.approx(whole[4:])
 
 
-def test_a_plateau_lowers_the_rate(tmp_path: Path) -> None:
+def test_reduce_lr_on_plateau_lowers_the_learning_rate(tmp_path: Path) -> None:
     found = rates(
         tmp_path, lambda optimizer, _: schedules.ReduceLROnPlateau(optimizer, patience=1, threshold=1e9), 0, 8
     )

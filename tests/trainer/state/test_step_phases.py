@@ -45,7 +45,7 @@ def test_phases_sum_to_the_step_time(spans: list[tuple[str, int]]) -> None:
     assert step_s + clock.lap()[0] <= time.perf_counter() - begin
 
 
-def test_excluded_time_belongs_to_no_step() -> None:
+def test_phase_clock_omits_excluded_time_from_step_time() -> None:
     begin = time.perf_counter()
     clock = PhaseClock()
     with clock.excluded():
@@ -118,7 +118,7 @@ def test_gaps_in_pipeline_backward_count_as_stall() -> None:
     assert clock.timeline == []
 
 
-def test_a_gradient_is_ready_when_its_kernels_are_done() -> None:
+def test_gradient_ready_time_is_measured_at_kernel_completion() -> None:
     device = Device()
     clock = PhaseClock(device)
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
@@ -157,7 +157,7 @@ def test_recorded_phases_sum_to_the_step_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.gpu
-def test_on_a_gpu_kernels_count_in_their_phase(tmp_path: Path) -> None:
+def test_gpu_kernel_time_is_attributed_to_the_launching_phase(tmp_path: Path) -> None:
     def slow_backward(model: Any, batch: Any) -> torch.Tensor:
         loss = loss_fn(model, batch)
         loss.register_hook(lambda _gradient: torch.cuda._sleep(200_000_000))

@@ -48,7 +48,7 @@ def test_omp_num_threads_limits_the_default_but_not_the_recipe(monkeypatch, valu
 
 
 @pytest.mark.parametrize(("launcher_environment", "limit"), [({}, None), ({"OMP_NUM_THREADS": "1"}, 1)])
-def test_the_default_of_torchrun_is_not_a_limit(monkeypatch, launcher_environment, limit):
+def test_omp_num_threads_set_by_torchrun_is_not_a_thread_limit(monkeypatch, launcher_environment, limit):
     ranks = {"RANK": 0, "WORLD_SIZE": 2, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 2, "OMP_NUM_THREADS": 1}
     for name, value in (ranks | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 1}).items():
         monkeypatch.setenv(name, str(value))
@@ -84,7 +84,7 @@ def test_monitor_backs_off_at_once_and_reports_only_lasting_contention():
         assert poll(0.0, CALM_POLLS) == (False, [NOTICE])
 
 
-def test_sleeping_waits_starts_idle_threads_and_stops_them_on_exit(default_wait_policy, monkeypatch):
+def test_sleeping_waits_context_manager_starts_and_stops_idle_threads(default_wait_policy, monkeypatch):
     def tasks():
         return set(Path("/proc/self/task").iterdir())
 
@@ -116,7 +116,7 @@ def test_contention_is_reported_and_leaves_the_losses_bitwise_equal(default_wait
     assert not {"tk-contention", "tk-idle-team"} & {each.name for each in set(threading.enumerate()) - threads}
 
 
-def test_waiting_for_a_cpu_does_not_make_a_short_run_worth_compiling(monkeypatch, tmp_path, capsys):
+def test_cpu_contention_does_not_trigger_compilation_of_a_short_run(monkeypatch, tmp_path, capsys):
     clocks = SimpleNamespace(perf_counter=itertools.count(step=1000).__next__, thread_time=time.thread_time)
     monkeypatch.setattr(first_batch, "time", clocks)
     kit, _ = Trainer(TINY, [*SHORT_RUN, "run.steps=200", "model.layers=2"], run=tmp_path / "run").begin()
@@ -125,7 +125,7 @@ def test_waiting_for_a_cpu_does_not_make_a_short_run_worth_compiling(monkeypatch
     assert kit.session.tuning_budget.run_s < 1000
 
 
-def test_measurements_share_a_budget_and_untimed_choices_are_not_cached(monkeypatch, tmp_path):
+def test_autotuning_respects_the_time_budget_and_does_not_cache_untimed_choices(monkeypatch, tmp_path):
     calls = []
     monkeypatch.setattr(tuning, "time", SimpleNamespace(perf_counter=lambda: sum(calls)))
     candidates = {"slow": lambda: calls.append(3), "fast": lambda: calls.append(2)}

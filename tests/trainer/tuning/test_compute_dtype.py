@@ -51,7 +51,7 @@ def train(folder: Path, *more: str) -> dict[str, Any]:
     return [row for row in decisions.read(RunFolder(folder).decisions) if row["choice"] == "compute type"][-1]
 
 
-def test_a_small_gain_keeps_fp32_and_the_trial_changes_nothing(tmp_path: Path) -> None:
+def test_small_bf16_speedup_keeps_fp32_and_timing_does_not_change_losses(tmp_path: Path) -> None:
     with cpu_with_bf16(1.05, tmp_path / "cache") as timing:
         decision = train(tmp_path / "auto")
         assert decision["value"] == "fp32" and "bf16 ran at 1.05 times" in decision["reason"]

@@ -130,7 +130,7 @@ def choose_unequally(context: Any, folder: str) -> list[str]:
     return taken
 
 
-def test_hosts_with_different_verdicts_agree_on_one_choice(pool: Any, tmp_path: Path) -> None:
+def test_hosts_with_different_autotuning_results_agree_on_one_choice(pool: Any, tmp_path: Path) -> None:
     assert pool.run(choose_unequally, 2, str(tmp_path)) == [["", ""]] * 2
 
 
@@ -161,9 +161,7 @@ def first_batch(tmp_path: Path, *overrides: str) -> FirstBatch:
         ("precision.emulate=true", "precision.compute"),
     ],
 )
-def test_features_invisible_to_compiled_code_prevent_compilation(
-    override: str, said: str | None, tmp_path: Path
-) -> None:
+def test_incompatible_features_disable_block_compilation(override: str, said: str | None, tmp_path: Path) -> None:
     if said is None:
         require_compiler()
     obstacle = compiled_blocks.CompiledBlocks(first_batch(tmp_path, "model.layers=2", override)).obstacle()

@@ -72,7 +72,7 @@ def test_elias_fano_size_matches_a_decodable_packed_message(data):
         (2, 4, 3),
     ],
 )
-def test_the_smallest_index_code_is_taken(keep, chunk, bits):
+def test_index_bits_uses_the_most_compact_encoding(keep, chunk, bits):
     assert index_bits(keep, chunk) == bits
     assert bits >= math.log2(math.comb(chunk, keep)), "no code is below the number of choices"
     assert bits <= min(chunk, plain_bits(keep, chunk))

@@ -74,7 +74,7 @@ def test_diverged_scheme_is_listed_without_a_gap_and_off_the_frontier():
     assert bad["values"] == [None, 2.1, 2.2]
 
 
-def test_the_frontier_is_marked_by_task():
+def test_pareto_frontier_is_computed_per_task():
     found = result()
     marked = {(row["task"], row["scheme"]) for row in found.rows if row["on_frontier"]}
     assert marked == {

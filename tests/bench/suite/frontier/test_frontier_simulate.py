@@ -112,7 +112,7 @@ def test_local_steps_reduce_bits_in_proportion_to_the_interval(every, exchanges)
     assert found.carried_bits == pytest.approx(exchanges / 7)
 
 
-def test_warm_up_uses_its_coders_for_their_share_of_the_run():
+def test_warmup_coder_applies_to_the_configured_fraction_of_steps():
     found = run(Scheme("w", "w", "gradient", Largest, warmup=((0.25, Exact),)), steps=8)
     assert found.carried_bits == pytest.approx((2 * 32 + 6 * 1) / 8)
 
@@ -211,7 +211,7 @@ def test_decay_and_residual_format_apply_only_to_compressed_tensors():
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
-def test_with_momentum_correction_exempt_parameters_keep_the_optimizers_momentum(optimizer):
+def test_momentum_correction_keeps_optimizer_momentum_for_uncompressed_parameters(optimizer):
     """Gradients of 1 and -1 almost cancel in Adam's first moment, but not without momentum."""
     task = SmallTask(warmup_steps=0, weight_decay=0.0)
     model = SmallJob(task).build(0)

@@ -62,16 +62,16 @@ def checks_of(cache):
     return {check.name: check for check in result_of(cache).checks}
 
 
-def test_a_codec_flag_does_not_hide_the_sync_interval():
+def test_sync_interval_is_parsed_from_a_codec_string_with_flags():
     assert OURS.with_settings(codec="every(8)|all|int4+embeddings").period == 8
 
 
-def test_a_composed_time_counts_start_up_evaluations_and_whole_rounds(cache):
+def test_estimated_time_includes_startup_evaluations_and_whole_sync_rounds(cache):
     seconds = {row["method"]: row["seconds"] for row in rows_of(result_of(cache), "time", link=SLOW, source="composed")}
     assert seconds == {"one-host": 3 + 15 * 4 + 1, "ddp": 3 + 15 * 10 + 1, "local-sgd": 3 + 20 * 2 + 1.5}
 
 
-def test_wall_clock_run_replaces_the_composed_time(cache):
+def test_measured_wall_clock_time_replaces_the_estimate(cache):
     clock(cache, OURS, SLOW, made_run(1))
     assert checks_of(cache)["vs_best_stock@case"].value == pytest.approx(44.5 / 21)
     assert ratio_table(result_of(cache)).rows[0][2] == "2.12 (c)"
@@ -79,7 +79,7 @@ def test_wall_clock_run_replaces_the_composed_time(cache):
     assert ratio_table(result_of(cache)).rows[0][2] == f"{55 / 21:.2f}"
 
 
-def test_a_check_holds_only_with_repeats(cache):
+def test_timing_check_needs_repeated_runs_to_pass(cache):
     clock(cache, OURS, SLOW, made_run(1))
     clock(cache, OURS, FREE, made_run(1))
     assert not checks_of(cache)["of_free_network@case"].holds
@@ -89,7 +89,7 @@ def test_a_check_holds_only_with_repeats(cache):
     assert check.holds and (check.low, check.high) == pytest.approx((21 / 23, 1.0))
 
 
-def test_missing_the_target_is_never_a_win(cache):
+def test_run_that_misses_the_target_loss_gets_no_speedup(cache):
     clock(cache, OURS, SLOW, made_run(1), made_run(1))
     clock(cache, PLAN.auto.trial, SLOW, made_run(2.5, step_s=0.1), made_run(2.5, step_s=0.1))
     clock(cache, LOCAL, SLOW, made_run(2.5, step_s=0.1))
@@ -137,7 +137,7 @@ def test_the_chart_and_the_report_show_the_times(cache):
     assert "154 s (c)" in render_bench(result)
 
 
-def test_only_a_tuning_run_shows_the_trials(cache):
+def test_report_lists_trials_only_for_a_tuning_run(cache):
     result = result_of(cache)
     assert rows_of(result, "trial") and "Trials of case" not in render_bench(result)
     assert "Trials of case" in render_bench(result.model_copy(update={"settings": {"part": ["tune"]}}))
@@ -165,7 +165,7 @@ def test_ngram_probabilities_sum_to_one_and_longer_contexts_help():
     assert ngram_loss(train, train, 4) < 0.05 < math.log(2) / 3.2 < ngram_loss(train, train, 3)
 
 
-def test_a_target_can_come_from_one_host(cache, tmp_path):
+def test_target_loss_defaults_to_the_single_host_loss(cache, tmp_path):
     plan = Plan(CASE.model_copy(update={"target": None}), PLAN.chosen, tuned=False)
     write_cached(cache.curve_path(Job(case=CASE, trial=ALONE)), made_run(1.234))
     result = result_of(cache, plan)
@@ -176,7 +176,7 @@ def test_a_target_can_come_from_one_host(cache, tmp_path):
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=list(PLANS))
-def test_launched_recipe_matches_the_workload_of_rivals_and_curves(plan):
+def test_launched_recipe_matches_the_benchmark_workload(plan):
     launched, own = read_recipe(plan.case.recipe, plan.ours.overrides()), plan.ours.recipe()
     assert (launched.model, launched.lora, launched.step) == (own.model, own.lora, own.step)
     assert launched.data_section() == own.data_section()
@@ -189,7 +189,7 @@ def test_launched_recipe_matches_the_workload_of_rivals_and_curves(plan):
     ("case", "rivals"),
     [("scratch", ["local-sgd"]), ("full", ["one-host", "powersgd"]), ("lora", ["one-host", "local-sgd", "powersgd"])],
 )
-def test_the_closest_rivals_have_as_many_trials_as_ours(case, rivals):
+def test_main_baselines_get_at_least_as_many_tuning_trials_as_trainingkit(case, rivals):
     trials = Counter(job.trial.method for job in PLANS[case].jobs)
     assert all(trials[rival] >= trials["ours"] for rival in rivals)
 

@@ -53,7 +53,7 @@ def checks_of(results):
     return {check.name: (check.value, check.holds) for check in summarize(results).checks}
 
 
-def test_a_rival_that_has_not_run_counts_with_its_lower_bound(results):
+def test_unmeasured_baseline_uses_a_lower_bound_on_step_time(results):
     assert checks_of(results) == {
         "vs_one_host@chat-lora": (pytest.approx(1.9), True),
         "vs_best_stock@chat-lora": (pytest.approx((90 + 3 * 2) / 60), False),
@@ -73,13 +73,13 @@ def test_local_sgd_round_time_is_prorated_over_the_timed_steps(results):
     assert (row["against"], row["at_least"], row["launch_to_exit"]) == ("local-sgd", False, 1.6)
 
 
-def test_a_run_without_a_steady_step_is_not_judged(results):
+def test_run_without_steady_state_steps_produces_no_checks(results):
     results.add(launch("trainingkit", []))
     assert checks_of(results) == {}
     assert "no steady state" in summarize(results).notes[-1]
 
 
-def test_finished_launches_and_hopeless_rivals_are_skipped(results):
+def test_launch_plan_skips_finished_runs_and_provably_slower_baselines(results):
     planned = []
     for names, link in plan_launches(HeadlineSettings(cases=(CASE,), links=(SLOW,)).chat_request, CASE, results):
         planned += names

@@ -86,7 +86,7 @@ def test_powersgd_trains_a_matrix_whose_first_gradient_is_zero_as_in_lora(pool):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_tiny_case_runs_every_part(tmp_path, monkeypatch):
+def test_headline_benchmark_runs_end_to_end_on_a_tiny_model(tmp_path, monkeypatch):
     model = {"kind": "llama", "layers": 1, "hidden": 32, "feed_forward": 64, "heads": 2, "kv_heads": 2}
     workload = {"model": model, "data": {"kind": "stdlib", "seq_len": 32}}
     about = {"name": "tiny", "title": "tiny", "recipe": "wan-10mbit", "ngram_samples": 8}

@@ -48,7 +48,7 @@ def play(results, *, auto_int8=True, compile_s=200.0, bf16=None, **options):
 
 
 @pytest.mark.parametrize(("auto_int8", "vs_trl"), [(True, 2.5), (False, 15 / 9)])
-def test_the_defaults_are_checked_and_ratios_are_given_with_and_without_int8(results, auto_int8, vs_trl):
+def test_summary_checks_default_settings_and_reports_speedups_with_and_without_int8(results, auto_int8, vs_trl):
     play(results, auto_int8=auto_int8)
     result = whole_job.extend(summarize(results), results)
     assert [check.low for check in result.checks] == pytest.approx([vs_trl, 1.8, 1.5]) and result.notes == []
@@ -71,7 +71,7 @@ def test_the_chart_shows_our_defaults_and_the_fastest_trl_variant(results):
     assert texts == ["TrainingKit, 2 hosts", "100 s", "TrainingKit, one host", "180 s", "TRL, one host", "225 s"]
 
 
-def test_rounds_alternate_and_resume_with_the_missing_launches(results):
+def test_benchmark_rounds_alternate_launch_order_and_resume_skips_finished_launches(results):
     turns = play(results, repeats=2)
     assert [turn.link for turn in turns if turn.round] == [*["10mbit"] * 2, *["unshaped"] * 2, *["10mbit"] * 2]
     assert "in 2 of the 3 rounds" in whole_job.extend(summarize(results), results).notes[0]
@@ -81,7 +81,7 @@ def test_rounds_alternate_and_resume_with_the_missing_launches(results):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-def test_all_contenders_of_a_real_round_reach_the_same_loss(tmp_path, can_lab):
+def test_whole_job_benchmark_gives_the_same_loss_for_all_trainers(tmp_path, can_lab):
     require_program("nft")
     model, data = tiny_chat_model(tmp_path / "model"), write_chats(tmp_path / "chats.jsonl", 200)
     command = ["bench", "headline", "--cases", "whole-job", "--model", str(model), "--data", str(data), "--steps", "3"]

@@ -127,7 +127,7 @@ def test_speedup_is_bounded_by_the_worst_and_best_seed(monkeypatch):
     assert times["25mbit"].rho() == pytest.approx(15.0)
 
 
-def test_the_ablation_is_paired_by_round_and_not_a_quotient_of_medians():
+def test_ablation_speedup_uses_paired_per_round_ratios():
     per_step = next(name for name, label in ablation_of(WINNER).items() if label.startswith("H: "))
     find, _ = run_all(SPEC, [BASELINE, WINNER, per_step])
     group = measured({WINNER: 3.0, per_step: 6.0, "none": 1.5, "none again": 1.5})

@@ -268,7 +268,7 @@ def test_every_contender_of_the_catalog_can_be_built_and_is_timed_by_a_group():
     assert kinds_of("sparseloco")["ablation"] == {}
 
 
-def test_bytes_of_every_30_are_compared_with_plain_ddp():
+def test_traffic_of_syncing_every_30_steps_is_compared_with_plain_ddp():
     group = measured({EVERY30: 1.6, "none": 1.5, "none again": 1.5})
     today = measured({"plain": 52.0, "none": 1.5})
     group.wire_bytes[EVERY30], today.wire_bytes["plain"] = [10e3] * 5, [65e6] * 5
