@@ -30,6 +30,13 @@ if TYPE_CHECKING:
     from trainingkit.planner.search import Space
 
 
+class _Default(str):
+    """An option's default, as opposed to the same value given by the user."""
+
+
+_DEFAULT_PRECISION = _Default("bf16")
+
+
 @Parameter(name="*", group="Software stack")
 @dataclass(frozen=True)
 class StackOptions:
@@ -59,7 +66,7 @@ def plan(
     cluster: str | None = None,
     seq: int | None = None,
     global_batch: int | None = None,
-    precision: str = "bf16",
+    precision: str = _DEFAULT_PRECISION,
     target_tokens: str | None = None,
     objective: Literal["time", "cost"] = "time",
     fix: str = "",
@@ -158,7 +165,7 @@ def plan(
             overrides=set_ or [],
             lora=lora,
             compress_embeddings=compress_embeddings,
-            precision=precision,
+            precision=None if isinstance(precision, _Default) else precision,
             stack=stack.build() if stack else None,
         )
         answer = make_plans(

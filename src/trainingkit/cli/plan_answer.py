@@ -34,7 +34,7 @@ def bind_inputs(
     overrides: Sequence[str],
     lora: int | None,
     compress_embeddings: bool,
-    precision: str,
+    precision: str | None,
     stack: Stack | None,
 ) -> Callable[..., Answer]:
     """Return the planning function with its model and cluster bound. PyTorch is imported only for recipes and runs."""
@@ -48,7 +48,7 @@ def bind_inputs(
         resolved_cluster = calibrate(observed, resolved_cluster)
         if model is None:
             model, overrides = str(run.recipe), [*as_saved(run), *overrides]
-            precision = observed.job.precision if precision == "bf16" else precision
+            precision = precision or observed.job.precision
         elif not _is_recipe(model):  # the fitted speed is relative to the run's software
             stack = trainer_stack(load_run_recipe(run), stack)
     if model is None or resolved_cluster is None:
@@ -81,7 +81,7 @@ def bind_inputs(
         plan,
         shape,
         resolved_cluster,
-        precision=precision,
+        precision=precision or "bf16",
         stack=stack,
         lora=lora or 0,
         compress_embeddings=compress_embeddings,
