@@ -1,7 +1,7 @@
 """Create every socket, store and process group that can reach another host.
 
-No other module listens or connects by itself (tests/project/test_network_is_confined.py), so this is the one place in
-which traffic between hosts can be redirected. `interface` decides which of this host's addresses is used.
+Only this module and the tunnel listen or connect (tests/project/test_network_is_confined.py), so this is the one place
+in which traffic between hosts can be redirected. `interface` decides which of this host's addresses is used.
 
 While a tunnel is active (see `cluster.tunnel`), hosts have loopback addresses, and this host's agent carries every
 connection to another host's. Listeners need nothing special.

@@ -106,7 +106,7 @@ def adopt_text_template(data: TaskInput, texts: Sequence[str], *, add_tokens: bo
             tokenizer.chat_template = _infer_template(model, chats, user, assistant, add_tokens=add_tokens)
             return (
                 f"The text holds chats with {user!r} and {assistant!r}, so this format becomes the chat template for "
-                "`chat` and the export. To train on it as plain text, set data.chat_template = 'none'."
+                "`chat` and the export. To train without a chat template, set data.chat_template = 'none'."
             )
     return None
 
