@@ -30,7 +30,11 @@ from support.elastic_runs import (
 from support.ports import reserve_port
 from support.router import Router
 from trainingkit.cluster.membership.states import Action, HostStatus, State, choose_action, resolve_tie
+from trainingkit.cluster.network import Address
+from trainingkit.config.recipe import load_recipe
 from trainingkit.core.records import StepRecord
+from trainingkit.launch.host_record import HostOptions
+from trainingkit.launch.open_run import with_majority_rule
 from trainingkit.recovery.branches import read_lineage
 
 STEPS = 300
@@ -301,3 +305,9 @@ def test_tie_between_network_partitions_makes_exactly_one_side_rejoin():
     assert {choose_action(at(own, 20), [at(other, 19)]).action for own, other in pairs} == {Action.CONTINUE}
     assert [resolve_tie(at(own, 16), [at(other, 19)]).action for own, other in pairs] == [Action.JOIN, Action.CONTINUE]
     assert resolve_tie(at("a", 16), [at("b", 3)]).action == Action.CONTINUE
+
+
+def test_an_invitation_waits_for_all_hosts_of_a_fixed_mesh(capsys):
+    recipe = load_recipe("quickstart", ["workers=1", "parallel.replicate=4"])
+    assert with_majority_rule(HostOptions(0, Address("127.0.0.1", 0)), recipe).count == 4
+    assert "With parallel.replicate," in capsys.readouterr().out
