@@ -168,6 +168,15 @@ def test_early_stopping_ends_at_the_evaluation_and_stays_stopped(tmp_path: Path)
     assert [step for step, event, _ in events(tmp_path) if event == "early_stop"] == [3, 3]
 
 
+def test_early_stopping_replaces_a_first_loss_of_nan(tmp_path: Path) -> None:
+    with make_kit(open_alone(tmp_path), tk.EarlyStopping(patience=2), lr=0.0) as kit:
+        for batch in kit.batches(batches(5)):
+            kit.step(loss_fn, batch)
+            offset = float("nan") if kit.step_number == 1 else -kit.step_number
+            kit.evaluate(batches(1), lambda model, batch, offset=offset: loss_fn(model, batch) + offset)
+    assert kit.step_number == 5
+
+
 def test_failing_hook_fails_the_run_and_other_callbacks_still_finish(tmp_path: Path) -> None:
     class Broken(tk.Callback):
         def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Protocol, SupportsFloat
@@ -193,8 +194,9 @@ class EarlyStopping(Callback):
     def on_eval(self, kit: RunContext, result: EvalRecord) -> None:
         """Compare the loss with the best one so far."""
         self.metrics, self.last_step = result.metrics, result.step
-        if self.best_loss is None or result.metrics["loss"] < self.best_loss:
-            self.best_loss, self._bad_evals = result.metrics["loss"], 0
+        loss, best = result.metrics["loss"], self.best_loss
+        if best is None or loss < (math.inf if math.isnan(best) else best):
+            self.best_loss, self._bad_evals = loss, 0
         else:
             self._bad_evals += 1
         if 0 < self._patience <= self._bad_evals:
