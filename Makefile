@@ -139,6 +139,7 @@ MEMORY_CASES ?= --pretrained --minutes 30
 bench-finetune bench-headline bench-headline-job: $(VENV)/.dev
 bench-headline: BENCH = headline --cases chat-lora,chat-full,chat-lora-4
 bench-headline: JSON = --json $(RESULTS)/headline-chats.json
+bench-efficiency-pretrain: BENCH = efficiency --cases pretrain
 bench-headline-job: BENCH = headline --cases whole-job
 bench-headline-targets: BENCH = headline
 bench-headline-targets: JSON = --json $(RESULTS)/headline.json

@@ -10,7 +10,7 @@ trial, and a later command runs only the trials that it lacks. Trials of other i
 
 The case "pretrain" instead times whole runs of that recipe: on one host against a tuned plain PyTorch GPT, and on two
 hosts against one host, PowerSGD and local SGD. Its tuning takes 20 minutes, needs no idle machine, and is kept when the
-code changes. Its timed launches take another 45 minutes.
+code changes. Its timed launches take another hour.
 
 Examples:
   trainingkit bench efficiency --cases pretrain --json efficiency-pretrain.json
