@@ -30,7 +30,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.sync.control import ControlSum, detect_lost_peers
 from trainingkit.trainer.batch import count_tokens, to_device
-from trainingkit.trainer.callbacks.progress import BarProgress, LineProgress, StepSummary, format_evaluation
+from trainingkit.trainer.callbacks.progress import BarProgress, LineProgress, Progress, StepSummary, format_evaluation
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loss import find_loss
 from trainingkit.trainer.state.control import StopRequest
@@ -294,6 +294,18 @@ def test_the_time_estimate_omits_the_initial_evaluation_and_the_first_step(capsy
     first, third = capsys.readouterr().out.splitlines()
     assert first.endswith("40 s so far")
     assert third.endswith("about 20 s left")
+
+
+def test_elapsed_time_continues_after_a_membership_change(capsys, monkeypatch) -> None:
+    clock = SimpleNamespace(now_s=100.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr("trainingkit.trainer.callbacks.progress.time", clock)
+    kit = SimpleNamespace(config=SimpleNamespace(run=SimpleNamespace(steps=1, log_every=1)), step_number=0)
+    progress = Progress(lambda: 0, sync=lambda: SimpleNamespace(describe=dict))
+    progress.on_train_start(kit)
+    clock.now_s = 140.0
+    progress.on_world_change(kit)
+    progress.on_step_end(kit, SimpleNamespace(step=1, loss=1.0, tokens=9, seconds=1.0, phases={}, wire_bytes=0))
+    assert capsys.readouterr().out.endswith("took 40 s\n")
 
 
 def test_slow_steps_get_a_progress_line_before_log_every(capsys, monkeypatch) -> None:

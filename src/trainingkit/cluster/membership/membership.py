@@ -568,7 +568,7 @@ class Membership:
                 (),
             )
         elif status.phase == Phase.READY:
-            self.notify("Waiting to be admitted. That needs a free place, and a link to every other host.", ())
+            self.notify("Waiting to be admitted between two steps of the other hosts.", ())
         elif busy := [peer for peer in others if peer.member.id in heard and not heard[peer.member.id].is_stopped]:
             self._notify_about("Waiting for {} to finish computing.", busy)
         elif self.policy == Policy.MAJORITY and (lost := [peer for peer in others if self._heartbeats.is_lost(peer)]):

@@ -90,18 +90,21 @@ class Progress(Callback):
         self._display: LineProgress | BarProgress | None = None
         self._plain_bytes = 0
         self._is_stage = False
+        self._started_s: float | None = None
 
     def on_train_start(self, kit: RunContext) -> None:
         """Open a progress bar on a terminal, and plain lines elsewhere."""
-        run = kit.config.run
+        run, self._started_s = kit.config.run, self._started_s or time.monotonic()
         if self._local_rank() != 0 or run.log_every == 0:
             return
         described = self._sync().describe()
         self._plain_bytes, self._is_stage = int(described.get("fp32_bytes", 0)), "boundary" in described
         if sys.stdout.isatty() and os.environ.get("TERM") not in ("dumb", "unknown"):
-            self._display = BarProgress(run.steps, start_step=kit.step_number)
+            self._display = BarProgress(run.steps, start_step=kit.step_number, started_s=self._started_s)
         else:
-            self._display = LineProgress(run.steps, every=run.log_every, start_step=kit.step_number)
+            self._display = LineProgress(
+                run.steps, every=run.log_every, start_step=kit.step_number, started_s=self._started_s
+            )
 
     def on_world_change(self, kit: RunContext) -> None:
         """Open the display again, because the host's first rank and the length of the run may have changed."""
@@ -134,10 +137,10 @@ class Progress(Callback):
 class LineProgress:
     """Prints a summary line every `every` steps, for log files and pipes."""
 
-    def __init__(self, total: int | None, *, every: int, start_step: int) -> None:
+    def __init__(self, total: int | None, *, every: int, start_step: int, started_s: float | None = None) -> None:
         self._total = total
         self._every = every
-        self._started_s = time.monotonic()
+        self._started_s = started_s or time.monotonic()
         self._start_step = start_step
         self._first_step_done_s = self._printed_s = self._started_s
         self._pending: StepSummary | None = None
@@ -175,7 +178,7 @@ class LineProgress:
 class BarProgress:
     """A progress bar, with a summary of the last `BAR_STEPS` steps below it, where a narrow terminal can wrap it."""
 
-    def __init__(self, total: int | None, *, start_step: int) -> None:
+    def __init__(self, total: int | None, *, start_step: int, started_s: float | None = None) -> None:
         from rich.console import ConsoleRenderable, RenderableType, RenderHook
         from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn, TimeRemainingColumn
         from rich.progress import Progress as RichProgress
@@ -206,6 +209,8 @@ class BarProgress:
             speed_estimate_period=ESTIMATE_S,
         )
         self._task = self._bar.add_task("train", total=total, completed=start_step, figures="starting")
+        if started_s is not None:
+            self._bar.tasks[0].start_time = started_s
         self._last: collections.deque[StepSummary] = collections.deque(maxlen=BAR_STEPS)
         self._bar.live.start()
         console = self._bar.console
