@@ -24,7 +24,7 @@ def probe(
 
     Started alone, it measures this host only. Start it with torchrun or srun to measure several hosts. It reports each
     host's speed and memory, the bandwidth and latency between each pair, and hosts or links that are 1.5 times worse
-    than the median.
+    than the median. It measures CPUs, not GPUs.
 
     Examples:
       trainingkit probe

@@ -365,7 +365,7 @@ RULES: tuple[Rule, ...] = (
         Status.DEGRADED,
         F.JOURNAL,
         (F.AUTO_CODEC, F.LOCAL_STEPS),
-        "The journal records compressed steps and sync rounds, but not uncompressed, hidden or local steps.",
+        "every(H) records only sync rounds. With 'auto', replay ends at an uncompressed, hidden or local step.",
         "Use a fixed gradient codec to record every step.",
         at_run_time=True,
     ),
@@ -403,8 +403,8 @@ RULES: tuple[Rule, ...] = (
         Status.DEGRADED,
         F.MIN_WORKERS,
         (*MESH, F.FIXED_LAYOUT),
-        "After a failure all workers restart from the newest snapshot. A restart drops whole replicas only, and "
-        "restarts lost workers if no smaller mesh is allowed.",
+        "After a failure all workers restart from the newest snapshot, if run.restarts allows. A restart drops whole "
+        "replicas only, and restarts lost workers if no smaller mesh is allowed.",
         "Leave parallel.replicate unset, and make run.min_workers a multiple of the ranks per replica.",
     ),
     HOST_RANGE_RESTARTS,

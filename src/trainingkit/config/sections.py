@@ -83,7 +83,7 @@ class RunSection(Section):
         description="steps between progress lines when there is no terminal, or fewer after 30 s; 0 hides progress",
     )
     grace_s: float = Field(default=60.0, gt=0, description="seconds to finish a step and save after SIGTERM")
-    restarts: int = Field(default=0, ge=0, description="maximum number of restarts after a worker dies")
+    restarts: int = Field(default=0, ge=0, description="maximum number of restarts after one of several workers dies")
     min_workers: int | None = Field(
         default=None, ge=1, description="on one host: fewest workers to continue with after failures; default: all"
     )
