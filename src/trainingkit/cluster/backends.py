@@ -159,7 +159,7 @@ class Backends:
         return {axis: GLOO if axis in gloo_axes and axis in spanning else WITH_NCCL for axis in sizes}
 
     def use(self) -> None:
-        """Make these the result of `backends_in_use`, for as long as the current default group exists."""
+        """Register these backends for `backends_in_use`, for as long as the current default process group exists."""
         _IN_USE[dist.group.WORLD] = self
 
     def spans_hosts(self, ranks: Iterable[int]) -> bool:

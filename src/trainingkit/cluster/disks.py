@@ -76,7 +76,7 @@ def detect_disks(folder: Path, store: Store, rank: int, world_size: int) -> Disk
 
 
 def find_disks(folder: Path, rank: int, all_gather: Callable[[str, str], Sequence[str]]) -> Disks:
-    """Do the work of `detect_disks`, with a function that takes a key and this rank's value, and returns all values."""
+    """Find out which ranks see this rank's `folder`. `all_gather(key, value)` must return the values of all ranks."""
     # A new name each time: a network file system cannot have cached its absence, and a copied folder cannot hold it.
     probe = folder / f".probe-{uuid.uuid4().hex}"
     probe.touch()

@@ -61,7 +61,7 @@ def freeze_gc() -> None:
 
 
 def collect_garbage(*, freeze: bool) -> None:
-    """Run a full collection, which skips frozen objects such as the imported ones. `freeze` selects `freeze_gc`."""
+    """Run a full garbage collection. With `freeze`, also exclude the surviving objects from later collections."""
     if freeze:
         freeze_gc()
     else:

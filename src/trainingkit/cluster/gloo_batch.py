@@ -58,7 +58,7 @@ class GlooBatch:
 
 
 class _AddressTable:
-    """What the backends of all ranks have published, by key."""
+    """The addresses that the Gloo backends of all ranks have published, by store key."""
 
     def __init__(self, count: int, all_gather: AllGather) -> None:
         self.values: dict[str, str] = {}

@@ -294,7 +294,7 @@ def _dial_store(agent: LocalAgent, address: Address, timeout_s: float) -> int:
 
 
 def _tunneled_gloo_device(store: Store, rank: int, ranks: int, timeout: datetime.timedelta) -> Any:
-    """Return a Gloo device on this host's address, after mirroring the ports of the group's other devices here.
+    """Create a Gloo device on this host's tunnel address, and forward the other ranks' Gloo ports to this host.
 
     Gloo exchanges its addresses in a private format, and does not tell its port. It is found as the new listener.
     """

@@ -144,7 +144,7 @@ class _Transfer:
         self.receives = group.rank() in self._receivers
 
     def announce(self, n_bytes: int, inline: bytes = b"") -> tuple[int, bytes]:
-        """Return the source's byte count and `inline` on every rank. The latter has the same length on all ranks."""
+        """Broadcast the source rank's `n_bytes` and `inline` data. `inline` must be equally long on all ranks."""
         with self._raising_peer_lost():
             frame = bytearray(n_bytes.to_bytes(SIZE_BYTES) + inline)
             message = torch.frombuffer(frame, dtype=torch.uint8).to(self._device)

@@ -61,7 +61,7 @@ OPEN_PORT_WARNING = (
 
 
 class AlreadyTraining(Exception):
-    """Raised instead of waiting for hosts if the run is still training on others. `offer` is a member's offer."""
+    """Raised when a host tries to start a run that other hosts are already training. `offer` describes that run."""
 
     def __init__(self, offer: Any) -> None:
         super().__init__()
@@ -103,7 +103,7 @@ class Access:
     def wait_for_hosts(
         self, hosts: int, offer: Any, *, min_hosts: int = 0, last_call_s: float = 0.0, timeout_s: float = math.inf
     ) -> HostGroup:
-        """Print the command that joins, and wait like `Lobby.wait_for_hosts`.
+        """Print the command that other hosts run to join, and wait for them (see `Lobby.wait_for_hosts`).
 
         Raises:
             AlreadyTraining: If a host with the same invitation reports that the run is training.
@@ -124,13 +124,13 @@ class Access:
         )
 
     def fetch_offer(self) -> Any:
-        """Return the current offer, or None if no host answers promptly."""
+        """Fetch the run's current description (its `Offer`), or return None if no host answers promptly."""
         with contextlib.suppress(ClusterError), contextlib.closing(self.connect(timeout_s=LOOKUP_S)) as client:
             return client.receive_offer()
         return None
 
     def with_reachable_data(self, offer: Offer) -> Offer:
-        """Return the offer, with another member's shared data if the host that it names has left."""
+        """Return `offer` unchanged, because only invited hosts download data from each other."""
         return offer
 
     def has_lost_hub(self) -> bool:
@@ -168,7 +168,7 @@ class Access:
         return self._join_command(member_ip)
 
     def remember(self, record: HostRecord, saved: Path) -> HostRecord:
-        """Keep the invitation in `saved`, and return `record` with the options that a resume needs."""
+        """Return `record` with the network options that a resume needs. There is no invitation to save."""
         listens = self._lobby is not None and self._address != Address("", DEFAULT_PORT)
         return replace(record, listen=str(self._address) if listens else "", invited=False, public="", share_data=False)
 
@@ -262,11 +262,11 @@ class InvitedAccess(Access):
         return self._tunnel.ip
 
     def announce(self, port: int) -> None:
-        """Tell all hosts, now and later, that this one sends its offer at `port`."""
+        """Advertise to current and future hosts that they can fetch the run's `Offer` at `port`."""
         self._tunnel.announce(port)
 
     def reachable_hosts(self) -> list[Address]:
-        """Return what each other host has announced, or port 0 if it has not yet. A relay is not a host."""
+        """Return the join address of each other reachable host, with port 0 if it has none yet. Omit a relay."""
         with contextlib.suppress(ClusterError):  # the workers end with the agent
             state = self._tunnel.state()
             omitted = (self.ip, state.hub_ip) if self.has_relay or not state.steady_s else (self.ip,)
@@ -310,7 +310,7 @@ class InvitedAccess(Access):
         raise LobbyClosed("The connection to the inviting host ended before the run started.", next_step="Join again.")
 
     def with_reachable_data(self, offer: Offer) -> Offer:
-        """Return the offer, with another member's shared data if the host that it names has left."""
+        """Return `offer`, pointing it to another host's copy of the shared data if the serving host has left."""
         hosts = self._tunnel.hosts()
         if offer.data is None or offer.data.address.host in hosts:
             return offer
@@ -326,7 +326,7 @@ class InvitedAccess(Access):
         return not self._is_hub and self._lost_hub.wait(GOODBYE_S)
 
     def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
-        """Return why this host must rejoin, or "". Announce the `JoinServer` only while a host could be admitted.
+        """Return why this host must rejoin the run, or "". Advertise its join port only while hosts can be admitted.
 
         While a member is missing, a returning host therefore stays in its lobby, where blocked hosts can find it.
         """
@@ -367,7 +367,7 @@ class InvitedAccess(Access):
         return None if self._is_hub else self._join_command(shlex.join(words))
 
     def remember(self, record: HostRecord, saved: Path) -> HostRecord:
-        """Keep the invitation in `saved`, and return `record` with the options that a resume needs."""
+        """Save the invitation to the file `saved`, and return `record` with the options that a resume needs."""
         save_invitation(saved, self._tunnel.invitation)
         self._saved, options, listen, public = saved, self._options, "", ""
         if self._is_hub and self._tunnel.address is not None:  # the port that was bound, so that hosts find it again
@@ -437,7 +437,7 @@ def first_host(
     earlier: Path | None = None,
     timeout_s: float = math.inf,
 ) -> Iterator[Access]:
-    """Yield the access of the host that was started with `--hosts`, with an open lobby.
+    """Yield the `Access` of the host that was started with `--hosts`, already listening for other hosts.
 
     Args:
         earlier: Where an earlier launch may have saved its invitation, which is used unless the options name one.
@@ -460,7 +460,7 @@ def first_host(
 def joining_host(
     target: Address | InviteOptions, command: str = "train", arguments: str = "", *, timeout_s: float = math.inf
 ) -> contextlib.closing[Access]:
-    """Return a context with the access of a host that joins at an address or with an invitation."""
+    """Return a context manager that yields the `Access` of a host that joins by address or by invitation."""
     if isinstance(target, InviteOptions):
         return contextlib.closing(InvitedAccess(target, command, arguments, timeout_s=timeout_s))
     return contextlib.closing(Access(target, command, arguments, timeout_s=timeout_s))

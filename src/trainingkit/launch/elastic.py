@@ -47,7 +47,7 @@ class WorkerResults:
 
 
 class Interruption(NamedTuple):
-    """Why this host's workers must end so that it can meet the others again, and the signal that ends them."""
+    """A request to stop this host's workers so that it can rejoin the run: the reason, and the signal to send."""
 
     reason: str
     signal: signal.Signals

@@ -94,7 +94,7 @@ def check_with_layout(
 
 
 def check_or_postpone(recipe: Recipe, run: RunFolder, *, resuming: bool, may_split: bool) -> tuple[DataInfo, bool]:
-    """Run `check_host`. Return the data's description, and whether the rest of the check waits for `agree_layout`."""
+    """Check this host's inputs. Return the data's description, and whether the model needs a parallel layout first."""
     try:
         return check_host(recipe, run, resuming=resuming, may_split=may_split and not has_snapshots(run)), False
     except LayoutNeeded as needed:

@@ -74,7 +74,7 @@ class StageWait:
         self._run = None
 
     def hold_folder(self) -> None:
-        """While waiting, take over the lock that a launch is about to release."""
+        """Keep the run folder locked between two launches, if this host is waiting for a lost one."""
         if self._run is not None:
             self._lock.enter_context(self._run.locked(joins=True))
 
@@ -105,7 +105,7 @@ class StageWait:
 
 
 def with_requirements(offer: Offer, run: RunFolder, hosts: int, *, is_waiting: bool) -> Offer:
-    """Add the snapshots and worker counts that joining hosts must match to the offer, unless the host count changed."""
+    """Return `offer` with the snapshots and worker counts required of joining hosts, if the host count is the same."""
     record = HostRecord.read(run)
     if record.hosts != hosts:
         return offer
@@ -114,7 +114,7 @@ def with_requirements(offer: Offer, run: RunFolder, hosts: int, *, is_waiting: b
 
 
 def check_own_shards(offer: Offer, run: RunFolder) -> None:
-    """Raise RunFolderError if the run needs a part of a snapshot from this host, which has none."""
+    """Raise RunFolderError if this host must bring shards of a snapshot to the run, but has no matching snapshot."""
     if not offer.split_snapshots:
         return
     for folder in layout.list_snapshot_folders(run.snapshots):

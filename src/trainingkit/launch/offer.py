@@ -67,7 +67,7 @@ _PATH_OPTIONS = {
 
 @dataclass(frozen=True)
 class Offer:
-    """What the first host sends to each joining host.
+    """The description of a run, including its recipe, that the first host sends to each joining host.
 
     Args:
         recipe: The resolved recipe, with the first host's absolute paths.

@@ -231,7 +231,7 @@ class OpenRun:
         return self._peers.status
 
     def _share_stop(self) -> None:
-        """Give the hosts that are joining time to learn of the stop. They would otherwise train alone."""
+        """Wait until joining hosts have learned that the run was stopped. They would otherwise train alone."""
         deadline = time.monotonic() + self._recipe.membership.open_grace_s
         while any(each.state in (State.SEARCHING, State.JOINING) for each in self._poll_peers()) or self._peers.unknown:
             if time.monotonic() > deadline:
@@ -264,7 +264,7 @@ class OpenRun:
 
 @contextlib.contextmanager
 def _until_signal() -> Iterator[None]:
-    """Let Ctrl-C and SIGTERM end only this context, because the run is already saved."""
+    """Make Ctrl-C and SIGTERM exit the `with` block without an error, because the run is already saved."""
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as stack:
         with contextlib.suppress(ValueError):  # only the main thread has signal handlers
             stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, signal.default_int_handler))

@@ -196,7 +196,7 @@ class Supervisor:
         return attempt.verdict
 
     def _ranks_of_restart(self, attempt: Attempt, host_of_rank: list[int]) -> list[int]:
-        """Return each rank's host in the next attempt, or nothing if a restart cannot help."""
+        """Return each rank's host index for a restart, or an empty list if a restart cannot help."""
         if self._offer is not None and attempt.lost_hosts:
             return restart_hosts(self._recipe, host_of_rank, attempt.lost_hosts, self._offer.min_hosts)
         if not attempt.should_restart:
@@ -254,7 +254,7 @@ class Supervisor:
         return parallel.spreads or (parallel.auto and is_model_parallel(self._run))  # the workers store their choice
 
     def _lost_stage(self, attempt: Attempt, results: list[_HostResult | None], host_of_rank: list[int]) -> Verdict:
-        """Return the attempt's verdict, or `LOST_STAGE` if another host or one of its workers was lost."""
+        """Return a `LOST_STAGE` verdict if the run should wait for a lost host, and otherwise the attempt's verdict."""
         answered, group = [each for each in results if each], self._group
         lost = [host for host, result in enumerate(results) if result is None]
         lost = lost or [host_of_rank[rank] for rank in attempt.lost_ranks if attempt.step]

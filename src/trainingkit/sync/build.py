@@ -285,7 +285,7 @@ class _CompressionBuilder:
 
     @cached_property
     def _expected_buckets(self) -> tuple[Buckets, list[BucketShape]]:
-        """Buckets that are filled in reverse order of the parameters, as DDP's are. They allocate nothing."""
+        """An approximation of DDP's gradient buckets, for predicting traffic. No tensors are allocated."""
         model, setup = self.ddp.module, self._exchange
         sizes: list[dict[str, int]] = [{}]
         element_bytes = 4
@@ -364,7 +364,7 @@ class _CompressionBuilder:
 
 
 def _chooses_on_gpu(model: nn.Module, codec: str, auto: AutoSettings) -> bool:
-    """Return whether "auto" chooses the level of a model on a GPU, where it falls back instead of failing."""
+    """Return whether the model is on a GPU and uses the codec "auto", without replaying recorded decisions."""
     return is_gpu(model_device(model)) and codec == AUTO_CODEC and auto.replay is None
 
 

@@ -213,7 +213,7 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks, _FormerNames):
             self._checkpoints.load(state_dict, self._restore)
 
     def use_checkpoints(self, checkpoints: Checkpoints) -> None:
-        """Pass `state_dict` and `load_state_dict` through `checkpoints`. The trainer saves the other state itself."""
+        """Let `checkpoints` add a script's per-rank state to `state_dict`, and restore it in `load_state_dict`."""
         self._checkpoints = checkpoints
 
     @property

@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 
 
 class HiddenExchange(Protocol):
-    """The members through which the trainer drives `sync.gradients.hidden.HiddenSync`, where they are explained."""
+    """The trainer's interface for overlapping a gradient exchange with the next step. `HiddenSync` implements it."""
 
     @property
     def hides(self) -> bool:
-        """Whether the next step's exchange is hidden."""
+        """Whether the next step's gradient exchange overlaps with the step after it."""
         ...
 
     def set_update(self, update: Callable[[], object], trial_step: Callable[[], object] | None = None) -> None:
@@ -53,7 +53,7 @@ class HiddenExchange(Protocol):
         ...
 
     def stop_hiding(self) -> None:
-        """Apply the previous step, and free the memory that only hidden steps need."""
+        """Apply the pending update, and free the buffers used to overlap the exchange with the next step."""
         ...
 
 
@@ -111,7 +111,7 @@ class LoopHooks:
         return None
 
     def finish_update(self) -> bool:
-        """Apply the last hidden step now, and return whether it was still pending.
+        """Apply the delayed update of an overlapped gradient exchange now, and return whether one was pending.
 
         This does not change the course of the run and starts no collective, so a single rank may call it.
         """
@@ -190,7 +190,7 @@ class JournalHooks:
 
     @property
     def no_messages(self) -> str:
-        """The name for this kind of run in the notice that its messages cannot be recorded in the journal."""
+        """The feature to name when telling the user that the journal cannot record this run."""
         return "a run that sends no compressed gradients"
 
 

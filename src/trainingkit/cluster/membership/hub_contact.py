@@ -1,4 +1,4 @@
-"""What contact with the hub of a tunnel means for a worker's right to continue.
+"""Decide from its contact with the tunnel's hub whether a worker may keep training.
 
 The hub reports a host as ended when its connection closes, and the others then continue without waiting for a majority.
 That host may in fact be alive behind a proxy that has failed. Two rules keep it from continuing as a second run:
@@ -23,7 +23,7 @@ SETTLE_S = 5.0
 
 
 class HubVerdict(NamedTuple):
-    """What a worker that waits for a new roster may do.
+    """Says whether a worker that waits for a new member list may continue, given its contact with the hub.
 
     Args:
         exited: The workers that do not count toward a quorum.

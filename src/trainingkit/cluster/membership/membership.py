@@ -485,7 +485,7 @@ class Membership:
         return on_same_side(self._heartbeats.status, heard)
 
     def _reset_times_reported_ended(self) -> None:
-        """Disregard earlier reports that this host had ended, because this worker is new."""
+        """Ignore the hub's earlier reports of this host's death, which do not apply to a new worker."""
         if state := self._agent_state():
             self._times_reported_ended = self._times_at_last_check = state.times_reported_ended
 

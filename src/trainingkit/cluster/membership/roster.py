@@ -141,7 +141,7 @@ def has_quorum(present: Collection[str], roster: Roster, exited: Collection[str]
 
 
 def on_same_side(own: Status, peers: Mapping[str, Status]) -> dict[str, Status]:
-    """Omit the peers that train on another branch, whose generations and rosters say nothing about this one."""
+    """Return the peers on this worker's side of a network partition, omitting those that train another branch."""
     if not own.rosters:
         return dict(peers)
     return {

@@ -95,7 +95,7 @@ class Action(enum.Enum):
 
 
 class Choice(NamedTuple):
-    """An action, and the host that it concerns or that it waits for."""
+    """A launcher's next action, and the other host (if any) that it involves, such as the one to join."""
 
     action: Action
     other: HostStatus | None = None
@@ -157,5 +157,5 @@ class BranchComparison:
 
 
 def _order(status: HostStatus) -> tuple[tuple[int, int], int, str]:
-    """Break ties so that the fewest workers restart, and so that all hosts agree."""
+    """Return the sort key of a host's branch: progress first, then the number of workers, then the branch ID."""
     return status.progress, len(status.members), status.branch

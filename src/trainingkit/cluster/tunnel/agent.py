@@ -280,7 +280,7 @@ class Agent:
         return [host for ip, host in self._hosts.items() if ip == self._ip or not self._downlinks[ip].is_silent]
 
     async def _watch_for_silence(self) -> None:
-        """On the hub, send the table again when a host falls silent or is heard again."""
+        """On the hub, resend the list of hosts whenever a host stops responding or responds again."""
         while True:
             await asyncio.sleep(PING_S)
             if self._heard_hosts() != self._sent_hosts:
@@ -393,7 +393,7 @@ class Agent:
         stream.close()
 
     def _state(self) -> tuple[Any, ...]:
-        """Return the fields of `local.AgentState` up to `own_launch`."""
+        """Return this agent's view of the hub and the other hosts, in the field order of `local.AgentState`."""
         hub, hosts, launches = self._hub, list(self._hosts.values()), (self._launch, self._own.launch)
         if hub is None:
             return self._ip, self._fan_out_port, 1 << 40, 0, self._heard_hosts(), list(self._downlinks), [], *launches

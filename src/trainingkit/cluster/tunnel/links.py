@@ -34,7 +34,7 @@ MAX_DIALS = 16
 
 
 class Rejected(ConnectionError):
-    """The other agent knows the secret, but does not accept this one."""
+    """Raised when the other agent passes authentication but refuses this agent's connection."""
 
 
 class Link:
@@ -50,7 +50,7 @@ class Link:
 
     @property
     def steady_s(self) -> float:
-        """For how long messages have been arriving without a gap. It is 0 if they are not arriving now."""
+        """The seconds for which messages have been arriving without a gap, or 0 if none are arriving now."""
         now = time.monotonic()
         return now - self._steady_since if self.control and now - self._heard_at < GAP_S else 0.0
 

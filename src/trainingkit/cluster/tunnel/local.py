@@ -128,12 +128,12 @@ class LocalAgent:
         _port_of(self._request(REQUEST_S, "mirror", ip, port))
 
     def state(self, *, timeout_s: float = REQUEST_S) -> AgentState:
-        """Return what the agent knows. Raise OSError if it does not answer."""
+        """Return the agent's view of the hub and the other hosts. Raise OSError if it does not answer."""
         _, hub_ip, port, steady_ms, times, hosts, *rest = self._request(timeout_s, "query")
         return AgentState(hub_ip, port, steady_ms / 1000, times, [Host(*each) for each in hosts], *rest)
 
     def announce(self, port: int) -> None:
-        """Tell all hosts, now and later, that this one admits hosts to the run at `port`. Port 0 withdraws that."""
+        """Advertise to current and future hosts that they can join the run at `port`. Port 0 stops advertising."""
         _port_of(self._request(REQUEST_S, "announce", port))
 
     def claim(self, launch: str) -> None:

@@ -44,7 +44,7 @@ _FAILURES = {
 
 
 class TunnelEvent(NamedTuple):
-    """Something that the user may want to know.
+    """A change in the tunnel's connections, to be shown to the user.
 
     Args:
         kind: "waiting", "hub_lost", "hub_back", "hub_ended", "direct" or "agent_ended". A hub also reports
@@ -199,7 +199,7 @@ class Tunnel:
         return {TUNNEL_VARIABLE: self.ip}
 
     def announce(self, port: int) -> None:
-        """Tell all hosts, now and later, that this one admits hosts to the run at `port`. Port 0 withdraws that."""
+        """Advertise to current and future hosts that they can join the run at `port`. Port 0 stops advertising."""
         with contextlib.suppress(OSError):  # an agent that has ended is reported as an event
             self._agent.announce(port)
 
@@ -209,7 +209,7 @@ class Tunnel:
             self._agent.claim(launch)
 
     def lobbies(self) -> list[Address]:
-        """Return what the other connected hosts have announced, starting with the host that has been there longest."""
+        """Return the addresses at which other hosts accept joins, starting with the longest-connected host."""
         return [
             Address(host.ip, host.lobby_port) for host in self.state().hosts if host.lobby_port and host.ip != self.ip
         ]
@@ -223,7 +223,7 @@ class Tunnel:
         return self.state().steady_s > 0
 
     def state(self) -> AgentState:
-        """Return what the agent knows. Raise ClusterError if it has ended."""
+        """Return the agent's view of the hub and the other hosts. Raise ClusterError if the agent has exited."""
         try:
             return self._agent.state()
         except OSError as error:

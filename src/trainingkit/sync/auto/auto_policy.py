@@ -131,12 +131,12 @@ class AutoPolicy(Policy):
 
     @property
     def link(self) -> Link:
-        """The link that decisions assume."""
+        """The current estimate of the link's bandwidth and latency."""
         return self._monitor.link
 
     @property
     def measured_link(self) -> Link | None:
-        """The link that decisions assume, or None if all ranks are on one host."""
+        """The current estimate of the link's bandwidth and latency, or None if all ranks are on one host."""
         return self._network.link and self.link
 
     def first_change(self, step: int) -> LevelChange:
@@ -252,7 +252,7 @@ class AutoPolicy(Policy):
         self._unprepared = self._schedule.latest
 
     def _restart(self) -> None:
-        """Forget all measurements, and choose the level of a first step."""
+        """Discard all measurements, and choose the initial compression level again."""
         compute_s = self._costs.compute_s
         self._window = ComputeWindow(compute_s, ASSUMED_OVERLAP * compute_s, self._settings.shared)
         self._history = StepHistory()
@@ -294,7 +294,7 @@ class AutoPolicy(Policy):
             self._schedule, self._unrecorded = LevelSchedule(new), cause
 
     def _restore_conditions(self, state: dict[str, Any]) -> str:
-        """Restore the measurements that still hold, and return what has changed, or ""."""
+        """Restore the saved measurements. Return how the world size or the link has changed since, or ""."""
         ranks, rate, saved_link = self._network.ranks, self.link.bytes_per_s, Link(*state["link"])
         compute_s, hide_s, *_ = state["window"]
         share = min(1.0, state["ranks"] / ranks)  # more ranks may divide the same batch
@@ -322,7 +322,7 @@ class AutoPolicy(Policy):
         return levels[name]
 
     def _observe(self, step: int, ranks: Sequence[Measurement]) -> None:
-        """Record one step's measurements, and decide if they call for it."""
+        """Record one step's measurements, and choose the compression level again if necessary."""
         combined = combine_measurements(ranks)
         self._stable_steps = self._stable_steps + 1 if combined.committed else 0
         if not self._history.add(ranks):
@@ -382,7 +382,7 @@ class AutoPolicy(Policy):
         self._record(LevelChange(step, choice.level, self._explain(choice, cause)))
 
     def _expected_gain(self, choice: Choice, share: float) -> float | None:
-        """Return the speed relative to the fastest host alone, or None on one host. `share` discounts warm-up."""
+        """Predict the speedup over the fastest host alone, or None on one host. `share` scales that host's time."""
         if self._network.link is None:
             return None
         update_s = self._costs.trial_s

@@ -32,7 +32,7 @@ EXTRA_PASS_FACTOR = 2.0
 
 @dataclass(frozen=True)
 class JobCosts:
-    """Estimates that need no training step. They are equal on all ranks.
+    """Estimates of a step's compute and codec time, made before training. They are equal on all ranks.
 
     Args:
         compute_s: The seconds of forward and backward.

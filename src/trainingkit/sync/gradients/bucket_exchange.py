@@ -341,7 +341,7 @@ def _add_residuals(
 
 
 def _add(bucket: torch.Tensor, part: BucketPart, residuals: torch.Tensor, *, first: int, times: float) -> None:
-    """Add `residuals * unit * times` to the bucket. The residuals start at element `first` of the part."""
+    """Add the denormalized `residuals`, scaled by `times`, to the bucket. `first` is their offset in `part`."""
     for segment in part.joined:
         begin = max(segment.in_part, first)
         end = min(segment.in_part + segment.elements, first + residuals.numel())

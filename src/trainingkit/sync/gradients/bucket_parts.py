@@ -349,7 +349,7 @@ def _merge_adjacent(segments: Sequence[Segment]) -> list[Segment]:
 
 
 def _whole_granules(segment: Segment, granule: int) -> Segment:
-    """Trim a segment so that it starts and ends at multiples of the granule."""
+    """Trim a segment so that it starts and ends at multiples of `granule` elements."""
     first = -(-segment.in_part // granule) * granule
     end = (segment.in_part + segment.elements) // granule * granule
     return Segment(segment.name, segment.in_bucket + first - segment.in_part, first, max(0, end - first))

@@ -161,7 +161,7 @@ class CompressedSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """The phrase that names a hierarchical exchange in the notice that the journal cannot record it."""
+        """The feature to name when telling the user that the journal cannot record this run."""
         return "the exchange on islands"
 
     @property

@@ -169,7 +169,7 @@ class GradientBuffers:
 
 
 class HiddenSync(CompressedSync):
-    """A `CompressedSync` that exchanges the gradients of hidden steps during the following step.
+    """A `CompressedSync` that can overlap a step's gradient exchange with the next step (a "hidden" step).
 
     In a hidden step, the loop calls `end_backward`, clips its own gradients, and calls `commit` or `abort`. It does not
     step the optimizer: the function given to `set_update` does that, one step later.
@@ -210,12 +210,12 @@ class HiddenSync(CompressedSync):
 
     @property
     def hidden(self) -> HiddenSync:
-        """The interface for hidden steps, which this object implements itself."""
+        """This object, which implements the `HiddenExchange` interface for overlapping the exchange with compute."""
         return self
 
     @property
     def hides(self) -> bool:
-        """Whether the step after the latest `commit` or `abort` is hidden. All ranks must read this together."""
+        """Whether the next step's exchange overlaps with the step after it. All ranks must read this together."""
         return not self.detached and (self._always or self.policy.at(self.steps).hidden)
 
     @property
@@ -300,13 +300,13 @@ class HiddenSync(CompressedSync):
         return True
 
     def stop_hiding(self) -> None:
-        """Apply the previous step, and free the memory that only hidden steps need."""
+        """Apply the pending update, and free the buffers used to overlap the exchange with the next step."""
         self.finish_update()
         self._trial.discard(free=True)
         self._buffers = None
 
     def settle(self) -> bool:
-        """Apply the last step, and return whether it was still pending."""
+        """Apply the last step's delayed update, and return whether it was still pending."""
         return self.finish_update()
 
     def rest(self) -> None:
@@ -320,14 +320,14 @@ class HiddenSync(CompressedSync):
         yield
 
     def detach(self) -> None:
-        """Apply the last step, and switch permanently to plain DDP."""
+        """Apply the pending update, and switch permanently to plain DDP."""
         self.stop_hiding()
         super().detach()
 
     # State
 
     def describe(self) -> dict[str, Any]:
-        """Return the details of `CompressedSync.describe`, with the prefix in the name of a fixed codec."""
+        """Return the details of `CompressedSync.describe`, adding the prefix `hidden|` to a fixed codec's name."""
         facts = super().describe()
         return {**facts, "name": f"{HIDDEN}|{facts['name']}", "hidden": True} if self._always else facts
 
@@ -410,7 +410,7 @@ class HiddenSync(CompressedSync):
         return self._staged
 
     def _send(self, weight: float | None) -> SyncStats:
-        """Count the staged step and start its exchange. Return its bytes, and the timings of the previous exchange.
+        """Start exchanging the buffered gradients. Return the bytes to send and the previous exchange's timings.
 
         Args:
             weight: This rank's weight in the mean, or None if it skips the step.

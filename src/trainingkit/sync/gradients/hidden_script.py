@@ -119,7 +119,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         self.step_tracker.add(self, self.ddp)
 
     def begin(self) -> None:
-        """Do nothing, because steps are detected."""
+        """Do nothing, because hooks detect the start of each step."""
 
     def micro_batch(self, *, last: bool) -> Any:
         """Accumulate gradients locally (DDP's `no_sync`) unless this is the step's last micro-batch."""
@@ -139,7 +139,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         return super().abort() if self.detached else self._stats
 
     def settle(self) -> bool:
-        """Apply the last step, and return whether it was still pending. All ranks must call this."""
+        """Apply the last step's delayed update, and return whether it was pending. All ranks must call this."""
         self._trial.discard()
         self._own = self._previous = None
         self._wait_and_drop_unwanted()
@@ -150,7 +150,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
         self.wait()
 
     def detach(self) -> None:
-        """Apply the last step, and switch permanently to plain DDP."""
+        """Apply the pending update, and switch permanently to plain DDP."""
         self.settle()
         super().detach()
 

@@ -147,7 +147,7 @@ class SingleProcess(Sync):
         LOG.info("resuming on a single rank: the residuals of %d parameters are added to their next gradient", len(own))
 
     def salvage(self) -> dict[str, Any]:
-        """Also remove the hooks that would apply the residuals. See `Sync.salvage`."""
+        """Return the unapplied residuals, and remove the hooks that would apply them. See `Sync.salvage`."""
         state = self.state_views()
         self._restore({})
         return state

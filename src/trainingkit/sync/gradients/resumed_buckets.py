@@ -47,14 +47,14 @@ class ResumedBuckets:
         self._held: list[tuple[Tensor, BucketShape, Future[Tensor]]] = []
 
     def state(self, shapes: Sequence[BucketShape], plain_left: int) -> dict[str, Any]:
-        """Return the state entries, given the latest exchange's buckets and the uncompressed steps that remain."""
+        """Return the bucket layout and the number of remaining uncompressed steps, for a checkpoint."""
         if not self._exchanges:
             return dict(self._saved)
         is_final = self._exchanges >= REBUILD_STEPS or self._saved.get("buckets")
         return {"buckets": [list(shape.key) for shape in shapes] if is_final else [], "plain_left": plain_left}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Keep the entries of a loaded state. After the first exchange, DDP's own buckets are used."""
+        """Load the bucket layout from a checkpoint. This has no effect once gradients have been exchanged."""
         if not self._exchanges:
             self._saved = {key: state[key] for key in ("buckets", "plain_left") if key in state}
 
@@ -71,7 +71,7 @@ class ResumedBuckets:
         return saved_left if self._saved.get("buckets") or saved_left else plain_left
 
     def must_regroup(self, bucket: GradBucket, shape: BucketShape) -> bool:
-        """Return whether a bucket belongs to an exchange whose layout is not the saved one."""
+        """Return whether this bucket must be regrouped, because DDP's layout differs from the checkpoint's."""
         if self._exchanges > REBUILD_STEPS or not self._saved.get("buckets"):
             return False
         return bool(self._held) or (bucket.index() == 0 and list(shape.key) != self._saved["buckets"][0])

@@ -284,7 +284,7 @@ class ReplacementDetector:
         return not _same_bits(_sample(parameter).float(), reference)
 
     def _samples(self) -> torch.Tensor:
-        """Return the samples of all parameters as one flat fp32 tensor."""
+        """Return up to `SAMPLE_ELEMENTS` evenly spaced elements of each parameter, concatenated in fp32."""
         return torch.cat([_sample(parameter).float() for parameter in self._named.values()])
 
     def _measure_changes(self, now: torch.Tensor) -> torch.Tensor:

@@ -218,7 +218,7 @@ def _fragment_counters(fragment: Fragment) -> dict[str, Any]:
 
 
 def _merge_counters(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge the saved counters of all fragments into one set, dated from the least recent sync round."""
+    """Merge the saved counters of all layer groups (fragments), taking the largest token and step counts."""
     counts = state["fragments"]
     tokens, since = max(each["tokens"] for each in counts), max(each["since"] for each in counts)
     return {"tokens": tokens, "since": since, "flying": False, "weight": 0.0}

@@ -136,7 +136,7 @@ class SwitchingSync(Sync):
         return self.gradients.hidden
 
     def finish_update(self) -> bool:
-        """Apply the last hidden step, if it is still pending."""
+        """Apply the delayed update of an overlapped gradient exchange, if one is pending."""
         return self.gradients.finish_update()
 
     def sync_period(self) -> tuple[int, int]:
@@ -198,7 +198,7 @@ class SwitchingSync(Sync):
 
     @property
     def no_messages(self) -> str:
-        """The phrase that names a hierarchical exchange in the notice that the journal cannot record it."""
+        """The feature to name when telling the user that the journal cannot record this run."""
         return self.gradients.no_messages
 
     def continues(self, state_dict: Mapping[str, Any]) -> bool:

@@ -80,7 +80,7 @@ class ScriptCheckpoints:
 
     @cpu_default_device()
     def pack(self, state: State) -> State:
-        """Return the synchronizer's state together with this rank's entry."""
+        """Return `state` plus this rank's buffers and, under local steps, its optimizer and GradScaler states."""
         sync, pending = self._sync, self._pending
         if pending is not None:
             pending.apply()
@@ -124,7 +124,7 @@ class ScriptCheckpoints:
             self._pending = PendingRestore(sync, self._model, loaded, weights)
 
     def _end_local_steps(self, state: State) -> Mapping[str, Tensor]:
-        """On one rank, load and return the checkpoint's merged weights. On several, warn if local steps are dropped."""
+        """Load local-step weights into a run without local steps: merge them on one rank, or warn of lost steps."""
         if self._sync.ranks == 1:
             weights = state.get("merged") or final_model([state])
             _write_weights(self._model, weights)

@@ -57,7 +57,7 @@ class Place(NamedTuple):
 
     @staticmethod
     def parse(name: object) -> Place | None:
-        """Return the place with this name, or None if it names none."""
+        """Parse a state dict key such as "rank-1-of-2". Return None for any other key."""
         match = NAME.fullmatch(str(name))
         return Place(*(int(number) for number in match.groups() if number is not None)) if match else None
 
@@ -107,7 +107,7 @@ register_dict_subclass(RankStates)
 
 
 def rank_entries(state_dict: Mapping[str, Any]) -> dict[Place, Any]:
-    """Return the entries that belong to a rank. States of earlier releases have none."""
+    """Return the per-rank entries of a state dict, such as "rank-1-of-2". States of earlier releases have none."""
     return {place: state_dict[name] for name in state_dict if (place := Place.parse(name)) is not None}
 
 
@@ -128,7 +128,7 @@ class Converted(NamedTuple):
 
 
 def convert(state_dict: Mapping[str, Any], own: Place, weights: Mapping[str, torch.Tensor]) -> Converted:
-    """Return what the process at `own` loads from a stored state.
+    """Convert a stored state for the rank and shard `own`, which may differ from those that saved it.
 
     Args:
         weights: This rank's current trainable weights, flat and by name.
@@ -217,7 +217,7 @@ def _add_empty_dicts(state: State) -> None:
 
 
 def _list_own_parts(saved: State) -> list[str]:
-    """Name the parts of a rank's entry that differ between ranks."""
+    """Name the rank-specific contents of a saved state, such as "residuals", for use in a warning."""
     state = saved["sync"]
     holders = (state, state.get("update", {}), state.get(GRADIENTS_KEY, {}))
     parts = {

@@ -66,7 +66,7 @@ class ScriptModel:
         """Make weights that the synchronizer wrote visible to the next forward pass."""
 
     def from_shard(self, shard: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
-        """Return the tensor that is distributed like `like`, and of which this rank holds `shard`."""
+        """Wrap this rank's `shard` in a tensor sharded like `like`. Without sharding, return it unchanged."""
         return shard
 
     def union_over_shards(self, names: set[str]) -> set[str]:
@@ -358,7 +358,7 @@ class StepCounter:
         return self._skipped + self._is_unfinished()
 
     def restart(self, *, unreported: int) -> None:
-        """Forget the current step, and continue from a checkpoint that has this many unreported steps."""
+        """Reset the counters after loading a checkpoint, which has `unreported` skipped steps left to report."""
         self._skipped, self._forwards, self._backwards, self._current_reported = unreported, 0, 0, False
 
     def flush(self) -> None:
