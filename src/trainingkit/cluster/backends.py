@@ -204,7 +204,7 @@ def agree_backends(store: Store, rank: int, ranks: int, device: torch.device, co
 def choose_backends(
     hosts: Sequence[HostSoftware], codec: str, *, is_invited: bool, links: Iterable[tuple[HostSoftware, LinkSpeed]]
 ) -> Backends:
-    """Apply the rules at the top of this module. `links` is read only as far as needed. Raises ConfigError."""
+    """Choose NCCL or Gloo between hosts (see the module docstring). Reads `links` lazily. May raise ConfigError."""
     count, reason = len({host.key for host in hosts}), ""
     if count == 1 or not hosts[0].nccl:
         return Backends(tuple(hosts), is_invited=is_invited)

@@ -1,4 +1,4 @@
-"""Record which branches of an open run a folder holds, and set aside the steps of a branch that has lost.
+"""Record an open run's history of branches, and set aside the steps of a branch that another has superseded.
 
 Each set of members trains on a branch of its own. `branches.json` lists those that lead to the folder's newest step, so
 two hosts can tell up to which step their folders agree.
@@ -68,7 +68,7 @@ def last_common_step(own: Sequence[Branch], other: Sequence[Branch], other_step:
 
 
 def switch_branch(run: RunFolder, lineage: Sequence[Branch], step: int) -> Path | None:
-    """Move whatever does not belong to `lineage` to `aside/`, and return its new folder, or None if there is nothing.
+    """Move the files of steps outside `lineage` to a new folder in `aside/`. Return it, or None if nothing moved.
 
     Earlier snapshots stay. The journal and the records move as a whole, and the caller copies the winner's records.
 

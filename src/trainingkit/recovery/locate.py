@@ -142,7 +142,7 @@ class LocatedSnapshot:
         return next((rank, c.manifest.files[name]) for rank, c in self._copies.items() if name in c.manifest.files)
 
     def _start_partial(self, needed: set[str], present: dict[str, FileRecord], frozen: Mapping[str, Tensor]) -> None:
-        """Start a partial folder with all files that need no transfer, and add them to `present`."""
+        """Create a partial snapshot folder from the files available locally, and add those files to `present`."""
         if not needed:
             return
         folder = self._target.folder

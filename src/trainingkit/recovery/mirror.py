@@ -233,7 +233,7 @@ def _apply_update(path: Path, update: bytes | bytearray, source: int) -> None:
 
 
 def _read_update(path: Path, copies: Sequence[_FileState]) -> bytes:
-    """Encode what the `copies` of a file lack: an 8-byte offset, then the compressed contents from that offset."""
+    """Return the part of a file that other disks lack, as an 8-byte offset followed by the compressed bytes."""
     start = min(copy.size if _file_state(path, copy.size) == copy else 0 for copy in copies)
     with contextlib.suppress(OSError), open(path, "rb") as handle:
         handle.seek(start)

@@ -218,7 +218,7 @@ def until(covered: Coverage, step: int) -> Coverage:
 
 
 def _trim_to_valid_end(coverage: Coverage) -> Coverage:
-    """Drop the trailing steps at which a replay cannot end."""
+    """Drop any trailing local steps after the last sync round, because a replay cannot end at them."""
     count = len(coverage.steps)
     while count and not coverage.steps[count - 1].ends:
         count -= 1

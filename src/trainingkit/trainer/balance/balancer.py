@@ -169,7 +169,7 @@ class Balancer:
             self._known = KnownSpeeds(speeds, EARLIER_RUNS, fitting)
 
     def record_hidden_exchange(self, intervals: Sequence[tuple[str, float, float]]) -> None:
-        """Record a hidden step's `SyncStats.intervals` before `record_step`. The default does nothing."""
+        """Record the timings of an overlapped gradient exchange, before `record_step`. The default does nothing."""
 
     def control_values(self) -> list[float]:
         """Return this rank's timings of the previous step, with zeros in the other ranks' slots."""

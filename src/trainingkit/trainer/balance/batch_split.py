@@ -186,7 +186,7 @@ class StepTiming:
 
     @property
     def work(self) -> Work:
-        """The work of this step."""
+        """The FLOPs that the rank computed in this step, in multiples of the mean sample's."""
         return self.dealt or Work(self.samples)
 
     @property

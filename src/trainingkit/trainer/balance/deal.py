@@ -1,4 +1,4 @@
-"""Deal the samples of a global batch to ranks by predicted time, and group a rank's samples into micro-batches.
+"""Assign the samples of a global batch to ranks by predicted time (a "deal"), and group them into micro-batches.
 
 Samples go to the rank that would finish them first, most expensive first (longest processing time, Graham 1969). The
 slowest rank then gives away or swaps samples for as long as that shortens the step. The arithmetic is deterministic, so
@@ -82,7 +82,7 @@ def deal(
     leads: Sequence[float] = (),
     excluded: Collection[tuple[int, int]] = (),
 ) -> list[list[int]]:
-    """Return the increasing sample numbers of each rank, chosen so that the slowest rank finishes early.
+    """Assign samples to ranks so that the slowest finishes early, and return each rank's sorted sample indices.
 
     Args:
         costs: The work for each sample, in the unit of `Speed.sample_s`.
@@ -209,7 +209,7 @@ class MicroBatchLimit:
         return len(lengths)
 
     def group(self, lengths: Sequence[int]) -> list[list[int]]:
-        """Group the numbers of one or more samples into micro-batches of similar length.
+        """Group samples of similar length into micro-batches, and return the sample indices of each.
 
         The longest samples come last, because the gradient exchange overlaps with the last backward pass.
 

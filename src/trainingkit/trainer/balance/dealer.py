@@ -1,4 +1,4 @@
-"""Load balancing under `batch.global`: choose the speeds for the deal, and keep long samples from small devices.
+"""Load balancing under `batch.global`: estimate the ranks' speeds, and keep long samples off small devices.
 
 Timings are exchanged and fitted as under `batch.size` (`balancer.py`), but a rank's work differs from step to step.
 The ranks count as equally fast unless their fitted speeds clearly shorten the step, so that equal machines always get
@@ -85,7 +85,7 @@ class Dealer(Balancer):
 
     @property
     def width(self) -> int:
-        """The control slots for the timings, and one per rank for its longest sample."""
+        """The number of values in the control all-reduce: the timings, plus each rank's limit on sample length."""
         return super().width + self._ranks
 
     @property
@@ -120,7 +120,7 @@ class Dealer(Balancer):
         self._adopt_offers(max_over_ranks(group, self._offer_slots()))
 
     def fits_elsewhere(self, tokens: int) -> bool:
-        """Return whether another rank has offered to take samples of this length."""
+        """Return whether another rank has enough memory for samples of this length."""
         return any(tokens <= each for rank, each in enumerate(self.longest) if rank != self._rank)
 
     def can_pass_on(self, tokens: int) -> bool:
@@ -310,7 +310,7 @@ class Dealer(Balancer):
         return self._describe_speeds(f", and the step gets about {gain:.0%} shorter")
 
     def _fitted_speeds(self, tracker: SpeedTracker) -> tuple[Speed, ...] | None:
-        """Return every rank's speed. A rank that has had too few samples keeps its speed relative to the others."""
+        """Return every rank's measured speed. A rank with too few timings keeps its speed relative to the others."""
         window = window_length(tracker.step_s)
         fitted = {rank: speed for rank, each in enumerate(tracker.estimates) if (speed := each.speed(window))}
         if not fitted:

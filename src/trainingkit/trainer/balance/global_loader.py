@@ -167,11 +167,11 @@ class GlobalLoader(Loader):
         return Prefetcher(fetch, threads=self.threads, depth=depth)
 
     def _window(self) -> tuple[int, int]:
-        """Return the position of the next step in the sample order, and the positions per step."""
+        """Return the start and the length of the next step's slice of the sample order."""
         return self._samples, self.global_batch
 
     def _share_function(self) -> ShareFunction:
-        """Return a function from a step's position to its costs and the numbers of this rank's samples."""
+        """Return a function that maps a step's data position to its sample costs and this rank's sample indices."""
         speeds, required, rank, samples = self._speeds, self._required, self.rank, self.global_batch
         order, costs_of, level, longest = self.order, self._costs, (0.0,) * len(speeds), self._longest
         slack_s = self._slack_s if samples <= MAX_REFINED_SHARE * len(speeds) else 0.0
@@ -231,7 +231,7 @@ class SampleCosts:
         return tuple(self._work(*self.model.parts(*size)) for size in self._sizes(indices))
 
     def too_long(self, indices: np.ndarray, longest: Sequence[float]) -> tuple[tuple[int, int], ...]:
-        """Return the pairs of a rank and the number of a sample that is too long for it."""
+        """Return the (rank, index in the batch) pairs in which the sample exceeds that rank's length limit."""
         return too_long([tokens for tokens, _ in self._sizes(indices)], longest) if longest and self.sizes else ()
 
     def _sizes(self, indices: np.ndarray) -> list[tuple[int, int]]:

@@ -329,7 +329,7 @@ class IdleRank:
         self.restart(speed)
 
     def restart(self, speed: Speed) -> None:
-        """Start an idle period. The next early speed trial requires faster updates than in any earlier period."""
+        """Start a new idle period, remembering the rank's shortest update time so that a recovery can be detected."""
         self.speed = speed
         self._reference_s = min(self._reference_s, statistics.median(self._update_s or [speed.seconds(0)]))
         self._update_s.clear()

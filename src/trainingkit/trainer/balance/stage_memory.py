@@ -134,7 +134,7 @@ class StageMemory:
         return min(limits) > 0 and sum(limits) >= self._blocks
 
     def block_limits(self, capacities: Sequence[float]) -> list[int]:
-        """Return limits that hold all blocks. If memory is short, all stages are overfilled by the same factor."""
+        """Return each stage's maximum block count. If the model does not fit, scale all capacities until it does."""
         usable = [PREFERRED_SHARE * max(1.0, each) for each in capacities]
         while sum(limits := [max(1, each) for each in self.fitting_blocks(usable)]) < self._blocks:
             usable = [SHARE_STEP * each for each in usable]

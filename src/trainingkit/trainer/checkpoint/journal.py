@@ -118,7 +118,7 @@ class JournalRecorder:
 
     @property
     def mark(self) -> dict[str, Any]:
-        """The run ID and attempt that a snapshot stores, so that journal segments can refer to it."""
+        """The run ID and attempt number to store in a snapshot, which link it to its journal segments."""
         return {"run": self._run, "attempt": self._session.attempt}
 
     def follows(self, state: Mapping[str, Any]) -> int | None:

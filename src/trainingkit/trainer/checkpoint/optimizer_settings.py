@@ -87,7 +87,7 @@ def _encode(value: Any) -> Any:
 
 
 def _propagate_unknown(recorded: list[Any]) -> list[Any]:
-    """Return a container's encoding, or the encoding of its first unknown item if it has one."""
+    """Return an encoded container unchanged, or its first item tagged "unknown" if one could not be encoded."""
     parts = [part[1] for part in recorded[1:]] if recorded[0] == "dict" else recorded[1:]
     return next((part for part in parts if _has_tag(part, "unknown")), recorded)
 

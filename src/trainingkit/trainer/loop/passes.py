@@ -43,7 +43,7 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
 
 
 def _next_step(loop: Loop) -> int | None:
-    """Return the number of the step that the next batch starts, or None if it starts none."""
+    """Return the next step's number, or None during gradient accumulation and after training has finished."""
     return loop.state.step + 1 if loop.runtime.engine.between_steps and not loop.is_finished() else None
 
 

@@ -191,7 +191,7 @@ class StepEngine:
                 self._expire_logits()
 
     def _run_until_it_fits(self, loss_fn: LossFn, batch: Any, weight: float | None) -> bool:
-        """Run a micro-batch or a `RankBatch`, and return whether the step's gradient is complete."""
+        """Run forward and backward, retrying after out-of-memory errors. Return whether accumulation is complete."""
         done = self._done
         if done.denominators and len(done.denominators) > len(done.losses):  # the script caught an earlier error
             del done.denominators[len(done.losses) :]
@@ -403,12 +403,12 @@ class StepEngine:
 
     @property
     def is_local_step(self) -> bool:
-        """Whether the current or latest step is local or hidden, so each rank decides alone whether to skip it."""
+        """Whether the current or latest step has no exchange during backward, so each rank can skip it on its own."""
         return self._kind.is_local
 
     @property
     def next_is_local(self) -> bool:
-        """Whether the next step is local or hidden. All ranks must read this together."""
+        """Whether the next step has no gradient exchange during backward. All ranks must read this together."""
         return self._sync.local_steps or (self._hidden is not None and self._hidden.is_next)
 
     @property

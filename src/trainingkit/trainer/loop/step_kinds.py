@@ -19,7 +19,7 @@ from trainingkit.trainer.state.update import apply_update, clear_gradients
 
 
 class SynchronousStep:
-    """Applies the mean gradient that backward has exchanged.
+    """A training step that applies the mean gradient exchanged during backward, as in DDP.
 
     Attributes:
         is_local: Whether each rank clips and judges its own gradient.

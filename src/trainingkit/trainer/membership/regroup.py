@@ -146,7 +146,7 @@ class _PastSession(NamedTuple):
 
 
 def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple[TCPStore, list[_PastSession]]:
-    """Connect the store and `count` Gloo backends in parallel. Return the store and every member's `past`."""
+    """Connect the store and `count` Gloo backends in parallel. Return the store and all members' previous sessions."""
     roster, pasts = membership.roster, [past]
     first, rank, ranks = roster.members[0], roster.members.index(membership.member), len(roster.members)
 
@@ -401,7 +401,7 @@ def resize_state(
 
 
 def _may_have_islands(ranks: int, last: RunHandover) -> bool:
-    """Return whether to probe for islands: if there were some, or the run grew to a new size that divides evenly."""
+    """Return whether to look for groups of ranks with fast links (islands) again after the world size changed."""
     is_divisible = any(ranks % size == 0 for size in range(2, ranks))
     is_new_size = ranks > last.world_size and ranks not in last.flat_sizes
     return last.has_islands or (is_divisible and is_new_size)

@@ -190,15 +190,15 @@ class Replica:
 
     @property
     def lacks_last_update(self) -> bool:
-        """Whether the last step was hidden, and its exchange was interrupted."""
+        """Whether the last step's update is missing, because its overlapped gradient exchange was interrupted."""
         return UNFINISHED in self._shared
 
     def shared(self) -> SharedState:
-        """Return views of the state that other workers may take."""
+        """Return views of the training state that can be sent to other workers."""
         return SharedState.from_live_state(self.state, self._shared, self.omitted)
 
     def request(self) -> dict[str, Any]:
-        """Describe what this replica has, for `SharedState.missing_from`."""
+        """Return this replica's tensor digests, from which `SharedState.missing_from` finds the tensors to send."""
         return {"digests": self.shared().digests(), "has_optimizer": self.has_optimizer}
 
     def cursor(self) -> Cursor:
@@ -296,7 +296,7 @@ class Replica:
         )
 
     def _finish_abandoned_rounds(self, fragments: set[int]) -> None:
-        """Finish the interrupted sync rounds that another worker has applied. They include this worker's update."""
+        """Update the local weights for sync rounds that were interrupted here but applied by another worker."""
         for number in fragments & self._abandoned.keys():
             abandoned = self._abandoned.pop(number)
             self._tokens[number] = max(0.0, self._tokens[number] - abandoned["weight"])

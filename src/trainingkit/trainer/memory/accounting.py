@@ -67,7 +67,7 @@ class FrozenBytes:
 
     @classmethod
     def of(cls, model: nn.Module, config: KitConfig) -> FrozenBytes:
-        """Count a model in its training dtypes. A mesh is assumed to divide it evenly."""
+        """Measure the frozen weights of a model in its training dtypes, assuming that a mesh shards them evenly."""
         sizes = ParameterBytes(model, config)
         frozen = [each for each in model.parameters() if not each.requires_grad]
         total, weights, ranks = sizes.weights(frozen), [], 1

@@ -143,7 +143,7 @@ class AllocationTracer(TorchDispatchMode):
         return dict(peaks)
 
     def set_gaps_resident(self, resident: bool) -> None:
-        """Note that the heap's free pages were released to the kernel, or are in use again."""
+        """Set whether the heap's free pages count as resident memory, or have been released to the kernel."""
         self._sample_heap()
         self._gaps_resident = resident
 

@@ -117,7 +117,7 @@ def check_memory(
 
 
 def _is_ample(recipe: Recipe, info: DataInfo, parameters: int, host: HostMemory) -> bool:
-    """Return whether the recipe fits whatever the model's shapes are."""
+    """Return whether a generous estimate from the parameter count already shows that the recipe fits in memory."""
     state, budget = AMPLE_BYTES_PER_PARAMETER * parameters, recipe.memory.budget_bytes or math.inf
     # A token's checkpointed activations grow with the model's width, and its logits with the vocabulary.
     token = AMPLE_BYTES_PER_PARAMETER * math.isqrt(parameters) + 16 * (info.vocab_size or 0)

@@ -293,7 +293,7 @@ class MemoryFitter:
         return next((count for count in counts if self._activations.peak(tokens, count) < room), len(self._blocks))
 
     def _measure(self, planned: int, block: nn.Module, forward: Forward, args: Any, kwargs: dict[str, Any]) -> None:
-        """Replace the estimate of a block's activations with what this call of it saves."""
+        """Measure the activation bytes that one block saves for backward, and use them in place of the estimate."""
         hidden = args[0] if args else kwargs.get("hidden_states")
         if not isinstance(hidden, Tensor) or planned <= self._measured_tokens:
             return

@@ -210,7 +210,7 @@ class _FootprintCounter:
         blocks = [set(block.parameters()) & sizes.keys() for block in model_blocks(model, outline_model(model))]
 
         def unit(parameters: set[nn.Parameter], dtype: torch.dtype | None) -> tuple[int, int, int]:
-            """Return the bytes of a unit's weights, of its gradients, and of their fp32 reduce-scatter input."""
+            """Return the bytes of an FSDP group's gathered weights, gradients and fp32 reduce-scatter input."""
             width, trained = (dtype or torch.float32).itemsize, sum(sizes[p] for p in parameters if p.requires_grad)
             return width * sum(sizes[p] for p in parameters), width * trained, 4 * trained
 

@@ -110,7 +110,7 @@ class LaunchEstimate:
         return state + (self.memory.temporaries(tokens) if tokens else 0)
 
     def max_tokens(self, share: float) -> int:
-        """Return the largest micro-batch that fits into this share of the smallest device."""
+        """Return the most tokens per micro-batch that fit in the fraction `share` of the smallest device's memory."""
         state = self.needed(0)
         if not self.is_replica:
             state = max(parts.total() for each in self.footprints for parts in each.device.values())

@@ -131,7 +131,7 @@ class Int8Base:
         return hasattr(model, "generate") and not model.config.is_encoder_decoder
 
     def _plan(self) -> tuple[set[Pass], str]:
-        """Return the passes to calibrate, and the reason."""
+        """Return which layers' forward and backward matmuls to calibrate for int8, and the reason."""
         recipe, session = self._recipe, self._session
         used = features_of(recipe, session.world_size) | format_features(recipe, session)
         if not used.isdisjoint(NO_INT8.others):  # The rule has its own notice.
@@ -232,7 +232,7 @@ class Int8Base:
         return winner and {each for each, bit in zip(self._passes, winner.taken, strict=False) if bit == "1"}
 
     def _store(self, chosen: set[Pass]) -> set[Pass]:
-        """Store and return the chosen passes. One stored by an earlier attempt or another rank takes precedence."""
+        """Save and return the matmuls chosen for int8. A choice saved earlier or by another rank takes precedence."""
         with self._choices.measurement_lock():
             if (stored := self._stored_passes()) is not None:
                 return stored

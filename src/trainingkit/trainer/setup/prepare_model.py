@@ -288,7 +288,7 @@ def predicted_compute(recipe: Recipe, *, on_gpu: bool, model: nn.Module | None =
 
 
 def _training_room(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> int | None:
-    """Return the bytes that frozen weights may take while the longest sample trains, or None if none can stream."""
+    """Return the bytes left for frozen weights when training on the longest sample, or None without streaming."""
     if corpus is None or not streams_weights(config):
         return None
     ranks = max(session.world_size, 2 if session.is_elastic else 1)

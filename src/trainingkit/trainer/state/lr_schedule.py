@@ -305,7 +305,7 @@ class ScriptSchedule:
         self._scheduler.load_state_dict(decode_arrays(state_dict["scheduler"]))
 
     def _holds_at(self, end: ScheduleEnd) -> bool:
-        """Return whether to stop the scheduler at `end`: if it would fail afterwards, or if the run was resized."""
+        """Return whether to stop stepping the scheduler at `end`, because it would fail or the world size changed."""
         return end.then == "fails" or (self._pacing.is_resized and self._done <= end.last)
 
     def _catch_up(self) -> None:

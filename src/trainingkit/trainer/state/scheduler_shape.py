@@ -52,7 +52,7 @@ def find_end(scheduler: Any) -> ScheduleEnd | None:
 
 
 def _combine(ends: Sequence[ScheduleEnd | None]) -> ScheduleEnd | None:
-    """Return the end of simultaneous schedules: the earliest after which one rises or fails, or else the latest."""
+    """Return where simultaneous schedules end: when the first one would rise again or fail, else when the last ends."""
     known = [end for end in ends if end is not None]
     if unstable := [end for end in known if end.then != "stays"]:
         return min(unstable)

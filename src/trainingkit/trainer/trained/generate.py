@@ -172,7 +172,7 @@ class TextModel:
         stream = _Stream(self.tokenizer, [] if self.is_chat else ids[-4:], stops, on_text)
 
         def generate_rest() -> int:
-            """Continue after the tokens of any attempt that ran out of memory, and return the last token."""
+            """Generate the remaining tokens, keeping any from before an out-of-memory error. Return the last token."""
             inputs = torch.tensor([ids + stream.restart()], device=self.model.device)
             self.model.generation_config.max_new_tokens = max(1, max_tokens - len(stream.generated))
             with torch.no_grad(), self.scope():
@@ -200,7 +200,7 @@ class _Stream:
         self._has_prompt = False
 
     def restart(self) -> list[int]:
-        """Expect another prompt, and return the tokens generated so far."""
+        """Prepare for another call of `generate`, and return the tokens generated so far."""
         self._has_prompt = False
         return self.generated
 

@@ -91,7 +91,7 @@ class FirstBatch:
 
     @property
     def repeats(self) -> int:
-        """The number of trial steps that make up a micro-batch."""
+        """How many calls of `step` equal the work of one micro-batch through the whole model."""
         return 1
 
     def step(self) -> tuple[torch.Tensor, list[torch.Tensor]]:
@@ -146,7 +146,7 @@ class FirstBlock(FirstBatch):
 
     @property
     def repeats(self) -> int:
-        """The number of trial steps that make up a micro-batch."""
+        """How many calls of `step` equal the work of one micro-batch through the whole model."""
         return len(self.blocks)
 
     @functools.cached_property
