@@ -4,6 +4,7 @@ import datasets
 import numpy as np
 import pytest
 import torch
+from pyarrow import feather
 
 from support.pretrained import write_chats, write_rows
 from support.task_oracles import picture, sentence, write_data
@@ -100,6 +101,47 @@ def test_parquet_shards_keep_class_names_and_splits(family, column, prepare, tmp
     corpus = prepare(tmp_path / "set", family)
     assert corpus.info.label_names == ("zebra", "ant")
     assert [each["labels"] for each in samples(corpus.train) + samples(corpus.validation)] == [0, 1, 1, 0, 1]
+
+
+def write_feather(path, **columns):
+    table = datasets.Dataset.from_dict({**columns, "label": [0, 1, 1, 0]})
+    table = table.cast_column("label", datasets.ClassLabel(names=["zebra", "ant"]))
+    feather.write_feather(table.data.table, path)
+    return path
+
+
+@pytest.mark.parametrize("name", ["rows.feather", "rows.arrow"])
+def test_arrow_files_keep_class_names_except_in_stored_runs(name, prepare, tmp_path) -> None:
+    path = write_feather(tmp_path / name, text=[sentence(n) for n in range(4)])
+    for settings, names in (({}, ("zebra", "ant")), ({"preparation": 3}, ("0", "1"))):
+        corpus = prepare(path, "encoder", validation_path=path, **settings)
+        assert corpus.info.label_names == names
+        assert [each["labels"] for each in samples(corpus.train)] == [0, 1, 1, 0]
+
+
+def test_a_feather_file_of_images_keeps_class_names(prepare, tmp_path) -> None:
+    path = write_feather(tmp_path / "rows.feather", image=[picture(n) for n in range(4)])
+    assert prepare(path, "vision").info.label_names == ("zebra", "ant")
+
+
+@pytest.mark.parametrize("kind", ["text", "auto", "hf"])
+def test_a_linked_validation_table_is_excluded_except_in_stored_runs(kind, tmp_path) -> None:
+    (folder := tmp_path / "set/train").mkdir(parents=True)
+    for letter in "ab":
+        write_rows(folder / f"{letter}.jsonl", [{"text": letter * 40}] * 2)
+    (link := tmp_path / "b.jsonl").symlink_to(folder / "b.jsonl")
+    given = {"path": str(folder.parent), "validation_path": str(link), "text_column": "text", "seq_len": 8}
+    for settings, letters in (({}, b"a"), ({"preparation": 3}, b"ab")):
+        train = SOURCES.get(kind)(**given, **settings).open().train
+        assert {token for each in samples(train) for token in each["input_ids"]} - {0} == set(letters)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_validation_file_among_the_training_paths_is_not_trained_on(order, prepare, tmp_path) -> None:
+    paths = [write_chats(tmp_path / "a.jsonl", 5), write_chats(tmp_path / "b.jsonl", 3)]
+    first, second = paths[::order]
+    info = prepare(first, extra_paths=[str(second)], validation_path=paths[1]).info
+    assert (info.train_samples, info.validation_samples) == (5, 3)
 
 
 def test_a_validation_file_inside_the_training_folder_is_not_trained_on(prepare, tmp_path) -> None:

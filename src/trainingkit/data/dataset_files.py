@@ -18,7 +18,7 @@ from trainingkit.core.units import format_names
 from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.images.folders import IMAGE_SUFFIXES
 from trainingkit.data.images.idx import find_idx_folder
-from trainingkit.data.rows import Row, is_table, read_rows
+from trainingkit.data.rows import Row, is_table, open_arrow, read_rows, table_format
 from trainingkit.data.splits import TRAIN_NAMES, find_splits
 from trainingkit.data.text.token_folder import MANIFEST_NAME
 
@@ -40,6 +40,7 @@ class DatasetFiles:
         max_rows: The number of training rows to read, or None for all.
         max_row_chars: The size above which a row is refused.
         select: Adds the columns that the settings define by a path or a format string.
+        legacy_features: Ignore the column types of Feather files, as runs with `data.preparation` below 4 do.
     """
 
     path: str
@@ -51,6 +52,7 @@ class DatasetFiles:
     max_rows: int | None = None
     max_row_chars: int | None = None
     select: Callable[[Row], Row] | None = None
+    legacy_features: bool = False
 
     @cached_property
     def head(self) -> list[Row]:
@@ -113,13 +115,15 @@ class DatasetFiles:
     @cached_property
     def features(self) -> dict[str, Any]:
         """The column types that `datasets` stored in a Parquet or Arrow file, including class names."""
-        if not self.head or self.train[0].path.suffix not in (".parquet", ".arrow"):
+        if not self.head or (kind := table_format(path := self.train[0].path)) not in ("Parquet", "Arrow"):
+            return {}
+        if self.legacy_features and path.suffix not in (".parquet", ".arrow"):
             return {}
         from pyarrow import ipc, parquet
 
-        path = self.train[0].path
+        open_reader = ipc.open_stream if self.legacy_features else open_arrow
         with contextlib.suppress(KeyError, ValueError, TypeError), open(path, "rb") as file:
-            schema = parquet.read_schema(file) if path.suffix == ".parquet" else ipc.open_stream(file).schema
+            schema = parquet.read_schema(file) if kind == "Parquet" else open_reader(file).schema
             stored = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
             return {name: each if isinstance(each, dict) else {"feature": each} for name, each in stored.items()}
         return {}

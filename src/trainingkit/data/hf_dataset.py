@@ -25,7 +25,14 @@ from trainingkit.data.images import pixels
 from trainingkit.data.splits import find_splits, split_rows
 from trainingkit.data.text.streams import JoinedRows, TokenStream
 
-BUILDERS = {".parquet": "parquet", ".jsonl": "json", ".json": "json", ".csv": "csv", ".arrow": "arrow"}
+BUILDERS = {
+    ".parquet": "parquet",
+    ".jsonl": "json",
+    ".json": "json",
+    ".csv": "csv",
+    ".arrow": "arrow",
+    ".feather": "arrow",
+}
 """The `datasets` builder for each file extension."""
 EXPECTED_FOLDER = "a folder that datasets' save_to_disk wrote"
 
@@ -39,9 +46,12 @@ class DatasetSplit:
 
 
 def open_splits(
-    path: str, share: float, validation_path: str | None = None
+    path: str, share: float, validation_path: str | None = None, *, excluded: Sequence[DataFile] = ()
 ) -> tuple[DatasetSplit, DatasetSplit, tuple[str, ...]]:
     """Return (train, validation, notes). Without validation data, a fixed random fraction is held out.
+
+    Args:
+        excluded: Table files below `path` to skip, unless their split has no others.
 
     Raises:
         DataError: If `datasets` is not installed, or the path is missing, is not a dataset or has no training split.
@@ -49,9 +59,9 @@ def open_splits(
     if validation_path is not None:
         if not Path(validation_path).expanduser().exists():
             raise missing_path_error(validation_path, "data.validation_path", EXPECTED_FOLDER)
-        train, validation = open_splits(path, share)[0].table, open_splits(validation_path, share)[1].table
-        return _all_rows(train), _all_rows(validation), ()
-    loaded = _load_dataset(path)
+        train = open_splits(path, share, excluded=excluded)[0].table
+        return _all_rows(train), _all_rows(open_splits(validation_path, share)[1].table), ()
+    loaded = _load_dataset(path, {file.path.resolve() for file in excluded})
     if not isinstance(loaded, dict):
         return *_hold_out_validation(loaded, share), ("Validation is a fixed random share of the rows.",)
     train_name, validation_name = find_splits(loaded)
@@ -115,7 +125,7 @@ def require_column(split: DatasetSplit, name: str, field: str) -> None:
         )
 
 
-def _load_dataset(path: str) -> Any:
+def _load_dataset(path: str, excluded: set[Path]) -> Any:
     folder = Path(path).expanduser()
     if not folder.exists():
         raise missing_path_error(path, "data.path", EXPECTED_FOLDER)
@@ -137,6 +147,8 @@ def _load_dataset(path: str) -> Any:
         splits: dict[str, list[str]] = {}
         for shard in shards:
             splits.setdefault(_split_of(shard, folder), []).append(str(shard))
+        for name, files in splits.items():
+            splits[name] = [file for file in files if Path(file).resolve() not in excluded] or files
         loaded = load_dataset(BUILDERS[shards[0].suffix], data_files=splits, cache_dir=str(cache_folder("datasets")))
         return loaded if len(splits) > 1 else next(iter(loaded.values()))  # pyright: ignore
     except Exception as error:
@@ -147,7 +159,8 @@ def _table_files(root: Path) -> list[Path]:
     """Return `root` if it is a file, or else the files below it in the table format with the most bytes."""
     paths = [root] if root.is_file() else sorted(each for each in root.rglob("*") if each.is_file())
     by_kind = {kind: [each for each in paths if each.suffix == kind] for kind in BUILDERS}
-    return max(by_kind.values(), key=lambda files: sum(file.stat().st_size for file in files))
+    feather = by_kind.pop(".feather")  # Stored runs read the other format in a folder that has both.
+    return max(by_kind.values(), key=lambda files: sum(file.stat().st_size for file in files)) or feather
 
 
 def _split_of(shard: Path, root: Path) -> str:

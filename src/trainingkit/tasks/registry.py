@@ -19,7 +19,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.conversations import PREFERENCE_ADVICE
 from trainingkit.data.dataset_files import DatasetFiles
 from trainingkit.data.fields import check_selector, with_selected
-from trainingkit.data.registry import CURRENT_PREPARATION, DataSection
+from trainingkit.data.registry import DataSection
 from trainingkit.data.sources.auto import AutoData
 from trainingkit.tasks.pretrained import Family, Pretrained
 
@@ -81,12 +81,12 @@ class TaskInput:
 
     @property
     def is_current(self) -> bool:
-        """Whether rows are prepared as in a new run."""
-        return self.settings.preparation == CURRENT_PREPARATION
+        """Whether rows are prepared as in a new run. Version 4 differs from 3 only in how files are opened."""
+        return self.settings.preparation >= 3
 
     def as_current(self) -> TaskInput:
-        """Return a copy that uses the current preprocessing version, and adds a column for each selector."""
-        settings = self.settings.model_copy(update={"preparation": CURRENT_PREPARATION})
+        """Return a copy that prepares rows as a new run does, and adds a column for each selector."""
+        settings = self.settings.model_copy(update={"preparation": max(self.settings.preparation, 3)})
         select = partial(with_selected, list(self.selectors.values()))
         return replace(self, settings=settings, files=replace(self.files, select=select))
 

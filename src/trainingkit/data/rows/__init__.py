@@ -19,7 +19,7 @@ from trainingkit.data.rows.csv_rows import read_csv
 from trainingkit.data.rows.json_rows import read_json
 from trainingkit.data.rows.row import JsonText, Row, TableError, row_too_large, text_size
 
-__all__ = ["Row", "TableError", "is_table", "read_rows", "table_format"]
+__all__ = ["Row", "TableError", "is_table", "open_arrow", "read_rows", "table_format"]
 
 BATCH_ROWS = 1024
 _JSON_TYPE = "extension<arrow.json>"
@@ -105,14 +105,22 @@ def _read_parquet(path: Path, columns: Collection[str] | None) -> Iterator[Row]:
         )
 
 
+def open_arrow(source: Any) -> Any:
+    """Return a pyarrow reader for a binary file in either Arrow IPC format: file (Feather) or stream."""
+    from pyarrow import ipc
+
+    is_file = source.read(6) == b"ARROW1"
+    source.seek(0)
+    return ipc.open_file(source) if is_file else ipc.open_stream(source)
+
+
 def _read_arrow(path: Path, columns: Collection[str] | None) -> Iterator[Row]:
     """Yield the rows of an Arrow IPC file or stream."""
     import pyarrow
 
     with pyarrow.memory_map(str(path)) as source:
-        is_file = source.read(6) == b"ARROW1"
-        source.seek(0)
-        opened: Any = pyarrow.ipc.open_file(source) if is_file else pyarrow.ipc.open_stream(source)
+        opened = open_arrow(source)
+        is_file = hasattr(opened, "get_batch")
         batches = (opened.get_batch(i) for i in range(opened.num_record_batches)) if is_file else opened
         yield from _arrow_rows(path, (batch.select(_select_columns(batch.schema, columns)) for batch in batches))
 

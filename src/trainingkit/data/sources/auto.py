@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import reduce
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -13,6 +14,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
+from trainingkit.data.files import without_files
 from trainingkit.data.registry import SOURCES, DataSection, HubDatasetSection
 
 TOKENIZER_SETTINGS = (
@@ -123,7 +125,11 @@ class AutoData(HubDatasetSection):
         """Find the files, downloading a Hub dataset if necessary."""
         validation = self.local_validation_path()
         paths = [self.local_path(), *(self.extra_paths or ())]
-        return reduce(DatasetFiles.join, (find_dataset_files(path, validation) for path in paths))
+        files = reduce(DatasetFiles.join, (find_dataset_files(path, validation) for path in paths))
+        if self.preparation < 4:
+            return replace(files, legacy_features=True)
+        train = without_files(list(files.train), files.validation)  # One of the paths may be the validation file.
+        return replace(files, train=train, joined=[file for file in files.joined if file in train[1:]])
 
     def plain_section(self, files: DatasetFiles) -> DataSection:
         """Return the settings of the specific data source that reads these files."""

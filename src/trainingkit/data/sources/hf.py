@@ -74,8 +74,11 @@ class HfData(HubDatasetSection):
                 expected="exactly one of " + ", ".join(readers),
                 next_step='Add one, for example text_column = "text".',
             )
-        train, validation, notes = open_splits(self.local_path(), self.validation_share, self.local_validation_path())
         files, held_out = self._data_files()
+        excluded = held_out if self.preparation >= 4 else ()
+        train, validation, notes = open_splits(
+            self.local_path(), self.validation_share, self.local_validation_path(), excluded=excluded
+        )
         name = f"data set {Path(self.path).name}"
         read = readers[columns_set[0]]
         return read((train, validation), name, self.digest(files, held_out), (*notes, *sampled_digest_notes(files)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from trainingkit.data.contract import Corpus
 from trainingkit.data.files import DataFile, find_files, sampled_digest_notes, without_files
 from trainingkit.data.registry import SOURCES, FileSection
 from trainingkit.data.splits import MIN_FILES_TO_SPLIT, split_by_name
-from trainingkit.data.text.conversion import text_files
+from trainingkit.data.text.conversion import convert_files
 from trainingkit.data.text.documents import Span, split_documents, whole_files
 from trainingkit.data.text.streams import (
     FILE_SEPARATOR,
@@ -63,9 +64,16 @@ class TextData(FileSection):
         return *split_documents(files, self.validation_share), info
 
     def _find_files(self) -> tuple[list[DataFile], list[DataFile], DataInfo]:
-        files, notes, warnings = self._find_text_files(self.path, "data.path")
-        for path in self.extra_paths or ():
-            more, more_notes, more_warnings = self._find_text_files(path, "data.extra_paths")
+        paths = [(self.path, "data.path"), *((path, "data.extra_paths") for path in self.extra_paths or ())]
+        excluded: set[DataFile] = set()
+        if self.validation_path is not None and self.preparation >= 4:
+            # Compare the original files, because a file and a link to it are converted separately.
+            originals = [file for path, field in paths for file in find_files(path, field=field)[0]]
+            validation, _ = find_files(self.validation_path, field="data.validation_path")
+            excluded = set(originals) - set(without_files(originals, validation))
+        files, notes, warnings = [], (), ()
+        for path, field in paths:
+            more, more_notes, more_warnings = self._find_text_files(path, field, excluded)
             files, notes, warnings = files + more, notes + more_notes, warnings + more_warnings
         held_out: list[DataFile] = []
         if self.validation_path is not None:
@@ -79,10 +87,15 @@ class TextData(FileSection):
         )
         return files, held_out, dataclasses.replace(info, warnings=tuple(dict.fromkeys(warnings)), overview=notes)
 
-    def _find_text_files(self, path: str, field: str) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
-        if self.raw:
-            return *find_files(path, field=field), ()
-        return text_files(
+    def _find_text_files(
+        self, path: str, field: str, excluded: Container[DataFile] = ()
+    ) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
+        found, notes = find_files(path, field=field)
+        files = [file for file in found if file not in excluded]
+        if self.raw or not files:
+            return files, notes, ()
+        converted, table_notes, warnings = convert_files(
+            files,
             path,
             self.text_column,
             field=field,
@@ -90,6 +103,7 @@ class TextData(FileSection):
             legacy=self.legacy_tables,
             preparation=self.preparation,
         )
+        return converted, (*table_notes, *notes), warnings
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
