@@ -72,6 +72,16 @@ def test_non_optimizer_is_refused_with_advice_on_combining_two() -> None:
     check_optimizer(pair[0])
 
 
+@pytest.mark.parametrize("scheduled", [False, True])
+def test_attach_refuses_lbfgs_before_creating_a_run(tmp_path, scheduled: bool) -> None:
+    model = Words()
+    optimizer = torch.optim.LBFGS(model.parameters())
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1) if scheduled else None  # It wraps `step`.
+    with pytest.raises(ConfigError, match=r"(?s)require a closure.*LBFGS"):
+        tk.attach(model, optimizer, {"run": {"folder": str(tmp_path / "run")}}, scheduler=scheduler)
+    assert not (tmp_path / "run").exists()
+
+
 def test_parameters_missing_from_the_optimizer_are_reported() -> None:
     model = Words()
     assert describe_missing_parameters(model, tk.muon(model)) is None

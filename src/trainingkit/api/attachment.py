@@ -10,7 +10,7 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import KitConfig, load_kit_config
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.optim.check_optimizer import check_optimizer, describe_missing_parameters
+from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure, describe_missing_parameters
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.kit import Kit
@@ -59,6 +59,7 @@ def attach(
                 kit.step(lambda model, batch: loss(model(batch[0]), batch[1]), batch)
     """
     check_optimizer(optimizer)
+    check_steps_without_closure(optimizer)
     callbacks = check_callbacks(callbacks)
     settings = load_kit_config(config)
     session = open_session(settings, optimizer=optimizer)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+
 from torch import nn
 from torch.optim import Optimizer
 
@@ -51,6 +53,20 @@ def check_optimizer(optimizer: object) -> None:
         expected="one torch.optim.Optimizer over all trainable parameters of the model",
         next_step="Pass a single optimizer. To combine Muon with AdamW, use trainingkit.muon(model).",
     )
+
+
+def check_steps_without_closure(optimizer: Optimizer) -> None:
+    """Raise ConfigError if `optimizer.step` requires a closure, as that of LBFGS does."""
+    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    if closure is not None and closure.default is closure.empty:
+        raise ConfigError(
+            "`attach` does not support optimizers that require a closure, because it computes each loss only once.",
+            field="optimizer",
+            found=type(optimizer).__name__,
+            expected="an optimizer whose step() needs no arguments",
+            next_step="Use another optimizer, such as torch.optim.AdamW, or call optimizer.step(closure) in a loop "
+            "without `attach`.",
+        )
 
 
 def find_missing_parameters(model: nn.Module, optimizer: Optimizer) -> list[str]:
