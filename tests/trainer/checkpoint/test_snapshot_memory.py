@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -81,6 +82,19 @@ def test_saving_and_resuming_copy_no_state(
         assert state == expected_state
         assert peaks["save"] < 1
         assert 8 <= peaks["restore"] < created_bytes + 1.9
+
+
+@pytest.mark.long
+def test_staging_advice_raises_a_cpu_budget_and_ends_the_wait(pool: Pool, tmp_path: Path) -> None:
+    def advice(name: str, staging: str, budget: str) -> list[str]:
+        sections = {"snapshot": {"every": 1, "staging": staging}, "memory": {"budget": budget}}
+        pool.run(train, 2, tmp_path / name, sections, 2)
+        return [text for *_, text in events(tmp_path / name) if "snapshot.staging" in text]
+
+    (text,) = advice("first", "auto", "50000MB")
+    ((staging, budget),) = re.findall(r"snapshot.staging = '(\d+)MB' and memory.budget = '(\d+)MB'", text)
+    assert int(budget) == 50000 + int(staging)
+    assert not advice("second", f"{staging}MB", f"{budget}MB")
 
 
 @pytest.mark.parametrize("value", ["lots", "-1GB", -1, True, ""])

@@ -249,11 +249,15 @@ class Checkpointer:
             return
         self._has_reported_staging = True
         enough_mb = math.ceil(1.1 * needed_bytes / 1e6)  # other ranks may write a little more
+        settings = f"snapshot.staging = '{enough_mb}MB'"
+        if (budget := self._config.memory.budget_bytes) and not is_gpu(self._session.device):
+            # On a CPU, the staged copy counts against the budget, and exceeding that stops the run.
+            settings += f" and memory.budget = '{math.ceil(budget / 1e6) + enough_mb}MB'"
         self._notify(
             "snapshot",
             f"Training waited {format_seconds(blocked_s)} for the disk: this worker writes "
             f"{format_bytes(needed_bytes)} per snapshot and may stage {format_bytes(self._staging_bytes)} in memory. "
-            f"If memory allows, set snapshot.staging = '{enough_mb}MB' to write in the background.",
+            f"If memory allows, set {settings} to write in the background.",
         )
 
     def _select_trainable(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
