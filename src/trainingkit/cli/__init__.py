@@ -92,6 +92,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     from trainingkit.cli.host_options import hide_invitation
     from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
     from trainingkit.cluster.garbage_collection import defer_full_collections
+    from trainingkit.compat.transformers import hide_torchao_import_warnings
     from trainingkit.core.errors import TrainingKitError, explain_broken_import
     from trainingkit.core.exitcodes import BAD_INPUT, FAILED, INTERRUPTED
     from trainingkit.core.units import listen_for_readings
@@ -99,6 +100,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
     if arguments is None and sys.argv[1:2] in (["train"], ["resume"], ["join"]):
         defer_full_collections()  # a trainer resumes them once it has built the model; a launcher needs few
+    hide_torchao_import_warnings()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Do not fail on an ASCII terminal.

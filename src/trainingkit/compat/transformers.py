@@ -5,9 +5,20 @@ from __future__ import annotations
 import contextlib
 import importlib
 import inspect
+import logging
 import sys
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
+
+
+def hide_torchao_import_warnings() -> None:
+    """Hide PyTorch's warnings about torchao's enums. transformers imports torchao whenever it is installed."""
+    logging.getLogger("torch.utils._pytree").addFilter(_is_unrelated_to_torchao)
+
+
+def _is_unrelated_to_torchao(record: logging.LogRecord) -> bool:
+    modules = (getattr(each, "__module__", "") for each in record.args or ())
+    return "is an Enum subclass" not in str(record.msg) or not any(name.startswith("torchao.") for name in modules)
 
 
 def attention_implementation(config: Any) -> str:

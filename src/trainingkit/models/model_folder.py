@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from trainingkit.compat.transformers import hide_torchao_import_warnings
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, ModelError
 from trainingkit.core.files import cache_folder, write_atomic
@@ -99,6 +100,7 @@ def read_config(folder: Path) -> Any:
     Raises:
         ModelError: If transformers cannot load it.
     """
+    hide_torchao_import_warnings()
     from transformers import AutoConfig
 
     try:
