@@ -83,7 +83,7 @@ def _load_quietly(warm: functools.partial[None]) -> None:
 
 
 def _markers(names: Sequence[str], device: torch.device) -> list[Path]:
-    """Return the marker file of each kernel, or no files if the user has no home folder."""
+    """Return the paths of the files that mark these kernels as compiled, or `[]` if the user has no home folder."""
     try:
         folder = cache_folder("kernels")
     except RuntimeError:

@@ -129,7 +129,7 @@ class LowRankCodec(Codec):
         return flat[: self._rows * self._columns].view(self._rows, self._columns)
 
     def _add_residual(self, x: Tensor, residual: Tensor | None, y: Tensor) -> Tensor | None:
-        """Compute y = x + residual. Return the sketch of y if the same pass can compute it."""
+        """Compute y = x + residual. If the fused CPU kernel applies, also return a [rank, columns] sketch of y."""
         if residual is None:
             y.copy_(x)
         elif len(y) == self._rows * self._columns >= LARGE_MATRIX and cpu_kernels.are_preferred(y.device):

@@ -19,7 +19,7 @@ STATE_DICT_HELPERS = "torch.distributed.checkpoint.state_dict"
 
 
 def find_stored_entries(state: dict[str, Any]) -> tuple[str, dict[str, Any]] | None:
-    """Return what the checkpoint holds in the place of `state`, if DCP is now planning to load into it.
+    """While DCP plans a load into `state`, return its key prefix and placeholders for the entries stored under it.
 
     Returns:
         The flattened name of `state`, and the stored entries as a nested dict in which tensors are uninitialized and

@@ -20,7 +20,7 @@ def has_unstarted_workers(loader: object) -> bool:
 
 
 def with_indices(loader: DataLoader[Any], indices: Iterable[Any]) -> DataLoader[Any]:
-    """Return a copy of `loader` that takes `indices` in place of its batch sampler or, without one, its sampler."""
+    """Return a copy of `loader` that uses `indices` as its batch sampler, or as its sampler if it does not batch."""
     other = copy.copy(loader)
     vars(other)["sampler" if loader.batch_sampler is None else "batch_sampler"] = indices  # DataLoader forbids setattr.
     restart_workers(other)

@@ -148,7 +148,7 @@ def naming_group(name: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def reusing_gloo_backends(connected: list[Any]) -> Iterator[None]:
-    """Make the groups created in the context take their Gloo backends from the end of `connected`, while any fit.
+    """Make process groups created in this context reuse already `connected` Gloo backends of the same rank and size.
 
     `init_process_group` and `new_group` accept no backend, so the class that they construct is replaced.
     """

@@ -116,7 +116,7 @@ class HubFile:
         return self.cached(f"{start} {count}", lambda: self._request_range(start, count))
 
     def cached(self, key: str, compute: Callable[[], bytes]) -> bytes:
-        """Return bytes that depend only on this file and `key`. They are computed once, and kept in the Hub cache."""
+        """Return `compute()`, cached on disk in the Hub cache under this file's name and `key`."""
         digest = hashlib.sha256(f"{self.folder.name} {self.name} {key}".encode()).hexdigest()
         path = self.folder.parents[1] / "excerpts" / digest
         with contextlib.suppress(OSError):

@@ -42,7 +42,7 @@ def latest_launch(run: RunFolder) -> tuple[float, int | None]:
 
 
 def is_active(run: RunFolder) -> bool:
-    """Return whether a job uses the run. A launcher that is reconnecting does, although it holds no lock."""
+    """Return whether the run's launcher is alive or its folder is locked. A reconnecting launcher holds no lock."""
     import psutil
 
     launched_s, pid = latest_launch(run)

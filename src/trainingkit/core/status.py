@@ -59,7 +59,7 @@ class ProgressEstimator:
         self._part_began_s = 0.0
 
     def __call__(self, part: str, done: float | None = None, contender: str = "", **figures: Any) -> None:
-        """Display a progress update with `figures`, or if there are none, the name of the benchmarked `contender`."""
+        """Display the progress of `part`, followed by `figures` or, without them, the name in `contender`."""
         now_s = time.monotonic()
         if part != self._part:
             self._part, self._part_began_s = part, now_s

@@ -192,7 +192,7 @@ class ChatRowConverter:
         return ConvertedRow(branches, options, marks, fields.unused_fields(unused, used), notes)
 
     def _add_system(self, messages: list[Any], text: str) -> bool:
-        """Insert a system prompt. Return False if the chat has a different one and the user did not name this one."""
+        """Add a system prompt to a chat. Return False if the chat has a different one and `self.system` is not set."""
         if not text or not messages:
             return True
         if role_of(messages[0]) not in ("system", "developer"):
@@ -288,7 +288,7 @@ def _system_text(value: Any, column: str, unused: Unused) -> str:
 
 
 def _blank_part_notes(values: Mapping[str, Any], layout: ChatFormat) -> list[str]:
-    """Return a warning for each blank question column of a nonempty prompt, unless Alpaca's `input` is filled."""
+    """Warn about each blank question column in a prompt that has other text, unless its `input` column is filled."""
     paths = [path for column in layout.body[:-1] for path in fields.format_paths(column) or [column]]
     filled = [path for path in paths if not is_blank(fields.lookup(values, path))]
     if not filled or "input" in filled:

@@ -83,7 +83,7 @@ def format_paths(selector: str) -> list[str]:
 
 @lru_cache(maxsize=256)
 def selected_paths(*selectors: str) -> frozenset[str]:
-    """Return the selectors together with the paths that they read, with `a[0]` also spelled `a.0`."""
+    """Return the selectors and the field paths that they read, in both spellings (`a[0]` and `a.0`)."""
     paths = {path for selector in selectors for path in (selector, *format_paths(selector))}
     return frozenset({*paths, *map(_brackets_to_dots, paths)})
 

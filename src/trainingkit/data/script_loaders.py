@@ -22,7 +22,7 @@ def iter_samplers(loader: Any) -> Iterator[Any]:
 
 
 def _walk(root: Any, names: tuple[str, ...]) -> Iterator[Any]:
-    """Yield the objects that can be reached through attributes with these names. "datasets" holds a list of them."""
+    """Yield each object reachable from `root` through the attributes `names`, expanding lists in `datasets`."""
     waiting, seen = [root], set[int]()
     while waiting:
         holder = waiting.pop(0)

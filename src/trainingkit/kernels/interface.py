@@ -52,7 +52,7 @@ class RowPlan:
         return self.index_bytes + self.value_bytes
 
     def with_blocks(self, blocks: int) -> RowPlan:
-        """Return the plan for a row of this many whole blocks. The codec must send no indices."""
+        """Return a copy of this plan for a row of `blocks` whole blocks. Only dense codecs support this."""
         assert not self.packing
         return replace(self, width=blocks * self.block, keep=blocks * self.block, value_bytes=blocks * self.block_bytes)
 

@@ -76,7 +76,7 @@ def _emit_dot_products(context: Any, builder: Any, left: Any, right: Any, pairs:
 
 @intrinsic
 def add_tile(typing_context: Any, arrays: Any, pairs: Any, stride: Any, keep: Any, weight: Any, scale: Any) -> Any:
-    """Compute `out = (out + weight * P Q^T) * scale` for one tile. Without `keep`, the old `out` is left out.
+    """Compute `out = (out + weight * P Q^T) * scale` for one tile. Unless `keep` is set, `out` starts at zero.
 
     `arrays` holds left, its scales, right, its scales and `out`, each starting at the tile.
     """
@@ -121,7 +121,7 @@ def unpack_row(message, start, bits, codes):
 
 @compiled
 def unpack_left(message, start, count, bits, codes, left, scales):
-    """Unpack `count` rows of P, at most `HEIGHT`."""
+    """Unpack `count` quantized rows of the left factor P, at most `HEIGHT`."""
     offset = 1 << bits - 1
     for row in range(count):
         scales[row] = unpack_row(message, start + row * (SCALE_BYTES + codes.size * bits // 4), bits, codes)
@@ -136,7 +136,7 @@ def unpack_left(message, start, count, bits, codes, left, scales):
 
 @compiled
 def unpack_right(message, start, count, bits, codes, right, scales):
-    """Unpack all `count` rows of Q."""
+    """Unpack all `count` quantized rows of the right factor Q."""
     for column in range(count):
         scales[column] = unpack_row(message, start + column * (SCALE_BYTES + codes.size * bits // 4), bits, codes)
         first = column // WIDTH * WIDTH * codes.size + column % WIDTH

@@ -163,7 +163,7 @@ class StreamedTensor(DeferredTensor):
 
 
 def stored_values(tensor: Tensor) -> Tensor:
-    """Like `values_of`, but skip a pending upcast, so the result may have a narrower dtype."""
+    """Load a possibly deferred tensor without applying a pending upcast, so its dtype may be narrower."""
     return tensor._load() if isinstance(tensor, DeferredTensor) else tensor.detach()
 
 
@@ -262,7 +262,7 @@ def _load_copy(tensor: DeferredTensor, device: torch.device | None) -> Tensor:
 
 
 def _independent_alias(tensor: DeferredTensor) -> DeferredTensor:
-    """Return an equal tensor that a later `replace_data` does not affect."""
+    """Return a new deferred tensor with the same values, unaffected by a later `replace_data` on the original."""
     return DeferredTensor(
         tensor._load, tensor, views_only=tensor._views_only, stored_dtype=tensor.stored_dtype, files=tensor.files
     )

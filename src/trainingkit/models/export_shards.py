@@ -125,7 +125,7 @@ def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Checkpoi
 
 
 def save_model(model: Any, folder: Path, notify: Callable[[str], object]) -> None:
-    """Write what `model.save_pretrained(folder)` would, for a model that has no base checkpoint."""
+    """Save the weights and config.json like `save_pretrained`, for a model that has no base checkpoint."""
     save_weights(model, folder, CheckpointLayout(), notify)
     model.config.architectures, model.config.dtype = [type(model).__name__], model.dtype
     model.config.save_pretrained(folder)

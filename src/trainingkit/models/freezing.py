@@ -22,7 +22,7 @@ def mark_stored_dtypes(module: nn.Module, dtypes: dict[str, torch.dtype]) -> Non
 
 
 def stored_dtypes(module: nn.Module) -> dict[str, torch.dtype]:
-    """Return what `mark_stored_dtypes` recorded."""
+    """Return the checkpoint's dtype of each of a module's own matrices, as recorded by `mark_stored_dtypes`."""
     return vars(module).get(_STORED_DTYPES, {})
 
 

@@ -220,6 +220,6 @@ def _go_if(condition: str, then: str, otherwise: str) -> str:
 
 
 def _go(text: str, system: str = ".System") -> str:
-    """Return Go template actions that print `text` literally, with the field `system` in place of its placeholder."""
+    """Convert `text` to a Go template that prints it literally, with `system` for the system prompt's placeholder."""
     literals = (f"{{{{ {json.dumps(part, ensure_ascii=False)} }}}}" if part else "" for part in text.split(_SYSTEM))
     return f"{{{{ {system} }}}}".join(literals)

@@ -41,7 +41,7 @@ def allows_absent_files() -> bool:
 def select_rows(
     select: Callable[[Tensor, set[int]], set[int]], weight: Tensor, candidates: set[int], *, is_head: bool
 ) -> set[int]:
-    """Return `select(weight, candidates)` for the embedding or the head, computed by the stage that holds it.
+    """Select token rows of the embedding or head by calling `select` on the pipeline stage that holds `weight`.
 
     A host without the matrix caches the answer, so that it can build the model alone later, to export an adapter.
     """

@@ -60,7 +60,7 @@ class QuantizedLinear(nn.Module):
         return import_bitsandbytes().matmul_4bit(x, self.weight, bias=bias, quant_state=self._state)
 
     def packed_matmul(self) -> FrozenMatmul:
-        """Return the matmuls with the weight, for a fused layer that bypasses `forward`."""
+        """Return an object that multiplies by the 4-bit weight, for a fused layer that bypasses `forward`."""
         return _PackedMatmul(self.weight, self._state)
 
     def dequantize(self) -> Tensor:
@@ -156,7 +156,7 @@ def _quantize(weight: Tensor, kind: str) -> tuple[Tensor, Any]:
 
 
 def _quantize_deferred(weight: Tensor, kind: str, device: torch.device) -> tuple[Tensor, Any]:
-    """Like `_quantize`, but defer the packed weight and the scales. Reading one of them computes both on `device`."""
+    """Quantize a weight to 4 bits lazily. Reading the packed weight or its scales computes both on `device`."""
     unread: dict[str, Tensor] = {}
 
     def read(name: str) -> Tensor:

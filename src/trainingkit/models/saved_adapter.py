@@ -180,5 +180,5 @@ class SavedAdapter:
 
 
 def _has_values(tensor: Tensor) -> bool:
-    """Return False for the parameters of a model that is built only to count its parameters or its memory."""
+    """Return whether a tensor has real values, unlike a meta or fake tensor."""
     return not tensor.is_meta and type(tensor).__name__ != "FakeTensor"

@@ -374,7 +374,7 @@ class WeightStream:
 
 
 def _run_eagerly(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-    """Call `forward`. A block that has a wrapper does not run its compiled code, which needs weights with storage."""
+    """Call `forward` unchanged. Installing this wrapper disables compiled code, which cannot use streamed weights."""
     return forward(*args, **kwargs)
 
 

@@ -311,7 +311,7 @@ def _gram_matrices(updates: Sequence[Tensor]) -> Tensor:
 
 
 def _polynomial_product(gram: Tensor, polynomials: Sequence[Coefficients]) -> Tensor:
-    """Return the product of the polynomials of one or more iterations."""
+    """Return the matrix that applies several Newton-Schulz iterations at once, computed from the Gram matrix."""
     total: Tensor | None = None
     for step, (a, b, c) in enumerate(polynomials):
         factor = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)

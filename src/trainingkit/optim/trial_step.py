@@ -53,7 +53,7 @@ class TrialWeights:
         self._is_loaded = False
 
     def buffer(self, parameter: Tensor) -> Tensor:
-        """Return the tensor that the next trial step writes. Until then it may hold that step's gradient."""
+        """Return the buffer for a parameter's next trial weights. Until they are computed, it may hold the gradient."""
         if parameter not in self._buffers:
             self._buffers[parameter] = torch.empty_like(parameter.detach())
         return self._buffers[parameter]
@@ -222,7 +222,7 @@ def read_settings(optimizer: Optimizer) -> Settings:
 
 @contextlib.contextmanager
 def using_settings(optimizer: Optimizer, settings: Settings) -> Iterator[None]:
-    """Temporarily restore the result of `read_settings`. A step's changes to the other values are kept."""
+    """Temporarily set the optimizer's hyperparameters to values saved by `read_settings`."""
     replaced = []
     for group, earlier in zip(optimizer.param_groups, settings, strict=False):  # groups may have been added since
         for name, value in earlier.items():

@@ -219,7 +219,7 @@ def check_side_paths(model: nn.Module, outline: ModelOutline, starts: Sequence[i
 def _side_paths(
     model: nn.Module, outline: ModelOutline, starts: Sequence[int], run: Callable[[], Tensor]
 ) -> list[tuple[Tensor, dict[Tensor, str]]]:
-    """Return each stage output that depends on tensors of earlier stages, with those tensors and their names."""
+    """Find tensors that bypass a pipeline stage boundary. Return each affected stage output with those tensors."""
     blocks, names = model_blocks(model, outline), {module: name for name, module in model.named_modules()}
     early, late = ([model.get_submodule(name) for name in each] for each in (outline.before, outline.after))
     outputs: dict[nn.Module, Tensor] = {}

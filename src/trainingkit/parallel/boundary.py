@@ -272,7 +272,7 @@ def decode(codec: Codec, message: torch.Tensor, out: torch.Tensor) -> None:
 
 
 def _rotated_sizes(codec: Codec, values: torch.Tensor) -> list[int]:
-    """Return the bytes of the outliers' indices and values, the token scales, channel means and scales, and codes."""
+    """Return a rotated message's part sizes: outlier indices and values, token scales, channel statistics, codes."""
     tokens, width = math.prod(values.shape[:-1]), values.shape[-1]
     outliers, padded = math.ceil(tokens / TOKENS_PER_OUTLIER), values.numel() + -values.numel() % BLOCK
     return [8 * outliers, 2 * outliers * width, 2 * tokens, 2 * width, 2 * width, codec.message_bytes(padded) + 1]

@@ -53,7 +53,7 @@ class Weighting:
     reference: tuple[float, float] = (1.0, 1.0)
 
     def weight(self, loss: torch.Tensor, batch: Mapping[str, Any]) -> float:
-        """Return the micro-batch's weight: its loss's denominator, rescaled to the labels or samples of `count`."""
+        """Return the micro-batch's weight: the denominator of its mean loss, in the units that `count` returns."""
         if self.denominator is None:
             return self.count(batch)
         return self.denominator(loss, batch) * self.reference[0] / self.reference[1]

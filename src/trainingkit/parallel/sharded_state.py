@@ -199,7 +199,7 @@ def _projections(parameter: DTensor) -> int:
 
 @torch.no_grad()
 def _regroup(shard: Tensor, source: DTensor, target: DTensor) -> Tensor:
-    """Convert this rank's shard of a parameter or an optimizer state from one layout to the other."""
+    """Convert this rank's shard of a parameter or optimizer state from the layout of `source` to that of `target`."""
     if source is target:
         return shard
     mesh, full = source.device_mesh, gather_full(shard, source)

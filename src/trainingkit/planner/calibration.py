@@ -181,7 +181,7 @@ def _fit_link(
 
 
 def _fit_host_speed(run: ObservedRun, cluster: Cluster, host: Host, observed: ObservedHost) -> Host:
-    """Return the host with its speed set to predicted / measured compute time, for the samples that it processed."""
+    """Return `host` with its speed factor fitted so that the predicted compute time matches the measured one."""
     alone = with_hosts(cluster, [host.model_copy(update={"speed": 1.0})])
     micros = run.layout.micro_batches(run.job.global_batch)
     samples = run.typical(lambda step: step.samples, host=observed) / micros

@@ -88,7 +88,7 @@ class InputQuantizer:
         return (latest[key] if self._uses_left else latest.pop(key))[0]
 
     def reseed(self, seed: int) -> None:
-        """Redraw the random signs of the factors from `seed`. All `users` must then requantize their weights."""
+        """Redraw the smoothing factors' random signs. The layers in `users` must then requantize their weights."""
         self.factors = _with_random_signs(self.factors, seed)
         self._latest.clear()
 

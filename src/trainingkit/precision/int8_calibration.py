@@ -39,7 +39,7 @@ Pass = tuple[nn.Module, str]
 
 
 class PassError(NamedTuple):
-    """The error of one pass in int8.
+    """The error from running one layer's forward or backward matmul in int8.
 
     Attributes:
         relative: The norm of the error over that of the result.
@@ -53,7 +53,7 @@ class PassError(NamedTuple):
 def calibrate(
     matmuls: Mapping[nn.Module, Int8Matmul], wanted: Collection[Pass], run: Callable[[], object], targets: int
 ) -> dict[Pass, PassError]:
-    """Enable the `wanted` passes that contribute to a loss, and return their errors.
+    """Call `run` to calibrate and enable int8 for the `wanted` forward and backward matmuls. Return their errors.
 
     Args:
         run: Runs forward and backward in evaluation mode, in which the layers stay exact.
@@ -68,7 +68,7 @@ def calibrate(
 
 
 def accurate_passes(errors: Mapping[Pass, PassError]) -> set[Pass]:
-    """Return as many passes as possible within `MAX_RELATIVE_ERROR` each and `MAX_LOSS_INCREASE` in total."""
+    """Select the matmuls to run in int8: each within `MAX_RELATIVE_ERROR`, and together within `MAX_LOSS_INCREASE`."""
     finite = [each for each, error in errors.items() if error.relative <= MAX_RELATIVE_ERROR and error.loss < math.inf]
     total, accepted = 0.0, set()
     for each in sorted(finite, key=lambda each: errors[each].loss):

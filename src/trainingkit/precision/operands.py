@@ -96,7 +96,7 @@ class OperandSamples:
         self._complete(layer, call, gradient)
 
     def _complete(self, layer: nn.Module, call: LayerCall, gradient: torch.Tensor) -> None:
-        """Keep a call once it has a gradient. Under activation checkpointing, only one of two calls gets one."""
+        """Record a layer call when its gradient arrives, so that activation checkpointing does not record it twice."""
         self.add(call, "g", gradient)
         self._calls.setdefault(layer, []).append(call)
 

@@ -80,7 +80,7 @@ class FormatOverride:
 
     @property
     def observer(self) -> Observer | None:
-        """The callback for a fused kernel that bypasses this wrapper, or None if a format override forbids that."""
+        """The callback to which a fused kernel reports its operands, or None if this layer's format is overridden."""
         sets_format = self.pinned or self.high or self.always_fp16 or self.product is not None
         return None if sets_format else self.fused_watcher
 

@@ -169,7 +169,7 @@ def _first_steps(records: Iterable[Record]) -> dict[int, int]:
 
 
 def _is_current(record: StepRecord | EvalRecord, first_steps: dict[int, int]) -> bool:
-    """Return False if a later attempt resumed from before this record's step."""
+    """Return whether a record is still valid, meaning that no later attempt resumed from before its step."""
     return all(record.step < first for attempt, first in first_steps.items() if attempt > record.attempt)
 
 

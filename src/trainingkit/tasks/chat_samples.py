@@ -171,7 +171,7 @@ class ChatEncoder:
         return [span for span in zip(edges[::2], edges[1::2], strict=True) if span[0] < span[1]]
 
     def _discarded_context(self, chat: Conversation, index: int) -> list[str]:
-        """Name the parts of the chat that the template omits from an answer's prompt, cached by the chat's shape."""
+        """Name the parts of a chat, such as tool results, that the template leaves out of the prompt for an answer."""
         context = chat.messages[:index]
         roles = tuple((message["role"], bool(message["content"]), "tool_calls" in message) for message in context)
         shape = roles, bool(chat.tools), json.dumps(chat.variables, default=str) if chat.variables else ""

@@ -152,7 +152,7 @@ def encode_for_model(
 def encode_columns(
     data: TaskInput, encode: Encode, inputs: Sequence[Sequence[str]], report: UnusedFieldReport, *key: Any
 ) -> EncodedSplits:
-    """Call `encode_for_model`, and report the fields that `encode` does not read.
+    """Tokenize a task's tables with `encode`, and report the fields of each row that are not read as `inputs`.
 
     Args:
         inputs: For each value that `encode` reads, the columns of which it takes the first that is not blank.

@@ -226,7 +226,7 @@ def table_texts(
 def _read_documents(
     sample: list[Row], column: str | None, column_field: str, warn: Callable[[str], None]
 ) -> Iterator[tuple[Row, str | ChatFormat, Any]]:
-    """Yield (row, text column or chat format, text) for the file that `sample` is from. Warn of unused fields."""
+    """Yield (row, text column or chat format, text) for each row of a file, given its first rows as `sample`."""
     path, names = sample[0].path, {name.strip().lower() for row in sample for name in row.values}
     selectors = [column] if column and column.strip().lower() not in names and re.search(r"[{.\[]", column) else []
     for selector in selectors:
@@ -381,7 +381,7 @@ def _render_converted(convert: ChatRowConverter, notes: dict[str, None], row: Ro
 
 
 def _explain_failure(render: Callable[[Row], Any], row: Row, chat: ChatFormat, sample: Sequence[Row]) -> Any:
-    """Return `render(row)`, or raise a TableError. It blames the file if all `sample` rows have the same error."""
+    """Return `render(row)`, or raise a TableError that names the row, or the file if all `sample` rows fail alike."""
     try:
         return render(row)
     except ValueError as error:

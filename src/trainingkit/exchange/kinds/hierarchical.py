@@ -128,7 +128,7 @@ class HierarchicalRound(Round):
         return self._communicators[0].all_to_all_on_gpu(*self._fill_rows())
 
     def _fill_rows(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the output and the input of the all-to-all within the island."""
+        """Build the receive and send buffers of the all-to-all among the ranks that share a fast link (an island)."""
         with self._clock.stage("encode"):
             rows = self._sent = self._new_rows(self._communicators[0].world_size)
             self._received = torch.empty_like(rows)

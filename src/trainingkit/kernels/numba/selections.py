@@ -110,7 +110,7 @@ SELECTIONS.register("all")(Drivers(encode_all, decode_all, _tile_size, _scratch_
 
 @compiled
 def narrow_bracket(bits, keep, slack, low, count_low, high, guess, count, step):
-    """Narrow the top-k threshold's range until `keep <= count(low) <= keep + slack`, or until `high == low + 1`.
+    """Search for a top-k threshold that selects `keep` to `keep + slack` values, or the nearest that ties allow.
 
     Args:
         guess, count: The first threshold to try, and the number of magnitudes that reach it.

@@ -107,7 +107,7 @@ def padding_remover(model: nn.Module) -> PaddingRemover | None:
 
 
 def _packing_obstacle(model: Any) -> str:
-    """Return a reason why the model cannot be packed that a test on short samples would miss, or "" if none."""
+    """Return why the model's architecture rules out packing, or "". A test on short samples would miss these cases."""
     config = model.config.get_text_config()
     stack = model.get_decoder() if config is not model.config else model
     for module in stack.modules():

@@ -48,7 +48,7 @@ class VarlenSupport:
         self._verified: set[tuple[torch.dtype, int]] = set()
 
     def allows(self, dtype: torch.dtype, head_dim: int) -> bool:
-        """Return whether the kernel may be used, and note the head size for `verify`."""
+        """Return whether the kernel was verified for this dtype and head size, and queue the head size for `verify`."""
         self._requested.add(head_dim)
         return (dtype, head_dim) in self._verified
 
@@ -71,7 +71,7 @@ class Segments:
     varlen: VarlenSupport = field(default_factory=VarlenSupport)
 
     def as_mask(self) -> Tensor:
-        """Return an `attention_mask` without padding that carries these segments to the model's mask function."""
+        """Return an all-ones `attention_mask` with these sample boundaries attached, for the model's mask function."""
         mask = torch.ones((1, len(self.keys.batch_indices)), dtype=torch.bool, device=self.keys.device)
         setattr(mask, _SEGMENTS, self)
         return mask

@@ -97,7 +97,7 @@ class PaddingRemover:
             hook.remove()
 
     def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, Layout]:
-        """Return the packed layouts as {False: inputs, True: decoder labels}. Only encoder-decoders have both.
+        """Return the batch's packed layouts: the inputs' under False, and an encoder-decoder's labels' under True.
 
         The result is empty if the batch is computed as it is.
         """
@@ -220,7 +220,7 @@ def _has_dropout(module: nn.Module) -> bool:
 
 
 def _rotary_limit(module: Any) -> float:
-    """Return the length beyond which LongRoPE and dynamic scaling choose their frequencies by the padded length."""
+    """Return the length above which RoPE's frequencies depend on the padded length, or infinity if they never do."""
     kinds = str(vars(module).get("rope_type"))
     if "longrope" not in kinds and "dynamic" not in kinds:
         return math.inf

@@ -303,7 +303,7 @@ def _worst_link(links: Sequence[tuple[float, float]]) -> tuple[float, float]:
 
 
 def _grouped(cluster: Cluster, size: int, near: tuple[float, float], far: tuple[float, float]) -> Cluster:
-    """Return the cluster with islands of `size` hosts. Links are (latency in seconds, bits per second)."""
+    """Return the cluster with fast-linked groups of `size` hosts. `near` and `far` are (latency in s, bit/s)."""
     inside = {"near_latency_us": max(1.0, 1e6 * near[0]), "near_gbps": near[1] / 8e9}
     hosts = [
         host.model_copy(update={"gpu": host.gpu.model_copy(update=inside), "gbit": far[1] / 1e9 / size})

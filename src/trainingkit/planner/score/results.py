@@ -34,7 +34,7 @@ class PredictedRow:
 
     @property
     def bar_s(self) -> tuple[float, float]:
-        """The error bar, derived without the row's source."""
+        """The error bar of the predicted step time in seconds, fitted without this run's own publication."""
         bar = error_bar("time", self.kind, without=self.row.source)
         return self.predicted_s * bar.low, self.predicted_s * bar.high
 
@@ -67,7 +67,7 @@ class MemoryRow:
 
     @property
     def bar(self) -> ErrorBar:
-        """The error bar, derived without the row's source."""
+        """The error bar of the predicted memory, fitted without this run's own publication."""
         return error_bar("memory", self.kind, without=self.row.source)
 
     @property

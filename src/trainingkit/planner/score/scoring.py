@@ -178,7 +178,7 @@ def _leave_one_out_errors(predictions: Sequence[PredictedRow]) -> BySource:
 
 
 def _verdict_checks(memory: Sequence[MemoryRow]) -> dict[str, float]:
-    """Count the OOM runs predicted to fit, and the fractions of successful runs predicted as tight or too large."""
+    """Summarize wrong memory predictions: OOM runs predicted to fit, and successful runs called tight or too large."""
     ran = [m.verdict for m in memory if not m.oom]
     return {
         "oom_called_fit": float(sum(m.fits for m in memory if m.oom)),

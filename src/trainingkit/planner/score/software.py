@@ -81,7 +81,7 @@ def uses_feature(row: Row, feature: str) -> bool | None:
 
 
 def stated_stack(row: Row, precision: str) -> Stack:
-    """Return the software features that a run reports, except `compile` and `flash`, which select its profile."""
+    """Return the software features that a measured run reports, other than `compile` and `flash`."""
     sequence_parallel = uses_feature(row, "sequence_parallel")
     if parse_bool(row.text("tp_overlap")):
         sequence_parallel = True

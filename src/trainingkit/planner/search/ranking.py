@@ -164,7 +164,7 @@ def bound_s(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
 
 
 def _pipe_bound_s(cluster: Cluster, layout: Layout, costs: PipeCosts, micros: int) -> float:
-    """Return `pipe_bound_s`, allowing for CPU stages that share cores and run faster while others are idle."""
+    """Return a lower bound on the pipeline's time, allowing for CPU stages that speed up while others are idle."""
     bound = pipe_bound_s(layout.schedule, costs, micros)
     if cluster.workers is None:
         return bound

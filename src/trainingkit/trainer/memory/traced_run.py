@@ -255,7 +255,7 @@ class _PackedLinear(nn.Module):
         return _DequantizedMatmul.apply(x, self.packed_matmul())
 
     def packed_matmul(self) -> FrozenMatmul:
-        """Return the matmuls with the weight, as `QuantizedLinear` does."""
+        """Return an object that allocates like the result of `QuantizedLinear.packed_matmul`."""
         return _TemporaryWeight(self.out_features, self.in_features)
 
 

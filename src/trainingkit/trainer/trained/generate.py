@@ -357,7 +357,7 @@ def _weights_room(device: torch.device) -> int:
 
 
 def _upcast_for_cpu(trained: TrainedModel) -> Callable[[], AbstractContextManager[object]]:
-    """Return the scope in which a model computes in fp32. If there is room, its weights are upcast once instead."""
+    """Return a context factory that runs the model in fp32. If memory allows, upcast its weights in place instead."""
     model, stream = trained.model, weight_stream(trained.model)
     upcast_bytes = sum(2 * each.nbytes for each in model.parameters() if each.element_size() == 2)
     if stream and (
