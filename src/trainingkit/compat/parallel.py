@@ -157,7 +157,7 @@ class HandshakeOnHost(WithoutWarmUpToSelf):
             return stage._warmup_backward_result(*args, **kwargs)
 
     def _shape_inference(self: Any, *args: Any, **kwargs: Any) -> Any:
-        """Run PyTorch 2.11's shape inference with its messages on the host, and the module on its own device."""
+        """Run PyTorch 2.11's shape inference, sending Gloo's messages from the host but computing on the device."""
         device = self.device
         hook = self.submod.register_forward_pre_hook(lambda _, inputs: tuple(each.to(device) for each in inputs))
         with hook, self._on_host() as stage:

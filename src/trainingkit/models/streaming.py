@@ -360,7 +360,7 @@ class WeightStream:
         return self._transfers[unit].result(index)
 
     def _next_block(self, unit: _Unit) -> list[_Unit]:
-        """Return the block to prefetch, if any. At either end of the model, the next pass runs the other way."""
+        """Return a list with the next streamed block to prefetch, if any. The direction reverses at either end."""
         blocks = [each for each in self._units if each.is_streamed and each.block is not None]
         if not self._prefetches or unit.block is None or len(blocks) < 2:
             return []

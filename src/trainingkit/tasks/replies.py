@@ -182,7 +182,7 @@ class _CallSyntax:
         return ((text[: first.start()] + text[match.end() :]).rstrip(), calls) if first and match else (text, [])
 
     def _read_value(self, text: str, position: int) -> tuple[Any, re.Match[str] | None]:
-        """Read the value that is assigned at `position`, and match what follows it."""
+        """Parse the tool-call argument at `position`. Return its value, and the match of the delimiter after it."""
         if text.startswith(self._assignments[int], position):
             with contextlib.suppress(ValueError, RecursionError):
                 value, end = json.JSONDecoder().raw_decode(text, position + len(self._assignments[int]))
