@@ -6,12 +6,14 @@ import re
 import shlex
 import shutil
 import signal
+import sys
 
 import psutil
 import pytest
 
+from ranks import until
 from ranks.cli import run_cli
-from support.elastic_runs import Hosts, final_weights, records_of, settings
+from support.elastic_runs import DEADLINE_S, Hosts, final_weights, records_of, settings
 from support.pretrained import tiny_chat_model, write_chats
 from support.small_runs import losses
 from trainingkit.core.records import StartRecord
@@ -25,12 +27,23 @@ pytestmark = pytest.mark.timeout(600)
 
 STEPS, FULL, ENDLESS = 40, "lora.rank=0", "run.steps=100000"
 WAITING = r"Waiting up to .* continues from the snapshot of step [1-9]"
+STALLING_HOST = """
+import threading
+from trainingkit.cli import main
+from trainingkit.trainer.checkpoint.collection import ShardCollector
+
+def share_or_stall(self, step, share=ShardCollector.share_adapters, **options):
+    share(self, step, **options) if step < 4 else threading.Event().wait()
+
+ShardCollector.share_adapters = share_or_stall
+main()
+"""
 
 
 class Pipeline(Hosts):
     """Invited hosts on loopback with one stage each."""
 
-    def begin(self, *more, stages=2):
+    def begin(self, *more, stages=2, **join_options):
         """Start the run, and return once a snapshot is complete."""
         model = tiny_chat_model(self._root / "base", num_hidden_layers=4)
         self.given = [f"model.path={model}", f"data.path={write_chats(self._root / 'chats.jsonl')}", "run.threads=1"]
@@ -40,11 +53,11 @@ class Pipeline(Hosts):
         self.start(0, "train", "finetune", *own, "--hosts", str(stages), "--invite", "--listen", "127.0.0.1:0")
         self.invitation = self.expect(0, r"trainingkit join (\S+)\s")[1]
         for host in range(1, stages):
-            self.accept(host)
+            self.accept(host, **join_options)
         self.expect(0, r"step +5/")
 
-    def accept(self, host, *words):
-        return self.start(host, "join", self.invitation, *words)
+    def accept(self, host, *words, **options):
+        return self.start(host, "join", self.invitation, *words, **options)
 
     def command(self, host, *words):
         ended = run_cli(words, cwd=self._root / f"h{host}")
@@ -79,7 +92,14 @@ def hosts(tmp_path):
 
 @pytest.mark.long
 def test_a_new_machine_replaces_a_killed_lora_stage_and_any_host_exports(hosts, monkeypatch):
-    hosts.begin()
+    """The forked worker stalls before it shares the adapters of step 4, so the run cannot finish before the kill."""
+    hosts.begin(command=(sys.executable, "-c", STALLING_HOST))
+    saved = hosts.run(0).snapshots
+    until(
+        lambda: any(each.name >= "step-00000004" for each in saved.glob("step-*")),
+        deadline_s=DEADLINE_S,
+        what="the second snapshot",
+    )
     hosts.signal(1, signal.SIGKILL)
     hosts.expect(0, WAITING)
     hosts.accept(2)
