@@ -118,7 +118,7 @@ class LoopHooks:
         return False
 
     def rest(self) -> None:
-        """Wait until the messages of all started sync rounds have arrived, without applying them early."""
+        """Wait for all exchanges in flight. Sync rounds are not applied early, but a hidden step's update may be."""
 
     def state_views(self) -> dict[str, Any]:
         """Return the contents of `state_dict` without copying its tensors.
