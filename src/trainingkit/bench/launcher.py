@@ -17,8 +17,10 @@ from trainingkit.cluster.cpucap import capped
 from trainingkit.cluster.network import DEFAULT_PORT
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
 from trainingkit.core.errors import ClusterError
+from trainingkit.core.files import cache_folder
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.netlab import HostProcess, Lab, LabSpec, PortMapping
+from trainingkit.netlab.job import rank_variables
 
 T = TypeVar("T")
 CommandWrapper = Callable[[Sequence[str]], Sequence[str]]
@@ -86,6 +88,19 @@ class LabLauncher:
         with (self._folder / f"host-{host}.log").open("a") as log:
             self.processes[host] = self.lab.run(host, argv, env=env, stdin=stdin, stdout=log, stderr=log)
         self._commands[host] = argv, invited
+
+    def start_ranks(self, arguments: Sequence[str], wraps: Sequence[CommandWrapper], stdin: int | None = None) -> None:
+        """Run Python with `arguments` on each host, with the environment variables that torchrun would set."""
+        for host, wrap in enumerate(wraps):
+            variables = rank_variables(host, len(wraps), self.lab.address(0), DEFAULT_PORT)
+            self.start(host, wrap(["env", *map("=".join, variables.items()), sys.executable, *arguments]), stdin=stdin)
+
+    def share_caches(self, host: int, names: Sequence[str]) -> None:
+        """Symlink the named cache folders of this machine, such as "samples", into an emulated host's home folder."""
+        (caches := self.lab.disk(host).home / ".cache" / "trainingkit").mkdir(parents=True)
+        for name in names:
+            cache_folder(name).mkdir(parents=True, exist_ok=True)
+            (caches / name).symlink_to(cache_folder(name).absolute())
 
     def repeat_command(self, host: int) -> None:
         """Wait until a host's command has ended, and start it again unchanged, as a service manager does."""

@@ -6,6 +6,7 @@ plots, through its own `render` module (see `benchmark.find_renderer`).
 
 from __future__ import annotations
 
+import html
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -250,3 +251,16 @@ def pictures(results: Sequence[Result]) -> dict[str, str]:
         if (draw := find_renderer(result, "pictures")) is not None:
             files |= draw(result, number)
     return files
+
+
+def svg_document(width: int, height: int, elements: Sequence[str]) -> str:
+    """Return an SVG image that draws `elements` on a white background."""
+    opening = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="sans-serif">'
+    background = f'<rect width="{width}" height="{height}" fill="#ffffff"/>'
+    return "\n".join([opening, background, *elements, "</svg>\n"])
+
+
+def svg_text(x: float, y: float, words: str, *, size: int = 13, weight: str = "normal", anchor: str = "start") -> str:
+    """Return an SVG text element."""
+    style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}" fill="#222222"'
+    return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{html.escape(words)}</text>'

@@ -11,7 +11,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -33,9 +32,8 @@ from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.core.records import StepRecord
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.job import rank_variables
 
-PORT, POLL_S = 29500, 0.1
+POLL_S = 0.1
 DEADLINE_S = 900.0
 
 
@@ -76,10 +74,9 @@ class Launcher:
         lab = self._stack.enter_context(Lab(spec))
         call = self._stack.enter_context(prepare_call(training.serve, time.time()))
         hosts, answers = LabLauncher(lab, self._folder, "steps", env=os.environ | {"OMP_NUM_THREADS": "1"}), []
-        for host, wrap in enumerate(self._wraps):
-            place = map("=".join, rank_variables(host, len(SPEEDS), lab.address(0), PORT).items())
-            hosts.start(host, wrap(["env", *place, sys.executable, *call.arguments]), stdin=subprocess.PIPE)
-            self._stack.callback(hosts.processes[host].close)
+        hosts.start_ranks(call.arguments, self._wraps, stdin=subprocess.PIPE)
+        for process in hosts.processes.values():
+            self._stack.callback(process.close)
         self._stack.callback(lab.close)  # The workers must end before their folder is removed.
 
         def time_steps(job: Job) -> Measurement:

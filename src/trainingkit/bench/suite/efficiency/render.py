@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from functools import partial
 
-from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table, svg_document, svg_text
 from trainingkit.bench.result import Result
 from trainingkit.bench.suite.efficiency.pretraining import CASE
-from trainingkit.bench.suite.headline.render import OUR_COLOR, RIVAL_COLOR, svg_text
+from trainingkit.bench.suite.headline.render import OUR_COLOR, RIVAL_COLOR
 from trainingkit.report.tables import Table
 
 CHART = "efficiency.svg"
@@ -137,17 +137,13 @@ def waterfall_svg(result: Result) -> str:
         "Machine-seconds to the same validation loss, on two unequal CPU hosts with a failure every "
         f"{result.facts['failure_minutes']:g} minutes"
     )
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" font-family="sans-serif">',
-        f'<rect width="{width}" height="{height}" fill="#ffffff"/>',
-        svg_text(12, 26, title, size=16, weight="bold"),
-    ]
+    parts = [svg_text(12, 26, title, size=16, weight="bold")]
     for number, rows in enumerate(panels):
         shift = f"translate({PANEL_WIDTH * (number % 2)} {TOP + PANEL_HEIGHT * (number // 2)})"
         parts += [f'<g transform="{shift}">', *_panel(rows), "</g>"]
     legend = (METHOD, f"{describe_bounds(result)} A technique with a pale bar or none was not kept.")
     parts += [svg_text(12, height - 26 + 16 * line, text, size=12) for line, text in enumerate(legend)]
-    return "\n".join([*parts, "</svg>\n"])
+    return svg_document(width, height, parts)
 
 
 def _panel(rows: list[Row]) -> list[str]:

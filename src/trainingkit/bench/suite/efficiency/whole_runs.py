@@ -11,7 +11,6 @@ import hashlib
 import math
 import os
 import shutil
-import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -40,7 +39,6 @@ from trainingkit.bench.suite.headline.cases import FREE
 from trainingkit.bench.throughput import read_step_times
 from trainingkit.bench.trial import TrainingTrial
 from trainingkit.bench.workers import Worker, prepare_call, run_records
-from trainingkit.cluster.network import DEFAULT_PORT
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.config.saved import resolved_text
@@ -49,7 +47,6 @@ from trainingkit.core.status import ShowStatus, Status
 from trainingkit.data.batch import select_indices
 from trainingkit.data.sources.stdlib import write_stdlib_text
 from trainingkit.netlab import Lab, LabSpec
-from trainingkit.netlab.job import rank_variables
 from trainingkit.trainer.setup.open_data import open_data
 
 EVAL_SAMPLES, EVAL_BATCH = 128, 16
@@ -149,19 +146,15 @@ class WholeRuns:
 
     def _run_stock_loop(self, launch: Launch) -> Outcome:
         if launch.method == GPT:
-            prepared = prepare_call(
-                plain_gpt.train, plain_gpt.GptJob(launch, self.work["gpt"], self._folder / "tokens.pt")
-            )
+            job = plain_gpt.GptJob(launch, self.work["gpt"], self._folder / "tokens.pt")
+            prepared = prepare_call(plain_gpt.train, job)
         else:
-            (recipe_file := self._folder / "recipe.toml").write_text(
-                resolved_text(self._recipe(launch)), encoding="utf-8"
-            )
+            recipe_file = self._folder / "recipe.toml"
+            recipe_file.write_text(resolved_text(self._recipe(launch)), encoding="utf-8")
             prepared = prepare_call(train_rival, RivalJob(launch, recipe_file))
         with prepared as call, self._open_hosts(launch) as (hosts, wraps):
             launched_s = time.monotonic()
-            for host, wrap in enumerate(wraps):
-                place = map("=".join, rank_variables(host, len(wraps), hosts.lab.address(0), DEFAULT_PORT).items())
-                hosts.start(host, wrap(["env", *place, sys.executable, *call.arguments]))
+            hosts.start_ranks(call.arguments, wraps)
             total_s, setting = _wait_for_exit(hosts) - launched_s, launch.describe("method", "tokens", "seed", "link")
             return call.value().model_copy(update={"total_s": total_s, "setting": setting})
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, markdown_table, svg_document
 from trainingkit.bench.result import Result
 from trainingkit.report.figures.style import TEXT_COLOR, Figure, axes, capped_range, label, numbers
 from trainingkit.report.tables import Table
@@ -182,10 +182,7 @@ def frontier_svg(title: str, rows: Sequence[Row]) -> str:
         up = (min(max(y, low), high) - low) / (high - low)
         return LEFT + across * (WIDTH - LEFT - RIGHT), HEIGHT - BOTTOM - up * (HEIGHT - TOP - BOTTOM)
 
-    box = f'viewBox="0 0 {WIDTH} {HEIGHT}" font-family="sans-serif"'
     parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" {box}>',
-        f'<rect width="{WIDTH}" height="{HEIGHT}" fill="#ffffff"/>',
         _text(LEFT, 20, f"{title}: gap to dense ({unit}) against bits per parameter and step", size=14),
         *_svg_grid(place, [x for x in TICKS_X if left <= x <= right], low, high, left),
         _svg_frontier_line(place, on_frontier(shown)),
@@ -193,9 +190,8 @@ def frontier_svg(title: str, rows: Sequence[Row]) -> str:
         *(_text(LEFT + 16 + 130 * n, HEIGHT - 8, f"{side} is coded") for n, side in enumerate(SIDES)),
         *(_svg_dot(LEFT + 8 + 130 * n, HEIGHT - 12, color, "") for n, (color, _) in enumerate(SIDES.values())),
         _text(WIDTH - RIGHT, HEIGHT - 8, "dots at the top edge are off the scale: see the table", anchor="end"),
-        "</svg>",
     ]
-    return "\n".join(part for part in parts if part) + "\n"
+    return svg_document(WIDTH, HEIGHT, [part for part in parts if part])
 
 
 def _gap_range(gaps: Sequence[float]) -> tuple[float, float]:

@@ -54,7 +54,6 @@ from trainingkit.bench.workers import run_records
 from trainingkit.cluster.machine import cpu_name
 from trainingkit.config.local_settings import as_overrides
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.files import cache_folder
 from trainingkit.core.records import StepRecord
 from trainingkit.core.ring import ring_bytes
 from trainingkit.core.status import Status
@@ -95,10 +94,8 @@ def measure(request: ChatRequest, context: Context, results: ChatResults) -> Non
     require_trl()
     with workload.open_chats(request.data) as path:
         for case in (CHAT_CASES.get(name, whole_job.CASE) for name in dict.fromkeys(request.cases)):
-            work, is_job = (
-                prepare(case, request.model or case.model, request.data, path, request.steps),
-                case is whole_job.CASE,
-            )
+            work = prepare(case, request.model or case.model, request.data, path, request.steps)
+            is_job = case is whole_job.CASE
             results.store.begin(case.name, work.facts, work.facts["batches"], packages=TRL_PACKAGES)
             turns = (Turn(*each) for each in plan_launches(request, case.name, results))
             for turn in whole_job.plan_turns(request, results) if is_job else turns:
@@ -159,10 +156,8 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
     waiting = [(name, [host] if is_alone else list(range(hosts))) for host, name in enumerate(turn.names)]
     title = f"{work.case.name}, {turn.link}" + (f", round {turn.round}" if turn.round else "")
     with contextlib.ExitStack() as stack:
-        folder, route = (
-            Path(stack.enter_context(tempfile.TemporaryDirectory())),
-            HUB if is_job and not is_alone else DIRECT,
-        )
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        route = HUB if is_job and not is_alone else DIRECT
         free = [stack.enter_context(cpu_share(1 / sharing, host // sharing)) for host in range(hosts)]
         spec = lab_spec(route, [turn.link] * max(hosts, len(waiting)), delay_s=0.0 if turn.link == FREE else DELAY_S)
         lab = stack.enter_context(Lab(replace(spec, disks=folder / "disks")))
@@ -173,9 +168,8 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
                 wraps = [free.pop(0) for _ in own]
                 running[name] = own, wraps, _start(work, name, launcher, own, wraps)
             while free and turn.keeps_cores_busy:
-                stack.callback(
-                    lab.run(0, free.pop()([sys.executable, "-c", KEEP_BUSY]), env=work.machine.environment).kill
-                )
+                busy_loop = lab.run(0, free.pop()([sys.executable, "-c", KEEP_BUSY]), env=work.machine.environment)
+                stack.callback(busy_loop.kill)
             select.select([each for each in launcher.processes.values() if each.returncode is None], (), (), POLL_S)
             now_s, done = time.time(), {}
             for name, (own, wraps, launched_s) in list(running.items()):
@@ -233,10 +227,7 @@ def _start(
     """Start a contender and return its start time. `name` may end in variants, such as "+bf16" or "+compile"."""
     (base, *variants), is_job = name.split("+"), work.case is whole_job.CASE
     for host in hosts:
-        (caches := launcher.lab.disk(host).home / ".cache" / "trainingkit").mkdir(parents=True)
-        for cache in SHARED_CACHES[:1] if is_job else SHARED_CACHES:
-            cache_folder(cache).mkdir(parents=True, exist_ok=True)
-            (caches / cache).symlink_to(cache_folder(cache).absolute())
+        launcher.share_caches(host, SHARED_CACHES[:1] if is_job else SHARED_CACHES)
     if is_job:  # torch.compile would otherwise reuse its results from the machine's temporary folder.
         own_cache = [f"TORCHINDUCTOR_CACHE_DIR={launcher.lab.disk(host).home / 'inductor'}" for host in hosts]
         wraps = [lambda argv, w=w, own=own: w(["env", own, *argv]) for w, own in zip(wraps, own_cache, strict=True)]

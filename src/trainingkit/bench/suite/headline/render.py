@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import html
 import statistics
 from collections.abc import Sequence
 
-from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table
+from trainingkit.bench.render import Cell, Row, bounds_cell, cell, make_table, svg_document, svg_text
 from trainingkit.bench.result import Result
 from trainingkit.bench.suite.headline import whole_job
 from trainingkit.core.units import format_bytes
@@ -253,15 +252,7 @@ def job_svg(result: Result) -> str:
 
 def _svg(parts: list[str], bottom_y: int, legend: str) -> str:
     height = bottom_y + 36
-    return "\n".join(
-        [
-            f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif">',
-            f'<rect width="{WIDTH}" height="{height}" fill="#ffffff"/>',
-            *parts,
-            svg_text(12, height - 10, legend, size=11),
-            "</svg>\n",
-        ]
-    )
+    return svg_document(WIDTH, height, [*parts, svg_text(12, height - 10, legend, size=11)])
 
 
 def _best_rows(result: Result, case: str) -> list[Row]:
@@ -283,9 +274,3 @@ def _svg_bar(row: Row, top_y: float, full_scale_s: float) -> list[str]:
         f'<polygon points="{points}" fill="{color}" fill-opacity="{opacity}"/>',
         svg_text(tip + 6, top_y + 12, seconds_text(row)),
     ]
-
-
-def svg_text(x: float, y: float, words: str, *, size: int = 13, weight: str = "normal", anchor: str = "start") -> str:
-    """Return an SVG text element."""
-    style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}" fill="#222222"'
-    return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{html.escape(words)}</text>'

@@ -26,7 +26,6 @@ from trainingkit.bench.stats import Interval, total_ratio
 from trainingkit.bench.store import machine_path
 from trainingkit.bench.workers import run_records
 from trainingkit.cluster.cpucap import CpuCap, host_limits
-from trainingkit.core.files import cache_folder
 from trainingkit.core.records import StepRecord
 from trainingkit.core.section import Section
 from trainingkit.core.status import Status
@@ -75,8 +74,7 @@ class _Launcher:
             title = names[0] + (f" with {memory_gb:g} GB" if memory_gb else "")
             launcher = LabLauncher(lab, folder, title, HUB, os.environ | {"CUDA_VISIBLE_DEVICES": ""})
             for host in lab.hosts:
-                (caches := lab.disk(host).home / ".cache" / "trainingkit").mkdir(parents=True)
-                (caches / "samples").symlink_to(cache_folder("samples").absolute())
+                launcher.share_caches(host, ["samples"])
             commands = [[*self.arguments, *(f"--set={each}" for each in SETTINGS.get(name, ()))] for name in names]
             if memory_gb:
                 launcher.launch("2", wraps, commands[0])

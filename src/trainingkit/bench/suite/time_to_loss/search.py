@@ -118,10 +118,8 @@ class Workload:
         grain, batch = math.lcm(LENGTH_MULTIPLE, sync_period(named.method)), named.batch or usual_batch
         steps = self.steps * usual_batch / batch
         if name.removesuffix(catalog.IN_FP32) == COMPRESSION_ALONE:
-            return [
-                self.steps,
-                self.steps + LENGTH_MULTIPLE * max(1, round(EXTRA_STEPS_FRACTION * self.steps / LENGTH_MULTIPLE)),
-            ]
+            extra_steps = LENGTH_MULTIPLE * max(1, round(EXTRA_STEPS_FRACTION * self.steps / LENGTH_MULTIPLE))
+            return [self.steps, self.steps + extra_steps]
         if optimizer_of(name) == "adamw":
             return [self.steps if batch == usual_batch else grain * math.ceil(steps / grain)]
         return sorted({grain * max(1, round(share * steps / grain)) for share in LENGTH_FRACTIONS})
@@ -280,15 +278,12 @@ class Search:
 
     def _widen_sweep(self, optimizer: str, rates: Sequence[float], steps: int) -> list[CurveSpec]:
         """Return the runs for these learning rates, plus runs at half and at double the best rate."""
-        runs = [
-            self.workload.curve_spec(BASELINE + (catalog.MUON if optimizer == "muon" else ""), r, steps) for r in rates
-        ]
+        name = BASELINE + (catalog.MUON if optimizer == "muon" else "")
+        runs = [self.workload.curve_spec(name, rate, steps) for rate in rates]
         neighbors = [rate for best in self._rank_rates(runs)[:1] for rate in (best / 2, 2 * best) if rate not in rates]
-        return (
-            self._widen_sweep(optimizer, [*rates, neighbors[0]], steps)
-            if neighbors and len(rates) < MAX_RATES
-            else runs
-        )
+        if neighbors and len(rates) < MAX_RATES:
+            return self._widen_sweep(optimizer, [*rates, neighbors[0]], steps)
+        return runs
 
     def _rank_rates(self, runs: Sequence[CurveSpec]) -> list[float]:
         """Return the runs' learning rates sorted by final loss, or an empty list if a run is missing."""
