@@ -66,6 +66,8 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
     if codec == INT4:
         check_catch_up(hosts, 0)
         assert " of 2 donors have copied" in "".join(log.read_text() for log in hosts.run(0).root.glob("logs/*.log"))
+    elif codec == "none":
+        assert own_join(hosts, 0)["received_bytes"] == own_join(hosts, 0)["copied_bytes"]
     assert "trainingkit resume runs/job --hosts 1:3" in hosts.commands[0].stdout()
     assert "Run it on one host only" in hosts.commands[0].stdout()
     assert hosts.commands[2].stdout().count("is preparing to join") == 1
@@ -74,14 +76,22 @@ def test_a_new_host_joins_through_a_survivor_while_the_others_train(hosts, codec
 
 
 @pytest.mark.long
-def test_joining_host_on_a_very_slow_link_downloads_the_state_only_once(hosts):
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"strike": "slow_link:1:SIGKILL"}, "too slow to catch up while the run continues"),
+        ({}, "receives the training state when it is admitted"),
+    ],
+    ids=["slow link", "single worker"],
+)
+def test_joining_host_that_cannot_replay_downloads_the_state_only_once(hosts, options, message):
     hosts.train("1:2", *ENDLESS, f"sync.codec={INT4}", strikes={1: "forward:3:SIGKILL"})
     hosts.finish(1, 1)
     shutil.rmtree(hosts.run(1).root)
-    hosts.join(1, via=0, strike="slow_link:1:SIGKILL")
+    hosts.join(1, via=0, **options)
     stop(hosts, 0, 1)
     assert check_each_sample_once([hosts.run(0), hosts.run(1)])[-1] == 2
-    assert "too slow to catch up while the run continues" in hosts.commands[1].stdout()
+    assert message in hosts.commands[1].stdout()
     model_bytes = sum(each.nbytes for each in final_weights(hosts.run(1))[1].values())
     assert 0 < own_join(hosts, 1)["received_bytes"] <= model_bytes
 

@@ -26,6 +26,8 @@ from trainingkit.trainer.state.train_state import TrainState
 
 SAMPLE_ELEMENTS = 16
 RECENT_ENTRIES = 8
+LASTING_GAP_STEPS = 2
+"""After this many consecutive steps that cannot be replayed, the next ones are expected to be the same."""
 GLOBAL_MODEL_STEP = -1
 """Replaces the step in the cursor of a global model, which rounds change and steps do not."""
 
@@ -35,7 +37,7 @@ Entry = dict[str, Any]
 
 
 class Backlog:
-    """The latest entries, up to `limit_bytes`. Only `since`, `wait` and `bytes_per_s` are for other threads.
+    """The latest entries, up to `limit_bytes`. Other threads may use the methods that only read or wait.
 
     Attributes:
         downloads: While this is not empty, the limit is its largest value if that is higher.
@@ -57,10 +59,19 @@ class Backlog:
         self._rounds: RoundMessages | None = None
         self._switching: SwitchingSync | None = None
         self._ranks = 0
+        self._gap_steps = 0
+
+    @property
+    def expects_entries(self) -> bool:
+        """Whether the next steps can probably be replayed. Those of a single worker or of plain DDP cannot."""
+        if self._rounds is not None or not self.is_listening:
+            return True
+        return self._gradients is not None and self._gap_steps < LASTING_GAP_STEPS
 
     def listen(self, sync: JournalHooks, state: TrainState, ranks: int) -> bool:
         """Start collecting a synchronizer's messages. Return whether `add` needs each step's optimizer checksums."""
         self._gradients, self._rounds, self._switching, self._ranks = None, None, None, ranks
+        self._gap_steps = 0
         with self._lock:
             self._recent.clear()
             self.is_listening = True
@@ -91,8 +102,10 @@ class Backlog:
             return
         messages = self._gradients.take(result) if self._gradients is not None else None
         if messages is None or messages.gap is not None:
+            self._gap_steps += 1
             self.clear()
             return
+        self._gap_steps = 0
         blobs = {name: torch.frombuffer(bytearray(blob), dtype=torch.uint8) for name, blob in messages.blobs.items()}
         entry = {
             "step": step,

@@ -531,16 +531,16 @@ class MembershipChanges:
         adopt_precision(self._state, self._loop.session, self._loop.collectives, self._events, hello["formats"])
         self._pretrained = replica.omitted = hello[PRETRAINED]
         size = format_bytes(hello["state_bytes"])
-        if incoming.can_catch_up(hello["state_bytes"], measures_upload=self._state.config.sync.codec == AUTO_CODEC):
+        pause, is_auto = f"The run pauses to send up to about {size}.", self._state.config.sync.codec == AUTO_CODEC
+        if not incoming.can_catch_up(hello["state_bytes"], measures_upload=is_auto):
+            self._notify(f"The link to {incoming.hosts} is too slow to catch up while the run continues. {pause}")
+        elif not hello["can_follow"]:
+            self._notify(f"This host receives the training state when it is admitted. {pause}")
+        else:
             self._notify(
                 f"Catching up with {incoming.hosts} while the run continues. The full training state is {size}."
             )
             incoming.update(replica, self._progress, should_stop=self._stop.poll)
-        else:
-            self._notify(
-                f"The link to {incoming.hosts} is too slow to catch up while the run continues. "
-                f"The run pauses to send up to about {size}."
-            )
         return incoming
 
     def _rebuild(

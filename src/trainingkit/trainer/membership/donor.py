@@ -2,7 +2,7 @@
 
 The joiner and each of its donors form a Gloo group of their own, which the donor serves from a background thread:
 
-    hello      the donor's settings and inputs, which the joiner compares with its own before it downloads anything
+    hello      the donor's settings and inputs, which the joiner checks, and whether steps can be replayed
     probe      filler bytes that measure the link, and the rate at which the backlog grows
     step       the steps so far, with a fraction, and their duration, from which the joiner chooses a step for `copy`
     copy       has the training thread copy the state after that step
@@ -90,6 +90,7 @@ class Donor:
         self._joiners: list[_Joiner] = []
         self._changed = threading.Condition()
         self._step, self._step_s, self._stepped_at = 0, math.inf, -math.inf
+        self._is_waiting = False
 
     def start(self, joiner: Status, own: Member) -> None:
         """Serve one download in a new thread."""
@@ -102,6 +103,7 @@ class Donor:
             views: Returns that state and the loop's progress.
             is_waiting: Whether no further step will follow until a worker joins.
         """
+        self._is_waiting = is_waiting
         if step != self._step:
             self._step, self._step_s = step, time.monotonic() - self._stepped_at
         if self._joiners:
@@ -156,7 +158,7 @@ class Donor:
     def _reply_to(self, request: Mapping[str, Any], joiner: _Joiner) -> Any:
         kind, copy, joiner.copy = request["kind"], joiner.copy, None
         if kind == "hello":
-            return self.hello
+            return self.hello | {"can_follow": self._is_waiting or self._backlog.expects_entries}
         if kind == "probe":
             return {"bytes_per_s": self._backlog.bytes_per_s()}
         if kind == "step":

@@ -4,8 +4,8 @@ The joiner asks a few members, its donors (`donor.py`), for equal parts of every
 it. It compares its settings with theirs, measures the link, and loads a copy of the state unless replaying the messages
 since its own state is cheaper. It then replays messages until it is admitted, so that `merge` finds nothing to send.
 
-If the run produces messages faster than the link can deliver them, a copy would be outdated on arrival, so none is
-requested.
+If the run keeps no messages, or produces them faster than the link can deliver them, a copy would be outdated on
+arrival, so none is requested.
 """
 
 from __future__ import annotations
