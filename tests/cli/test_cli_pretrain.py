@@ -13,7 +13,9 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from trainingkit import Trainer
 from trainingkit.config.recipe import load_recipe
+from trainingkit.core.errors import ConfigError
 
 TRAIN = ("train", "pretrain", "--data", "corpus.txt")
 
@@ -98,11 +100,17 @@ def test_extended_run_equals_a_longer_run_and_transformers_reproduces_its_tokens
     assert short.code == 0 and "bits per byte" in short.stdout, short.stderr
     assert command("train", "run/recipe.toml", *settings("run.steps=40", "run.folder=long")).code == 0
     assert command("resume", "run", "--tokens", "1k").code == 2
+    shutil.copytree("run", "python")
+    with pytest.raises(ConfigError, match="cannot change"):
+        Trainer("run/recipe.toml", {"run.steps": 40, "run.seed": 77}, run="python").fit()
+    assert Path("python/snapshots/step-00000020").is_dir()
+    Trainer("run/recipe.toml", {"run.steps": 40, "run.folder": "python"}).fit()
     extended = command(*shlex.split(re.findall("Train longer: trainingkit (.*)", short.stdout)[0]))
     assert extended.code == 0 and list(Path("run").glob("aside/*/snapshots/step-00000020")), extended.stderr
-    for name in ("run", "long"):
+    for name in ("run", "long", "python"):
         assert command("export", name, f"{name}-model").code == 0
-    torch.testing.assert_close(*(load_file(f"{name}-model/model.safetensors") for name in ("run", "long")))
+    for name in ("run", "python"):
+        torch.testing.assert_close(*(load_file(f"{each}-model/model.safetensors") for each in (name, "long")))
 
     tokenizer, model = AutoTokenizer.from_pretrained("run-model"), AutoModelForCausalLM.from_pretrained("run-model")
     trained_on = load_recipe("run/recipe.toml").data_section().open().train.sample(0)["input_ids"].tolist()

@@ -80,6 +80,11 @@ def test_allowed_changes_are_applied_reported_and_recorded(run: RunFolder) -> No
     assert kept[0]["reason"].startswith("set on resume instead of 12: ")
 
 
+def test_keep_stable_is_not_reported_as_neutral(run: RunFolder) -> None:
+    _, (change,) = resumed_recipe(run, ["snapshot.keep_stable=true"])
+    assert "an extended run" in change.reason
+
+
 def test_settings_that_affect_stopping_are_not_reported_as_neutral(run: RunFolder) -> None:
     _, changes = resumed_recipe(run, ["eval.every=2", "eval.patience=1", "step.max_aborts=3", "run.log_every=2"])
     reasons = {change.setting: change.reason for change in changes}

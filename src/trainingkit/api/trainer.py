@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 from trainingkit.api.command import run_command
 from trainingkit.cluster.rank import find_place
+from trainingkit.config.changed_settings import script_setting_changes
 from trainingkit.config.local_settings import overrides_from
 from trainingkit.config.recipe import Recipe, resolved_text
 from trainingkit.core import exitcodes
@@ -19,6 +20,7 @@ from trainingkit.core.errors import RunFolderError
 from trainingkit.core.logging import LOG, print_line
 from trainingkit.core.registry import has_user_entries
 from trainingkit.core.runfolder import RunFolder, new_run_path
+from trainingkit.launch.extension import restore_tokenizer, rewind_if_extended
 from trainingkit.launch.worker_count import file_sets_workers, workers_given
 from trainingkit.report import read_run, write
 from trainingkit.report.status import read_status
@@ -72,6 +74,8 @@ class Trainer(trainer.Trainer):
             if not (reason := self._reason_for_one_worker(run)):
                 return self._launch(run)
             print_line(f"Note: Training on one worker instead of {self.recipe.workers}, because {reason}")
+        if not joins:
+            self._prepare_extension()
         result = super().fit(capture=capture, joins=joins)
         if result.leads_disk:
             try:
@@ -79,6 +83,15 @@ class Trainer(trainer.Trainer):
             except RunFolderError as error:
                 LOG.warning("%s", error)
         return result
+
+    def _prepare_extension(self) -> None:
+        """Roll a stored run back to before its decay phase if the recipe makes it longer, as `resume` does."""
+        folder = self.recipe.run.folder
+        run = self._run or (RunFolder(folder.absolute()) if folder else None)
+        if run and self.recipe.snapshot.keep_stable and run.recipe.is_file() and any(run.snapshots.glob("step-*")):
+            script_setting_changes(run, self.recipe)  # A refused change must leave the snapshots in place.
+            restore_tokenizer(run, self.recipe)
+            rewind_if_extended(run, self.recipe, has_peers=dist.is_initialized() and dist.get_world_size() > 1)
 
     def _reason_for_one_worker(self, run: RunFolder) -> str:
         references = (str(table.get("ref")) for table in (self.recipe.model, self.recipe.data))

@@ -78,6 +78,7 @@ REPORTED = {
     "batch.size": "the global batch size changes",
     "batch.global": "the global batch size changes",
     "schedule": "the learning rate follows another schedule from here on",
+    "snapshot.keep_stable": "an extended run may continue at another step",
     "eval.every": "eval.patience counts evaluations, so training may end at another step",
     "eval.first_step": "eval.patience counts evaluations, so training may end at another step",
     "eval.patience": "training may end at another step",

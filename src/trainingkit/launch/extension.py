@@ -78,10 +78,13 @@ def restore_tokenizer(run: RunFolder, recipe: Recipe) -> None:
             store_tokenizer(load_tokenizer(run.root / PREPROCESSING_FOLDER))
 
 
-def rewind_if_extended(run: RunFolder, recipe: Recipe) -> None:
+def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = False) -> None:
     """Roll back to the snapshot from before the decay phase if `recipe` makes the stored run longer.
 
     Other hosts repeat the rollback when they join.
+
+    Args:
+        has_peers: Whether this process is one of several ranks, even if no launcher has started it.
     """
     if not recipe.snapshot.keep_stable or (info := saved_data_info(run)) is None:
         return
@@ -94,7 +97,7 @@ def rewind_if_extended(run: RunFolder, recipe: Recipe) -> None:
     if not step:
         print_line("Note: This host has no snapshot from before the decay phase, so the run continues from its newest.")
         return
-    if not find_place().alone:
+    if has_peers or not find_place().alone:
         raise ConfigError(
             "Under torchrun or srun, a run must be rolled back before it is extended.",
             field="run.steps",
