@@ -11,6 +11,7 @@ import torch
 from crosses import crossed
 from ranks import Context, Pool, RankFailed
 from support.small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
+from trainingkit.core.errors import StepError
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
@@ -104,3 +105,18 @@ def test_non_scalar_loss_is_explained(tmp_path: Path) -> None:
     assert "found:     Tensor of shape [4, 3]" in str(caught.value)
     assert "expected:  a 0-dim tensor" in str(caught.value)
     assert "next step: Return the mean loss over the batch" in str(caught.value)
+
+
+def test_max_aborts_error_names_a_loss_spike_and_its_advice_works(tmp_path: Path) -> None:
+    def train(spikes: str) -> int:
+        model = Net(0.0)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+        settings = config(run={"steps": 40}, step={"spikes": spikes, "max_aborts": 2})
+        with Kit(open_alone(tmp_path / spikes), model, optimizer, settings) as kit:
+            for batch in kit.batches(batches(40)):
+                kit.step(lambda *inputs: loss_fn(*inputs) * (100 if kit.step_number > 35 else 1), batch)
+        return kit.step_number
+
+    with pytest.raises(StepError, match=r"(?s)The last reason: .*loss.*step\.spikes = 'keep'") as caught:
+        train("undo")
+    assert "finite" not in str(caught.value) and train("keep") == 40

@@ -32,6 +32,7 @@ from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES, SpikeDetect
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch
 from trainingkit.trainer.state.train_state import TrainState
 
+NOT_FINITE, OUT_OF_MEMORY = "the gradient is not finite", "out of memory"
 WRONG_DENOMINATOR = "the loss has a different number of targets than its batch indicated"
 LACK_OF_MEMORY = "a lack of memory"
 """The value of `kit.stopped` if a sample fits on no rank."""
@@ -128,7 +129,7 @@ class NonFiniteGuard(StepGuard):
         """Skip the step unless its gradient norm is finite."""
         if math.isfinite(attempt.grad_norm):
             return verdict
-        return Skip("out of memory" if attempt.out_of_memory else "the gradient is not finite")
+        return Skip(OUT_OF_MEMORY if attempt.out_of_memory else NOT_FINITE)
 
 
 class SpikeGuard(StepGuard):

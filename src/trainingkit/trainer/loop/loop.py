@@ -29,7 +29,7 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.resume import StartPoint
 from trainingkit.trainer.loop.build import agree_on_muon_form, agree_on_two_rank_exchange
-from trainingkit.trainer.loop.guards import Rollback, Verdict
+from trainingkit.trainer.loop.guards import NOT_FINITE, OUT_OF_MEMORY, WRONG_DENOMINATOR, Rollback, Verdict
 from trainingkit.trainer.loop.notices import report_formats, watch_compression
 from trainingkit.trainer.loop.outcomes import write_outcomes
 from trainingkit.trainer.loop.runtime import Handover, Runtime
@@ -191,7 +191,7 @@ class Loop:
             runtime.settle()
         if state.stopped is not RestartReason.ROLLBACK:
             if state.skipped_in_a_row or state.skipped_means_in_a_row:
-                self._check_skips()
+                self._check_skips(result.reason or NOT_FINITE)
             self._snapshot_if_due(result, metrics.seconds)
         events.flush()
 
@@ -447,20 +447,26 @@ class Loop:
         if self.budget is not None and (notice := self.budget.after_step()) is not None:
             self.events.notify("memory", notice)
 
-    def _check_skips(self) -> None:
-        """Raise StepError after `step.max_aborts` consecutive skipped updates."""
+    def _check_skips(self, reason: str) -> None:
+        """Raise StepError after `step.max_aborts` consecutive skipped updates, the last of them for `reason`."""
         state = self.state
         skipped = max(state.skipped_in_a_row, state.skipped_means_in_a_row)
         if skipped < state.config.step.max_aborts:
             return
         fp32_untried = state.compute.uses_low_precision and not self.runtime.engine.keeps_inputs
+        advice = {
+            NOT_FINITE: "Lower optimizer.lr, or lengthen the warm-up"
+            + (", or set precision.compute = 'fp32'." if fp32_untried else "."),
+            OUT_OF_MEMORY: "Use smaller micro-batches or shorter samples.",
+            WRONG_DENOMINATOR: "Raise step.max_aborts, because each rank corrects its count after one such step.",
+        }
+        cause = " because the gradient was not finite" if reason == NOT_FINITE else f". The last reason: {reason}"
         raise StepError(
-            f"{skipped} steps in a row were aborted because the gradient was not finite.",
+            f"{skipped} steps in a row were aborted{cause}.",
             field="step.max_aborts",
             found=f"{skipped} aborted steps",
-            expected="a finite gradient",
-            next_step="Lower optimizer.lr, or lengthen the warm-up"
-            + (", or set precision.compute = 'fp32'." if fp32_untried else "."),
+            expected=f"fewer than {state.config.step.max_aborts}",
+            next_step=advice.get(reason, "Raise step.max_aborts, or set step.spikes = 'keep' to train on such steps."),
         )
 
     def _snapshot_if_due(self, result: StepResult, step_s: float) -> None:
