@@ -15,6 +15,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pack_sequence
 from transformers import BatchEncoding
 
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.trainer.batch import count_samples, count_tokens, to_device
 from trainingkit.trainer.evaluate import evaluate
@@ -151,3 +152,14 @@ def test_evaluation_accepts_other_ignore_indices_and_label_dtypes() -> None:
     model = Words(False, ignored=-1)
     found, _ = evaluate(model, [batch], info=None, group=None, compute=FP32, device=CPU)
     assert found["loss"] == pytest.approx(float(model(**batch)["loss"].detach()), rel=1e-6)
+
+
+def test_evaluation_halves_a_batch_after_a_failed_cpu_allocation() -> None:
+    def loss(model: nn.Module, batch: Any) -> Any:
+        torch.empty(1 << 60 if len(batch["ids"]) > 2 else 0, dtype=torch.uint8)
+        return model(**batch)
+
+    model, ids = Words(False), torch.randint(9, (7, 6))
+    batch, info = {"ids": ids, "labels": ids}, DataInfo("words", "custom", "", "", 7, 7)
+    found, samples = evaluate(model, [batch], loss_fn=loss, info=info, group=None, compute=FP32, device=CPU)
+    assert samples == 7 and found["loss"] == pytest.approx(model(**batch)["loss"].item(), rel=1e-5)

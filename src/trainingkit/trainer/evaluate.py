@@ -23,6 +23,7 @@ from torch.nn.functional import cross_entropy
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import is_out_of_memory
 from trainingkit.data.script_loaders import without_padding
 from trainingkit.models.chunked_loss import LazyLogits
 from trainingkit.models.masking import mask_padded_batch, masks_inputs
@@ -150,14 +151,16 @@ def evaluate(
 def _sum_within_memory(
     sum_batch: Callable[[Any], _Sums], model: nn.Module, batch: Any, on_skip: Callable[[str], object] | None
 ) -> _Sums:
-    """Evaluate a recipe's batch. If the GPU runs out of memory, halve the batch, and then stream more weights."""
+    """Evaluate a recipe's batch. If an allocation fails, halve the batch, and then stream more weights."""
     rows = count_samples(batch)
     is_divisible = (
         rows > 1 and isinstance(batch, dict) and all(isinstance(each, torch.Tensor) for each in batch.values())
     )
     try:
         return sum_batch(batch) if is_divisible else retry_with_streaming(model, partial(sum_batch, batch))
-    except torch.OutOfMemoryError:
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
         if not is_divisible:
             if on_skip is None:
                 raise
