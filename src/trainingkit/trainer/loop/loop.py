@@ -353,7 +353,7 @@ class Loop:
         self.state.compute.close()
 
     def _choose_signal_action(self) -> None:
-        """Apply `membership.on_signal`, and tell the launcher, which explains a signal to the user."""
+        """Set whether a signal stops the run or only this host (`membership.on_signal`), and tell the launcher."""
         action, membership = self.state.config.membership.on_signal, self.session.membership
         if membership is not None and membership.elastic is not None:
             self.stop.leaves_on_signal = action == "leave" or (action == "auto" and active_agent() is not None)

@@ -236,7 +236,7 @@ def select_part(tensors: Mapping[str, torch.Tensor], index: int, parts: int, *, 
 
 
 def join_parts(parts: Sequence[Entry]) -> Entry:
-    """Put the donors' parts of an entry together again."""
+    """Reassemble a backlog entry from the parts that different workers have sent."""
     blobs = {name: blob for part in parts for name, blob in part["blobs"].items() if blob is not None}
     return {**parts[0], "blobs": {name: blobs.get(name) for name in parts[0]["blobs"]}}
 

@@ -225,7 +225,7 @@ class Download:
         return True
 
     def _replay(self, replica: Replica, replies: Sequence[Any], *, asks_again: bool) -> bool:
-        """Apply the entries whose parts have all arrived, while the next ones are on their way."""
+        """Replay the fully downloaded steps while the next ones download. Return False if replay is not possible."""
         if not any(replies):
             return False
         self._keep([reply is not None for reply in replies])  # a member that has joined lately lacks older entries
