@@ -251,7 +251,7 @@ class MembershipChanges:
             self._report_status()
 
     def _report_status(self) -> None:
-        """Tell the launcher of an open run how far this worker is, so that it can compare branches."""
+        """Report this worker's step and branch to the launcher of an open run, for comparison with other hosts."""
         if not self._elastic.open_run:
             return
         self._reported_at, status = time.monotonic(), HostStatus(self._elastic.host_id, State.JOINING)
