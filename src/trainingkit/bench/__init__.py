@@ -1,4 +1,4 @@
-"""Benchmarks. Contenders alternate within one set of processes, and are compared by per-round ratios with intervals.
+"""Benchmarks that time competing methods ("contenders") in alternation, and report ratios with confidence intervals.
 
 `suite` holds the benchmarks, and `benchmark` says what one consists of. `workers` runs their functions on many ranks,
 `paired` schedules the trials, `stats` computes intervals, `result` defines the common JSON format, and `render` turns a

@@ -150,7 +150,7 @@ MeasuredT = TypeVar("MeasuredT")
 
 @dataclass(frozen=True)
 class Benchmark(Generic[SettingsT, MeasuredT]):
-    """One benchmark.
+    """The definition of a benchmark: its options, and the functions that measure and summarize it.
 
     Attributes:
         settings: The class from which the options, their help and the result's `settings` derive.

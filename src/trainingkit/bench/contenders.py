@@ -355,7 +355,7 @@ def sync_period(codec: str) -> int:
 
 
 def quiet_step(every: Every) -> int:
-    """Return an offset in the cycle of H steps at which no sync round is in flight.
+    """Return a step offset within the sync period at which no communication is pending.
 
     Trials start and end there, so that their traffic does not spill into the next contender's trial.
 

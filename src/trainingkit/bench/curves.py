@@ -41,7 +41,7 @@ from trainingkit.netlab.job import rank_variables
 TIMEOUT_S = 3600.0
 """The timeout of a collective. It is long because a busy machine may stall the run."""
 RUN_FOLDER = "run"
-"""The place within a worker's folder where `trainingkit train` records a curve."""
+"""The subfolder of a worker's folder to which `trainingkit train` writes its metrics."""
 PRELOADED = [
     "trainingkit.trainer.trainer",
     "transformers.models.llama.modeling_llama",

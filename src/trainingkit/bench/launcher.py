@@ -83,7 +83,7 @@ class LabLauncher:
         return (self._folder / f"host-{host}.log").read_text(encoding="utf-8", errors="replace")
 
     def start(self, host: int, argv: Sequence[str], *, invited: bool = False, stdin: int | None = None) -> None:
-        """Start a host's command. If it is `invited`, its environment holds the invitation."""
+        """Start a command on a host. With `invited`, pass the run's invitation in an environment variable."""
         env = self._env | ({INVITATION_VARIABLE: self._invitation} if invited else {})
         with (self._folder / f"host-{host}.log").open("a") as log:
             self.processes[host] = self.lab.run(host, argv, env=env, stdin=stdin, stdout=log, stderr=log)
@@ -178,7 +178,7 @@ class LabLauncher:
     def _start_hub(self, argv: Sequence[str]) -> None:
         """Start the command that accepts the other hosts, and read the invitation that it prints."""
         self.start(self.hub, [*argv, *self._hub_options()])
-        with self._starting():
+        with self._translate_startup_hang():
             printed = self.until(
                 lambda: INVITATION.findall(self.output(self.hub)), "invitation", deadline_s=START_S, hosts=[self.hub]
             )
@@ -188,7 +188,7 @@ class LabLauncher:
         return ["--listen", f":{DEFAULT_PORT}", "--public", f"{self.lab.address(self.hub)}:{PUBLIC_PORT}"]
 
     @contextlib.contextmanager
-    def _starting(self) -> Iterator[None]:
+    def _translate_startup_hang(self) -> Iterator[None]:
         try:
             yield
         except Hang as error:

@@ -1,4 +1,4 @@
-"""The stock-PyTorch training loop, in which the benchmarks train everything that is not `trainingkit train`.
+"""The plain PyTorch training loop that the benchmarks use for their baselines.
 
 It imports only torch, so that TrainingKit's trainer does not affect a baseline's start-up or step time.
 """

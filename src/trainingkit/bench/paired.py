@@ -157,7 +157,7 @@ def needs_another_round(plan: Plan, turns: Turns) -> bool:
 
 
 def aa_ratio(plan: Plan, turns: Turns) -> Interval:
-    """Return the ratio between the reference and its identical twin, which measures the timing noise."""
+    """Return the time ratio of two identical contenders (an A/A test), which measures the timing noise."""
     return turns.ratio(plan.twin, plan.reference)
 
 

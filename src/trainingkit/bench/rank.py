@@ -215,7 +215,7 @@ class Rank:
         return True
 
     def set_links(self, folder: JobFolder, rate: str) -> None:
-        """Change the rate of all links while they are idle."""
+        """Set the bandwidth of all emulated network links while no rank is sending."""
         dist.barrier(group=self.joined.group)
         if self.joined.rank == 0:
             folder.request_rate(rate, timeout_s=self.settings.timeout_s)

@@ -73,7 +73,7 @@ def _format_value(name: str, value: Any) -> str:
 def checks_table(result: Result) -> Table:
     """Build the table of checks with their bounds, goals and outcomes."""
     rows = tuple(
-        (_display_name(each.name), _figure(each.value), _bounds(each), each.unit, each.goal, _verdict(each, result))
+        (_display_name(each.name), _number(each.value), _bounds(each), each.unit, each.goal, _verdict(each, result))
         for each in result.checks
     )
     kinds = list(dict.fromkeys(check.bounds for check in result.checks)) or [INTERVAL]
@@ -90,15 +90,15 @@ def _bounds_note(result: Result) -> str:
 
 def _bounds(check: Check) -> str:
     """Format a check's bounds, such as '0.951 to 0.982'."""
-    return _interval(check.low, check.high)
+    return _format_interval(check.low, check.high)
 
 
-def _interval(low: float | None, high: float | None) -> str:
+def _format_interval(low: float | None, high: float | None) -> str:
     """Format an interval, or say that there were too few trials for one."""
-    return "too few trials" if low is None or high is None else f"{_figure(low)} to {_figure(high)}"
+    return "too few trials" if low is None or high is None else f"{_number(low)} to {_number(high)}"
 
 
-def _figure(value: float) -> str:
+def _number(value: float) -> str:
     """Format a value with three decimals, or with two significant digits if that would print only zeros."""
     return f"{value:.2g}" if 0 < abs(value) < 0.0005 else f"{value:.3f}"
 
@@ -116,7 +116,7 @@ def aa_sentence(result: Result) -> str:
     if not aa:
         return "This benchmark has no A/A noise test."
     verdict = "quiet enough" if result.quiet else "too noisy for reliable checks"
-    ratio = "nothing" if aa["value"] is None else f"{aa['value']:.3f} ({_interval(aa['low'], aa['high'])})"
+    ratio = "nothing" if aa["value"] is None else f"{aa['value']:.3f} ({_format_interval(aa['low'], aa['high'])})"
     return f"A/A ({aa['of']}, {aa['rounds']} rounds) shows {ratio}; the machine is {verdict}."
 
 
@@ -180,7 +180,7 @@ def _summary_cards(result: Result) -> list[Card]:
         bounds = f"{INTERVAL} {bounds}" if check.bounds == INTERVAL else f"Bounds {bounds} ({check.bounds})"
         lines = (f"{bounds}; goal {check.goal}.", f"Holds: {_verdict(check, result)}.")
         unit = "" if check.unit == "ratio" else check.unit
-        cards.append(Card(check.name.replace("_", " "), _figure(check.value), lines, unit=unit))
+        cards.append(Card(check.name.replace("_", " "), _number(check.value), lines, unit=unit))
     cards.append(Card("Is the timing reliable?", "yes" if result.quiet else "no", (aa_sentence(result),)))
     more_cards = find_renderer(result, "cards")
     return cards + more_cards(result) if more_cards else cards

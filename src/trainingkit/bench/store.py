@@ -1,8 +1,8 @@
-"""Keep a benchmark's finished measurements with their origins, so that it resumes and never relabels old figures.
+"""Store finished measurements with their date, machine and commit, so that an interrupted benchmark can resume.
 
-A measurement is kept in one of two places. A cached one is a file that is named by a hash of its settings. One that
-belongs to a case is part of the result, so the `--json` file alone can be summarized again on any machine. Either way,
-it keeps the `Origin` that it got when it was taken, and the result is labeled with the newest origin that it uses.
+A measurement is stored either in a cache file named by a hash of its settings, or in the `--json` result under its
+workload ("case"). The latter can be summarized again on any machine. Each measurement keeps its original date, machine
+and commit (`Origin`), and the result reports those of its newest measurement.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class MeasurementStore:
         return measurement
 
     def write(self, path: Path, measurement: Section, data: str) -> None:
-        """Cache a new measurement of the data with this digest. Raise `ConfigError` if that fails."""
+        """Cache a measurement with `data`, the hash of its dataset. Raise `ConfigError` if that fails."""
         results.write_cached(path, measurement, self.stamp(path.stem, data))
 
     def get(self, path: Path, kind: type[SectionT], measure: Callable[[], SectionT], data: str) -> SectionT:
@@ -87,7 +87,7 @@ class MeasurementStore:
                 own = {name: origin for origin in stored.origins for name in origin.measurements}
                 for case, (work, measurements) in unpack(stored).items():
                     self.work[case], self.cases[case] = work, measurements
-                    self._origins |= {key: own.get(key, shared) for key in self._keys(case)}
+                    self._origins |= {key: own.get(key, shared) for key in self._origin_keys(case)}
                 self._stored = stored
                 return stored
         raise ConfigError(
@@ -111,7 +111,7 @@ class MeasurementStore:
         """
         self._data[case], self._packages, earlier = data, packages, self.cases.setdefault(case, {})
         changed = {name: self.work.get(case, work).get(name) != value for name, value in work.items()}
-        changed["cpu"] = any(self._origins[key].machine.get("cpu") != cpu_name() for key in self._keys(case))
+        changed["cpu"] = any(self._origins[key].machine.get("cpu") != cpu_name() for key in self._origin_keys(case))
         changed["code"] = same_code and not all(self.is_current(case, name) for name in earlier)
         if earlier and (reasons := ", ".join(name for name, differs in changed.items() if differs)):
             logger.warning("Measuring %s afresh, because the stored measurements differ in: %s.", case, reasons)
@@ -142,7 +142,7 @@ class MeasurementStore:
             del self.cases[case][name], self._origins[f"{case}/{name}"]
 
     def stamp(self, name: str, data: str) -> Origin:
-        """Record that the measurement `name` has just been taken, and return its origin."""
+        """Record and return the current date, machine and commit as the `Origin` of the measurement `name`."""
         code = {"command": self._command, "commit": source_commit(), "source": source_digest(), "data": data}
         place = {"date": results.utc_now(), "machine": describe_machine(), "versions": self._versions()}
         self._origins[name] = check(Origin, code | place)
@@ -154,7 +154,7 @@ class MeasurementStore:
         return "; ".join(dict.fromkeys(filter(None, [*commands, *more])))
 
     def label(self, result: Result) -> Result:
-        """Return the result with the origins of its measurements, and the date, machine and code of the newest."""
+        """Return `result` with each measurement's `Origin`, and with the date, machine and commit of the newest one."""
         names: dict[str, list[str]] = {}
         for name, origin in sorted(self._origins.items(), key=lambda item: item[1].date):
             names.setdefault(origin.model_dump_json(exclude={"measurements"}), []).append(name)
@@ -162,7 +162,7 @@ class MeasurementStore:
         labels = origins[-1].model_dump(include=LABELS) if origins else {"commit": source_commit()}
         return result.model_copy(update=labels | {"origins": origins})
 
-    def _keys(self, case: str) -> list[str]:
+    def _origin_keys(self, case: str) -> list[str]:
         return [f"{case}/{name}" for name in self.cases[case]]
 
     def _versions(self) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Read the steady step times of a finished run from its metrics files, and compare two runs on the same batches.
+"""Read a run's steady-state step times from its metrics files, and compare two runs on the same batches.
 
 A step ends when its last rank has finished it. The emulated hosts share one clock, so their timestamps are comparable.
 
@@ -49,7 +49,7 @@ def read_step_times(folders: Sequence[RunFolder]) -> RunTimes:
                 evaluations.append(record)
     ends_s = {step: max(record.time_s for record in by_step[step].values()) for step in sorted(by_step)}
     last = max(ends_s)
-    codec, reason, first_step = _final_choice(folders[0])
+    codec, reason, first_step = _final_codec_choice(folders[0])
     timed = () if codec and takes_local_steps(codec) else range(first_step + 1, last + 1)
     final = next((record for record in evaluations if record.step == last), None)
     losses = [_mean_loss(list(by_step[step].values())) for step in ends_s]
@@ -63,7 +63,7 @@ def read_step_times(folders: Sequence[RunFolder]) -> RunTimes:
     )
 
 
-def _final_choice(folder: RunFolder) -> tuple[str, str, int]:
+def _final_codec_choice(folder: RunFolder) -> tuple[str, str, int]:
     """Return the last codec that "auto" chose, its reason, and the first step that used it."""
     from trainingkit.sync.auto.levels import has_changes, read_changes
 

@@ -1,4 +1,4 @@
-"""One way to train a recipe's model on a rank: in TrainingKit's trainer, or in a stock PyTorch loop.
+"""Train a recipe's model on one rank, either with `Trainer` or in a plain PyTorch loop.
 
 A benchmark describes its contenders in its own terms, and converts each to a `TrainingTrial` in the worker. The rivals'
 start-up is timed, so this module imports the trainer and `compress` only where they are used.
@@ -62,7 +62,7 @@ class TrainingTrial:
         Trainer(self.recipe, run=RunFolder(worker.folder / curves.RUN_FOLDER), callbacks=callbacks).fit(capture=True)
 
     def open_rank(self, joined: JoinedRanks, eval_every: int, eval_samples: int, eval_batch: int) -> Rank:
-        """Prepare this process for stock loops on one thread, and open the data. Chats are evaluated one at a time."""
+        """Limit this process to one thread, open the data and return a `Rank`. Chats are evaluated one at a time."""
         torch.set_num_threads(1)
         keep_freed_memory()
         recipe, corpus = self.recipe, open_data(self.recipe)
@@ -71,7 +71,7 @@ class TrainingTrial:
         return Rank(settings, joined, recipe.precision.compute, (scale, corpus))
 
     def build_replica(self, rank: Rank, loss: Callable[[nn.Module, Any], torch.Tensor] = model_loss) -> Replica:
-        """Build the stock loop. All ranks get the same weights, and different dropout unless each trains alone."""
+        """Build a plain PyTorch loop. Ranks get equal weights, and different dropout seeds unless they train alone."""
         recipe, is_alone = self.recipe, self.method == ALONE
         seed_all(recipe.run.seed)
         model = recipe.build_model(rank.corpus.info).train()

@@ -54,7 +54,7 @@ RecordT = TypeVar("RecordT", bound=Record)
 
 
 class Worker:
-    """One rank's connection to the command that started it.
+    """Passes one rank's progress and results to the benchmark's main process.
 
     Attributes:
         folder: A temporary folder that all ranks share.
@@ -275,7 +275,7 @@ class Call(Generic[ValueT]):
         return ("-m", __name__, f"{self.function.__module__}:{self.function.__name__}", str(self.files.path))
 
     def value(self, rank: int = 0) -> ValueT:
-        """Return what a rank returned, or what rank 0 saved last."""
+        """Return the worker function's result on `rank`. While rank 0 is running, return its last partial result."""
         return _from_json(_value_file(self.files, rank), get_type_hints(self.function)["return"])
 
     def partial(self) -> ValueT | None:

@@ -87,7 +87,7 @@ def measure(settings: AutoSettings, context: Context) -> Measurements:
     def so_far() -> Measurements:
         return Measurements(store.work[CASE], store.cases[CASE], limit)
 
-    store.resume(settings.json_, "auto", _unpack, lambda: summarize(settings, so_far()))
+    store.resume(settings.json_, "auto", _unpack_cases, lambda: summarize(settings, so_far()))
     specs = [LabSpec(HOSTS, link, delay_s=0.0 if link == UNSHAPED else DELAY_S) for link in settings.links]
     hand_picked = _hand_picked_codecs(settings)
     context.show(Status("preparing the model and the batches"))
@@ -127,7 +127,7 @@ def _hand_picked_codecs(settings: AutoSettings) -> list[str]:
     return codecs
 
 
-def _unpack(stored: Result) -> Cases:
+def _unpack_cases(stored: Result) -> Cases:
     return {CASE: (stored.facts["work"], {link: check(LinkRuns, each) for link, each in stored.facts["links"].items()})}
 
 

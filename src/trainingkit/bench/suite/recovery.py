@@ -253,23 +253,24 @@ class _RankTimer:
         cpu_began_s, began_s = time.process_time(), time.perf_counter()
         instance.train_steps(TRIAL_STEPS)
         self._barrier()
-        return self._mean(time.process_time() - cpu_began_s) * self._settings.ranks, time.perf_counter() - began_s
+        cpu_s = self._mean_over_ranks(time.process_time() - cpu_began_s) * self._settings.ranks
+        return cpu_s, time.perf_counter() - began_s
 
     def _time_replay(self, rounds: list[Round]) -> RecoveryMeasurements:
         """Train past the initial snapshot, then time a second instance that replays those steps."""
         original = self._create_instance("replayed", every=0)
         began_s = time.perf_counter()
         original.train_steps(REPLAY_STEPS)
-        trained_per_s = REPLAY_STEPS / self._mean(time.perf_counter() - began_s)
+        trained_per_s = REPLAY_STEPS / self._mean_over_ranks(time.perf_counter() - began_s)
         _journal(original).close()
-        journal_bytes = self._mean(_journal(original).written_bytes / REPLAY_STEPS)
+        journal_bytes = self._mean_over_ranks(_journal(original).written_bytes / REPLAY_STEPS)
         steps = run_records(original.run, StepRecord, self._worker.rank)
-        wire_bytes = self._mean(sum(step.wire_bytes for step in steps) / REPLAY_STEPS)
+        wire_bytes = self._mean_over_ranks(sum(step.wire_bytes for step in steps) / REPLAY_STEPS)
         self._barrier()
         resumed = self._create_instance("replayed", every=0)
         replayed = resumed.kit.replayed
         assert replayed is not None and replayed.steps == REPLAY_STEPS
-        replayed_per_s = REPLAY_STEPS / self._mean(replayed.seconds)
+        replayed_per_s = REPLAY_STEPS / self._mean_over_ranks(replayed.seconds)
         _journal(resumed).close()
         self._barrier()
         return RecoveryMeasurements(rounds, journal_bytes, wire_bytes, trained_per_s, replayed_per_s)
@@ -279,7 +280,7 @@ class _RankTimer:
 
         torch.distributed.barrier(group=self._session.group)
 
-    def _mean(self, value: float) -> float:
+    def _mean_over_ranks(self, value: float) -> float:
         import torch
 
         total = torch.tensor([value], dtype=torch.float64)

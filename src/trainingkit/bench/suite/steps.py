@@ -185,7 +185,7 @@ def _cached_trainer(
 
 
 def _claim(worker: Worker, *unit: object) -> bool:
-    """Return whether this worker is the first to ask for a unit of work."""
+    """Try to reserve a unit of work for this worker. Return False if another worker already has it."""
     try:
         (worker.folder / "-".join(map(str, unit))).mkdir()
     except FileExistsError:
@@ -230,7 +230,7 @@ def measure(settings: StepsSettings, context: Context) -> tuple[list[list[Run]],
 
 
 def saving(ratios: list[float]) -> Interval:
-    """Return one minus the geometric mean of the ratios, with Student's interval."""
+    """Return the fraction saved, which is 1 minus the geometric mean of the ratios, with a t confidence interval."""
     logarithm = mean_interval([math.log(each) for each in ratios])
     return Interval(*(1 - math.exp(each) for each in (logarithm.value, logarithm.high, logarithm.low)))
 

@@ -178,7 +178,7 @@ class Scenario:
 
     @property
     def ideal(self) -> float:
-        """Total samples per second without any waiting."""
+        """The total samples per second if no worker ever waited for another."""
         return sum(self.alone)
 
     @property
@@ -198,7 +198,7 @@ class Scenario:
         return next(step for step, shares in self.shares if self._throughput(shares) >= wanted) - self.first_step
 
     def first_split_error(self, contender: str) -> float:
-        """Return the largest difference between a worker's first and final share, relative to an equal share."""
+        """Return the largest change from a worker's initial to its final batch size, relative to the mean size."""
         first, final = self.first_split[contender], self.final_split[contender]
         return max(abs(one - other) for one, other in zip(first, final, strict=True)) / statistics.fmean(final)
 

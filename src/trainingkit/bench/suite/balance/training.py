@@ -1,4 +1,4 @@
-"""A run of `bench balance`, which reports its split and the samples that it has trained on."""
+"""A training run of `bench balance`, which reports its per-rank batch sizes and sample counts."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class BalancedTraining:
 
     def __init__(self, session: Session, recipe: Recipe, *, as_trainer: bool = False) -> None:
         self.recipe, self.run = recipe, session.run
-        self.kit, self._loader = (_trainer_run if as_trainer else _plain_run)(session, recipe)
+        self.kit, self._loader = (_build_with_trainer if as_trainer else _build_without_trainer)(session, recipe)
         self.kit.model.train()
         self._loop = self.kit.parts()[1]
         self._batches: Iterator[Any] = iter(self.kit.batches(self._loader))
@@ -60,7 +60,7 @@ class BalancedTraining:
         return list(map(float, self._loader.counts))
 
     def train_steps(self, steps: int) -> float:
-        """Train, and return the mean samples of all ranks. Exit silently if the worker was asked to stop."""
+        """Train, and return the mean global batch size. Exit silently if the worker was asked to stop."""
         self._loop.state.clock.restart()  # The first step must not include other runs' trials.
         samples = 0.0
         for _ in range(steps):
@@ -72,10 +72,10 @@ class BalancedTraining:
         return samples
 
     def time_steps(self, steps: int) -> Trial:
-        """Time some steps, and leave no exchange in flight.
+        """Time several training steps, and wait for any pending gradient exchange.
 
-        Hidden steps follow one that is not timed. Local steps start once a sync round has been applied, and must be a
-        multiple of its period, so that they contain whole rounds.
+        With an overlapped (`hidden|`) exchange, one untimed step runs first. With local steps, timing starts after a
+        sync round has been applied, and the step count must be a multiple of the sync period.
         """
         sync = self._loop.runtime.sync
         self.train_steps(sync.sync_period()[1])
@@ -96,13 +96,13 @@ class BalancedTraining:
         self._loop.runtime.close()
 
 
-def _trainer_run(session: Session, recipe: Recipe) -> tuple[Kit, Loader]:
+def _build_with_trainer(session: Session, recipe: Recipe) -> tuple[Kit, Loader]:
     trainer = Trainer(recipe)
     kit, corpus = trainer.begin(session=session)
     return kit, trainer.loader(kit, corpus)
 
 
-def _plain_run(session: Session, recipe: Recipe) -> tuple[Kit, Loader]:
+def _build_without_trainer(session: Session, recipe: Recipe) -> tuple[Kit, Loader]:
     corpus = recipe.data_section().open()
     model, optimizer = build_model(recipe, corpus, session)
     rate = RecipeSchedule(optimizer, recipe.schedule_section(), ENDLESS_STEPS)

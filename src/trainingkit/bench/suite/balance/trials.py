@@ -1,4 +1,4 @@
-"""What each worker of `bench balance` does: build the contenders, and time them under changing CPU limits."""
+"""The workers of `bench balance`, which build the contenders and time them under changing CPU limits."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ def _use_own_cache(worker: Worker) -> None:
 class _BalancedRank:
     """Holds one rank's training runs, one per contender. The runs share a session.
 
-    The contenders in `_taught` start anew in each scenario, from what a run on another model has learned. The others
-    continue from one scenario to the next.
+    The contenders in `_warm_started` restart in each scenario, with the worker speeds that a run of another
+    model has cached. The others continue from one scenario to the next.
     """
 
     def __init__(self, settings: BalanceSettings, worker: Worker) -> None:
@@ -91,8 +91,8 @@ class _BalancedRank:
             own.replace(self._chats)
         self._session = open_session(self._recipe(EQUAL), run=RunFolder(worker.folder / "meeting"))
         self._with_first_split = [name for name in (AUTO, *DEALT) if name in settings.contenders]
-        self._taught = [name for name in self._with_first_split if self._on_chats or name != AUTO]
-        names = [name for name in settings.trial_steps() if name not in self._taught]
+        self._warm_started = [name for name in self._with_first_split if self._on_chats or name != AUTO]
+        names = [name for name in settings.trial_steps() if name not in self._warm_started]
         self._trainings = {name: self._make_run(name, name) for name in names if name in CONTENDERS}
         if worker.rank < settings.ranks - 1:
             others = self._subset_session(settings.ranks - 1)
@@ -102,7 +102,7 @@ class _BalancedRank:
 
     def measure(self, speeds: list[float], cap: CpuCap, *, end_s: float) -> None:
         """Measure the workers' individual speeds, let the balancer adapt, then run trials until `end_s`."""
-        adapts = AUTO in self._trainings and AUTO not in self._taught
+        adapts = AUTO in self._trainings and AUTO not in self._warm_started
         scenario = Scenario(speeds, first_step=self._trainings[AUTO].kit.step_number if adapts else 0)
         self.scenarios.append(scenario)
         cap.change(1.0)  # Building a run is not measured.
@@ -117,7 +117,7 @@ class _BalancedRank:
             self._worker.report(f"training another model at {scenario.name}", 0.0)
             self._start_with_cached_speeds(scenario, cap)
         self._worker.report(f"each worker alone at {scenario.name}", 0.0)
-        self._measure_alone(scenario, cap)
+        self._measure_worker_speeds(scenario, cap)
         self._worker.report(f"balancing at {scenario.name}", 0.0)
         steps = self._settings.trial_steps()
         for contender in (name for name in steps if name != EQUAL or self._on_chats):
@@ -130,7 +130,8 @@ class _BalancedRank:
         if contender == EQUAL:
             return 1
         rivals_are_balanced = len(set(sorted(speeds)[1:])) == 1 and len(self.scenarios) == 1
-        is_balanced = contender.partition(" ")[0] in self._taught if self._on_chats else contender not in CONTENDERS
+        base_name = contender.partition(" ")[0]
+        is_balanced = base_name in self._warm_started if self._on_chats else contender not in CONTENDERS
         return WARM_UP_STEPS if rivals_are_balanced and is_balanced else ADAPTING_STEPS
 
     def _start_with_cached_speeds(self, scenario: Scenario, cap: CpuCap) -> None:
@@ -139,7 +140,7 @@ class _BalancedRank:
 
         number, sizes = len(self.scenarios), BALANCE_SCALES[self._settings.scale].model
         other = f"model.layers={max(1, sizes['layers'] // 2)}", f"model.feed_forward={3 * sizes['hidden'] // 2}"
-        session = self._in_folder(self._session, f"other-{number}")
+        session = self._session_with_folder(self._session, f"other-{number}")
         teacher = BalancedTraining(session, self._recipe(AUTO, *other, workload=TEXT))
         cap.change(self._settings.caps(scenario.speeds, AUTO)[self._worker.rank])
         teacher.train_steps(TEACHING_STEPS)
@@ -148,7 +149,7 @@ class _BalancedRank:
         for name in self._with_first_split:
             training = self._make_run(name, f"taught-{number}-{name}")
             scenario.first_split[name] = training.first_split()
-            if name not in self._taught:
+            if name not in self._warm_started:
                 training.close()
                 continue
             if name in self._trainings:
@@ -172,10 +173,10 @@ class _BalancedRank:
     ) -> BalancedTraining:
         from trainingkit.bench.suite.balance.training import BalancedTraining
 
-        session = self._in_folder(session or self._session, folder)
+        session = self._session_with_folder(session or self._session, folder)
         return BalancedTraining(session, self._recipe(contender, *overrides), as_trainer=self._on_chats)
 
-    def _in_folder(self, session: Session, folder: str) -> Session:
+    def _session_with_folder(self, session: Session, folder: str) -> Session:
         run = RunFolder(self._worker.folder / folder)
         run.create()
         return replace(session, run=run)
@@ -192,7 +193,7 @@ class _BalancedRank:
         place = replace(session.place, world_size=ranks, local_world_size=ranks)
         return replace(session, place=place, disks=Disks.single(session.rank, ranks), **groups)
 
-    def _measure_alone(self, scenario: Scenario, cap: CpuCap) -> None:
+    def _measure_worker_speeds(self, scenario: Scenario, cap: CpuCap) -> None:
         """Measure each worker's samples per second, first with the others idle and then with all busy."""
         from trainingkit.cluster.garbage_collection import freeze_gc
         from trainingkit.trainer.loop.loop import STEPS_BEFORE_GC_FREEZE
@@ -237,7 +238,7 @@ class _BalancedRank:
                 rate, idle = self._time_trial(trainings.get(contender), steps[contender])
                 scenario.rates.setdefault(contender, []).append(rate)
                 scenario.idle.setdefault(contender, []).append(idle)
-            if scenario.alone and AUTO in steps and AUTO not in self._taught:
+            if scenario.alone and AUTO in steps and AUTO not in self._warm_started:
                 scenario.shares = self._batch_splits(scenario.first_step)
             scenario.final_split = {name: trainings[name].split() for name in scenario.first_split}
             self._worker.save(self.scenarios)

@@ -1,4 +1,4 @@
-"""The faults that several parts of the chaos benchmark cause. Each waits for the recovery, and records its cost."""
+"""Fault injection for `bench chaos`. The functions wait for the run to recover, and record the time lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of the chaos benchmark whose hosts are behind NAT: through the first host as the hub, and through a relay.
+"""The `bench chaos` scenarios for hosts behind NAT, which connect through the first host (the hub) or a relay.
 
 All runs have a minimum of one host, so only the rules for partitions keep each host from continuing alone.
 """
@@ -31,7 +31,7 @@ OUTAGE_S = GRACE_S + 5.0
 
 
 def measure_changes(experiment: Experiment) -> None:
-    """Kill a joiner, let it return, and ask the other one to leave."""
+    """Kill and restart one invited host, then ask the other invited host to leave."""
 
     def faults(run: LabRun, rng: random.Random) -> dict[str, Callable[[], None]]:
         return {"kill": partial(_restart_host, run, rng, HOSTS - 1), "leave": partial(leave_and_record, run, rng, 1)}
@@ -40,7 +40,7 @@ def measure_changes(experiment: Experiment) -> None:
 
 
 def measure_hub(experiment: Experiment) -> None:
-    """Freeze, disconnect, kill and replace joiners. Then disconnect and kill the hub."""
+    """Freeze, disconnect, kill and replace invited hosts. Then disconnect and kill the hub that connects them."""
 
     def faults(run: LabRun, rng: random.Random) -> dict[str, Callable[[], None]]:
         connect = partial(run.lab.set_connected, 0)

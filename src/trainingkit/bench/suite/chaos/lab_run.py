@@ -53,13 +53,13 @@ from trainingkit.netlab import Lab, LabSpec
 from trainingkit.recovery import load_new, newest_good
 
 USUAL_STEPS = 3
-"""Steps after a recovery that are awaited to learn the usual step time."""
+"""The number of steps to wait for after a recovery, to measure the normal step time."""
 MEMBERSHIP_EVENTS = ("leave", "join", "regroup")
 
 
 @dataclass(frozen=True)
 class Step:
-    """A completed training step. `time_s` is the earliest time at which an observed host completed it."""
+    """A completed training step. `time_s` is when the first host finished it."""
 
     attempt: int
     number: int
@@ -68,7 +68,7 @@ class Step:
 
 
 class History:
-    """The records of one run. Every membership change or restart begins a new attempt."""
+    """The metric records of one run, by attempt. An attempt lasts until the next membership change or restart."""
 
     def __init__(self) -> None:
         self._starts: dict[tuple[int, int], StartRecord] = {}
@@ -212,7 +212,7 @@ class LabRun(LabLauncher):
 
     def wait_for_start(self) -> None:
         """Wait for the first steps of all hosts, or raise `ClusterError`."""
-        with self._starting():
+        with self._translate_startup_hang():
             self.wait_for_steps(0.0, deadline_s=START_S)
 
     def kill(self, host: int) -> float:
@@ -234,12 +234,12 @@ class LabRun(LabLauncher):
         return [self.lab.name(host) for host in hosts]
 
     def first_host(self) -> int:
-        """Return the living host that has rank 0."""
+        """Return the running host with the lowest rank."""
         history, by_name = self.history, {self.lab.name(host): host for host in self.alive}
         return next(by_name[name] for name in history.members(history.steps()[-1].attempt) if name in by_name)
 
     def steps_together(self, since_s: float) -> list[Step]:
-        """Return the steps since `since_s` in the current membership, or [] unless it includes all hosts in `alive`."""
+        """Return the current attempt's steps since `since_s`, or [] unless all hosts in `alive` are training."""
         steps = self.history.steps(self.names(self.alive))
         if not steps or steps[-1].world_size != len(self.alive):
             return []

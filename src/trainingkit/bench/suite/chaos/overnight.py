@@ -1,10 +1,10 @@
-"""The parts of the chaos benchmark in which an open run gets a random mishap every minute, and must finish by itself.
+"""The overnight scenarios of `bench chaos`, in which a run must finish unattended despite a random fault per minute.
 
 The benchmark acts only as a service manager: it repeats the command of a host whose processes it has ended. The hosts
 sleep for each sample as if they waited for a GPU, so that three of them do not compete for this machine's CPU.
 
-The speed of a run depends on its mishaps. To make a fixed number of steps last for the given duration, that sleep is
-scaled between a recovery and the next mishap. Pauses are measured only at the nominal speed.
+Faults slow a run down unpredictably. To make a fixed number of steps last for the given duration, that sleep is scaled
+between a recovery and the next fault. Pauses are measured only at the nominal speed.
 """
 
 from __future__ import annotations
@@ -90,8 +90,9 @@ def plan_mishaps(count: int, rng: random.Random) -> list[tuple[str, int]]:
 def longest_pause(steps: Sequence[Step], begin_s: float, end_s: float) -> tuple[float, float]:
     """Return a host's longest pause beyond the normal step time in a time window, and that normal step time.
 
-    That step time is the median since `begin_s` with the same members, or the fastest if they took too few steps. An
-    interrupted step may be recorded in the middle of a recovery, so a change of members includes the gap before it.
+    The normal step time is the median since `begin_s` with the same hosts, or the minimum if there are too few steps.
+    An interrupted step may be recorded during a recovery, so the pause of a membership change includes the preceding
+    gap between steps.
     """
     gaps = [(before, after) for before, after in pairwise(steps) if after.time_s > begin_s]
     samples: dict[int, list[float]] = {}
@@ -109,7 +110,7 @@ def longest_pause(steps: Sequence[Step], begin_s: float, end_s: float) -> tuple[
 
 
 class StepLog:
-    """Reads the steps that one host has computed, including those on branches of the run that it later abandoned.
+    """Reads the steps that one host has computed, including those that it later discarded to rejoin the others.
 
     Branches reuse attempt numbers, so the attempts of these steps count this host's memberships instead.
     """
@@ -202,13 +203,13 @@ class Night:
         others, repairs = run.alive - {host}, self._inject_fault(kind, host)
         if repairs:
             run.alive.discard(host)
-        self._record(f"{kind} of {name}", fault_s, self.wait_for_steps(time.time()), others, is_join=False)
+        self._add_pause(f"{kind} of {name}", fault_s, self.wait_for_steps(time.time()), others, is_join=False)
         if repairs:
             returned_s = time.time()
             for repair in repairs:
                 repair()
             run.alive.add(host)
-            self._record(f"return of {name}", returned_s, self.wait_for_steps(returned_s), run.alive, is_join=True)
+            self._add_pause(f"return of {name}", returned_s, self.wait_for_steps(returned_s), run.alive, is_join=True)
 
     def _inject_fault(self, kind: str, host: int) -> list[Callable[[], object]]:
         """Inject a fault, and return the functions that repair it."""
@@ -235,7 +236,7 @@ class Night:
             repairs.pop()()
         return repairs
 
-    def _record(
+    def _add_pause(
         self, fault: str, begin_s: float, resumed: dict[int, Step], hosts: Collection[int], *, is_join: bool
     ) -> None:
         """Record a fault's pause: the maximum over `hosts`, or the minimum for a join, which ignores the joiner."""

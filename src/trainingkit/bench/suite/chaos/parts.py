@@ -1,4 +1,4 @@
-"""The parts of the chaos benchmark. Each runs real training commands, and adds what it sees to the findings."""
+"""The scenarios that `bench chaos --parts` selects. Each runs real training commands and adds to the `Findings`."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def measure_goodput(experiment: Experiment) -> None:
     """Kill and restart one host per minute, and measure the goodput and the final loss."""
     settings, findings = experiment.settings, experiment.findings
     experiment.show(Status("goodput", 0.0, text="starting"))
-    with _cpu_limits(findings) as wraps, experiment.open_run("goodput", _finite_recipe(settings)) as run:
+    with _cpu_limits(findings) as wraps, experiment.open_run("goodput", _fixed_length_recipe(settings)) as run:
         run.train(fewest=HOSTS - 1, wraps=wraps)
         run.wait_for_steps(0.0, UNDISTURBED_STEPS)
         kills_s, joins = _kill_every_minute(experiment, run, wraps)
@@ -206,7 +206,7 @@ def measure_goodput(experiment: Experiment) -> None:
 
 
 def find_periods(kills_s: Sequence[float], rejoined_s: Sequence[float], last_s: float) -> list[tuple[float, float]]:
-    """Return the minute after each kill, extended to the end of its rejoin so that no pause is left out.
+    """Return the time windows for goodput: the minute after each kill, extended until that host has rejoined.
 
     Periods that end after the run's last step, at `last_s`, are dropped unless there is no other.
     """
@@ -254,7 +254,7 @@ def _kill_every_minute(
     return kills_s, joins
 
 
-def _finite_recipe(settings: ChaosSettings, seed: int = 0) -> dict[str, Any]:
+def _fixed_length_recipe(settings: ChaosSettings, seed: int = 0) -> dict[str, Any]:
     """Return the recipe of a run that ends with an evaluation after `settings.steps` steps."""
     samples = SCALES[settings.scale].eval_samples
     return settings.recipe(run={"steps": settings.steps, "seed": seed}, eval={"samples": samples})
@@ -286,7 +286,7 @@ def measure_seeds(experiment: Experiment) -> None:
     """
     settings, findings = experiment.settings, experiment.findings
     single = {"batch": {"size": HOSTS * BATCH_SIZE}, "snapshot": {"every": 0}}
-    recipes = [toml.dump(_finite_recipe(settings, seed) | single) for seed in range(settings.seeds)]
+    recipes = [toml.dump(_fixed_length_recipe(settings, seed) | single) for seed in range(settings.seeds)]
     if (path := machine_path(cache_folder("chaos"), recipes)).exists():
         findings.notes.append("The undisturbed seeds were taken from the cache.")
     findings.seed_losses = experiment.store.get(

@@ -138,9 +138,9 @@ class Progress:
 
 
 def measure(settings: EfficiencySettings, context: Context) -> Progress:
-    """Run the trials that the `--json` file lacks."""
+    """Run the trials whose results are not yet in the `--json` file."""
     progress = Progress(context, TimeLimit(settings.minutes), {})
-    stored = context.store.resume(settings.json_, "efficiency", _unpack, partial(summarize, settings, progress))
+    stored = context.store.resume(settings.json_, "efficiency", _unpack_cases, partial(summarize, settings, progress))
     if settings.no_run:
         inherited = {name: stored.facts[name] for name in COMPOSITION - settings.model_fields_set} if stored else {}
         return Progress(context, progress.limit, inherited)
@@ -154,7 +154,7 @@ def measure(settings: EfficiencySettings, context: Context) -> Progress:
     return progress
 
 
-def _unpack(stored: Result) -> Cases:
+def _unpack_cases(stored: Result) -> Cases:
     return {
         case: (
             trials["workload"] if case == CASE else check(Workload, trials["workload"]).model_dump(),
@@ -176,10 +176,11 @@ def open_waterfall(
 ) -> Waterfall:
     """Build a case's `Waterfall` from stored trials. Missing trials call `run`, or without it raise `NotMeasured`."""
     workload = WORKLOADS[case].model_copy(update=store.work.get(case))
-    return Waterfall(workload, link, settings.seeds, 60 * settings.failure_minutes, partial(_find, store, case, run))
+    mtbf_s = 60 * settings.failure_minutes
+    return Waterfall(workload, link, settings.seeds, mtbf_s, partial(_load_or_run, store, case, run))
 
 
-def _find(store: MeasurementStore, case: str, run: Callable[[Any], Any] | None, trial: Trial | Launch) -> Any:
+def _load_or_run(store: MeasurementStore, case: str, run: Callable[[Any], Any] | None, trial: Trial | Launch) -> Any:
     name = trial.describe() if isinstance(trial, Launch) else trial.name
     if name not in store.cases.get(case, ()):
         if run is None:
@@ -190,7 +191,7 @@ def _find(store: MeasurementStore, case: str, run: Callable[[Any], Any] | None, 
 
 def _open_comparison(store: MeasurementStore, run: Callable[[Launch], Outcome] | None = None) -> Comparison:
     work = store.work[CASE]
-    return Comparison(work["parameters"], run=partial(_find, store, CASE, run), **work["plan"])
+    return Comparison(work["parameters"], run=partial(_load_or_run, store, CASE, run), **work["plan"])
 
 
 def _measure_pretraining(settings: EfficiencySettings, context: Context, folder: Path) -> None:
@@ -241,7 +242,7 @@ def _find_chats(data: Path | None, default: Path) -> Path:
 
 
 def summarize(settings: EfficiencySettings, progress: Progress) -> Result:
-    """Build the result of every waterfall whose trials have all run, and name the requested ones that are missing."""
+    """Build the result for each fully measured workload and link, and list the incomplete ones in the notes."""
     settings, store = settings.model_copy(update=progress.inherited), progress.context.store
     checks, rows, notes = [], [], []
     if CASE in store.work:

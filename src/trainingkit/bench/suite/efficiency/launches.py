@@ -1,7 +1,7 @@
 """Launch the trials of `bench efficiency`.
 
-Loss curves do not depend on timing, and train on loopback at full speed. All steps of a workload are timed in one pair
-of processes on the unequal hosts, whose link changes between trials. A whole run uses the real commands on new hosts.
+Loss curves do not depend on timing, so they are trained over loopback. Step times come from one long-lived worker on
+each of two unequal hosts, whose bandwidth changes between trials. End-to-end runs use the real commands on new hosts.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Launcher:
             watch = curves.show_progress(self._show, f"{self._workload.title}: curve", job.steps, f"{about}; ")
             return Measurement(losses=curves.train_on_loopback(training.train_curve, job, len(SPEEDS), watch).losses)
         if trial.kind == "whole":
-            return self._run_whole(job)
+            return self._run_end_to_end(job)
         self._time_steps = self._time_steps or self._start_workers()
         return self._time_steps(job)
 
@@ -102,7 +102,7 @@ class Launcher:
 
         return time_steps
 
-    def _run_whole(self, job: Job) -> Measurement:
+    def _run_end_to_end(self, job: Job) -> Measurement:
         """Train for the job's steps, evaluate and save. Then kill the second host, and start it again at once."""
         tables, steps = job.tables(), job.steps
         tables["run"] |= {"steps": ENDLESS, "folder": RUN_FOLDER}

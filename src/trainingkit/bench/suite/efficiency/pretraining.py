@@ -1,4 +1,4 @@
-"""Plan and summarize the case "pretrain", which times whole runs from launch to exit.
+"""Plan and summarize `bench efficiency --cases pretrain`, which times training runs from launch to exit.
 
 A learning-rate schedule depends on the length of its run, so the time to a loss cannot be read from a longer run's
 curve. Each contender instead gets a token budget that is predicted from an earlier run, and is launched again with a
@@ -69,7 +69,7 @@ class Launch:
     outer_momentum: float = 0.0
 
     def describe(self, *omitted: str) -> str:
-        """List the fields that are set. The full list is the launch's key in the store."""
+        """Format the non-default fields, except `omitted`. With none omitted, this is the run's storage key."""
         names = [each.name for each in fields(self) if getattr(self, each.name) != each.default]
         return ", ".join(f"{name} {getattr(self, name)}" for name in names if name not in omitted)
 
@@ -143,25 +143,25 @@ class Comparison:
         if method == GPT:
             start = Launch(GPT, self.tokens, lr=2e-3, batch=4)
             grid = {"lr": [2e-3 * 2.0**power for power in range(-5, 5)], "batch": _powers_of_two(2, 1024)}
-            return _descend(start, grid, lambda launch: self.run(launch).final_loss)
+            return _coordinate_descent(start, grid, lambda launch: self.run(launch).final_loss)
         start = Launch(method, self.tokens // 4)
         if method == POWERSGD:
-            return _descend(replace(start, rank=8), {"rank": _powers_of_two(1, 256)}, self._relative_time)
+            return _coordinate_descent(replace(start, rank=8), {"rank": _powers_of_two(1, 256)}, self._relative_time)
         if method == LOCAL_SGD:
             grid = {"period": _powers_of_two(2, 256), "outer_momentum": [0.0, 0.4, 0.8]}
-            return _descend(replace(start, period=16), grid, self._relative_time)
+            return _coordinate_descent(replace(start, period=16), grid, self._relative_time)
         return start
 
     def reference(self, method: str, seed: int) -> Outcome:
         """Return the run whose final loss a contender must reach."""
         if method == ONE_HOST:
-            return self.run(replace(self._gpt, seed=seed))
+            return self.run(replace(self._gpt_launch, seed=seed))
         return self.run(Launch(ONE_HOST, self.tokens, seed))
 
     def to_target(self, method: str, seed: int) -> Outcome:
-        """Return a contender's shortest run that reaches its target, or else its last one.
+        """Return a contender's shortest run that reaches the target loss, or its last run if none does.
 
-        A rival is not launched again once it has missed the target in more time than our two hosts needed.
+        A baseline is not retried if it missed the target and already took longer than TrainingKit on two hosts.
         """
         reference, is_rival = self.reference(method, seed), method in (POWERSGD, LOCAL_SGD)
         target, limit_s = reference.final_loss, self.to_target(TWO_HOSTS, seed).total_s if is_rival else math.inf
@@ -191,7 +191,7 @@ class Comparison:
         return rate, 1 - free_s / self.run(replace(probe, link=rate, max_steps=PROBE_STEPS // 2)).step_s
 
     @cached_property
-    def _gpt(self) -> Launch:
+    def _gpt_launch(self) -> Launch:
         """The settings of the tuned GPT's full run. It uses `torch.compile` if a short test predicts a speedup."""
         eager = replace(self.tuned(GPT), tokens=self.tokens, seed=1)
 
@@ -202,7 +202,7 @@ class Comparison:
         return min((eager, replace(eager, compiled=True)), key=predicted_s)
 
     def _relative_time(self, launch: Launch) -> float:
-        """Predict a rival's time to any loss on the slow link, up to a constant factor."""
+        """Return a tuning score that is proportional to a baseline's predicted training time on the slow link."""
         outcome = self.run(launch)
         slowdown = 1 + outcome.sent_share * WAIT_SHARE / (1 - WAIT_SHARE)
         return outcome.tokens * outcome.final_loss**TOKEN_EXPONENT * slowdown
@@ -212,13 +212,13 @@ def _powers_of_two(low: int, high: int) -> list[float]:
     return [2**power for power in range(low.bit_length() - 1, high.bit_length())]
 
 
-def _descend(best: Launch, grid: Mapping[str, Sequence[float]], cost: Callable[[Launch], float]) -> Launch:
-    """Move through a grid until no neighbor along any axis has a lower cost."""
+def _coordinate_descent(best: Launch, grid: Mapping[str, Sequence[float]], cost: Callable[[Launch], float]) -> Launch:
+    """Minimize `cost` by coordinate descent on a hyperparameter grid, starting from `best`."""
     for name, values in grid.items():
         index = values.index(getattr(best, name))
         for value in values[max(0, index - 1) : index + 2]:
             if cost(best) > cost(neighbor := replace(best, **{name: value})):
-                return _descend(neighbor, grid, cost)
+                return _coordinate_descent(neighbor, grid, cost)
     return best
 
 
@@ -231,14 +231,14 @@ def summarize(comparison: Comparison, bytes_per_token: float) -> tuple[list[Chec
         (TWO_HOSTS, POWERSGD, 1.0),
         (TWO_HOSTS, LOCAL_SGD, 1.0),
     ):
-        name, pairs = f"{ours}_vs_{other}@{CASE}".replace("-", "_"), list(_pairs(comparison, ours, other, seeds))
+        name, pairs = f"{ours}_vs_{other}@{CASE}".replace("-", "_"), list(_paired_runs(comparison, ours, other, seeds))
         notes += [f"{name} was measured with {len(pairs)} of {seeds} seeds."] if len(pairs) < seeds else []
         if not pairs:
             continue
         own, others, targets = zip(*pairs, strict=True)
         row = {"case": CASE, "name": TITLES[ours], "against": TITLES[other], "seeds": len(pairs)}
         for prefix, runs in (("", own), ("other_", others)):
-            row |= {prefix + key: value for key, value in _means(runs, targets, bytes_per_token).items()}
+            row |= {prefix + key: value for key, value in _mean_columns(runs, targets, bytes_per_token).items()}
         speedup = total_ratio([each.total_s for each in others], [each.total_s for each in own])
         training = total_ratio([each.train_s for each in others], [each.train_s for each in own])
         saved = total_ratio([b.tokens - a.tokens for a, b, _ in pairs], [each.tokens for each in others])
@@ -252,7 +252,7 @@ def summarize(comparison: Comparison, bytes_per_token: float) -> tuple[list[Chec
     return checks, rows, notes
 
 
-def _pairs(comparison: Comparison, ours: str, other: str, seeds: int) -> Iterator[tuple[Outcome, Outcome, float]]:
+def _paired_runs(comparison: Comparison, ours: str, other: str, seeds: int) -> Iterator[tuple[Outcome, Outcome, float]]:
     """Yield (our run, the other run, target loss) for each seed, stopping at the first seed with a missing run."""
     with contextlib.suppress(NotMeasured):
         for seed in range(1, seeds + 1):
@@ -261,7 +261,7 @@ def _pairs(comparison: Comparison, ours: str, other: str, seeds: int) -> Iterato
             yield comparison.to_target(ours, seed), theirs, reference.final_loss
 
 
-def _means(runs: Sequence[Outcome], targets: Sequence[float], bytes_per_token: float) -> dict[str, Any]:
+def _mean_columns(runs: Sequence[Outcome], targets: Sequence[float], bytes_per_token: float) -> dict[str, Any]:
     loss = statistics.fmean(each.final_loss for each in runs)
     return {
         "seconds": statistics.fmean(each.total_s for each in runs),

@@ -31,21 +31,21 @@ def describe_setting(baseline: Row) -> str:
 
 
 def describe_bounds(result: Result) -> str:
-    """Say what the bounds of the factors cover."""
+    """Return a sentence that explains the error bounds of the speedups."""
     if (seeds := result.facts["seeds"]) == 1:
         return "There is one seed, so the ranges cover only the 90% intervals of the step times."
     return f"The ranges cover {seeds} seeds and the 90% intervals of the step times."
 
 
 def format_factor(row: Row) -> str:
-    """Format a row's factor with its bounds, if they span a range."""
+    """Format a row's speedup, with its lower and upper bounds if they differ."""
     digits = 2 if row["factor"] < 10 else 1 if row["factor"] < 100 else 0
     bounds = bounds_cell("factor", digits)(row)
     has_range = bounds != "-" and not math.isclose(row["factor_low"], row["factor_high"])
     return f"{row['factor']:.{digits}f}x" + (f" ({bounds})" if has_range else "")
 
 
-def _verdict(row: Row) -> str:
+def _speedup_label(row: Row) -> str:
     if "factor" not in row:
         return row["note"]
     if not row["reached"]:
@@ -64,14 +64,14 @@ def tables(result: Result) -> list[Table]:
         "step": cell("step_s", "{:.3g} s".format),
         "failures": cell("slowdown", lambda slowdown: f"+{slowdown - 1:.1%}"),
         "machine-seconds": cell("machine_s", "{:,.1f}".format),
-        "factor": _verdict,
+        "factor": _speedup_label,
     }
     if result.facts["price_per_hour"]:
         columns["cost"] = cell("price", "{:.3g}".format)
         columns["per million tokens"] = cell("price_per_million_tokens", "{:.3g}".format)
     if result.facts["watts"]:
         columns["energy (estimate)"] = cell("estimated_wh", "{:.3g} Wh".format)
-    composed = [make_table(describe_setting(rows[0]), columns, rows, _note(rows)) for rows in waterfalls(result)]
+    composed = [make_table(describe_setting(rows[0]), columns, rows, _table_note(rows)) for rows in waterfalls(result)]
     whole: list[Row] = [row for row in result.rows if row["case"] == CASE]
     return [_pretraining_table(whole), *composed] if whole else composed
 
@@ -104,7 +104,7 @@ def _pretraining_table(rows: list[Row]) -> Table:
     return make_table("Pretraining, from launch to exit", columns, rows, " ".join(notes))
 
 
-def _note(rows: list[Row]) -> str:
+def _table_note(rows: list[Row]) -> str:
     baseline, total = rows[0], next(row for row in rows if row["kind"] == "total")
     note = (
         f"Composed times to a loss of {baseline['target']}. The baseline waits for {baseline['waits']:.0%} of its step."
@@ -140,13 +140,13 @@ def waterfall_svg(result: Result) -> str:
     parts = [svg_text(12, 26, title, size=16, weight="bold")]
     for number, rows in enumerate(panels):
         shift = f"translate({PANEL_WIDTH * (number % 2)} {TOP + PANEL_HEIGHT * (number // 2)})"
-        parts += [f'<g transform="{shift}">', *_panel(rows), "</g>"]
+        parts += [f'<g transform="{shift}">', *_waterfall_panel(rows), "</g>"]
     legend = (METHOD, f"{describe_bounds(result)} A technique with a pale bar or none was not kept.")
     parts += [svg_text(12, height - 26 + 16 * line, text, size=12) for line, text in enumerate(legend)]
     return svg_document(width, height, parts)
 
 
-def _panel(rows: list[Row]) -> list[str]:
+def _waterfall_panel(rows: list[Row]) -> list[str]:
     """Draw a waterfall chart, in which each bar shows how one technique changes the cost in machine-seconds."""
     bars, rival = [row for row in rows if row["kind"] != "rival"], next(row for row in rows if row.get("best"))
     values = [row["machine_s"] for row in (*bars, rival) if row.get("reached") or row["kind"] != "stage"]
@@ -164,7 +164,7 @@ def _panel(rows: list[Row]) -> list[str]:
         parts.append(small(x(tick), bottom + 13, f"{tick:,g}", anchor="middle"))
     for number, row in enumerate(bars):
         top, is_stage = 48 + ROW_HEIGHT * number, row["kind"] == "stage"
-        weight, text = "normal" if is_stage else "bold", _verdict(row)
+        weight, text = "normal" if is_stage else "bold", _speedup_label(row)
         if row["kind"] == "baseline":
             text = f"{row['machine_s']:,.1f} machine-s"
         parts.append(svg_text(LEFT - 8, top + 13, row["name"], size=12, weight=weight, anchor="end"))
@@ -176,5 +176,5 @@ def _panel(rows: list[Row]) -> list[str]:
             size = f'x="{start:.1f}" y="{top + 1}" width="{max(1.5, end - start):.1f}" height="16"'
             parts.append(f'<rect {size} fill="{color}" fill-opacity="{1 if row.get("kept", True) else 0.45}"/>')
     parts.append(f'<path d="M{x(rival["machine_s"]):.1f} 44V{bottom + 2}" stroke="#222222" stroke-dasharray="4 3"/>')
-    caption = f"Dashed: {rival['name']}, the strongest stock rival. Its factor: {_verdict(rival)}."
+    caption = f"Dashed: {rival['name']}, the strongest stock rival. Its factor: {_speedup_label(rival)}."
     return [*parts, small(12, bottom + 32, caption)]

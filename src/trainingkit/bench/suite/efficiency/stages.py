@@ -1,4 +1,4 @@
-"""The stages of `bench efficiency`: which trials each needs, and how their measurements compose its time.
+"""Estimate the time to a target loss after each technique ("stage") that `bench efficiency` adds to plain DDP.
 
     seconds to the target = steps to the target x seconds per step x slowdown from failures
 
@@ -30,18 +30,18 @@ RIVALS = {"one-host": "One host", "bf16": "DDP in bf16", "powersgd": "PowerSGD",
 LOCAL_SGD_PERIOD = 16
 RATE_FACTOR, MAX_TRIALS = 2.5, 5
 MAX_LENGTH = 4
-"""A loss curve is given up after this multiple of the tuning trials' steps."""
+"""A run that has not reached the target loss stops after this multiple of `Workload.steps`."""
 MAX_WHOLE_S = 600.0
-"""A configuration that would take longer is not run whole, so its recovery is not measured."""
+"""The longest predicted time of an end-to-end run. Slower configurations skip it and the recovery measurement."""
 FAILURE_WINDOW_S = 90.0
 """How long a whole run is observed after the kill, unless the host is back earlier."""
 MIN_STATE_BITS = 64
-"""What a returning host needs for each parameter: its weight, and at least one moment of the optimizer."""
+"""The fewest bits per parameter that a restarted host must receive: the weight and one optimizer moment."""
 Method = Literal["trainer", "none", "plain", "one-host", "bf16", "powersgd", "local-sgd"]
 
 
 class NotMeasured(Exception):
-    """A waterfall needs a trial that has not run."""
+    """Raised when a summary needs a trial that has no stored measurement."""
 
 
 class Workload(Section):
@@ -103,7 +103,7 @@ class Trial(Section):
 
 
 class Measurement(Section):
-    """What a trial has measured. Each kind of trial fills some of the fields."""
+    """The results of one trial. Which fields are set depends on `Trial.kind`."""
 
     losses: list[list[float]] = Field(default=[], description="[steps taken, validation loss]")
     step_s: list[float] = Field(default=[], description="seconds per step, for each timed step or period")
@@ -188,7 +188,7 @@ def _checkpoint_interval_s(step_s: float, save_s: float, mtbf_s: float) -> float
 
 @dataclass(frozen=True)
 class Waterfall:
-    """Adds the techniques to the baseline one by one, for one workload on one link.
+    """A cumulative ablation that adds techniques to the baseline one by one, for one workload and link rate.
 
     Attributes:
         link_name: `HALF` or a rate.
@@ -204,7 +204,7 @@ class Waterfall:
 
     @cached_property
     def free(self) -> Measurement:
-        """The baseline without communication."""
+        """The measurement of the baseline with gradient synchronization turned off."""
         return self.measure(Trial(method="none"))
 
     @cached_property
@@ -224,13 +224,13 @@ class Waterfall:
 
     @cached_property
     def adamw(self) -> Trial:
-        """The trainer with AdamW at its tuned rate."""
-        return self._tune(Trial(), "lr", self.workload.lr)
+        """The settings of a `Trainer` run with AdamW at its tuned learning rate."""
+        return self._tune_learning_rate(Trial(), "lr", self.workload.lr)
 
     @cached_property
     def muon_lr(self) -> float:
         """Muon's tuned learning rate. Parameters that Muon does not handle use AdamW's tuned rate."""
-        return self._tune(self.adamw, "muon_lr", self.workload.muon_lr).muon_lr
+        return self._tune_learning_rate(self.adamw, "muon_lr", self.workload.muon_lr).muon_lr
 
     @cached_property
     def target(self) -> float:
@@ -258,7 +258,7 @@ class Waterfall:
         stages = [Stage("Packing, fused kernels", self.baseline, self._cost(self.adamw), kept=True)]
 
         def add(name: str, note: str, **changes: Any) -> None:
-            before = _last_kept(stages)
+            before = _last_kept_cost(stages)
             cost = self._cost(before.trial.using(**changes)) if changes else None
             stages.append(Stage(name, before, cost, _is_improvement(cost, before), note))
 
@@ -267,13 +267,13 @@ class Waterfall:
         else:
             add("Mixed precision", "this CPU has no fast bf16")
         add("Optimizer", "Muon", muon_lr=self.muon_lr)
-        chosen = self.measure(_last_kept(stages).trial.using(codec="auto", balance=True, link=self.link)).codec
+        chosen = self.measure(_last_kept_cost(stages).trial.using(codec="auto", balance=True, link=self.link)).codec
         exposed = chosen.removeprefix("hidden|").replace(", tau=1", "")
         overlapped = exposed.replace(")", ", tau=1)", 1) if exposed.startswith("every(") else f"hidden|{exposed}"
         add("Compression", exposed, codec=exposed)
         add("Overlap", overlapped, codec=overlapped)
         add("Load balancing", "", balance=True)
-        before = _last_kept(stages)
+        before = _last_kept_cost(stages)
         if (whole := self.whole_run(before)) is None:
             return [*stages, Stage("Recovery", before, None, False, "not run")]
         if not self._can_rejoin:
@@ -286,8 +286,8 @@ class Waterfall:
 
     @property
     def final(self) -> Cost:
-        """The baseline with all techniques that were kept."""
-        return _last_kept(self.stages)
+        """The cost of training with all techniques that were kept."""
+        return _last_kept_cost(self.stages)
 
     @cached_property
     def rivals(self) -> list[Cost]:
@@ -309,13 +309,13 @@ class Waterfall:
 
     @property
     def _can_rejoin(self) -> bool:
-        """Whether the link can deliver the state to a returning host while the run is observed."""
+        """Whether the link is fast enough to send the training state to a restarted host in `FAILURE_WINDOW_S`."""
         return MIN_STATE_BITS * self.free.parameters < FAILURE_WINDOW_S * parse_rate(self.link, field="--links")
 
     def _tuning_trial(self, trial: Trial) -> Trial:
         return trial.using(kind="curve", steps=self.workload.steps)
 
-    def _tune(self, trial: Trial, name: str, start: float) -> Trial:
+    def _tune_learning_rate(self, trial: Trial, name: str, start: float) -> Trial:
         """Return the trial with the best learning rate. Try three, and widen the range while an endpoint is best."""
 
         def candidate(power: int) -> Trial:
@@ -338,7 +338,7 @@ class Waterfall:
         return Cost(trial, list(steps), all(reached), step_s, slowdown)
 
     def _steps_to_target(self, trial: Trial, seed: int) -> tuple[float, bool]:
-        """Read the steps from a loss curve. Methods that apply the exact mean gradient share the trainer's curve."""
+        """Return the steps to the target loss, and whether it was reached. Exact-gradient methods share one curve."""
         method = trial.method if trial.method in ("powersgd", "local-sgd") else "trainer"
         curve, period = trial.using(method=method, balance=False, seed=seed), trial.period
         limit = period * math.ceil(MAX_LENGTH * self.workload.steps / period)
@@ -373,7 +373,7 @@ def fastest(costs: Iterable[Cost]) -> Cost:
     return min(costs, key=lambda cost: (not cost.reached, cost.seconds * cost.machines))
 
 
-def _last_kept(stages: list[Stage]) -> Cost:
+def _last_kept_cost(stages: list[Stage]) -> Cost:
     return next(stage.cost for stage in reversed(stages) if stage.kept and stage.cost is not None)
 
 

@@ -1,4 +1,4 @@
-"""What the workers of `bench efficiency` run: loss curves and timed steps, in the trainer or in a stock loop.
+"""The workers of `bench efficiency`, which record loss curves and time steps with `Trainer` or a plain PyTorch loop.
 
 A stock script's start-up is timed, so this module imports TrainingKit's trainer only where it is used.
 """
@@ -53,7 +53,7 @@ class Job(Section):
 
     @property
     def warm_steps(self) -> int:
-        """The steps before the timed ones."""
+        """The number of untimed warm-up steps."""
         return SETTLING_STEPS if self.trial.balance else WARM_STEPS
 
     @property
@@ -69,7 +69,7 @@ class Job(Section):
         return self.trial.period * math.ceil(self.workload.eval_every / self.trial.period)
 
     def tables(self) -> dict[str, Any]:
-        """Return the trial as a recipe's tables."""
+        """Return the trial's recipe as a dictionary of TOML tables."""
         trial, workload, is_curve = self.trial, self.workload, self.trial.kind == "curve"
         optimizer = {"kind": "muon", "muon_lr": trial.muon_lr, "momentum": 0.85} if trial.muon_lr else {"kind": "adamw"}
         # Like "auto", a gradient codec starts without 8-bit steps.
@@ -98,7 +98,7 @@ def train_curve(job: Job, worker: Worker) -> Run | None:
     """Train until the target loss. Return the curve, or None if the trainer has written it to the run folder."""
     target = job.trial.target
     if job.trial.method != "trainer":
-        with _stock_replica(job, worker) as (rank, replica):
+        with _open_plain_replica(job, worker) as (rank, replica):
             return curves.record_curve(rank, replica, worker, job.steps, target=target)
     try:
         TrainingTrial(job.recipe()).fit(worker, target)
@@ -115,13 +115,13 @@ def serve(launched_s: float, worker: Worker) -> None:
         if job.trial.method == "trainer":
             measurement = _time_trainer(job, worker.folder / f"run-{number}")
         else:
-            measurement = _time_stock(job, worker, launched_s)
+            measurement = _time_plain_loop(job, worker, launched_s)
         if worker.rank == 0:
             write_cached(answer_path(worker.folder, number), measurement)
 
 
 def answer_path(folder: Path, number: int) -> Path:
-    """Return the file of the measurement for a job of `serve`."""
+    """Return the file to which `serve` writes the measurement of job `number`."""
     return folder / f"answer-{number}.json"
 
 
@@ -136,10 +136,10 @@ def _time_trainer(job: Job, folder: Path) -> Measurement:
     return Measurement(step_s=_mean_per_period(step_s, job.trial.period))
 
 
-def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
+def _time_plain_loop(job: Job, worker: Worker, launched_s: float) -> Measurement:
     """Time a plain PyTorch loop. For the method "none", also time the process start-up and a checkpoint."""
     method = job.trial.method
-    with _stock_replica(job, worker) as (rank, replica):
+    with _open_plain_replica(job, worker) as (rank, replica):
         restart_s, ends_s, tokens = time.time() - launched_s, [], []
         for _ in range(job.steps if method != "one-host" or worker.rank == 0 else 0):
             batch = rank.batch(replica)
@@ -153,10 +153,11 @@ def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
         ranks = all_gather_json([ends_s, sum(tokens), restart_s, save_s], rank.joined.group)
     by_host = [own[job.warm_steps - 1 :] for own, *_ in ranks if own]
     if method != "none":
-        step_s = _gaps([max(step) for step in zip(*by_host, strict=True)])
+        step_s = _step_durations([max(step) for step in zip(*by_host, strict=True)])
         return Measurement(step_s=_mean_per_period(step_s, job.trial.period))
     return Measurement(
-        step_s=[max(step) for step in zip(*map(_gaps, by_host), strict=True)],  # as if the hosts waited for each other
+        # Each step counts as if the hosts waited for each other.
+        step_s=[max(step) for step in zip(*map(_step_durations, by_host), strict=True)],
         parameters=sum(parameter.numel() for parameter in replica.model.parameters()),
         tokens=sum(own[1] for own in ranks) / job.steps,
         restart_s=[own[2] for own in ranks],
@@ -164,7 +165,7 @@ def _time_stock(job: Job, worker: Worker, launched_s: float) -> Measurement:
     )
 
 
-def _gaps(times_s: list[float]) -> list[float]:
+def _step_durations(times_s: list[float]) -> list[float]:
     return [after - before for before, after in pairwise(times_s)]
 
 
@@ -182,8 +183,8 @@ def _time_checkpoint(replica: Replica) -> float:
 
 
 @contextmanager
-def _stock_replica(job: Job, worker: Worker) -> Iterator[tuple[Rank, Replica]]:
-    """Join the other rank, and build a stock loop. Only the baseline pads its chats."""
+def _open_plain_replica(job: Job, worker: Worker) -> Iterator[tuple[Rank, Replica]]:
+    """Initialize the process group, and build a plain PyTorch loop. Only the baseline pads its chats."""
     method, workload = job.trial.method, job.workload
     batch = workload.samples // (1 if method == "one-host" else len(SPEEDS))
     trial = TrainingTrial(job.recipe(), method, batch, POWERSGD_RANK, job.trial.period, OUTER_MOMENTUM)

@@ -1,4 +1,4 @@
-"""Make the launches of the case "pretrain" on emulated hosts with one core each.
+"""Run the pretraining comparison of `bench efficiency` on emulated hosts with one core each.
 
 The hosts keep their disks between launches. Before a contender's first timed launch, a short one fills their caches of
 tokens and compiled code, so that no contender is charged for preparing those.
@@ -56,14 +56,14 @@ DEADLINE_S = 24 * 3600.0
 
 @dataclass(frozen=True)
 class RivalJob:
-    """A launch of a distributed rival, and the recipe whose model, optimizer and schedule it uses."""
+    """The settings of a distributed baseline's run, and the recipe that defines its model, optimizer and schedule."""
 
     launch: Launch
     recipe_file: Path
 
 
 def train_rival(job: RivalJob, worker: Worker) -> Outcome:
-    """Train in a stock loop for whole periods, evaluate once, and save the weights."""
+    """Train a baseline in a plain PyTorch loop for complete sync periods, evaluate once, and save the weights."""
     launch, recipe = job.launch, load_recipe(str(job.recipe_file))
     steps = launch.max_steps or launch.period * math.ceil((recipe.run.steps or 1) / launch.period)
     recipe = load_recipe(str(job.recipe_file), [f"run.steps={steps}", f"precision.compute={default_compute()}"])
@@ -84,10 +84,10 @@ def train_rival(job: RivalJob, worker: Worker) -> Outcome:
 
 
 class WholeRuns:
-    """Prepares the tokens of a corpus, and launches the contenders on them.
+    """Tokenizes a corpus, and times each contender's training run on it from launch to exit.
 
     Attributes:
-        work: What all launches must share to be comparable.
+        work: The model size and data hash, which must be equal for runs to be comparable.
     """
 
     def __init__(self, corpus: Path | None, size: str, tokens: int, folder: Path, show: ShowStatus) -> None:
@@ -160,7 +160,7 @@ class WholeRuns:
 
     @contextlib.contextmanager
     def _open_hosts(self, launch: Launch) -> Iterator[tuple[LabLauncher, list[CommandWrapper]]]:
-        """Yield hosts without a run folder, and the wrappers that pin their commands to a core each."""
+        """Create emulated hosts and delete earlier runs. Yield their launcher and CPU-pinning command wrappers."""
         count = 1 if launch.method in (GPT, ONE_HOST) else 2
         with contextlib.ExitStack() as stack:
             lab = stack.enter_context(Lab(LabSpec(hosts=count, link=launch.link or FREE, disks=self._folder / "disks")))

@@ -137,7 +137,7 @@ def measure(settings: FinetuneSettings, context: Context) -> Measurements:
     def so_far() -> Measurements:
         return Measurements(list(store.cases[CASE].values()), store.work[CASE])
 
-    store.resume(settings.json_, "finetune", _unpack, lambda: summarize(settings, so_far()))
+    store.resume(settings.json_, "finetune", _unpack_cases, lambda: summarize(settings, so_far()))
     context.show(Status("preparing the model and the batches"))
     require_trl()
     from trainingkit.bench.suite.finetune import overhead, workload
@@ -169,7 +169,7 @@ def measure(settings: FinetuneSettings, context: Context) -> Measurements:
     return so_far()
 
 
-def _unpack(stored: Result) -> Cases:
+def _unpack_cases(stored: Result) -> Cases:
     launches, rounds = {}, Counter()
     for each in stored.facts["launches"]:
         rounds[name := f"{each['case']},{each['contender']}"] += 1

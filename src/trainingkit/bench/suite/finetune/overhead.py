@@ -1,6 +1,6 @@
 """Measure the time that a LoRA micro-batch spends in Python and PyTorch's dispatcher, which no GPU can shorten.
 
-A model with the real one's layers, but so narrow that its arithmetic is negligible, runs forward and backward.
+It times forward and backward on the same architecture with tiny hidden sizes, so that compute time is negligible.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ TOKENS = 8
 def python_seconds(model_folder: Path, device: torch.device, compute: str) -> dict[str, float]:
     """Return the seconds per micro-batch with "fused" and "unfused" layers, or {} if the model cannot be narrowed."""
     try:
-        passes = {name: _narrow_pass(model_folder, device, compute, name == "fused") for name in ("fused", "unfused")}
+        passes = {name: _tiny_step_fn(model_folder, device, compute, name == "fused") for name in ("fused", "unfused")}
         seconds = time_interleaved(passes, wait=partial(synchronize, device))
     except Exception as error:  # A model's own code can reject these sizes with any exception type.
         LOG.warning("The Python time per micro-batch is not measured for this model: %s", error)
@@ -36,7 +36,7 @@ def python_seconds(model_folder: Path, device: torch.device, compute: str) -> di
     return {name: min(each) for name, each in seconds.items()}
 
 
-def _narrow_pass(model_folder: Path, device: torch.device, compute: str, fused: bool) -> Callable[[], None]:
+def _tiny_step_fn(model_folder: Path, device: torch.device, compute: str, fused: bool) -> Callable[[], None]:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     config = AutoConfig.from_pretrained(model_folder).get_text_config()

@@ -223,7 +223,7 @@ def _matmul_peak(device: torch.device, dtype: torch.dtype) -> float:
 
 
 def describe_work(model: str, data: str | None, case: Case, machine: Machine) -> dict[str, Any]:
-    """Return the settings that launches must share to be compared."""
+    """Return the workload settings that must be equal for two runs to be comparable."""
     batches = case.batches
     return {
         "model": model if hub.is_hub_name(model) else case.model_folder.name,

@@ -66,7 +66,7 @@ def tables(result: Result) -> list[Table]:
 
 def plots(result: Result) -> list[Figure]:
     """Build the HTML report's plot of each task."""
-    return [_gap_against_bits(task, _task_title(result, task), rows) for task, rows in _rows_by_task(result).items()]
+    return [_quality_plot(task, _task_title(result, task), rows) for task, rows in _rows_by_task(result).items()]
 
 
 def markdown(result: Result, number: int) -> list[str]:
@@ -113,7 +113,7 @@ def _values_by_seed(row: Row) -> str:
     return ", ".join("diverged" if value is None else f"{value:.{digits}f}" for value in row["values"])
 
 
-def _gap_against_bits(task: str, title: str, rows: Sequence[Row]) -> Figure:
+def _quality_plot(task: str, title: str, rows: Sequence[Row]) -> Figure:
     """Plot the quality loss relative to uncompressed training against bits per parameter and step (log scale)."""
     shown = [row for row in rows if row["gap"] is not None]
     data = [_marker_trace(side, [row for row in shown if row["side"] == side]) for side in SIDES]
@@ -232,10 +232,10 @@ def _svg_marker(to_pixels: ToPixels, row: Row) -> str:
     across, up = to_pixels(row["bits"], row["gap"])
     text = f"{row['label']}: {row['bits']:.3g} bits, gap {row['gap']:.2f} {row['unit']}"
     dot = _svg_dot(across, up, SIDES[row["side"]][0], text)
-    return dot + (_label(across, up - 6, row["label"]) if row["on_frontier"] else "")
+    return dot + (_svg_label(across, up - 6, row["label"]) if row["on_frontier"] else "")
 
 
-def _label(x: float, y: float, text: str) -> str:
+def _svg_label(x: float, y: float, text: str) -> str:
     """Place a label to the right of its dot, or to the left if it would be clipped."""
     ends = x + 7 + LETTER_WIDTH * LABEL_SIZE * len(text)
     if x > LABEL_FLIP * WIDTH or ends > WIDTH:

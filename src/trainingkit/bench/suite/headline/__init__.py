@@ -135,7 +135,7 @@ class HeadlineSettings(Settings):
 
 
 def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatResults, TimeLimit]:
-    """Take the measurements that the cache or, for chat cases, the `--json` file lacks."""
+    """Take the measurements that are missing from the cache, or from the `--json` file for chat workloads."""
     if settings.is_chat:
         results = ChatResults(context.store)
         context.store.resume(settings.json_, "headline", chats.unpack, lambda: _summarize_chats(results))

@@ -1,4 +1,4 @@
-"""Launch the contenders of the chat cases on emulated hosts, and time each launch from start to exit.
+"""Run the chat fine-tuning contenders of `bench headline` on emulated hosts, and time each from launch to exit.
 
 Each host is pinned to one core. If hosts must share a core, a cgroup limits each to its share, so that a host gains
 nothing while its neighbor waits. The hosts have separate disks for their runs. They read the model and the data from
@@ -72,10 +72,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Work:
-    """A chat case with its batches and the machine that runs it.
+    """A chat fine-tuning workload with its prepared batches and the machine's settings.
 
     Attributes:
-        facts: Everything that launches must share to be compared, and what the rivals' bounds are computed from.
+        facts: The settings that comparable runs share, and the sizes that bound the baselines' step times.
     """
 
     case: ChatCase
@@ -90,7 +90,7 @@ class Work:
 
 
 def measure(request: ChatRequest, context: Context, results: ChatResults) -> None:
-    """Add the wanted launches to `results`."""
+    """Launch the requested runs that `results` does not have yet, and add them to it."""
     require_trl()
     with workload.open_chats(request.data) as path:
         for case in (CHAT_CASES.get(name, whole_job.CASE) for name in dict.fromkeys(request.cases)):
@@ -166,7 +166,7 @@ def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
             while waiting and free:
                 name, own = waiting.pop(0)
                 wraps = [free.pop(0) for _ in own]
-                running[name] = own, wraps, _start(work, name, launcher, own, wraps)
+                running[name] = own, wraps, _start_contender(work, name, launcher, own, wraps)
             while free and turn.keeps_cores_busy:
                 busy_loop = lab.run(0, free.pop()([sys.executable, "-c", KEEP_BUSY]), env=work.machine.environment)
                 stack.callback(busy_loop.kill)
@@ -221,7 +221,7 @@ def _hosts_per_core(hosts: int) -> int:
     return math.ceil(hosts / len(os.sched_getaffinity(0)))
 
 
-def _start(
+def _start_contender(
     work: Work, name: str, launcher: LabLauncher, hosts: Sequence[int], wraps: Sequence[CommandWrapper]
 ) -> float:
     """Start a contender and return its start time. `name` may end in variants, such as "+bf16" or "+compile"."""

@@ -1,4 +1,4 @@
-"""The chat cases of the headline: which launches they need, and the ratios that follow from them.
+"""Plan the chat fine-tuning runs of `bench headline`, and compute their speedups.
 
 Every figure comes from a whole launch (`chat_launches.py`). A distributed rival that has not run is represented by a
 lower bound on its step time, so a speedup over the best rival is never overstated, whichever launches are missing.
@@ -76,7 +76,7 @@ class ChatRequest:
 
 @dataclass(frozen=True)
 class Turn:
-    """The runs that share one emulated network: a distributed contender, or single-host contenders in start order.
+    """The runs to launch on one emulated network: one distributed run, or several single-host runs in start order.
 
     Attributes:
         limit_s: If given, they are short trials. With a finite limit, one that fails or exceeds it is only recorded.
@@ -118,7 +118,7 @@ def launch_name(contender: str, link: str, number: int = 0) -> str:
 
 
 def unpack(stored: Result) -> Cases:
-    """Return the facts and launches of each chat case in a result."""
+    """Extract each chat workload's settings and runs from a stored result."""
     launches = [check(Launch, each) for each in stored.facts["launches"]]
     return {
         case: (facts, {each.name: each for each in launches if each.case == case})
@@ -127,7 +127,7 @@ def unpack(stored: Result) -> Cases:
 
 
 class ChatResults:
-    """The launches in a store. `cases` holds the facts that the launches of each case share."""
+    """The stored runs of the chat workloads. `cases` holds each workload's shared settings."""
 
     def __init__(self, store: MeasurementStore) -> None:
         self.store, self.cases = store, store.work
@@ -146,7 +146,7 @@ class ChatResults:
         self.store.add(launch.case, launch.name, launch)
 
     def as_result(self, checks: list[Check], rows: list[dict[str, Any]], notes: list[str]) -> Result:
-        """Build a result that also holds all launches, for `unpack`."""
+        """Build a result that includes the raw runs, so that `unpack` can restore them."""
         facts = {"delay_s": DELAY_S, "chats": self.cases, "launches": [each.model_dump() for each in self.launches]}
         command = "; ".join(dict.fromkeys(each.command for each in self.launches))
         notes = notes if self.cases else ["Nothing was measured."]
@@ -176,7 +176,7 @@ class ChatResults:
         return bounds
 
     def is_hopeless(self, case: str, rival: str, link: str) -> bool:
-        """Return whether a rival can be skipped, because even its best possible time exceeds a measured rival's."""
+        """Return whether a baseline can be skipped, because its best possible time exceeds another's measured time."""
         measured = [name for name in (TRL_ALONE, *DISTRIBUTED_RIVALS) if self.find(case, name, link)]
         bound_s = sum(self._lower_bound(case, rival, link).values())
         return any(bound_s > sum(self.step_s(case, name, link).values()) for name in measured if name != rival)

@@ -1,4 +1,4 @@
-"""Take and cache the headline's measurements, and derive each contender's time to the target loss from them.
+"""Take and cache the measurements of `bench headline`, and derive each contender's time to the target loss.
 
 That time is measured directly if the contender has completed a run on the link, and is otherwise estimated from its
 loss curve and step times. Increment `VERSION` to invalidate the cache.

@@ -65,7 +65,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def job_tables(result: Result) -> list[Table]:
-    """Build the whole job's tables of ratios, of launches, and of the trials that chose TRL's settings."""
+    """Build the end-to-end comparison's tables: speedups, individual runs, and TRL's tuning trials."""
     seconds, facts = "{:.1f} s".format, result.facts["chats"][whole_job.CASE.name]
     about = {"contender": cell("contender"), "link": cell("link", CHAT_LINKS.__getitem__), "int8": cell("int8")}
     ratios = about | {"against": cell("against"), "in": cell("of"), "speedup": cell("value", "{:.2f}".format)}
@@ -100,7 +100,7 @@ def chat_ratio_table(result: Result) -> Table:
 
 
 def launch_table(result: Result, case: str) -> Table:
-    """Build the table of a chat case's launches, and of the bounds of the rivals that did not run."""
+    """Build the table of a chat workload's runs, with best-case estimates for the baselines that were skipped."""
     seconds, facts, rows = "{:.1f} s".format, result.facts["chats"][case], rows_of(result, "chat-launch", case=case)
     columns: dict[str, Cell] = {
         "contender": cell("contender", CHAT_LABELS.__getitem__),
@@ -201,7 +201,7 @@ def headline_svg(result: Result) -> str:
         for row in rows:
             parts += _svg_bar(row, y + 3, FULL_SCALE * rows[0]["seconds"])
             y += ROW_HEIGHT
-    return _svg(parts, y, CHART_LEGEND)
+    return _svg_with_legend(parts, y, CHART_LEGEND)
 
 
 def chats_svg(result: Result, cases: Sequence[str]) -> str:
@@ -228,7 +228,7 @@ def chats_svg(result: Result, cases: Sequence[str]) -> str:
                 svg_text(CHAT_LEFT + length + 6, y + 15, "< " * row["is_bound"] + f"{row['tokens_per_s']:.0f}"),
             ]
             y += ROW_HEIGHT
-    return _svg(parts, y, CHAT_CHART_LEGEND)
+    return _svg_with_legend(parts, y, CHAT_CHART_LEGEND)
 
 
 def job_svg(result: Result) -> str:
@@ -247,10 +247,10 @@ def job_svg(result: Result) -> str:
     for number, bar in enumerate(bars):
         parts += _svg_bar(bar, 40 + number * ROW_HEIGHT, bars[-1]["seconds"])
     legend = f"Shorter is better. Simulated CPU hosts, linked at {LINKS[CHART_LINK]}."
-    return _svg(parts, 34 + len(bars) * ROW_HEIGHT, legend)
+    return _svg_with_legend(parts, 34 + len(bars) * ROW_HEIGHT, legend)
 
 
-def _svg(parts: list[str], bottom_y: int, legend: str) -> str:
+def _svg_with_legend(parts: list[str], bottom_y: int, legend: str) -> str:
     height = bottom_y + 36
     return svg_document(WIDTH, height, [*parts, svg_text(12, height - 10, legend, size=11)])
 

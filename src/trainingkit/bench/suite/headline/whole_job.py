@@ -1,4 +1,4 @@
-"""The headline's whole job: a LoRA fine-tune with the defaults, from launch to exit, against TRL's fastest settings.
+"""Time a default LoRA fine-tune from launch to exit against TRL's fastest settings (the case "whole-job").
 
 Short trials choose TRL's settings. Each round then launches TRL, and TrainingKit on one and on two hosts. TrainingKit
 runs with its defaults, and again with the opposite choice about int8: "+exact" or "+int8" in a contender's name is the
@@ -41,7 +41,7 @@ SECONDS: dict[str, Callable[[Launch], float]] = {
 
 
 def projected_s(trial: Launch, facts: Mapping[str, Any]) -> float:
-    """Estimate the whole job's time from a trial. The remaining tokens run at the rate of its fastest step."""
+    """Extrapolate a short trial to the full run's time, using the throughput of its fastest step."""
     if trial.failure:
         return math.inf
     token_s = min(seconds / count for seconds, count in zip(trial.step_work_s, facts["trial_tokens"], strict=True))
@@ -97,7 +97,7 @@ def extend(result: Result, results: ChatResults) -> Result:
     def compare(slow: list[Launch], fast: list[Launch], of: str, title: str = "", goal: float = 0.0) -> None:
         slow_s, fast_s = ({str(each.round): SECONDS[of](each) for each in own} for own in (slow, fast))
         if ratio := speedup(slow_s, fast_s):
-            about = {"kind": "job-ratio", **_describe(fast), "against": slow[0].contender, "of": of}
+            about = {"kind": "job-ratio", **_contender_columns(fast), "against": slow[0].contender, "of": of}
             rows.append(about | interval_columns(ratio, "value", "value_low", "value_high"))
             checks.extend([make_check(f"{title}@{CASE.name}", ratio, f">= {goal:g}", bounds=BOUNDS)] if title else [])
         if title and (count := len(slow_s.keys() & fast_s.keys())) < ROUNDS:
@@ -118,7 +118,7 @@ def extend(result: Result, results: ChatResults) -> Result:
     return results.as_result([*result.checks, *checks], [*result.rows, *rows], [*result.notes, *notes])
 
 
-def _describe(launches: list[Launch]) -> dict[str, Any]:
+def _contender_columns(launches: list[Launch]) -> dict[str, Any]:
     count = sum(each.int8 for each in launches)
     int8 = {0: "no", len(launches): "yes"}.get(count, f"{count} of {len(launches)}")
     return {"contender": launches[0].contender, "link": launches[0].link, "int8": int8}
@@ -127,7 +127,7 @@ def _describe(launches: list[Launch]) -> dict[str, Any]:
 def _launch_row(launches: list[Launch]) -> dict[str, Any]:
     return {
         "kind": "job-launch",
-        **_describe(launches),
+        **_contender_columns(launches),
         "samples_s": [each.total_s for each in launches],
         "startup_s": statistics.fmean(each.startup_s for each in launches),
         "step_s": statistics.fmean(map(SECONDS[STEP], launches)),

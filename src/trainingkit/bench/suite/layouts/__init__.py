@@ -171,10 +171,10 @@ def run_host(job: Job, worker: Worker) -> None:
         (folder := worker.folder / str(number)).mkdir(exist_ok=True)
         os.environ["MASTER_PORT"] = str(int(os.environ["MASTER_PORT"]) + 1)
         os.environ["XDG_CACHE_HOME"] = str(folder / "cache")  # A shared cache would remember the hosts' speeds.
-        worker.report(name, timing=_launch(job, name, worker, folder).model_dump())
+        worker.report(name, timing=_time_layout(job, name, worker, folder).model_dump())
 
 
-def _launch(job: Job, name: str, worker: Worker, folder: Path) -> Timing:
+def _time_layout(job: Job, name: str, worker: Worker, folder: Path) -> Timing:
     """Train one layout in a forked process, and return its timing. All hosts stop as soon as one process exits."""
     kills, end_s = sum(each.oom_kills() for each in job.limits), time.monotonic() + DEADLINE_S + job.seconds
     ended = [folder / f"ended-{rank}" for rank in range(worker.world_size)]
@@ -219,7 +219,7 @@ def _train(job: Job, name: str, rank: int, folder: Path) -> None:
             if rank == 0 and sum(seconds[1:]) >= job.seconds and not is_settling and not needs_interval:
                 chosen = decisions.read(RunFolder(kit.folder).decisions)
                 reason = next((each["reason"] for each in chosen if each["choice"] == "parallel"), "")
-                layout = _describe(recipe, kit.world_size)
+                layout = _describe_layout(recipe, kit.world_size)
                 timing = Timing(layout=layout, setup_s=self.setup_s, step_s=seconds, reason=reason)
                 write_cached(folder / TIMING_FILE, timing)
                 os._exit(0)
@@ -235,7 +235,7 @@ def _train(job: Job, name: str, rank: int, folder: Path) -> None:
             errors.write(f"{type(error).__name__}: {error}\n")
 
 
-def _describe(recipe: Any, ranks: int) -> str:
+def _describe_layout(recipe: Any, ranks: int) -> str:
     section, parts = recipe.parallel, [str(recipe.degrees(ranks))]
     parts += [f"{section.schedule}, {section.micro_batches} micro-batches"] * (section.pipeline > 1)
     parts += [f"{recipe.step.accumulate} accumulated"] * (recipe.step.accumulate > 1)

@@ -1,6 +1,6 @@
 """Time `train finetune` on two invited hosts with limited memory, under each layout and on one host with ample memory.
 
-The layout that a run chooses by itself is launched only once, and also stands for the same layout set by hand.
+The automatically chosen layout runs only once. That run also serves as the measurement of the same layout set by hand.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ NOTES = [
 
 
 class ChatLaunch(Section):
-    """The timed steps of one launch. They are empty if it did not fit."""
+    """The step times and token counts of one run. The lists are empty if the model did not fit in memory."""
 
     layout: str
     memory_gb: float | None
@@ -80,37 +80,37 @@ class _Launcher:
                 launcher.launch("2", wraps, commands[0])
             for host in () if memory_gb else lab.hosts:
                 launcher.start(host, wraps[host]([*TRAININGKIT, "train", *commands[host]]))
-            while (done := min(len(_steps(launcher, host)) for host in lab.hosts)) < len(self.real_tokens):
+            while (done := min(len(_step_records(launcher, host)) for host in lab.hosts)) < len(self.real_tokens):
                 self.context.show(Status(title, done / len(self.real_tokens)))
                 ended = [host for host, code in enumerate(launcher.exit_codes()) if code is not None]
                 if any(each.oom_kills() for each in limits) or any("do not fit" in launcher.output(n) for n in ended):
-                    return [_describe(launcher, name, memory_gb, 0) for name in names]
+                    return [_untimed_launch(launcher, name, memory_gb, 0) for name in names]
                 if ended:
                     raise launcher.failure(ended[0], f"{done} of {len(self.real_tokens)} steps")
                 time.sleep(POLL_S)
-            return [self._read(launcher, name, memory_gb, host) for host, name in enumerate(names)]
+            return [self._read_timings(launcher, name, memory_gb, host) for host, name in enumerate(names)]
 
-    def _read(self, launcher: LabLauncher, name: str, memory_gb: float | None, host: int) -> ChatLaunch:
-        ranks = [_steps(launcher, each)[: len(self.real_tokens)] for each in ((0, 1) if memory_gb else (host,))]
+    def _read_timings(self, launcher: LabLauncher, name: str, memory_gb: float | None, host: int) -> ChatLaunch:
+        ranks = [_step_records(launcher, each)[: len(self.real_tokens)] for each in ((0, 1) if memory_gb else (host,))]
         ends_s = [max(record.time_s for record in step) for step in zip(*ranks, strict=True)]
         measured = {
             "step_s": [end - start for start, end in itertools.pairwise(ends_s)],
             "real_tokens": self.real_tokens[1:],
             "computed_tokens": [record.computed_tokens for record in ranks[0][1:]],
         }
-        return _describe(launcher, name, memory_gb, host).model_copy(update=measured)
+        return _untimed_launch(launcher, name, memory_gb, host).model_copy(update=measured)
 
 
 def _command_in_cgroup(cgroup: Path, pinned: CommandWrapper, argv: Sequence[str]) -> Sequence[str]:
     return CpuCap(cgroup, cgroup.parent).command(pinned(argv))
 
 
-def _steps(launcher: LabLauncher, host: int) -> list[StepRecord]:
+def _step_records(launcher: LabLauncher, host: int) -> list[StepRecord]:
     folder = launcher.run_folder(host)
     return run_records(folder, StepRecord, host) or run_records(folder, StepRecord)  # Alone, each host is rank 0.
 
 
-def _describe(launcher: LabLauncher, name: str, memory_gb: float | None, host: int) -> ChatLaunch:
+def _untimed_launch(launcher: LabLauncher, name: str, memory_gb: float | None, host: int) -> ChatLaunch:
     output = launcher.output(host)
     layout = name if name != AUTO else PIPELINE if "Layout: a pipeline" in output else REPLICAS
     messages = re.findall(r"(?m)^.*(?:Layout:|streamed|checkpointing|int8).*$", output)
@@ -120,7 +120,7 @@ def _describe(launcher: LabLauncher, name: str, memory_gb: float | None, host: i
 def measure_chats(
     model: str, data: str | None, steps: int, limits_gb: Sequence[float], cache: Path, context: Context
 ) -> Iterator[ChatLaunch]:
-    """Yield each launch, from the cache if it is there."""
+    """Yield the single-host runs, then both layouts' runs under each memory limit. Cached runs are reused."""
     from trainingkit.bench.suite.finetune import workload
 
     with workload.open_chats(data) as path:

@@ -1,4 +1,4 @@
-"""Measure what automatic fitting costs a LoRA fine-tune, and the least memory in which we and TRL train it."""
+"""Measure the slowdown from automatic memory saving in a LoRA fine-tune, and compare its minimum memory with TRL's."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def measure_fitting(parts: Sequence[str], model: str, *, rounds: int, minutes: f
                 if part in COMPARISONS:
                     results.append(run_here(time_steps, TimingJob(part, overrides, rounds), on_report=show))
                 else:
-                    results.append(_least_memory(case, machine, context))
+                    results.append(_compare_minimum_memory(case, machine, context))
     if not results:
         raise KeyboardInterrupt
     facts = workload.describe_work(model, None, case, machine)
@@ -128,7 +128,7 @@ def _start_run(name: str, job: TimingJob, folder: Path) -> FixedBatchTraining:
         return FixedBatchTraining(load_recipe("finetune", [*job.overrides, *as_overrides(own)]))
 
 
-def _least_memory(case: workload.Case, machine: workload.Machine, context: Context) -> PartResult:
+def _compare_minimum_memory(case: workload.Case, machine: workload.Machine, context: Context) -> PartResult:
     """Compare the lowest peak memory of TRL and TrainingKit, raising `memory.budget` until our run succeeds."""
     returning = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(MIN_RETURNED_BYTES))
     rival = launch_contender(case, FRUGAL, replace(machine, environment=machine.environment | returning), context, "1")

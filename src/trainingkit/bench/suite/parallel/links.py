@@ -74,7 +74,7 @@ def time_alone(steps: int, worker: Worker) -> dict[str, Any]:
             begun_s = time.perf_counter()
             training.train_steps()
             measured_s.append(time.perf_counter() - begun_s)
-        return {**_case(training, ALONE), "measured_s": measured_s}
+        return {**_planner_inputs(training, ALONE), "measured_s": measured_s}
 
 
 def time_rates(budget_s: float, worker: Worker) -> dict[str, Any]:
@@ -83,7 +83,8 @@ def time_rates(budget_s: float, worker: Worker) -> dict[str, Any]:
         group, folder, end_s = joined.group, worker.folder, time.monotonic() + budget_s
         trainings = {name: _start_run(folder, name, layout, SAMPLES) for name, layout in LAYOUTS.items()}
         calibration = {rate: _start_run(folder, rate, CALIBRATION, HOSTS * CALIBRATION.micro_batch) for rate in RATES}
-        raw = {"cases": {name: _case(trainings[name], layout) for name, layout in LAYOUTS.items()}, "rates": {}}
+        cases = {name: _planner_inputs(trainings[name], layout) for name, layout in LAYOUTS.items()}
+        raw = {"cases": cases, "rates": {}}
         ready_s = time.monotonic()
         for rate, share in RATES.items():
             if worker.rank == 0:
@@ -126,5 +127,5 @@ def _start_run(folder: Path, name: str, layout: Layout, samples: int) -> FixedBa
     return training
 
 
-def _case(training: FixedBatchTraining, layout: Layout) -> dict[str, Any]:
+def _planner_inputs(training: FixedBatchTraining, layout: Layout) -> dict[str, Any]:
     return {"job": asdict(recipe_job(training.recipe, SAMPLES, training.kit.session.compute)), "layout": asdict(layout)}

@@ -59,7 +59,7 @@ def measure(
         watch = curves.show_progress(context.show, f"seed {seed}, {label}", recipe.total_steps(info, ranks))
         measure_run = partial(curves.train_on_loopback, train, (name, own), workers, watch)
         runs[label, seed] = context.store.get(path, Run, measure_run, info.sha256)
-    return [_compare(label, seed, run, runs[ONE_HOST, seed]) for (label, seed), run in runs.items()]
+    return [_comparison_row(label, seed, run, runs[ONE_HOST, seed]) for (label, seed), run in runs.items()]
 
 
 def train(job: tuple[str, list[str]], worker: Worker) -> Run | None:
@@ -67,7 +67,7 @@ def train(job: tuple[str, list[str]], worker: Worker) -> Run | None:
     TrainingTrial(read_recipe(*job)).fit(worker)
 
 
-def _compare(label: str, seed: int, run: Run, alone: Run) -> dict[str, Any]:
+def _comparison_row(label: str, seed: int, run: Run, alone: Run) -> dict[str, Any]:
     first_loss = alone.losses[0][1]
     if run.final_loss is None or alone.final_loss is None or alone.final_loss >= first_loss:
         raise StepError(

@@ -121,5 +121,5 @@ def members_of(group: str, winner: str) -> tuple[str, ...]:
 
 
 def groups_on(link: str, groups: Sequence[str]) -> list[str]:
-    """Return those of the contender `groups` that are timed on `link`."""
+    """Filter the contender `groups` to those that are timed at the link rate `link`."""
     return [group for group in groups if ONLY_ON.get(group, link) == link]

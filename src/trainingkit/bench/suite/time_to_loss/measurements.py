@@ -229,7 +229,8 @@ class Summary:
         speedups, bits = list(self.speedup_checks()), self.same_bits()
         checks = [*speedups, *bits_checks(bits, claims=bool(speedups)), *self.every30_checks()]
         rows, notes = [*self.rows(), *self.every30_rows()], [*self._notes_on_runs(bits), *self._notes_on_missing()]
-        return make_result("time-to-loss", checks=checks, rows=rows, aa=self._aa(), facts=self._facts(), notes=notes)
+        noise = self._describe_worst_noise()
+        return make_result("time-to-loss", checks=checks, rows=rows, aa=noise, facts=self._facts(), notes=notes)
 
     def speedup(self, link: str, name: str, reference: str) -> Interval | None:
         """Return the speedup in time to the target, or None without data. It has no bounds while curves are missing."""
@@ -330,7 +331,7 @@ class Summary:
             **{name: value for name, value in reported.items() if name not in ("optimizer", STOPPED)},
         }
 
-    def _aa(self) -> dict[str, Any]:
+    def _describe_worst_noise(self) -> dict[str, Any]:
         """Describe the A/A comparison of the noisiest group on any link."""
         noisiest = "no communication against itself, the noisiest"
         tests = [

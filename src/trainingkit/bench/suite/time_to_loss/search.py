@@ -65,7 +65,7 @@ class CurveSpec(Section):
 
 
 class Curve(Run):
-    """A run with its settings."""
+    """A training run's loss curve together with its settings."""
 
     spec: CurveSpec
     torch: str = Field(description="version")
@@ -73,7 +73,7 @@ class Curve(Run):
 
     @property
     def steps(self) -> int:
-        """The length of the schedule."""
+        """The total steps of the learning-rate schedule."""
         return self.spec.steps
 
 
@@ -237,7 +237,7 @@ class Search:
         return StepsToTarget(float(steps or length), steps is not None or name == BASELINE, curve)
 
     def reaches(self, name: str) -> list[StepsToTarget]:
-        """Return the results of all seeds that have been run."""
+        """Return a contender's steps to the target loss for each seed that has been run."""
         return [result for seed in self.workload.seeds_of(name) if (result := self.reach(name, seed))]
 
     def step_ratios(self, name: str, reference: str) -> list[float]:
@@ -251,7 +251,7 @@ class Search:
         return [other.steps / own.steps if own.reached else 0.0 for own, other in pairs if own and other]
 
     def every30_runs(self) -> tuple[list[CurveSpec], list[CurveSpec]]:
-        """Return the runs of a small learning-rate sweep and, once it is done, those of the baseline and `EVERY30`.
+        """Return the runs that evaluate syncing every 30 steps: a learning-rate sweep, then the pair to compare.
 
         At small scale, 100 sync rounds take minutes. The rate is tuned for uncompressed training at the same scale and
         length, so the comparison does not favor local steps.
