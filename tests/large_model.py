@@ -102,7 +102,7 @@ def run_case(name: str, base: Path, data: Path, folder: Path) -> None:
     for words in (
         ["train", "finetune", "--model", str(base), "--data", str(data), *options],
         ["resume", run, "--set=run.steps=3"],
-        ["export", run, str(export), "--step=3", *(["--merge"] if name == "lora" else [])],
+        ["export", run, str(export), "--step=3", "--dtype=bf16", *(["--merge"] if name == "lora" else [])],
     ):
         print(f"== {name}: {run_limited(words, limit)}", flush=True)
     check_export(base, export)

@@ -3,6 +3,7 @@
 import io
 import json
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from support.exports import finetune, read_json
 from support.lora_runs import logits
 from support.pretrained import reserved_token_model, tiny_chat_model, write_rows
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.models import export_shards
 from trainingkit.trainer.trained.answers import generate_answers
 from trainingkit.trainer.trained.chat import Chat, load_models
 
@@ -100,9 +102,23 @@ def test_plain_text_adapter_export_includes_added_token_embeddings(command, tmp_
 
 
 @pytest.mark.long
-def test_export_detects_updates_lost_in_bf16_without_needing_the_dataset(command, tmp_path):
+def test_export_keeps_updates_that_bf16_would_erase_without_needing_the_dataset(command, tmp_path, monkeypatch):
+    def export(name, *options):
+        printed = command("export", run, name, "--merge", *options).stdout
+        return printed, transformers.AutoModelForCausalLM.from_pretrained(tmp_path / name)
+
     run = finetune(tiny_chat_model(tmp_path / "base", dtype=torch.bfloat16), tmp_path, "optimizer.lr=1e-5")
     (tmp_path / "chats.jsonl").unlink()
-    printed = command("export", run, "rounded", "--merge").stdout
-    assert "Rounding erases" in printed and "Warning: Rounding" in printed
-    assert "Rounding" not in command("export", run, "exact", "--merge", "--dtype", "fp32").stdout
+    printed, exact = export("exact", "--dtype", "fp32")
+    assert "rounding" not in printed.lower()
+    for name, shard_bytes in (("whole", export_shards.SHARD_BYTES), ("streamed", 1)):
+        monkeypatch.setattr(export_shards, "SHARD_BYTES", shard_bytes)
+        printed, model = export(name)
+        assert "Writing fp32" in printed and "Warning" not in printed and model.dtype == torch.float32
+        torch.testing.assert_close(model.state_dict(), exact.state_dict(), rtol=0, atol=0)
+
+    printed, model = export("rounded", "--dtype", "bf16")
+    assert "Rounding erases" in printed and "Warning: Rounding" in printed and model.dtype == torch.bfloat16
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
+    printed, model = export("small")
+    assert "too little space" in printed and "Warning: Rounding" in printed and model.dtype == torch.bfloat16

@@ -57,7 +57,7 @@ def export(
         Merge the LoRA adapters into the base model and write the complete model.
     dtype
         The dtype of the saved weights. "auto" is the pretrained model's dtype, or fp32 for an adapter or a model
-        trained from scratch. If the weights are rounded, the effect on the validation loss is printed.
+        trained from scratch. Without --gguf, it is also fp32 if rounding would undo a notable part of the training.
     gguf
         Also write a GGUF file and a Modelfile for Ollama. This implies --merge. The type is optional: auto (16 bits),
         f32, f16, bf16 or q8_0, and with llama-quantize also q6_k, q5_k_m, q4_k_m and others.
@@ -92,7 +92,7 @@ def export(
         merge = merge or (programs is not None and trained.recipe.lora.rank > 0)
         if programs is not None and dtype == "auto" and programs.kind in ("f32", "f16"):
             dtype = "fp32"  # Rounding to the base's bf16 first would waste the precision of these types.
-        is_adapter = export_model(trained, target, merge=merge, dtype=dtype, notify=print_line)
+        is_adapter = export_model(trained, target, merge=merge, dtype=dtype, notify=print_line, may_widen=gguf is None)
     print_line(f"{'Adapter' if is_adapter else 'Model'} of step {trained.step}: {target}")
     if is_adapter:
         print_line("Loading it requires peft and the base model. Use --merge for a standalone model.")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,6 +18,7 @@ from trainingkit.core.errors import ConfigError, ModelError, TrainingKitError
 from trainingkit.core.files import user_path
 from trainingkit.core.records import EvalRecord, read_records
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.units import format_bytes
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.models import export
 from trainingkit.models import export_files as files
@@ -41,16 +44,20 @@ ROUNDING_CHECK_S = 5.0
 
 Notify = Callable[[str], object]
 NOTABLE_LOSS_RATIO = 1.02
-"""A warning is printed if rounding the weights raises the validation loss by more than this factor."""
+"""Rounding the weights is harmful if it raises the validation loss by more than this factor."""
 NOTABLE_SHARE_OF_GAIN = 0.25
-"""It is also printed if the rise exceeds this share of what training gained, which is little in a short fine-tune."""
+"""It is also harmful if the rise exceeds this share of what training gained, which is little in a short fine-tune."""
 COMPARED_MATRICES = 8
 """The number of matrices that are compared with the base model's to see how much of their update survives rounding."""
+OTHER_FILES_BYTES = 100_000_000
+"""The disk space that is reserved for the tokenizer and the other files of an export."""
 VLLM_MAX_RANK = 16
 """The default of vLLM's --max-lora-rank."""
 
 
-def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify) -> bool:
+def export_model(
+    trained: TrainedModel, folder: Path, *, merge: bool, dtype: str, notify: Notify, may_widen: bool = False
+) -> bool:
     """Write the model with its base's other files and a model card. This modifies `trained.model`.
 
     Args:
@@ -59,6 +66,7 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
         merge: Whether to merge LoRA adapters into the weights instead of saving them alone.
         dtype: "fp32", "bf16", "fp16", or "auto": each tensor's dtype in the base, or fp32 for an adapter or new model.
         notify: Receives messages for the user.
+        may_widen: Whether "auto" means fp32 if rounding would undo a notable part of the training.
 
     Returns:
         Whether the folder holds an adapter rather than a complete model.
@@ -97,8 +105,9 @@ def export_model(trained: TrainedModel, folder: Path, *, merge: bool, dtype: str
             for name, parameter in model.named_parameters()
             if parameter.is_floating_point() and (parameter.requires_grad or not is_adapter)
         }
-        sources = {p: layout.sources[name] for name, p in model.named_parameters() if name in layout.sources}
-        _cast(trained, targets, sources, notify)
+        free_bytes = shutil.disk_usage(folder).free if may_widen and not forced else None
+        is_widened = _cast(trained, targets, layout, notify, free_bytes=free_bytes)
+        forced = torch.float32 if is_widened else forced
     if recipe.model["kind"] != "python":
         export.restore_inference_config(model, base)
 
@@ -253,46 +262,74 @@ def _restore_towers(model: Any, layout: CheckpointLayout, unused: set[int]) -> N
 def _cast(
     trained: TrainedModel,
     targets: dict[nn.Parameter, torch.dtype],
-    sources: dict[nn.Parameter, BaseTensor],
+    layout: CheckpointLayout,
     notify: Notify,
-) -> None:
-    """Convert each parameter to its dtype, and report how rounding changes the update and the validation loss."""
+    *,
+    free_bytes: int | None,
+) -> bool:
+    """Convert each parameter to its dtype, or all to fp32 if rounding is harmful. Return True in the second case.
+
+    Args:
+        free_bytes: The disk space that an fp32 model may take, or None if the dtypes are fixed.
+    """
     lossy = (
         dtype
         for p, dtype in targets.items()
         if dtype not in (p.dtype, torch.float32) and not torch.equal(p.data.to(dtype).to(p.dtype), p.data)
     )
     if (first := next(lossy, None)) is not None:
-        notify(f"Rounding the weights to {export.dtype_name(first)}; --dtype fp32 keeps them exact.")
-        batches: list[Batch] = []
-        before = None
+        name = export.dtype_name(first)
+        notify(f"Measuring the effect of rounding the weights to {name}; --dtype fp32 keeps them exact.")
         trained.model.float()
-        erased = _erased_share(targets, sources)
-        is_notable = erased > NOTABLE_SHARE_OF_GAIN
-        if is_notable:
-            notify(f"Rounding erases {erased:.0%} of the change from the base model, in a sample of the weights.")
-        try:
-            before, _ = trained.evaluate(_timed_batches(trained, batches), fp32=True)
-        except TrainingKitError as error:
-            notify(f"The effect on the validation loss was not measured: {error.problem}")
-        for dtype in set(targets.values()) - {torch.float32}:
-            export.round_parameters([p for p in targets if targets[p] == dtype], export.dtype_name(dtype))
-        if before is not None:
-            after, count = trained.evaluate(batches, fp32=True)
-            available = trained.info.validation_samples
-            total = min(available, eval_limit(trained.recipe, trained.info, trained.model) or available)
-            samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
-            losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
-            notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
-            is_notable |= is_rounding_notable(trained.run, trained.step, exact=before["loss"], rounded=after["loss"])
-        if is_notable:
-            adapter = ", or export the adapter without --merge" if trained.recipe.lora.rank and sources else ""
+        exact = {p: p.data for p in targets if free_bytes is not None}  # Those of a large model are still on disk.
+        if _round_and_compare(trained, targets, layout, notify):
+            needed = 4 * sum(math.prod(each.shape) for each in (*targets, *layout.copied))
+            if free_bytes is not None and needed + OTHER_FILES_BYTES <= free_bytes:
+                for parameter, values in exact.items():
+                    parameter.data = values
+                notify(
+                    f"Writing fp32 ({format_bytes(needed)}), because {name} would undo a notable part of the training. "
+                    f"Load the model in fp32 too. For half the size, pass --dtype {name}."
+                )
+                return True
+            if free_bytes is not None:
+                notify(f"The disk has too little space for the model in fp32, which takes {format_bytes(needed)}.")
+            adapter = ", or export the adapter without --merge" if trained.recipe.lora.rank and layout.sources else ""
             notify(
                 "Warning: Rounding has undone a notable part of the training. Export with --dtype fp32 and load the "
                 f"model in fp32{adapter}."
             )
     for parameter, dtype in targets.items():
         parameter.data = parameter.data.to(dtype)
+    return False
+
+
+def _round_and_compare(
+    trained: TrainedModel, targets: dict[nn.Parameter, torch.dtype], layout: CheckpointLayout, notify: Notify
+) -> bool:
+    """Round fp32 parameters, report the effect on the update and the loss, and return whether it is notable."""
+    sources = {p: layout.sources[name] for name, p in trained.model.named_parameters() if name in layout.sources}
+    batches: list[Batch] = []
+    before = None
+    erased = _erased_share(targets, sources)
+    is_notable = erased > NOTABLE_SHARE_OF_GAIN
+    if is_notable:
+        notify(f"Rounding erases {erased:.0%} of the change from the base model, in a sample of the weights.")
+    try:
+        before, _ = trained.evaluate(_timed_batches(trained, batches), fp32=True)
+    except TrainingKitError as error:
+        notify(f"The effect on the validation loss was not measured: {error.problem}")
+    for dtype in set(targets.values()) - {torch.float32}:
+        export.round_parameters([p for p in targets if targets[p] == dtype], export.dtype_name(dtype))
+    if before is not None:
+        after, count = trained.evaluate(batches, fp32=True)
+        available = trained.info.validation_samples
+        total = min(available, eval_limit(trained.recipe, trained.info, trained.model) or available)
+        samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
+        losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
+        notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
+        is_notable |= is_rounding_notable(trained.run, trained.step, exact=before["loss"], rounded=after["loss"])
+    return is_notable
 
 
 def _erased_share(targets: dict[nn.Parameter, torch.dtype], sources: dict[nn.Parameter, BaseTensor]) -> float:
