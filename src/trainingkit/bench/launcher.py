@@ -92,7 +92,7 @@ class LabLauncher:
     def start_ranks(self, arguments: Sequence[str], wraps: Sequence[CommandWrapper], stdin: int | None = None) -> None:
         """Run Python with `arguments` on each host, with the environment variables that torchrun would set."""
         for host, wrap in enumerate(wraps):
-            variables = rank_variables(host, len(wraps), self.lab.address(0), DEFAULT_PORT)
+            variables = rank_variables(host, len(wraps), self.lab.address(0), DEFAULT_PORT, given=self._env)
             self.start(host, wrap(["env", *map("=".join, variables.items()), sys.executable, *arguments]), stdin=stdin)
 
     def share_caches(self, host: int, names: Sequence[str]) -> None:
