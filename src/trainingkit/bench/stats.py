@@ -115,7 +115,8 @@ def prediction_error(predicted_s: float, measured_s: list[float]) -> Interval:
     """Return a prediction's relative error against the median of repeated measurements, with bounds."""
     median = median_interval(measured_s)
     ends = [abs(predicted_s / each - 1) for each in (median.value, median.low, median.high)]
-    return Interval(ends[0], min(ends), max(ends) if all(map(math.isfinite, ends)) else math.nan)
+    low = 0.0 if median.low <= predicted_s <= median.high else min(ends)
+    return Interval(ends[0], low, max(ends) if all(map(math.isfinite, ends)) else math.nan)
 
 
 def worst_prediction_error(pairs: Iterable[tuple[float, list[float]]]) -> Interval:

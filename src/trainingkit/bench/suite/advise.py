@@ -23,7 +23,7 @@ from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
 from trainingkit.bench.paired import ContenderFailed, Turns, shuffle_round
 from trainingkit.bench.result import Check, Result, finite_or_none, make_check, make_result
 from trainingkit.bench.scales import SCALES
-from trainingkit.bench.stats import Interval, largest_of, median_interval
+from trainingkit.bench.stats import Interval, largest_of, median_interval, prediction_error
 from trainingkit.bench.workers import Worker, run_in_lab
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.section import choose
@@ -230,14 +230,6 @@ def link_check(comparison: Comparison) -> Check:
     """Build the check for a link's largest prediction error."""
     errors = [prediction_error(row.step_s, comparison.seconds(level_name(row.level))) for row in comparison.advice.rows]
     return make_check(f"advise_error@{comparison.link}", largest_of(errors), GOAL)
-
-
-def prediction_error(predicted_s: float, measured_s: list[float]) -> Interval:
-    """Return |predicted / measured - 1|. Its lower bound is 0 if the prediction is within the measured interval."""
-    median = median_interval(measured_s)
-    ends = [abs(predicted_s / bound - 1.0) for bound in (median.low, median.high)]
-    inside = median.low <= predicted_s <= median.high
-    return Interval(abs(predicted_s / median.value - 1.0), 0.0 if inside else min(ends), max(ends))
 
 
 def link_rows(comparison: Comparison) -> list[dict[str, Any]]:
