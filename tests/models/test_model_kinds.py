@@ -13,6 +13,7 @@ from trainingkit.core.section import check
 from trainingkit.models.kinds.hf import HfSection
 from trainingkit.models.kinds.llama import LlamaSection
 from trainingkit.models.kinds.python import PythonSection
+from trainingkit.models.model_folder import read_config
 
 TEXT = DataInfo("text", "language", "", "", 10, 10, vocab_size=64, seq_len=16, bytes_per_token=1.0)
 IMAGES = DataInfo("images", "images", "", "", 10, 10, classes=3, image_shape=(1, 8, 8))
@@ -101,3 +102,11 @@ def test_python_model_factory_is_called_and_validated(tmp_path: Path) -> None:
         PythonSection(ref=ref + "widht").build(IMAGES)
     assert "Did you mean 'width'?" in str(caught.value)
     assert PythonSection(ref=ref + "width").parameter_count(IMAGES) is None
+
+
+def test_model_with_custom_code_is_refused_without_a_prompt(tmp_path, monkeypatch):
+    (tmp_path / "config.json").write_text('{"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}')
+    (tmp_path / "own.py").write_text("raise AssertionError('The code of the model ran.')")
+    monkeypatch.setattr("builtins.input", lambda _: pytest.fail("transformers offered to run the code"))
+    with pytest.raises(ModelError, match="its own Python code"):
+        read_config(tmp_path)

@@ -104,8 +104,16 @@ def read_config(folder: Path) -> Any:
     from transformers import AutoConfig
 
     try:
-        return AutoConfig.from_pretrained(folder, local_files_only=True)
+        return AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (ValueError, OSError, KeyError) as error:
+        if "trust_remote_code" in str(error):
+            raise ModelError(
+                "The model needs its own Python code, which TrainingKit does not run.",
+                field="model.path",
+                found=str(folder),
+                expected="an architecture that this version of transformers implements",
+                next_step="Choose another model, or load this one in your own script and use `trainingkit.attach`.",
+            ) from error
         raise ModelError(
             f"config.json cannot be used: {error}",
             field="model.path",
@@ -140,7 +148,9 @@ def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_t
 
     if not bytes_are_tokens:
         try:
-            mask_id = AutoTokenizer.from_pretrained(folder, local_files_only=True).mask_token_id
+            mask_id = AutoTokenizer.from_pretrained(
+                folder, local_files_only=True, trust_remote_code=False
+            ).mask_token_id
         except Exception:  # the tokenizer is missing, or unknown to this version of transformers
             mask_id = None
         if mask_id is not None and mask_id < config.vocab_size:

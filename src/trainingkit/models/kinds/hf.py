@@ -489,8 +489,8 @@ def _from_pretrained(
             torch.set_rng_state(random_state)
     for file in absent:
         file.download()
-    return loader.from_pretrained(folder, config=config, output_loading_info=True, **options)
+    return loader.from_pretrained(folder, config=config, output_loading_info=True, trust_remote_code=False, **options)
 
 
 def _from_config(loader: Any, config: Any) -> nn.Module:
-    return (loader.from_config if hasattr(loader, "from_config") else loader)(config)
+    return loader.from_config(config, trust_remote_code=False) if hasattr(loader, "from_config") else loader(config)

@@ -411,7 +411,8 @@ def _load(folder: Path, config: Any, adapter: Path | None, device: torch.device)
             dtype = (is_gpu(device) and config.dtype) or torch.float32
             model = from_pretrained_deferred(loader, folder, config=config, dtype=dtype)[0].requires_grad_(False)
         else:
-            model = loader.from_pretrained(folder, config=config, local_files_only=True, use_kernels=False, **options)
+            options |= {"local_files_only": True, "use_kernels": False, "trust_remote_code": False}
+            model = loader.from_pretrained(folder, config=config, **options)
         _check_can_generate(model)
         if adapter is not None:
             model = _add_adapter(model, adapter, trained_on.get("text_config", trained_on).get("vocab_size"))
