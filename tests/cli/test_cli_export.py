@@ -2,8 +2,12 @@
 
 import base64
 import json
+import os
+import shlex
 import shutil
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -18,11 +22,13 @@ from support.families import tiny_checkpoint
 from support.pretrained import CHATML, chat, tiny_chat_model, tiny_encoder, tiny_image_model, tiny_tokenizer, write_rows
 from support.task_oracles import write_data
 from trainingkit.core import decisions
+from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.models import export_files
 from trainingkit.models.gguf import ollama_template
 from trainingkit.trainer.trained.export import is_rounding_notable
 from trainingkit.trainer.trained.load import load_trained
+from trainingkit.trainer.trained.publish import upload
 
 IDS = torch.arange(3, 15)[None]
 COPIED = {"LICENSE": "Terms.\r\n", "modeling_own.py": "pass", "1_Pooling/config.json": "{ }"}
@@ -296,6 +302,20 @@ def test_private_files_beside_a_local_base_are_not_uploaded(command, hub, tmp_pa
     output = export(command, finetune(base, tmp_path), "merged", "--merge", "--push-to-hub", "tuned")
     assert "are not uploaded: ['token[1].txt']" in output
     assert files_in(tmp_path / "merged").keys() - hub.uploaded.keys() == {"token[1].txt"}
+
+
+def test_the_retry_command_of_a_failed_upload_withholds_private_files(hub, tmp_path):
+    (folder := tmp_path / "my model").mkdir()
+    for name in ("config.json", "token[1].txt", "my notes.txt"):
+        (folder / name).write_text("{}")
+    hub.gated = True
+    with pytest.raises(TrainingKitError) as failure:
+        upload(folder, "me/tuned", message="Upload")
+    hub.gated = False
+    program, *arguments = shlex.split(failure.value.next_step.partition("Upload it with: ")[2])
+    hub_only = {"HF_ENDPOINT": constants.ENDPOINT, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_UPDATE_CHECK": "1"}
+    subprocess.run([Path(sys.executable).with_name(program), *arguments], env=os.environ | hub_only, check=True)
+    assert hub.uploaded.keys() == {"config.json"}
 
 
 def test_a_public_repository_needs_consent_and_a_failed_upload_keeps_the_export(command, lora, hub, tmp_path):

@@ -227,14 +227,17 @@ def upload(folder: Path, name: str, *, message: str) -> str:
     base = PurePath(adapter.get("base_model_name_or_path") or "")
     if base.is_absolute():
         patches[ADAPTER_CONFIG] = adapter | {"base_model_name_or_path": base.name}
-    api, retry = HfApi(), f"The export is complete. Upload it with: {shlex.join(['hf', 'upload', name, str(folder)])}"
+    api, withheld = HfApi(), [glob.escape(file) for file in withheld_files(folder)]
+    command = shlex.join(["hf", "upload", name, str(folder), *(f"--exclude={pattern}" for pattern in withheld)])
+    caution = f" Its {ADAPTER_CONFIG} contains the local path of the base model." if patches else ""
+    retry = f"The export is complete.{caution} Upload it with: {command}"
     with _hub_errors(name, retry), patched_view(folder, patches) as view:
         api.upload_folder(
             repo_id=name,
             folder_path=view,
             commit_message=message,
             delete_patterns=_REPLACED_FILES,
-            ignore_patterns=[glob.escape(file) for file in withheld_files(folder)],
+            ignore_patterns=withheld,
         )
     return f"{api.endpoint}/{name}"
 
