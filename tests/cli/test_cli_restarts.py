@@ -24,6 +24,11 @@ def ended(finished: Finished) -> Finished:
     return finished
 
 
+def test_restarts_with_one_worker_are_reported_as_ineffective(command, tmp_path: Path) -> None:
+    finished = command("train", recipe(tmp_path, workers=1, steps=1), "--set", "run.restarts=1")
+    assert finished.code == 0 and "`run.restarts` has no effect with one worker" in finished.stdout
+
+
 def test_killed_worker_is_restarted(tmp_path: Path) -> None:
     path = witness_recipe(tmp_path, workers=2, steps=8, codec="all|int4(block=64)", saved=6)
     finished = ended(

@@ -135,6 +135,20 @@ def test_invited_hosts_keep_training_after_the_terminals_close(stack, command, t
 
 
 @pytest.mark.long
+def test_launch_under_nohup_outlives_its_terminal(stack, tmp_path):
+    hosts, screen = Hosts(tmp_path, stack), Screen("nohup", None, stack)
+    os.mkfifo(gate := tmp_path / "gate")
+    writer = stack.enter_context(gate.open("r+b", buffering=0))
+    (script := tmp_path / "wait.py").write_text(f"print('ready', flush=True); open({str(gate)!r}, 'rb', 0).read(1)")
+    hosts.start(0, "launch", "--hosts", "2", "--invite", "--listen", "127.0.0.1:0", str(script), **screen.options)
+    hosts.start(1, "launch", "--join", screen.expect(hosts.commands[0], r"join (tk1://\S+)\s")[1], str(script))
+    screen.expect(hosts.commands[0], r"\bready")
+    os.killpg(hosts.commands[0].process.pid, signal.SIGHUP)
+    writer.write(b"go")
+    hosts.finish(0, 0, 1)
+
+
+@pytest.mark.long
 def test_detached_run_is_listed_stopped_resumed_and_killed(stack, command, tmp_path):
     (project := tmp_path / "my project").mkdir()
     folder = project / "run"

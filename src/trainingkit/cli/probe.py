@@ -76,6 +76,7 @@ def _run_probe_workers(workers: int, seconds: float) -> dict[str, Any]:
 
 def _report_inventory(table: dict[str, Any], output: Path, json: Path | None) -> int:
     print_inventory(table)
+    sys.stdout.write("These are the speeds and the memory of CPUs. To plan for GPUs, name them in `plan --cluster`.\n")
     write_file(output, toml.dump(table), "--output", subject="measurements")
     if json is not None:
         write_file(json, json_module.dumps(table, indent=1) + "\n", "--json", subject="measurements")

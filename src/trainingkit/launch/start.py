@@ -199,6 +199,8 @@ def run_recipe(
         console.record(run)
         _record_start(recipe, run, resuming=resuming, changes=changes)
         announce_folder(run)
+        if recipe.workers == 1 and recipe.run.restarts:
+            print_line("Note: `run.restarts` has no effect with one worker. After a crash, run `trainingkit resume`.")
         console.detach()
         if recipe.workers == 1:
             return conclude(run, _train_in_process(recipe, run))
