@@ -124,7 +124,7 @@ class MuonSection(OptimizerSection):
         default="auto",
         description="'iterated' computes in bf16 and 'gram' in fp32; 'auto' uses 'gram' if a device lacks bf16",
     )
-    split_qkv: bool = Field(default=False, description="treat a fused query-key-value projection as three matrices")
+    split_qkv: bool = Field(default=False, description="split a fused QKV projection into three square matrices")
     adjust_lr_fn: Literal["original", "match_rms_adamw"] = Field(
         default="original", description="how Muon's learning rate is scaled by the shape of a matrix"
     )
