@@ -107,6 +107,20 @@ def test_non_scalar_loss_is_explained(tmp_path: Path) -> None:
     assert "next step: Return the mean loss over the batch" in str(caught.value)
 
 
+def diverge_in_local_steps(context: Context, folder: Path) -> None:
+    model = Net(0.0)
+    settings = config(run={"steps": 4}, step={"max_aborts": 2}, sync={"codec": "every(8)|all|int8"})
+    kit = Kit(open_rank(context, folder), model, torch.optim.SGD(model.parameters(), lr=0.1), settings)
+    with pytest.raises(StepError, match=r"Lower optimizer\.lr"), kit:
+        for batch in kit.batches(batches(4, rank=context.rank)):
+            kit.step(lambda *inputs: loss_fn(*inputs) * torch.nan, batch)
+
+
+def test_max_aborts_error_under_local_steps_advises_a_lower_learning_rate(pool: Pool, tmp_path: Path) -> None:
+    pool.run(diverge_in_local_steps, 2, tmp_path)
+    assert any("on this rank" in text for *_, text in events(tmp_path))
+
+
 def test_max_aborts_error_names_a_loss_spike_and_its_advice_works(tmp_path: Path) -> None:
     def train(spikes: str) -> int:
         model = Net(0.0)

@@ -460,6 +460,7 @@ class Loop:
             OUT_OF_MEMORY: "Use smaller micro-batches or shorter samples.",
             WRONG_DENOMINATOR: "Raise step.max_aborts, because each rank corrects its count after one such step.",
         }
+        reason = next(filter(reason.startswith, advice), reason)  # A local step appends that only this rank skipped.
         cause = " because the gradient was not finite" if reason == NOT_FINITE else f". The last reason: {reason}"
         raise StepError(
             f"{skipped} steps in a row were aborted{cause}.",
