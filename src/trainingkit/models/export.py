@@ -106,7 +106,9 @@ def dtype_name(dtype: torch.dtype) -> str:
 
 
 def round_parameters(parameters: list[nn.Parameter], dtype: str) -> None:
-    """Round parameters in place to values that `dtype` represents, without changing their own dtype.
+    """Round parameters to values that `dtype` represents, without changing their own dtype.
+
+    Each parameter gets new storage, so a caller that holds its previous `data` can restore the exact values.
 
     Raises:
         ModelError: If a value overflows.
