@@ -54,9 +54,4 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Install SLURM
-        if: matrix.target == 'test-slow'
-        env:
-          DEBIAN_FRONTEND: noninteractive
-        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends munge slurmctld slurmd slurm-client
       - run: .ci/run ${TARGET:+"$TARGET"}

@@ -46,11 +46,12 @@ PartitionName=all Nodes=h[0-1] Default=YES State=UP
 SCRIPT = """#!/bin/bash
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
+#SBATCH --cpus-per-task=1
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --output={folder}/job.log
 
-srun --kill-on-bad-exit {python} -m trainingkit train recipe.toml --resume --set balance=off
+srun --cpus-per-task=1 --kill-on-bad-exit {python} -m trainingkit train recipe.toml --resume --set balance=off
 """
 
 pytestmark = [
