@@ -39,7 +39,7 @@ def python_seconds(model_folder: Path, device: torch.device, compute: str) -> di
 def _tiny_step_fn(model_folder: Path, device: torch.device, compute: str, fused: bool) -> Callable[[], None]:
     from transformers import AutoConfig, AutoModelForCausalLM
 
-    config = AutoConfig.from_pretrained(model_folder).get_text_config()
+    config = AutoConfig.from_pretrained(model_folder, trust_remote_code=False).get_text_config()
     config.update({name: value for name, value in NARROW.items() if hasattr(config, name)})
     model: Any = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     add_adapters(model, LoraSection(rank=8))

@@ -128,7 +128,7 @@ class Batches:
         """
         from transformers import AutoConfig, AutoModelForCausalLM
 
-        config = AutoConfig.from_pretrained(model_folder)
+        config = AutoConfig.from_pretrained(model_folder, trust_remote_code=False)
         with torch.device("meta"):
             model = AutoModelForCausalLM.from_config(config)
         head = model.get_output_embeddings().weight

@@ -268,7 +268,7 @@ def _token_rows(trial: Trial) -> torch.Tensor:
     from transformers import AutoTokenizer
 
     try:
-        tokenizer: Any = AutoTokenizer.from_pretrained(trial.model)
+        tokenizer: Any = AutoTokenizer.from_pretrained(trial.model, trust_remote_code=False)
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"The model's tokenizer cannot be loaded: {str(error).splitlines()[0]}",
@@ -312,7 +312,7 @@ def _build_model(trial: Trial, vocab_size: int) -> Any:
     if trial.task == "scratch":
         config = AutoConfig.for_model("llama", vocab_size=vocab_size, tie_word_embeddings=False, **SCRATCH_DECODER)
         return AutoModelForCausalLM.from_config(config)
-    model: Any = AutoModelForCausalLM.from_pretrained(trial.model, dtype=torch.float32)
+    model: Any = AutoModelForCausalLM.from_pretrained(trial.model, dtype=torch.float32, trust_remote_code=False)
     if trial.task == "full":
         return model
     from peft import LoraConfig, get_peft_model
