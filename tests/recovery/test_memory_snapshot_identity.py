@@ -52,7 +52,7 @@ def test_renamed_run_keeps_its_in_memory_snapshots(tmp_path: Path, run: Path) ->
 
 
 @pytest.mark.parametrize("content", ["", "a5e6\n", "one:2\na5e6"])
-def test_memory_id_without_a_folder_binding_is_ignored(tmp_path: Path, run: Path, content: str) -> None:
+def test_malformed_snapshot_id_file_is_ignored(tmp_path: Path, run: Path, content: str) -> None:
     (run / ID_FILE).write_text(content)
     assert not has_memory_id(run)
     assert not has_snapshot_in_memory(run, base=tmp_path)

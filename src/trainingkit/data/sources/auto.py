@@ -144,5 +144,5 @@ class AutoData(HubDatasetSection):
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
-        """Write a text file."""
+        """Write an example dataset with one text file, and return its settings."""
         return SOURCES.get("text").example(folder)

@@ -183,5 +183,5 @@ class CorpusData(HubDatasetSection):
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
-        """Write a text file."""
+        """Write an example dataset with one text file, and return its settings."""
         return SOURCES.get("text").example(folder) | {"vocab_size": 260, "seq_len": 16}

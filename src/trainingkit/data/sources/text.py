@@ -107,7 +107,7 @@ class TextData(FileSection):
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:
-        """Write a page of numbered lines."""
+        """Write an example dataset of numbered lines, and return its settings."""
         (folder / "lines.txt").write_text("".join(f"line {number}\n" for number in range(1000, 1400)))
         return {"path": str(folder), "seq_len": 32, "validation_share": 0.2}
 

@@ -171,7 +171,7 @@ class ReplayPolicy(Policy):
         return self._embeddings
 
     def at(self, step: int) -> Level:
-        """Return the recorded level of the zero-based `step`. After a change, all ranks compile its kernels."""
+        """Return the recorded level of the zero-based `step`. If it is new, compile its kernels on all ranks."""
         for change in self._changes:
             if change.step == step:
                 self._prepare(change.level)

@@ -47,7 +47,7 @@ class CausalLM(Task):
         return with_sample_preview(corpus.with_warnings(*warnings), data.model.tokenizer, "next")
 
     def example(self, folder: Path) -> Path:
-        """Write rows of text."""
+        """Write an example dataset of text rows, and return its path."""
         return write_example(folder, lambda _, sentence: {"text": sentence})
 
 

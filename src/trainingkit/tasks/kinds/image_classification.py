@@ -65,7 +65,7 @@ class ImageClassification(Task):
         )
 
     def example(self, folder: Path) -> Path:
-        """Write random images of different sizes in two classes."""
+        """Write an example dataset of random images of different sizes in two classes, and return its path."""
         generator = np.random.default_rng(0)
         for number in range(EXAMPLE_ROWS):
             path = folder / "pets" / ("cat", "dog")[number % 2] / f"{number}.png"

@@ -39,7 +39,7 @@ class MaskedLM(Task):
         return with_sample_preview(mask_corpus(corpus, tokenizer), tokenizer, "same")
 
     def example(self, folder: Path) -> Path:
-        """Write rows of text."""
+        """Write an example dataset of text rows, and return its path."""
         return write_example(folder, lambda _, sentence: {"text": sentence})
 
 

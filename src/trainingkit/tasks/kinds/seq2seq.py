@@ -55,7 +55,7 @@ class SequenceToSequence(Task):
         return with_sample_preview(corpus, tokenizer, "separate")
 
     def example(self, folder: Path) -> Path:
-        """Write sentences with their endings as targets."""
+        """Write an example dataset of sentences with their endings as targets, and return its path."""
         return write_example(folder, lambda _, sentence: {"source": sentence, "target": sentence[7:]})
 
 

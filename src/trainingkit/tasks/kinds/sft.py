@@ -84,7 +84,7 @@ class SupervisedFineTuning(Task):
         return with_sample_preview(corpus.with_overview(overview_line("template", origin)), tokenizer, "next", count)
 
     def example(self, folder: Path) -> Path:
-        """Write prompts with completions."""
+        """Write an example dataset of prompts with completions, and return its path."""
         return write_example(folder, lambda number, text: {"prompt": f"Where is {number}?", "completion": text})
 
 

@@ -80,7 +80,7 @@ class TextClassification(Task):
         return with_sample_preview(corpus.with_overview(overview_line("classes", name_list(names))), tokenizer, "class")
 
     def example(self, folder: Path) -> Path:
-        """Write sentences in three classes."""
+        """Write an example dataset of sentences in three classes, and return its path."""
         return write_example(folder, lambda number, text: {"text": text, "label": ("ok", "bad", "good")[number % 3]})
 
 

@@ -252,7 +252,7 @@ def _fusion_obstacle(model: nn.Module, config: KitConfig) -> str | None:
 
 
 class _KernelChooser:
-    """Verifies and times the implementations of a layer. A resumed run keeps those that it started with."""
+    """Chooses a layer's fastest verified implementation. A resumed run reuses its saved choices."""
 
     def __init__(self, model: nn.Module, config: KitConfig, session: Session) -> None:
         self._session = session
