@@ -105,7 +105,7 @@ class Recipe(KitConfig):
         default=2,
         ge=1,
         description="worker processes on this host, when there is no outer launcher; if you do not set it, `train` "
-        "uses one per GPU",
+        "uses one per GPU, unless the recipe fixes a layout, shares or islands",
     )
     model: dict[str, Any] = Field(description="the model to train; `kind` selects how it is built or loaded")
     data: dict[str, Any] = Field(description="the training and validation data; `kind` selects the source")

@@ -63,7 +63,7 @@ class RunSection(Section):
     fused_kernels: Literal["auto", "on", "off"] = Field(
         default="auto",
         description="fused LoRA, RMSNorm, rotary embeddings, gated MLP and loss; 'auto' uses them with model.kind = "
-        "'hf', unless they prove inexact or clearly slower; default in `attach`: 'off'",
+        "'hf', unless they are unsupported, inexact or clearly slower; default in `attach`: 'off'",
     )
     fused_version: int = Field(
         default=2,
@@ -125,7 +125,8 @@ class MemorySection(Section):
     )
     chunked_loss: Literal["auto", "on", "off"] = Field(
         default="auto",
-        description="compute the loss without the full logits; 'auto' does so for vocabularies of at least 16,384 "
+        description="compute the loss without the full logits where possible; 'auto' does so for vocabularies of "
+        "at least 16,384 "
         "tokens, and without fused kernels only from 2^24 logits; default in `attach`: 'off'",
     )
 
@@ -173,7 +174,8 @@ class BatchSection(_WithGlobal):
     )
     packing: Literal["auto", "sort", "off"] = Field(
         default="auto",
-        description="how to avoid computing padding: 'auto' packs a micro-batch into one row if that is exact for the "
+        description="how a transformers model skips padding: 'auto' packs a micro-batch into one row if that is "
+        "exact for the "
         "model, and otherwise tries 'sort', which runs samples of similar length together",
     )
     threads: int = Field(default=1, ge=1, description="background threads that read samples")

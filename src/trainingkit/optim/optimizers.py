@@ -43,7 +43,7 @@ class AdamWSection(OptimizerSection):
     beta1: float = Field(default=0.9, ge=0, lt=1, description="decay rate of the first moment")
     beta2: float = Field(default=0.95, ge=0, lt=1, description="decay rate of the second moment")
     eps: float = Field(default=1e-8, gt=0, description="added to the denominator")
-    weight_decay: float = Field(default=0.1, ge=0, description="weight decay, applied to matrices only")
+    weight_decay: float = Field(default=0.1, ge=0, description="weight decay of matrices and convolution filters")
 
     states: Literal["fp32", "8bit"] = Field(default="fp32", description="storage format of the two moments")
 

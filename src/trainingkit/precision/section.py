@@ -35,7 +35,7 @@ class PrecisionSection(Section):
         default="auto",
         description="format of a frozen base; 'checkpoint' keeps 16-bit weights as is; 'exact' does so except in CPU "
         "runs that compute in fp32 or are elastic; 'int8' multiplies in int8 where the error is small; 'auto' may "
-        "choose 'int8' for a large decoder on a CPU, and is otherwise 'exact'",
+        "choose 'int8' for a large decoder on a CPU, and is otherwise 'exact'; `weights` overrides the dtype",
     )
     auto_int8: bool = Field(
         default=True, description="let `frozen = 'auto'` choose int8; false in runs that began before it could"

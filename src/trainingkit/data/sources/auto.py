@@ -43,7 +43,10 @@ class AutoData(HubDatasetSection):
     )
     task: str = Field(default="auto", description="a task such as 'sft'; 'auto' infers it from the model and columns")
     seq_len: int | None = Field(
-        default=None, ge=2, description="maximum tokens per sample; default: 1024, or the model's context if shorter"
+        default=None,
+        ge=2,
+        description="maximum tokens per sample; default: 1024, or the model's context if shorter; 256 without a "
+        "tokenizer",
     )
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out if there is no such split")
     text_column: str | None = Field(
