@@ -313,7 +313,8 @@ RULES: tuple[Rule, ...] = (
         Status.DEGRADED,
         F.FUSED,
         (F.TENSOR, F.EXPERT, F.ZBV, F.SELECTIVE, F.COMPILE),
-        "The layers run their own code. The loss stays fused, except with tensor parallelism or 'zbv'.",
+        "The layers run their own code. The loss stays fused, except with tensor parallelism, 'zbv' or an "
+        "expert-parallel pipeline.",
         "Use another layout or schedule, with full checkpointing if any.",
         at_run_time=True,
     ),
@@ -381,7 +382,7 @@ RULES: tuple[Rule, ...] = (
         Status.DEGRADED,
         F.SPIKES,
         (F.PIPELINE,),
-        "Spikes are detected in the gradient norm only, not in the loss.",
+        "Spikes are detected in the gradient norm only, not in the loss, except in local steps.",
         "Use parallel.shard to detect both.",
     ),
     Rule(
