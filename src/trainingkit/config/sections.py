@@ -126,8 +126,7 @@ class MemorySection(Section):
     chunked_loss: Literal["auto", "on", "off"] = Field(
         default="auto",
         description="compute the loss without the full logits where possible; 'auto' does so for vocabularies of "
-        "at least 16,384 "
-        "tokens, and without fused kernels only from 2^24 logits; default in `attach`: 'off'",
+        "at least 16,384 tokens, and without fused kernels only from 2^24 logits; default in `attach`: 'off'",
     )
 
     @field_validator("budget")
@@ -175,8 +174,7 @@ class BatchSection(_WithGlobal):
     packing: Literal["auto", "sort", "off"] = Field(
         default="auto",
         description="how a transformers model skips padding: 'auto' packs a micro-batch into one row if that is "
-        "exact for the "
-        "model, and otherwise tries 'sort', which runs samples of similar length together",
+        "exact for the model, and otherwise tries 'sort', which runs samples of similar length together",
     )
     threads: int = Field(default=1, ge=1, description="background threads that read samples")
     depth: int = Field(default=4, ge=1, description="batches read ahead")
