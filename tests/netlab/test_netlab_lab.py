@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -40,6 +42,14 @@ def refusal(lab: Lab) -> ClusterError | None:
 
 def shell(lab: Lab, host: int, line: str) -> str:
     return said(lab.run(host, ["sh", "-c", line], stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
+
+
+@pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 4096, reason="needs a higher limit of open files")
+def test_waiting_for_a_program_works_with_over_1024_open_files(plain_lab: Lab):
+    with contextlib.ExitStack() as stack:
+        for _ in range(1024):
+            stack.enter_context(open(os.devnull))
+        assert shell(plain_lab, 0, "echo done") == "done\n"
 
 
 def test_hosts_have_names_that_the_others_can_look_up(plain_lab: Lab):

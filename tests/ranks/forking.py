@@ -5,13 +5,13 @@ from __future__ import annotations
 import ctypes
 import os
 import pickle
-import select
 import signal
 import socket
 import subprocess
 import threading
 from collections.abc import Sequence
 from dataclasses import replace
+from multiprocessing.connection import wait
 from typing import IO, Any
 
 from ranks.commands import Command, from_words
@@ -45,7 +45,7 @@ class Child:
         if self.poll() is None:
             watch = os.pidfd_open(self.pid)
             try:
-                ended = select.select([watch], [], [], timeout)[0]
+                ended = wait([watch], timeout)
             finally:
                 os.close(watch)
             if not ended:

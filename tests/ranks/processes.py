@@ -6,14 +6,13 @@ import atexit
 import contextlib
 import functools
 import os
-import select
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Sequence
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
 from typing import Any
 
@@ -162,11 +161,11 @@ class Worker:
 
     def has_ended(self) -> bool:
         """Whether the process is gone (and waits to be reaped)."""
-        return bool(select.select([self._pidfd], [], [], 0.0)[0])
+        return bool(wait([self._pidfd], 0.0))
 
     def end(self, patience_s: float = 0.0) -> int:
         """Give the process `patience_s` to end by itself, kill it and what it started, reap it; its wait status."""
-        select.select([self._pidfd], [], [], patience_s)
+        wait([self._pidfd], patience_s)
         self.kill()
         return self._reap()
 
@@ -178,7 +177,7 @@ class Worker:
 
     def _reap(self) -> int:
         """Reap the ended process and close what belongs to it."""
-        select.select([self._pidfd], [], [])
+        wait([self._pidfd])
         self.connection.close()
         self._log.close()
         os.close(self._pidfd)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -240,7 +239,7 @@ def test_a_worker_that_died_while_idle_is_replaced(pool: Pool) -> None:
     victim = pool.pids()[0]
     watch = os.pidfd_open(victim)
     os.kill(victim, signal.SIGKILL)
-    assert select.select([watch], [], [], 5.0)[0], "the worker did not end"
+    assert wait([watch], 5.0), "the worker did not end"
     os.close(watch)
     assert pool.run(total, 2, 1.0) == [3.0, 3.0]
     assert victim not in pool.pids()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import socket
 import struct
 import threading
 from dataclasses import dataclass, field
+from multiprocessing.connection import wait
 from typing import Self
 
 from trainingkit.core.errors import ClusterError
@@ -91,7 +91,7 @@ class Capture:
 
     def _read(self) -> None:
         """Read frames until the block has ended and none is left."""
-        while self._packets in select.select((self._packets, self._stop), (), ())[0]:
+        while self._packets in wait([self._packets, self._stop]):
             with contextlib.suppress(OSError):  # The device has gone down with the lab.
                 self._add(self._packets.recv(FRAME_BYTES))
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from multiprocessing.connection import wait
 from typing import IO, Any
 
 from trainingkit.core.errors import ClusterError
@@ -82,8 +82,7 @@ class HostProcess:
     def _read_status(self, timeout_s: float | None) -> int | None:
         if self._status is None:
             return self.returncode
-        ready, _, _ = select.select((self._status,), (), (), timeout_s)
-        if ready:
+        if wait([self._status], timeout_s):
             message = os.read(self._status, 64)
             self.returncode = json.loads(message) if message else -signal.SIGKILL
             os.close(self._status)
