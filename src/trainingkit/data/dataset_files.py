@@ -143,8 +143,11 @@ def cell(row: Row, column: str) -> Any:
     return nested.get(key) if isinstance(nested, dict) else None
 
 
-def find_dataset_files(path: str, validation_path: str | None = None) -> DatasetFiles:
+def find_dataset_files(path: str, validation_path: str | None = None, *, infer_train: bool = False) -> DatasetFiles:
     """Find the files of a dataset (a file, folder or glob), and classify it by its predominant file type.
+
+    Args:
+        infer_train: If no split is named like "train", hold out the validation split and train on the other tables.
 
     Raises:
         DataError: If a path is missing or empty, or holds several datasets.
@@ -160,7 +163,7 @@ def find_dataset_files(path: str, validation_path: str | None = None) -> Dataset
     tables = [file for file in files if is_table(file.path)]
     if 2 * total_bytes(tables) <= total_bytes(files):
         return DatasetFiles(path, "text")
-    train, validation = _group_by_split(tables)
+    train, validation = _group_by_split(tables, infer_train=infer_train)
     if validation_path is not None:
         validation = _validation_tables(validation_path)
         train = without_files(train, validation)
@@ -215,11 +218,14 @@ def _validation_tables(path: str) -> list[DataFile]:
     return validation or train
 
 
-def _group_by_split(tables: list[DataFile], *, dotted: bool = False) -> tuple[list[DataFile], list[DataFile]]:
+def _group_by_split(
+    tables: list[DataFile], *, dotted: bool = False, infer_train: bool = False
+) -> tuple[list[DataFile], list[DataFile]]:
     """Return the training and validation tables. Without a split named like "train", all are training data.
 
     Args:
         dotted: Also look for the split between dots, as in wiki.train.raw.
+        infer_train: Hold out a split named by one word, such as "validation", even without a training split.
     """
     splits: dict[str, list[DataFile]] = {}
     subsets: dict[str, set[str]] = {}
@@ -231,6 +237,11 @@ def _group_by_split(tables: list[DataFile], *, dotted: bool = False) -> tuple[li
         splits.setdefault(parts[depth], []).append(file)
         subsets.setdefault(parts[depth], set()).add("/".join(parts[:depth]) or ".")
     train, validation = find_splits(splits)
+    if infer_train and train is None:
+        names = [name for name in splits if name.isalpha() and find_splits([name])[1]]
+        held_out = {file for name in names for file in splits[name]}
+        if (chosen := find_splits(names)[1]) and (rest := [file for file in tables if file not in held_out]):
+            return rest, splits[chosen]
     if train is None or (validation is None and train.lower() not in TRAIN_NAMES):
         return tables, []
     if len(subsets[train]) > 1:
