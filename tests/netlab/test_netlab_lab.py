@@ -159,3 +159,9 @@ def test_rate_above_the_relay_capacity_gets_a_note():
             assert "500 Mbit/s" in lab.notes[0]
     with Lab(LabSpec(link="100mbit", loss=0.01)) as lab:
         assert lab.notes == ()
+
+
+@pytest.mark.usefixtures("can_lab")
+def test_relay_warning_covers_upload_rates() -> None:
+    with Lab(LabSpec(hosts=2, link="10mbit", uploads=("10mbit", "1gbit"), loss=0.01)) as lab:
+        assert [note.partition(",")[0] for note in lab.notes] == ([] if lab.netem else ["Link h1 is set to 1 Gbit/s"])

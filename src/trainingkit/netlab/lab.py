@@ -112,11 +112,13 @@ class Lab:
     def notes(self) -> tuple[str, ...]:
         """Warnings about links whose rate exceeds what the user-space relay can carry."""
         notes = []
-        for link in () if self.netem else plan_links(self.spec):
+        for index, link in enumerate(() if self.netem else plan_links(self.spec)):
             max_bps = RELAY_LOSSY_BPS if link.loss else RELAY_BPS
-            if not link.is_unimpaired and (link.rate_bps is None or link.rate_bps > max_bps):
+            rates = (link.rate_bps, link.upload_bps) if index in self.hosts else (link.rate_bps,)
+            too_fast = [rate for rate in rates if rate is None or rate > max_bps]
+            if too_fast and not link.is_unimpaired:
                 notes.append(
-                    f"Link {link.far} is set to {format_rate(link.rate_bps)}, but this kernel has no netem, and the "
+                    f"Link {link.far} is set to {format_rate(too_fast[0])}, but this kernel has no netem, and the "
                     f"relay that adds delay and loss carries about {format_rate(max_bps)}."
                 )
         return tuple(notes)
