@@ -155,7 +155,9 @@ def wraps_another_optimizer(optimizer: Optimizer) -> bool:
 def copied_state_bytes(optimizer: Optimizer) -> int:
     """Estimate the size of the state that a trial step copies, assuming two moments per parameter."""
     trained = [each for group in optimizer.param_groups for each in group["params"] if each.requires_grad]
-    if type(optimizer) is torch.optim.AdamW and all(each.dtype == torch.float32 for each in trained):
+    is_plain = all(each.dtype == torch.float32 and each.is_contiguous() for each in trained)
+    is_unfused = any(group.get(name) for group in optimizer.param_groups for name in UNFUSED_SETTINGS)
+    if type(optimizer) is torch.optim.AdamW and is_plain and not is_unfused:
         return 0
     return 2 * sum(each.nbytes for each in trained)
 

@@ -105,7 +105,7 @@ def build_sync(
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
 
     Weights that differ from rank 0's are overwritten. With one rank or the codec "none", no communication hook is
-    registered and training is bitwise unchanged.
+    registered and training is bitwise unchanged. The exception is an elastic CPU run, where "none" has a hook.
 
     Args:
         codec: A codec such as "all|int4(block=64)", or "auto" to choose one for the link.
