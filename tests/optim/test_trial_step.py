@@ -11,7 +11,13 @@ from support.small_runs import digest
 from support.tensor_meter import allocator_peak
 from trainingkit.kernels.adamw import Coefficients
 from trainingkit.kernels.trial_adamw import with_numba, with_torch
-from trainingkit.optim.trial_step import TrialWeights, read_settings, trial_step_seconds, using_settings
+from trainingkit.optim.trial_step import (
+    TrialWeights,
+    copied_state_bytes,
+    read_settings,
+    trial_step_seconds,
+    using_settings,
+)
 
 OPTIMIZERS = {
     "adamw": lambda model: torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.3),
@@ -72,3 +78,11 @@ def test_using_settings_overrides_and_restores_optimizer_hyperparameters():
     with using_settings(optimizer, earlier):
         assert (group["lr"], group["betas"]) == (0.5, (0.5, 0.6))
     assert group["lr"] is rate and group["betas"] == (0.7, 0.8)
+
+
+def test_copied_state_is_counted_when_adamw_cannot_be_fused() -> None:
+    weight, transposed = torch.nn.Parameter(torch.ones(2, 3)), torch.nn.Parameter(torch.ones(2, 3).t())
+    assert copied_state_bytes(torch.optim.AdamW([weight])) == 0
+    assert copied_state_bytes(torch.optim.AdamW([weight], amsgrad=True)) >= 48
+    assert copied_state_bytes(torch.optim.AdamW([weight], maximize=True)) == 48
+    assert copied_state_bytes(torch.optim.AdamW([transposed])) == 48

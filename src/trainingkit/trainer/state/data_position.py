@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from trainingkit.compat.data_loader import has_unstarted_workers
 from trainingkit.core.datainfo import DataInfo
@@ -368,10 +368,12 @@ def _convert_to_world_size(state: dict[str, Any], loader: Any, ranks: int) -> tu
     saved_ranks, consumed = state.get("ranks", ranks), state["batches"]
     if saved_ranks == ranks or consumed == 0 or getattr(loader, "any_world_size", False):
         return state, None
-    if isinstance(getattr(loader, "sampler", None), DistributedSampler) and "loader" not in state:
+    batches = getattr(loader, "batch_sampler", None)
+    sampler = getattr(batches if type(batches) is BatchSampler else loader, "sampler", None)
+    if isinstance(sampler, DistributedSampler) and "loader" not in state:
         old_size, size = state.get("batch_size"), _batch_size(loader)
         if old_size and size and old_size != size:
-            samples, total = consumed * saved_ranks * old_size, len(loader.sampler) * ranks
+            samples, total = consumed * saved_ranks * old_size, len(sampler) * ranks
             per_rank, repeated = divmod(samples, ranks * size) if samples < total else (len(loader), 0)
             text = f"Samples of this epoch that are repeated: {repeated}; the global batch size has changed."
             return {**state, "batches": per_rank, "ranks": ranks}, text if repeated else None
@@ -386,7 +388,9 @@ def _convert_to_world_size(state: dict[str, Any], loader: Any, ranks: int) -> tu
 
 
 def _batch_size(loader: object) -> int | None:
-    return loader.batch_size if isinstance(loader, DataLoader) else None
+    if not isinstance(loader, DataLoader):
+        return None
+    return loader.batch_sampler.batch_size if type(loader.batch_sampler) is BatchSampler else loader.batch_size
 
 
 def data_digest(data: DataInfo | None) -> dict[str, Any]:
