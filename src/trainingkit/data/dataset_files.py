@@ -180,16 +180,19 @@ def is_token_folder(path: str) -> bool:
     return (root / MANIFEST_NAME).is_file() and (root / "tokenizer").is_dir()
 
 
-def corpus_files(path: str, field: str) -> tuple[list[DataFile], list[DataFile], list[str]]:
+def corpus_files(
+    path: str, field: str, *, infer_train: bool = False
+) -> tuple[list[DataFile], list[DataFile], list[str]]:
     """Return the training files of a text corpus, those of its own validation split if any, and warnings.
 
     Names such as "train" and "test" denote splits only if those hold most of the data, unlike in a source tree.
+    `infer_train` applies to a corpus of tables, as in `find_dataset_files`.
     """
     files = find_files(path, field=field)[0]
     content = [file for file in files if not _METADATA.fullmatch(file.path.name)] or files
     is_tables = 2 * total_bytes(file for file in content if is_table(file.path)) > total_bytes(content)
     try:
-        train, validation = _group_by_split(content, dotted=True)
+        train, validation = _group_by_split(content, dotted=True, infer_train=infer_train and is_tables)
     except DataError:  # There are several subsets, all of which are text to learn from.
         train, validation = content, []
     if 2 * total_bytes(train) <= total_bytes(content) or not validation:

@@ -263,7 +263,9 @@ def _open_user_samples(
 def _labeled_rows(section: HfData, labels: Labels, pad_token_id: int, fixed_length: bool) -> Corpus:
     """Keep one sample per row, because packing the rows would lose their labels and masks."""
     assert section.input_ids_column is not None
-    files = find_dataset_files(section.local_path(), section.local_validation_path())
+    files = find_dataset_files(
+        section.local_path(), section.local_validation_path(), infer_train=section.preparation >= 4
+    )
     encode = TokenRows(token_columns(files.head[0], section.input_ids_column), labels, section.seq_len)
     splits = encode_tables(files, section.validation_share, encode, repr(encode))
     corpus = row_corpus(

@@ -149,7 +149,7 @@ class CorpusData(HubDatasetSection):
 
         train, validation, field = [], [], "data.path"
         for path in (self.local_path(), *(self.extra_paths or ())):
-            train_files, validation_files, skipped = corpus_files(path, field)
+            train_files, validation_files, skipped = corpus_files(path, field, infer_train=self.preparation >= 4)
             warnings += skipped
             train.append((path, train_files))
             validation.append((path, validation_files))
