@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,7 +16,11 @@ from parallel import tiny_models
 from parallel.mesh_runs import model_of, overrides
 from support.system import require_compiler
 from trainingkit import tuning
+from trainingkit.parallel import Degrees
+from trainingkit.parallel.mesh import Mesh
 from trainingkit.recovery import load_new, newest_good
+from trainingkit.trainer.loop.guards import Commit, SpikeGuard
+from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.tuning import choose
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 
@@ -171,6 +176,7 @@ def test_ample_memory_budget_disables_activation_checkpointing_of_sharded_blocks
     assert error(tmp_path, 4) < 1e-3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["full", slow("none", name="none")])
 def test_a_sharded_block_can_compute_a_loss_from_its_output(tmp_path: Path, mode: str) -> None:
     train(tmp_path, "penalized", SHARD | {"parallel.recompute": mode}, data="identical")
@@ -216,3 +222,14 @@ def test_gpus_train_bf16_shards_with_8_bit_states_and_a_budget(tmp_path: Path) -
 def test_gpus_run_a_sharded_pipeline_with_a_compressed_boundary(tmp_path: Path) -> None:
     train(tmp_path, "wide", SHARD | {"parallel.pipeline": 2, "parallel.boundary": "int8"}, workers=4)
     assert 1e-5 < error(tmp_path) < 0.05
+
+
+def skipped_local_steps(context) -> list[int]:
+    guard = SpikeGuard(SpikeDetector(), None, Mesh(Degrees(shard=2), "cpu"))
+    losses = [2 + 0.01 * (step % 3) for step in range(100)] + [50.0 if context.rank else 2.0, 2.0]
+    attempts = [SimpleNamespace(is_local=True, loss=loss, grad_norm=1.0) for loss in losses]
+    return [step for step, attempt in enumerate(attempts) if guard.check(attempt, Commit()).reason]
+
+
+def test_all_shards_skip_a_local_step_whose_loss_spikes_on_one(pool) -> None:
+    assert pool.run(skipped_local_steps, 2) == [[100], [100]]

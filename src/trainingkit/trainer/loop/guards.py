@@ -10,7 +10,7 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import nn
@@ -31,6 +31,9 @@ from trainingkit.trainer.state.control import Collectives, StopRequest
 from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES, SpikeDetector
 from trainingkit.trainer.state.step_result import Attempt, MicroBatch
 from trainingkit.trainer.state.train_state import TrainState
+
+if TYPE_CHECKING:
+    from trainingkit.parallel.mesh import Mesh
 
 NOT_FINITE, OUT_OF_MEMORY = "the gradient is not finite", "out of memory"
 WRONG_DENOMINATOR = "the loss has a different number of targets than its batch indicated"
@@ -108,7 +111,7 @@ def make_guards(
     """Return the guards in order: those that detect a bad step, then those that try to recover from it."""
     guards: list[StepGuard] = [NonFiniteGuard()]
     if state.spikes is not None:
-        guards.append(SpikeGuard(state.spikes, collectives))
+        guards.append(SpikeGuard(state.spikes, collectives, state.parallel.mesh if state.parallel else None))
     if is_gpu(session.device):
         guards.append(DenominatorGuard(collectives))
     if fitter is not None:
@@ -135,8 +138,9 @@ class NonFiniteGuard(StepGuard):
 class SpikeGuard(StepGuard):
     """Skips a step whose loss or gradient norm is far above that of recent steps."""
 
-    def __init__(self, detector: SpikeDetector, collectives: Collectives) -> None:
+    def __init__(self, detector: SpikeDetector, collectives: Collectives, mesh: Mesh | None = None) -> None:
         self._detector = detector
+        self._mesh = mesh
         self._collectives = collectives
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
@@ -144,7 +148,10 @@ class SpikeGuard(StepGuard):
         if not isinstance(verdict, Commit):
             return verdict
         if attempt.is_local:
-            spike = self._detector.observe(attempt.loss, attempt.grad_norm)
+            loss = attempt.loss
+            if self._mesh is not None:  # The shards of a replica have different samples, but must decide alike.
+                loss = self._mesh.sum_number(loss, "shard") / self._mesh.degrees.shard
+            spike = self._detector.observe(loss, attempt.grad_norm)
         else:  # the norm is averaged because different CPUs may round it differently
             spike = self._detector.observe(attempt.global_loss, self._collectives.mean(attempt.grad_norm))
         return verdict if spike is None else Skip(spike)
