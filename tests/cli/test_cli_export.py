@@ -173,6 +173,14 @@ def test_classifier_export_sets_the_architecture_and_label_maps(command, tmp_pat
     assert_same_logits(run, out, transformers.AutoModelForSequenceClassification)
 
 
+def test_a_classifier_is_exported_in_fp32_if_bf16_would_erase_its_update(command, tmp_path):
+    base = tiny_encoder(tmp_path / "base")
+    transformers.AutoModelForMaskedLM.from_pretrained(base, dtype=torch.bfloat16).save_pretrained(base)
+    rows = write_rows(tmp_path / "rows.jsonl", ({"text": "a" * n, "label": "xyz"[n % 3]} for n in range(1, 13)))
+    printed = export(command, finetune(base, tmp_path, "optimizer.lr=1e-5", data=rows), "out", "--merge")
+    assert "Rounding erases" in printed and "Writing fp32" in printed
+
+
 @pytest.mark.parametrize("places", [["tokenizer_config.json"], ["chat_template.jinja", "chat_template.json"]])
 def test_export_updates_each_tokenizer_setting_in_its_original_file(tmp_path, places):
     base, out = published_model(tmp_path / "base"), tmp_path / "out"

@@ -62,6 +62,7 @@ class CheckpointLayout:
         dtype: The dtype of most of the base's weights.
         copied: The base's tensors that the model lacks and the export keeps.
         omitted: The names of those that it cannot keep.
+        originals: Like `sources`, which is empty if the class changes, but only for measuring what training changed.
     """
 
     keeps_class: bool = False
@@ -70,6 +71,7 @@ class CheckpointLayout:
     dtype: torch.dtype = torch.float32
     copied: tuple[BaseTensor, ...] = ()
     omitted: tuple[str, ...] = ()
+    originals: dict[str, BaseTensor] = field(default_factory=dict)
 
 
 def fits_one_shard(model: Any) -> bool:
@@ -121,6 +123,7 @@ def match_checkpoint(model: Any, base: Path, config: dict[str, Any]) -> Checkpoi
         _most_common_dtype(tensor for tensor in stored if len(tensor.shape) > 1),
         copied=tuple(unused) if can_copy else (),
         omitted=() if can_copy else tuple(tensor.name for tensor in unused),
+        originals=sources,
     )
 
 

@@ -308,7 +308,7 @@ def _round_and_compare(
     trained: TrainedModel, targets: dict[nn.Parameter, torch.dtype], layout: CheckpointLayout, notify: Notify
 ) -> bool:
     """Round fp32 parameters, report the effect on the update and the loss, and return whether it is notable."""
-    sources = {p: layout.sources[name] for name, p in trained.model.named_parameters() if name in layout.sources}
+    sources = {p: layout.originals[name] for name, p in trained.model.named_parameters() if name in layout.originals}
     batches: list[Batch] = []
     before = None
     erased = _erased_share(targets, sources)
@@ -325,7 +325,7 @@ def _round_and_compare(
         after, count = trained.evaluate(batches, fp32=True)
         available = trained.info.validation_samples
         total = min(available, eval_limit(trained.recipe, trained.info, trained.model) or available)
-        samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples"
+        samples = f"{count} samples" if count >= total else f"only {count} of the run's {total} samples (to save time)"
         losses = f"{before['loss']:.4f} exact, {after['loss']:.4f} rounded"
         notify(f"Validation loss on {samples}, computed without mixed precision: {losses}.")
         is_notable |= is_rounding_notable(trained.run, trained.step, exact=before["loss"], rounded=after["loss"])
