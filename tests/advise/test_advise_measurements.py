@@ -30,6 +30,7 @@ class Counting(Loopback):
         return super().all_gather(received, sent)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("level", LEVELS[1:], ids=str)
 def test_predicted_bytes_match_real_exchange_rounds(monkeypatch, level: Level, ranks: int):

@@ -36,6 +36,7 @@ MODULES = {
 LIBRARIES = {"transformers", "peft", "datasets", "pyarrow", "safetensors", "plotly", "cyclopts", "rich"}
 
 
+@pytest.mark.long
 def test_compress_loads_only_what_it_needs() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr

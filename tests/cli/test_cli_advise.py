@@ -37,6 +37,7 @@ def test_on_a_fast_link_plain_ddp_is_advised(capsys: pytest.CaptureFixture[str])
     assert re.search(r"best\s+plain DDP", shown)
 
 
+@pytest.mark.long
 def test_advise_extrapolates_from_two_workers_to_four_ranks(tmp_path: Path):
     argv = ["advise", *SMALL, "--workers", "2", "--link", "1mbit", "--delay", "5ms", "--ranks", "4"]
     argv += ["--set", "sync.codec=every(4)|all|int4"]

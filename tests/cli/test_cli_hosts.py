@@ -76,6 +76,7 @@ def finish(code, *runs):
     return ends
 
 
+@pytest.mark.long
 def test_refused_host_rejoins_and_losses_match_one_machine(machines):
     first = machines.coordinate(0, *TRAIN)
     assert "--allow-code" in finish(2, machines.start(1, "join", machines.address))[0].stderr

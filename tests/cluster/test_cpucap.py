@@ -26,6 +26,7 @@ def used_share(spinning: subprocess.Popen[bytes], seconds: float) -> float:
     return (after.user + after.system - before.user - before.system) / (time.perf_counter() - begin_s)
 
 
+@pytest.mark.long
 def test_cgroup_enforces_the_cpu_share() -> None:
     with subprocess.Popen([sys.executable, "-c", SPINS]) as spinning:
         try:

@@ -181,6 +181,7 @@ def test_more_workers_than_gpus_are_refused_when_cuda_is_required() -> None:
     assert caught.value.next_step == "Use --workers 2, or --set run.device=cpu."
 
 
+@pytest.mark.long
 def test_unusable_gpu_falls_back_to_the_cpu_with_a_notice(tmp_path: Any) -> None:
     """Runs the real command with a GPU that PyTorch detects but cannot compute on."""
     (tmp_path / "sitecustomize.py").write_text(STAND_IN)

@@ -18,6 +18,7 @@ print([sum(function.stats.cache_misses.values()) for function in _compile_codec(
 """
 
 
+@pytest.mark.long
 def test_a_second_process_compiles_nothing():
     Codec("topk(0.05)|int4", kernel="numba").warm()
     done = subprocess.run([sys.executable, "-c", CODE], capture_output=True, text=True, check=True, timeout=100)

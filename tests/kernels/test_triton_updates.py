@@ -31,6 +31,7 @@ def self_checks():
     return [check.result("triton") for check in (*codecs, moments_check(device), adamw_check(device))]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_triton_update_kernels_pass_the_self_check(triton):
     assert [(each.status, each.detail) for each in triton.submit(self_checks).result()] == [("ok", "")] * 4

@@ -12,7 +12,11 @@ from ranks import Pool
 pytestmark = pytest.mark.timeout(2 * DEADLINE_S)
 
 
-@pytest.mark.parametrize("case", quick_subset(), ids=str)
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(case, marks=pytest.mark.long if "compiled" in case else ()) for case in quick_subset()],
+    ids=str,
+)
 def test_quick_subset_completes_the_life_cycle(pool: Pool, case: Case, tmp_path: Path) -> None:
     check_life_cycle(pool, case, tmp_path)
 

@@ -16,6 +16,7 @@ def marks(family):
     return () if family in QUICK else pytest.mark.long if family in LONG else pytest.mark.slow
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("family", [pytest.param(name, marks=marks(name)) for name in (*FAMILIES, *VISION_FAMILIES)])
 def test_default_lora_trains_and_both_exports_reproduce_it(tmp_path, family):
     base, auto = tiny_checkpoint(tmp_path / "base", family, dtype=torch.bfloat16), auto_class(family)

@@ -74,6 +74,7 @@ def test_streaming_keeps_the_gradients_of_each_family(tmp_path, family):
     assert_equal(streamed.gradients(), Replica(tmp_path, base, resident=True).gradients())
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("settings", "checkpointing"),
     [

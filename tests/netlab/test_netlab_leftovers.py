@@ -72,6 +72,7 @@ def moments(n: int, seed: int) -> list[int]:
     return [1 + int((part + draw.random()) / n * parts) for part in range(n)]
 
 
+@pytest.mark.long
 def test_nothing_remains_after_sigkill_at_random_moments():
     found = [kill_at(moment) for moment in moments(6, seed=1)]
     assert any(found)

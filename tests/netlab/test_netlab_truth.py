@@ -43,6 +43,7 @@ def assert_round_trip(trip_s: float, lab: Lab, source: int, target: int) -> None
     assert found[-1] <= 1.2 * trip_s, found
 
 
+@pytest.mark.long
 def test_a_link_is_never_faster_than_stated():
     with Lab(LabSpec(hosts=2, link="10mbit", delay_s=0.02)) as lab:
         measured = measure_pair(lab, 0, 1, seconds=1.2, pings=3)

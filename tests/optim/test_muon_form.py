@@ -57,6 +57,7 @@ def test_ranks_agree_on_the_muon_form_with_and_without_attach(pool, bf16, form):
     assert first == second and first[0] == form
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("bf16", "settings"), [(False, {}), (True, {}), (True, {"ns_form": "iterated"})])
 def test_resume_on_another_cpu_keeps_the_muon_form(tmp_path, bf16, settings):
     """An explicit "iterated" stores no form, like the snapshots of earlier releases."""

@@ -63,6 +63,7 @@ def test_quantization_error_is_bounded(count: int, seed: int, square: bool, powe
         assert ((seen == 0) <= (block.abs() <= least)).all(), "only what is below the first level becomes zero"
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("square", [True, False])
 def test_stochastic_rounding_is_unbiased(square: bool) -> None:
     """Rounding to nearest would freeze a state that changes by less than one quantization level per step."""

@@ -16,8 +16,8 @@ SOON_S = 30.0
 """Of a busy machine; a collective's deadline is ten times as long."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [0, 3])
-@pytest.mark.long_variants
 def test_surviving_ranks_exit_promptly(tmp_path: Path, lost: int) -> None:
     recipe = write_recipe(tmp_path, steps=10**6, model=f"{Path(__file__).with_name('mortal.py')}:mortal")
     settings = {"workers": 4, "parallel.shard": 2, "parallel.pipeline": 2, "batch.size": 4, "run.folder": "run"}

@@ -10,6 +10,7 @@ from parallel.sharded_scripts import refusal, train
 from ranks import Pool
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("codec", "micro_batches", "bound"), [("none", 2, 1e-5), ("all|bf16", 1, 2e-2)])
 def test_sharded_script_matches_one_process(pool: Pool, codec: str, micro_batches: int, bound: float) -> None:
     for found, facts in pool.run(train, 4, codec, micro_batches):

@@ -55,6 +55,7 @@ def compare_with_one_process(_context, family, ranks, schedule):
     return any(whole.get_parameter(name) is embedding for name, _ in placed.shards.named_parameters())
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("family", "ranks", "schedule"),
     [

@@ -95,6 +95,7 @@ def test_the_planner_never_loads_torch() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [[], ["-u"]], ids=["buffered", "unbuffered"])
 def test_a_closed_pipe_is_silent_and_the_plan_is_still_written(tmp_path: Path, flags: list[str]) -> None:
     reader, writer = os.pipe()

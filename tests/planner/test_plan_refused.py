@@ -73,6 +73,7 @@ def test_huge_values_are_refused_immediately() -> None:
         plan("gpt2", "h100:1x8", seq=5000)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("model", "cluster"), [("llama3-70b", "rtx4090:1x8"), ("llama3-8b", "rtx4090:1x1")])
 def test_suggested_node_count_yields_a_plan(model: str, cluster: str) -> None:
     with pytest.raises(TrainingKitError, match="No plan fits") as caught:

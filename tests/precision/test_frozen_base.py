@@ -48,6 +48,7 @@ def dtypes_in_training(settings):
     return seen
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("settings", "dtype"),
     [
@@ -97,6 +98,7 @@ def test_every_family_runs_on_a_16_bit_base_in_every_compute_format(tmp_path, fa
     assert losses[2] == pytest.approx(losses[0], rel=1e-2)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("compute", ["bf16", "fp16"])
 def test_an_fp16_base_stays_in_fp16_without_changing_training(tmp_path, compute):
     base, results = tiny_checkpoint(tmp_path / "base", "llama", dtype=torch.float16), []

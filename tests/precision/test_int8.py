@@ -216,6 +216,7 @@ def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
         assert not any(map(frozen_matmul, kit.model.modules()))
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("settings", "notice"),
     [

@@ -6,6 +6,7 @@ import pytest
 from private_names import defined_names, foreign_names, uses_outside_compat
 
 
+@pytest.mark.long
 def test_private_third_party_names_are_used_only_in_compat():
     assert uses_outside_compat() == []
 

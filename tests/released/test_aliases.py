@@ -129,6 +129,7 @@ def old_paths_in(path):
     return paths & TABLE.keys()
 
 
+@pytest.mark.long
 def test_source_examples_and_docs_use_no_legacy_import_paths():
     files = [*ROOT.glob("src/**/*.py"), *ROOT.glob("examples/**/*.py"), *ROOT.glob("docs/**/*.md"), ROOT / "README.md"]
     assert {str(path): old for path in files if (old := old_paths_in(path))} == {}

@@ -29,6 +29,7 @@ TOLERANCES = {
 """Another CPU may compute in bf16 by default, and may round a 4-bit value the other way."""
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("name", "verb"),
     [pytest.param(name, "resume", marks=() if name in QUICK else pytest.mark.long) for name in CASES]

@@ -130,6 +130,7 @@ def test_dark_mode_redraws_readable_plots(browser, page):
     browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": []})
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_watch_follows_a_real_run_without_reloading(browser, tmp_path):
     def wait_for(condition):

@@ -199,6 +199,7 @@ def test_incomplete_runs_get_a_report_that_names_what_is_missing(tmp_path, name)
     assert "NaN" not in json.dumps(figures_in(page)) and "None" not in outside_scripts(page)
 
 
+@pytest.mark.long
 def test_a_hundred_thousand_steps_are_drawn_with_few_points(tmp_path):
     run = runs.make_run(tmp_path / "run", {0: [runs.start(), runs.step(1, 2.0)]})
     start, step = run.metrics(0).read_text(encoding="utf-8").splitlines()

@@ -13,9 +13,9 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.trackers import TRACKERS
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", TRACKERS.names())
-@pytest.mark.long_variants
 def test_metrics_are_read_back_from_one_run(kind, tmp_path):
     offline = {
         "HOME": str(tmp_path),

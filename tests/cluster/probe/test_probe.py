@@ -100,6 +100,7 @@ def test_pairs_skipped_by_the_time_limit_are_listed(pool):
     assert left == [(0, 1), (0, 2), (1, 2)]
 
 
+@pytest.mark.long
 def test_single_process_probe_measures_only_the_host(tmp_path):
     done = run_cli(["probe", "--output", "cluster.toml", "--json", "cluster.json"], cwd=tmp_path, deadline_s=60)
     assert done.code == 0, done.stderr

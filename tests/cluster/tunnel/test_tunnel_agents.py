@@ -313,6 +313,7 @@ def test_direct_link_is_dropped_when_another_host_takes_over_the_port(hosts) -> 
     assert stale.ip not in dialer.state().direct
 
 
+@pytest.mark.long
 def test_launch_holds_the_training_lock_while_at_least_one_host_is_connected(hosts) -> None:
     relay = hosts.hub(relay=True)
     new, old = hosts.join(relay), hosts.join(relay)

@@ -58,6 +58,7 @@ def test_planned_throughput_never_exceeds_the_achievable_hardware_rate() -> None
             assert found.of_achievable < 1.0
 
 
+@pytest.mark.long
 def test_search_prunes_most_layouts_for_gpt3_on_1024_gpus() -> None:
     found, calls = count_calls(lambda: plan("gpt3-175b", "a100-80g:128x8", global_batch=1536).found)
     assert calls < 14_000_000, "more work than the reference machine does in 5 s"

@@ -89,6 +89,7 @@ def finetune(_context: Context, settings: list[str]) -> list[float]:
     return [*steps.seen, result.metrics["loss"]]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("workers", "more"), [(1, []), (2, ["batch.size=3", "balance=[3,1]"]), (3, []), (3, ["balance=[1,30,30]"])]
 )
@@ -234,6 +235,7 @@ def test_out_of_memory_repeats_the_step_in_smaller_parts(pool: Pool, tmp_path, r
     assert_plain_weights(results, range(6))
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("codec", "in_backward"), [("hidden|none", False), ("hidden|none", True), ("every(2)|all|fp32", True)]
 )

@@ -95,6 +95,7 @@ def test_replay_is_exact_for_twenty_random_kills(pool: Pool, tmp_path: Path, str
     assert len(set(steps)) > 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sync", "ranks", "options"),
     [
@@ -106,7 +107,6 @@ def test_replay_is_exact_for_twenty_random_kills(pool: Pool, tmp_path: Path, str
     ],
     ids=["normalised", "topk", "two ranks, accumulating", "aborted step", "the loop's own rate and settings"],
 )
-@pytest.mark.long_variants
 def test_journal_restores_the_final_step_after_the_newest_snapshots_are_lost(
     pool: Pool, tmp_path: Path, sync: State, ranks: int, options: State
 ) -> None:

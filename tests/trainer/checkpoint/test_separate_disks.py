@@ -117,6 +117,7 @@ def test_ranks_may_move_to_another_disk(pool: Pool, tmp_path: Path, before: str,
     assert train(pool, tmp_path, after, codec=LOCAL_STEPS) == train(pool, tmp_path, "ss", codec=LOCAL_STEPS)
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("codec", ["none", INT4, LOCAL_STEPS])
 @pytest.mark.parametrize("after", ["nb", *(pytest.param(disks, marks=pytest.mark.slow) for disks in ("b", "bnm"))])
 def test_run_resumes_from_a_single_disk(pool: Pool, tmp_path: Path, codec: str, after: str) -> None:

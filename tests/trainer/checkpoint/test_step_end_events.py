@@ -166,6 +166,7 @@ CASES = [
 ]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("names", "way", "ranks"), CASES)
 def test_a_resumed_script_equals_an_uninterrupted_one(
     pool: Pool, tmp_path: Path, names: str, way: str, ranks: int

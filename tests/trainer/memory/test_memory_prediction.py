@@ -63,6 +63,7 @@ def test_predicted_activation_memory_scales_linearly_with_batch_size(words: Path
     assert two == pytest.approx(2 * one, rel=0.1)
 
 
+@pytest.mark.long
 def test_compression_adds_residuals_to_the_buckets(words: Path) -> None:
     plain, int4 = (found(small(words, f"sync.codec='{codec}'"), ranks=2) for codec in ("none", "all|int4(block=64)"))
     assert EXCHANGE not in found(small(words)).parts

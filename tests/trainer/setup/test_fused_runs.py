@@ -76,6 +76,7 @@ def test_adapters_that_cannot_be_fused_are_reported(train):
     assert "LoRA is not fused" in train("older", "lora.dropout=0.1", "run.fused_version=1").events["fused_kernels"]
 
 
+@pytest.mark.long
 def test_fused_qlora_with_dropout_resumes_bitwise(train, tmp_path):
     tiny_checkpoint(tmp_path / "llama", "llama", hidden_size=64, intermediate_size=64)
     settings = ["lora.dropout=0.2", "model.quantization=nf4", "schedule.kind=constant", "schedule.warmup_share=0"]
@@ -124,6 +125,7 @@ def test_a_model_that_cannot_be_packed_gives_the_reason(train):
     assert "recurrent or convolutional layers" in train("run", family="lfm2").events["packing"]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(
     ("setting", "steps"), [((), [1, 3]), (("eval.first_step=0",), [0, 3]), (("eval.first_step=off",), [3])]
 )
@@ -132,6 +134,7 @@ def test_initial_evaluation_follows_the_recipe(train, tmp_path, setting, steps):
     assert [path.name for path in (tmp_path / "run" / "snapshots").glob("step-*")] == ["step-00000003"]
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("chunked", ["on", "off"])
 @pytest.mark.parametrize("fused", ["on", "off"])
 def test_token_accuracy_is_the_share_of_answer_tokens_with_the_top_logit(train, tmp_path, chunked, fused):

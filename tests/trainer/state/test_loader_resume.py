@@ -22,7 +22,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from trainingkit.trainer.state.data_position import DataPosition
+from trainingkit.trainer.state.data_position import DataPosition, _convert_to_world_size
 from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.rng import random_state, seed_all, set_random_state
 
@@ -172,3 +172,12 @@ def test_unreproducible_sample_order_is_reported() -> None:
     del saved[0]["loader_random"]  # as an earlier version kept it
     _, _, said = walk(KINDS["loader"], -1, saved)
     assert len(said) == 1 and "does not hold the state of the loader's own random generator" in said[0]
+
+
+def test_batch_sampler_continues_at_the_first_unseen_sample_with_fewer_ranks() -> None:
+    data = list(range(48))
+    for size in (2, 4):
+        loader = DataLoader(data, batch_sampler=BatchSampler(DistributedSampler(data, 1, 0, False), size, False))
+        state, warning = _convert_to_world_size({"ranks": 2, "batches": 3, "batch_size": 2}, loader, 1)
+        assert list(loader)[state["batches"]][0] == 12
+        assert warning is None

@@ -59,6 +59,7 @@ def test_a_stream_is_reshuffled_and_resumes_within_a_later_epoch(kind: str) -> N
     assert seen + take(second, 5) == order_of(0) + order_of(1) + order_of(2)
 
 
+@pytest.mark.long
 def test_a_shuffling_loader_with_persistent_workers_resumes_within_a_later_epoch() -> None:
     def make() -> Any:
         options: dict[str, Any] = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}

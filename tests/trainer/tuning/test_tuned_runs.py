@@ -45,6 +45,7 @@ def tuned(folder: Path) -> dict[str, Any]:
     return {row["value"]["choice"]: row["value"] for row in rows if row["choice"].startswith(decisions.TUNED)}
 
 
+@pytest.mark.long
 def test_second_run_reuses_tuning_and_the_report_lists_the_choices(tmp_path: Path) -> None:
     codec = "all|int4(block=64)"
     words = ["train", str(TINY), "--set", f"sync.codec={codec}", "--set", "run.steps=2"]
