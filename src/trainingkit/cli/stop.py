@@ -45,7 +45,7 @@ def stop(run: Path, *, wait: str = "10min") -> int:
             field="RUN",
             found=str(run_folder(run).root),
             expected="the folder of a run that is training",
-            next_step="Its training may have ended: see `trainingkit status`. If it continues elsewhere, stop it there.",
+            next_step="Training may have ended: see `trainingkit status`. If it continues elsewhere, stop it there.",
         )
     with folder.written():
         folder.stop.touch()
