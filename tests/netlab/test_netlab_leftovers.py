@@ -35,8 +35,8 @@ def creator(how: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
             process.kill()
 
 
-def everybody(token: str) -> Seen | None:
-    """Wait for all of a lab's processes: the creator, holders, programs and, without netem, relays."""
+def complete_lab(token: str) -> Seen | None:
+    """Return the lab's processes and namespaces if all of them exist, and otherwise None."""
     seen = look(token)
     complete = len(seen.pids) >= 1 + HOLDERS + HOSTS * PROGRAMS and len(seen.namespaces) >= HOSTS + PARENT
     return seen if complete else None
@@ -45,6 +45,13 @@ def everybody(token: str) -> Seen | None:
 def wait_until_up(process: subprocess.Popen[bytes]) -> None:
     assert process.stdout is not None
     assert process.stdout.readline() == b"up\n"
+
+
+def wait_until_gone(token: str, namespaces: frozenset[str]) -> None:
+    """Fail unless every process of the lab exits and its namespaces are released."""
+    until(lambda: not look(token).pids, deadline_s=GONE_S, what="the end of every process of the lab")
+    # An exiting process loses its environment, and so its token, before it leaves its namespaces.
+    until(lambda: not holders_of(namespaces), deadline_s=GONE_S, what="the release of the lab's namespaces")
 
 
 def kill_at(moment: int) -> bool:
@@ -59,8 +66,7 @@ def kill_at(moment: int) -> bool:
         seen = until(reached, deadline_s=START_S, what=f"{moment} parts of the lab", every_s=0.001)
         with pinned(seen) as namespaces:
             process.kill()
-            until(lambda: not look(token).pids, deadline_s=GONE_S, what="the end of every process of the lab")
-            assert not holders_of(namespaces)
+            wait_until_gone(token, namespaces)
     assert machine_state() == before
     return bool(namespaces)
 
@@ -90,15 +96,14 @@ def test_nothing_remains_after_sigkill_of_a_lab_that_runs(how: str):
     before = machine_state()
     with creator(how) as (process, token), contextlib.ExitStack() as stack:
         wait_until_up(process)
-        seen = until(lambda: everybody(token), deadline_s=GONE_S, what="the start of every program")
+        seen = until(lambda: complete_lab(token), deadline_s=GONE_S, what="the start of every program")
         namespaces = stack.enter_context(pinned(seen))
         process.kill()
         spared = 1 if how == "fork" else 0
         until(lambda: len(look(token).pids) <= spared, deadline_s=GONE_S, what="the end of all but the fork")
         process.stdin.close()  # This ends the fork.
-        until(lambda: not look(token).pids, deadline_s=GONE_S, what="the end of every process of the lab")
+        wait_until_gone(token, namespaces)
         assert len(namespaces) == HOSTS + PARENT
-        assert not holders_of(namespaces)
     assert machine_state() == before
 
 
