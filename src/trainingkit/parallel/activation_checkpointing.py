@@ -59,7 +59,7 @@ class CheckpointedBlock:
         wrap_forward(module, Slot.CHECKPOINTING, self)
 
     @property
-    def can_save_less(self) -> bool:
+    def can_checkpoint_more(self) -> bool:
         """Whether full activation checkpointing would safely reduce the module's memory further."""
         return self._selective
 

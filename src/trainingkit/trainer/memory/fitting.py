@@ -362,7 +362,7 @@ class _Blocks:
         self._kind = MeasuredBlock if verifies else CheckpointedBlock
         self._wrappers: dict[nn.Module, CheckpointedBlock] = {}
         self._restore_kv_cache: Callable[[], None] | None = None
-        self.always_checkpointed = sum(not _can_save_less(each) for each in self._modules)
+        self.always_checkpointed = sum(not _can_checkpoint_more(each) for each in self._modules)
         self.can_measure = bool(self._modules) and not verifies
 
     def __len__(self) -> int:
@@ -372,7 +372,7 @@ class _Blocks:
     def checkpointed(self, count: int, measure: Callable[..., None] | None) -> Iterator[None]:
         """Checkpoint at least `count` blocks, and pass a typical block and its inputs to `measure`."""
         self._restore_kv_cache = self._restore_kv_cache or disable_kv_cache(self._model)
-        candidates = [each for each in self._modules if _can_save_less(each)]
+        candidates = [each for each in self._modules if _can_checkpoint_more(each)]
         with contextlib.ExitStack() as stack:
             for module in candidates[: max(0, count - (len(self) - len(candidates)))]:
                 stack.enter_context(preserved_wrapper(module, Slot.CHECKPOINTING))
@@ -392,9 +392,9 @@ class _Blocks:
             self._restore_kv_cache()
 
 
-def _can_save_less(module: nn.Module) -> bool:
+def _can_checkpoint_more(module: nn.Module) -> bool:
     wrapper = get_wrapper(module, Slot.CHECKPOINTING)
-    return not isinstance(wrapper, CheckpointedBlock) or wrapper.can_save_less
+    return not isinstance(wrapper, CheckpointedBlock) or wrapper.can_checkpoint_more
 
 
 def _measure_and_run(

@@ -40,7 +40,7 @@ class MeasuredBlock(CheckpointedBlock):
         super().__init__(module)
 
     @property
-    def can_save_less(self) -> bool:
+    def can_checkpoint_more(self) -> bool:
         """Whether activation checkpointing is off for this block but could safely be turned on."""
         return self.gradients_match and not self.checkpointed
 
