@@ -179,6 +179,7 @@ def test_a_classifier_is_exported_in_fp32_if_bf16_would_erase_its_update(command
     rows = write_rows(tmp_path / "rows.jsonl", ({"text": "a" * n, "label": "xyz"[n % 3]} for n in range(1, 13)))
     printed = export(command, finetune(base, tmp_path, "optimizer.lr=1e-5", data=rows), "out", "--merge")
     assert "Rounding erases" in printed and "Writing fp32" in printed
+    assert printed.index("(1 of 2)") < printed.index("(2 of 2)") < printed.index("Validation loss on")
 
 
 @pytest.mark.parametrize("places", [["tokenizer_config.json"], ["chat_template.jinja", "chat_template.json"]])

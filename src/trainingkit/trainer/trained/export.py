@@ -315,6 +315,7 @@ def _round_and_compare(
     is_notable = erased > NOTABLE_SHARE_OF_GAIN
     if is_notable:
         notify(f"Rounding erases {erased:.0%} of the change from the base model, in a sample of the weights.")
+    notify("Evaluating the exact weights (1 of 2)")
     try:
         before, _ = trained.evaluate(_timed_batches(trained, batches), fp32=True)
     except TrainingKitError as error:
@@ -322,6 +323,7 @@ def _round_and_compare(
     for dtype in set(targets.values()) - {torch.float32}:
         export.round_parameters([p for p in targets if targets[p] == dtype], export.dtype_name(dtype))
     if before is not None:
+        notify("Evaluating the rounded weights (2 of 2)")
         after, count = trained.evaluate(batches, fp32=True)
         available = trained.info.validation_samples
         total = min(available, eval_limit(trained.recipe, trained.info, trained.model) or available)
