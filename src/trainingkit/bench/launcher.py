@@ -201,7 +201,7 @@ class LabLauncher:
 
 
 def lab_spec(route: str, links: Sequence[str], *, delay_s: float = 0.0, loss: float = 0.0) -> LabSpec:
-    """Describe hosts with these links. Unless the route is direct, all are behind NAT, with one mapped port."""
+    """Return a `LabSpec` with one host per link. Indirect routes put all hosts behind NAT and forward one port."""
     spec = LabSpec(hosts=len(links), links=tuple(links), delay_s=delay_s, loss=loss)
     mapping = PortMapping(spec.hosts - 1 if route == RELAY else 0, PUBLIC_PORT, DEFAULT_PORT)
     return spec if route == DIRECT else dataclasses.replace(spec, nat=tuple(range(spec.hosts)), ports=(mapping,))

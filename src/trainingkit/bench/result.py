@@ -35,7 +35,7 @@ SectionT = TypeVar("SectionT", bound=Section)
 
 
 class Check(Section):
-    """A measurement compared with a goal. It passes only if its pessimistic bound is known and meets the goal."""
+    """A measurement and its goal. It passes only if the worse end of its interval is known and meets the goal."""
 
     name: str = Field(min_length=1, description="what is claimed")
     value: float = Field(description="the median")

@@ -72,7 +72,7 @@ class MeasurementStore:
     def resume(
         self, path: Path | None, bench: str, unpack: Callable[[Result], Cases], summarize: Callable[[], Result]
     ) -> Result | None:
-        """Load the cases of the result in `path`, if it exists, and return it. `add` then keeps the file up to date.
+        """Load the earlier result in `path`, if any, and return it. Each later `add` rewrites that file.
 
         Raises:
             ConfigError: If the file holds anything else, which would be lost.

@@ -96,7 +96,7 @@ class CodecSettings(Settings):
 
 @dataclass(frozen=True)
 class Timings:
-    """The measurements of one device.
+    """The encoding and decoding times of the codecs on one device.
 
     Attributes:
         seconds: Each operation's duration in each repetition.
@@ -111,7 +111,7 @@ class Timings:
 
 @dataclass(frozen=True)
 class StepTimings:
-    """The measurements of whole steps.
+    """The time that each codec needs to encode and decode all gradients of a training step.
 
     Attributes:
         seconds: For each codec and number of ranks, the CPU seconds of encoding and of decoding in each trial.

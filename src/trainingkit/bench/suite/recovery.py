@@ -93,7 +93,7 @@ class RecoverySettings(Settings):
 
 @dataclass(frozen=True)
 class TrialTimes:
-    """The seconds for a fixed number of steps in three configurations, with one value per copy of the model.
+    """The seconds that a fixed number of steps takes with and without journal and snapshot, per model instance.
 
     Attributes:
         plain: Without journal or snapshot.

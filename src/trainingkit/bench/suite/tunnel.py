@@ -96,7 +96,7 @@ class Comparison:
 
 
 def measure(settings: TunnelSettings, context: Context) -> tuple[list[Comparison], TimeLimit]:
-    """Time both routes for each number of hosts, until Ctrl-C or the time limit.
+    """Time tunneled and direct connections for each number of hosts, until Ctrl-C or the time limit.
 
     Raises:
         ClusterError: If this machine cannot simulate hosts, or a run does not start or stops.
@@ -120,7 +120,7 @@ def measure(settings: TunnelSettings, context: Context) -> tuple[list[Comparison
 
 @contextlib.contextmanager
 def _started_runs(settings: TunnelSettings, hosts: int) -> Iterator[dict[str, LabRun]]:
-    """Start an endless run for each route, and yield them frozen after their first steps."""
+    """Start a tunneled and a direct run, pause both with SIGSTOP after their first steps, and yield them by route."""
     from trainingkit.bench.suite.chaos.lab_run import open_lab_run
 
     # Neither run may adapt to its timing, or drop the hosts that are frozen between their turns.

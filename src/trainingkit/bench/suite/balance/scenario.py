@@ -105,7 +105,7 @@ class BalanceSettings(Settings):
         return self.minutes * (1 - STAGES_SHARE if self.stages else 1)
 
     def caps(self, speeds: Sequence[float], contender: str) -> list[float]:
-        """Return each worker's CPU limit in cores. If `contender` omits the slowest worker, its limit comes last."""
+        """Return each worker's CPU limit in cores, with the lowest last if `contender` omits the slowest worker."""
         caps = [self.cores * speed / sum(speeds) for speed in speeds]
         if contender in WITHOUT_SLOWEST.values():
             caps.append(caps.pop(caps.index(min(caps))))
@@ -117,7 +117,7 @@ class BalanceSettings(Settings):
         return {each: TRIAL_STEPS[name] for name in chosen for each in (name, WITHOUT_SLOWEST.get(name, name))}
 
     def overrides(self, contender: str) -> list[str]:
-        """Return a contender's overrides of the default recipe, or on chats of the finetune recipe."""
+        """Return a contender's recipe overrides. Text workloads use the default recipe, and chats use `finetune`."""
         scale, kind = BALANCE_SCALES[self.scale], contender.partition(" ")[0]
         workers = self.ranks - 1 if contender in WITHOUT_SLOWEST.values() else self.ranks
         values: dict[str, Any] = {"workers": workers, "balance": repr("off" if contender == EQUAL else "auto")}

@@ -126,7 +126,7 @@ class _BalancedRank:
         self._run_rounds(scenario, self._trainings, steps, cap, end_s, max_rounds=self._settings.rounds)
 
     def _adapting_steps(self, contender: str, speeds: Sequence[float]) -> int:
-        """Return the number of untimed steps before timing. Contenders compared on chats take the same number."""
+        """Return the number of untimed steps in which a contender warms up and adapts its batch split."""
         if contender == EQUAL:
             return 1
         rivals_are_balanced = len(set(sorted(speeds)[1:])) == 1 and len(self.scenarios) == 1

@@ -159,7 +159,7 @@ def _overnight_checks(findings: Findings, duration: int) -> list[Check]:
 
 
 def _change_checks(outcomes: Sequence[Outcome]) -> list[Check]:
-    """Check the pauses of joins and leaves, separately for hosts behind NAT."""
+    """Check how long training pauses when a host joins or leaves, with separate checks for hosts behind NAT."""
     checks = []
     for suffix, is_invited in (("", False), ("@tunnel", True)):
         own = [each for each in outcomes if (each.series in INVITED_PARTS) == is_invited]
@@ -170,7 +170,7 @@ def _change_checks(outcomes: Sequence[Outcome]) -> list[Check]:
 
 
 def _range_check(name: str, values: Sequence[float], goal: str, unit: str) -> Check:
-    """Build a check that passes if the worst of `values` meets the goal. They are too few for an interval."""
+    """Build a check that passes if all `values` meet the goal, for samples too small for a confidence interval."""
     return make_check(name, Interval.spanning(values, statistics.median), goal, unit=unit, bounds="range")
 
 

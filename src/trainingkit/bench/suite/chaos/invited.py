@@ -98,7 +98,7 @@ def _restart_host(run: LabRun, rng: random.Random, host: int) -> None:
 
 
 def _interrupt_hub(run: LabRun, fault: str, begin: Callable[[], object], end: Callable[[], None]) -> None:
-    """Take the hub or relay down past the grace period, count the hosts that continue or save, then restore it."""
+    """Interrupt the hub or relay beyond the grace period, record how the other hosts react, and then restore it."""
     hosts, fault_s = set(run.alive), time.time()
     attempt = run.history.steps()[-1].attempt
     begin()

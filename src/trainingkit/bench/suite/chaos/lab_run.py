@@ -102,7 +102,7 @@ class History:
         return list(steps.values())
 
     def leads_after(self, attempt: int, host: str) -> bool:
-        """Return whether a host has completed a step as rank 0 of a later attempt."""
+        """Return whether `host` has completed a step as rank 0 in an attempt later than `attempt`."""
         led = {own for (own, rank), start in self._starts.items() if own > attempt and (rank, start.host) == (0, host)}
         return any(own in led and rank == 0 for own, _, rank in self._steps)
 
@@ -142,7 +142,7 @@ class History:
         return [len(set(by_rank.values())) == 1 for by_rank in digests.values() if len(by_rank) > 1]
 
     def samples_counted(self, batch_size: int) -> list[bool]:
-        """For each membership change, return whether the data position equaled the samples of all finished steps."""
+        """For each membership change, return whether the data loader's position matched the samples trained on."""
         steps = sorted(self.steps(), key=lambda step: step.attempt)
         correct = {}
         for (attempt, _, _), change in self._changes.items():
@@ -162,7 +162,7 @@ def usual_step_s(steps: Iterable[Step], disturbed: Collection[tuple[float, float
 
 
 def goodput(steps: Iterable[Step], usual_s: Mapping[int, float], begin_s: float, end_s: float) -> tuple[float, float]:
-    """Return the useful fraction of a time period, relative to the active hosts and relative to all hosts.
+    """Return the fraction of a period spent on useful steps, relative to the active hosts and to all hosts.
 
     Each step counts with its fault-free duration from `usual_s`. A step that was repeated counts only once.
     """

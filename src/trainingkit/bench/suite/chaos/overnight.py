@@ -239,7 +239,7 @@ class Night:
     def _add_pause(
         self, fault: str, begin_s: float, resumed: dict[int, Step], hosts: Collection[int], *, is_join: bool
     ) -> None:
-        """Record a fault's pause: the maximum over `hosts`, or the minimum for a join, which ignores the joiner."""
+        """Record how long a fault paused training: the longest pause among `hosts`, or the shortest for a join."""
         if not resumed:
             return
         logs = {host: self._logs[host].read() for host in hosts}

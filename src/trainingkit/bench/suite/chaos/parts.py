@@ -84,7 +84,7 @@ RENDEZVOUS = "keep_alive_interval=1,last_call_timeout=3"
 
 
 def plan_kills(count: int, rng: random.Random) -> list[list[str]]:
-    """Group `count` host kills into training runs. A full run has each kind once, and never starts with `RECOVERY`."""
+    """Spread `count` host kills over training runs, and return each run's kinds of kill. `RECOVERY` is never first."""
     runs = []
     for done in range(0, count, KILLS_PER_RUN):
         kinds = [FIRST, RECOVERY, EXCHANGE, ANY][: count - done]

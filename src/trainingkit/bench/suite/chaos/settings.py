@@ -84,7 +84,7 @@ class ChaosSettings(Settings):
 
     @property
     def overnight_parts(self) -> list[str]:
-        """The selected parts that last for `duration`."""
+        """The selected overnight scenarios, which each run for `duration`."""
         return [part for part in self.parts or () if part in OVERNIGHT_PARTS]
 
     @property

@@ -174,7 +174,7 @@ def open_waterfall(
     settings: EfficiencySettings,
     run: Callable[[Trial], Measurement] | None = None,
 ) -> Waterfall:
-    """Build a case's `Waterfall` from stored trials. Missing trials call `run`, or without it raise `NotMeasured`."""
+    """Build a workload's ablation from stored trials. A missing trial calls `run`, or else raises `NotMeasured`."""
     workload = WORKLOADS[case].model_copy(update=store.work.get(case))
     mtbf_s = 60 * settings.failure_minutes
     return Waterfall(workload, link, settings.seeds, mtbf_s, partial(_load_or_run, store, case, run))

@@ -47,7 +47,7 @@ BOUNDS = "90 % interval over seeds"
 
 @dataclass(frozen=True)
 class Launch:
-    """One run of a contender.
+    """The settings of one pretraining run of a contender.
 
     Attributes:
         link: The rate of both hosts' links, or "" for no limit.

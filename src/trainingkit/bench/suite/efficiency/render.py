@@ -18,7 +18,7 @@ METHOD = "Times are composed from measured loss curves, step times and recovery 
 
 
 def waterfalls(result: Result) -> list[list[Row]]:
-    """Return the rows of each workload and link. The first is the baseline's."""
+    """Group the ablation's result rows by workload and link. Each group starts with its baseline."""
     groups: dict[tuple[str, str], list[Row]] = {}
     for row in (row for row in result.rows if row["case"] != CASE):
         groups.setdefault((row["case"], row["link"]), []).append(row)
@@ -26,7 +26,7 @@ def waterfalls(result: Result) -> list[list[Row]]:
 
 
 def describe_setting(baseline: Row) -> str:
-    """Name a waterfall's workload and link."""
+    """Return the title of an ablation, which names its workload and link rate."""
     return f"{baseline['title']} at {baseline['rate'].removesuffix('mbit')} Mbit/s"
 
 
@@ -56,7 +56,7 @@ def _speedup_label(row: Row) -> str:
 
 
 def tables(result: Result) -> list[Table]:
-    """Build one table for each waterfall, and one for the whole runs of pretraining."""
+    """Build one table for each ablation, and one for the end-to-end pretraining runs."""
     columns: dict[str, Cell] = {
         "stage": lambda row: {"stage": "+ ", "rival": "Rival: "}.get(row["kind"], "") + row["name"],
         "setting": lambda row: row.get("note", "") if "factor" in row else "",

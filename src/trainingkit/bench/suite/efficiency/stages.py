@@ -64,7 +64,7 @@ class Workload(Section):
 
 
 class Trial(Section):
-    """The settings of one run, which records a loss curve, times some steps, or trains fully and then loses a host."""
+    """The settings of one run. `kind` selects a loss curve, step timing, or a full run followed by a host failure."""
 
     kind: Literal["curve", "steps", "whole"] = "steps"
     method: Method = Field(default="trainer", description="TrainingKit's trainer, or a stock loop; 'none' never syncs")
@@ -144,7 +144,7 @@ class Cost:
         return SPEEDS[0] if self.trial.method == "one-host" else sum(SPEEDS)
 
     def gain_over(self, other: Cost) -> Interval:
-        """Return `other`'s machine-seconds divided by this cost's, with bounds for seed and step-time variation."""
+        """Return the speedup over `other` in machine-seconds, with bounds for seed and step-time variation."""
         value = other.seconds * other.machines / (self.seconds * self.machines)
         by_seed = [theirs / own for theirs, own in zip(other.steps, self.steps, strict=True)]
         per_step = value * sum(self.steps) / sum(other.steps)
@@ -219,7 +219,7 @@ class Waterfall:
 
     @property
     def link(self) -> str:
-        """The rate of this waterfall's link."""
+        """The network link rate at which this ablation is measured."""
         return self.half_link if self.link_name == HALF else self.link_name
 
     @cached_property
@@ -291,13 +291,13 @@ class Waterfall:
 
     @cached_property
     def rivals(self) -> list[Cost]:
-        """The costs of the plain PyTorch rivals with `final`'s settings. A single host tries both optimizers."""
+        """The costs of the plain PyTorch baselines with `final`'s settings. One host uses its faster optimizer."""
         stock = self.final.trial.using(codec="none", balance=False)
         alone = fastest(self._cost(stock.using(method="one-host", muon_lr=rate)) for rate in (0.0, self.muon_lr))
         return [alone, *(self._cost(stock.using(method=method)) for method in ("bf16", self.workload.rival))]
 
     def whole_run(self, cost: Cost) -> Measurement | None:
-        """Train on the link for as many steps as the first seed needed to reach the target, then kill a host.
+        """Measure a full run with the first seed's steps to the target loss. Then kill a host if it can rejoin.
 
         Return None if that would be too slow, or if a stored result lacks it. The other stages do not depend on it.
         """

@@ -45,7 +45,7 @@ CLOSE_S = 0.3
 
 
 class Job(Section):
-    """A trial with its workload, and with the [model] and [data] tables that name this machine's files."""
+    """A worker's input: a trial, its workload, and the recipe's [model] and [data] tables with local paths."""
 
     workload: Workload
     trial: Trial

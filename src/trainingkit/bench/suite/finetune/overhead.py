@@ -26,7 +26,7 @@ TOKENS = 8
 
 
 def python_seconds(model_folder: Path, device: torch.device, compute: str) -> dict[str, float]:
-    """Return the seconds per micro-batch with "fused" and "unfused" layers, or {} if the model cannot be narrowed."""
+    """Time a micro-batch of a shrunken model with "fused" and "unfused" layers. Return {} if that model fails."""
     try:
         passes = {name: _tiny_step_fn(model_folder, device, compute, name == "fused") for name in ("fused", "unfused")}
         seconds = time_interleaved(passes, wait=partial(synchronize, device))

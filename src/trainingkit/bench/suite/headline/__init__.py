@@ -117,12 +117,12 @@ class HeadlineSettings(Settings):
 
     @property
     def is_chat(self) -> bool:
-        """Whether the selected cases are chat cases."""
+        """Whether the selected workloads fine-tune on chats."""
         return self.cases[0] in (*CHAT_CASES, JOB)
 
     @property
     def chat_request(self) -> chats.ChatRequest:
-        """The options of the chat cases, which have their own defaults."""
+        """The options of the chat workloads, with chat-specific defaults for those that the user omitted."""
         own = whole_job.DEFAULTS if JOB in self.cases else {"links": CHAT_LINKS}
         values = self.model_dump(include={"cases", "links", "repeats", *CHAT_OPTIONS})
         values.update({name: value for name, value in own.items() if name not in self.model_fields_set})
@@ -130,7 +130,7 @@ class HeadlineSettings(Settings):
 
     @property
     def plans(self) -> list[Plan]:
-        """The selected cases with their trials."""
+        """The selected workloads, each with the training methods and hyperparameters to try."""
         return [PLANS[name] for name in dict.fromkeys(self.cases)]
 
 

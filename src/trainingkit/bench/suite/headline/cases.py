@@ -188,12 +188,12 @@ class Plan:
 
     @property
     def rivals(self) -> list[Job]:
-        """The chosen trials that run in a plain PyTorch loop."""
+        """The jobs of the selected baselines, which run in a plain PyTorch loop."""
         return [Job(case=self.case, trial=trial) for trial in self.chosen if trial.method != "ours"]
 
     @property
     def jobs(self) -> list[Job]:
-        """All trials."""
+        """One job for each training method and set of hyperparameters, whether selected or not."""
         return [Job(case=self.case, trial=trial) for trial in (*self.chosen, *self.others)]
 
 
@@ -210,7 +210,7 @@ def _trial(method: Method, steps: int, batch: int, optimizer: dict[str, Any], **
 
 
 def _distilgpt2_case(name: str, title: str, lora_rank: int) -> Case:
-    """Return a fine-tuning case whose target is 95% of one host's best loss drop (3.00 to 2.32 in 12,288 tokens)."""
+    """Return a DistilGPT2 workload. Its target is 95% of one host's best loss drop (3.00 to 2.32 in 12,288 tokens)."""
     workload = {"model": {"kind": "hf", "path": "distilbert/distilgpt2"}, "data": DATA, "lora": {"rank": lora_rank}}
     return Case(
         name=name,

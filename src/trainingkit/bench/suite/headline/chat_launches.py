@@ -143,7 +143,7 @@ def prepare(case: ChatCase, model: str, data: str | None, path: str, steps: int)
 
 
 def launch(work: Work, turn: Turn, context: Context) -> Iterator[Launch]:
-    """Run one distributed contender, or one-host contenders side by side, and yield each as soon as it has ended.
+    """Run one distributed contender or several single-host ones, and yield each run's measurements when it ends.
 
     A one-host contender starts when a core becomes free. In the whole job, a core without further work multiplies
     matrices, so that no contender gains from an idle neighbor.

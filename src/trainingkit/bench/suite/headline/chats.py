@@ -108,7 +108,7 @@ class Launch(Section):
 
     @property
     def name(self) -> str:
-        """The name under which the launch is stored in its case."""
+        """The key under which this run is stored among its workload's measurements."""
         return launch_name(self.contender, self.link, self.round)
 
 
@@ -134,15 +134,15 @@ class ChatResults:
 
     @property
     def launches(self) -> list[Launch]:
-        """The launches of all cases."""
+        """The stored runs of all workloads."""
         return [launch for launches in self.store.cases.values() for launch in launches.values()]
 
     def find(self, case: str, contender: str, link: str, number: int = 0) -> Launch | None:
-        """Return a contender's launch on a link, in the round `number`."""
+        """Return a contender's stored run for a workload, link and repetition `number`, or None."""
         return self.store.cases[case].get(launch_name(contender, link, number))
 
     def add(self, launch: Launch) -> None:
-        """Add a launch, in place of an earlier one of the same contender."""
+        """Store a run, replacing any with the same workload, contender, link and repetition."""
         self.store.add(launch.case, launch.name, launch)
 
     def as_result(self, checks: list[Check], rows: list[dict[str, Any]], notes: list[str]) -> Result:

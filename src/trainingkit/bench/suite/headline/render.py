@@ -55,7 +55,7 @@ def rows_of(result: Result, kind: str, **values: object) -> list[Row]:
 
 
 def tables(result: Result) -> list[Table]:
-    """Build the table of ratios, and each case's table of times or launches. `--part tune` adds the trials."""
+    """Build the table of time ratios and a table of times per workload. `--part tune` adds the tuning trials."""
     if "chats" in result.facts:
         launches = [launch_table(result, case) for case in result.facts["chats"] if case != whole_job.CASE.name]
         job = job_tables(result) if whole_job.CASE.name in result.facts["chats"] else []
@@ -127,7 +127,7 @@ def launch_table(result: Result, case: str) -> Table:
 
 
 def ratio_table(result: Result) -> Table:
-    """Build the table of all ratios, with a column for each case."""
+    """Build the table of time ratios between contenders, with a column for each workload."""
     cases = list(result.facts["cases"])
     rows = [
         (title, LINKS[link], *(_ratio(rows_of(result, "ratio", case=case, link=link, name=name)) for case in cases))

@@ -294,7 +294,7 @@ Measured = tuple[dict[str, dict[str, Timing]] | list[ChatLaunch], TimeLimit]
 
 
 def measure(settings: LayoutsSettings, context: Context) -> Measured:
-    """Return the timings of the clusters, or the launches of `--model`, that are complete within the time limit."""
+    """Time the layouts on each cluster, or the fine-tunes of `--model`. Return those that finish in the time limit."""
     for name in ("clusters", "seconds") if settings.model else ("data", "steps", "memory_gb"):
         if getattr(settings, name) != LayoutsSettings.model_fields[name].default:
             option, relation = f"--{name.replace('_', '-')}", "with" if settings.model else "without"

@@ -179,7 +179,7 @@ class Peak:
 
 @dataclass
 class MemoryMeasurements:
-    """The peaks by recipe: predicted, without a budget, and under a budget. `limit` says whether some are missing."""
+    """Each recipe's peak memory: predicted, and measured with and without a budget. The time `limit` may skip some."""
 
     limit: TimeLimit
     predicted: dict[str, Peak] = field(default_factory=dict)

@@ -42,7 +42,7 @@ def tables(result: Result) -> list[Table]:
 
 
 def cards(result: Result) -> list[Card]:
-    """Build the summary cards for the bytes sent and for the slowness of the network."""
+    """Build the summary cards for the bytes sent and for plain DDP's ratio of communication to compute time."""
     sent, built = {row["contender"]: row["wire_bytes"] for row in result.rows}, []
     if (ours := sent.get("squeezed")) and (plain := sent.get("plain")):
         sentence = f"Plain DDP sends {format_bytes(plain)}: {plain / ours:.1f} times as much."

@@ -215,7 +215,7 @@ class Phases:
         return self.measured
 
     def warm_up(self) -> None:
-        """Build each contender, and train it for whole sync periods and then until no communication is pending."""
+        """Build each contender and run its warm-up steps, ending at a step with no communication pending."""
         names = (REFERENCE, TWIN, UNDER_TEST, *self.job.contenders)
         for name in names:
             in_time = self._is_before(self._warm_end_s)
@@ -235,7 +235,7 @@ class Phases:
         self.measured.facts = self.rank.facts(self.replicas[REFERENCE])
 
     def time_trial(self, name: str) -> float:
-        """Return a contender's step time over whole sync periods, after untimed steps up to the start of a period."""
+        """Advance a contender to the start of a sync period, and then measure its step time over whole periods."""
         replica = self.replicas[name]
         self.worker.report("timing", contender=name)
         period = replica.contender.period

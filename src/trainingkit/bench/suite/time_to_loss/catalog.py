@@ -70,7 +70,7 @@ def label_of(name: str) -> str:
 
 
 def ablation_of(winner: str) -> dict[str, str]:
-    """Return labels for the variants of `winner` that each omit one feature. It needs every(H) and an optimizer.
+    """Map each ablation of `winner` to its label. Return {} unless `winner` names every(H) and an optimizer.
 
     >>> list(ablation_of("every(8)|all|int2+muon+batch(2)"))  # doctest: +NORMALIZE_WHITESPACE
     ['every(8)|none+muon+batch(2)', 'all|int2+muon+batch(2)', 'every(8)|all|int2+batch(2)', 'every(8)|all|int2+muon',
@@ -115,7 +115,7 @@ def kinds_of(winner: str, names: Sequence[str] = ()) -> dict[str, dict[str, str]
 
 
 def members_of(group: str, winner: str) -> tuple[str, ...]:
-    """Return the contenders that are timed together in `group`, including `winner` where it is compared with them."""
+    """Return the contenders that are timed together in `group`. "judged" and "ablation" also include `winner`."""
     added = {"judged": (winner,), "ablation": (winner, *ablation_of(winner))}
     return tuple(name for name in dict.fromkeys((*GROUPS[group], *added.get(group, ()))) if name != COMPRESSION_ALONE)
 

@@ -73,7 +73,7 @@ MISSED = Interval.exact(0.0)
 
 @dataclass(frozen=True)
 class Times:
-    """The timing trials on one link, by group. With local steps, a trial is one whole sync round."""
+    """The step times measured on one link, by contender group. With local steps, a trial spans one sync round."""
 
     groups: dict[str, NetworkMeasurements]
 
@@ -111,7 +111,7 @@ class Cache:
     store: MeasurementStore = field(default_factory=MeasurementStore)
 
     def curve_path(self, spec: CurveSpec) -> Path:
-        """Return the path of a curve."""
+        """Return the cache path of a loss curve."""
         return self.folder / "curves" / f"{spec.digest()[:20]}.json"
 
     def shaped_path(self, spec: CurveSpec, *, whole: bool) -> Path:
@@ -127,7 +127,7 @@ class Cache:
         return self.folder / "times" / f"{link}-{group}-{digest[:16]}.json"
 
     def search(self) -> Search:
-        """Return the state of the search, given the curves that are cached now."""
+        """Return a new search for learning rates and run lengths that reads the cached loss curves."""
         return Search(self.workload, lambda spec: self.store.read(self.curve_path(spec), Curve))
 
     def shaped_run(self, spec: CurveSpec, *, whole: bool) -> Curve | None:
@@ -142,7 +142,7 @@ class Cache:
     def train_missing(
         self, missing: Callable[[Search], list[CurveSpec]], minutes: float | None, show: ShowStatus
     ) -> None:
-        """Train the loss curves that `missing` returns until it returns none. No run starts after `minutes`."""
+        """Train and cache the runs that `missing` lists, until none is left. No run starts after `minutes`."""
         end_s = math.inf if minutes is None else time.monotonic() + 60 * minutes
         while (runs := missing(self.search())) and time.monotonic() < end_s:
             spec = runs[0]
@@ -211,7 +211,7 @@ def train_on_rank(rank: Rank, spec: CurveSpec, steps: int, worker: Worker) -> Ru
 
 @dataclass(frozen=True)
 class Summary:
-    """Builds the result from the curves that `search` finds and the trials on each link.
+    """Builds the benchmark result from the cached loss curves and each link's step times.
 
     Attributes:
         names: The contenders that should have curves. Those that the catalog lacks get rows, too.
@@ -263,7 +263,7 @@ class Summary:
         return bits
 
     def rows(self) -> Iterator[dict[str, Any]]:
-        """Yield one row per link, kind and contender that has a curve or a step time."""
+        """Yield one row per link, table section and contender that has a loss curve or a step time."""
         for link, times in self.times.items():
             for kind, labels in catalog.kinds_of(self.search.workload.winner, self.names).items():
                 for name, label in labels.items() if catalog.ONLY_ON.get(kind, link) == link else ():

@@ -92,7 +92,7 @@ class Workload:
 
     @property
     def compared(self) -> tuple[str, ...]:
-        """The contenders that the checks compare."""
+        """The contenders that the speedup checks compare: the baseline, `winner` and bf16 DDP."""
         return tuple(dict.fromkeys((BASELINE, self.winner, BF16)))
 
     def curve_spec(self, name: str, rate: float, steps: int, seed: int = 0) -> CurveSpec:
@@ -127,7 +127,7 @@ class Workload:
 
 @dataclass(frozen=True)
 class StepsToTarget:
-    """The result of one contender and seed. `steps` is the run's length if the target was not reached."""
+    """The steps that one contender and seed needed to reach the target loss, or the run's length if it never did."""
 
     steps: float
     reached: bool
@@ -148,7 +148,7 @@ class Search:
         self._sweeps: dict[str, list[CurveSpec]] = {}
 
     def find(self, spec: CurveSpec) -> Curve | None:
-        """Return a curve, or None if it is missing."""
+        """Return the cached loss curve for these settings, or None if it is missing."""
         if spec not in self.curves:
             self.curves[spec] = self._read(spec)
         return self.curves[spec]
