@@ -230,7 +230,7 @@ def _add_link_efficiency(
     link: Link,
     group: dist.ProcessGroup,
 ) -> list[ExchangeLoad]:
-    """Measure each level's ratio of actual to ideal transfer time. `START_CODEC` stands for all compressed levels."""
+    """Measure each compression level's actual / ideal transfer time. All codecs reuse the ratio of `START_CODEC`."""
     start = next(load for load, level in zip(loads, levels, strict=True) if level.codec == START_CODEC)
     ring = ring_stretch(group, link, elements=[sum(shape.sizes.values()) for shape in shapes])
     exchange = exchange_stretch(group, link, sent_bytes=start.sent_bytes, buckets=len(shapes))

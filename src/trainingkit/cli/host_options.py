@@ -74,7 +74,7 @@ ShareModel = Annotated[
 
 @contextlib.contextmanager
 def hide_invitation(arguments: Sequence[str]) -> Iterator[list[str]]:
-    """Yield the arguments with any invitation hidden. In this context, the module's parsers can still read it."""
+    """Yield the arguments with the invitation redacted. This module's parsers can still read it inside the context."""
     if arguments and arguments[0] == "netlab":  # it passes its arguments and environment on to another command
         yield list(arguments)
         return
@@ -219,7 +219,7 @@ def has_invitation() -> bool:
 
 
 def prepare_multi_host(option: str) -> None:
-    """Raise an error inside another launcher's job, and silence PyTorch's warnings. Call before importing torch."""
+    """Check that this process is not already a rank of a job, and silence C++ warnings. Call before importing torch."""
     place = find_place()
     if place.world_size > 1:
         raise ConfigError(

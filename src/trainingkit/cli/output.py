@@ -37,7 +37,7 @@ def print_text(text: str) -> None:
 
 
 def announce_loading(what: str = "PyTorch") -> None:
-    """Tell a user at a terminal why the command is about to be silent. Call it before importing torch."""
+    """Print "Loading ..." on a terminal to explain the pause of a slow import. Call it before importing torch."""
     if sys.stderr.isatty() and _find_place_or_alone().local_rank == 0:
         sys.stderr.write(f"Loading {what}.\n")
 

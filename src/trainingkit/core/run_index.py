@@ -21,7 +21,7 @@ from trainingkit.core.runfolder import RunFolder
 
 
 def add(run: RunFolder, pid: int | None) -> None:
-    """Record a launch of the run. `pid` is the ID of a process that lasts exactly as long as the launch."""
+    """Add a run to the index. `pid` identifies the launcher, whose exit marks the end of this launch."""
     entry = _entry(run)
     with contextlib.suppress(OSError):
         entry.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -53,7 +53,7 @@ _CHECKED_NAMES = (*conversations.MEDIA_COLUMNS, "chosen", "rejected", "label", "
 
 @dataclass(frozen=True)
 class ConvertedRow:
-    """The chats of one row.
+    """The conversations extracted from one dataset row.
 
     Args:
         chats: One list of messages in OpenAI's layout per branch of the row.
@@ -84,7 +84,7 @@ def detect_layouts(rows: Sequence[Row]) -> list[ChatFormat]:
 
 
 def detect_pair(values: Mapping[str, Any]) -> ChatFormat | None:
-    """Return the layout of a row that has a prompt column and an answer column."""
+    """Detect a row's prompt and answer columns by name. Return their chat format, or None if either is missing."""
     names = dict.fromkeys(values)
     prompt, answer = find_key(names, PROMPT_NAMES), find_key(names, ANSWER_NAMES)
     if not prompt and not answer:
@@ -288,7 +288,7 @@ def _system_text(value: Any, column: str, unused: Unused) -> str:
 
 
 def _blank_part_notes(values: Mapping[str, Any], layout: ChatFormat) -> list[str]:
-    """Warn about each blank question column in a prompt that has other text, unless its `input` column is filled."""
+    """Return a warning for each blank question column of a partly filled prompt, unless `input` is filled."""
     paths = [path for column in layout.body[:-1] for path in fields.format_paths(column) or [column]]
     filled = [path for path in paths if not is_blank(fields.lookup(values, path))]
     if not filled or "input" in filled:

@@ -68,7 +68,7 @@ class DatasetFiles:
             yield from map(self.select, rows) if self.select else rows
 
     def join(self, other: DatasetFiles) -> DatasetFiles:
-        """Append the files of another path. Raises DataError unless both hold tables, or both hold text files."""
+        """Combine two datasets' files. Raises DataError unless both hold tables, or both hold text files."""
         if self.layout != other.layout or self.layout not in ("tables", "text"):
             raise DataError(
                 "These paths cannot be combined into one dataset.",

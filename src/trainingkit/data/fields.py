@@ -228,7 +228,7 @@ class FieldStats:
 
 
 def count_unused(stats: dict[str, FieldStats], unused: Mapping[str, str], location: str) -> None:
-    """Add one row's unused fields to `stats`. Once there are too many paths, new ones count under their column."""
+    """Add one row's unused fields to `stats`. Beyond `_MAX_PATHS`, new fields count toward their top-level column."""
     for path, text in unused.items():
         name = path if path in stats or len(stats) < _MAX_PATHS else path.partition(".")[0]
         if name not in stats:
@@ -274,7 +274,7 @@ def may_be_questions(rows: Sequence[Row], column: str) -> bool:
 
 
 def join_selectors(*selectors: str) -> str:
-    """Return the format string that separates columns, paths or formats by blank lines."""
+    """Combine column names, field paths or format strings into one format string, with blank lines between them."""
     formats = [each if format_paths(each) else f"{{{each}}}" for each in selectors]
     return (r"\n\n" if any(r"\n" in each and "\n" not in each for each in formats) else "\n\n").join(formats)
 

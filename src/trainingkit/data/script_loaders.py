@@ -50,7 +50,7 @@ class EpochSetter:
         self._set_by_script: dict[int, int] = {}
 
     def set_epoch(self, loader: Any, epoch: int, *, datasets: bool, script_may_set: bool) -> bool:
-        """Set the epoch of the samplers, and with `datasets` also that of the loader and its datasets.
+        """Call `set_epoch` on the samplers and, if `datasets` is True, on the loader and its datasets.
 
         Args:
             script_may_set: Whether the script runs between passes. If it has changed a dataset's `epoch`, that stays.

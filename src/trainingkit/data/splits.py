@@ -93,7 +93,7 @@ def _words(name: str) -> list[str]:
 
 
 def _group_index(name: str, groups: tuple[tuple[str, ...], ...]) -> int | None:
-    """Return the index of the group that contains the first or last word of `name`."""
+    """Return the index of the group of split names that matches the first or last word of `name`, or None."""
     words = _words(name)
     for word in (*words[:1], *words[-1:]):
         for number, group in enumerate(groups):

@@ -89,7 +89,7 @@ class TorchAdamW:
 
 @functools.cache
 def adamw_check(device: str) -> SelfCheck[type[AdamWKernel]]:
-    """Return the check that selects the AdamW kernel for a GPU, such as "cuda:0"."""
+    """Return the self-check that compares the AdamW kernels with the reference on a GPU, such as "cuda:0"."""
     scalars = Coefficients.at(3, lr=0.01, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1)
     kernels: dict[str, type[AdamWKernel]] = {"triton": TritonAdamW, "torch": TorchAdamW}
     return SelfCheck("8-bit AdamW", kernels, functools.partial(probe_adamw, scalars), device)

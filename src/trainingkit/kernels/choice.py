@@ -20,7 +20,7 @@ PROBED_VALUES = 4096
 
 
 def pick(name: str, plan: RowPlan, device: str | None = None) -> type[Kernel]:
-    """Return the named kernel, or for "auto" the fastest one that can run the plan.
+    """Return the named kernel, or for "auto" the fastest one that supports the message layout `plan`.
 
     Args:
         device: The device or its type. None means any device for a named kernel, and the CPU for "auto". On a GPU, the
@@ -72,7 +72,7 @@ def warm(name: str, plan: RowPlan, device: str | None = None) -> None:
 
 
 def usable_kernels(plan: RowPlan, device: str) -> list[str]:
-    """Return the names of the kernels that can run a plan on this device type."""
+    """Return the names of the kernels that support the message layout `plan` on this device type."""
     return [name for name in KERNELS.names() if _unavailable_reason(KERNELS.get(name), plan, device) is None]
 
 

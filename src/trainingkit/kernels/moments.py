@@ -78,7 +78,7 @@ def fastest(device: torch.device | str = "cpu") -> type[MomentKernel]:
 
 @functools.cache
 def moments_check(device: str) -> SelfCheck[type[MomentKernel]]:
-    """Return the check that selects the kernel for a GPU, such as "cuda:0"."""
+    """Return the self-check that compares the second-moment kernels with the reference on a GPU, such as "cuda:0"."""
     kernels = {name: MOMENT_KERNELS.get(name) for name in ("triton", "torch")}
     return SelfCheck("the second moment", kernels, probe_moments, device)
 

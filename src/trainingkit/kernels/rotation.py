@@ -74,7 +74,7 @@ def rotation_kernel(device: torch.device) -> RotationKernel:
 
 
 def probe_rotation(kernel: RotationKernel, device: str) -> Tensor:
-    """Return a kernel's dequantized result for fixed inputs, on the host."""
+    """Run a kernel on fixed inputs for the self-check, and return its dequantized result as a CPU tensor."""
     rows, columns = 3, 19 * BLOCK
     x = sample_gradient(rows * columns, 0, device).view(rows, columns)
     codes, scales = torch.empty_like(x, dtype=torch.int8), x.new_empty((rows, 1))

@@ -45,7 +45,7 @@ def trial_kernel(device: str) -> TrialKernel:
 
 
 def with_torch(out: Tensor, weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, at: Coefficients) -> None:
-    """Compute the trial weights with PyTorch operations and one temporary tensor."""
+    """Write the weights after one AdamW step to `out`, using PyTorch operations and one temporary tensor."""
     divisor = square.mul(at.beta2).addcmul_(gradient, gradient, value=at.one_minus_beta2)
     divisor.sqrt_().mul_(-at.root_correction).sub_(at.eps)
     torch.lerp(mean, gradient, at.one_minus_beta1, out=out)
@@ -53,13 +53,13 @@ def with_torch(out: Tensor, weight: Tensor, gradient: Tensor, mean: Tensor, squa
 
 
 def with_numba(out: Tensor, weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, at: Coefficients) -> None:
-    """Compute the trial weights in one pass on the CPU, without holding the GIL."""
+    """Write the weights after one AdamW step to `out`, in one pass on the CPU that releases the GIL."""
     arrays = (tensor.numpy() for tensor in (out, weight, gradient, mean, square))
     _compiled_loop()(*arrays, tuple(np.float32(number) for number in at))
 
 
 def with_triton(out: Tensor, weight: Tensor, gradient: Tensor, mean: Tensor, square: Tensor, at: Coefficients) -> None:
-    """Compute the trial weights in one launch."""
+    """Write the weights after one AdamW step to `out`, in one Triton kernel launch."""
     from trainingkit.kernels.triton.adamw import trial
 
     trial(out, weight, gradient, mean, square, at)
@@ -81,7 +81,7 @@ def _compiled_loop() -> Callable[..., Any]:
 
 
 def probe_trial(kernel: TrialKernel, device: str) -> Tensor:
-    """Return a kernel's result for fixed inputs, on the host."""
+    """Run a kernel on fixed inputs for the self-check, and return its result as a CPU tensor."""
     weight, gradient, mean = (sample_gradient(PROBED_ELEMENTS, seed, device) for seed in range(3))
     at = Coefficients.at(3, lr=0.01, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1)
     kernel(gradient, weight, gradient, mean, mean * mean, at)

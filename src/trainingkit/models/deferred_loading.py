@@ -152,7 +152,7 @@ def _file_version(file: IO[bytes]) -> tuple[int, int]:
 
 
 def _read_tensor(path: Path, version: tuple[int, int], offset: int, like: Tensor) -> Tensor:
-    """Read one tensor. Streaming does so throughout a run, which must not continue with other weights."""
+    """Read one tensor from a weight file. Raise ModelError if the file has changed since the model was opened."""
     try:
         with path.open("rb", buffering=0) as file:
             if _file_version(file) != version:

@@ -39,7 +39,7 @@ def check_exportable(model: nn.Module) -> None:
 
 @contextlib.contextmanager
 def output_folder(folder: Path) -> Generator[None]:
-    """Create `folder` for the block to fill, and remove the partial export if the block fails.
+    """Create the export folder, and remove the partial export if the `with` block raises.
 
     Raises:
         ModelError: If the folder is not empty or cannot be written.

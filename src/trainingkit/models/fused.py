@@ -70,7 +70,7 @@ class Trial(NamedTuple):
 
 @dataclass(frozen=True)
 class Fusion:
-    """Layers of one kind, and the wrapper that replaces their forward.
+    """A group of equivalent layers, and the fused implementation that replaces their forward.
 
     Args:
         name: The name shown to the user, such as "RMSNorm".
@@ -131,7 +131,7 @@ class Fusion:
 
 
 def find_fusions(model: nn.Module, version: int = VERSION) -> list[Fusion]:
-    """Return the groups of a model's layers that have a fused form in `version`, inner layers first."""
+    """Return the groups of layers that this `version` of the fused kernels supports, inner layers first."""
     finders = (_find_fp16_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
     linear = [fusion for find in finders for fusion in find(model, version)]
     return [*linear, *_find_rms_norms(model), *_find_rotary_embeddings(model)]
@@ -156,7 +156,7 @@ def _forward_code(module: nn.Module) -> Any:
 
 
 def _find_fp16_layers(model: nn.Module, version: int) -> list[Fusion]:
-    """Return the frozen fp16 linear layers, of which bf16 autocast would otherwise save a copy until backward."""
+    """Return the frozen fp16 linear layers. Unfused, bf16 autocast saves a copy of their weights for backward."""
     layers: list[Any] = [each for each in model.modules() if type(each) is nn.Linear and operands_of(each, version)]
     layers = [each for each in layers if each.weight.dtype == torch.float16 and not each.weight.requires_grad]
     return [Fusion(FP16_LINEAR, layers, _lora_forward, layers[0].in_features, can_compile=False)] if layers else []
@@ -360,7 +360,7 @@ class _FusedNorm(torch.autograd.Function):
 
 @dataclass(frozen=True)
 class _RotaryFusion(Fusion):
-    """Attention modules that call their file's `apply_rotary_pos_emb`. `width` is the size of a head."""
+    """Fuses the `apply_rotary_pos_emb` call of a group of attention modules. `width` is the head size."""
 
     def trial(self, implementation: str, tokens: int, device: torch.device) -> Trial:
         """Return a test case that runs only the rotary embedding function, without the attention module."""

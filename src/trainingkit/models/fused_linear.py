@@ -89,7 +89,7 @@ def can_bypass(module: nn.Module) -> bool:
 
 
 def is_plain(tensor: Any) -> bool:
-    """Return False for a sharded, quantized or deferred tensor, and for a weight in 64 bits."""
+    """Return whether `fused_linear` supports a tensor: it must not be sharded, quantized, deferred or fp64."""
     return type(tensor).__name__ in _TENSOR_CLASSES and tensor.dtype in _DTYPES
 
 

@@ -89,7 +89,7 @@ class SavedAdapter:
         return config
 
     def load_modules(self, model: Any, tied: set[int]) -> set[str]:
-        """Load the weights that the adapter stores whole, such as a head, and return the modules that it trained.
+        """Load the adapter's `modules_to_save`, such as a classification head, and return their names.
 
         Args:
             tied: The ids of shared parameters. peft unties those that it trains, which a merged model cannot express.

@@ -150,7 +150,7 @@ class _Weight:
 
 @dataclass(eq=False)
 class _Unit:
-    """Weights that are on the device together. Units with a lower `priority` are streamed first."""
+    """A group of weights that are loaded and evicted together. Units with a lower `priority` are streamed first."""
 
     weights: list[_Weight]
     priority: tuple[int, str]
@@ -167,7 +167,7 @@ class _Unit:
 
 
 def _find_units(model: nn.Module, blocks: Sequence[nn.Module], frozen: Collection[str]) -> list[_Unit]:
-    """Return a unit for each block, in order, and one for each other layer. A tied weight belongs to its first unit."""
+    """Group the frozen weights for streaming: one unit per block, then one per other layer. Tied weights count once."""
     left = {id(each) for name, each in model.named_parameters() if name in frozen and not each.requires_grad}
 
     def take(layer: nn.Module) -> Iterator[_Weight]:
@@ -307,7 +307,7 @@ class WeightStream:
         return before - self.releasable_bytes
 
     def reset(self) -> None:
-        """Free the units that the last pass, which may have been interrupted, left on the device."""
+        """Evict the streamed weights that a finished or interrupted pass left on the device."""
         self._evict_except(())
 
     def describe(self) -> str:
@@ -349,7 +349,7 @@ class WeightStream:
         self._store.put(weight, values.to("cpu", weight.layout.dtype, copy=True))
 
     def _fetch(self, unit: _Unit, index: int) -> Tensor:
-        """Return one of a unit's weights on the device."""
+        """Load `unit` onto the device if necessary, prefetch the next block, and return the weight at `index`."""
         if unit is not self._current:
             wanted = [unit, *self._next_block(unit)]
             self._evict_except(wanted)
@@ -379,7 +379,7 @@ def _run_eagerly(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
 
 
 class _Transfer:
-    """Brings a unit's weights to the device, on the reader thread and in a side stream.
+    """Copies a group of streamed weights to the device, on the reader thread and in a side stream.
 
     GPU memory is allocated and freed in the model's stream, so the next unit reuses it at once. With `record_stream`,
     the allocator would hold a unit for every block by which the host is ahead of the GPU.
@@ -426,7 +426,7 @@ class _Transfer:
 
 
 class _HostStore:
-    """Keeps streamed weights in the fastest place that has room.
+    """Stores streamed weights off the device: in host memory for a GPU if they fit, and otherwise on disk.
 
     Args:
         most_bytes: The size of all weights that may be streamed.
@@ -477,7 +477,7 @@ class _HostStore:
 
 
 def _matches_checkpoint(weight: _Weight, values: Tensor) -> bool:
-    """Return whether the checkpoint has these values. A loaded weight may have been replaced with rank 0's."""
+    """Return whether `values` still equal the checkpoint's. A broadcast from rank 0 may have replaced them."""
     if weight.read is None or isinstance(values, DeferredTensor):
         return weight.read is not None
     with contextlib.suppress(ModelError):  # The file has changed or is gone.

@@ -90,7 +90,7 @@ class Capture:
         return any(text in data for data in (*(stream.data for stream in self.streams), *self.other_frames))
 
     def _read(self) -> None:
-        """Read frames until the block has ended and none is left."""
+        """Read frames until the `with` block has exited and the socket is drained."""
         while self._packets in wait([self._packets, self._stop]):
             with contextlib.suppress(OSError):  # The device has gone down with the lab.
                 self._add(self._packets.recv(FRAME_BYTES))

@@ -218,7 +218,7 @@ def _split(text: str | None) -> tuple[str, ...]:
 
 
 def _parse_numbers(text: str, form: str, *, field: str) -> list[int]:
-    """Parse colon-separated integers, which must be as many as the colon-separated names in `form`."""
+    """Parse colon-separated integers, one for each colon-separated name in the template `form`."""
     parts = text.split(":")
     if len(parts) != len(form.split(":")) or not all(part.isdecimal() and len(part) < 10 for part in parts):
         raise ConfigError(

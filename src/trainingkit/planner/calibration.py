@@ -231,7 +231,7 @@ def _fit_model_parallel(run: ObservedRun, cluster: Cluster, *, link_known: bool)
 
 
 def _with_slowest_link(cluster: Cluster, gbit: float) -> Cluster:
-    """Set the rate of the slowest link. The others are at least as fast, and otherwise keep their rates."""
+    """Return the cluster with its slowest link set to `gbit`, and any other link raised to at least that rate."""
     slowest = min(host.gbit for host in cluster.hosts)
     hosts = [h.model_copy(update={"gbit": gbit if h.gbit == slowest else max(gbit, h.gbit)}) for h in cluster.hosts]
     return with_hosts(cluster, hosts)
@@ -272,7 +272,7 @@ def has_same_hosts(run: ObservedRun, stated: Cluster) -> bool:
 
 
 def matched_cluster(run: ObservedRun, stated: Cluster) -> Cluster:
-    """Return the hosts of `stated` that the run used, in rank order. They are matched by name, or else by speed.
+    """Return the cluster `stated` with only the run's hosts, in rank order. Hosts match by name, or else by speed.
 
     Raises:
         ConfigError: If the run used other devices, or only part of a cluster with several GPU models.

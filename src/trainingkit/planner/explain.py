@@ -187,7 +187,7 @@ class Alternative:
 
 
 def alternatives(best: Plan, space: Space) -> list[Alternative]:
-    """Return the alternatives to a plan on several hosts. On a slow link, `trainingkit train` can run all of them."""
+    """Return alternatives to a multi-host plan: fewer hosts and, on a slow link, `train` setups with less traffic."""
     job, cluster = best.job, best.cluster
     if cluster.host_count == 1:
         return []

@@ -119,7 +119,7 @@ def render_template(file: str, plots: list[Figure], /, *, live: bool = False, **
 
 
 def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Figure]:
-    """Return all plots in display order. One process has no network and no ranks to compare."""
+    """Return all plots in display order. A single-process run omits the traffic and per-rank plots."""
     return [
         figures.loss_against_step(run, table),
         figures.loss_against_time(run, table),

@@ -112,7 +112,7 @@ def _fixed_s(step: StepRecord) -> float:
 
 
 def slow_stage(starts: Sequence[StartRecord], ranks: Sequence[RankData]) -> SlowMachine | None:
-    """Find the slow stage from the latest attempt's last steps, given the `starts` of all attempts, or return None."""
+    """Find the slowest pipeline stage from recent steps. Return None if speeds are similar or data is insufficient."""
     newest = max((start.attempt for start in starts), default=0)
     stages = {start.rank: dict(start.stages) for start in starts if start.attempt == newest and start.stages}
     steps = [[step for step in rank.steps if step.attempt == newest][-RECENT_STEPS:] for rank in ranks]

@@ -53,7 +53,7 @@ def estimate_speedup(run: RunData) -> Speedup | None:
 
 
 def _steps_by_host(run: RunData) -> Iterator[dict[Host, list[list[StepRecord]]]]:
-    """Yield, for each attempt, each host's ranks with the steps that all ranks recorded, except the slow first one."""
+    """Yield each attempt's step records by host and rank. Skip the slow first step, and steps that any rank lacks."""
     steps = defaultdict[tuple[int, int], list[StepRecord]](list)
     for rank in run.ranks:
         for step in rank.steps:

@@ -108,7 +108,7 @@ def build(ranks: Sequence[RankData]) -> StepTable:
 
 
 def elapsed_after(table: StepTable, step: int) -> float:
-    """Return the elapsed training time at the end of `step`, where events that follow the step are plotted."""
+    """Return the elapsed training time at the end of `step`, for placing events on the time axis."""
     row = int(np.searchsorted(table.step, step, side="right")) - 1
     return float(table.elapsed_s[row]) if row >= 0 else 0.0
 

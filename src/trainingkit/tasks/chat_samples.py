@@ -44,7 +44,7 @@ _MAX_CACHED_SHAPES = 1024
 
 @dataclass(frozen=True)
 class Answer:
-    """One answer as text.
+    """The rendered prompt and completion of one assistant message.
 
     Attributes:
         trailer: What the template prints after the stop token, such as a line break.
@@ -193,7 +193,7 @@ class ChatEncoder:
         return self._discarded_by_shape[shape]
 
     def _label(self, sample: TextSample, tokens: Any) -> dict[str, np.ndarray] | None:
-        """Label the tokens that overlap an answer, or return None if truncation leaves none."""
+        """Return `input_ids` and `labels` with the loss on answers only, or None if no answer token fits."""
         ids, offsets = np.array(tokens.ids[: self._seq_len], np.int32), tokens.offsets
         labels = np.full_like(ids, IGNORED)
         for start, end in sample.spans:
@@ -283,7 +283,7 @@ def _header_suffixes(template: ChatTemplate) -> Iterator[str]:
 
 
 def _with_markers(messages: list[Message], before: str, after: str) -> list[Message]:
-    """Put marks around the text of each message, inside the whitespace that a template may trim."""
+    """Wrap each message's text in `before` and `after`, leaving outer whitespace outside for the template to trim."""
 
     def mark(content: str) -> str:
         text = content.strip()

@@ -160,7 +160,7 @@ def _infer_template(model: Pretrained, chats: list[str], user: str, assistant: s
 
 
 def _recognize_chats(data: TaskInput, corpus: Corpus) -> Corpus:
-    """Mark samples of text or token ids as chats if they have the form that a chat template prints."""
+    """Mark the corpus as chat data if its samples were already rendered with a chat template."""
     tokenizer = data.model.tokenizer
     texts = sample_texts(corpus, tokenizer)
     if data.is_tokenized and (warning := adopt_text_template(data, texts, add_tokens=False)):

@@ -100,7 +100,7 @@ class EncodedSplits:
 
     @property
     def stats(self) -> list[CacheStats]:
-        """The counts of each cache entry. There is only one if validation was drawn from the training files."""
+        """The statistics of each split's cache entry. Splits drawn from the same files share one entry."""
         return [cache.stats for cache in dict.fromkeys([self.train.cache, self.validation.cache])]
 
     @property
@@ -360,7 +360,7 @@ def _encode_batch(encode: Encode, rows: Sequence[Row]) -> list[EncodedRow | Drop
 
 
 def _row_error(failed: _FailedRow, head: Sequence[Row], encode: Encode, field: str) -> DataError:
-    """Build the error for one row, or for its file if the rows at the `head` of the file all fail in the same way."""
+    """Build the error for an unusable row. It names the whole file if all rows in `head` fail in the same way."""
     formats = "docs/guides/data.md and docs/guides/chats.md show the accepted formats."
     if not fail_alike(head, lambda row: encode([row])):
         next_step = failed.advice or f"Correct or remove this row. {formats}"

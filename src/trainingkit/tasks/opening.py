@@ -83,7 +83,7 @@ def _open_for_model(section: DataSection, model: Pretrained, *, from_scratch: bo
 
 
 def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, pretrained: bool) -> Corpus:
-    """Open text that brings its own tokenizer, which the run saves for `export` and `chat`."""
+    """Open a pretraining corpus and attach its tokenizer, which the run saves for `export` and `chat`."""
     if model is not None and (model.family != "decoder" or (pretrained and section.tokenizer is None)):
         raise ConfigError(
             "Pretraining requires a causal language model with random weights.",

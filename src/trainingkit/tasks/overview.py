@@ -71,7 +71,7 @@ def _sample_lines(tokenizer: Any, sample: Sample, label_names: Sequence[str], la
 
 
 def class_lines(inputs: str, label: str) -> tuple[str, ...]:
-    """Show a classification sample."""
+    """Return the overview lines that show a classification sample and its label."""
     text = f"{inputs} -> [[{label[:MAX_SPAN_CHARS]}]]"
     return overview_line("sample", text), overview_line("loss", "on the class in [[ ]]")
 

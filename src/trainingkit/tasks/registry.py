@@ -81,11 +81,11 @@ class TaskInput:
 
     @property
     def is_current(self) -> bool:
-        """Whether rows are prepared as in a new run. Version 4 differs from 3 only in how files are opened."""
+        """Whether rows use the current preprocessing, which is the same for `data.preparation` 3 and 4."""
         return self.settings.preparation >= 3
 
     def as_current(self) -> TaskInput:
-        """Return a copy that prepares rows as a new run does, and adds a column for each selector."""
+        """Return a copy that uses the current preprocessing, and adds a column for each of `selectors`."""
         settings = self.settings.model_copy(update={"preparation": max(self.settings.preparation, 3)})
         select = partial(with_selected, list(self.selectors.values()))
         return replace(self, settings=settings, files=replace(self.files, select=select))

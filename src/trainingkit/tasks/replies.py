@@ -168,7 +168,7 @@ class _CallSyntax:
             )
 
     def extract(self, text: str) -> tuple[str, list[dict[str, Any]]]:
-        """Return the text around the calls, and the calls. If one is malformed, return all of the text."""
+        """Split `text` into plain text and parsed tool calls. If a call is malformed, return `text` and no calls."""
         names = re.finditer(f"{re.escape(self.start)}(?P<name>{_NAME})", text)
         first = match = next((each for each in names if self._followers[None].match(text, each.end())), None)
         calls: list[dict[str, Any]] = []

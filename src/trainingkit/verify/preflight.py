@@ -42,7 +42,7 @@ def check_model_fits(recipe: Recipe) -> bool:
 
 
 def check_reference(reference: Reference, steps: int, folder: Path) -> None:
-    """Raise `CannotVerify` if memory or the disk of `folder` is too small, or if the data or the model is random."""
+    """Raise `CannotVerify` if memory or disk space is insufficient, or if the data or model is nondeterministic."""
     weights = _fp32_bytes(reference.model.parameters())
     state = _state_bytes(reference.model) - weights
     _require_memory(state, "The model", _SMALLER_MODEL)

@@ -23,7 +23,7 @@ Tensors = dict[str, torch.Tensor]
 
 
 class TraceRecorder(Callback):
-    """Writes a trace. Unlike other callbacks it runs collectives, so every rank must have one.
+    """Records a run for verification. Unlike other callbacks it runs collectives, so every rank must have one.
 
     Args:
         tensors: Whether to write each step's gradients and weights, besides the metrics and the final checksums.

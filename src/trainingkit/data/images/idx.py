@@ -113,7 +113,7 @@ class ImageArray:
 def open_idx(
     folder: Path, mean: Sequence[float], std: Sequence[float], share: float, held_out: Path | None = None
 ) -> Corpus:
-    """Train on `train-*`. Validate on the folder `held_out`, else on `t10k-*`, else on a fixed random `share`.
+    """Open IDX files as a corpus. Validation uses `held_out`, else `t10k-*`, else a random `share` of `train-*`.
 
     Raises:
         DataError: If a file is missing or damaged, the numbers of images and labels differ, or a split is empty.

@@ -85,7 +85,7 @@ def malformed_row_error(path: Path, line: int, cause: str, *, found: str, expect
 
 
 def fail_alike(rows: Sequence[Row], read: Callable[[Row], Any]) -> bool:
-    """Return whether there are several rows and `read` raises the same ValueError, apart from digits, on each."""
+    """Return whether `read` raises the same ValueError (ignoring digits) on every row. False for under two rows."""
     causes = set()
     for row in rows:
         try:

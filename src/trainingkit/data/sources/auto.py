@@ -136,7 +136,7 @@ class AutoData(HubDatasetSection):
         return replace(files, train=train, joined=[file for file in files.joined if file in train[1:]])
 
     def plain_section(self, files: DatasetFiles) -> DataSection:
-        """Return the settings of the specific data source that reads these files."""
+        """Resolve `kind = "auto"` to the settings of the data source that reads these files, such as "text"."""
         values = self.model_dump(exclude={"revision", "subset"})
         values |= {"path": files.path, "validation_path": self.local_validation_path()}
         kind = "text" if files.layout == "tables" else files.layout

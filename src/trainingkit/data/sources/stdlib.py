@@ -59,7 +59,7 @@ class StdlibData(DataSection):
 
 
 def write_stdlib_text(path: Path) -> Path:
-    """Concatenate the standard library's source, with a sample of its files at the end, where validation is taken."""
+    """Write the standard library's source to one file. Validation files come last, because the tail is held out."""
     train, validation, _ = StdlibData().documents()
     path.write_bytes(b"".join(span.file.path.read_bytes() for span in (*train, *validation)))
     return path

@@ -196,7 +196,7 @@ def _join_with_nul(texts: Iterable[str]) -> Iterator[str]:
 
 
 def _is_mostly_plain(files: Sequence[DataFile]) -> bool:
-    """Return whether most files, by count or by size, are neither tables nor a dataset's README or license."""
+    """Return whether plain files exceed table files in number or total size, ignoring READMEs and licenses."""
     tables = [file.n_bytes for file in files if is_table(file.path)]
     content = (file for file in files if not file.name.lower().startswith(("readme", "licen")))
     plain = [file.n_bytes for file in content if not is_table(file.path)]

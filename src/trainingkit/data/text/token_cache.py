@@ -117,7 +117,7 @@ def sample_spans(spans: Sequence[Span], max_bytes: int) -> Iterator[Span]:
 
 
 def cached_tokens(spans: Sequence[Span], tokenizer: Any, separator_id: int) -> tuple[MappedFiles, TokenCounts]:
-    """Return the tokens of the documents with a separator after each, and tokenize what the cache lacks.
+    """Tokenize the documents with a separator after each, resuming from the cache. Return the tokens and counts.
 
     Raises:
         DataError: If the text cannot be read or the cache cannot be written.

@@ -210,7 +210,7 @@ class HfSection(ModelSection):
         self._download(folder.name, hub.WEIGHT_FILES)
 
     def download_common(self) -> None:
-        """Download the only weight file of a Hub model, or else the index of its files."""
+        """Download a Hub model's shard index, or its weight file if the checkpoint is not sharded."""
         if not self.from_scratch and self._on_hub():
             folder = self.pretrained_folder()
             if not hub.matching_files(folder, hub.ENTRY_FILES):

@@ -65,7 +65,7 @@ class LlamaSection(ModelSection):
         return LlamaForCausalLM(config)
 
     def build_deferred(self, info: DataInfo, *, weights: bool) -> nn.Module:
-        """Defer the weights only if a snapshot will replace them, because random initialization is sequential."""
+        """Build the model, with placeholders unless `weights` is set. Random initialization cannot be deferred."""
         from trainingkit.models.deferred import build_with_placeholders
 
         return self.build(info) if weights else build_with_placeholders(lambda: self.build(info))

@@ -121,7 +121,7 @@ def _packing_obstacle(model: Any) -> str:
 
 
 def _is_candidate(form: Form, model: Any, trial: Mapping[str, Tensor]) -> bool:
-    """Return whether `form` is worth testing. `Form.SHARED` needs a causal model without a router loss."""
+    """Return whether to test this packing mode. `Form.SHARED` needs a causal model without a router loss."""
     is_causal = model.can_generate() and not model.config.is_encoder_decoder and trial["labels"].dim() == 2
     return form is not Form.SHARED or (is_causal and not getattr(model.config, "output_router_logits", False))
 
@@ -129,7 +129,7 @@ def _is_candidate(form: Form, model: Any, trial: Mapping[str, Tensor]) -> bool:
 def _check_within_memory(
     model: Any, remover: PaddingRemover, trial: dict[str, Tensor], forms: list[Form], in_fp32: Context
 ) -> tuple[Form, str]:
-    """Run `_first_exact_form` in fp32. If the upcast weights do not fit, run it in their own dtype instead."""
+    """Choose the packing mode by testing in fp32. If that runs out of memory, test in the weights' stored dtype."""
     for precision in (in_fp32, partial(_in_stored_dtype, model, trial["input_ids"].device)):
         remover.set_form(Form.PADDED)
         try:

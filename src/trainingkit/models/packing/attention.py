@@ -89,7 +89,7 @@ class Segments:
 
 
 class _Groups:
-    """Moves the tokens of a row [tokens, heads, dim] into groups of samples and back."""
+    """Splits a packed row [tokens, heads, dim] into padded groups of samples, and packs them again."""
 
     def __init__(self, segments: Segments, samples: list[np.ndarray]) -> None:
         self.samples = samples
@@ -122,7 +122,7 @@ class _GroupedRow:
 
 
 class _PackedMask:
-    """Takes the place of a model's 4D mask, and builds the masks of the groups when they are first needed."""
+    """Replaces a model's 4D attention mask, and lazily builds one mask for each group of samples."""
 
     def __init__(self, segments: Segments, build: Callable[..., Tensor | None], *, is_causal: bool) -> None:
         self.segments = segments

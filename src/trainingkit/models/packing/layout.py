@@ -44,7 +44,7 @@ class Layout:
         return to_device(torch.from_numpy(np.ascontiguousarray(values)), self.device)
 
     def regroup(self, groups: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-        """Return the indices that turn the row into these groups of samples, and the groups back into the row.
+        """Return the gather indices from the packed row to padded groups of samples, and those of the inverse.
 
         Each group is padded to its longest sample and flattened, and the groups are concatenated.
         """

@@ -97,7 +97,7 @@ class PaddingRemover:
             hook.remove()
 
     def layouts_of(self, batch: Mapping[str, Any], *, training: bool) -> dict[bool, Layout]:
-        """Return the batch's packed layouts: the inputs' under False, and an encoder-decoder's labels' under True.
+        """Return the batch's packed layouts. Key False is for the inputs, and True for a seq2seq decoder's labels.
 
         The result is empty if the batch is computed as it is.
         """
@@ -200,7 +200,7 @@ def is_token_batch(batch: Mapping[str, Any]) -> bool:
 
 
 def _find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
-    """Return each layer stack, and whether it reads the labels. If stacks are nested, only the outer one packs."""
+    """Return (layer stack, is a seq2seq decoder) pairs. If stacks are nested, only the outer one packs its input."""
     from transformers import PreTrainedModel
 
     if model.config.is_encoder_decoder:
@@ -253,7 +253,7 @@ def _pack_into_row(value: Any, layout: Layout, batch_indices: Tensor) -> Any:
 
 
 def _to_padded(outputs: list[Any], layout: Layout, sources: np.ndarray) -> Any:
-    """Join the outputs of a stack's calls. `sources` [samples, width] indexes their concatenated tokens."""
+    """Restore the padded shape of a layer stack's outputs. `sources` [samples, width] indexes their joined tokens."""
     index = layout.index(sources.ravel())
 
     def gather(parts: list[Tensor]) -> Tensor:

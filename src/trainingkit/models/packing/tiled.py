@@ -30,7 +30,7 @@ _ATTRIBUTE = "_trainingkit_attention"
 
 
 def find_tiled_attention(model: nn.Module) -> list[Fusion]:
-    """Return the causal attention modules that call PyTorch's kernel through packed attention, as one group."""
+    """Return one `Fusion` for all causal attention modules that use packed SDPA, or [] if there are none."""
     modules: list[Any] = [each for each in model.modules() if {"is_causal", "head_dim", "config"} <= vars(each).keys()]
     modules = [m for m in modules if m.is_causal and str(attention_implementation(m.config)).endswith("packed_sdpa")]
     return [_TiledFusion("attention", modules, _attend, modules[0].head_dim, can_compile=False)] if modules else []
@@ -124,7 +124,7 @@ def _by_key_head(x: Tensor, batch: torch.Size) -> Tensor:
 
 
 def _tiles(query: Tensor, key: Tensor) -> Iterator[tuple[slice, slice, Tensor]]:
-    """Yield each tile's tokens, its rows of `query` [batch, length * heads per key head, dim] and its probabilities."""
+    """Yield each tile's token slice, slice of `query` [batch, length * heads per key head, dim] and softmax."""
     length = key.shape[1]
     heads = query.shape[1] // length
     future = query.new_full((TILE, TILE), -torch.inf).triu_(1).repeat_interleave(heads, 0)

@@ -355,7 +355,7 @@ def _median_link(links: list[Mapping[str, Any]]) -> tuple[float, float]:
 
 
 def from_shorthand(text: str) -> Cluster | None:
-    """Parse a shorthand, or return None if `text` is not one.
+    """Parse a cluster shorthand such as "h100:16x8", or return None if `text` is not one.
 
     Raises:
         ConfigError: If the GPU is unknown or a count is zero.

@@ -188,7 +188,7 @@ class Host(Section):
 
     @property
     def device_rate(self) -> float:
-        """The FLOP/s by which devices are compared."""
+        """The achievable bf16 FLOP/s of one device, scaled by this host's speed factor."""
         return self.speed * self.gpu.rate("bf16")
 
 

@@ -120,7 +120,7 @@ def boundary_bytes(job: TrainingJob, layout: Layout) -> float:
 
 
 def tied_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
-    """Estimate the all-reduce of tied embeddings between a first and a last stage on different islands."""
+    """Estimate the time to all-reduce tied embeddings between the first and last pipeline stage over the network."""
     model = job.model
     if layout.pp == 1 or not isinstance(model, Transformer) or not model.tied or model.classes is not None:
         return 0.0

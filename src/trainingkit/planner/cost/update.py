@@ -197,7 +197,7 @@ def bytes_per_parameter(job: TrainingJob, layout: Layout) -> float:
 
 
 def input_embedding_share(job: TrainingJob, layout: Layout) -> float:
-    """Return the fraction of the message that holds the input embedding, whose gradient is ready last."""
+    """Return the input embedding's fraction of the gradient bytes sent. Its gradient is the last to be ready."""
     counts = trainable_counts(job)
     share = min(counts.embeddings, getattr(job.model, "embedding_params", 0)) / counts.parameters
     exempt = layout.codec != "none" and not job.compress_embeddings

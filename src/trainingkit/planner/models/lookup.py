@@ -145,6 +145,6 @@ def preset(name: str) -> Transformer | ConvNet | None:
 
 
 def _name_words(name: str) -> tuple[str, ...]:
-    """Return the words that identify a shape. "base" counts in "bert-base", but not after a size ("Qwen3-8B-Base")."""
+    """Split a model name into words for preset lookup. A final "base" is dropped after a number ("Qwen3-8B-Base")."""
     words = tuple(word for word in _WORD.findall(name.lower()) if word not in IGNORED_WORDS)
     return words[:-1] if words[-1:] == ("base",) and any(word[0].isdigit() for word in words) else words

@@ -83,7 +83,7 @@ def trained_schedules() -> dict[str, Schedule]:
 
 
 def looped_dependency(shape: PipeShape, stage: int, work: Work) -> tuple[int, Work] | None:
-    """Return the (stage, pass) that `work` waits for, or None, if every chunk runs from first stage to last."""
+    """Return the (stage, pass) that `work` waits for, or None. Each chunk runs from the first stage to the last."""
     kind, micro, chunk = work
     last = shape.stages - 1
     if kind == "W":

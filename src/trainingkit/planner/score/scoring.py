@@ -163,7 +163,7 @@ def summarize(
 
 
 def by_source(items: Iterable[tuple[str, float]], average: Callable[[list[float]], float] = mean) -> BySource:
-    """Return the average value for each source."""
+    """Group (publication, value) pairs by publication, and return the average of each group."""
     groups: dict[str, list[float]] = defaultdict(list)
     for source, value in items:
         groups[source].append(value)
@@ -275,7 +275,7 @@ def estimated_flops(row: Row) -> float | None:
 
 
 def sweeps(items: Sequence[tuple[Row, float, float]]) -> list[dict[str, Any]]:
-    """Group (row, measured, predicted) items into sweeps, and return each sweep's name, layouts and regrets."""
+    """Group (row, measured, predicted) items into layout sweeps, and score the planner's choice of layout in each."""
     groups: dict[tuple[str, ...], dict[tuple[str, ...], list[tuple[float, float]]]] = defaultdict(
         lambda: defaultdict(list)
     )

@@ -94,7 +94,7 @@ def stated_stack(row: Row, precision: str) -> Stack:
 
 
 def with_stack(row: Row, stack: Stack) -> Row:
-    """Fill a row's empty feature cells from `stack`."""
+    """Return the row with the software features that it does not report filled in from `stack`."""
     return Row({**row.cells, **{name: row.text(name) or str(value) for name, value in stack.stated().items()}})
 
 

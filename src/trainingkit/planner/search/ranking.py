@@ -154,7 +154,7 @@ def timed_plan(job: TrainingJob, cluster: Cluster, layout: Layout, memory: Memor
 
 
 def bound_s(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
-    """Return a lower bound on `Plan.merit_s` for this layout."""
+    """Return a lower bound on the layout's step time, including the complexity penalty of `Plan.merit_s`."""
     key = _CostKey(job, cluster, layout)
     plain = _cached_costs(key)
     costs = _adjust_costs(job, cluster, layout, plain)
@@ -193,7 +193,7 @@ def sharded_costs(job: TrainingJob, cluster: Cluster, layout: Layout) -> PipeCos
 
 
 def _adjust_costs(job: TrainingJob, cluster: Cluster, layout: Layout, costs: PipeCosts) -> PipeCosts:
-    """Scale the slowest device's costs to those of balanced replicas, and add FSDP's collectives."""
+    """Adjust pipeline costs for batch balancing across unequal hosts, and add FSDP's collectives."""
     if cluster.hosts:
         costs = scale_pass_times(costs, batch_shares(job, cluster, layout)[1])
     return with_sharding(job, cluster, layout, costs)

@@ -148,7 +148,7 @@ def span_phase(name: str) -> str:
 
 
 def _rows(timeline: Timeline) -> list[tuple[str, Span]]:
-    """Assign spans to rows. Timed micro-batches replace the phases that enclose them."""
+    """Return (plot row label, span) pairs for one rank. Micro-batch spans replace the phases that enclose them."""
     stages = [span for span in timeline.spans if span.row == "stages"]
     own = [span for span in timeline.spans if span.row == "step"]
     if stages:

@@ -217,7 +217,7 @@ def _has_named_columns(data: TaskInput) -> bool:
 
 
 def _layouts(data: TaskInput) -> list[chats.ChatFormat]:
-    """Return the layout that the settings name, or else the layouts found in the first rows."""
+    """Return the chat format that the settings specify, or else the formats detected in the first rows."""
     if data.is_legacy:
         return legacy_formats(data)
     if data.is_current and not _has_named_columns(data):

@@ -128,7 +128,7 @@ def _class_name(row: Row, column: str, declared: Sequence[str]) -> str:
 
 
 def _classes(data: TaskInput, splits: EncodedSplits, declared: list[str]) -> tuple[dict[str, int], list[str]]:
-    """Return the label of each class in the data, and the name of each label. A trained head keeps its order."""
+    """Return the label id of each class, and the class names by id. A matching trained head determines the order."""
     classes, head_names = declared or splits.train.cache.stats.labels, data.model.label_names
     if unknown := sorted(set(splits.validation.cache.stats.labels) - set(classes)):
         raise DataError(
