@@ -1,4 +1,4 @@
-"""What a worker needs to run among others: its rank, its connections, and knowledge of its host.
+"""Distributed infrastructure for a worker: rank discovery, network connections and information about its host.
 
 rank, rendezvous, devices, disks     find the other ranks, and agree on devices and shared disks
 network, interface, groups           create every socket, store and process group; track the groups

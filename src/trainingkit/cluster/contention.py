@@ -1,4 +1,4 @@
-"""Keep PyTorch's CPU threads efficient on a machine that is also doing something else.
+"""Keep PyTorch's CPU threads efficient when other processes compete for the CPUs.
 
 OpenMP threads spin for milliseconds while they wait for each other. If another process has preempted one of them, the
 others burn their own time slices, and every small operation takes a scheduler period. Fewer threads would avoid that,
@@ -79,7 +79,7 @@ class ContentionMonitor:
             yield
 
     def poll(self, elapsed_s: float) -> None:
-        """Start or stop backing off, depending on the waits in the `elapsed_s` since the last poll."""
+        """Switch OpenMP threads between spinning and sleeping, based on run-queue waits in the last `elapsed_s`."""
         before, self._waits_s = self._waits_s, self._read_waits()
         longest_s = max((total - before.get(thread, 0.0) for thread, total in self._waits_s.items()), default=0.0)
         is_busy = longest_s > BUSY_SHARE * elapsed_s

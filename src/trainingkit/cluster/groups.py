@@ -239,7 +239,7 @@ def _not_connected_error(error: Exception) -> PeerLost:
 
 
 def _keep_until_done(abandoned: dict[dist.Work, dist.ProcessGroup]) -> None:
-    """Keep groups alive until their collectives time out, because a group's destructor would wait for that."""
+    """Keep process groups alive until their collectives end or time out, because their destructors would block."""
     for work in abandoned:
         with contextlib.suppress(RuntimeError):
             work.wait()

@@ -268,7 +268,7 @@ def connect_detached_group(store: Store, rank: int, ranks: int, *, connect_s: fl
 
 
 def use_tunnel() -> None:
-    """If a tunnel is active, tie this worker to its agent, and route all Gloo groups that it creates from now on.
+    """If a tunnel is active, attach this worker to its agent, and route all new Gloo groups through the tunnel.
 
     That includes the groups that a script creates itself. The functions that create stores and groups call this.
     """

@@ -221,7 +221,7 @@ def leave() -> None:
 
 
 def forget_jobs() -> None:
-    """Forget the jobs whose process groups have been destroyed, so that they keep no later job's groups open."""
+    """Clear the list of joined jobs after their groups were destroyed, so that a later job can close its own."""
     _JOINED_JOBS.clear()
 
 

@@ -1,4 +1,4 @@
-"""Make the kernels of a run's codecs ready, with as little waiting as possible.
+"""Compile the kernels of a run's codecs, or load cached ones in the background.
 
 Kernels that this host has never compiled are compiled at once, by one process at a time, so that the others find them
 in the compiler's disk cache. Loading cached CPU kernels still takes about a second, mostly to import Numba, so a thread

@@ -19,7 +19,7 @@ HOST = torch.device("cpu")
 
 @dataclass
 class Residuals:
-    """Error-feedback residuals of one part: the compression error of this rank's messages and of its replies.
+    """Error-feedback residuals of one part: the errors from encoding this rank's values and its shard's mean.
 
     Both are double-buffered. A round writes the spare buffer, which takes effect only at `commit`. Parts that cover the
     same elements with different codecs share this object, so a codec can change between steps without loss.

@@ -92,7 +92,7 @@ class Access:
 
     @property
     def lobby(self) -> Lobby:
-        """The first host's lobby, which `first_host` has opened."""
+        """The server that admits other hosts before training. `first_host` must have opened it."""
         assert self._lobby is not None
         return self._lobby
 
@@ -284,7 +284,7 @@ class InvitedAccess(Access):
         return True
 
     def offer_at(self, address: Address, timeout_s: float) -> Offer:
-        """Return the offer of one host. Raise OSError or a `TrainingKitError` if it sends none."""
+        """Fetch the run's description from one host. Raise OSError or a `TrainingKitError` if it sends none."""
         with contextlib.closing(self._dial(address, timeout_s)) as other:
             return parse_body(Offer, other.receive_offer())
 
@@ -406,7 +406,7 @@ class InvitedAccess(Access):
             self._find_other_run()
 
     def _find_other_run(self) -> bool:
-        """Return whether another lobby has appeared. Raise `AlreadyTraining` if a host answers as a run's member."""
+        """Return whether another host is also waiting for joins. Raise `AlreadyTraining` if one is training."""
         has_lobby = False
         for address in set(self._tunnel.lobbies()) - self._probed:
             with contextlib.suppress(OSError, ClusterError), contextlib.closing(self._dial(address, LOOKUP_S)) as other:

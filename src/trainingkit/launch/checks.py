@@ -67,9 +67,9 @@ def check_resume(recipe: Recipe) -> None:
 
 
 def download_weights(recipe: Recipe, *, hosts: int) -> None:
-    """Download the pretrained weights, except those that depend on a pipeline's cuts, which its workers fetch."""
+    """Download the pretrained weights. In a multi-host pipeline, the workers fetch their own layers later."""
     section = recipe.model_section()
-    (section.download_common if _holds_part(recipe, hosts=hosts) else section.download)()
+    (section.download_common if _is_multi_host_pipeline(recipe, hosts=hosts) else section.download)()
 
 
 def check_host(
@@ -170,12 +170,12 @@ def _check_download(recipe: Recipe, *, hosts: int) -> list[str]:
     folder = model.pretrained_folder() if model.is_pretrained() and model.hub_commit() else None
     if folder is None or not (size := hub.missing_weight_bytes(recipe.model["path"], folder)):
         return []
-    if _holds_part(recipe, hosts=hosts):
+    if _is_multi_host_pipeline(recipe, hosts=hosts):
         return [f"Download: this host's part of {format_bytes(size)} of weights."]
     return [check_download(size, folder)]
 
 
-def _holds_part(recipe: Recipe, *, hosts: int) -> bool:
+def _is_multi_host_pipeline(recipe: Recipe, *, hosts: int) -> bool:
     """Return whether other hosts may hold some of the model's layers."""
     place = find_place()
     return recipe.parallel.pipeline > 1 and (hosts > 1 or place.world_size > place.local_world_size)

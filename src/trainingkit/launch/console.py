@@ -100,7 +100,7 @@ def outlive_terminal(command: str, *, detach: bool = False, listed: bool = True)
 
 
 def record(run: RunFolder, *, owns_folder: bool = True) -> None:
-    """List a locked run folder for `trainingkit status`, and log the command's output there, from its first line.
+    """Register a locked run folder for `trainingkit status`, and log all of the command's output there.
 
     Args:
         owns_folder: False if another host writes output.log on a shared disk.
@@ -158,7 +158,7 @@ def _open_missing_streams() -> None:
 
 
 def _reopen_streams() -> None:
-    """Replace Python's own streams by line-buffered ones, because they may still take a pipe for a seekable file."""
+    """Reopen stdout and stderr line-buffered, because the old objects may treat the new pipes as seekable files."""
     for name, descriptor in (("stdout", 1), ("stderr", 2)):
         if (old := getattr(sys, name)) is getattr(sys, f"__{name}__"):
             encoding = old.encoding if old else "utf-8"

@@ -58,7 +58,7 @@ def describe_origin(recipe: Recipe) -> dict[str, str]:
 
 
 def started_run(origin: Mapping[str, str], folder: Path | None) -> RunFolder | None:
-    """Return the unfinished run with this origin and say that it continues, or return None.
+    """Find and announce the unfinished run whose setting digests equal `origin`. Return None if there is none.
 
     Args:
         folder: The only place to look, if the recipe sets `run.folder`.

@@ -146,7 +146,7 @@ class ElasticJob:
         return fatal or (WorkerResults(finished) if finished else results)
 
     def _stop_to_rejoin(self, pool: WorkerPool) -> bool:
-        """Stop the workers if the run can continue only in another launch, and return whether that was done."""
+        """Stop the workers if this host must rejoin the run with new ones, and return whether they were stopped."""
         if pool.signal is not None or time.monotonic() < self._next_hub_poll:
             return False
         interruption = self._compare(lambda: self._read_statuses(pool)) if self._compare else self._follow_run(pool)

@@ -1,4 +1,4 @@
-"""Resume and extend a pretraining run: its token budget, its tokenizer, and the return to before its decay phase.
+"""Extend a pretraining run: raise its token budget, restore its tokenizer, and roll back to before the LR decay.
 
 A model that has been through the decay is a worse start for further training than the one from before it (Haegele et
 al., "Scaling Laws and Compute-Optimal Training Beyond Fixed Training Durations", 2024).

@@ -1,4 +1,4 @@
-"""Decide what goes into an invitation, and keep it so that a hub can return under the same one.
+"""Create invitations and save them, so that a restarted hub can reuse the same one.
 
 The hub is the machine whose port all others dial: the first host of a run, or a relay. Its public address comes from
 `--public`, from a provider's environment variables, or from its own interface. No service is ever asked for it.
@@ -138,7 +138,7 @@ def find_mapped_port(listen: Address | None, environment: Mapping[str, str]) -> 
 
 @contextlib.contextmanager
 def invite_early(invite: InviteOptions, hosts: int) -> Iterator[InviteOptions]:
-    """Print the new invitation of a new run now, so that the other hosts load their libraries while this one does.
+    """Print a new run's invitation before the slow imports, so that the other hosts can start up in parallel.
 
     This yields the options to start the run with. It is not for an open run, which may keep an earlier invitation.
     """
@@ -202,7 +202,7 @@ def join_hub(
 
 
 def join_heading(hosts: int) -> str:
-    """Return the line that introduces the command which joins a run of up to `hosts` hosts."""
+    """Return the heading that is printed above the join command, for a run of up to `hosts` hosts."""
     return "Run this on " + ("the other machine:" if hosts == 2 else f"each of the other {hosts - 1} machines:")
 
 

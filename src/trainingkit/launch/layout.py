@@ -1,4 +1,4 @@
-"""Choose the layout of a new run whose model does not fit whole on every worker.
+"""Choose the parallel layout of a new run if some worker lacks the memory for a full replica.
 
 The launchers decide before they start any worker, so replicas stay elastic, and the stored recipe names the layout. A
 host whose check finds too little memory postpones the rest of the check and its download until the hosts have met.
@@ -55,7 +55,7 @@ class LayoutChoice:
         return recipe if self.settings is None else recipe.with_layout(self.settings)
 
     def record(self, run: RunFolder) -> None:
-        """Write the choice to rank 0's decision log, with the speeds by which a pipeline is cut."""
+        """Write the choice to rank 0's decision log, with the rank speeds used to partition a pipeline."""
         if self.settings is None:
             return
         from trainingkit.trainer.balance.stages import UNEQUAL_SPEED_RATIO, record_speeds

@@ -57,7 +57,7 @@ Notify = Callable[[str], None]
 
 
 class LobbyClosed(ClusterError):
-    """The connection to the first host has ended before training. That host or the network may return."""
+    """Raised when the connection to the first host closes before training starts. A retry may succeed."""
 
 
 class Lobby:

@@ -1,4 +1,4 @@
-"""Keep an invited model-parallel run alive after it has lost a host.
+"""Keep a model-parallel run that uses `--invite` alive after it has lost a host.
 
 The workers cannot continue without that host's part of the model, so they end. The launchers return to the lobby, and
 resume from the newest snapshot once all hosts are present again. A machine that cannot take the lost host's place
@@ -52,7 +52,7 @@ class StageWait:
         return self._run is not None
 
     def begin(self, run: RunFolder, recipe: Recipe, verdict: Verdict, *, owns_folder: bool) -> None:
-        """Say what the run waits for, and raise KeyboardInterrupt in the main thread if it is told to stop."""
+        """Print a waiting notice, and turn later stop requests into a KeyboardInterrupt in the main thread."""
         step, limit = _saved_step(run), format_seconds(recipe.membership.wait_s)
         console.record(run, owns_folder=owns_folder)
         print_line(printable(verdict.message))
@@ -114,7 +114,7 @@ def with_requirements(offer: Offer, run: RunFolder, hosts: int, *, is_waiting: b
 
 
 def check_own_shards(offer: Offer, run: RunFolder) -> None:
-    """Raise RunFolderError if this host must bring shards of a snapshot to the run, but has no matching snapshot."""
+    """Raise RunFolderError if resuming needs snapshot shards from this host, but it has no matching snapshot."""
     if not offer.split_snapshots:
         return
     for folder in layout.list_snapshot_folders(run.snapshots):

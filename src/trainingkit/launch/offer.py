@@ -269,7 +269,7 @@ def inputs_to_share(recipe: Recipe, invite: InviteOptions | None) -> dict[str, P
 
 
 def downloaded_inputs(recipe: Recipe) -> dict[str, Path]:
-    """Return the inputs that this host has received from the run, and may therefore pass on."""
+    """Return the data and model paths that this host downloaded from the run, which it may serve to other hosts."""
     table = shared_table(recipe)
     return {key: path for key, path in (data_inputs(table) | model_inputs(table)).items() if is_downloaded(path)}
 

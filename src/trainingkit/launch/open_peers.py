@@ -57,7 +57,7 @@ _REPLY = TypeAdapter(Reply)
 
 
 class Peers:
-    """Answers the other launchers from background threads, and asks them in turn.
+    """Serves this launcher's status from background threads, and polls the other launchers for theirs.
 
     Attributes:
         status: The status that this host reports.
@@ -128,7 +128,7 @@ class Peers:
 
 
 def fetch_result(reply: Reply, run: RunFolder) -> Path | None:
-    """Copy a finished run into this host's folder, and return where its own steps were set aside, if it had any.
+    """Download a finished run into this host's folder. Return the backup of this host's diverged steps, if any.
 
     Raises:
         TrainingKitError: If the download fails, which leaves the folder unchanged, or the folder cannot be written.

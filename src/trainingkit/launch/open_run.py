@@ -104,7 +104,7 @@ class OpenRun:
             if verdict.exit_code == exitcodes.DONE:
                 self._share_result()
             elif self._peers.status.state == State.STOPPED:
-                self._share_stop()
+                self._wait_for_joiners_to_stop()
         if verdict.exit_code != exitcodes.DONE:
             self._peers.status = HostStatus(self._host_id, State.LEFT)
         return verdict
@@ -143,7 +143,7 @@ class OpenRun:
         return Choice(Action.STOP)
 
     def _run_workers(self, other: HostStatus | None) -> Verdict | None:
-        """Join `other`, or start a branch. Return None if this host must look for the run again."""
+        """Run workers that join `other`, or train alone if it is None. Return None to search for the run again."""
         recipe, members = self._recipe, other.members if other else ()
         if other is None:
             print_line(f"Starting {format_plural(recipe.workers, 'worker')}. Invited machines can join at any time.")
@@ -230,7 +230,7 @@ class OpenRun:
         self._peers.status = replace(self._stored_status(State.FINISHED), members=self._peers.status.members)
         return self._peers.status
 
-    def _share_stop(self) -> None:
+    def _wait_for_joiners_to_stop(self) -> None:
         """Wait until joining hosts have learned that the run was stopped. They would otherwise train alone."""
         deadline = time.monotonic() + self._recipe.membership.open_grace_s
         while any(each.state in (State.SEARCHING, State.JOINING) for each in self._poll_peers()) or self._peers.unknown:

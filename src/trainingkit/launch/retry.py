@@ -73,7 +73,7 @@ class JoinRetry:
 
 
 def _is_network_failure(error: BaseException | None) -> bool:
-    """Look through the causes too, because models and datasets report a failed download as their own error."""
+    """Return whether the error or one of its causes is a network failure. Model and data loaders wrap such errors."""
     while error is not None and not isinstance(error, (LobbyClosed, DownloadInterrupted, HubUnreachable)):
         error = error.__cause__
     return error is not None

@@ -104,7 +104,7 @@ def _run_ranks(command: Sequence[str], workers: int, access: Access, group: Host
 
 
 def _run_fixed(pool: WorkerPool, group: HostGroup) -> int:
-    """Run ranks that all end if one fails, and return the exit code of the first that failed."""
+    """Run non-elastic ranks, which all stop if one fails, and return the exit code of the first failure."""
     for local_rank in range(pool.size):
         pool.start(local_rank, {})
     result = DONE

@@ -65,7 +65,7 @@ T = TypeVar("T")
 
 
 class _Listing(NamedTuple):
-    """The start of a member's answer. `paths` has the value of each setting, relative to the download's folder."""
+    """The header of a `DataServer` response. `paths` maps each setting to a path within the download's folder."""
 
     paths: dict[str, str]
     files: NonNegativeInt
@@ -73,7 +73,7 @@ class _Listing(NamedTuple):
 
 
 class _Entry(NamedTuple):
-    """One file.
+    """The name, size and SHA-256 of one shared file.
 
     Args:
         same_as: The index of an earlier entry for the same file. It becomes a link, because readers recognize a
@@ -138,7 +138,7 @@ def _model_root(key: str, path: Path) -> Path:
 
 
 def _is_model_file(path: Path) -> bool:
-    """Return whether a file is neither code nor a pickle. A safetensors file may begin with any byte."""
+    """Return whether a file is a model file, and neither code nor a pickle, judging by its suffix and first bytes."""
     if not path.name.endswith(_MODEL_SUFFIXES):
         return False
     with open(path, "rb") as file:
@@ -388,7 +388,7 @@ def _link_duplicates(folder: Path, entries: Sequence[_Entry]) -> None:
 
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Exclude other hosts that share this cache. Only its owner can read the cached data."""
+    """Lock a cache folder against concurrent downloads. Its parent is created with owner-only permissions."""
     folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(folder.with_suffix(".lock"), "wb") as lock:
         try:

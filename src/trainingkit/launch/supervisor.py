@@ -247,7 +247,7 @@ class Supervisor:
         return replace(attempt, verdict=self._lost_stage(attempt, results, host_of_rank)), result.crashed
 
     def _waits_for_stages(self) -> bool:
-        """Return whether this is an invited model-parallel run on a fixed number of hosts."""
+        """Return whether to wait for lost hosts, as a model-parallel run with an invitation and a fixed size does."""
         offer, parallel = self._offer, self._recipe.parallel
         if offer is None or not isinstance(self._access, InvitedAccess) or offer.min_hosts not in (0, offer.max_hosts):
             return False

@@ -36,7 +36,7 @@ Settings = list[dict[str, Any]]
 
 
 class TrialWeights:
-    """The weights after a trial step, which can temporarily take the place of the real ones.
+    """The weights that an optimizer step would produce (a "trial step"), which can temporarily replace the real ones.
 
     Args:
         step: Steps the optimizer, if `optimizer.step()` is not enough.
@@ -251,7 +251,7 @@ def _as_numbers(value: Any) -> Any:
 
 
 def trial_step_seconds(optimizer: Optimizer) -> float:
-    """Estimate the time that the hidden exchange adds to each step, from the parameters' shapes and device type."""
+    """Estimate the time that an overlapped exchange's trial step takes, from the parameters' shapes and device type."""
     traffic = FUSED_BYTES if type(optimizer) is torch.optim.AdamW else GENERIC_BYTES
     seconds = 0.0
     for group in optimizer.param_groups:

@@ -132,7 +132,7 @@ class StageLink:
     def pass_on(
         self, outputs: Sequence[torch.Tensor], rank: int, next_rank: int, device: torch.device
     ) -> tuple[torch.Tensor, ...]:
-        """Send evaluation `outputs` from `rank` to `next_rank`, which returns them. All stages must call this."""
+        """Send evaluation `outputs` from `rank` to `next_rank`, and return them there. All stages must call this."""
         this_rank, staging = dist.get_rank(self.group), torch.device("cpu") if self.uses_gloo else device
         sent = outputs if this_rank == rank else ()
         specs = [[list(tensor.shape), str(tensor.dtype).removeprefix("torch.")] for tensor in sent]

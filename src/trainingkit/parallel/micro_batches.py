@@ -1,4 +1,4 @@
-"""Divide a pipeline's batch into micro-batches. Every stage has the batch, so all find the same ones without a message.
+"""Divide a pipeline's batch into micro-batches. Every stage computes the same split without communication.
 
 Token sequences are divided by length, and each micro-batch has its own shape, so no padding is computed or sent. With p
 stages, the pipeline is partly idle for about p - 1 times the duration of its first and last micro-batch. These two get

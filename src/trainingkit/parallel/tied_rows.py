@@ -1,4 +1,4 @@
-"""Keep a trainable tied embedding on the last pipeline stage, and lend the first stage the rows that a batch uses.
+"""Store a trainable tied embedding only on the last pipeline stage, and send the first stage the rows it needs.
 
 With a copy on both stages, the head's dense gradient of `[vocabulary, hidden]` crosses the link in every step. But the
 first stage only looks up the batch's distinct tokens, which both stages know. It receives these rows before the batch,

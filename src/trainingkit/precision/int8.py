@@ -95,7 +95,7 @@ class InputQuantizer:
 
 @dataclass(frozen=True)
 class Int8Copy:
-    """The quantized slices of a weight for one pass.
+    """An int8 copy of a weight, stored in slices, for either the forward or the backward matmul.
 
     Attributes:
         mean: The mean row of a vocabulary's weight. It is large and cancels in the softmax, so it is not quantized.
@@ -153,7 +153,7 @@ class Int8Matmul:
 
     @property
     def passes(self) -> set[str]:
-        """The passes that use int8."""
+        """The directions (forward, backward) in which this layer uses int8."""
         return set(self._quantizers)
 
     def enable(self, direction: str, quantizer: InputQuantizer, weight: Tensor) -> None:

@@ -129,7 +129,7 @@ def _is_compiled(module: nn.Module) -> bool:
 
 
 def _only_reads_weight(module: nn.Module) -> bool:
-    """Return whether this is a standard layer. Others may modify their weight or pass it to a custom kernel."""
+    """Return whether this is a standard layer, known not to modify its weight or pass it to a custom kernel."""
     kind = type(module)
     is_conv1d = kind.__name__ == "Conv1D" and kind.__module__.startswith("transformers.")
     return kind is nn.Linear or is_conv1d or (kind is nn.Embedding and module.max_norm is None)

@@ -70,7 +70,7 @@ class Policy(Protocol):
 
     @property
     def may_use_fp16(self) -> bool:
-        """Whether fp16 is among the formats that it can choose."""
+        """Whether this policy can choose fp16."""
         ...
 
     def formats(self) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Record an open run's history of branches, and set aside the steps of a branch that another has superseded.
+"""Track the branches of training history when hosts train separately, and move superseded steps to `aside/`.
 
 Each set of members trains on a branch of its own. `branches.json` lists those that lead to the folder's newest step, so
 two hosts can tell up to which step their folders agree.

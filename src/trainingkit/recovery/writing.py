@@ -237,7 +237,7 @@ def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path)
 def _compare_contents(
     target: SnapshotTarget, content: SnapshotContent, common: Sequence[Shard], doing: str
 ) -> tuple[float, list[int]]:
-    """Check that all ranks save the same step. Return rank 0's timestamp, and each rank's lowest identical replica."""
+    """Check that all ranks save the same step. Return rank 0's time and, per rank, the first rank with its shards."""
 
     def summary() -> tuple[int, float, str]:
         if content.problem is not None:

@@ -49,7 +49,7 @@ class HiddenExchange(Protocol):
         ...
 
     def end_backward(self) -> None:
-        """Apply the previous step, and copy this rank's gradients for sending."""
+        """Apply the previous step's update, and copy this rank's gradients for sending."""
         ...
 
     def stop_hiding(self) -> None:
@@ -107,7 +107,7 @@ class LoopHooks:
 
     @property
     def hidden(self) -> HiddenExchange | None:
-        """The interface for hidden steps, or None if this synchronizer never hides its exchange."""
+        """The interface for overlapping a gradient exchange with the next step, or None if that is unsupported."""
         return None
 
     def finish_update(self) -> bool:
@@ -118,7 +118,7 @@ class LoopHooks:
         return False
 
     def rest(self) -> None:
-        """Wait for all exchanges in flight. Sync rounds are not applied early, but a hidden step's update may be."""
+        """Wait for all exchanges in flight. This may apply a delayed gradient update early, but not a sync round."""
 
     def state_views(self) -> dict[str, Any]:
         """Return the contents of `state_dict` without copying its tensors.

@@ -151,7 +151,7 @@ def evaluate(
 def _sum_within_memory(
     sum_batch: Callable[[Any], _Sums], model: nn.Module, batch: Any, on_skip: Callable[[str], object] | None
 ) -> _Sums:
-    """Evaluate a recipe's batch. If an allocation fails, halve the batch, and then stream more weights."""
+    """Evaluate a batch. If memory runs out, halve it recursively, then offload more weights as a last resort."""
     rows = count_samples(batch)
     is_divisible = (
         rows > 1 and isinstance(batch, dict) and all(isinstance(each, torch.Tensor) for each in batch.values())
@@ -219,7 +219,7 @@ def _on_user_default_device(batches: Iterable[Any]) -> Iterator[Any]:
 def _batch_sums(
     loss_fn: Callable[[Any, Any], Any], model: nn.Module, batch: Any, *, voted: bool, counts_hits: bool
 ) -> _Sums:
-    """Evaluate one batch. `voted` skips the test for shifted labels, which is needed only once."""
+    """Return one batch's metric totals. `voted` skips the check for shifted labels, which is needed only once."""
     tokens, samples, labels = count_tokens(batch), count_samples(batch), find_labels(batch)
     with script_default_device():
         output = loss_fn(model, batch)

@@ -357,7 +357,7 @@ class Kit:
 
     @cpu_default_device()
     def settle(self) -> bool:
-        """Merge local steps or apply the last hidden step, as the end of a run does. All ranks call it.
+        """Merge local steps or apply an overlapped exchange's delayed update, as at a run's end. All ranks call it.
 
         Returns:
             Whether the model changed.

@@ -167,7 +167,7 @@ class MemoryModel:
         return self.streamed_minimum + self.training_state + self.temporaries(tokens)
 
     def frozen_room(self, capacity: int, longest: int) -> int:
-        """Return the bytes left for frozen weights while `longest` tokens train with all blocks checkpointed."""
+        """Return the bytes left for frozen weights when training on `longest` tokens with all blocks checkpointed."""
         return max(0, capacity - self.training_state - self.optional_exchange - self.temporaries(longest))
 
     def streamed(self, capacity: int, longest: int) -> int:

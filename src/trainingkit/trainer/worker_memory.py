@@ -32,7 +32,7 @@ class HostMemory(NamedTuple):
 
     @property
     def device_bytes(self) -> int:
-        """The room for tensors on the smallest training device."""
+        """The bytes available for tensors on the smallest training device."""
         return min(self.gpus, default=max(0, self.ram // self.workers - PROCESS_BYTES))
 
 

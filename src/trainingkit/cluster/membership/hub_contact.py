@@ -1,4 +1,4 @@
-"""Decide from its contact with the tunnel's hub whether a worker may keep training.
+"""Decide whether a worker may keep training, based on its connection to the tunnel's hub.
 
 The hub reports a host as ended when its connection closes, and the others then continue without waiting for a majority.
 That host may in fact be alive behind a proxy that has failed. Two rules keep it from continuing as a second run:
@@ -61,7 +61,7 @@ def consult_hub(
         return HubVerdict(exited, may_continue=state is None and not remote, is_superseded=state is not None)
     if remote and state.times_reported_ended != times_reported_ended:
         return HubVerdict(exited, may_continue=False, is_dropped=True)
-    if (missing or (remote and not _all_hear_each_other(own, heard))) and state.steady_s < SETTLE_S:
+    if (missing or (remote and not _is_fully_connected(own, heard))) and state.steady_s < SETTLE_S:
         return HubVerdict(exited, may_continue=False, is_hub_lost=not state.steady_s)
     relayed = [member for member in remote if member.ip == state.hub_ip or member.ip not in state.direct]
     if state.steady_s < SETTLE_S and any(member.id in heard for member in relayed):
@@ -74,8 +74,8 @@ def consult_hub(
     return HubVerdict(exited, is_hub_lost=bool(remote) and not state.steady_s)
 
 
-def _all_hear_each_other(own: Status, heard: Mapping[str, Status]) -> bool:
-    """Return whether the members that this worker hears are fully connected. Hosts reconnect one after another."""
+def _is_fully_connected(own: Status, heard: Mapping[str, Status]) -> bool:
+    """Return whether all members that this worker can reach also receive each other's heartbeats."""
     peers = [heard[member.id] for member in own.candidates if member.id in heard and member.id != own.member.id]
     ids = {own.member.id, *(peer.member.id for peer in peers)}
     return all(ids <= {peer.member.id, *peer.hears} for peer in peers)

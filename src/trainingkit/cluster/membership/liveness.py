@@ -295,7 +295,7 @@ class Heartbeats(LivenessService):
             self._watchers.discard(writer)
 
     async def _follow(self, peer: Peer) -> None:
-        """Read a peer's heartbeats until it exits. A new connection escapes TCP's backoff after a link was cut."""
+        """Read a peer's heartbeats until it exits, reconnecting after errors to avoid TCP's retransmission backoff."""
         delay_s = RETRY_S[0]
         while not peer.exited:
             try:

@@ -219,7 +219,7 @@ class Membership:
 
     @property
     def branch(self) -> str:
-        """The ID of the current branch in an open run, and otherwise ""."""
+        """The ID of the current branch of training history (`Roster.branch`) in an open run, and otherwise ""."""
         return self.roster.branch if self._policy == Policy.ANY_SIDE and self.has_roster else ""
 
     def begin(self, members: Sequence[Member]) -> None:
@@ -322,7 +322,7 @@ class Membership:
         return members
 
     def request_download(self, donors: Sequence[Member]) -> int:
-        """Ask members for the training state, and return the number of the request."""
+        """Request the training state from `donors`, and return the request's sequence number."""
         with self._heartbeats.changed:
             status, ids = self._heartbeats.status, tuple(each.id for each in donors)
             self._heartbeats.publish(replace(status, phase=Phase.STARTING, donors=ids, request=status.request + 1))
@@ -334,7 +334,7 @@ class Membership:
             self._heartbeats.publish(replace(self._heartbeats.status, phase=Phase.READY))
 
     def is_proposed(self) -> bool:
-        """Return whether some member has adopted a roster that includes this worker."""
+        """Return whether a peer's newest pending member list includes this worker."""
         with self._heartbeats.changed:
             rosters = [roster for peer in self._heartbeats.heard().values() for roster in peer.pending[-1:]]
             return any(self.member in roster.members for roster in rosters)
@@ -475,7 +475,7 @@ class Membership:
         return state is not None and (peer.ip in state.busy or state.next_hop(peer.ip) in state.busy)
 
     def _reachable_peers(self) -> dict[str, Status]:
-        """Return the peers that could be in the next roster. `ANY_SIDE` omits those behind a hub that is down."""
+        """Return the peers eligible for the next member list. `ANY_SIDE` omits those behind a hub that is down."""
         heard = self._heartbeats.heard()
         if self._policy == Policy.MAJORITY:
             return heard

@@ -22,7 +22,7 @@ class Policy(enum.StrEnum):
     ANY_SIDE = "any side"
 
     def among(self, members: Collection[Member]) -> Policy:
-        """Return the policy that is safe for these members. Two branches must never write to one folder."""
+        """Return this policy, or `MAJORITY` if hosts share a run folder, which two partitions must not both write."""
         return Policy.MAJORITY if any(member.shares_folder for member in members) else self
 
 
@@ -63,7 +63,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Roster:
-    """The members of a run in rank order. They meet at the first member's store.
+    """The members of a run in rank order. The first member serves the rendezvous store.
 
     Args:
         based_on: The generation in each member's status when this was proposed. It identifies a stale proposal.
@@ -80,7 +80,7 @@ class Roster:
 
     @property
     def branch(self) -> str:
-        """The ID of the branch that these members train. It is unique, as a leader proposes each generation once."""
+        """The unique ID of these members' branch of training history: the first member's ID and the generation."""
         return f"{self.members[0].id}-{self.generation}"
 
 

@@ -41,7 +41,7 @@ class State(enum.StrEnum):
 
     @property
     def is_member(self) -> bool:
-        """Whether the worker holds the newest state of a branch."""
+        """Whether the worker has been admitted to a group of workers and holds its newest training state."""
         return self in (State.ADMITTED, State.TRAINING, State.REGROUPING)
 
 
@@ -73,7 +73,7 @@ class HostStatus:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """The sort key of branches. A rollback outranks any number of steps, because it discards steps on purpose."""
+        """The key for comparing hosts' progress: rollback count first, since rollbacks discard steps, then the step."""
         return self.rollbacks, self.step
 
     def is_apart_from(self, other: HostStatus) -> bool:
@@ -146,7 +146,7 @@ class BranchComparison:
         self._undecided: deque[HostStatus] = deque(maxlen=TIE_POLLS)
 
     def choose(self, own: HostStatus, others: Collection[HostStatus]) -> Choice:
-        """Return the result of `choose_action`, or that of `resolve_tie` if no branch has yielded for too long."""
+        """Return the result of `choose_action`, or of `resolve_tie` once a tie has lasted `TIE_POLLS` polls."""
         choice = choose_action(own, others)
         rivals = [each for each in others if each.state.is_member and own.is_apart_from(each)]
         if choice.other is None and rivals and own.state.is_member:

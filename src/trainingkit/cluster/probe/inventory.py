@@ -1,4 +1,4 @@
-"""Measure every rank's host and links, give all ranks the same inventory, and name what is unusually slow.
+"""Measure every rank's host and links, share the results with all ranks, and report slow outliers.
 
 This works in a single process and under any launcher. `ProbeResult.table` is the content of cluster.toml. `trainingkit
 probe --workers N` runs this module with the arguments FILE and SECONDS, and rank 0 writes the table to FILE.

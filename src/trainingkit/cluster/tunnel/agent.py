@@ -233,7 +233,7 @@ class Agent:
                 del self._hosts[ip]
                 self._update_host(self._own)
                 self._report("host_left", f"The host at {real_address} has disconnected.")
-                if ending == "goodbye" or (ending == "closed" and await self._fails_to_return(ip, link)):
+                if ending == "goodbye" or (ending == "closed" and await self._fails_to_reconnect(ip, link)):
                     self._ended.add(ip)
         link.close_spares()
 
@@ -246,7 +246,7 @@ class Agent:
             return f"it has reached its limit of {MAX_HOSTS} hosts"
         return None
 
-    async def _fails_to_return(self, ip: str, link: Downlink) -> bool:
+    async def _fails_to_reconnect(self, ip: str, link: Downlink) -> bool:
         """Wait for a disconnected host to reconnect, and return whether it may be reported as ended.
 
         A proxy in front of a relay closes the connections of all hosts at once. Reporting all of them would leave the
@@ -266,7 +266,7 @@ class Agent:
         return (has_survivor() or not self._settings.is_relay) and ip not in self._downlinks
 
     def _update_host(self, host: Host) -> None:
-        """On the hub, store a host's entry, decide which launch may train, and tell all hosts."""
+        """On the hub, update a host's entry, assign the training lock if it is free, and notify all hosts."""
         if self._hub is None:
             self._hosts[host.ip] = host
             hosts = self._sent_hosts = self._heard_hosts()
@@ -448,7 +448,7 @@ class Agent:
 
 
 def _claim_address() -> tuple[str, socket.socket]:
-    """Draw an address that no other agent on this machine has, and return it with its Unix socket."""
+    """Pick a random tunnel address that is unused on this machine, and return it with its bound Unix socket."""
     listener = socket.socket(socket.AF_UNIX)
     while True:
         try:

@@ -1,4 +1,4 @@
-"""The link between two agents, over which either can open connections although only one of them can be dialed.
+"""A link between two tunnel agents. Either can open connections over it, although only one needs an open port.
 
 The side that dials has an `Uplink`, and the side that listens has a `Downlink`. They share one control connection,
 which carries a ping every second. Each forwarded connection gets a TLS connection of its own, so that the kernel
@@ -267,7 +267,7 @@ class Downlink(Link):
             self.close()
 
     def add_spare(self, stream: Stream) -> None:
-        """Keep a connection that the other agent has opened for this one's use."""
+        """Add an idle connection that the other agent has opened to the pool, or close it if it is not needed."""
         if self.control is None or self._spares.qsize() >= MAX_SPARES:
             stream.close()
         else:

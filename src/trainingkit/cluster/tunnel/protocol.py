@@ -57,12 +57,12 @@ def is_tunnel_address(value: object) -> bool:
 
 
 def random_address() -> str:
-    """Draw one of four million addresses, so that hosts and runs need not coordinate to have different ones."""
+    """Return a random tunnel address. With four million of them, collisions are unlikely without coordination."""
     return f"127.{64 + secrets.randbelow(64)}.{secrets.randbelow(256)}.{1 + secrets.randbelow(254)}"
 
 
 def agent_socket_name(ip: str) -> str:
-    """Return the abstract Unix socket of the agent with this address. It leaves no file, and ends with the agent."""
+    """Return the name of an agent's Unix socket. It is in the abstract namespace, so it leaves no file behind."""
     return f"\0trainingkit-tunnel-{ip}"
 
 

@@ -97,7 +97,7 @@ class Stream(asyncio.Protocol):
         return 0.0, 0.0
 
     def is_moving_bulk(self, within_s: float) -> bool:
-        """Return whether the other agent has recently sent or acknowledged bulk data. Writes alone prove nothing."""
+        """Return whether the other agent has sent or acknowledged bulk data in the last `within_s` seconds."""
         if time.monotonic() - self.bulk_at > FLUSH_S:
             return False
         for stream in filter(None, (self, self._sink)):

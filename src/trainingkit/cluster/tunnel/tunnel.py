@@ -64,7 +64,7 @@ def _ignore(_event: TunnelEvent) -> None:
 
 
 class HubPort(NamedTuple):
-    """A hub's listening socket and its invitation, before the agent starts. Hosts that dial it meanwhile wait."""
+    """A hub's listening socket and invitation, created before its agent starts. Early connections are queued."""
 
     listener: socket.socket
     invitation: Invitation

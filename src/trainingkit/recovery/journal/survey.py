@@ -46,7 +46,7 @@ class RecoveryPoint:
 
     @property
     def end(self) -> int:
-        """The last step that can be reached from here."""
+        """The last step that can be recovered from this snapshot and the journal."""
         return self.covered.end or self.found.step
 
     def reaches(self, step: int) -> bool:

@@ -1,4 +1,4 @@
-"""The policy of the codec "auto", which decides when to apply the rule (`sync.auto.rule`) and with which numbers.
+"""The policy of the codec "auto": when to choose a compression level (`sync.auto.rule`), and from which timings.
 
     before step 1      plain DDP, or on a slow link the rule's choice for an estimated compute time
     after step 1       on a slow link, the rule's choice for the measured compute time

@@ -43,7 +43,7 @@ class Pretraining:
         return WORKLOAD_FACTOR * (staleness + PER_COMPRESSION * max(0.0, self._compression(level, loads) - 1.0))
 
     def _compression(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
-        """Return how many times smaller a message is than in int4. With low rank, that depends on the model."""
+        """Return a level's compression ratio relative to int4. For low-rank codecs, it depends on the model."""
         int4, own = Level(START_CODEC), loads.get(replace(level, hidden=False))
         if not (level.low_rank and int4 in loads and own and own.sent_bytes):
             return level.ratio / int4.ratio

@@ -133,7 +133,7 @@ def forecast(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:
 
 
 def forecast_hidden(window: ComputeWindow, link: Link, load: ExchangeLoad, trial_s: float) -> Forecast:
-    """Predict the step time if the exchange runs during the next step, which costs a trial step of `trial_s`."""
+    """Predict the step time if the exchange overlaps with the next step, at an extra optimizer cost of `trial_s`."""
     busy_s = window.compute_s + window.shared * (load.code_s + window.byte_s * load.sent_bytes) + trial_s
     wire_s = load.wire_s(link)
     exposed_s = max(0.0, wire_s - FIT_SHARE * busy_s) + DRAINED_SHARE * min(wire_s, busy_s)

@@ -350,6 +350,6 @@ class LevelSchedule:
 
 
 def _parse_level(row: Sequence[Any]) -> Level:
-    """Parse a row from `LevelSchedule.state`. Older rows lack the settings for local steps and hiding."""
+    """Parse a row from `LevelSchedule.state`. Older rows lack the fields for local steps and overlapped exchange."""
     every, tau = row[3:5] or (1, 0)
     return Level(str(row[1]), bool(row[2]), int(every), int(tau), hidden=any(row[5:6]))

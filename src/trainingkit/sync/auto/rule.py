@@ -122,7 +122,7 @@ def choose_level(
 def list_choices(
     loads: Mapping[Level, ExchangeLoad], link: Link, window: ComputeWindow, trial_s: float | None
 ) -> list[Choice]:
-    """Forecast each level and, if `trial_s` is given, its hidden form. The result is ordered mildest first."""
+    """Forecast each level and, if `trial_s` is given, its overlapped variant. The least lossy come first."""
     via_host = replace(link, bytes_per_s=min(link.bytes_per_s, HOST_RATE))
     choices: list[Choice] = []
     for level, load in loads.items():
@@ -146,7 +146,7 @@ def is_last_resort(level: Level) -> bool:
 
 
 def required_gain(level: Level, local_steps_margin: float = LOCAL_STEPS_MARGIN) -> float:
-    """Return the fraction by which a level must be faster than the accurate ones, to make up for learning less.
+    """Return the relative speedup that a lossy compression level needs to make up for its slower convergence.
 
     >>> required_gain(Level(START_CODEC)), required_gain(Level(START_CODEC, every=4))
     (0.0, 0.4)

@@ -1,4 +1,4 @@
-"""Hide each gradient exchange behind the next step (the codecs `hidden|...`).
+"""Overlap each gradient exchange with the next step, which hides its latency (the codecs `hidden|...`).
 
 S is the weights and the optimizer state, which are bitwise equal on all ranks. `Step(S, g, t)` clips g and applies the
 optimizer with the hyperparameters of step t. In step t, while exchange t-1 is in flight, a rank computes:
@@ -66,14 +66,14 @@ BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 
 
 def can_hide(ddp: DistributedDataParallel, optimizer: Optimizer | None) -> bool:
-    """Return whether "auto" can hide the exchange, which requires the trainer's loop and a single known optimizer."""
+    """Return whether "auto" can overlap the exchange, which needs the trainer's loop and a single known optimizer."""
     if not isinstance(ddp, StepDDP) or optimizer is None or isinstance(optimizer, torch.optim.LBFGS):
         return False
     return is_known_optimizer(optimizer) and not find_missing_parameters(ddp.module, optimizer)
 
 
 def has_stateful_buffers(model: nn.Module) -> bool:
-    """Return whether buffers may affect training, although hidden steps let them differ between ranks.
+    """Return whether buffers may affect training. An overlapped exchange lets them differ between ranks.
 
     This is assumed of all persistent buffers except BatchNorm's statistics, which only evaluation uses.
     """
@@ -87,7 +87,7 @@ def has_stateful_buffers(model: nn.Module) -> bool:
 
 
 def has_room_to_hide(model: nn.Module, optimizer: Optimizer, local_workers: int = 1) -> bool:
-    """Return whether the hidden exchange leaves enough of this rank's memory for activations.
+    """Return whether the buffers of an overlapped exchange leave enough of this rank's memory for activations.
 
     It depends on the total memory and not on what is free, so that a resumed run decides alike.
     """
@@ -205,7 +205,7 @@ class HiddenSync(CompressedSync):
         self._in_hidden_step = False
 
     def set_update(self, update: Callable[[], object], trial_step: Callable[[], object] | None = None) -> None:
-        """Set the function that clips and applies `.grad`, and what a trial step calls instead of the optimizer."""
+        """Set the function that clips and applies `.grad`, and optionally the step function for `TrialWeights`."""
         self._update, self._trial = update, TrialWeights(self._optimizer, trial_step)
 
     @property
@@ -226,7 +226,7 @@ class HiddenSync(CompressedSync):
     # A step
 
     def begin(self) -> None:
-        """Start a step. First apply the previous update, unless this step is hidden and has trial weights."""
+        """Start a step. First apply the pending update, unless this step overlaps it by using `TrialWeights`."""
         self._in_hidden_step = self.hides
         if not self._in_hidden_step:
             self.stop_hiding()
@@ -236,7 +236,7 @@ class HiddenSync(CompressedSync):
 
     @contextlib.contextmanager
     def micro_batch(self, *, last: bool) -> Iterator[None]:
-        """Run a forward and backward pass. In a hidden step it uses the trial weights and exchanges nothing."""
+        """Wrap a forward and backward pass. With an overlapped exchange, it uses `TrialWeights` and sends nothing."""
         with super().micro_batch(last=last and not self._in_hidden_step), self._trial.loaded():
             yield
 
@@ -264,22 +264,22 @@ class HiddenSync(CompressedSync):
         self._timer.bucket_ready()
 
     def end_backward(self) -> None:
-        """Apply the previous step, and copy this rank's gradients for sending before the loop clips them."""
+        """Apply the previous step's update, and copy this rank's gradients for sending before they are clipped."""
         self.finish_update()
         if self._buffers is not None:  # the previous step was hidden too, and all ranks have now applied it
             self._exchange_check.count_hidden_step()
         self._stage(self._own_gradients(), self._read_scale())
 
     def commit(self) -> SyncStats:
-        """Finish a step. If it is hidden, start its exchange and take the trial step on the clipped gradients."""
+        """Finish a step. If its exchange is overlapped, start it and compute `TrialWeights` for the next step."""
         if not self._in_hidden_step:
             return super().commit()
         stats = self._send(self.weight)
-        self._look_ahead(self._own_gradients() if self.weight else {})
+        self._take_trial_step(self._own_gradients() if self.weight else {})
         return stats
 
     def abort(self) -> SyncStats:
-        """Finish a skipped step. If it is hidden, only this rank skips it, and the others continue."""
+        """Finish a skipped step. With an overlapped exchange, only this rank skips it, and the others continue."""
         if not self._in_hidden_step:
             return super().abort()
         self._trial.discard()
@@ -315,7 +315,7 @@ class HiddenSync(CompressedSync):
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
-        """Use the shared weights, including the last step's update."""
+        """Apply the pending update on entry, so that the model holds the latest weights common to all ranks."""
         self.finish_update()
         yield
 
@@ -336,12 +336,12 @@ class HiddenSync(CompressedSync):
         return super().stats() | ({} if self._buffers is None else {"sent_bytes": self._counted_bytes})
 
     def state_views(self) -> dict[str, Any]:
-        """Apply the last step, and return the residuals and this rank's trial weights."""
+        """Apply the pending update, and return the residuals and this rank's trial weights."""
         self.finish_update()
         return self._state_with_trial_weights()
 
     def _restore(self, state_dict: dict[str, Any]) -> None:
-        """Restore a state. One from `salvage` may restart an exchange, so all ranks must call this."""
+        """Restore a saved state. All ranks must call this, because a state from `salvage` may restart an exchange."""
         self.wait()
         self._pending = None
         self._trial.discard()
@@ -351,7 +351,7 @@ class HiddenSync(CompressedSync):
             self._resend(state_dict[UNFINISHED], state_dict.get(UNSENT) or {})
 
     def salvage(self) -> dict[str, Any]:
-        """Apply the last step if its exchange succeeded. Otherwise return what is needed to repeat that exchange.
+        """Apply the pending update if its exchange succeeded. Otherwise return the state needed to repeat it.
 
         A bucket that did arrive is sent again as the mean, which is as good an estimate as this rank's gradient.
         """
@@ -386,8 +386,8 @@ class HiddenSync(CompressedSync):
     def _own_gradients(self) -> dict[Tensor, Tensor]:
         return {parameter: parameter.grad for parameter in self._names if parameter.grad is not None}
 
-    def _look_ahead(self, gradients: Mapping[Tensor, Tensor]) -> None:
-        """Take the trial step, using the hyperparameters of the step whose exchange is in flight."""
+    def _take_trial_step(self, gradients: Mapping[Tensor, Tensor]) -> None:
+        """Compute `TrialWeights` from local gradients, with the hyperparameters of the step being exchanged."""
         assert self._pending is not None
         with using_settings(self._optimizer, self._pending.settings), self.step_tracker.paused():
             self._trial.compute(gradients)

@@ -1,4 +1,4 @@
-"""Hide the gradient exchange in a script's own loop, without calls from that loop (see `sync.gradients.hidden`).
+"""Overlap the gradient exchange with the next step in a user's loop, using only hooks (see `sync.gradients.hidden`).
 
     forward            loads the trial weights
     end of backward    restores the shared weights, starts this step's exchange, and puts the PREVIOUS mean in `.grad`
@@ -49,7 +49,7 @@ FIRST_STEP_NOTICE = (
 
 
 class SharedWeightHooks:
-    """Unloads the trial weights while a script saves, loads or evaluates its model.
+    """Swaps `TrialWeights` for the real weights while a script saves, loads or evaluates its model.
 
     After saving and evaluating they are loaded again, because the backward of an earlier forward pass may follow.
     """
@@ -318,7 +318,7 @@ class ScriptHiddenSync(HiddenSync, StepListener):
             return
         self._pending.settings = read_settings(self._optimizer)  # the step may have advanced counters in its groups
         if self._pending.weight:
-            self._look_ahead(own if self._clip_like_script(own.values()) else {})
+            self._take_trial_step(own if self._clip_like_script(own.values()) else {})
 
     def _clip_and_step(self) -> None:
         gradients = self._own_gradients()

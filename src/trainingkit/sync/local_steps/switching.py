@@ -123,7 +123,7 @@ class SwitchingSync(Sync):
         return self._end_step(taken=False)
 
     def settle(self) -> bool:
-        """Merge outstanding local steps or apply the last hidden step, and return whether the model changed."""
+        """Merge outstanding local steps or apply a delayed update, and return whether the model changed."""
         return (self.rounds or self.gradients).settle()
 
     def global_weights(self) -> contextlib.AbstractContextManager[None]:
@@ -132,7 +132,7 @@ class SwitchingSync(Sync):
 
     @property
     def hidden(self) -> HiddenExchange | None:
-        """The gradient synchronizer's interface for hidden steps."""
+        """The gradient synchronizer's interface for overlapping an exchange with the next step, or None."""
         return self.gradients.hidden
 
     def finish_update(self) -> bool:

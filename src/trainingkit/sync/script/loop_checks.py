@@ -75,7 +75,7 @@ class ExchangeCheck(StepListener):
             self._drift_check_off = True
 
     def count_hidden_step(self) -> None:
-        """Count the update of a hidden step and check for drift. All ranks must hold the shared weights."""
+        """Count an overlapped exchange's delayed update and check for drift. No rank may have trial weights loaded."""
         self._steps += 1
         if self._steps < FIRST_HIDDEN_CHECK:
             self._checked_steps = self._steps

@@ -122,7 +122,7 @@ class StepTracker:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Report no optimizer steps within a block, because the synchronizer takes them and not the script."""
+        """Suppress optimizer step events in this context, for steps that the synchronizer itself takes."""
         was_paused, self._is_paused = self._is_paused, True
         try:
             yield

@@ -97,7 +97,7 @@ class RewindableLoader(Protocol):
 
 
 class Balancer:
-    """Exchanges the ranks' timings and stores their speeds for later runs. A subclass divides the work by them.
+    """Base class of load balancers, which exchanges the ranks' step timings and caches their speeds for later runs.
 
     Args:
         setting: The recipe's `balance`. A manual list has one share per rank.
@@ -151,7 +151,7 @@ class Balancer:
 
     @property
     def adapts(self) -> bool:
-        """Whether the loop must report each step and each out-of-memory error."""
+        """Whether balancing is adaptive, so the loop must report each step and each out-of-memory error."""
         return self.width > 0
 
     def take_over(self, previous: Balancer) -> None:
@@ -188,7 +188,7 @@ class Balancer:
         rows = [maxima[at : at + width] for at in range(len(values), len(maxima), width)]
         return tuple(Speed(*row) for row in rows) if rows[0][0] > 0 else None, maxima[: len(values)]
 
-    def _swap_rows(
+    def _exchange_timings(
         self, agreed: Sequence[float], size: float, phases: Mapping[str, float], *more: float
     ) -> list[Sequence[float]]:
         """Store this rank's timings for the next all-reduce, and return all ranks' timings of the previous step."""
@@ -306,7 +306,7 @@ class LoadBalancer(Balancer):
         return loader, self._initial_split(self._loader)
 
     def _agree_on_start(self, loader: Iterable[Any] | None, group: dist.ProcessGroup | None) -> bool:
-        """Adopt rank 0's known speeds, and return whether all ranks' loaders prefetch equally far."""
+        """Adopt rank 0's known speeds, and return whether all ranks' loaders prefetch the same number of batches."""
         known, ahead = self._known, -1 if loader is None else prefetched_batches(loader)
         fitting = list(known.fitting_sizes) if known is not None else [0.0] * self._ranks
         if self._workload is not None and self._memory is not None:
@@ -363,7 +363,7 @@ class LoadBalancer(Balancer):
             self._own_limit = count // 2
         max_batch = self._memory.max_batch_size(count) if self._memory is not None else math.inf
         limit = min(max_batch, self._own_limit, float(self._loader.global_batch))
-        rows = self._swap_rows(agreed, count, phases, limit)
+        rows = self._exchange_timings(agreed, count, phases, limit)
         if sum(row[0] for row in rows) != self._loader.global_batch:
             return None  # This is the first step, or the short last batch of an epoch.
         limits = [min(limit, row[-1]) for limit, row in zip(self._limits, rows, strict=True)]

@@ -85,7 +85,7 @@ def make_balance(
 def _adaptive_balance(
     session: Session, config: KitConfig, notify: Callable[[str, str], None], may_idle: Collection[int], *, deals: bool
 ) -> LoadBalancer | Dealer:
-    """Create a balancer that measures speeds. With "auto", it takes one collective, because members may be waiting."""
+    """Create a balancer that measures rank speeds. "auto" needs only one collective, which keeps regrouping fast."""
     (host, device), place, budget = local_hardware(session), session.place, config.memory.budget_bytes
     kind = device if is_gpu(session.device) else f"{device}, {torch.get_num_threads()} threads"
     file = WorkerFile(f"{host}, {kind}, {place.local_rank}")

@@ -90,7 +90,7 @@ class Dealer(Balancer):
 
     @property
     def adapts(self) -> bool:
-        """Always true, because the ranks' free memory can change."""
+        """Whether balancing is adaptive. Always true, because the ranks' free memory can change."""
         return True
 
     @property
@@ -112,12 +112,12 @@ class Dealer(Balancer):
         return True
 
     def offer_longest_sample(self, tokens: float) -> None:
-        """Set the longest sample that this rank can hold. The other ranks learn it with the next step."""
+        """Set the maximum sample length that fits on this rank. It is sent to the other ranks in the next step."""
         self._own_longest = tokens
 
     def agree_on_longest_samples(self, group: dist.ProcessGroup | None) -> None:
         """Exchange the ranks' limits on sample length now. Every rank must call this."""
-        self._adopt_offers(max_over_ranks(group, self._offer_slots()))
+        self._apply_length_limits(max_over_ranks(group, self._length_slots()))
 
     def fits_elsewhere(self, tokens: int) -> bool:
         """Return whether another rank has enough memory for samples of this length."""
@@ -130,7 +130,7 @@ class Dealer(Balancer):
 
     def control_values(self) -> list[float]:
         """Return this rank's timings and its limit on sample length, with zeros in the other ranks' slots."""
-        return [*super().control_values(), *self._offer_slots()]
+        return [*super().control_values(), *self._length_slots()]
 
     def load(self, saved: Mapping[str, Any] | None) -> None:
         """Restore the speeds and this rank's limit, if they were saved with the same number of ranks."""
@@ -201,12 +201,12 @@ class Dealer(Balancer):
         """Record a finished step, and return the new shares if they change. See `LoadBalancer.record_step`."""
         if self._dealt is None or self._dealt.latest is None:
             return None
-        self._adopt_offers(agreed[-self._ranks :])
+        self._apply_length_limits(agreed[-self._ranks :])
         agreed = agreed[: -self._ranks]
         if (tracker := self._tracker) is None:
             return None
         work, exchange_s, self._exchange_s = self._dealt.latest.work or Work(0.0), self._exchange_s, 0.0
-        rows = self._swap_rows(agreed, work.samples, phases, work.labels, work.attention, exchange_s)
+        rows = self._exchange_timings(agreed, work.samples, phases, work.labels, work.attention, exchange_s)
         if not any(row[0] for row in rows):
             return None  # This is the first step.
         timings = [
@@ -225,11 +225,11 @@ class Dealer(Balancer):
         self._conclude_step([0] * self._ranks, is_equal=self._is_equal)
         return change
 
-    def _offer_slots(self) -> list[float]:
+    def _length_slots(self) -> list[float]:
         """Return one all-reduce slot per rank. This rank's holds its length limit plus 1, so that 0 means unknown."""
         return [self._own_longest + 1.0 if rank == self._rank else 0.0 for rank in range(self._ranks)]
 
-    def _adopt_offers(self, slots: Sequence[float]) -> None:
+    def _apply_length_limits(self, slots: Sequence[float]) -> None:
         if self._dealt is None or len(slots) != self._ranks or not all(slots):
             return
         before, self.longest = self.longest, tuple(each - 1.0 for each in slots)
@@ -256,8 +256,8 @@ class Dealer(Balancer):
             speeds = expected if is_known else speeds
         self._known = self._restored = None
         own = [float(is_known), self._slack_s] if self._rank == 0 else [0.0, 0.0]
-        agreed, (from_known, self._slack_s, *offers) = self._broadcast_speeds(speeds, own + self._offer_slots(), group)
-        self._adopt_offers(offers)
+        agreed, (from_known, self._slack_s, *offers) = self._broadcast_speeds(speeds, own + self._length_slots(), group)
+        self._apply_length_limits(offers)
         self.speeds = agreed or self.speeds
         self._tracker.expect(self.speeds)
         return self._describe_speeds(f" {known.source if known else EARLIER_RUNS}") if from_known else None

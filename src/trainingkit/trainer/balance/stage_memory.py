@@ -121,7 +121,7 @@ class StageMemory:
         return self._state(stage, blocks) + max(activations, self._memory.update)
 
     def fitting_blocks(self, capacities: Sequence[float]) -> list[int]:
-        """Return the most blocks of each stage, given the bytes of a rank at each pipeline position."""
+        """Return each stage's maximum block count, given the memory of a rank at each pipeline position."""
         counts = range(1, self._blocks + 1)
         return [
             bisect.bisect_right(counts, capacities[position] / self._chunks, key=lambda n, s=stage: self.needed(s, n))

@@ -37,7 +37,7 @@ Entry = dict[str, Any]
 
 
 class Backlog:
-    """The latest entries, up to `limit_bytes`. Other threads may use the methods that only read or wait.
+    """A size-limited buffer of recent steps' messages. Other threads may use the methods that only read or wait.
 
     Attributes:
         downloads: While this is not empty, the limit is its largest value if that is higher.
@@ -86,7 +86,7 @@ class Backlog:
         return self._gradients is not None
 
     def release(self) -> None:
-        """Stop referring to the synchronizer, and keep the entries."""
+        """Drop the references to the synchronizer, but keep the recorded entries."""
         self._gradients = self._rounds = self._switching = None
         with self._lock:
             self.is_listening = False
@@ -128,7 +128,7 @@ class Backlog:
             self._bytes, self._latest = 0, None
 
     def since(self, cursor: Sequence[Any], *, max_bytes: float) -> list[Entry] | None:
-        """Return the entries that lead from `cursor` to the present, or None if they are missing or too large."""
+        """Return the entries recorded since `cursor`, or None if some are missing or they exceed `max_bytes`."""
         with self._lock:
             entries, latest = list(self._entries), self._latest
         first = next((index for index, (before, _, _) in enumerate(entries) if before == tuple(cursor)), None)
@@ -195,7 +195,7 @@ class Backlog:
 
 
 def global_cursor(parameters: Mapping[str, torch.Tensor]) -> Cursor:
-    """Return the backlog position that identifies the global model of local steps, given as flat fp32 tensors."""
+    """Return the backlog position under local steps: a checksum of samples of the flat fp32 global weights."""
     samples = [flat[:: max(1, flat.numel() // SAMPLE_ELEMENTS)] for _, flat in sorted(parameters.items())]
     return GLOBAL_MODEL_STEP, zlib.crc32(torch.cat(samples).cpu().numpy().tobytes())
 

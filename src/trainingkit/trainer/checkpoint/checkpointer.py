@@ -167,7 +167,7 @@ class Checkpointer:
         return True
 
     def finish_update(self) -> None:
-        """Apply the last hidden step, so that a snapshot includes the update of the step that it is named after."""
+        """Apply the delayed update of an overlapped exchange, so that a snapshot includes its own step's update."""
         self._sync.finish_update()
 
     def save(
@@ -457,7 +457,7 @@ class Checkpointer:
 
     @property
     def missing_snapshot(self) -> PartlyWritten | None:
-        """Why this rank's disk lacks the latest snapshot, if other disks have it."""
+        """The write error that left this rank's disk without the latest snapshot while others have it, or None."""
         return None if self._partly_written is None or self._partly_written.is_local else self._partly_written
 
     def collect(self, *, has_finished: bool) -> None:

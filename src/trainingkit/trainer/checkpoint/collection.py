@@ -46,7 +46,7 @@ class ShardCollector:
             self._notify("snapshot", "Waiting until every host has all adapters of the last snapshot.")
 
     def collect_weights(self, step: int) -> None:
-        """Give rank 0's disk the weights of a finished run, and record that for the other hosts."""
+        """Copy a finished run's weight shards to rank 0's disk, and record their location in the decision log."""
         session = self._session
         kinds = (MODEL, FROZEN) if session.rank == 0 else ()
         if not self._has_adapters and self._copy(step, kinds, "Copying the final weights") and session.rank == 0:

@@ -179,7 +179,7 @@ def residuals_of(state: Mapping[str, Any], name: str) -> ResidualState:
 
 
 def read_rank(snapshot: LocatedSnapshot, rank: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Open the tensors and state that `rank` saved, from a peer if necessary. All ranks must call this, for any rank.
+    """Open the tensors and state saved by `rank`, fetching them from a peer if necessary. All ranks must call this.
 
     If the disk of `rank` is lost, it keeps its own data position and RNG state, which every disk stores. It borrows
     everything with tensors from a surviving rank, except for the residuals, which start from zero.

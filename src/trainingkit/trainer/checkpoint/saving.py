@@ -93,7 +93,7 @@ class SaveCoordinator:
             self._snapshot(step, wait=False)
 
     def journal_step(self, step: int, result: StepResult) -> None:
-        """Write a step into the journal. If the script's loop body affects the record, wait for the body to end."""
+        """Write a step's journal record, or defer it if the rest of the script's loop body may change the state."""
         journal = self._journal
         if journal is None or (messages := journal.take(step, result)) is None:
             return

@@ -1,4 +1,4 @@
-"""Clip and apply the mean gradient of a hidden step, which arrives during the next one (`sync.gradients.hidden`).
+"""Clip and apply a mean gradient whose exchange overlapped with the next step (`sync.gradients.hidden`).
 
 The guards have already judged each rank's own gradient, and the learning-rate schedule has already advanced.
 """
@@ -25,7 +25,7 @@ from trainingkit.trainer.state.update import apply_update
 
 
 class LateUpdate:
-    """Updates the shared weights for a synchronizer that hides its exchange. It runs no collectives.
+    """Applies the delayed optimizer update after an overlapped gradient exchange. It runs no collectives.
 
     Args:
         journal: Has collected the messages, but cannot replay hidden steps.
@@ -47,14 +47,14 @@ class LateUpdate:
             sync.hidden.set_update(self._apply, self._take_rounded_trial_step if is_rounded else None)
 
     def advance_schedule(self) -> None:
-        """Step the learning-rate schedule at the end of a hidden step, although the optimizer has not stepped yet."""
+        """Step the learning-rate schedule at the end of a step whose optimizer update is delayed."""
         if self._state.rate is not None:
             mark_stepped(self._state.optimizer)
             with script_default_device():
                 self._state.rate.step()
 
     def finish_alone(self, sync_state: Mapping[str, Any]) -> None:
-        """Apply this rank's own gradient, if the loss of all other workers has interrupted its exchange."""
+        """Apply this rank's local gradient if its exchange was interrupted and no other worker remains."""
         if UNFINISHED not in sync_state or self._sync.hidden is not None:
             return
         if self._sync.ranks > 1:  # their own gradients differ, and this synchronizer cannot exchange them

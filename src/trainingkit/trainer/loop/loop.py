@@ -245,7 +245,7 @@ class Loop:
             self.events.notify("early_stop", state.finish_request or "Stopping at the request of another rank.")
 
     def report_interrupted(self) -> None:
-        """Count a step whose update was applied before a lost rank interrupted it. Its metrics are this rank's."""
+        """Report a step that was applied before a peer failure interrupted it, using this rank's local metrics."""
         attempt, self.runtime.engine.unreported = self.runtime.engine.unreported, None
         if attempt is None:
             return

@@ -1,4 +1,4 @@
-"""Write the outcomes of a loop that has ended without an error.
+"""Write each rank's outcome file after the training loop has ended without an error.
 
 With separate disks, each disk gets the outcomes of all ranks, so that its report covers them. The run has succeeded on
 every disk that has the last snapshot. The ranks of any other disk fail with an error that says where the result is.

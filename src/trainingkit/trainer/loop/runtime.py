@@ -134,7 +134,7 @@ class Runtime:
         return start
 
     def settle(self) -> bool:
-        """Merge local steps or apply the last hidden one, and return whether the model changed. All ranks call it."""
+        """Merge local steps or apply a delayed update, and return whether the model changed. All ranks call it."""
         sent_before = int(self.sync.stats().get("sent_bytes", 0))
         with detect_lost_peers():
             changed = self.sync.settle()

@@ -85,7 +85,7 @@ class _Accumulation:
         self.input_bytes += batch_bytes(micro_batch.batch)
 
 
-class _RepeatAlone(Exception):
+class _LocalRetry(Exception):
     """Signals that a pass ran out of memory before any of the step's gradients were sent."""
 
 
@@ -207,7 +207,7 @@ class StepEngine:
                 for micro_batch in repeated:
                     self._run_micro_batch(*micro_batch, can_repeat=can_repeat)
                 return self._run_micro_batch(loss_fn, batch, weight, can_repeat=can_repeat)
-            except _RepeatAlone:  # Recovery comes after this handler, whose traceback holds the activations.
+            except _LocalRetry:  # Recovery comes after this handler, whose traceback holds the activations.
                 self._buffers.restore()
             clear_gradients(self._state.optimizer)
             self._reset_micro_batches()
@@ -232,7 +232,7 @@ class StepEngine:
         """Run forward and backward, and return whether this was the step's last micro-batch.
 
         Raises:
-            _RepeatAlone: If `can_repeat`, and a pass ran out of memory before the exchange began.
+            _LocalRetry: If `can_repeat`, and a pass ran out of memory before the exchange began.
         """
         state, done = self._state, self._done
         last = len(done.losses) == self._accumulate - 1  # only the last micro-batch exchanges gradients
@@ -242,7 +242,7 @@ class StepEngine:
         with fitted, detect_lost_peers(), self._sync.micro_batch(last=last), state.compute.weights():
             loss = None if is_idle else self._out_of_memory.run(self._forward, loss_fn, batch)
             if can_repeat and self._out_of_memory.caught:
-                raise _RepeatAlone
+                raise _LocalRetry
             if loss is None:  # idle or out of memory: use a placeholder, since the other ranks expect the exchange
                 loss = self._nan_loss()
             if is_idle:
@@ -261,7 +261,7 @@ class StepEngine:
                 self._start_control_all_reduce(loss)
             if self._out_of_memory.caught:
                 if can_repeat and (self._kind.is_local or not (last and self._has_peers)):
-                    raise _RepeatAlone
+                    raise _LocalRetry
                 loss = self._nan_loss()
                 if last:
                     poison_gradients(self._sync, state.model, is_local=self._kind.is_local)
@@ -514,7 +514,7 @@ class StepEngine:
                 self._weighting.set_total(self._collectives.sum(self._weighting.total)[0])
 
     def _start_control_all_reduce(self, last_loss: torch.Tensor) -> None:
-        """Start the all-reduce of this rank's loss and its requests to stop or save, which are read late on purpose."""
+        """Start the asynchronous all-reduce of the loss and the control flags, such as requests to stop or save."""
         state, done = self._state, self._done
         if self._kind.is_local:
             self._control = self.wait_for_control()
@@ -548,7 +548,7 @@ class StepEngine:
         self._probed = get_hyperparameters(optimizer), start_probe(optimizer) if needs_checksums else dict
 
     def _abort_if_peer_lost(self) -> None:
-        """Abort backward if a lost rank will make the gradient exchange fail. Local steps and user passes continue."""
+        """Abort the trainer's backward pass if a peer was lost. Local steps exchange no gradients and continue."""
         if self._in_backward and not self._sync.local_steps:
             self._session.raise_if_interrupted()
 

@@ -1,4 +1,4 @@
-"""What differs between the three kinds of step. `StepEngine` picks one at the start of each step.
+"""Synchronous, local and overlapped ("hidden") training steps. `StepEngine` picks one at the start of each step.
 
 | Kind        | Exchange                           | Who decides to skip | Update                          |
 | ----------- | ---------------------------------- | ------------------- | ------------------------------- |
@@ -68,7 +68,7 @@ class LocalStep(SynchronousStep):
 
 
 class HiddenStep(SynchronousStep):
-    """Applies the previous step's mean. `Sync.commit` then starts this step's exchange (`sync.gradients.hidden`)."""
+    """A step that applies the previous mean gradient, and whose own exchange overlaps with the next step."""
 
     is_local = is_hidden = True
 
@@ -80,7 +80,7 @@ class HiddenStep(SynchronousStep):
 
     @property
     def is_next(self) -> bool:
-        """Whether the next step is of this kind. All ranks must read this together."""
+        """Whether the next step overlaps its gradient exchange. All ranks must read this together."""
         return self._exchange.hides
 
     def end_backward(self) -> Any:

@@ -1,4 +1,4 @@
-"""Run the operations of a training loop so that a change of members can interrupt any of them.
+"""Run a training loop's steps and collectives so that they can recover when workers fail, leave or join.
 
 After a failure every worker closes its runtime, agrees on the new members, merges the state and builds a new runtime.
 Members may have been interrupted in different operations, but at most one collective operation apart. One that the
@@ -167,14 +167,14 @@ class MembershipChanges:
         session = self._loop.session
         assert session.joins is not None
         self._enter(State.JOINING)
-        with self._launcher_retries():
+        with self._join_errors_as_peer_lost():
             self._membership.introduce(self._elastic.join)
         self._pretrained = pretrained_digests(self._state.model)
         empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
         self._change_members(load_stored(empty, session.joins), Phase.READY, time.monotonic())
 
     def run(self, operation: Callable[[], T], otherwise: Callable[[], T]) -> T:
-        """Run a collective other than a step or loading a batch. Its result must be a JSON value.
+        """Run a collective operation, such as an evaluation, recovering from lost workers. It must return JSON values.
 
         Args:
             otherwise: Runs instead of `operation` on a worker that has just joined (see `is_in_lockstep`).
@@ -262,8 +262,8 @@ class MembershipChanges:
         self._elastic.report(STATUS, dataclasses.asdict(status))
 
     @contextlib.contextmanager
-    def _launcher_retries(self) -> Iterator[None]:
-        """In an open run, report a failed join as a lost peer, after which the launcher looks for the run again."""
+    def _join_errors_as_peer_lost(self) -> Iterator[None]:
+        """In an open run, convert a failed join to `PeerLost`, so that the launcher tries again."""
         try:
             yield
         except ClusterError as error:
@@ -272,7 +272,7 @@ class MembershipChanges:
             raise PeerLost(error.problem, found=error.found, next_step=error.next_step) from error
 
     def _begin_branch(self, session: Session, lineage: list[Branch]) -> None:
-        """In an open run, append a branch for the current members to `lineage`, and save it."""
+        """In an open run, append the current workers' `Branch` to the training history `lineage`, and save it."""
         if not (run_id := self._elastic.open_run):
             return
         self._lineage = extend_lineage(lineage, Branch(self._membership.branch, self._state.step))
@@ -466,7 +466,7 @@ class MembershipChanges:
                 replica.forget_own_work()
                 self._enter(State.JOINING)
             except Exception as error:
-                with self._launcher_retries():
+                with self._join_errors_as_peer_lost():
                     self._check_recoverable(error)
                 if membership.has_roster:
                     membership.abandon()

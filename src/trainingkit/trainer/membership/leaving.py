@@ -43,7 +43,7 @@ class Departure:
 
 
 def hand_over(loop: Loop, membership: Membership) -> Departure | None:
-    """Agree on who leaves, and give the others their work. Return None if all stop instead. All members call this.
+    """Agree on which workers leave, and hand over their work. Return None if the run stops. All members call this.
 
     Raises:
         PeerLost: If a member is lost. The request to leave then still holds, and is served after the next step.

@@ -28,7 +28,7 @@ AGENT_S = 1.0
 
 
 class HubLost(Exception):
-    """Interrupts the wait for new members, so that the state can be saved without holding up the heartbeats."""
+    """Raised to pause regrouping, so that a snapshot can be saved without blocking the heartbeats."""
 
 
 def is_hub_lost() -> bool:
@@ -40,7 +40,7 @@ def is_hub_lost() -> bool:
 
 
 def writes_alone(session: Session) -> bool:
-    """Return whether this worker is the leader of a disk that no other host uses, and so can safely save alone."""
+    """Return whether this worker is the lowest rank on a disk that no other host uses, and so can save alone."""
     return session.disks.is_leader and len(session.disks.local_ranks) <= session.place.local_world_size
 
 

@@ -1,4 +1,4 @@
-"""The stages of a change of members, once they have agreed on a new roster.
+"""Rebuild the process groups and the training state after the workers have agreed on a new member list.
 
     reopen_session   opens the roster's process groups, in a process that is already training
     merge            gives all members the state of the most advanced one
@@ -327,7 +327,7 @@ def catch_up(replica: Replica, entries: Sequence[Entry]) -> bool:
 
 
 def _choose_leader_and_source(members: Sequence[_MemberProgress]) -> tuple[int, int]:
-    """Return the rank whose loop is furthest, and the rank with the newest shared state."""
+    """Return the rank that is furthest in the training loop, and the rank with the newest shared training state."""
     current = {rank: each for rank, each in enumerate(members) if each.is_current}
     if not current:
         raise ClusterError(

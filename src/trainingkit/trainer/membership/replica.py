@@ -61,7 +61,7 @@ _OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandone
 
 @dataclass
 class LoopProgress:
-    """The place in the loop to which a worker returns when it is interrupted.
+    """The step and data position from which a worker resumes after a membership change interrupts it.
 
     Attributes:
         step: The last completed step.
@@ -224,7 +224,7 @@ class Replica:
         recorded = (
             each if isinstance(each, Step) or "fragment" in each else _BacklogStep.from_entry(each) for each in entries
         )
-        for wire, group in itertools.groupby(recorded, key=_wire_of):
+        for wire, group in itertools.groupby(recorded, key=_wire_format_and_ranks):
             decoder = None if wire is None else GradientDecoder(model, *wire, self._shared.get("moment", {}))
             for each in group:
                 if isinstance(each, Step):
@@ -358,7 +358,7 @@ class _BacklogStep(Step):
         return self.blobs[name].numpy().tobytes()
 
 
-def _wire_of(recorded: Entry | Step) -> tuple[list[Any], int] | None:
+def _wire_format_and_ranks(recorded: Entry | Step) -> tuple[list[Any], int] | None:
     """Return the wire format and world size of a step of gradient exchange, or None for a sync round."""
     if isinstance(recorded, _BacklogStep):
         return recorded.shared["wire"], recorded.ranks
@@ -378,7 +378,7 @@ def _shared_part(sync_state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _fold_residuals(residuals: ResidualState, ranks: int) -> dict[str, Any]:
-    """Move the sharded `answer` residuals into the `own` residuals, times `ranks` because `own` is averaged."""
+    """Add the shard owner's residuals (`answer`) to this rank's (`own`), times `ranks` to offset the averaging."""
     own = dict(residuals["own"])
     for name, pieces in residuals["answer"].items():
         own[name] = torch.clone(own[name])

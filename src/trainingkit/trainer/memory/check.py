@@ -37,7 +37,7 @@ AMPLE_BYTES_PER_PARAMETER = 64
 
 
 class LayoutNeeded(Exception):
-    """Interrupts a launch check if the model does not fit whole, and the caller can choose another layout."""
+    """Raised by a launch check if a full replica does not fit, so that the caller can choose a parallel layout."""
 
     def __init__(self, info: DataInfo) -> None:
         super().__init__("The model does not fit whole.")
@@ -127,7 +127,7 @@ def _is_ample(recipe: Recipe, info: DataInfo, parameters: int, host: HostMemory)
 
 
 def _check_spill_space(size: int) -> None:
-    """Raise ConfigError unless the cache's disk has room for streamed 4-bit weights, which no checkpoint holds."""
+    """Raise ConfigError unless the cache's disk has room for a temporary file of offloaded 4-bit weights."""
     folder = cache_folder("streamed").absolute()
     free = free_bytes(next(each for each in (folder, *folder.parents) if each.exists()))
     if size > free:
@@ -141,7 +141,7 @@ def _check_spill_space(size: int) -> None:
 
 
 def _can_split(recipe: Recipe, info: DataInfo) -> bool:
-    """Return whether a layout may be chosen for a recipe. The estimates cover causal language models."""
+    """Return whether a parallel layout may be chosen automatically. Only causal language models are supported."""
     return recipe.leaves_layout_open and info.task == "language" and info.objective in (None, "sft", "causal_lm")
 
 

@@ -113,14 +113,14 @@ class MemoryFitter:
         self._latest = _Pass(BatchShape(1, 1), 0, 0.0)
         self._announced: str | None = None
         self._returns_freed_memory = False
-        self._update_room()
+        self._update_activation_budget()
 
     def begin_step(self) -> None:
         """Adapt to the memory that is free now. The previous step's gradients must have been cleared."""
         if (ranks := self._session().world_size) != self._ranks:
             self._memory, self._ranks, self._read_s = self._count_memory(), ranks, -math.inf
         if is_gpu(self._device) or time.monotonic() - self._read_s >= READ_INTERVAL_S:
-            self._update_room()
+            self._update_activation_budget()
         self._release(-self._room)
 
     def limit(self, limit: MicroBatchLimit) -> MicroBatchLimit:
@@ -179,7 +179,7 @@ class MemoryFitter:
             self._stream.reset()
         free_memory(self._device)
         balance, capacity, room = self._state.balance, self._capacity, self._room
-        self._update_room()
+        self._update_activation_budget()
         if self._capacity < capacity and self._room < peak <= room:
             change = f"{format_bytes(capacity - self._capacity)} less is free than before"
         elif samples > 1 and isinstance(balance, Dealer) and balance.limit_tokens(samples * length // 2):
@@ -204,7 +204,7 @@ class MemoryFitter:
         return freed > 0
 
     def give_up(self) -> None:
-        """Record that the run ends because of this rank's memory."""
+        """Record that the run is stopping because this rank is out of memory."""
         self.has_stopped_run = True
 
     def close(self) -> None:
@@ -230,8 +230,8 @@ class MemoryFitter:
         held = process_bytes().get("RssAnon" if self._recipe.memory.budget is None else "VmRSS", 0)
         return max(0, held - PROCESS_BYTES - self._resident_frozen_bytes() - self._memory.trained)
 
-    def _update_room(self) -> None:
-        """Work out the bytes that are left for activations."""
+    def _update_activation_budget(self) -> None:
+        """Recompute the memory available for activations."""
         memory, stream, self._read_s = self._memory, self._stream, time.monotonic()
         self._capacity = device_capacity(self._recipe, self._device, self._session().place.local_world_size)
         held = self._resident_frozen_bytes() + memory.training_state + (memory.optional_exchange if stream else 0)
@@ -253,7 +253,7 @@ class MemoryFitter:
         return _resident_tensor_bytes()
 
     def _offer_longest_sample(self) -> None:
-        """Tell load balancing the longest sample that this rank can train on."""
+        """Report the maximum sample length that fits on this rank to the load balancer."""
         if not isinstance(balance := self._state.balance, Dealer):
             return
         room, longest = self._room + (0 if self._stream is None else self._stream.releasable_bytes), math.inf
@@ -269,7 +269,7 @@ class MemoryFitter:
             self._room += int(share * self._stream.release(math.ceil(nbytes / share)))
 
     def _reproducible_tokens(self) -> float:
-        """Return a micro-batch size that depends neither on measurements nor on other programs."""
+        """Return a reproducible token limit per micro-batch, from the budget and GPU size instead of free memory."""
         capacity, memory = self._recipe.memory.budget_bytes or math.inf, self._memory
         on_gpu = is_gpu(self._device)
         capacity = min(capacity, GPU_SHARE * total_bytes(self._device)) if on_gpu else capacity - PROCESS_BYTES
@@ -337,7 +337,7 @@ def _resident_tensor_bytes() -> int:
 def make_fitter(
     state: TrainState, session: Callable[[], Session], notify: Callable[[str], object]
 ) -> MemoryFitter | None:
-    """Return the fitter of a recipe's run, or None for a script and for a model whose passes communicate."""
+    """Return the run's `MemoryFitter`, or None for a script, model parallelism or multi-rank SyncBatchNorm."""
     if not isinstance(state.config, Recipe) or state.parallel is not None:
         return None
     if session().world_size > 1 and any(isinstance(each, nn.SyncBatchNorm) for each in state.model.modules()):

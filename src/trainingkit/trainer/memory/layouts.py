@@ -1,4 +1,4 @@
-"""Compare the layouts for a model that does not fit whole: streaming replicas, pipelines, and sharding within hosts.
+"""Compare layouts for a model too large for one device: weight streaming, pipelines, and sharding within hosts.
 
 Memory comes from `memory_model.py`. A step's time is that of its matmuls, including recomputed blocks, and of the
 transfers that computation cannot hide. Only the shapes of the weights are used.

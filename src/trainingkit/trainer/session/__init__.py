@@ -1,1 +1,1 @@
-"""One process's place in a run: its rank, process groups, device and run folder."""
+"""The per-process context of a run: its rank, process groups, device and run folder."""

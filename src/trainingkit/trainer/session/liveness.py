@@ -82,7 +82,7 @@ def start_membership(
 
 
 def joining_place() -> Place:
-    """Return the ranks of a worker that has not joined yet: world size 1, but with its real local rank."""
+    """Return the `Place` of a worker that has not joined yet: rank 0 of 1, but with its real local rank."""
     local_rank, local_size = (int(os.environ.get(name) or 0) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE"))
     return Place(0, 1, local_rank, max(local_size, local_rank + 1), "none")
 
@@ -150,7 +150,7 @@ class LostRankHandler:
         abort_collectives(self._device)
 
     def close(self) -> None:
-        """Cancel the deadline."""
+        """Cancel the watchdog timer that was started when a rank was lost."""
         if self._armed:
             faulthandler.cancel_dump_traceback_later()
             self._armed = False

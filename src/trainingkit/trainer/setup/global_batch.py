@@ -43,7 +43,7 @@ ACTIVATION_MARGIN = 4
 
 @dataclass(frozen=True)
 class ModelCosts:
-    """What a token costs in time and memory. It is counted before quantization and fusion change the layers.
+    """A model's compute and memory costs per token, counted before quantization and fusion change its layers.
 
     Args:
         memory: The memory of a replica that computes in fp32.

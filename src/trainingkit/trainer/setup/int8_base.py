@@ -95,7 +95,7 @@ class Int8Base:
         self.offloaded: list[Tensor] = [layer.weight for layer in self._layers] if self._wanted else []
 
     def install(self) -> str | None:
-        """Calibrate and enable the passes that are accurate enough, and return a line for the user."""
+        """Calibrate, enable int8 for the matmuls that are accurate enough, and return a message for the user."""
         stage_loss = self._stage_loss()
         chosen, reason = self._calibrate(stage_loss) if self._wanted else (set(), self._reason)
         if not reason:

@@ -108,7 +108,7 @@ def apply_packing(
 def pack_for_mesh(
     model: nn.Module, recipe: Recipe, corpus: Corpus, session: Session
 ) -> tuple[BatchDivider | None, str | None]:
-    """Make a whole model skip padding before it is split. Every rank must call this. It reads no deferred weights.
+    """Enable sequence packing before the model is split, without reading deferred weights. All ranks call this.
 
     Returns:
         What divides a pipeline's batches, and a line for the user.

@@ -1,4 +1,4 @@
-"""Download and verify pretrained weights after the hosts have met, when each knows which layers it holds.
+"""Download and verify a pipeline's pretrained weights after rendezvous, once each host knows which layers it holds.
 
     1. `building_stage`   The model is built from the headers of the weight files (`models.partial_checkpoint`).
     2. `split_model`      The split is checked with stand-ins for the matrices (`models.proxy_weights`).

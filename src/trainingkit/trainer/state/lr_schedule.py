@@ -304,14 +304,14 @@ class ScriptSchedule:
         self._end = ScheduleEnd(*state_dict["end"]) if state_dict["end"] else None
         self._scheduler.load_state_dict(decode_arrays(state_dict["scheduler"]))
 
-    def _holds_at(self, end: ScheduleEnd) -> bool:
+    def _stops_at(self, end: ScheduleEnd) -> bool:
         """Return whether to stop stepping the scheduler at `end`, because it would fail or the world size changed."""
         return end.then == "fails" or (self._pacing.is_resized and self._done <= end.last)
 
     def _catch_up(self) -> None:
         """Step the scheduler until it has reached the run's progress or its own end."""
         end, target = self._end, self._pacing.progress + ROUNDING
-        if end is not None and target >= end.last + 1 and self._holds_at(end):
+        if end is not None and target >= end.last + 1 and self._stops_at(end):
             target = end.last
         while self._done + 1 <= target:
             if not self._pacing.is_resized:
@@ -343,7 +343,7 @@ class ScriptSchedule:
 
     def _report_end(self, end: ScheduleEnd) -> None:
         self._has_reported_end, rate = True, float(self._optimizer.param_groups[0]["lr"])
-        outcome = "rises again" if end.then == "rises" and not self._holds_at(end) else f"stays at {rate:.4g}"
+        outcome = "rises again" if end.then == "rises" and not self._stops_at(end) else f"stays at {rate:.4g}"
         self._notify(
             "schedule",
             f"Training continues past the end of {type(self._scheduler).__name__}, so the learning rate {outcome}. "

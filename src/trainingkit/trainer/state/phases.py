@@ -56,7 +56,7 @@ class PhaseClock:
 
     @contextlib.contextmanager
     def piece(self, phase: str, name: str) -> Iterator[None]:
-        """Time one piece of a pipeline schedule. The time between a step's pieces counts as `stall`.
+        """Time one forward or backward pass of a pipeline schedule. Gaps between a step's passes count as `stall`.
 
         Args:
             phase: "forward" or "backward".

@@ -154,7 +154,7 @@ def run_prompting(info: DataInfo, tokenizer: Any) -> files.Prompting:
 def _save_generation_files(
     model: Any, info: DataInfo, tokenizer: Any, folder: Path, base: Path | None, token_ids: dict[str, int]
 ) -> list[str]:
-    """Save how the model is prompted and where it stops, and return notes on what other programs will not pick up."""
+    """Save the generation config and prompt format, and return warnings about what inference tools will ignore."""
     new_stops = files.save_generation_config(
         model, folder, base, end_of_turn_id=info.end_of_turn_id, end_of_call_id=info.end_of_call_id, token_ids=token_ids
     )
@@ -311,7 +311,7 @@ def _round_and_compare(
     sources = {p: layout.originals[name] for name, p in trained.model.named_parameters() if name in layout.originals}
     batches: list[Batch] = []
     before = None
-    erased = _erased_share(targets, sources)
+    erased = _lost_update_fraction(targets, sources)
     is_notable = erased > NOTABLE_SHARE_OF_GAIN
     if is_notable:
         notify(f"Rounding erases {erased:.0%} of the change from the base model, in a sample of the weights.")
@@ -334,8 +334,8 @@ def _round_and_compare(
     return is_notable
 
 
-def _erased_share(targets: dict[nn.Parameter, torch.dtype], sources: dict[nn.Parameter, BaseTensor]) -> float:
-    """Return the share of the update u that rounding it to r removes, 1 - <r, u> / <u, u>. This needs no data."""
+def _lost_update_fraction(targets: dict[nn.Parameter, torch.dtype], sources: dict[nn.Parameter, BaseTensor]) -> float:
+    """Return the fraction of the weight update u lost to rounding: 1 - <r, u> / <u, u>, for the rounded update r."""
     matrices = [
         p for p in targets if p.dim() == 2 and p in sources and sources[p].dtype and sources[p].shape == p.shape
     ]

@@ -102,7 +102,7 @@ def load_trained(
 
 
 def check_base_is_cached(recipe: Recipe) -> None:
-    """Raise ModelError if this host has only a part of the base model, so that no optional step downloads the rest."""
+    """Raise ModelError if the base model is only partly cached, so that optional tasks do not download the rest."""
     section = recipe.model_section()
     folder = section.pretrained_folder() if section.is_pretrained() and section.hub_commit() else None
     if folder is not None and hub.absent_shards(recipe.model["path"], folder):
