@@ -15,7 +15,8 @@ INTRODUCTION = """\
 
 One table, `config/rules.py`, decides this for `train`, `resume`, `attach`, the planner and restarts.
 
-- **Supported:** no limit is known. The tests do not cover every supported pair, and nothing has run on a GPU.
+- **Supported:** no rule matches, though codecs have [further limits](recipes.md#local-steps). The tests do not cover
+  every supported pair, and nothing has run on a GPU.
 - **Degraded:** the run continues and prints a notice, at the start or when it meets the limit.
 - **Refused:** the command exits with code 2 before it starts workers. Rules about the model itself apply as soon as the
   model is built, before the first step.

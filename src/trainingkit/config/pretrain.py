@@ -45,7 +45,7 @@ MIN_EVAL_SAMPLES, MAX_EVAL_SAMPLES = 64, 2048
 class PretrainSection(Section):
     """The `[pretrain]` table, from which all settings that a recipe leaves open are derived."""
 
-    size: int | None = Field(default=None, description="parameters, such as '30M'; default: what the corpus supports")
+    size: int | None = Field(default=None, description="parameters, such as '30M'; default: from the corpus size")
     tokens: int | None = Field(
         default=None, description="tokens to train on; default: 20 per parameter, up to four epochs"
     )

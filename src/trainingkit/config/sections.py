@@ -54,7 +54,7 @@ class RunSection(Section):
     tune: bool = Field(
         default=True,
         description="autotune codec kernels, threads and torch.compile, and cache the results; a large model's fused "
-        "layers and precision are timed regardless",
+        "layers and precision may be timed regardless",
     )
     compile: Literal["auto", "on", "off"] = Field(
         default="auto",
@@ -95,7 +95,7 @@ class StepSection(Section):
     accumulate: int = Field(
         default=1, ge=1, description="micro-batches per step; with batch.global, their least number"
     )
-    clip_norm: float = Field(default=1.0, ge=0, description="clip the gradient's norm to this; 0: never")
+    clip_norm: float = Field(default=1.0, ge=0, description="clip the gradient's norm to this; 0: no limit")
     clip: Literal["norm", "adaptive"] = Field(
         default="norm",
         description="'adaptive': after 100 steps each tensor is clipped against its own running norm (AdaGC)",
@@ -340,13 +340,16 @@ class MembershipSection(Section):
         default=10.0, ge=4, description="replaces grace_s in an open run, unless hosts share a run folder"
     )
     start_s: float = Field(
-        default=60.0, ge=0, description="seconds that MIN ready hosts wait for another one before training starts"
+        default=60.0, ge=0, description="seconds that MIN ready hosts wait for another one to start; 0 in an open run"
     )
     wait_s: float = Field(
         default=3600.0, gt=0, description="seconds to wait for hosts, while too few remain, before the run stops"
     )
     backlog_mb: float = Field(
-        default=256.0, ge=0, description="host memory per worker for recent messages, from which a peer can catch up"
+        default=256.0,
+        ge=0,
+        description="host memory per worker for recent messages, from which a peer can catch up; 0 on a CPU with "
+        "memory.budget",
     )
 
 
