@@ -37,7 +37,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Everything is imported now."""
+    """Exclude the imported objects from garbage collection."""
     leave_out_imports()
 
 

@@ -38,7 +38,7 @@ def spent_s() -> float:
     return ticks / _TICK
 
 
-class Spent:
+class CpuTimeReporter:
     """Records the CPU time of each test phase, and sums it over pytest's workers."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Spent:
         self.by_test[report.nodeid] += dict(report.user_properties).get(f"{NAME} {report.when}", 0.0)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        """The list."""
+        """Print the files and tests that used the most CPU time."""
         files: Counter[str] = Counter()
         for test, seconds in self.by_test.items():
             files[test.partition("::")[0]] += seconds
@@ -73,4 +73,4 @@ class Spent:
 def pytest_configure(config: pytest.Config) -> None:
     """Enable CPU time reporting if it was requested."""
     if config.getoption("--processor-time"):
-        config.pluginmanager.register(Spent(), "processor time")
+        config.pluginmanager.register(CpuTimeReporter(), "processor time")

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from ranks.processes import PRELOAD, warm
+from ranks.processes import PRELOAD, shared_zygote
 
 DEAREST = (
     "lifecycle/test_life_cycle.py",
@@ -72,7 +72,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config.option, "loadscopereorder"):
         config.option.loadscopereorder = False
     if hasattr(config, "workerinput") and config.option.markexpr != "hub":
-        warm(PRELOAD)  # it imports while tests are collected
+        shared_zygote(PRELOAD)  # it imports while tests are collected
 
 
 @pytest.hookimpl(tryfirst=True)

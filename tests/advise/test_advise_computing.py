@@ -11,7 +11,7 @@ from trainingkit.advise.step_time import CombinedStepTimings, RankStepTimings, S
 from trainingkit.sync.gradients.step_ddp import wrap_in_ddp
 
 
-def computing(context: Context) -> CombinedStepTimings:
+def combine_timings(context: Context) -> CombinedStepTimings:
     """Return one step's timings. Of 8 s, the first bucket is ready after 2 s on rank 0 and after 4 s on rank 1."""
     model = nn.Linear(2, 2)
     work = Workload(
@@ -23,7 +23,7 @@ def computing(context: Context) -> CombinedStepTimings:
 
 
 def test_bucket_ready_time_is_that_of_the_slowest_rank(pool: Pool) -> None:
-    found = pool.run(computing, 2)
+    found = pool.run(combine_timings, 2)
     assert found[0] == found[1]
     assert (found[0].compute_s, found[0].hide_s, found[0].rest_s) == pytest.approx((8.0, 4.0, 1.5))
     assert found[0].ready == pytest.approx((0.0, 0.5, 1.0))

@@ -58,7 +58,7 @@ def stop_in_save(moment: int) -> None:
 
 
 def faulty(pause_s: float = 0.0) -> nn.Module:
-    """For `[model] kind = "python"`."""
+    """Build the model for a recipe with `[model] kind = "python"`."""
     if "STOP_IN_SAVE" in os.environ:
         stop_in_save(int(os.environ["STOP_IN_SAVE"]))
     return Faulty(pause_s, int(os.environ.get("FIRST_STEP", "1")))

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from cli_witness import name_of
+from cli_witness import sample_crc
 
 from ranks import until
 from ranks.cli import CliRun, orphans, start_cli
@@ -48,7 +48,7 @@ sync = {{ codec = "none" }}
 
 @contextmanager
 def running(arguments: list[str], cwd: Path, faults: list[Fault] | None = None) -> Iterator[CliRun]:
-    """A command that does not survive its test."""
+    """Start a command, and kill its processes when the context exits."""
     run = start_cli(arguments, cwd=cwd, faults=faults or ())
     try:
         yield run
@@ -57,7 +57,7 @@ def running(arguments: list[str], cwd: Path, faults: list[Fault] | None = None) 
 
 
 def wait_for_step(run: CliRun, step: int) -> None:
-    """Until the command has printed that step (or has ended before)."""
+    """Wait until the command prints this step. Fail if it exits first."""
     until(
         lambda: f"step {step}/" in run.stdout() or run.process.poll() is not None,
         deadline_s=START_S,
@@ -67,7 +67,7 @@ def wait_for_step(run: CliRun, step: int) -> None:
 
 
 def nobody_left(marker: str) -> bool:
-    """True once no process of the run lives any more."""
+    """Wait until all processes of the run have exited, and return True."""
     return until(lambda: not orphans(marker), deadline_s=END_S, what="the end of all processes")
 
 
@@ -88,7 +88,7 @@ def losses(folder: Path, rank: int = 0) -> dict[int, float | None]:
 
 
 def witness_recipe(folder: Path, *, workers: int, steps: int, codec: str = "none", saved: int = 0) -> Path:
-    """A recipe whose model writes down what it is given, and waits for the snapshot of step `saved` after that step."""
+    """Write a recipe whose model logs its samples, and waits after step `saved` for that step's snapshot."""
     path = recipe(folder, steps=steps, every=2, workers=workers)
     witness = Path(__file__).with_name("cli_witness.py")
     model = f'ref = "{witness}:witness", args = {{ folder = "{folder}", saved = {saved} }}'
@@ -109,4 +109,4 @@ def expected_samples(path: Path, count: int) -> list[int]:
     settings = load_recipe(str(path))
     source = settings.data_section().open().train
     order = SampleOrder(len(source), settings.run.seed)
-    return [name_of(source.sample(int(index))["input_ids"]) for index in order.indices(0, count)]
+    return [sample_crc(source.sample(int(index))["input_ids"]) for index in order.indices(0, count)]

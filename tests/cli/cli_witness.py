@@ -21,7 +21,7 @@ from trainingkit.recovery.layout import published_path
 
 
 class Witness(Faulty):
-    """`Faulty` that appends a line a step to a file of its own process.
+    """A `Faulty` model that logs the sample checksums of each step to one file per process.
 
     Args:
         saved: after so many steps, wait until the snapshot of that step is there.
@@ -35,19 +35,19 @@ class Witness(Faulty):
     def forward(self, input_ids: torch.Tensor, labels: torch.Tensor) -> dict[str, Any]:
         if self.training:
             with open(self.path, "a", encoding="utf-8") as handle:
-                handle.write(json.dumps([name_of(row) for row in input_ids.numpy()]) + "\n")
+                handle.write(json.dumps([sample_crc(row) for row in input_ids.numpy()]) + "\n")
             if self.step == self.awaited[0] > 0:
                 until(self.awaited[1].exists, deadline_s=60.0, what="a snapshot")
         return super().forward(input_ids, labels)
 
 
 def witness(folder: str, pause_s: float = 0.0, saved: int = 0) -> nn.Module:
-    """For `[model] kind = "python"`."""
+    """Build the model for a recipe with `[model] kind = "python"`."""
     return Witness(pause_s, folder, saved)
 
 
-def name_of(row: np.ndarray) -> int:
-    """A number that stands for one sample's tokens: [seq_len] int64."""
+def sample_crc(row: np.ndarray) -> int:
+    """Return the CRC-32 of one sample's token ids."""
     return zlib.crc32(np.ascontiguousarray(row, dtype="<i8").tobytes())
 
 

@@ -17,8 +17,8 @@ ALL_LEVELS = (*all_levels(), Level("all|int4(block=64)", hidden=True))
 OTHERWISE = ["sync.codec=all|int2", "sync.normalise=true", "sync.adaptive=true", "sync.replay=moves.jsonl"]
 
 
-def pasted(line: str) -> list[str]:
-    """The overrides, after a shell has read the options."""
+def parse_overrides(line: str) -> list[str]:
+    """Split the printed options as a shell would, and return the `--set` values."""
     words = shlex.split(line.partition("trainingkit train: ")[2])
     assert words[::2] == ["--set"] * (len(words) // 2)
     return words[1::2]
@@ -29,7 +29,7 @@ def pasted(line: str) -> list[str]:
 )
 @pytest.mark.parametrize("level", ALL_LEVELS, ids=str)
 def test_suggested_options_select_the_advised_level(level: Level, before: list[str]) -> None:
-    overrides = pasted(train_options_line(level, load_recipe("default", before).sync))
+    overrides = parse_overrides(train_options_line(level, load_recipe("default", before).sync))
     sync = load_recipe("default", [*before, *overrides]).sync
     named = read_recipe_codec(sync)
     assert named is not None and not named.index_in([level]).added
@@ -54,7 +54,7 @@ def test_suggested_options_pass_a_dry_run(command: Command) -> None:
     assert "link    25 Mbit/s per rank (23.91 Mbit/s after headers)" in shown
     assert "the mildest whose exchange fits into a step" in shown
     last = shown.splitlines()[-1]
-    assert pasted(last) == ['sync.codec="lowrank(rank=128)|int4(block=64)"', "sync.embeddings=true"]
-    ended = command("train", *(word for text in pasted(last) for word in ("--set", text)), "--dry-run")
+    assert parse_overrides(last) == ['sync.codec="lowrank(rank=128)|int4(block=64)"', "sync.embeddings=true"]
+    ended = command("train", *(word for text in parse_overrides(last) for word in ("--set", text)), "--dry-run")
     assert ended.code == 0, ended.stderr
     assert 'codec = "lowrank(rank=128)|int4(block=64)"' in ended.stdout and "embeddings = true" in ended.stdout

@@ -23,7 +23,7 @@ TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--np
 
 @pytest.fixture
 def agent(monkeypatch: pytest.MonkeyPatch, command: Command) -> Iterator[pytest.MonkeyPatch]:
-    """A store as torchrun's agent serves it, and the environment that leads there."""
+    """Serve a TCPStore as torchrun's agent does, and point the environment at it."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, timeout=datetime.timedelta(seconds=10))
     place = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
     for name, value in {**place, "RANK": "0", "TORCHELASTIC_USE_AGENT_STORE": "True"}.items():

@@ -146,13 +146,13 @@ def test_uncovered_step_error_lists_the_recoverable_ranges(command: Command, run
     assert ", 20\n" in ended.stderr
 
 
-def everything(run: RunFolder) -> dict[str, bytes]:
+def read_all_files(run: RunFolder) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in run.root.rglob("*") if path.is_file()}
 
 
 def test_inspect_with_a_step_is_a_dry_run(command: Command, run: RunFolder) -> None:
     write_skips(run, [(9, 9), (21, 9999)])
-    before = everything(run)
+    before = read_all_files(run)
     ended = command("recover", run.root, "--to-step", 15, "--skip-batches", "16..17", "--inspect")
     assert ended.code == 0, ended.stderr
     assert "You can roll back to steps 10 to 23.\nThe run resumes from step 23.\n" in ended.stdout
@@ -162,7 +162,7 @@ def test_inspect_with_a_step_is_a_dry_run(command: Command, run: RunFolder) -> N
     assert "  The run would resume from step 15: the snapshot of step 10 and 5 steps of the journal.\n" in told
     assert "  It would skip the batches of steps 16 to 17.\n" in told
     assert "21..9999 would be dropped, because it begins after this step" in told
-    assert everything(run) == before and not (run.root / "aside").exists()
+    assert read_all_files(run) == before and not (run.root / "aside").exists()
 
 
 def test_dropped_skip_range_is_reported(command: Command, run: RunFolder) -> None:

@@ -18,7 +18,7 @@ from trainingkit.launch.supervisor import judge_launch
 BATCH = 2
 
 
-def ended(finished: Finished) -> Finished:
+def check_success(finished: Finished) -> Finished:
     assert finished.code == 0, finished.stdout + finished.stderr
     assert nobody_left(finished.marker)
     return finished
@@ -31,7 +31,7 @@ def test_restarts_with_one_worker_are_reported_as_ineffective(command, tmp_path:
 
 def test_killed_worker_is_restarted(tmp_path: Path) -> None:
     path = witness_recipe(tmp_path, workers=2, steps=8, codec="all|int4(block=64)", saved=6)
-    finished = ended(
+    finished = check_success(
         run_cli(["train", str(path), "--set", "run.restarts=1"], cwd=tmp_path, faults=[Fault(1, 7, "kill")])
     )
     assert "Rank 1 died: killed by SIGKILL. Restart 1 of at most 1." in finished.stdout
@@ -52,10 +52,10 @@ def test_shrinking_and_growing_the_world_size_uses_each_sample_once(tmp_path: Pa
     path = witness_recipe(tmp_path, workers=4, steps=14, codec="all|int4(block=64)")
     faults = [Fault(3, 5, "kill"), Fault(2, 6, "kill")]
     words = ["train", str(path), "--workers", "2:4", "--set", "membership.on_failure=restart"]
-    finished = ended(run_cli(words, cwd=tmp_path, faults=faults))
+    finished = check_success(run_cli(words, cwd=tmp_path, faults=faults))
     assert "Restart 1 of at most 2. 3 of 4 workers continue." in finished.stdout
     assert "Restart 2 of at most 2. 2 of 3 workers continue." in finished.stdout
-    ended(run_cli(["resume", "run", "--set", "run.steps=17"], cwd=tmp_path))
+    check_success(run_cli(["resume", "run", "--set", "run.steps=17"], cwd=tmp_path))
     by_step, begun = used(tmp_path, RunFolder(tmp_path / "run"))
     assert [record.world_size for record in begun] == [4, 3, 2, 4]
     assert sorted(by_step) == list(range(1, 18))

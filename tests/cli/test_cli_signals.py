@@ -27,8 +27,8 @@ def worker_pids(run: CliRun) -> dict[int, int]:
     return found
 
 
-def ended(run: CliRun, since: float) -> Finished:
-    """Wait for the end, which must come in time after the event."""
+def wait_for_exit(run: CliRun, since: float) -> Finished:
+    """Check that the command exits within `END_S` of `since` and leaves no process."""
     finished = run.wait(START_S)
     assert uncontended_s() - since < END_S
     assert nobody_left(run.marker)
@@ -60,7 +60,7 @@ def test_stop_request_saves_and_exits_with_75(tmp_path: Path, how: str) -> None:
             (tmp_path / "run" / "stop").touch()
         else:
             os.kill(worker_pids(run)[1], signal.SIGTERM)
-        finished = ended(run, since)
+        finished = wait_for_exit(run, since)
     assert finished.code == 75, finished.stdout + finished.stderr
     step = saved_step(tmp_path / "run")
     assert f"Stopped on request after step {step}; the state is saved." in finished.stdout
@@ -77,7 +77,7 @@ def test_a_rank_failure_ends_the_run_and_prints_the_cause(tmp_path: Path, kind: 
     faults = [Fault(1, 6, kind)]
     with running(["train", str(recipe(tmp_path, every=2))], tmp_path, faults) as run:
         wait_for_step(run, 5)
-        finished = ended(run, uncontended_s())
+        finished = wait_for_exit(run, uncontended_s())
     assert finished.code == 1, finished.stdout + finished.stderr
     if kind == "raise":
         assert "error: Rank 1 on" in finished.stderr
@@ -114,7 +114,7 @@ def test_a_second_interrupt_exits_immediately_without_saving(tmp_path: Path) -> 
         assert len(worker_pids(run)) == 2
         since = uncontended_s()
         run.interrupt()
-        finished = ended(run, since)
+        finished = wait_for_exit(run, since)
     assert finished.code == 130, finished.stderr
     assert "Stopped at once by Ctrl-C, without saving.\n  next step: train again; nothing was saved" in finished.stderr
     assert "Traceback" not in finished.stderr
@@ -126,7 +126,7 @@ def test_a_stop_before_the_first_step_says_that_nothing_was_saved(tmp_path: Path
         until(lambda: len(worker_pids(run)) == 2, deadline_s=90, what="two workers")
         since = uncontended_s()
         run.signal(signal.SIGTERM)
-        finished = ended(run, since)
+        finished = wait_for_exit(run, since)
     assert finished.code == 75, finished.stderr
     assert "Stopped by SIGTERM before every rank could finish a step and save." in finished.stdout
     assert "next step: train again; nothing was saved yet" in finished.stdout
@@ -138,7 +138,7 @@ def test_single_process_run_saves_on_a_stop_signal(tmp_path: Path) -> None:
         wait_for_step(run, 2)
         since = uncontended_s()
         run.interrupt()
-        finished = ended(run, since)
+        finished = wait_for_exit(run, since)
     assert finished.code == 75, finished.stderr
     assert RunFolder(tmp_path / "run").report.exists()
     assert saved_step(tmp_path / "run") == max(losses(tmp_path / "run"))

@@ -22,7 +22,7 @@ from trainingkit.core.runfolder import RunFolder
 TESTS = Path(__file__).parents[1]
 
 
-def everyone(agent: subprocess.Popen[bytes]) -> list[psutil.Process]:
+def process_tree(agent: subprocess.Popen[bytes]) -> list[psutil.Process]:
     """An agent and its workers."""
     top = psutil.Process(agent.pid)
     return [top, *top.children(recursive=True)]
@@ -48,7 +48,7 @@ def hosts(recipe: Path, count: int) -> Iterator[list[subprocess.Popen[bytes]]]:
     finally:
         for agent in agents:
             if agent.poll() is None:
-                for process in everyone(agent):
+                for process in process_tree(agent):
                     process.kill()
             agent.wait()
 
@@ -62,7 +62,7 @@ def test_surviving_torchrun_host_continues(tmp_path: Path) -> None:
     run = RunFolder(tmp_path / "run")
     with hosts(path, 2) as (first, second):
         until(lambda: max(losses(run.root), default=0) >= 6, deadline_s=START_S, what="six steps of two hosts")
-        for process in everyone(second):
+        for process in process_tree(second):
             process.send_signal(signal.SIGKILL)
         code = first.wait(START_S + END_S)
     assert code == 0, (tmp_path / "agent-0.txt").read_text()

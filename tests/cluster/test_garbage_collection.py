@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from ranks.collector import usual_collector
+from ranks.collector import default_gc
 from trainingkit.cluster.garbage_collection import (
     DEFAULT_YOUNG_THRESHOLD,
     defer_full_collections,
@@ -31,7 +31,7 @@ def test_resume_full_collections_restores_gc_thresholds():
     assert gc.get_threshold() == before
 
 
-@usual_collector()
+@default_gc()
 def test_freeze_imports_acts_only_while_gc_is_deferred():
     gc.set_threshold(DEFAULT_YOUNG_THRESHOLD, 10, 10)
     freeze_imports()

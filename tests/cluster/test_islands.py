@@ -106,7 +106,7 @@ def test_islands_must_partition_the_ranks(groups: list[list[int]]) -> None:
 
 
 @given(st.integers(1, 20))
-def test_a_tournament_has_every_pair_once(ranks: int) -> None:
+def test_round_robin_schedule_has_every_rank_pair_once(ranks: int) -> None:
     turns = tournament(ranks)
     pairs = [pair for turn in turns for pair in turn]
     assert sorted(pairs) == list(itertools.combinations(range(ranks), 2))

@@ -17,18 +17,18 @@ from trainingkit.cluster.rendezvous import JoinedRanks, find_ranks, join_round, 
 from trainingkit.core.errors import ClusterError
 
 
-class NotThere(Exception):
+class MissingRanks(Exception):
     """Carries the missing ranks."""
 
 
 def round_of(store: Store, size: int, *, absent: int | None = None, deadline_s: float = 20.0) -> list[str | list[int]]:
-    """What each of `size` ranks got: the name of the round, or the ranks it missed."""
+    """Run a rendezvous. Return, for each rank, the round's name or the list of missing ranks."""
     found: list[str | list[int]] = [""] * size
 
     def run(rank: int) -> None:
         try:
-            found[rank] = join_round(store, rank, size, deadline_s=deadline_s, missing=NotThere)
-        except NotThere as error:
+            found[rank] = join_round(store, rank, size, deadline_s=deadline_s, missing=MissingRanks)
+        except MissingRanks as error:
             found[rank] = error.args[0]
 
     threads = [threading.Thread(target=run, args=(rank,)) for rank in range(size) if rank != absent]
@@ -75,7 +75,7 @@ def test_a_rank_that_comes_late_is_waited_for() -> None:
     names: dict[int, str] = {}
 
     def join(rank: int) -> None:
-        names[rank] = join_round(store, rank, 2, deadline_s=20.0, missing=NotThere)
+        names[rank] = join_round(store, rank, 2, deadline_s=20.0, missing=MissingRanks)
 
     first = threading.Thread(target=join, args=(0,))
     first.start()

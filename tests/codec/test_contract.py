@@ -107,7 +107,7 @@ def test_all_kernels_give_the_same_bits(spec, kind, n, seed, weight, with_residu
 @pytest.mark.parametrize("spec", SPECS)
 @settings(max_examples=6, deadline=None)
 @given(n=st.sampled_from(SIZES[1:]), bad=st.sampled_from([float("nan"), float("inf"), -float("inf")]), data=st.data())
-def test_what_is_not_finite_is_flagged_and_the_message_stays_sound(spec, kernel, n, bad, data):
+def test_non_finite_input_is_flagged_and_the_message_stays_valid(spec, kernel, n, bad, data):
     x = values("normal", n, n)
     for _ in range(data.draw(st.integers(1, 3))):
         x[data.draw(st.integers(0, n - 1))] = bad
@@ -122,7 +122,7 @@ def test_what_is_not_finite_is_flagged_and_the_message_stays_sound(spec, kernel,
 @pytest.mark.parametrize("spec", SPECS)
 @modest
 @given(kind=st.sampled_from(KINDS), parts=st.lists(st.integers(0, 3), min_size=1, max_size=4), seed=st.integers(0, 999))
-def test_messages_of_slices_follow_each_other(spec, kind, parts, seed):
+def test_slice_messages_concatenate_to_the_full_message(spec, kind, parts, seed):
     codec = Codec(spec)
     granule = max(codec.granule, 1)
     sizes = [part * granule for part in parts if part * granule < 70000] + [granule // 3]

@@ -16,7 +16,7 @@ def errors(spec: str, x: torch.Tensor) -> torch.Tensor:
 
 
 def best_ternary(x: torch.Tensor) -> torch.Tensor:
-    """[blocks] - the least squared error of levels -1, 0, 1 over a fine grid of scales."""
+    """Return each block's smallest squared error for the levels -1, 0 and 1 over a grid of scales."""
     top = x.abs().amax(1)
     scales = torch.linspace(0.02, 1, 400)[:, None, None] * top[None, :, None]
     level = torch.round(x / scales).clamp(-1, 1)

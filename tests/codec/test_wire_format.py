@@ -37,7 +37,7 @@ def test_independent_reader_decodes_the_test_vectors(vector):
     assert struct.pack(f"<{len(found)}f", *found).hex() == vector["decoded"]
 
 
-def rare(codec: str, kernel: str) -> bool:
+def needs_jit(codec: str, kernel: str) -> bool:
     """Return whether only this test would make Numba compile the codec. All kernels are bitwise equal."""
     return kernel == "numba" and codec.endswith(("|bits", "|bitmap"))
 
@@ -46,7 +46,7 @@ def rare(codec: str, kernel: str) -> bool:
     ("vector", "kernel"),
     [
         pytest.param(
-            each, name, id=f"{each['name']}-{name}", marks=pytest.mark.slow if rare(each["codec"], name) else ()
+            each, name, id=f"{each['name']}-{name}", marks=pytest.mark.slow if needs_jit(each["codec"], name) else ()
         )
         for each in VECTORS
         for name in KERNELS.names()

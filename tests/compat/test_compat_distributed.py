@@ -42,7 +42,7 @@ def test_the_public_timeout_setter_is_preferred(monkeypatch: pytest.MonkeyPatch)
 
 
 def sum_in_pairs(context: Context) -> list[float]:
-    """Each rank stands for another version of PyTorch, and the pairs overlap."""
+    """All-reduce in overlapping groups while each rank names groups differently, as PyTorch versions do."""
     sums = []
     with mock.patch.object(distributed_c10d, "_hash_ranks_to_str", lambda ranks: f"version{context.rank}"):
         for pair in ([0, 1], [1, 2], [0, 1], [0, 1, 2]):

@@ -37,7 +37,7 @@ def holder(path: Path, how: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-def refused(path: Path, *, shared: bool = False, joins: bool = False) -> bool:
+def is_refused(path: Path, *, shared: bool = False, joins: bool = False) -> bool:
     try:
         with hold(path, shared=shared, joins=joins):
             return False
@@ -49,19 +49,19 @@ def refused(path: Path, *, shared: bool = False, joins: bool = False) -> bool:
 def test_worker_keeps_the_lock_after_its_launcher_is_killed(tmp_path: Path) -> None:
     path = tmp_path / ".lock"
     with holder(path, "shared") as launcher, holder(path, "joins") as worker:
-        assert refused(path) and refused(path, shared=True)
+        assert is_refused(path) and is_refused(path, shared=True)
         launcher.send_signal(signal.SIGKILL)
         launcher.wait()
-        assert refused(path) and refused(path, shared=True), "the worker lives"
+        assert is_refused(path) and is_refused(path, shared=True), "the worker lives"
         worker.send_signal(signal.SIGKILL)
         worker.wait()
-        assert not refused(path)
+        assert not is_refused(path)
 
 
 def test_exclusive_lock_cannot_be_joined(tmp_path: Path) -> None:
     path = tmp_path / ".lock"
     with holder(path, "alone"):
-        assert refused(path) and refused(path, joins=True)
+        assert is_refused(path) and is_refused(path, joins=True)
 
 
 def test_lock_waits_for_an_exiting_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -75,7 +75,7 @@ def test_lock_waits_for_an_exiting_job(tmp_path: Path, monkeypatch: pytest.Monke
         monkeypatch.setattr(folderlock.time, "sleep", end)
         with hold(path, wait_s=60.0):
             assert other.returncode is not None
-        assert not refused(path)
+        assert not is_refused(path)
 
 
 def test_file_system_without_locks_logs_a_warning(

@@ -40,7 +40,7 @@ def test_a_codec_in_a_recipe_is_refused_in_one_message(codec: str, field: str, a
         assert str(alone.value) == text, "the codec's own message, as it is"
 
 
-class Needy(Section):
+class StrictSection(Section):
     size: int = Field(description="how many")
     other: int = 0
 
@@ -54,16 +54,16 @@ class Needy(Section):
 
 def test_set_option_is_suggested_only_on_the_command_line() -> None:
     with pytest.raises(ConfigError, match="A setting is missing") as caught:
-        check(Needy, {}, field="needy")
+        check(StrictSection, {}, field="needy")
     assert "--set" not in str(caught.value)
     with pytest.raises(ConfigError, match="A setting is missing") as caught:
-        check(Needy, {}, field="needy", options=True)
+        check(StrictSection, {}, field="needy", options=True)
     assert caught.value.next_step == "Add it, for example with --set needy.size=..."
     with pytest.raises(ConfigError, match=r"invalid value. \(1 more after this one\)") as caught:
-        check(Needy, {"size": "x", "other": 3}, field="needy")
+        check(StrictSection, {"size": "x", "other": 3}, field="needy")
     assert (caught.value.field, caught.value.expected) == ("needy.size", "a valid integer")
     with pytest.raises(ConfigError) as caught:
-        check(Needy, {"size": 1, "other": 3}, field="needy")
+        check(StrictSection, {"size": 1, "other": 3}, field="needy")
     assert caught.value.expected == "an even number", "a validator's plain ValueError is told as an expectation"
 
 
@@ -93,5 +93,5 @@ def test_python_api_errors_mention_no_cli_options(tmp_path) -> None:
 
 def test_misspelled_key_is_reported_before_the_missing_key() -> None:
     with pytest.raises(ConfigError, match="no setting called 'Size'") as caught:
-        check(Needy, {"Size": 3})
+        check(StrictSection, {"Size": 3})
     assert caught.value.next_step == "Did you mean 'size'?"

@@ -28,7 +28,7 @@ runpy.run_path({str(SCRIPT)!r}, run_name="__main__")
 """
 
 
-def go(folder: Path, command: tuple[str, ...], run_name: str = "run") -> Finished:
+def run_example(folder: Path, command: tuple[str, ...], run_name: str = "run") -> Finished:
     run = start_cli([run_name], cwd=folder, command=command)
     try:
         return run.wait(110)
@@ -40,21 +40,21 @@ def losses(run: RunFolder, rank: int) -> list[float | None]:
     return [record.loss for record in latest_steps(read_records(run.metrics(rank))[0])]
 
 
-def falls(values: list[float | None]) -> bool:
+def loss_decreases(values: list[float | None]) -> bool:
     numbers = [value for value in values if value is not None]
     return sum(numbers[-5:]) < 0.7 * sum(numbers[:5])
 
 
 def test_single_process_example_stops_and_resumes(tmp_path: Path) -> None:
     run = RunFolder(tmp_path / "run")
-    stopped = go(tmp_path, (sys.executable, "-c", SIGTERM_IN_STEP_10))
+    stopped = run_example(tmp_path, (sys.executable, "-c", SIGTERM_IN_STEP_10))
     assert stopped.code == 75, stopped.stderr
     before = len(losses(run, 0))
     assert before == 10
-    ended = go(tmp_path, ALONE)
+    ended = run_example(tmp_path, ALONE)
     assert ended.code == 0, ended.stderr
     assert f"Continuing after step {before}." in ended.stdout
-    assert len(losses(run, 0)) == STEPS and falls(losses(run, 0))
+    assert len(losses(run, 0)) == STEPS and loss_decreases(losses(run, 0))
     assert run.report.exists()
     assert "steps" in run.recipe.read_text()
     assert read_outcomes(run)[0].status == "done"
@@ -62,11 +62,11 @@ def test_single_process_example_stops_and_resumes(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_example_trains_on_two_ranks_under_torchrun(tmp_path: Path) -> None:
-    ended = go(tmp_path, TWO)
+    ended = run_example(tmp_path, TWO)
     assert ended.code == 0, ended.stderr
     run = RunFolder(tmp_path / "run")
     for rank in range(2):
-        assert len(losses(run, rank)) == STEPS and falls(losses(run, rank))
+        assert len(losses(run, rank)) == STEPS and loss_decreases(losses(run, rank))
     assert losses(run, 0) != losses(run, 1)
     assert {rank: one.status for rank, one in read_outcomes(run).items()} == {0: "done", 1: "done"}
     starts = [r for r in read_records(run.metrics(1))[0] if isinstance(r, StartRecord)]
@@ -85,11 +85,11 @@ def test_two_ranks_continue_under_torchrun(tmp_path: Path) -> None:
         until(lambda: any(run.snapshots.glob("step-*/manifest.json")), deadline_s=60, what="a snapshot")
     finally:
         started.kill()
-    ended = go(tmp_path, TWO)
+    ended = run_example(tmp_path, TWO)
     assert ended.code == 0, ended.stderr
     assert "Continuing after step" in ended.stdout
     whole = RunFolder(tmp_path / "whole")
-    assert go(tmp_path, TWO, "whole").code == 0
+    assert run_example(tmp_path, TWO, "whole").code == 0
     for rank in range(2):
         assert losses(run, rank) == losses(whole, rank)
 
@@ -109,7 +109,7 @@ with tk.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), {"run": {"ste
 def test_a_failing_rank_fails_torchrun(tmp_path: Path) -> None:
     script = tmp_path / "failing.py"
     script.write_text(FAILING)
-    ended = go(tmp_path, (*TWO[:-1], str(script)))
+    ended = run_example(tmp_path, (*TWO[:-1], str(script)))
     assert ended.code == 1
     assert "ValueError: rank 1 has had enough" in ended.stderr
     outcomes = read_outcomes(RunFolder(tmp_path / "run"))

@@ -30,14 +30,14 @@ SHAPES: dict[int, list[list[list[int]]]] = {
 }
 
 
-def built(ranks: int) -> list[tuple[str, Islands]]:
+def exchange_cases(ranks: int) -> list[tuple[str, Islands]]:
     """List every registered exchange with each island layout that it supports."""
     shapes = [Islands.from_groups(shape) for shape in SHAPES[ranks]]
     return [(name, shape) for name in EXCHANGES.names() for shape in shapes if EXCHANGES.get(name).fits(shape)]
 
 
-def all_built() -> list[tuple[str, Islands]]:
-    return [each for ranks in SHAPES for each in built(ranks)]
+def all_cases() -> list[tuple[str, Islands]]:
+    return [each for ranks in SHAPES for each in exchange_cases(ranks)]
 
 
 def named(built_as: tuple[str, Islands]) -> str:
@@ -55,7 +55,7 @@ def real_communicators(context: Context, exchange: str, islands: Islands) -> lis
 
 
 class OneRank:
-    """One part's elements of one rank, with residuals, for rounds of several codecs after each other."""
+    """Holds one rank's values and residuals across exchange rounds, which may use different codecs."""
 
     def __init__(
         self, exchange: str, communicators: Sequence[Communicator], elements: int = ELEMENTS, granule: int = GRANULE
@@ -68,7 +68,7 @@ class OneRank:
         self.residuals = Residuals.zeros(self.layout)
 
     def round(self, spec: str, weight: float = 1.0) -> Any:
-        """A round over what is in `values`, in two pieces where there are two granules."""
+        """Create an exchange round over `values`, split into two pieces after the first granule."""
         cut = self.layout.granule
         pieces = [Piece(0, self.values[:cut]), Piece(cut, self.values[cut:])]
         values = Values([piece for piece in pieces if piece.tensor.numel()])
@@ -98,7 +98,7 @@ class AllRanks:
         ]
 
     def exchange(self, inputs: Sequence[torch.Tensor], spec: str, weights: Sequence[float] | None = None) -> list[Any]:
-        """One round, not committed; the rounds of all ranks."""
+        """Run one round without committing it, and return each rank's round object."""
         rounds = []
         for index, (rank, x) in enumerate(zip(self.ranks, inputs, strict=True)):
             rank.put(x)
@@ -107,7 +107,7 @@ class AllRanks:
         return rounds
 
     def agreed(self) -> torch.Tensor:
-        """The mean, which must be the same bits on all ranks."""
+        """Check that the mean is bitwise equal on all ranks, and return it."""
         for rank in self.ranks[1:]:
             assert torch.equal(rank.mean.view(torch.int32), self.ranks[0].mean.view(torch.int32))
         return self.ranks[0].mean
@@ -117,7 +117,7 @@ class AllRanks:
             rank.residuals.commit(counted=round_.counted)
 
     def pending(self) -> torch.Tensor:
-        """What is owed of the mean by all ranks: (1/N) sum of own, plus the answers; [elements] float64."""
+        """Return the unsent error in fp64: the mean of the local residuals plus the reply residuals."""
         total = torch.stack([rank.residuals.own.double() for rank in self.ranks]).sum(0) / len(self.ranks)
         for rank in self.ranks:
             answer = rank.residuals.reply
@@ -129,6 +129,6 @@ class AllRanks:
 
 
 def eighths(step: int, rank: int, n: int = ELEMENTS) -> torch.Tensor:
-    """Multiples of 1/8: sums and codes of them are exact in fp32."""
+    """Return random multiples of 1/8, whose sums are exact in fp32."""
     generator = torch.Generator().manual_seed(1000 * step + rank)
     return torch.randint(-40, 41, (n,), generator=generator) / 8.0

@@ -103,7 +103,7 @@ def test_headers_combine_into_one_finite_flag_and_factors() -> None:
     assert headers_of((True, 0.0), (False, 0.0)) == (False, [1.0, 1.0])
 
 
-def lanes_carry(context: Context) -> tuple[list[list[int]], list[list[int]], int]:
+def run_collectives(context: Context) -> tuple[list[list[int]], list[list[int]], int]:
     communicator = Communicator(dist.new_group(backend="gloo"))
     ranks, rank = context.world_size, context.rank
     sent = torch.tensor([[10 * rank + to] * 5 for to in range(ranks)], dtype=torch.uint8)
@@ -115,7 +115,7 @@ def lanes_carry(context: Context) -> tuple[list[list[int]], list[list[int]], int
 
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 def test_communicator_exchanges_gathers_and_counts_bytes(pool: Pool, ranks: int) -> None:
-    for rank, (crossed, gathered, sent_bytes) in enumerate(pool.run(lanes_carry, ranks)):
+    for rank, (crossed, gathered, sent_bytes) in enumerate(pool.run(run_collectives, ranks)):
         assert crossed == [[10 * source + rank] * 5 for source in range(ranks)]
         assert gathered == [[source] * 7 for source in range(ranks)]
         assert sent_bytes == (ranks - 1) * (5 + 7)

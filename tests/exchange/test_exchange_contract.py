@@ -14,9 +14,9 @@ from island_rounds import (
     TOPK,
     AllRanks,
     OneRank,
-    all_built,
-    built,
+    all_cases,
     eighths,
+    exchange_cases,
     named,
     real_communicators,
 )
@@ -29,11 +29,11 @@ from trainingkit.exchange.messages import HEADER_BYTES
 
 Built = tuple[str, Islands]
 SPECS = (INT4, TOPK, INT8, TOPK, INT4)
-every_exchange = pytest.mark.parametrize("built_as", all_built(), ids=named)
+every_exchange = pytest.mark.parametrize("built_as", all_cases(), ids=named)
 
 
 def test_every_registered_exchange_is_tested() -> None:
-    assert {name for name, _ in all_built()} == set(EXCHANGES.names())
+    assert {name for name, _ in all_cases()} == set(EXCHANGES.names())
 
 
 @every_exchange
@@ -134,7 +134,7 @@ def on_real_ranks(context: Context, cases: list[Built]) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("ranks", [4, 6, pytest.param(8, marks=pytest.mark.slow)])
 def test_real_ranks_match_simulated_ranks_bitwise(pool: Pool, ranks: int) -> None:
-    cases = built(ranks)
+    cases = exchange_cases(ranks)
     ended = pool.run(on_real_ranks, ranks, cases)
     for index, case in enumerate(cases):
         job = AllRanks(case)

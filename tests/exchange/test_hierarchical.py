@@ -14,7 +14,7 @@ SHAPES = [TWO_BY_TWO, Islands.from_groups([[0, 2], [1, 3]]), Islands.from_groups
 
 
 class Reference:
-    """Two islands: dense sums, then each place's shard coded once by each island and summed in island order."""
+    """Sums densely within each of two islands, encodes each shard once per island, and adds them in island order."""
 
     def __init__(self, islands: Islands) -> None:
         self.islands = islands
@@ -64,7 +64,7 @@ def test_rank_keeps_residuals_only_for_its_shard() -> None:
         assert one.residuals.reply is None, "between two islands nobody encodes a mean again"
 
 
-def with_debts(islands: Islands, seed: int) -> AllRanks:
+def with_residuals(islands: Islands, seed: int) -> AllRanks:
     """Give every rank residuals for all elements, as after loading the state of a flat exchange."""
     job = AllRanks(("hierarchical", islands))
     for rank, one in enumerate(job.ranks):
@@ -74,7 +74,7 @@ def with_debts(islands: Islands, seed: int) -> AllRanks:
 
 @pytest.mark.parametrize("islands", [TWO_BY_TWO, Islands.from_groups([[0, 1], [2, 3], [4, 5], [6, 7]])], ids=str)
 def test_residuals_from_a_flat_exchange_are_sent_once(islands: Islands) -> None:
-    job, count = with_debts(islands, 77), islands.ranks
+    job, count = with_residuals(islands, 77), islands.ranks
     given, got = job.pending(), torch.zeros(ELEMENTS, dtype=torch.float64)
     job.exchange([eighths(9, rank) for rank in range(count)], INT4)  # aborted
     for step, spec in enumerate([INT4, TOPK, INT4, TOPK]):
@@ -87,7 +87,7 @@ def test_residuals_from_a_flat_exchange_are_sent_once(islands: Islands) -> None:
 
 
 def test_inherited_residuals_wait_while_the_rank_has_zero_weight() -> None:
-    job = with_debts(TWO_BY_TWO, 5)
+    job = with_residuals(TWO_BY_TWO, 5)
     outside = slice(job.ranks[0].layout.padded // 2, ELEMENTS)
     debt = job.ranks[0].residuals.own[outside].clone()
     for step in range(2):

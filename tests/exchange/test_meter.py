@@ -29,7 +29,7 @@ def test_each_transfer_is_counted_once_in_its_step(pool: Pool) -> None:
         assert found == [(number, True) for number in range(ROUNDS)]
 
 
-class Untold:
+class UnreportedWork:
     """A finished collective whose completion has not been reported yet."""
 
     def __init__(self) -> None:
@@ -43,14 +43,14 @@ class Untold:
 
 
 def test_late_completion_is_counted_once() -> None:
-    meter, work = WireMeter(), Untold()
+    meter, work = WireMeter(), UnreportedWork()
     meter.watch(work, 7)  # pyright: ignore[reportArgumentType]
     assert [each.sent_bytes for each in meter.take()] == [7]
     work.future.set_result(None)
     assert meter.take() == []
 
 
-def unwatched(context: Context) -> int:
+def use_inactive_meter(context: Context) -> int:
     meter = WireMeter(active=False)
     work = dist.all_reduce(torch.ones(4), group=context.group, async_op=True)
     assert work is not None
@@ -60,4 +60,4 @@ def unwatched(context: Context) -> int:
 
 
 def test_unused_meter_records_nothing(pool: Pool) -> None:
-    assert pool.run(unwatched, 2) == [0, 0]
+    assert pool.run(use_inactive_meter, 2) == [0, 0]

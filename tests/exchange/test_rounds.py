@@ -66,14 +66,14 @@ def parts_of(
 
 
 def in_pieces(values: torch.Tensor, layout: Layout) -> Values:
-    """Three pieces that are cut at granules, the second one in other memory; fewer where there are fewer granules."""
+    """Split the values into up to three pieces at granule boundaries."""
     cuts = sorted({0, layout.granule, (layout.padded // layout.granule // 2 + 1) * layout.granule, layout.padded})
     cuts = [cut for cut in cuts if cut <= layout.padded]
     return Values([Piece(start, values[start:stop]) for start, stop in itertools.pairwise(cuts)])
 
 
-def exchanged(context: Context, cases: Sequence[Case]) -> list[list[list[torch.Tensor]]]:
-    """Per case and step: the agreed means."""
+def run_cases(context: Context, cases: Sequence[Case]) -> list[list[list[torch.Tensor]]]:
+    """Return the exchanged means for each case and step."""
     communicators = [Communicator(dist.new_group(backend="gloo")) for _ in range(2)]
     return [_one_case(context, case, communicators) for case in cases]
 
@@ -115,7 +115,7 @@ def _check_bytes(case: Case, ranks: int, sent: int) -> None:
 
 
 class Reference:
-    """All ranks in one process, one codec, torch kernels: the definition of both exchanges."""
+    """A single-process reference implementation of both exchanges, using the torch kernels."""
 
     def __init__(self, n: int, ranks: int, owners: int, granule: int) -> None:
         self.ranks, self.owners = ranks, owners
@@ -132,16 +132,16 @@ class Reference:
             for rank in range(self.ranks):
                 x = torch.zeros(self.owners * self.shard)
                 x[: inputs[rank].numel()] = inputs[rank]
-                said, self.own[rank][owner] = _through(codec, x.view(self.owners, -1)[owner], self.own[rank][owner])
+                said, self.own[rank][owner] = _round_trip(codec, x.view(self.owners, -1)[owner], self.own[rank][owner])
                 factor = 1.0 if len(set(weights)) == 1 else self.ranks * weights[rank] / total
                 mean[owner] += said * torch.tensor(factor, dtype=torch.float32)
             mean[owner] *= 1.0 / self.ranks
             if self.owners > 1:
-                mean[owner], self.owed[owner] = _through(codec, mean[owner].clone(), self.owed[owner])
+                mean[owner], self.owed[owner] = _round_trip(codec, mean[owner].clone(), self.owed[owner])
         return mean.flatten()[: inputs[0].numel()]
 
 
-def _through(codec: Codec, x: torch.Tensor, residual: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def _round_trip(codec: Codec, x: torch.Tensor, residual: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     message = torch.zeros(codec.message_bytes(x.numel()), dtype=torch.uint8)
     said, owed = torch.zeros_like(x), torch.zeros_like(x)
     codec.encode(x, residual, message, owed)
@@ -174,7 +174,7 @@ def reference_codec(spec: str) -> Codec:
 @pytest.mark.parametrize("ranks", [2, 3, 5, *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 8))])
 @pytest.mark.long_variants
 def test_mean_matches_the_reference_bitwise_on_all_ranks(pool: Pool, ranks: int) -> None:
-    ended = pool.run(exchanged, ranks, CASES)
+    ended = pool.run(run_cases, ranks, CASES)
     for index, case in enumerate(CASES):
         wanted = expected(case, ranks)
         for rank in range(ranks):
@@ -203,8 +203,8 @@ def test_equal_sized_islands_use_the_hierarchical_exchange(islands: list[list[in
     assert pick_exchange(found.ranks, found) == wanted
 
 
-def flagged(context: Context, exchange: str, weights: list[float], bad_rank: int) -> tuple[bool, bool, bool]:
-    """(finite, counted, whether the mean is finite) of a round in which one rank's last element is not finite."""
+def exchange_inf(context: Context, exchange: str, weights: list[float], bad_rank: int) -> tuple[bool, bool, bool]:
+    """Run a round with Inf on `bad_rank`. Return its `finite` and `counted` flags and whether the mean is finite."""
     kind = EXCHANGES.get(exchange)
     communicators = [Communicator(dist.new_group(backend="gloo")) for _ in range(2)]
     layout = Layout(300, kind.role(communicators).shards, 64)
@@ -222,12 +222,12 @@ def flagged(context: Context, exchange: str, weights: list[float], bad_rank: int
 
 @pytest.mark.parametrize("exchange", ["sharded", "gather"])
 def test_non_finite_value_on_one_rank_is_flagged_on_all(pool: Pool, exchange: str) -> None:
-    assert pool.run(flagged, 3, exchange, [1.0, 1.0, 1.0], 2) == [(False, True, True)] * 3
-    assert pool.run(flagged, 3, exchange, [1.0, 1.0, 1.0], 9) == [(True, True, True)] * 3
+    assert pool.run(exchange_inf, 3, exchange, [1.0, 1.0, 1.0], 2) == [(False, True, True)] * 3
+    assert pool.run(exchange_inf, 3, exchange, [1.0, 1.0, 1.0], 9) == [(True, True, True)] * 3
 
 
 @pytest.mark.parametrize("exchange", ["sharded", "gather"])
 def test_zero_weight_rank_does_not_contribute(pool: Pool, exchange: str) -> None:
-    ended = pool.run(flagged, 3, exchange, [2.0, 0.0, 1.0], 1)
+    ended = pool.run(exchange_inf, 3, exchange, [2.0, 0.0, 1.0], 1)
     assert ended == [(True, True, True), (True, False, True), (True, True, True)]
-    assert pool.run(flagged, 3, exchange, [0.0, 0.0, 0.0], 1) == [(False, True, True)] * 3, "no weights: all count"
+    assert pool.run(exchange_inf, 3, exchange, [0.0, 0.0, 0.0], 1) == [(False, True, True)] * 3, "no weights: all count"

@@ -53,7 +53,7 @@ def live_bytes():
     return torch.cuda.memory_allocated()
 
 
-def only_free(nbytes):
+def limit_free_memory(nbytes):
     return mock.patch.dict(os.environ, SIMULATED_CUDA_MEMORY=str(live_bytes() + nbytes))
 
 
@@ -140,7 +140,7 @@ def test_a_nearly_full_gpu_keeps_the_fused_kernels(tmp_path, base, monkeypatch, 
     session = SimpleNamespace(device=GPU, compute="bf16", mesh=None, tuner=tuner, run=run, place=place, attempt=1)
     session.tuning_budget = TuningBudget()
     recipe = read_recipe("finetune", run_settings(tmp_path, base))
-    with only_free(free):
+    with limit_free_memory(free):
         line = packing_and_fusion.apply_fused_kernels(model, recipe, session)
     assert line == "Fused kernels: LoRA, merged projections, gated MLP, RMSNorm, rotary embeddings."
     assert not any(row["winner"]["refused"] for row in json.loads(run.choices.read_text()).values())
@@ -152,7 +152,7 @@ def test_packing_self_check_works_when_fp32_weights_do_not_fit(family):
     model.config.use_cache = False
     expected = remove_padding(copy.deepcopy(model), batch).form
     model.unused = torch.nn.Parameter(torch.zeros(1_000_000, device=GPU, dtype=torch.bfloat16))
-    with only_free(1_000_000):
+    with limit_free_memory(1_000_000):
         assert remove_padding(model, batch, in_fp32=lambda: weights_in_fp32(model)).form is expected is not Form.PADDED
 
 

@@ -18,8 +18,8 @@ ABLE = [name for name in MOMENT_KERNELS.names() if name != "triton" and MOMENT_K
 SHARE = 0.05
 
 
-def summed(roots: list[np.float32]) -> np.float32:
-    """The sum in the stated order, number by number."""
+def reference_sum(roots: list[np.float32]) -> np.float32:
+    """Sum scalars in the kernels' order: pairwise within tiles of 1024, then across tiles."""
     tiles = [roots[start : start + 1024] for start in range(0, len(roots), 1024)]
     sums = []
     for tile in tiles:
@@ -37,7 +37,7 @@ def summed(roots: list[np.float32]) -> np.float32:
     return sums[0]
 
 
-def drawn(n: int, seed: int, spread: float) -> list[torch.Tensor]:
+def random_inputs(n: int, seed: int, spread: float) -> list[torch.Tensor]:
     """A mean, a second moment, a unit and two residuals, with sizes over many powers of two."""
     generator = torch.Generator().manual_seed(seed)
     mean, size, *rest = (torch.randn(n, generator=generator) for _ in range(5))
@@ -48,19 +48,19 @@ def drawn(n: int, seed: int, spread: float) -> list[torch.Tensor]:
 @settings(max_examples=12, deadline=None)
 @given(n=st.sampled_from([1, 2, 63, 64, 65, 1023, 1024, 1025, 3 * 1024, 5000]), seed=st.integers(0, 10**6))
 def test_moment_update_matches_the_formula(name, n, seed):
-    mean, square, *_ = drawn(n, seed, 4.0)
+    mean, square, *_ = random_inputs(n, seed, 4.0)
     kept, share = square.clone(), np.float32(SHARE)
     wanted = [(m * m - v) * share + v for m, v in zip(mean.numpy(), square.numpy(), strict=True)]
     total = MOMENT_KERNELS.get(name).follow(mean, square, SHARE)
     assert mean.tolist() == [float(v) for v in wanted] and torch.equal(square, kept)
-    assert total == float(summed([np.sqrt(v) for v in wanted]))
+    assert total == float(reference_sum([np.sqrt(v) for v in wanted]))
 
 
 @pytest.mark.parametrize("name", ABLE)
 @settings(max_examples=12, deadline=None)
 @given(n=st.integers(0, 300), seed=st.integers(0, 10**6), floor=st.floats(1e-6, 4.0), both=st.booleans())
 def test_unit_rescaling_matches_the_formula(name, n, seed, floor, both):
-    _, square, unit, one, other = drawn(n, seed, 4.0)
+    _, square, unit, one, other = random_inputs(n, seed, 4.0)
     before = [values.clone().numpy() for values in (unit, one, other)]
     following = [max(np.sqrt(v), np.float32(floor)) for v in square.numpy()]
     change = [u / f for u, f in zip(before[0], following, strict=True)]
@@ -76,7 +76,7 @@ def test_unit_rescaling_matches_the_formula(name, n, seed, floor, both):
 def test_all_kernels_give_the_same_bits(n, seed, spread):
     found = []
     for name in ABLE:
-        kernel, (mean, square, unit, one, other) = MOMENT_KERNELS.get(name), drawn(n, seed, spread)
+        kernel, (mean, square, unit, one, other) = MOMENT_KERNELS.get(name), random_inputs(n, seed, spread)
         total = kernel.follow(mean, square, SHARE)
         kernel.settle(mean, max(total / n / 20, 1e-20), unit, (one, other))
         found.append((torch.tensor(total), mean, unit, one, other))
@@ -100,7 +100,7 @@ def test_empty_moment_sums_to_zero():
 @settings(max_examples=200, deadline=None)
 @given(st.floats(min_value=0, max_value=2.0**127, width=32))
 def test_square_roots_are_correctly_rounded(value):
-    """No other fp32 number's square is as near: the middle to each neighbour is on the other side of the root."""
+    """The exact root lies between the midpoints from the result to its two fp32 neighbors."""
     root = np.float32(exact_sqrt(torch.tensor([value])).item())
     if value == 0:
         assert root == 0

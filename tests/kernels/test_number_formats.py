@@ -43,7 +43,7 @@ WIDTHS = [pytest.param(bits, marks=[] if bits in (3, 4, 8) else [pytest.mark.slo
 @pytest.mark.parametrize("bits", WIDTHS)
 @settings(max_examples=15, deadline=None)
 @given(n=st.integers(1, 700), block=st.sampled_from([8, 24, 64, 200, 256]), seed=st.integers(0, 10**6))
-def test_every_width_of_linear_has_a_compiled_form(bits, n, block, seed):
+def test_every_linear_bit_width_has_a_numba_kernel(bits, n, block, seed):
     plan = linear_plan(bits, block, n)
     assert NUMBA.supports(plan)
     x = torch.randn(n, generator=torch.Generator().manual_seed(seed))

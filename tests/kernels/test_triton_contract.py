@@ -40,7 +40,7 @@ LARGEST = np.finfo(np.float32).max
 
 @pytest.fixture(scope="module")
 def triton():
-    with worker.start(**worker.interpreting()) as pool:
+    with worker.start(**worker.interpreter_env()) as pool:
         yield pool
 
 
@@ -58,12 +58,12 @@ def values(kind: str, n: int, seed: int) -> np.ndarray:
     return (normal * {"denormal": 1e-42, "tiny": 1e-37, "zeros": 0.0}.get(kind, 1.0)).astype(np.float32)
 
 
-def few(spec: str, n: int) -> int:
-    """At most four rows: the interpreter takes some 10 ms for each."""
+def limit_size(spec: str, n: int) -> int:
+    """Limit sparse codecs to four rows, because Triton's interpreter takes about 10 ms per row."""
     return n if spec.startswith("all") else min(n, 4 * granule(spec))
 
 
-def same(triton, plan: RowPlan, *arguments) -> worker.Outcome:
+def assert_same(triton, plan: RowPlan, *arguments) -> worker.Outcome:
     """Compare both outcomes field by field, and return the reference's."""
     found = triton.submit(worker.round_trip, "triton", plan, *arguments).result()
     expected = worker.round_trip("torch", plan, *arguments)
@@ -81,14 +81,14 @@ def same(triton, plan: RowPlan, *arguments) -> worker.Outcome:
     weight=st.floats(-2, 2, width=32),
     with_residual=st.booleans(),
 )
-def test_same_bits_as_the_reference(triton, spec, kind, n, seed, weight, with_residual):
-    n = few(spec, n)
+def test_triton_matches_the_reference_bitwise(triton, spec, kind, n, seed, weight, with_residual):
+    n = limit_size(spec, n)
     x, base = values(kind, n, seed), values("normal", n, seed + 2)
     residual = values("tiny" if kind == "huge" else "normal", n, seed + 1) if with_residual else None
     for run in runs(parse(spec), n):
         part = slice(run.start, run.stop)
         old = None if residual is None else residual[part]
-        outcome = same(triton, run.plan, x[part], old, base[part], weight)
+        outcome = assert_same(triton, run.plan, x[part], old, base[part], weight)
         assert outcome.finite and outcome.sound
 
 
@@ -96,7 +96,7 @@ def test_same_bits_as_the_reference(triton, spec, kind, n, seed, weight, with_re
 def test_triton_applies_decode_weights_like_the_reference(triton, weight):
     x = values("normal", 100, 6)
     for spec in ("all|int4", "topk(0.3, chunk=100)|bf16|bits"):
-        same(triton, runs(parse(spec), 100)[0].plan, x, None, x, weight)
+        assert_same(triton, runs(parse(spec), 100)[0].plan, x, None, x, weight)
 
 
 @pytest.mark.parametrize(
@@ -115,12 +115,12 @@ def test_every_linear_width_matches_the_reference(triton, bits, kind):
             "all", width, width, "linear", bits, block, block_bytes, width // block * block_bytes + tail_bytes
         )
         x = values(kind, 2 * width, bits)
-        same(triton, plan, x, None, x, 1.0)
+        assert_same(triton, plan, x, None, x, 1.0)
 
 
 @every_spec
 def test_non_finite_input_is_flagged_and_encoded_like_the_reference(triton, spec):
-    x = values("normal", few(spec, 150), 3)
+    x = values("normal", limit_size(spec, 150), 3)
     x[[0, len(x) // 2, -1]] = np.nan, np.inf, -np.inf
     for run in runs(parse(spec), len(x)):
         part, base = x[run.start : run.stop], values("zeros", run.stop - run.start, 0)
@@ -141,7 +141,7 @@ def test_omitting_the_output_residual_keeps_the_message(triton, spec):
 @pytest.mark.parametrize("spec", [spec for spec in SPECS if spec.startswith("topk(0.3")])
 @settings(max_examples=8, deadline=None)
 @given(seed=st.integers(0, 10**6), cells=st.integers(0, 3), accumulate=st.booleans())
-def test_damaged_messages_are_found_and_nothing_is_written_outside(triton, spec, seed, cells, accumulate):
+def test_corrupt_messages_are_detected_without_out_of_bounds_writes(triton, spec, seed, cells, accumulate):
     plan, draw = runs(parse(spec), 200)[0].plan, np.random.default_rng(seed)
     intact = worker.without_new_residual("torch", plan, values("normal", 200, seed))
     message = np.frombuffer(intact, np.uint8).copy()
@@ -173,7 +173,7 @@ def test_rows_beyond_the_maximum_width_are_unsupported(triton):
     assert triton.submit(worker.supports, fits).result()
     assert not triton.submit(worker.supports, wider).result()
     x = values("normal", 16384, 5)
-    same(triton, fits, x, x * np.float32(0.5), x, -0.5)
+    assert_same(triton, fits, x, x * np.float32(0.5), x, -0.5)
 
 
 @every_spec

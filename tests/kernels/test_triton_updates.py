@@ -21,7 +21,7 @@ from trainingkit.kernels.trial_adamw import probe_trial, with_torch, with_triton
 
 @pytest.fixture(scope="module")
 def triton():
-    with worker.start(**worker.interpreting()) as pool:
+    with worker.start(**worker.interpreter_env()) as pool:
         yield pool
 
 

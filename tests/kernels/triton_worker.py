@@ -34,7 +34,7 @@ def start(**environment: str) -> ProcessPoolExecutor:
     return ProcessPoolExecutor(1, mp_context=spawn, initializer=_prepare, initargs=(environment,))
 
 
-def interpreting() -> dict[str, str]:
+def interpreter_env() -> dict[str, str]:
     """Return the environment that enables Triton's interpreter on a machine without a GPU."""
     return {} if torch.cuda.is_available() else {"TRITON_INTERPRET": "1"}
 
@@ -60,7 +60,7 @@ def round_trip(
 
 
 def without_new_residual(kernel: str, plan: RowPlan, x: np.ndarray) -> bytes:
-    """The message when the residual is dropped."""
+    """Encode without an output residual, and return the message."""
     chosen = KERNELS.get(kernel)
     given = _tensor(x, chosen)
     message = torch.zeros(given.numel() // plan.width * plan.row_bytes, dtype=torch.uint8, device=given.device)
@@ -69,7 +69,7 @@ def without_new_residual(kernel: str, plan: RowPlan, x: np.ndarray) -> bytes:
 
 
 def decoded(kernel: str, plan: RowPlan, message: np.ndarray, accumulate: bool) -> tuple[bool, bytes, bool]:
-    """Whether the message is sound, its values, and whether nothing around their memory was touched."""
+    """Return whether the message is valid, its values, and whether decoding stayed within bounds."""
     chosen = KERNELS.get(kernel)
     code = torch.from_numpy(message.copy()).to(chosen.devices()[0])
     n = code.numel() // plan.row_bytes * plan.width
@@ -80,7 +80,7 @@ def decoded(kernel: str, plan: RowPlan, message: np.ndarray, accumulate: bool) -
 
 
 def by_codec(kernel: str, spec: str, x: np.ndarray) -> tuple[bytes, bytes]:
-    """Message and values, through the public codec."""
+    """Encode and decode with the public `Codec`, and return the message and the decoded values."""
     codec, device = Codec(spec, kernel=kernel), KERNELS.get(kernel).devices()[0]
     given = torch.from_numpy(x.copy()).to(device)
     message = torch.zeros(codec.message_bytes(len(x)), dtype=torch.uint8, device=device)

@@ -55,7 +55,7 @@ def fetch_from(inputs, **options):
 
 
 @contextlib.contextmanager
-def scripted(body, *, name="0/a.bin", path="0/a.bin", announced=None, content=CONTENT, key=KEY):
+def fake_server(body, *, name="0/a.bin", path="0/a.bin", announced=None, content=CONTENT, key=KEY):
     """Announce `content`, and send `body` from the requested offset. Yield the address and the requests."""
     requests = []
 
@@ -121,22 +121,22 @@ def test_a_damaged_copy_is_downloaded_again(data):
 
 
 def test_an_interrupted_download_is_not_used_and_continues(cache):
-    with scripted(CONTENT[:300_000]) as (address, _), pytest.raises(ClusterError, match="interrupted"):
+    with fake_server(CONTENT[:300_000]) as (address, _), pytest.raises(ClusterError, match="interrupted"):
         fetch(address)
     assert {path.suffix for path in cache.iterdir()} == {".partial", ".lock"}
     assert not any(map(is_downloaded, cache.rglob("*")))
-    with scripted(CONTENT) as (address, requests):
+    with fake_server(CONTENT) as (address, requests):
         assert fetch(address)[KEY].read_bytes() == CONTENT
         assert fetch(address)[KEY].read_bytes() == CONTENT
     assert requests == [[0, 300_000]]
 
 
 def test_download_refuses_checksum_mismatches_and_oversized_data(cache):
-    with scripted(CONTENT[::-1]) as (address, _), pytest.raises(DataError, match="SHA-256"):
+    with fake_server(CONTENT[::-1]) as (address, _), pytest.raises(DataError, match="SHA-256"):
         fetch(address)
-    with scripted(CONTENT) as (address, requests), pytest.raises(DataError, match="--max-data"):
+    with fake_server(CONTENT) as (address, requests), pytest.raises(DataError, match="--max-data"):
         fetch(address, max_bytes=len(CONTENT) - 1)
-    with scripted(CONTENT, announced=5) as (address, requests), pytest.raises(ClusterError, match="announced total"):
+    with fake_server(CONTENT, announced=5) as (address, requests), pytest.raises(ClusterError, match="announced total"):
         fetch(address, max_bytes=5)
     assert requests == [] and not any(contents(cache).values())
 
@@ -152,7 +152,7 @@ NAMES = st.lists(st.sampled_from(["..", ".", "", "a", "b\0", "~", "x" * 300]), m
 @example(name="a", path="{root}")
 def test_names_from_the_peer_stay_in_the_cache(tmp_path, cache, name, path):
     names = {"name": name.format(root=tmp_path), "path": path.format(root=tmp_path)}
-    with scripted(b"text", content=b"text", **names) as (address, _), contextlib.suppress(ClusterError, DataError):
+    with fake_server(b"text", content=b"text", **names) as (address, _), contextlib.suppress(ClusterError, DataError):
         assert fetch(address)[KEY].resolve().parent.is_relative_to(cache)
     assert all(each.is_relative_to(cache) for each in tmp_path.rglob("*") if each.is_file())
 
@@ -197,7 +197,7 @@ def test_a_model_and_an_adapter_arrive_without_code_pickles_or_unrelated_files(d
 @pytest.mark.parametrize("name", ["modeling.py", "pytorch_model.bin", "tokenizer.model"])
 def test_code_and_pickles_in_a_received_model_are_refused(cache, name):
     body = pickle.dumps([1])
-    served = scripted(body, content=body, name=f"0/base/{name}", path="0/base", key="model.path")
+    served = fake_server(body, content=body, name=f"0/base/{name}", path="0/base", key="model.path")
     with served as (address, _), pytest.raises(ClusterError, match="pickle"):
         fetch(address, ["model.path"])
     assert not any(contents(cache).values())

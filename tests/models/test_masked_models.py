@@ -16,7 +16,7 @@ def text(vocab_size, bytes_per_token=1.0):
     return DataInfo("t", "language", "", "", 9, 9, vocab_size=vocab_size, seq_len=40, bytes_per_token=bytes_per_token)
 
 
-def hidden(mask, module, ids):
+def apply_mask(mask, module, ids):
     _, changed = mask(module, (), {"input_ids": ids, "labels": ids})
     return changed["input_ids"], changed["labels"]
 
@@ -24,22 +24,22 @@ def hidden(mask, module, ids):
 def test_fifteen_percent_of_tokens_are_masked_as_in_bert():
     mask, module = MaskInputs(mask_id=999, vocab_size=900), torch.nn.Identity()
     ids = torch.arange(200 * 100).reshape(200, 100) % 900
-    given, labels = hidden(mask, module, ids)
+    given, labels = apply_mask(mask, module, ids)
     chosen = labels != IGNORED
     assert chosen.sum(1).tolist() == [15] * 200 and torch.equal(labels[chosen], ids[chosen])
     assert torch.equal(given[~chosen], ids[~chosen]) and given.max() <= 999
     shares = [(given[chosen] == 999).double().mean(), (given[chosen] == ids[chosen]).double().mean()]
     assert abs(shares[0] - 0.8) < 0.03 and abs(shares[1] - 0.1) < 0.03
-    assert not torch.equal(hidden(mask, module, ids)[1], labels)
+    assert not torch.equal(apply_mask(mask, module, ids)[1], labels)
 
 
 def test_evaluation_masks_depend_only_on_the_sample():
     mask, module = MaskInputs(9, 9), torch.nn.Identity().eval()
     ids = torch.randint(9, (6, 40))
-    whole = hidden(mask, module, ids)
+    whole = apply_mask(mask, module, ids)
     for row in range(6):
         assert all(
-            torch.equal(a[row], b[0]) for a, b in zip(whole, hidden(mask, module, ids[row : row + 1]), strict=True)
+            torch.equal(a[row], b[0]) for a, b in zip(whole, apply_mask(mask, module, ids[row : row + 1]), strict=True)
         )
 
 

@@ -11,7 +11,7 @@ from trainingkit.models.parameters import ModuleCache, modules_of, parameters_of
 
 
 def tree(shape: list[int], shared: nn.Module) -> nn.Module:
-    """Modules within modules; every third is `shared`, and some have none where a child could be."""
+    """Build nested modules with shared children, `None` children and a tied parameter."""
     root = nn.Sequential(nn.Linear(2, 2))
     open_ends = [root]
     for index, place in enumerate(shape):

@@ -43,18 +43,18 @@ def rename(name):
     return lambda folder: (folder / "model.safetensors").rename(folder / name)
 
 
-def one_of_two(folder):
+def omit_second_shard(folder):
     (folder / "model.safetensors").rename(folder / "model-00001-of-00002.safetensors")
     names = {"a": "model-00001-of-00002.safetensors", "b": "model-00002-of-00002.safetensors"}
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": names}))
 
 
-def pointer(folder):
+def write_lfs_pointer(folder):
     text = "version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 548105171\n"
     (folder / "model.safetensors").write_text(text)
 
 
-def cut_off(folder):
+def truncate_weights(folder):
     path = folder / "model.safetensors"
     path.write_bytes(path.read_bytes()[:-100])
 
@@ -67,9 +67,9 @@ def cut_off(folder):
         (rename("model.safetensors.incomplete"), "incomplete, without"),
         (rename("tf_model.h5"), "tf_model.h5, without"),
         (rename("adapter_model.safetensors"), "merge_and_unload"),
-        (one_of_two, "model-00002-of-00002.safetensors"),
-        (pointer, "git lfs pull"),
-        (cut_off, "cut off"),
+        (omit_second_shard, "model-00002-of-00002.safetensors"),
+        (write_lfs_pointer, "git lfs pull"),
+        (truncate_weights, "cut off"),
     ],
 )
 def test_incomplete_weights_are_refused_before_launch(folder, damage, said):

@@ -11,6 +11,6 @@ from trainingkit.netlab import Lab, LabSpec
 
 @pytest.fixture(scope="module")
 def plain_lab(can_lab: None) -> Iterator[Lab]:
-    """Two hosts, nothing shaped."""
+    """Provide a lab of two hosts without traffic shaping."""
     with Lab(LabSpec(hosts=2)) as lab:
         yield lab

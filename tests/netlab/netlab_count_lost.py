@@ -71,15 +71,15 @@ def take() -> int:
 
 def give(address: str, n: int) -> int:
     """Send the bytes, and count the segments that this host retransmits until all have arrived."""
-    before = sent_again()
+    before = retransmissions()
     with socket.create_connection((address, PORT)) as connection:
         connection.sendall(bytes(n))
         connection.shutdown(socket.SHUT_WR)
         assert connection.recv(1) == b""
-    return sent_again() - before
+    return retransmissions() - before
 
 
-def sent_again() -> int:
+def retransmissions() -> int:
     """TCP segments that this host has retransmitted since it began."""
     names, values = (line.split() for line in Path("/proc/net/snmp").read_text().splitlines() if line[:4] == "Tcp:")
     return int(values[names.index("RetransSegs")])

@@ -14,15 +14,15 @@ TOKEN = "NETLAB_TEST_TOKEN"
 
 
 @dataclass(frozen=True)
-class Seen:
-    """Processes with the token, and network namespaces that they are in, other than the machine's own."""
+class LabResources:
+    """The ids of a lab's processes and their network namespaces, excluding the machine's own namespace."""
 
     pids: frozenset[int]
     namespaces: frozenset[str]
 
 
-def look(token: str) -> Seen:
-    """Processes that have the token in their environment; killed ones that nobody has reaped yet have none."""
+def find_lab(token: str) -> LabResources:
+    """Find the processes with the token in their environment, and their namespaces. Zombies are not found."""
     wanted = f"{TOKEN}={token}".encode()
     pids: set[int] = set()
     spaces: set[str] = set()
@@ -31,11 +31,11 @@ def look(token: str) -> Seen:
             if wanted in (folder / "environ").read_bytes().split(b"\0"):
                 pids.add(int(folder.name))
                 spaces.add(str((folder / "ns/net").readlink()))
-    return Seen(frozenset(pids), frozenset(spaces - {own_namespace()}))
+    return LabResources(frozenset(pids), frozenset(spaces - {own_namespace()}))
 
 
 @contextlib.contextmanager
-def pinned(seen: Seen) -> Iterator[frozenset[str]]:
+def pinned(seen: LabResources) -> Iterator[frozenset[str]]:
     """Hold the processes' network namespaces open, so that the kernel cannot reuse their numbers for another lab."""
     names: set[str] = set()
     with contextlib.ExitStack() as stack:

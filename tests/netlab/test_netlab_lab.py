@@ -24,7 +24,7 @@ done
 """
 
 
-def said(process: HostProcess) -> str:
+def stdout_of(process: HostProcess) -> str:
     process.wait(END_S)
     assert process.stdout is not None
     text = process.stdout.read().decode()
@@ -41,7 +41,7 @@ def refusal(lab: Lab) -> ClusterError | None:
 
 
 def shell(lab: Lab, host: int, line: str) -> str:
-    return said(lab.run(host, ["sh", "-c", line], stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
+    return stdout_of(lab.run(host, ["sh", "-c", line], stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
 
 
 @pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 4096, reason="needs a higher limit of open files")
@@ -56,7 +56,7 @@ def test_hosts_have_names_that_the_others_can_look_up(plain_lab: Lab):
     assert [shell(plain_lab, host, "hostname").strip() for host in plain_lab.hosts] == ["h0", "h1"]
     looked_up = "import socket; print(socket.gethostbyname('h1'))"
     process = plain_lab.run(0, [sys.executable, "-I", "-c", looked_up], stdout=subprocess.PIPE)
-    assert said(process).strip() == plain_lab.address(1)
+    assert stdout_of(process).strip() == plain_lab.address(1)
     assert plain_lab.name(1) == "h1"
     assert "h1" not in Path("/etc/hosts").read_text().split()
 
@@ -81,7 +81,7 @@ def test_process_gets_its_streams_environment_and_working_directory(plain_lab: L
     process.stdin.flush()
     assert process.wait(END_S) == 5
     assert process.stderr.read().decode().strip() == str(tmp_path)
-    assert said(process) == "fresh bread\n"
+    assert stdout_of(process) == "fresh bread\n"
 
 
 def test_output_can_be_redirected_to_a_file(plain_lab: Lab, tmp_path: Path):

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from netlab_outside import TOKEN, Seen, holders_of, look, machine_state, pinned
+from netlab_outside import TOKEN, LabResources, find_lab, holders_of, machine_state, pinned
 
 from ranks import until
 
@@ -24,7 +24,7 @@ HOSTS, PARENT, HOLDERS, PROGRAMS = 3, 1, 2, 3
 
 @contextlib.contextmanager
 def creator(how: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
-    """A process that makes a lab, and the token that it and everything below it carries."""
+    """Start a process that creates a lab. Yield it and the environment token that its descendants inherit."""
     token = uuid.uuid4().hex
     pipe = subprocess.PIPE
     argv, env = [sys.executable, str(CREATOR), how], {**os.environ, TOKEN: token}
@@ -35,9 +35,9 @@ def creator(how: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
             process.kill()
 
 
-def complete_lab(token: str) -> Seen | None:
+def complete_lab(token: str) -> LabResources | None:
     """Return the lab's processes and namespaces if all of them exist, and otherwise None."""
-    seen = look(token)
+    seen = find_lab(token)
     complete = len(seen.pids) >= 1 + HOLDERS + HOSTS * PROGRAMS and len(seen.namespaces) >= HOSTS + PARENT
     return seen if complete else None
 
@@ -49,7 +49,7 @@ def wait_until_up(process: subprocess.Popen[bytes]) -> None:
 
 def wait_until_gone(token: str, namespaces: frozenset[str]) -> None:
     """Fail unless every process of the lab exits and its namespaces are released."""
-    until(lambda: not look(token).pids, deadline_s=GONE_S, what="the end of every process of the lab")
+    until(lambda: not find_lab(token).pids, deadline_s=GONE_S, what="the end of every process of the lab")
     # An exiting process loses its environment, and so its token, before it leaves its namespaces.
     until(lambda: not holders_of(namespaces), deadline_s=GONE_S, what="the release of the lab's namespaces")
 
@@ -57,8 +57,8 @@ def wait_until_gone(token: str, namespaces: frozenset[str]) -> None:
 def kill_at(moment: int) -> bool:
     """SIGKILL the creator once `moment` processes and namespaces exist. Return whether a namespace was among them."""
 
-    def reached() -> Seen | None:
-        seen = look(token)
+    def reached() -> LabResources | None:
+        seen = find_lab(token)
         return seen if len(seen.pids) + len(seen.namespaces) >= moment else None
 
     before = machine_state()
@@ -100,7 +100,7 @@ def test_nothing_remains_after_sigkill_of_a_lab_that_runs(how: str):
         namespaces = stack.enter_context(pinned(seen))
         process.kill()
         spared = 1 if how == "fork" else 0
-        until(lambda: len(look(token).pids) <= spared, deadline_s=GONE_S, what="the end of all but the fork")
+        until(lambda: len(find_lab(token).pids) <= spared, deadline_s=GONE_S, what="the end of all but the fork")
         process.stdin.close()  # This ends the fork.
         wait_until_gone(token, namespaces)
         assert len(namespaces) == HOSTS + PARENT
@@ -114,7 +114,7 @@ def test_lab_is_removed_after_an_exception_and_after_a_normal_exit(how: str, cod
         _out, errors = process.communicate(timeout=20)
     assert process.returncode == code
     assert (b"a bug in the bench" in errors) == (how == "raise")
-    assert not look(token).pids
+    assert not find_lab(token).pids
     assert machine_state() == before
 
 
@@ -122,9 +122,9 @@ def test_lab_is_removed_after_an_exception_and_after_a_normal_exit(how: str, cod
 def test_lab_is_removed_when_its_namespace_process_is_killed(place: str):
     with creator("wait") as (process, token):
         wait_until_up(process)
-        holders = sorted(pid for pid in look(token).pids if is_holder(pid))
+        holders = sorted(pid for pid in find_lab(token).pids if is_holder(pid))
         os.kill(holders[0 if place == "outer" else 1], 9)
-        until(lambda: look(token).pids == {process.pid}, deadline_s=GONE_S, what="the end of all but the creator")
+        until(lambda: find_lab(token).pids == {process.pid}, deadline_s=GONE_S, what="the end of all but the creator")
 
 
 def is_holder(pid: int) -> bool:

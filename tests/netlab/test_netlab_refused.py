@@ -29,19 +29,19 @@ exec setpriv --bounding-set -all --inh-caps -all "$0" "$@"
 """
 
 
-def said_by(*wrapper: str) -> str:
+def run_lab_under(*wrapper: str) -> str:
     done = subprocess.run([*wrapper, sys.executable, "-c", LAB], capture_output=True, check=True, text=True, timeout=60)
     assert done.stderr == ""
     return done.stdout
 
 
 def test_a_user_who_is_not_root_gets_a_lab_through_a_user_namespace():
-    assert said_by(*AS_USER) == "[0, 0]\n"
+    assert run_lab_under(*AS_USER) == "[0, 0]\n"
 
 
 def test_lab_requires_root_or_user_namespaces():
     require_program("setpriv")
-    said = said_by("unshare", "-Ur", "sh", "-c", NO_MORE)
+    said = run_lab_under("unshare", "-Ur", "sh", "-c", NO_MORE)
     assert "A network lab needs namespaces of its own, and the kernel refused them." in said
     assert "No space left on device" in said
     assert "root, or a user who may make user namespaces" in said
@@ -49,7 +49,7 @@ def test_lab_requires_root_or_user_namespaces():
 
 
 def test_missing_iproute2_gives_an_install_hint(tmp_path: object):
-    said = said_by("env", f"PATH={tmp_path}")
+    said = run_lab_under("env", f"PATH={tmp_path}")
     assert "A network lab needs the program `tc`." in said
     assert "apt install iproute2" in said
 

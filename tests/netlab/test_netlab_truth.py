@@ -24,7 +24,7 @@ ATTEMPTS = 3
 COUNT_LOST = Path(__file__).with_name("netlab_count_lost.py")
 
 
-def assert_true_to(rate_bps: float, measure: Callable[[], float]) -> None:
+def assert_rate(rate_bps: float, measure: Callable[[], float]) -> None:
     """Check the rate in up to three attempts, because other load can disturb a measurement."""
     found = []
     for _ in range(ATTEMPTS):
@@ -55,37 +55,37 @@ def test_a_link_is_never_faster_than_stated():
 @pytest.mark.slow
 def test_a_transfer_reaches_the_stated_rate_in_both_directions(rate: str, rate_bps: float):
     with Lab(LabSpec(hosts=2, link=rate)) as lab:
-        assert_true_to(rate_bps, lambda: measure_pair(lab, 0, 1, seconds=1.2).payload_bps)
-        assert_true_to(rate_bps, lambda: measure_pair(lab, 1, 0, seconds=1.2).payload_bps)
+        assert_rate(rate_bps, lambda: measure_pair(lab, 0, 1, seconds=1.2).payload_bps)
+        assert_rate(rate_bps, lambda: measure_pair(lab, 1, 0, seconds=1.2).payload_bps)
 
 
 @pytest.mark.slow
 def test_link_rates_can_differ_and_change_mid_run():
     with Lab(LabSpec(hosts=3, links=("100mbit", "unshaped", "20mbit"))) as lab:
-        assert_true_to(20e6, lambda: measure_pair(lab, 1, 2, seconds=1.2).payload_bps)
+        assert_rate(20e6, lambda: measure_pair(lab, 1, 2, seconds=1.2).payload_bps)
         stream = start_stream(lab, 1, 0)
         wait_for_bytes(lab, 0, 1_000_000)
-        assert_true_to(100e6, lambda: received_bps(lab, [0], 8_000_000))
+        assert_rate(100e6, lambda: received_bps(lab, [0], 8_000_000))
         lab.set_rate(0, "10mbit")
-        assert_true_to(10e6, lambda: received_bps(lab, [0], 1_000_000))
+        assert_rate(10e6, lambda: received_bps(lab, [0], 1_000_000))
         lab.set_rate(0, "unshaped")
         assert received_bps(lab, [0], 20_000_000) > 200e6
         lab.set_rate(0, "50mbit")
         wait_for_bytes(lab, 0, 1_000_000)
-        assert_true_to(50e6, lambda: received_bps(lab, [0], 5_000_000))
+        assert_rate(50e6, lambda: received_bps(lab, [0], 5_000_000))
         end_stream(stream)
 
 
 @pytest.mark.slow
 def test_islands_share_the_slower_link():
     with Lab(LabSpec(hosts=4, link="100mbit", islands=(2, 2), between="20mbit")) as lab:
-        assert_true_to(100e6, lambda: measure_pair(lab, 0, 1, seconds=0.7).payload_bps)
+        assert_rate(100e6, lambda: measure_pair(lab, 0, 1, seconds=0.7).payload_bps)
         streams = [start_stream(lab, 0, 2), start_stream(lab, 1, 3)]
         wait_for_bytes(lab, 2, 200_000)
         wait_for_bytes(lab, 3, 200_000)
-        assert_true_to(20e6, lambda: received_bps(lab, [2, 3], 2_500_000))
+        assert_rate(20e6, lambda: received_bps(lab, [2, 3], 2_500_000))
         lab.set_between("40mbit")
-        assert_true_to(40e6, lambda: received_bps(lab, [2, 3], 5_000_000))
+        assert_rate(40e6, lambda: received_bps(lab, [2, 3], 5_000_000))
         for stream in streams:
             end_stream(stream)
 
@@ -96,7 +96,7 @@ def test_delay_sets_the_round_trip_time_without_lowering_the_rate():
         assert_round_trip(0.040, lab, 0, 1)
         streams = [start_stream(lab, 0, 1) for _ in range(4)]
         wait_for_bytes(lab, 1, 6_000_000)
-        assert_true_to(100e6, lambda: received_bps(lab, [1], 12_000_000))
+        assert_rate(100e6, lambda: received_bps(lab, [1], 12_000_000))
         for stream in streams:
             end_stream(stream)
 
@@ -154,8 +154,8 @@ def test_two_labs_are_isolated():
         streams = [(one, start_stream(one, 0, 1)), (two, start_stream(two, 0, 1))]
         wait_for_bytes(one, 1, 500_000)
         wait_for_bytes(two, 1, 500_000)
-        assert_true_to(50e6, lambda: received_bps(one, [1], 4_000_000))
-        assert_true_to(20e6, lambda: received_bps(two, [1], 2_000_000))
+        assert_rate(50e6, lambda: received_bps(one, [1], 4_000_000))
+        assert_rate(20e6, lambda: received_bps(two, [1], 2_000_000))
         for _lab, stream in streams:
             end_stream(stream)
         one.close()

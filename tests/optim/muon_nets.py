@@ -12,8 +12,8 @@ from trainingkit.optim import OPTIMIZERS
 from trainingkit.optim.muon_adamw import MuonAdamW
 
 
-class Words(nn.Module):
-    """Embedding, two hidden layers, norm, head: what a language model has."""
+class TokenNet(nn.Module):
+    """A tiny language model with an embedding, two hidden layers, a norm and a head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,7 +27,7 @@ class Words(nn.Module):
         return self.head(self.down(torch.tanh(self.norm(self.up(self.embed(x))))))
 
 
-class Pixels(nn.Module):
+class ConvNet(nn.Module):
     """Three convolutions, the last of them in groups, and a head."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ HIDDEN = {"words": ["up.weight", "down.weight"], "pixels": ["second.weight", "th
 def make(kind: str, seed: int = 0) -> nn.Module:
     """A net of that kind; the same for the same seed."""
     torch.manual_seed(seed)
-    return {"words": Words, "pixels": Pixels}[kind]()
+    return {"words": TokenNet, "pixels": ConvNet}[kind]()
 
 
 def channels_last(model: nn.Module) -> nn.Module:
@@ -59,9 +59,9 @@ def channels_last(model: nn.Module) -> nn.Module:
 
 
 def loss_of(model: nn.Module, step: int, rank: int = 0, *, call: nn.Module | None = None) -> Tensor:
-    """The loss of batch number `step` of a rank; `call` is what is called instead of the model, around it."""
+    """Return the loss of a rank's batch number `step`. `call` is an optional wrapper of the model, such as DDP."""
     generator = torch.Generator().manual_seed(1000 * rank + step)
-    if isinstance(model, Pixels):
+    if isinstance(model, ConvNet):
         x = torch.randn(6, 3, 5, 5, generator=generator)
     else:
         x = torch.randint(11, (6,), generator=generator)
@@ -70,7 +70,7 @@ def loss_of(model: nn.Module, step: int, rank: int = 0, *, call: nn.Module | Non
 
 
 def put_gradients(model: nn.Module, step: int, scale: float = 1.0) -> None:
-    """The gradient of batch number `step`."""
+    """Replace the model's gradients with those of batch number `step`."""
     model.zero_grad()
     (loss_of(model, step) * scale).backward()
 
@@ -80,8 +80,8 @@ def muon(model: nn.Module, **settings: object) -> MuonAdamW:
     return OPTIMIZERS.get("muon")(**{"ns_form": "iterated", **settings}).build(model)
 
 
-class ByHand:
-    """torch.optim.Muon over matrices of their own, copied in and out, and torch.optim.AdamW over the rest.
+class TorchMuon:
+    """The reference: torch.optim.Muon on copies of the hidden matrices, and torch.optim.AdamW on the rest.
 
     Args:
         rows: each matrix is several, of so many of its rows.
@@ -102,7 +102,7 @@ class ByHand:
         self.adamw = torch.optim.AdamW(rest, lr=3e-3, betas=(0.9, 0.95), eps=1e-8, weight_decay=0.1, fused=fused)
 
     def step(self) -> None:
-        """Both updates."""
+        """Step both optimizers, and copy Muon's matrices back into the model."""
         for (parameter, _), parts in zip(self._shown, self._cut, strict=True):
             assert parameter.grad is not None
             for part, gradient in zip(parts, self._parts(parameter.grad), strict=True):

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from muon_nets import HIDDEN, ByHand, Words, bits, channels_last, loss_of, make, muon, put_gradients
+from muon_nets import HIDDEN, TokenNet, TorchMuon, bits, channels_last, loss_of, make, muon, put_gradients
 from torch import nn
 
 from trainingkit.core.errors import ConfigError
@@ -27,7 +27,7 @@ def names(model: nn.Module, parameters: list[nn.Parameter]) -> list[str]:
 @pytest.mark.parametrize("fused", [True, False, None])
 def test_updates_match_torch_muon_and_adamw_bitwise(kind: str, fused: bool | None) -> None:
     model, twin = make(kind), make(kind)
-    optimizer, by_hand = muon(model), ByHand(twin, HIDDEN[kind], fused=fused is True)
+    optimizer, by_hand = muon(model), TorchMuon(twin, HIDDEN[kind], fused=fused is True)
     for group in optimizer.param_groups[1:]:
         group["fused"], group["foreach"] = fused is True, None if fused is None else not fused
     seen = set()
@@ -81,7 +81,7 @@ def test_hidden_matrices_are_assigned_to_muon(kind: str) -> None:
 
 
 def test_non_hidden_parameters_are_assigned_to_adamw() -> None:
-    model = Words()
+    model = TokenNet()
     model.head.weight = model.embed.weight
     model.register_parameter("positions", nn.Parameter(torch.zeros(1, 7, 8)))
     model.register_parameter("row", nn.Parameter(torch.zeros(1, 8)))
@@ -152,7 +152,7 @@ def test_parameter_without_a_gradient_is_unchanged_and_gets_no_state() -> None:
 def test_muon_hyperparameters_have_the_same_effect_as_in_torch_muon(name: str, value: Any) -> None:
     model, twin = make("words"), make("words")
     optimizer = muon(model, **{name: value})
-    by_hand = ByHand(twin, HIDDEN["words"])
+    by_hand = TorchMuon(twin, HIDDEN["words"])
     by_hand.muon.param_groups[0]["lr" if name == "muon_lr" else name] = value
     plain = make("words")
     standard = muon(plain)
@@ -165,7 +165,7 @@ def test_muon_hyperparameters_have_the_same_effect_as_in_torch_muon(name: str, v
 
 def test_weight_decay_applies_to_both_optimizers_except_vectors() -> None:
     model, twin = make("words"), make("words")
-    optimizer, by_hand = muon(model, weight_decay=0.5), ByHand(twin, HIDDEN["words"])
+    optimizer, by_hand = muon(model, weight_decay=0.5), TorchMuon(twin, HIDDEN["words"])
     for group in (by_hand.muon.param_groups[0], by_hand.adamw.param_groups[0]):
         group["weight_decay"] = 0.5
     for net, stepped in ((model, optimizer), (twin, by_hand)):

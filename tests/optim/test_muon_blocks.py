@@ -11,7 +11,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from muon_nets import HIDDEN, ByHand, bits, channels_last, make, muon, put_gradients, state_bits
+from muon_nets import HIDDEN, TorchMuon, bits, channels_last, make, muon, put_gradients, state_bits
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
@@ -29,7 +29,7 @@ COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 def test_block_updates_match_manually_split_matrices(kind, rows, laid_out):
     ours, theirs = laid_out(make(kind)), make(kind)
     before = {name: p.detach().clone() for name, p in ours.named_parameters()}
-    optimizer, by_hand = muon(ours, block_rows=rows), ByHand(theirs, HIDDEN[kind], rows=rows)
+    optimizer, by_hand = muon(ours, block_rows=rows), TorchMuon(theirs, HIDDEN[kind], rows=rows)
     for _ in range(3):
         for parameter, other in zip(ours.parameters(), theirs.parameters(), strict=True):
             other.grad = torch.randn(other.shape)
@@ -131,7 +131,7 @@ def test_each_block_of_an_update_is_about_orthogonal(rows, columns, block, seed)
         assert values.square().mean() > 0.3
 
 
-def test_blocks_without_rows_are_refused():
+def test_block_rows_must_be_positive():
     with pytest.raises(ConfigError) as caught:
         check(MuonSection, {"block_rows": 0}, field="optimizer")
     assert caught.value.field == "optimizer.block_rows"

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from muon_nets import HIDDEN, ByHand, bits, loss_of, make, muon, state_bits
+from muon_nets import HIDDEN, TorchMuon, bits, loss_of, make, muon, state_bits
 from torch.nn.parallel import DistributedDataParallel
 
 from ranks import Context, Pool
@@ -28,7 +28,7 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-def over_ranks(context: Context, kind: str, codec: str, rows: int | None) -> dict[str, Any]:
+def train_ddp(context: Context, kind: str, codec: str, rows: int | None) -> dict[str, Any]:
     """Train on this rank's batches.
 
     Returns:
@@ -59,9 +59,9 @@ def over_ranks(context: Context, kind: str, codec: str, rows: int | None) -> dic
 @pytest.mark.parametrize(("ranks", "rows"), [(2, None), (3, None), (2, 16)])
 @pytest.mark.long_variants
 def test_muon_under_ddp_matches_one_process(pool: Pool, ranks: int, rows: int | None, codec: str, kind: str) -> None:
-    results = pool.run(over_ranks, ranks, kind, codec, rows)
+    results = pool.run(train_ddp, ranks, kind, codec, rows)
     model, twin = make(kind), make(kind)
-    optimizer, by_hand = muon(model, block_rows=rows), ByHand(twin, HIDDEN[kind])
+    optimizer, by_hand = muon(model, block_rows=rows), TorchMuon(twin, HIDDEN[kind])
     rate = RecipeSchedule(optimizer, SCHEDULES.get("cosine")(warmup_steps=2), STEPS)
     after = []
     for gradients in results[0]["gradients"]:
@@ -81,5 +81,5 @@ def test_muon_under_ddp_matches_one_process(pool: Pool, ranks: int, rows: int | 
         assert result["state"] == state_bits(model, optimizer)
 
 
-def _groups(by_hand: ByHand) -> list[dict[str, Any]]:
+def _groups(by_hand: TorchMuon) -> list[dict[str, Any]]:
     return [*by_hand.muon.param_groups, *by_hand.adamw.param_groups]

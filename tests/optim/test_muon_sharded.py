@@ -61,7 +61,7 @@ def whole_weights(model: nn.Module) -> dict[str, torch.Tensor]:
     return {name: tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for name, tensor in full.items()}
 
 
-def over_ranks(context: Context, kind: str, settings: dict[str, Any]) -> dict[str, torch.Tensor]:
+def train_sharded(context: Context, kind: str, settings: dict[str, Any]) -> dict[str, torch.Tensor]:
     model, optimizer = sharded(only_matrices(kind), context.world_size, **settings)
     train(model, optimizer, range(STEPS))
     return whole_weights(model)
@@ -81,12 +81,12 @@ def test_sharded_steps_match_one_process(pool: Pool, kind: str, ranks: int, sett
     """All ranks see the same batch, so that the mean of their gradients is the gradient."""
     model = only_matrices(kind)
     train(model, muon(model, **settings), range(STEPS))
-    for found in pool.run(over_ranks, ranks, kind, settings):
+    for found in pool.run(train_sharded, ranks, kind, settings):
         for name, parameter in model.named_parameters():
             assert torch.equal(found[name], parameter.detach()), name
 
 
-def through_a_checkpoint(context: Context) -> list[dict[str, torch.Tensor]]:
+def train_and_resume(context: Context) -> list[dict[str, torch.Tensor]]:
     """Take six steps without interruption, and three before and after a distributed checkpoint."""
     straight = sharded(make("words"), context.world_size)
     train(*straight, range(6))
@@ -103,11 +103,11 @@ def through_a_checkpoint(context: Context) -> list[dict[str, torch.Tensor]]:
 
 
 def test_distributed_checkpoint_resumes_bitwise(pool: Pool) -> None:
-    for straight, resumed in pool.run(through_a_checkpoint, 2):
+    for straight, resumed in pool.run(train_and_resume, 2):
         assert all(torch.equal(straight[name], resumed[name]) for name in straight)
 
 
-def on_other_ranks(context: Context, folder: Path, steps: int) -> dict[str, torch.Tensor]:
+def save_or_resume(context: Context, folder: Path, steps: int) -> dict[str, torch.Tensor]:
     """Train and save a checkpoint, or load it if there are no steps. Then take one more step."""
     model, optimizer = sharded(only_matrices("pixels"), context.world_size)
     train(model, optimizer, range(steps))
@@ -120,13 +120,13 @@ def on_other_ranks(context: Context, folder: Path, steps: int) -> dict[str, torc
 
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_convolution_checkpoint_resumes_on_another_world_size(pool: Pool, tmp_path: Path, ranks: int) -> None:
-    straight = pool.run(on_other_ranks, ranks, tmp_path / "checkpoint", 2)[0]
-    resumed = pool.run(on_other_ranks, 3 - ranks, tmp_path / "checkpoint", 0)[0]
+    straight = pool.run(save_or_resume, ranks, tmp_path / "checkpoint", 2)[0]
+    resumed = pool.run(save_or_resume, 3 - ranks, tmp_path / "checkpoint", 0)[0]
     assert all(torch.equal(straight[name], resumed[name]) for name in straight)
 
 
-def in_batches(context: Context, together: int) -> tuple[int, dict[str, torch.Tensor]]:
-    """How often ranks exchange in a step of five matrices, and the weights after it."""
+def count_all_to_alls(context: Context, together: int) -> tuple[int, dict[str, torch.Tensor]]:
+    """Take one step on five matrices. Return the number of all-to-all calls and the weights."""
     torch.manual_seed(0)
     layers = [nn.Linear(16, 16, bias=False) for _ in range(5)]
     model, optimizer = sharded(nn.Sequential(nn.Embedding(11, 16), *layers, nn.Linear(16, 5)), context.world_size)
@@ -137,12 +137,12 @@ def in_batches(context: Context, together: int) -> tuple[int, dict[str, torch.Te
 
 
 def test_matrices_are_gathered_in_bounded_batches(pool: Pool) -> None:
-    (often, one), (once, other) = (pool.run(in_batches, 2, together)[0] for together in (256, 1 << 24))
+    (often, one), (once, other) = (pool.run(count_all_to_alls, 2, together)[0] for together in (256, 1 << 24))
     assert (often, once) == (6, 2), "two matrices at a time for two ranks, one way and back"
     assert all(torch.equal(one[name], other[name]) for name in one)
 
 
-def refused(context: Context) -> str:
+def shard_both_dimensions(context: Context) -> str:
     forget_meshes()
     model = make("words")
     mesh = init_device_mesh("cpu", (2, context.world_size // 2))
@@ -154,7 +154,7 @@ def refused(context: Context) -> str:
 
 
 def test_matrices_sharded_on_both_dimensions_are_refused(pool: Pool) -> None:
-    first, *others = pool.run(refused, 4)
+    first, *others = pool.run(shard_both_dimensions, 4)
     assert others == [first] * 3
     assert first.startswith("Muon cannot gather the sharded matrices of this model.")
     assert "next step: Use AdamW (in a recipe: optimizer.kind = 'adamw'), or shard the model in one way only." in first

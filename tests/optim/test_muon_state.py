@@ -29,7 +29,7 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> s
     return state_bits(model, optimizer)
 
 
-def straight(kind: str) -> str:
+def uninterrupted_digest(kind: str) -> str:
     model = make(kind)
     return train(model, muon(model), range(6))
 
@@ -43,12 +43,12 @@ def test_state_dict_resumes_bitwise(kind: str, steps_before: int) -> None:
     train(other, fresh, range(10, 10 + steps_before))
     state = copy.deepcopy(optimizer.state_dict())
     train(model, optimizer, range(50, 52))
-    other.load_state_dict(_after_three(kind))
+    other.load_state_dict(_weights_at_step_3(kind))
     fresh.load_state_dict(state)
-    assert train(other, fresh, range(3, 6)) == straight(kind)
+    assert train(other, fresh, range(3, 6)) == uninterrupted_digest(kind)
 
 
-def _after_three(kind: str) -> dict[str, Any]:
+def _weights_at_step_3(kind: str) -> dict[str, Any]:
     model = make(kind)
     train(model, muon(model), range(3))
     return model.state_dict()
@@ -107,7 +107,7 @@ def test_optimizer_pickled_by_an_older_version_can_take_a_step() -> None:
     del stored["_layouts"]
     old = MuonAdamW.__new__(MuonAdamW)
     old.__setstate__(stored)
-    assert train(model, old, range(6)) == straight("words")
+    assert train(model, old, range(6)) == uninterrupted_digest("words")
 
 
 def test_hooks_are_called_once_a_step() -> None:
@@ -160,8 +160,8 @@ def test_a_grad_scaler_skips_a_step_that_overflowed(name: str) -> None:
     assert scaler.get_scale() == 4.0
 
 
-def in_a_kit(folder: Path, stop_at: int | None = None) -> tuple[str, int]:
-    """Six steps by `attach`, with warm-up, stable phase and decay; stopped by SIGTERM in step `stop_at`."""
+def train_attached(folder: Path, stop_at: int | None = None) -> tuple[str, int]:
+    """Train for six steps with `attach` and a WSD schedule, and send SIGTERM in step `stop_at`."""
     torch.manual_seed(0)
     model = make("words")
     optimizer = muon(model)
@@ -177,10 +177,10 @@ def in_a_kit(folder: Path, stop_at: int | None = None) -> tuple[str, int]:
 
 
 def test_resumed_run_matches_an_uninterrupted_run(tmp_path: Path) -> None:
-    expected = in_a_kit(tmp_path / "straight")
+    expected = train_attached(tmp_path / "straight")
     assert expected[1] == 6
-    assert in_a_kit(tmp_path / "stopped", stop_at=4)[1] == 4
-    assert in_a_kit(tmp_path / "stopped") == expected
+    assert train_attached(tmp_path / "stopped", stop_at=4)[1] == 4
+    assert train_attached(tmp_path / "stopped") == expected
 
 
 def test_state_comparison_detects_a_single_bit_change() -> None:

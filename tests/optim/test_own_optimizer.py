@@ -6,7 +6,7 @@ import inspect
 
 import pytest
 import torch
-from muon_nets import HIDDEN, Words, bits, make, put_gradients, state_bits
+from muon_nets import HIDDEN, TokenNet, bits, make, put_gradients, state_bits
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -38,11 +38,11 @@ def test_muon_factory_has_the_recipe_defaults() -> None:
 
 def test_misspelled_setting_gets_a_suggestion() -> None:
     with pytest.raises(ConfigError) as caught:
-        tk.muon(Words(), muon_rl=0.1)
+        tk.muon(TokenNet(), muon_rl=0.1)
     assert "field:     muon_rl" in str(caught.value) and "Did you mean 'muon_lr'?" in str(caught.value)
 
 
-class NamedHead(Words):
+class NamedHead(TokenNet):
     """Its head is not its last linear layer."""
 
     def get_output_embeddings(self) -> nn.Module:
@@ -61,7 +61,7 @@ def test_ddp_wrapper_does_not_change_parameter_groups(pool: Pool) -> None:
 
 
 def test_non_optimizer_is_refused_with_advice_on_combining_two() -> None:
-    model = Words()
+    model = TokenNet()
     pair = (torch.optim.Muon([model.up.weight]), torch.optim.AdamW([model.head.weight]))
     for given, found in ((pair, "tuple of Muon, AdamW"), ([], "list of nothing"), (None, "NoneType")):
         with pytest.raises(ConfigError) as caught:
@@ -74,7 +74,7 @@ def test_non_optimizer_is_refused_with_advice_on_combining_two() -> None:
 
 @pytest.mark.parametrize("scheduled", [False, True])
 def test_attach_refuses_lbfgs_before_creating_a_run(tmp_path, scheduled: bool) -> None:
-    model = Words()
+    model = TokenNet()
     optimizer = torch.optim.LBFGS(model.parameters())
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1) if scheduled else None  # It wraps `step`.
     with pytest.raises(ConfigError, match=r"(?s)require a closure.*LBFGS"):
@@ -83,7 +83,7 @@ def test_attach_refuses_lbfgs_before_creating_a_run(tmp_path, scheduled: bool) -
 
 
 def test_parameters_missing_from_the_optimizer_are_reported() -> None:
-    model = Words()
+    model = TokenNet()
     assert describe_missing_parameters(model, tk.muon(model)) is None
     some = torch.optim.SGD([model.up.weight, model.down.weight])
     text = describe_missing_parameters(model, some)

@@ -44,7 +44,7 @@ def test_wsd_matches_its_closed_form(warmup: int, stable: int, decay: int, final
 
 @settings(deadline=None, max_examples=60)
 @given(WARMUPS, STEPS, st.integers(1, 200), st.floats(0, 0.9))
-def test_a_longer_wsd_is_the_same_until_the_shorter_decays(warmup: int, total: int, more: int, share: float) -> None:
+def test_wsd_is_independent_of_run_length_before_the_decay(warmup: int, total: int, more: int, share: float) -> None:
     schedule = WSDSection(warmup_steps=warmup, decay_share=share)
     begin = max(warmup, total - round(share * total))
     assume(total + more - round(share * (total + more)) >= begin)
@@ -52,7 +52,7 @@ def test_a_longer_wsd_is_the_same_until_the_shorter_decays(warmup: int, total: i
         assert schedule.factor(update, total) == schedule.factor(update, total + more)
 
 
-def by_torch(
+def torch_lr_factors(
     parts: list[LRScheduler], milestones: list[int], optimizer: torch.optim.Optimizer, count: int
 ) -> list[float]:
     """The factors that a chain of torch's schedulers gives to a peak rate of 1."""
@@ -71,7 +71,7 @@ def sgd() -> torch.optim.Optimizer:
     return torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
 
 
-def warm(optimizer: torch.optim.Optimizer, warmup: int) -> LinearLR:
+def linear_warmup(optimizer: torch.optim.Optimizer, warmup: int) -> LinearLR:
     return LinearLR(optimizer, start_factor=1 / warmup, end_factor=1.0, total_iters=warmup - 1)
 
 
@@ -80,12 +80,12 @@ def test_schedules_match_torch_schedulers(warmup: int, total: int) -> None:
     updates = range(total)
     optimizer = sgd()
     cosine = CosineAnnealingLR(optimizer, T_max=total - warmup, eta_min=0.1)
-    expected = by_torch([warm(optimizer, warmup), cosine], [warmup], optimizer, total)
+    expected = torch_lr_factors([linear_warmup(optimizer, warmup), cosine], [warmup], optimizer, total)
     assert [CosineSection(warmup_steps=warmup).factor(u, total) for u in updates] == pytest.approx(expected)
 
     optimizer = sgd()
     flat = ConstantLR(optimizer, factor=1.0)
-    expected = by_torch([warm(optimizer, warmup), flat], [warmup], optimizer, total)
+    expected = torch_lr_factors([linear_warmup(optimizer, warmup), flat], [warmup], optimizer, total)
     assert [ConstantSection(warmup_steps=warmup).factor(u, total) for u in updates] == pytest.approx(expected)
 
     optimizer = sgd()
@@ -93,7 +93,7 @@ def test_schedules_match_torch_schedulers(warmup: int, total: int) -> None:
     line = LambdaLR(optimizer, lambda step: 1 - 0.9 * min(1.0, step / decay))
     flat = ConstantLR(optimizer, factor=1.0)
     milestones = [warmup, total - decay]
-    expected = by_torch([warm(optimizer, warmup), flat, line], milestones, optimizer, total)
+    expected = torch_lr_factors([linear_warmup(optimizer, warmup), flat, line], milestones, optimizer, total)
     wsd = WSDSection(warmup_steps=warmup, decay="linear")
     assert [wsd.factor(u, total) for u in updates] == pytest.approx(expected)
 

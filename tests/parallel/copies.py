@@ -22,7 +22,7 @@ STEPS = 5
 def local_steps(
     context: Context, family: str, degrees: dict[str, int], text: str, broken: str | None = None
 ) -> dict[str, torch.Tensor]:
-    """The whole model after some steps, the last of them settled.
+    """Take local steps, run a final sync round, and return the full model's weights.
 
     Args:
         broken: a parameter that is not finite any more in the first copy after the third step.

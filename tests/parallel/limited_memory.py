@@ -29,7 +29,7 @@ class Wide(nn.Module):
 
 
 def wide(models: float) -> nn.Module:
-    """For `[model] kind = "python"`.
+    """Build the model for a recipe with `[model] kind = "python"`.
 
     Args:
         models: memory that the process may still take, in sizes of the model's parameters.

@@ -75,7 +75,7 @@ def losses(folder: Path, *, attempt: int = 1) -> list[float]:
     return [sum(s.loss * s.tokens for s in ranks) / sum(s.tokens for s in ranks) for ranks in steps]  # pyright: ignore[reportOptionalOperand]
 
 
-def worst(one: Mapping[str, torch.Tensor], other: Mapping[str, torch.Tensor]) -> float:
-    """The largest difference of a parameter, as a share of its largest value."""
+def max_error(one: Mapping[str, torch.Tensor], other: Mapping[str, torch.Tensor]) -> float:
+    """Return the largest parameter difference, relative to that parameter's largest magnitude."""
     assert one.keys() == other.keys()
     return max(float((one[name] - other[name]).abs().max() / one[name].abs().max()) for name in one)

@@ -10,8 +10,8 @@ from torch import nn
 from ranks.faults import from_environment, trigger
 
 
-class Mortal(nn.Module):
-    """Blocks between an embedding and a head, on bytes; each training forward counts."""
+class FaultyModel(nn.Module):
+    """A byte-level language model. Each training forward pass counts as one step for fault injection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -30,11 +30,11 @@ class Mortal(nn.Module):
 
 def frozen_start() -> nn.Module:
     """Return a model whose first stage has no trainable parameters."""
-    model = Mortal().requires_grad_(False)
+    model = FaultyModel().requires_grad_(False)
     model.head.requires_grad_(True)
     return model
 
 
 def mortal() -> nn.Module:
-    """For `[model] kind = "python"`."""
-    return Mortal()
+    """Build the model for a recipe with `[model] kind = "python"`."""
+    return FaultyModel()

@@ -69,7 +69,7 @@ def _start(family: str) -> dict[str, torch.Tensor]:
 
 
 def alone(family: str, data_ranks: int, micro_batches: int) -> tuple[dict[str, torch.Tensor], float, dict[str, float]]:
-    """The parameters after training, the norm of the last gradient, and that of each tensor's."""
+    """Train in one process. Return the parameters, and the last gradient's total and per-tensor norms."""
     torch.manual_seed(0)
     model = MODELS[family]()
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE)

@@ -24,8 +24,8 @@ class Pairs(nn.Module):
         return (self.linear(hidden),)
 
 
-class Odd(nn.Module):
-    """Blocks between an embedding and a head, in one of several ways."""
+class BlockModel(nn.Module):
+    """A model whose blocks run in order, in reverse, with tuple outputs or with a skip connection."""
 
     def __init__(self, how: str) -> None:
         super().__init__()
@@ -44,7 +44,7 @@ class Odd(nn.Module):
 
 def check(how: str) -> None:
     torch.manual_seed(0)
-    model, inputs = Odd(how), torch.randn(2, 4)
+    model, inputs = BlockModel(how), torch.randn(2, 4)
     found = outline_model(model)
     assert found is not None
     check_chain(model, found, [2], lambda: model(inputs))
@@ -110,7 +110,7 @@ def test_activation_checkpointing_does_not_repeat_side_effects(how: str) -> None
     torch.testing.assert_close(*found, rtol=0, atol=0)
 
 
-class Bypass(Odd):
+class Bypass(BlockModel):
     """Has a side path that leaves the first evaluation loss unchanged."""
 
     def __init__(self, how: str) -> None:

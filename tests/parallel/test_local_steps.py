@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from parallel.copies import local_steps
-from parallel.mesh_runs import worst
+from parallel.mesh_runs import max_error
 from ranks import Pool
 
 WORST = 1e-5
@@ -16,7 +16,7 @@ MESHES = {"shard": {"shard": 2}, "pipeline": {"pipeline": 2}, "tensor": {"tensor
 
 
 @functools.cache
-def whole(pool: Pool, family: str, text: str, broken: str | None) -> dict[str, torch.Tensor]:
+def train_unsplit(pool: Pool, family: str, text: str, broken: str | None) -> dict[str, torch.Tensor]:
     return pool.run(local_steps, 2, family, {"replicate": 2}, text, broken)[0]
 
 
@@ -41,9 +41,9 @@ def test_unsendable_update_on_one_rank_is_dropped_by_the_whole_replica(pool: Poo
 
 
 def check(pool: Pool, family: str, mesh: str, text: str, broken: str | None) -> None:
-    expected = whole(pool, family, text, broken)
+    expected = train_unsplit(pool, family, text, broken)
     found: dict[str, torch.Tensor] = {}
     for rank in pool.run(local_steps, 4, family, {"replicate": 2, **MESHES[mesh]}, text, broken):
         found |= rank
-    assert worst({name: expected[name] for name in found}, found) < WORST
+    assert max_error({name: expected[name] for name in found}, found) < WORST
     assert found.keys() == expected.keys()

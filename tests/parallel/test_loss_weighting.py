@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from parallel.mesh_runs import worst
+from parallel.mesh_runs import max_error
 from parallel.weighing import gradient, whole_gradient
 from ranks import Pool
 
@@ -21,4 +21,4 @@ def test_unequal_label_counts_give_the_full_batch_gradient(
 ) -> None:
     ranks = degrees["shard"] * degrees.get("replicate", 1)
     for found in pool.run(gradient, ranks, degrees, codec):
-        assert worst(whole_gradient(), found) < bound
+        assert max_error(whole_gradient(), found) < bound

@@ -34,7 +34,7 @@ def gathered(local: torch.Tensor, like: Any) -> torch.Tensor:
     ).full_tensor()
 
 
-def over_ranks(context: Context, family: str, degrees: dict[str, int], form: str):
+def train_on_mesh(context: Context, family: str, degrees: dict[str, int], form: str):
     """Return the final weights and each step's gradients. All ranks see the same samples."""
     torch.manual_seed(0)
     mesh, samples = Mesh(Degrees(**degrees), "cpu"), batch(family, ROWS)
@@ -75,12 +75,12 @@ def assert_matches_one_process(weights, family, form, *, tolerance, gradients=No
 @pytest.mark.parametrize(("family", "degrees"), LAYOUTS)
 @pytest.mark.long_variants
 def test_muon_steps_match_one_process(pool: Pool, family: str, degrees: dict[str, int]) -> None:
-    for weights, _ in pool.run(over_ranks, 2, family, degrees, "gram"):
+    for weights, _ in pool.run(train_on_mesh, 2, family, degrees, "gram"):
         assert_matches_one_process(weights, family, "gram", tolerance=5e-3)
 
 
 @pytest.mark.parametrize(("family", "degrees"), LAYOUTS)
 @pytest.mark.long_variants
 def test_bf16_updates_match_on_identical_gradients(pool: Pool, family: str, degrees: dict[str, int]) -> None:
-    for weights, gradients in pool.run(over_ranks, 2, family, degrees, "iterated"):
+    for weights, gradients in pool.run(train_on_mesh, 2, family, degrees, "iterated"):
         assert_matches_one_process(weights, family, "iterated", tolerance=1e-3, gradients=gradients)

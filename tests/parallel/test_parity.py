@@ -51,7 +51,7 @@ COVER = (
 )
 
 
-def legal(family: str, mesh: str, schedule: str) -> bool:
+def is_supported(family: str, mesh: str, schedule: str) -> bool:
     degrees = MESHES[mesh]
     stages = degrees.get("pipeline", 1) * (1 if schedule == "1f1b" else 2)
     if schedule != "1f1b" and (degrees.get("pipeline", 1) == 1 or (family in ("tied", "bert") and schedule == "zbv")):
@@ -62,7 +62,7 @@ def legal(family: str, mesh: str, schedule: str) -> bool:
 
 
 FAMILIES = ("plain", "llama", "tied", "neox", "mixtral", "bert", "vit", "resnet")
-EVERY = [case for case in itertools.product(FAMILIES, MESHES, SCHEDULES) if legal(*case)]
+EVERY = [case for case in itertools.product(FAMILIES, MESHES, SCHEDULES) if is_supported(*case)]
 
 
 def check(pool: Pool, family: str, mesh: str, schedule: str) -> None:

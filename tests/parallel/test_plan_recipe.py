@@ -1,4 +1,4 @@
-"""From measuring a machine to a run by plan, as docs/guides/parallel.md has it; and `parallel = "auto"`."""
+"""The probe, plan and train workflow of docs/guides/parallel.md, and `parallel = "auto"`."""
 
 from __future__ import annotations
 

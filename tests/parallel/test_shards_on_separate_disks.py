@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from mesh_runs import model_of, overrides, worst, write_recipe
+from mesh_runs import max_error, model_of, overrides, write_recipe
 from safetensors.torch import load_file
 
 from ranks.cli import run_cli, start_cli
@@ -67,7 +67,7 @@ def test_sharded_run_resumes_collects_its_shards_and_exports(tmp_path: Path, axi
         collected = run_cli(["recover", run, "--collect", other], cwd=tmp_path)
         assert collected.stdout.count(", complete.") == 2, collected.stderr
     exported = {f"model/{name}": tensor for name, tensor in load_file(tmp_path / "model/model.safetensors").items()}
-    assert worst(exported, model_of(tmp_path / "uninterrupted-a")) == 0
+    assert max_error(exported, model_of(tmp_path / "uninterrupted-a")) == 0
 
 
 @pytest.mark.parametrize("collect", ["true", "false"], ids=["no_room", "turned_off"])
@@ -89,8 +89,8 @@ def test_run_resumes_from_the_disk_of_one_sharded_replica(tmp_path: Path) -> Non
     assert run_cli(["recover", "b/run", "--to-step", "2"], cwd=tmp_path).code == 0
     resumed = on_hosts(tmp_path, "nnbb", *train, "--resume")
     assert "per-rank tensors of rank 0, 1" in resumed and "step 3/4" in resumed
-    assert worst(load_new(layout.published_path(tmp_path / "n/run/snapshots", 2), only="model/")[0], lost) == 0
-    assert worst(model_of(tmp_path / "n/run"), model_of(tmp_path / "b/run")) == 0
+    assert max_error(load_new(layout.published_path(tmp_path / "n/run/snapshots", 2), only="model/")[0], lost) == 0
+    assert max_error(model_of(tmp_path / "n/run"), model_of(tmp_path / "b/run")) == 0
 
 
 @pytest.mark.parametrize("axis", ["shard", "pipeline"])

@@ -98,7 +98,7 @@ def test_uneven_stages_match_one_process(
 EVEN = StagePartition((1.0,) * 12, (6, 6), "1f1b", 4)
 
 
-def follow(seconds: list[list[float]], *, cost_s: float = 0.0, left: int | None = None) -> list[Any]:
+def run_policy(seconds: list[list[float]], *, cost_s: float = 0.0, left: int | None = None) -> list[Any]:
     follower = RepartitionPolicy(EVEN, [0, 1], cost_s=cost_s)
     return [found for each in seconds if (found := follower.observe(each, left=left)) is not None]
 
@@ -106,13 +106,13 @@ def follow(seconds: list[list[float]], *, cost_s: float = 0.0, left: int | None 
 def test_repartition_must_repay_the_restart_cost() -> None:
     """Rank 1 is half as fast as rank 0, so equal stages lose about 0.6 s per step."""
     slow = [[1.0, 2.0]] * 100
-    first = follow(slow)[0]
+    first = run_policy(slow)[0]
     assert str(first.partition) == "8:4"
     assert first.reason.startswith("rank 1: 2.0x slower for the same blocks; using 8:4 blocks per stage instead of 6:6")
-    assert len(follow(slow, cost_s=20.0)) < len(follow(slow, cost_s=1.0)) == 100 // WINDOW - 1
-    assert not follow(slow, cost_s=1000.0)
-    assert not follow(slow, cost_s=20.0, left=10)
-    assert not follow([[1.0, 1.05]] * 100)
+    assert len(run_policy(slow, cost_s=20.0)) < len(run_policy(slow, cost_s=1.0)) == 100 // WINDOW - 1
+    assert not run_policy(slow, cost_s=1000.0)
+    assert not run_policy(slow, cost_s=20.0, left=10)
+    assert not run_policy([[1.0, 1.05]] * 100)
 
 
 def test_repartitioning_respects_stage_memory_limits() -> None:
@@ -123,7 +123,7 @@ def test_repartitioning_respects_stage_memory_limits() -> None:
 
 
 def test_transient_straggler_causes_no_repartition() -> None:
-    assert not follow([[1.0, 9.0 if step % 20 < 4 else 1.0] for step in range(100)])
+    assert not run_policy([[1.0, 9.0 if step % 20 < 4 else 1.0] for step in range(100)])
 
 
 def test_replicated_pipeline_can_iterate_its_loader_twice(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from parallel.mesh_runs import last_metrics, losses, model_of, overrides, train, worst, write_recipe
+from parallel.mesh_runs import last_metrics, losses, max_error, model_of, overrides, train, write_recipe
 from ranks.cli import run_cli
 from trainingkit.core import timeline
 from trainingkit.core.runfolder import RunFolder
@@ -50,7 +50,7 @@ def test_model_parallel_training_matches_one_process(
 ) -> None:
     folder, run = train(recipe, request.node.callspec.id, workers, settings)
     assert run.code == 0, run.stderr
-    assert worst(model_of(alone), model_of(folder)) < WORST
+    assert max_error(model_of(alone), model_of(folder)) < WORST
     assert last_metrics(folder) == pytest.approx(last_metrics(alone), rel=1e-4)
     assert losses(folder) == pytest.approx(losses(alone), rel=1e-4)
 
@@ -94,7 +94,7 @@ def test_run_resumes_on_another_mesh(alone: Path, stopped: Path, settings: dict[
     assert run.code == 0, run.stderr
     assert "The snapshot was taken with 2 x replicate, 2 x pipeline: this run resumes with" in run.stdout
     assert losses(folder, attempt=2) == pytest.approx(losses(alone)[2:], rel=1e-5)
-    assert worst(model_of(alone), model_of(folder)) < WORST
+    assert max_error(model_of(alone), model_of(folder)) < WORST
 
 
 def test_a_snapshot_of_a_mesh_is_evaluated_and_exported(alone: Path, stopped: Path, tmp_path: Path) -> None:
@@ -136,7 +136,7 @@ def local_steps(recipe: Path) -> Path:
 def test_local_steps_work_between_model_parallel_replicas(recipe: Path, local_steps: Path) -> None:
     folder, run = train(recipe, "whole-copies", 2, LOCAL)
     assert run.code == 0, run.stderr
-    assert worst(model_of(folder), model_of(local_steps)) < WORST
+    assert max_error(model_of(folder), model_of(local_steps)) < WORST
 
 
 @pytest.mark.long
@@ -146,7 +146,7 @@ def test_local_steps_resume_exactly(local_steps: Path, tmp_path: Path) -> None:
     shutil.rmtree(layout.published_path(RunFolder(folder).snapshots, STEPS))
     run = run_cli(["resume", str(folder)], cwd=tmp_path, deadline_s=110)
     assert run.code == 0, run.stderr
-    assert worst(model_of(local_steps), model_of(folder)) == 0
+    assert max_error(model_of(local_steps), model_of(folder)) == 0
 
 
 @pytest.mark.long

@@ -101,7 +101,7 @@ def base(tmp_path_factory):
 
 
 @contextmanager
-def opened(folder, base, *settings):
+def open_kit(folder, base, *settings):
     kit, _ = Trainer("finetune", run_settings(folder, base, "memory.chunked_loss=on", *settings)).begin()
     with kit:
         yield kit
@@ -119,9 +119,9 @@ def gradients(kit):
 
 
 def assert_near_exact_gradients(folder, base, *settings):
-    with opened(folder / "exact", base, *settings) as kit:
+    with open_kit(folder / "exact", base, *settings) as kit:
         expected = gradients(kit)
-    with opened(folder, base, INT8, *settings) as kit:
+    with open_kit(folder, base, INT8, *settings) as kit:
         assert 1e-3 < relative_error(gradients(kit), expected) < 0.3  # the life cycle's bound for lossy formats
 
 
@@ -147,7 +147,7 @@ def test_int8_gradients_are_close_to_unquantized_gradients_across_settings(tmp_p
 
 @pytest.mark.parametrize("device", DEVICES)
 def test_int8_takes_two_bytes_per_weight_and_streams_with_equal_gradients(tmp_path, base, device):
-    with opened(tmp_path, base, INT8, f"run.device={device}") as kit:
+    with open_kit(tmp_path, base, INT8, f"run.device={device}") as kit:
         expected, stream = gradients(kit), weight_stream(kit.model)
         memory = MemoryModel.of(kit.model, kit.config, ranks=1, on_gpu=device == "cuda", compute="fp32")
         frozen = sum(each.numel() for each in kit.model.parameters() if not each.requires_grad)
@@ -182,7 +182,7 @@ def test_a_run_requantizes_its_weights_and_resumes_identically(tmp_path, base):
 
 def test_evaluation_state_dict_and_copies_use_the_original_weights(tmp_path, base):
     original = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
-    with opened(tmp_path, base, INT8) as kit:
+    with open_kit(tmp_path, base, INT8) as kit:
         torch.testing.assert_close(logits(kit.model), logits(original))
         state = {name.replace(".base_layer", ""): each for name, each in kit.model.state_dict().items()}
         assert all(torch.equal(state[name], each) for name, each in original.state_dict().items())
@@ -207,12 +207,12 @@ def train(folder, base, *settings):
 
 
 def test_a_new_run_uses_int8_by_default_where_it_is_faster(tmp_path, base):
-    with cpu_with(2), opened(tmp_path, base, AUTO) as kit:
+    with cpu_with(2), open_kit(tmp_path, base, AUTO) as kit:
         assert any(map(frozen_matmul, kit.model.modules()))
 
 
 def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
-    with mock.patch.object(int8_base, "time_matmul", None), opened(tmp_path, base, AUTO, "run.steps=999") as kit:
+    with mock.patch.object(int8_base, "time_matmul", None), open_kit(tmp_path, base, AUTO, "run.steps=999") as kit:
         assert not any(map(frozen_matmul, kit.model.modules()))
 
 
@@ -228,7 +228,7 @@ def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
     ],
 )
 def test_incompatible_settings_disable_int8_with_a_notice(tmp_path, base, settings, notice):
-    with cpu_with(2), opened(tmp_path, base, AUTO, *settings) as kit:
+    with cpu_with(2), open_kit(tmp_path, base, AUTO, *settings) as kit:
         assert not any(map(frozen_matmul, kit.model.modules())) and notice in str(kit.session.notes)
 
 

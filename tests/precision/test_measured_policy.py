@@ -25,8 +25,8 @@ AUTO = {"compute": "auto", "emulate": True}
 HUGE = 3e5
 
 
-class Planted(nn.Module):
-    """Has three hidden layers. From `outlier` on, one input channel of the second is huge but has little effect."""
+class OutlierNet(nn.Module):
+    """Has three hidden layers. While `outlier` is set, one input channel of the second is huge."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,7 +43,7 @@ class Planted(nn.Module):
 
 def train(session: Any, steps: int, outlier_at: int, **sections: Any) -> tuple[Kit, str]:
     torch.manual_seed(1)
-    model = Planted()
+    model = OutlierNet()
     with torch.no_grad():
         model.third.weight[:, 0] = 0.0
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-9)
@@ -55,14 +55,14 @@ def train(session: Any, steps: int, outlier_at: int, **sections: Any) -> tuple[K
     return found, digest(model.state_dict())
 
 
-def planted(context: Context, folder: str) -> Any:
-    """The outlier is in rank 1's data alone."""
+def train_with_outlier(context: Context, folder: str) -> Any:
+    """Train with an outlier channel on rank 1 only."""
     never = 99 if context.rank == 0 else 5
     return train(open_rank(context, Path(folder)), 8, never, precision=AUTO, sync={"codec": "all|int4(block=64)"})
 
 
 def test_outlier_raises_the_layer_precision_on_all_ranks(pool: Pool, tmp_path: Path) -> None:
-    one, other = pool.run(planted, 2, str(tmp_path))
+    one, other = pool.run(train_with_outlier, 2, str(tmp_path))
     assert one == other
     assert one[0] == {"second": "fp8", "third": "bf16", "fourth": "fp8"}
     rows = [row for row in decisions.read(RunFolder(tmp_path).decisions) if row["choice"].startswith("format of")]
@@ -99,11 +99,11 @@ def test_new_run_can_start_from_saved_formats(tmp_path: Path) -> None:
     ):
         path.write_text(text)
         with pytest.raises(ConfigError, match=words):
-            build(Planted(), policy=str(path))
+            build(OutlierNet(), policy=str(path))
 
 
 def test_auto_precision_works_with_attach(tmp_path: Path) -> None:
-    model = Planted()
+    model = OutlierNet()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     with attach(model, optimizer, {"run": {"folder": str(tmp_path / "run"), "steps": 2}, "precision": AUTO}) as kit:
         for batch in kit.batches(batches(4)):
@@ -117,7 +117,7 @@ def build(model: nn.Module, usual: str = "fp32", **section: Any) -> Any:
 
 
 def test_policy_is_disabled_on_a_device_with_one_fast_format() -> None:
-    model = Planted()
+    model = OutlierNet()
     compute = build(model, emulate=False)
     assert compute.policy is None
     assert compute.state_dict() == {}

@@ -11,7 +11,7 @@ from trainingkit.precision.operands import UNKNOWN, OperandSamples, RoundingStat
 from trainingkit.precision.policies import MIN_GAIN
 
 
-def figures(channel: float = 1.0, *, of: str = "x", name: str = "fp8", value: float = 1.0) -> RoundingStats:
+def layer_stats(channel: float = 1.0, *, of: str = "x", name: str = "fp8", value: float = 1.0) -> RoundingStats:
     torch.manual_seed(0)
     layer, x, g = nn.Linear(128, 256), torch.randn(512, 128), torch.randn(512, 256)
     (x if of == "x" else g)[:, 5] *= channel
@@ -23,15 +23,15 @@ def figures(channel: float = 1.0, *, of: str = "x", name: str = "fp8", value: fl
 
 
 def test_measured_snr_matches_the_format() -> None:
-    assert figures().snr_db == pytest.approx(31.5, abs=0.5)
-    assert figures(name="bf16").snr_db == pytest.approx(55.5, abs=0.5)
-    assert figures().overflow == 0.0
+    assert layer_stats().snr_db == pytest.approx(31.5, abs=0.5)
+    assert layer_stats(name="bf16").snr_db == pytest.approx(55.5, abs=0.5)
+    assert layer_stats().overflow == 0.0
 
 
 @pytest.mark.parametrize("operand", ["x", "g"])
 def test_snr_falls_below_its_threshold_before_gradient_gain_does(operand: str) -> None:
     for channel in (1e2, 1e3, 3e3, 1e4, 1e5):
-        found = figures(channel, of=operand)
+        found = layer_stats(channel, of=operand)
         if found.snr_db < 27:
             break
     assert found.snr_db < 27
@@ -39,9 +39,9 @@ def test_snr_falls_below_its_threshold_before_gradient_gain_does(operand: str) -
 
 
 def test_out_of_range_and_nan_values_count_as_overflow() -> None:
-    assert figures(1e6, name="fp16").overflow > 0.0
-    assert figures(1e6, name="bf16").overflow == 0.0
-    assert figures(value=float("nan")).overflow == 1.0
+    assert layer_stats(1e6, name="fp16").overflow > 0.0
+    assert layer_stats(1e6, name="bf16").overflow == 0.0
+    assert layer_stats(value=float("nan")).overflow == 1.0
 
 
 def test_unused_layer_has_unknown_statistics() -> None:

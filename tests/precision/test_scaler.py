@@ -5,7 +5,7 @@ from __future__ import annotations
 from trainingkit.precision.scaler import FP16_MAX, GROWTH_STEPS, INITIAL_SCALE, MIN_SCALE, RECOVERY_STEPS, LossScaler
 
 
-def held(scale: float = INITIAL_SCALE) -> LossScaler:
+def stable_scaler(scale: float = INITIAL_SCALE) -> LossScaler:
     scaler = LossScaler(scale)
     for _ in range(RECOVERY_STEPS):
         scaler.record_finite_step()
@@ -13,7 +13,7 @@ def held(scale: float = INITIAL_SCALE) -> LossScaler:
 
 
 def test_loss_scale_is_halved_only_on_the_second_overflow() -> None:
-    scaler = held()
+    scaler = stable_scaler()
     assert not scaler.record_overflow() and scaler.get_scale() == INITIAL_SCALE
     assert scaler.record_overflow() and scaler.get_scale() == INITIAL_SCALE / 2
     for _ in range(GROWTH_STEPS + 2 * RECOVERY_STEPS):
@@ -38,7 +38,7 @@ def test_repeated_overflows_reach_the_minimum_scale_quickly() -> None:
 
 
 def test_scaler_state_resumes_exactly() -> None:
-    first = held()
+    first = stable_scaler()
     first.record_overflow()
     second = LossScaler()
     second.load_state_dict(first.state_dict())

@@ -39,8 +39,8 @@ def _shell_lines(page: Path) -> Iterator[list[str]]:
                 yield shlex.split(line.removeprefix("$ "), comments=True)
 
 
-def _after(tool: str) -> list[tuple[str, list[str]]]:
-    """(page, words after `tool`) wherever a page runs it."""
+def _invocations(tool: str) -> list[tuple[str, list[str]]]:
+    """Return the page and the arguments of each documented invocation of `tool`."""
     found = []
     for page in PAGES:
         for words in _shell_lines(page):
@@ -69,18 +69,18 @@ def test_relative_links_resolve(page: Path) -> None:
     assert broken == []
 
 
-def _lead(words: list[str]) -> tuple[str, ...]:
+def _subcommand(words: list[str]) -> tuple[str, ...]:
     """The leading plain words: the command, and its sub-command or first argument."""
     count = next((i for i, word in enumerate(words) if not _WORD.fullmatch(word)), len(words))
     return tuple(words[: min(count, 2)])
 
 
 def test_commands_and_options_on_pages_exist(tmp_path: Path) -> None:
-    commands = _after("trainingkit")
+    commands = _invocations("trainingkit")
     assert "train" in {words[0] for _, words in commands if words}
     helps: dict[tuple[str, ...], str] = {}
     for page, words in commands:
-        lead = _lead(words)
+        lead = _subcommand(words)
         if lead not in helps:
             done = run_cli([*lead, "--help"], cwd=tmp_path, deadline_s=30)
             assert done.code == 0, f"{page}: trainingkit {shlex.join(words)}\n{done.stdout}{done.stderr}"
@@ -92,7 +92,7 @@ def test_commands_and_options_on_pages_exist(tmp_path: Path) -> None:
 
 
 def test_make_targets_on_pages_exist() -> None:
-    used = {words[0] for _, words in _after("make") if words}
+    used = {words[0] for _, words in _invocations("make") if words}
     assert used
     command = ["make", "--dry-run", *sorted(used)]
     planned = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

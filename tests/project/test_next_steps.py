@@ -14,7 +14,7 @@ PACKAGES = sorted(path.name for path in SOURCE.iterdir() if path.suffix == ".py"
 FAMILY = {name for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, Exception)}
 
 
-def silent(text: str) -> list[int]:
+def missing_advice(text: str) -> list[int]:
     """Find the lines that create a TrainingKit error whose `next_step` is missing or may be None."""
     found = []
     for node in ast.walk(ast.parse(text)):
@@ -32,9 +32,9 @@ def _may_be_none(value: ast.expr) -> bool:
 
 
 def test_checker_finds_errors_without_a_next_step() -> None:
-    assert silent('raise ConfigError("no", field="x")') == [1]
-    assert silent('raise ClusterError("no", next_step="go" if x else None)') == [1]
-    assert silent('raise ClusterError("no", next_step="go")\nValueError("no")\nConfigError("no", **rest)') == []
+    assert missing_advice('raise ConfigError("no", field="x")') == [1]
+    assert missing_advice('raise ClusterError("no", next_step="go" if x else None)') == [1]
+    assert missing_advice('raise ClusterError("no", next_step="go")\nValueError("no")\nConfigError("no", **rest)') == []
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -42,5 +42,5 @@ def test_all_errors_say_what_to_do_next(package: str) -> None:
     place = SOURCE / package
     files = [place] if place.is_file() else sorted(place.rglob("*.py"))
     assert files
-    found = {str(path.relative_to(SOURCE)): lines for path in files if (lines := silent(path.read_text()))}
+    found = {str(path.relative_to(SOURCE)): lines for path in files if (lines := missing_advice(path.read_text()))}
     assert found == {}

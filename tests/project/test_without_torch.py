@@ -17,14 +17,14 @@ for name in sys.argv[1:]:
 """
 
 
-def say_so() -> list[str]:
+def torch_free_modules() -> list[str]:
     texts = {path: ast.get_docstring(ast.parse(path.read_text())) or "" for path in sorted(SOURCE.rglob("*.py"))}
     found = [path.relative_to(SOURCE) for path, text in texts.items() if SAYS_SO.search(" ".join(text.split()))]
     return [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in found]
 
 
 def test_modules_declared_torch_free_do_not_import_torch() -> None:
-    names = say_so()
+    names = torch_free_modules()
     assert "trainingkit.core" in names
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, *names], capture_output=True, text=True, timeout=60, check=False

@@ -1,4 +1,4 @@
-"""How do several ranks behave together? A pool of Gloo workers, faults by (rank, step), the CLI as a process.
+"""The multi-rank test harness: a pool of Gloo workers, fault injection by rank and step, and a CLI runner.
 
 A test takes the fixture `pool` and calls `pool.run(function, world_size, ...)`; see docs/design/testing.md.
 """

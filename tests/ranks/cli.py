@@ -1,4 +1,4 @@
-"""The command line as a process: its own session, a deadline, its output, and what it left behind.
+"""Run the command line in its own session with a deadline, capture its output and find leftover processes.
 
 It is forked from a process that has everything imported (`ranks.zygote`), and so are workers that it launches; with
 `fresh=True` all start from scratch.
@@ -28,10 +28,10 @@ from pathlib import Path
 import psutil
 
 from ranks import faults as planned
-from ranks.commands import from_words
+from ranks.commands import parse_command
 from ranks.faults import Fault
 from ranks.forking import Child
-from ranks.processes import PRELOAD, warm
+from ranks.processes import PRELOAD, shared_zygote
 
 COMMAND = (sys.executable, "-m", "trainingkit")
 MARKER = "RANKS_CLI_RUN"
@@ -85,7 +85,7 @@ class CliRun:
         os.killpg(self.process.pid, signal.SIGINT)
 
     def wait(self, deadline_s: float) -> Finished:
-        """Wait for its end.
+        """Wait for the command to exit.
 
         Raises:
             TimeoutError: it did not end in time; all its processes have written their stacks to stderr (shown) and
@@ -152,10 +152,10 @@ def start_cli(
 def _start(
     words: Sequence[str], folder: str, environment: dict[str, str], out: int, err: int, fresh: bool
 ) -> subprocess.Popen[bytes] | Child:
-    found = None if fresh else from_words(words, folder, environment)
+    found = None if fresh else parse_command(words, folder, environment)
     with open(os.devnull, "rb") as nothing:
         if found is not None:
-            return warm(PRELOAD).start(replace(found, starts_others=True), nothing.fileno(), out, err)
+            return shared_zygote(PRELOAD).start(replace(found, starts_others=True), nothing.fileno(), out, err)
         return subprocess.Popen(
             words, cwd=folder, env=environment, stdin=nothing, stdout=out, stderr=err, start_new_session=True
         )
@@ -171,7 +171,7 @@ def run_cli(
     command: Sequence[str] = COMMAND,
     fresh: bool = False,
 ) -> Finished:
-    """`start_cli` and `wait` in one; nothing of the run survives an exception."""
+    """Start a command and wait for it. An exception kills all of its processes."""
     run = start_cli(arguments, cwd=cwd, env=env, faults=faults, command=command, fresh=fresh)
     try:
         return run.wait(deadline_s)
@@ -181,7 +181,7 @@ def run_cli(
 
 
 def orphans(marker: str) -> list[psutil.Process]:
-    """All living processes of the run with this marker; after its end they are orphans. This process is never one."""
+    """Return the live processes of the run with this marker, excluding the current process."""
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):

@@ -25,7 +25,7 @@ def leave_out_imports() -> None:
 
 
 @contextlib.contextmanager
-def usual_collector() -> Iterator[None]:
+def default_gc() -> Iterator[None]:
     """Temporarily unfreeze all objects, and restore Python's gc.freeze and gc.unfreeze."""
     gc.freeze, gc.unfreeze = _FREEZE, _UNFREEZE
     gc.unfreeze()

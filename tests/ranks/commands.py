@@ -45,8 +45,8 @@ class Command:
     starts_others: bool = False
 
 
-def from_words(words: Sequence[str], folder: str, environment: Mapping[str, str]) -> Command | None:
-    """The command of an argument list; None where it is not this interpreter's, or has other options."""
+def parse_command(words: Sequence[str], folder: str, environment: Mapping[str, str]) -> Command | None:
+    """Parse an argument list. Return None for another executable or unsupported interpreter options."""
     if words[0] != sys.executable:
         return None
     rest = [str(word) for word in words[1:]]
@@ -57,7 +57,7 @@ def from_words(words: Sequence[str], folder: str, environment: Mapping[str, str]
     return Command(tuple(rest), folder, environment)
 
 
-def take_over(descriptors: Sequence[int]) -> None:
+def start_session(descriptors: Sequence[int]) -> None:
     """Start a new session, and use these files as stdin, stdout and stderr."""
     os.setsid()
     for target, descriptor in enumerate(descriptors):
@@ -65,7 +65,7 @@ def take_over(descriptors: Sequence[int]) -> None:
     os.closerange(3, max(descriptors) + 1)
 
 
-def become(command: Command) -> NoReturn:
+def run_and_exit(command: Command) -> NoReturn:
     """Run the command, and end this process as the interpreter would after it."""
     code = 1
     try:

@@ -36,5 +36,5 @@ class Context:
     faults: tuple[Fault, ...] = ()
 
     def at_step(self, step: int) -> None:
-        """Say that `step` begins: faults planned for this rank and step strike here."""
+        """Trigger the faults that are planned for this rank and step."""
         planned.trigger(self.faults, self.rank, step)

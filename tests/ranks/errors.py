@@ -9,8 +9,8 @@ from typing import Any
 
 
 @dataclass
-class Ending:
-    """What is known of the ranks of one run.
+class RankOutcomes:
+    """The results, failures and output of each rank in one run.
 
     Args:
         results: what ranks returned.
@@ -34,7 +34,7 @@ class Ending:
 class RankTestError(AssertionError):
     """Base: a multi-process run did not end with a result from each rank."""
 
-    def __init__(self, headline: str, ending: Ending) -> None:
+    def __init__(self, headline: str, ending: RankOutcomes) -> None:
         self.ending = ending
         self.results = ending.results
         self.died = ending.died
@@ -55,7 +55,7 @@ class RankFailed(RankTestError):
         stuck: {rank: stacks} of ranks that did not come back within the grace.
     """
 
-    def __init__(self, function: str, rank: int, ending: Ending) -> None:
+    def __init__(self, function: str, rank: int, ending: RankOutcomes) -> None:
         self.rank = rank
         self.failures = ending.failures
         self.exited = ending.exited
@@ -63,7 +63,7 @@ class RankFailed(RankTestError):
         super().__init__("\n".join(self._lines(function, rank, ending)), ending)
 
     @staticmethod
-    def _lines(function: str, rank: int, ending: Ending) -> list[str]:
+    def _lines(function: str, rank: int, ending: RankOutcomes) -> list[str]:
         if rank in ending.failures:
             lines = [f"rank {rank} failed first in {function}:", ending.failures[rank].rstrip()]
         elif rank in ending.died:
@@ -86,7 +86,7 @@ class DeadlineExpired(RankTestError):
         stopped: ranks found stopped by SIGSTOP.
     """
 
-    def __init__(self, function: str, deadline_s: float, ending: Ending) -> None:
+    def __init__(self, function: str, deadline_s: float, ending: RankOutcomes) -> None:
         self.stopped = ending.stopped
         lines = [f"{function}: ranks {sorted(ending.stuck)} did not come back within {deadline_s:g} s"]
         if ending.stopped:

@@ -14,7 +14,7 @@ from dataclasses import replace
 from multiprocessing.connection import wait
 from typing import IO, Any
 
-from ranks.commands import Command, from_words
+from ranks.commands import Command, parse_command
 from ranks.lifeline import die_with_parent
 
 _PR_SET_CHILD_SUBREAPER = 36
@@ -30,7 +30,7 @@ class Child:
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        """The exit code if it has ended; negative is a signal, and 0 also where somebody else has reaped it."""
+        """Return the exit code, or None while running. It is negative for a signal, and 0 if reaped elsewhere."""
         if self.returncode is None:
             try:
                 ended, status = os.waitpid(self.pid, os.WNOHANG)
@@ -61,14 +61,14 @@ class Child:
 
 
 class Forker:
-    """This process's end of the socket."""
+    """The client side of the fork server's socket."""
 
     def __init__(self, requests: socket.socket) -> None:
         self.requests = requests
         self._lock = threading.Lock()
 
     def ask(self, request: object, descriptors: Sequence[int] = ()) -> int:
-        """Send a request; the number that is the answer."""
+        """Send a request, and return the integer reply."""
         with self._lock:
             socket.send_fds(self.requests, [pickle.dumps(request)], descriptors)
             return int(self.requests.recv(64))
@@ -83,8 +83,8 @@ class Forker:
         return Child(pid, command.words)
 
 
-def let_start_others(command: Command) -> Command | None:
-    """Keep a copy of this process as it is, from which elastic launches in this one fork their workers.
+def start_fork_server(command: Command) -> Command | None:
+    """Fork a server from which this process's elastic launches fork their workers.
 
     Returns:
         The command, in this process. In a worker: what that is to run. None in the copy, when this process has ended.
@@ -110,7 +110,7 @@ def let_start_others(command: Command) -> Command | None:
     def start(
         args: Sequence[str], *, env: dict[str, str], stdout: IO[Any] | None, stderr: IO[Any] | None, **_: Any
     ) -> Any:
-        found = from_words(args, os.getcwd(), env)  # noqa: PTH109
+        found = parse_command(args, os.getcwd(), env)  # noqa: PTH109
         if found is None:
             return start_afresh(args, env=env, stdout=stdout, stderr=stderr, start_new_session=True)
         output = [file.fileno() if file else usual for file, usual in zip((stdout, stderr), _OUTPUT, strict=True)]
@@ -123,7 +123,7 @@ def let_start_others(command: Command) -> Command | None:
 
 
 def _adopt_orphans(yes: bool) -> None:
-    """Whether processes below this one become its children when their parent ends (Linux: PR_SET_CHILD_SUBREAPER)."""
+    """Set whether this process adopts its orphaned descendants (Linux: PR_SET_CHILD_SUBREAPER)."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_CHILD_SUBREAPER, int(yes), 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER) failed")

@@ -17,10 +17,10 @@ from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
 
-from ranks.errors import DeadlineExpired, Ending, RankFailed
+from ranks.errors import DeadlineExpired, RankFailed, RankOutcomes
 from ranks.faults import Fault
 from ranks.job import STACKS, Job
-from ranks.processes import LEAVE_S, PRELOAD, Worker, warm
+from ranks.processes import LEAVE_S, PRELOAD, Worker, shared_zygote
 
 LIMIT = 8
 GROUP_SLACK_S = 30.0
@@ -118,7 +118,7 @@ class Pool:
             if worker.finished_teardown() and not worker.has_ended():
                 return worker
             worker.end()
-        return warm(self._preload).fork()
+        return shared_zygote(self._preload).fork()
 
     def _new_folder(self) -> Path:
         if self._folder is None:
@@ -146,7 +146,7 @@ class _Run:
         self.stacks = stacks
         self.deadline_s = deadline_s
         self.grace_s = grace_s
-        self.ending = Ending()
+        self.ending = RankOutcomes()
         self._failed: list[tuple[bool, float, int]] = []
         self._open: dict[Connection, int] = {}
         self._gone: set[int] = set()

@@ -1,4 +1,4 @@
-"""The pool's side of its processes: the zygote, and one handle for each worker."""
+"""Handles for the pool's processes: the fork server (zygote) and the workers."""
 
 from __future__ import annotations
 
@@ -99,15 +99,15 @@ class Zygote(Forker):
 
 
 @functools.cache
-def warm(preload: Sequence[str]) -> Zygote:
-    """The session's zygote; it starts when it is first needed."""
+def shared_zygote(preload: Sequence[str]) -> Zygote:
+    """Return the session's fork server, starting it on first use."""
     zygote = Zygote(preload)
     atexit.register(zygote.close)
     return zygote
 
 
 class Worker:
-    """A worker process: its connection, its log, its end."""
+    """A handle for a worker process, with its connection and log."""
 
     def __init__(self, pid: int, connection: Connection, log: Any, status: Callable[[int], int]) -> None:
         self.pid = pid
@@ -164,7 +164,7 @@ class Worker:
         return bool(wait([self._pidfd], 0.0))
 
     def end(self, patience_s: float = 0.0) -> int:
-        """Give the process `patience_s` to end by itself, kill it and what it started, reap it; its wait status."""
+        """Wait up to `patience_s` for an exit, kill the process and its children, and return its wait status."""
         wait([self._pidfd], patience_s)
         self.kill()
         return self._reap()

@@ -70,7 +70,7 @@ def outlive_a_peer(context: Context) -> str:
     return "all there"
 
 
-def stay(context: Context) -> None:
+def hang_on_rank_0(context: Context) -> None:
     if context.rank == 0:
         signal.pause()
 
@@ -221,9 +221,9 @@ def settled(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_deadline_shows_the_stacks(pool: Pool, settled: None) -> None:
     with pytest.raises(DeadlineExpired) as caught:
-        pool.run(stay, 2, deadline_s=0.5)
+        pool.run(hang_on_rank_0, 2, deadline_s=0.5)
     assert set(caught.value.stuck) == {0}
-    assert "in stay" in caught.value.stuck[0]
+    assert "in hang_on_rank_0" in caught.value.stuck[0]
     assert "ranks [0] did not come back within 0.5 s" in str(caught.value)
 
 

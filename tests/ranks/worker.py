@@ -76,7 +76,7 @@ def serve(connection_fd: int, log_fd: int) -> None:
 
 def _perform(job: Job, connection: Connection) -> None:
     sys.path[:] = job.path
-    with _own_state(job), _default_group(job) as context:
+    with _isolate_job(job), _default_group(job) as context:
         module, name = job.call
         function: Any = importlib.import_module(module)
         for part in name.split("."):
@@ -88,8 +88,8 @@ def _perform(job: Job, connection: Connection) -> None:
 
 
 @contextlib.contextmanager
-def _own_state(job: Job) -> Iterator[None]:
-    """Environment, folder, seeds, one-time warnings and signal handlers of one run; put back after it."""
+def _isolate_job(job: Job) -> Iterator[None]:
+    """Set a job's environment, seeds and signals. Restore the environment, handlers and directory afterwards."""
     environment, folder = dict(os.environ), Path.cwd()
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     os.environ.update(job.env)

@@ -1,4 +1,4 @@
-"""The process that has everything imported and forks others from there, so that a new one costs milliseconds.
+"""A fork server with all modules preloaded, so that starting a process takes milliseconds.
 
 Run as `python -m ranks.zygote PARENT SOCKET_FD ROOM MODULE...`; the modules are imported first. Requests are pickles
 over a Unix socket, one packet each, answered by a number:
@@ -31,7 +31,7 @@ PACKET = 1 << 17
 
 
 def main() -> Command | None:
-    """Serve until the parent goes; in a process that is to become a command, return that command."""
+    """Serve until the parent exits. In a child forked to run a command, return that command."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, _leave)
     die_with_parent(int(sys.argv[1]), signal.SIGTERM)
@@ -58,11 +58,11 @@ def serve(requests: socket.socket) -> Command | None:
                 return None
             request = pickle.loads(packet)
             if isinstance(request, Command):
-                answer = _fork_for_another()
+                answer = _double_fork()
                 if answer == 0:
                     workers.clear()
                     requests.close()
-                    commands.take_over(descriptors)
+                    commands.start_session(descriptors)
                     return request
             elif request == "worker":
                 answer = _fork_worker(requests, *descriptors)
@@ -90,8 +90,8 @@ def _leave(number: int, frame: object) -> NoReturn:
     raise SystemExit(0)
 
 
-def _fork_for_another() -> int:
-    """Fork a process whose parent is the nearest one above that adopts orphans; 0 in that process."""
+def _double_fork() -> int:
+    """Fork a process that the nearest subreaper adopts. Return its pid, or 0 in the new process."""
     told, telling = os.pipe()
     between = os.fork()
     if between:
@@ -143,7 +143,7 @@ def _reap(workers: set[int]) -> None:
 if __name__ == "__main__":
     found = main()
     if found is not None and found.starts_others:
-        found = forking.let_start_others(found)
+        found = forking.start_fork_server(found)
     if found is None:
         os._exit(0)
-    commands.become(found)
+    commands.run_and_exit(found)

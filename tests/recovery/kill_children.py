@@ -75,9 +75,9 @@ def die_before_change(folder, number):
     sys.addaudithook(hook)
 
 
-def every(folder, mode):
-    """`new`: a third step is saved, the first is pruned. `again`: the newest step is saved once more. `mended`: it was
-    damaged before.
+def kill_at_each_change(folder, mode):
+    """Kill a save before each file operation in turn, and return the number of kills. The mode "new" saves a third
+    step, "again" repeats the newest, and "mended" replaces a damaged one.
     """
     pristine = folder.with_name("pristine")
     save(pristine, 1)
@@ -105,7 +105,7 @@ def every(folder, mode):
     return deaths
 
 
-def at_random(folder, rounds, seed):
+def kill_at_random(folder, rounds, seed):
     rng = random.Random(seed)
     durable = 0
     for _ in range(rounds):
@@ -133,6 +133,6 @@ if __name__ == "__main__":
     torch.set_num_threads(1)
     name, where, *rest = sys.argv[1:]
     if name == "every":
-        print(*(every(Path(where) / mode / "snapshots", mode) for mode in rest))
+        print(*(kill_at_each_change(Path(where) / mode / "snapshots", mode) for mode in rest))
     else:
-        print(at_random(Path(where), int(rest[0]), int(rest[1])))
+        print(kill_at_random(Path(where), int(rest[0]), int(rest[1])))

@@ -16,8 +16,8 @@ from trainingkit.recovery.diskspace import NotWritten, write_error
 from trainingkit.recovery.in_memory import has_snapshot_in_memory, memory_folder, restore_from_memory
 
 
-def opened(context: Context, folder: str) -> tuple[Snapshots, Path]:
-    """Each rank is on a host of its own: `folder/host-R` is its memory."""
+def open_snapshots(context: Context, folder: str) -> tuple[Snapshots, Path]:
+    """Return the `Snapshots` and the folder that stands in for this rank's host memory."""
     group = context.group if context.world_size > 1 else None
     snapshots = Snapshots(Path(folder) / "disk", keep=2, rank=context.rank, world_size=context.world_size, group=group)
     return snapshots, Path(folder) / f"host-{context.rank}"
@@ -29,7 +29,7 @@ def tensors_of(rank: int, step: int) -> dict[str, torch.Tensor]:
 
 
 def keep(context: Context, folder: str, on_disk: list[int], in_memory: list[int]) -> None:
-    snapshots, memory = opened(context, folder)
+    snapshots, memory = open_snapshots(context, folder)
     with snapshots:
         for step in sorted(on_disk + in_memory):
             where = memory if step in in_memory else None
@@ -38,7 +38,7 @@ def keep(context: Context, folder: str, on_disk: list[int], in_memory: list[int]
 
 
 def restart(context: Context, folder: str) -> Any:
-    snapshots, memory = opened(context, folder)
+    snapshots, memory = open_snapshots(context, folder)
     found = restore_from_memory(snapshots.target, memory, frees_memory=True)
     assert not memory.exists() or not any(memory.iterdir())
     return found

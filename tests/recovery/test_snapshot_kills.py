@@ -10,7 +10,7 @@ from ranks.cli import run_cli
 PROGRAM = Path(__file__).with_name("kill_children.py")
 
 
-def deaths(how, folder, *rest):
+def count_kills(how, folder, *rest):
     words = [how, str(folder), *map(str, rest)]
     done = run_cli(words, cwd=folder.parent, deadline_s=90, command=(sys.executable, str(PROGRAM)))
     assert (done.code, done.stderr) == (0, ""), done.stderr
@@ -19,10 +19,10 @@ def deaths(how, folder, *rest):
 
 @pytest.mark.long
 def test_snapshot_survives_a_kill_before_each_file_operation(tmp_path):
-    numbers = deaths("every", tmp_path, "new", "again", "mended")
+    numbers = count_kills("every", tmp_path, "new", "again", "mended")
     assert len(numbers) == 3
     assert min(numbers) > 10
 
 
 def test_snapshot_survives_kills_at_random_times(tmp_path):
-    assert deaths("random", tmp_path / "snapshots", 12, 1) == [12]
+    assert count_kills("random", tmp_path / "snapshots", 12, 1) == [12]

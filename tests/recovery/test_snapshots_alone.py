@@ -119,7 +119,7 @@ def test_save_rejects_tensor_keys_with_the_prefix_of_another_rank(snapshots):
         snapshots.save(1, {"rank-1/x": torch.zeros(1)}, {})
 
 
-def test_keep_must_be_positive(tmp_path):
+def test_snapshot_retention_count_must_be_positive(tmp_path):
     with pytest.raises(ConfigError, match=r"snapshot\.keep"):
         Snapshots(tmp_path, keep=0)
 

@@ -17,7 +17,7 @@ from trainingkit.recovery import Snapshots, find, load, load_new, newest_good, r
 TIMEOUT_S = 20
 
 
-def opened(context: Context, folder: str) -> tuple[Snapshots, dist.ProcessGroup]:
+def open_snapshots(context: Context, folder: str) -> tuple[Snapshots, dist.ProcessGroup]:
     group = dist.new_group(backend="gloo", timeout=datetime.timedelta(seconds=TIMEOUT_S))
     snapshots = Snapshots(Path(folder), keep=2, rank=context.rank, world_size=context.world_size, group=group)
     return snapshots, group
@@ -33,7 +33,7 @@ def tensors_of(rank: int, step: int) -> dict[str, torch.Tensor]:
 
 
 def round_trip(context: Context, folder: str) -> None:
-    snapshots, group = opened(context, folder)
+    snapshots, group = open_snapshots(context, folder)
     rank = context.rank
     for step in (1, 2, 3):
         snapshots.save(step, tensors_of(rank, step), {"rank": rank, "step": step}, shared={"step": step})
@@ -79,25 +79,25 @@ def test_another_world_size_loads_the_available_state(pool: Pool, tmp_path, capl
     assert "rank 2 starts without state" in caplog.text
 
 
-def refused(call) -> str:
+def error_of(call) -> str:
     with pytest.raises(CheckpointError) as caught:
         call()
     return str(caught.value)
 
 
 def failing_on_one(context: Context, folder: str) -> list[str]:
-    snapshots, group = opened(context, folder)
+    snapshots, group = open_snapshots(context, folder)
     rank = context.rank
     own = tensors_of(rank, 1)
     snapshots.save(1, own, {}, wait=True)
-    texts = [refused(lambda: snapshots.save(2 + rank, own, {}, wait=True))]
+    texts = [error_of(lambda: snapshots.save(2 + rank, own, {}, wait=True))]
     unsupported = torch.zeros(4).to_sparse() if rank == 1 else torch.zeros(4)
-    texts.append(refused(lambda: snapshots.save(4, {f"rank-{rank}/x": unsupported}, {}, wait=True)))
+    texts.append(error_of(lambda: snapshots.save(4, {f"rank-{rank}/x": unsupported}, {}, wait=True)))
     alien = {"sampler": object()} if rank == 2 else {}
-    texts.append(refused(lambda: snapshots.save(4, own, alien, wait=True)))
+    texts.append(error_of(lambda: snapshots.save(4, own, alien, wait=True)))
     if rank == 0:
         (Path(folder) / ".step-00000005.partial").write_text("in the way")
-    texts.append(refused(lambda: snapshots.save(5, own, {}, wait=True)))
+    texts.append(error_of(lambda: snapshots.save(5, own, {}, wait=True)))
     if rank == 0:
         (Path(folder) / ".step-00000005.partial").unlink()
     snapshots.save(6, own, {}, wait=True)
@@ -106,13 +106,13 @@ def failing_on_one(context: Context, folder: str) -> list[str]:
     if rank == 1:
         del target["model/0"]
     at = {"rank": rank, "world_size": context.world_size, "group": group}
-    texts.append(refused(lambda: load(path, target, **at)))
+    texts.append(error_of(lambda: load(path, target, **at)))
     dist.barrier(group=group)
     if rank == 0:
         file = max(path.glob("*.safetensors"))
         file.write_bytes(file.read_bytes()[:-1] + b"\xff")
     dist.barrier(group=group)
-    texts.append(refused(lambda: load(path, target, **at)))
+    texts.append(error_of(lambda: load(path, target, **at)))
     return texts
 
 
@@ -130,7 +130,7 @@ def test_failure_on_one_rank_raises_on_all(pool: Pool, tmp_path):
 
 
 def lose_a_peer(context: Context, folder: str) -> tuple[str, float]:
-    snapshots, _ = opened(context, folder)
+    snapshots, _ = open_snapshots(context, folder)
     snapshots.save(1, tensors_of(context.rank, 1), {}, wait=True)
     dist.barrier(group=context.group)
     if context.rank == 1:
@@ -143,7 +143,7 @@ def lose_a_peer(context: Context, folder: str) -> tuple[str, float]:
         store.write = die_in_the_middle
     start = time.monotonic()
     snapshots.save(2, tensors_of(context.rank, 2), {})
-    text = refused(lambda: snapshots.save(3, tensors_of(context.rank, 3), {}))
+    text = error_of(lambda: snapshots.save(3, tensors_of(context.rank, 3), {}))
     Path(f"{folder}-said-{context.rank}").write_text(f"{time.monotonic() - start}\n{text}")
     raise RuntimeError("seen")
 

@@ -76,7 +76,7 @@ def bits(tensors):
     return {n: (t.dtype, t.detach().contiguous().reshape(-1).view(torch.uint8).tolist()) for n, t in tensors.items()}
 
 
-def everything(net, optimizer):
+def full_state(net, optimizer):
     tensors, rest = training_tensors(net, optimizer)
     return bits(tensors), rest
 
@@ -98,9 +98,9 @@ def test_training_state_resumes_bitwise(tmp_path, name):
     after = build(second)
     train(second, after, [77])
     restore_training(second, after, *load_new(newest_good(tmp_path)[0].path))
-    assert everything(second, after) == everything(first, before)
+    assert full_state(second, after) == full_state(first, before)
     train(second, after, range(3, 6))
-    assert everything(second, after) == everything(straight, whole)
+    assert full_state(second, after) == full_state(straight, whole)
     assert second.calls == straight.calls
 
 
@@ -114,7 +114,7 @@ def test_optimizer_without_state_round_trips(tmp_path):
     train(other, stepped, [0])
     restore_training(other, stepped, tensors, rest)
     assert len(stepped.state) == 0
-    assert everything(other, stepped) == everything(net, optimizer)
+    assert full_state(other, stepped) == full_state(net, optimizer)
 
 
 def test_saved_tensors_are_keyed_by_parameter_name():
@@ -154,11 +154,11 @@ def test_compiled_models_have_plain_names():
     assert set(training_tensors(wrapped, optimizer)[0]) == {"model/weight", "model/bias"}
 
 
-def refused(model, optimizer, tensors, rest):
-    before = everything(model, optimizer)
+def restore_error(model, optimizer, tensors, rest):
+    before = full_state(model, optimizer)
     with pytest.raises(CheckpointError) as caught:
         restore_training(model, optimizer, tensors, rest)
-    assert everything(model, optimizer) == before, "nothing has been changed"
+    assert full_state(model, optimizer) == before, "nothing has been changed"
     return str(caught.value)
 
 
@@ -172,17 +172,17 @@ def test_mismatched_snapshot_is_refused_without_changes():
     optimizer.step()
     tensors, rest = training_tensors(source, optimizer)
     missing = {name: tensor for name, tensor in tensors.items() if name != "model/1.bias"}
-    assert "missing: model/1.bias" in refused(*small(), missing, rest)
-    assert "extra: model/2.bias" in refused(*small(), {**tensors, "model/2.bias": torch.zeros(1)}, rest)
-    other_shape = refused(*small(), {**tensors, "model/0.bias": torch.zeros(4)}, rest)
+    assert "missing: model/1.bias" in restore_error(*small(), missing, rest)
+    assert "extra: model/2.bias" in restore_error(*small(), {**tensors, "model/2.bias": torch.zeros(1)}, rest)
+    other_shape = restore_error(*small(), {**tensors, "model/0.bias": torch.zeros(4)}, rest)
     assert "model/0.bias" in other_shape
     assert "[4] float32" in other_shape
-    assert "extra: 9.x" in refused(*small(), {**tensors, "optim/9.x/momentum_buffer": torch.zeros(1)}, rest)
+    assert "extra: 9.x" in restore_error(*small(), {**tensors, "optim/9.x/momentum_buffer": torch.zeros(1)}, rest)
     net, _ = small()
     split = torch.optim.SGD([{"params": net[0].parameters()}, {"params": net[1].parameters()}], lr=0.1)
-    assert "1 groups of [4] parameters" in refused(net, split, tensors, rest)
+    assert "1 groups of [4] parameters" in restore_error(net, split, tensors, rest)
     part = torch.optim.SGD(net[0].parameters(), lr=0.1)
-    assert "extra: 1.bias, 1.weight" in refused(net, part, tensors, rest)
+    assert "extra: 1.bias, 1.weight" in restore_error(net, part, tensors, rest)
 
 
 def test_parameters_of_another_model_are_refused():

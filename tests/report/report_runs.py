@@ -60,7 +60,7 @@ def end(run: RunFolder, ranks: int, status: str = "done", at: int = 160, **more:
 
 
 def realistic(folder: Path, *, ranks: int = 2, steps: int = 160, hidden: bool = False) -> RunFolder:
-    """A run as the default recipe leaves it: rank 1 is slower, a slow first step, an abort, snapshots, evaluations."""
+    """Write a typical run folder, with a slower rank 1, a slow first step, an abort, snapshots and evaluations."""
     dice = random.Random(7)
     rows: dict[int, list[Record]] = {r: [_full_start(r, ranks)] for r in range(ranks)}
     now = T0 + 2

@@ -16,7 +16,7 @@ from trainingkit.report import read_run, sentences, steptable, summary
 from trainingkit.report.cards import headline_cards
 
 
-def said(run) -> str:
+def loss_text(run) -> str:
     data = read_run(run)
     table = steptable.build(data.ranks)
     total_s = float(table.elapsed_s[-1]) if len(table) else 0.0
@@ -26,7 +26,7 @@ def said(run) -> str:
 def with_evals(folder: Path, first: float | None, last: float | None, *middle: float) -> str:
     losses = [first, *middle, last]
     evals: list[Record] = [runs.evaluation(n, loss) for n, loss in enumerate(losses)]
-    return said(runs.make_run(folder, {0: [runs.start(), *[runs.step(n) for n in range(1, 11)], *evals]}))
+    return loss_text(runs.make_run(folder, {0: [runs.start(), *[runs.step(n) for n in range(1, 11)], *evals]}))
 
 
 def test_improved_validation_is_reported_with_values_steps_and_time(tmp_path):
@@ -50,7 +50,7 @@ def test_nan_loss_is_reported_as_divergence(tmp_path):
 
 def test_summary_falls_back_to_training_loss_without_evaluations(tmp_path):
     falling: list[Record] = [runs.step(n, 4.0 - n / 20) for n in range(1, 41)]
-    text = said(runs.make_run(tmp_path, {0: [runs.start(), *falling]}))
+    text = loss_text(runs.make_run(tmp_path, {0: [runs.start(), *falling]}))
     assert text.startswith("Training loss fell from 3.92 to 2.02 in 40 steps (24 s).")
     assert text.endswith("No evaluation on held-out data is recorded.")
 
@@ -58,18 +58,18 @@ def test_summary_falls_back_to_training_loss_without_evaluations(tmp_path):
 def test_loss_summary_ignores_a_single_aborted_final_step(tmp_path):
     rows: list[Record] = [runs.step(n, 4.0 - n / 20) for n in range(1, 41)]
     rows[-1] = runs.step(40, None, committed=False)
-    assert said(runs.make_run(tmp_path / "a", {0: rows})).startswith("Training loss fell from 3.92 to 2.05")
+    assert loss_text(runs.make_run(tmp_path / "a", {0: rows})).startswith("Training loss fell from 3.92 to 2.05")
     rows[-3:] = [runs.step(n, None) for n in (38, 39, 40)]
-    assert said(runs.make_run(tmp_path / "b", {0: rows})).startswith("Training loss is NaN or Inf at the end")
+    assert loss_text(runs.make_run(tmp_path / "b", {0: rows})).startswith("Training loss is NaN or Inf at the end")
 
 
 def test_summary_reports_no_trend_after_a_single_evaluation(tmp_path):
     rows: list[Record] = [runs.start(), runs.step(1, 3.0), runs.step(2, 1.0), runs.evaluation(2, 1.0)]
-    assert said(runs.make_run(tmp_path, {0: rows})).endswith("was evaluated only once, so it shows no change.")
+    assert loss_text(runs.make_run(tmp_path, {0: rows})).endswith("was evaluated only once, so it shows no change.")
 
 
 def test_run_without_steps_reports_no_loss(tmp_path):
-    assert said(runs.make_run(tmp_path, {})) == "No step was recorded, so there is no loss."
+    assert loss_text(runs.make_run(tmp_path, {})) == "No step was recorded, so there is no loss."
 
 
 def test_phase_shares_sum_to_the_step_time(tmp_path):
@@ -84,14 +84,14 @@ def test_phase_shares_sum_to_the_step_time(tmp_path):
 def test_time_between_steps_counts_only_evaluations_in_that_interval(tmp_path):
     ends: list[Record] = [runs.evaluation(0, 3.0), runs.evaluation(2, 1.0, seconds=5.0)]
     rows: list[Record] = [runs.step(1), runs.step(2, time_s=runs.T0 + 2.6), *ends]
-    assert between(tmp_path / "a", rows) == "Between steps: 1.4 s (54 % of 2.6 s)."
+    assert between_steps_text(tmp_path / "a", rows) == "Between steps: 1.4 s (54 % of 2.6 s)."
     rows.append(runs.evaluation(1, 2.0))
-    assert between(tmp_path / "b", rows) == "Between steps: 1.4 s (54 % of 2.6 s), 500 ms of it evaluation."
+    assert between_steps_text(tmp_path / "b", rows) == "Between steps: 1.4 s (54 % of 2.6 s), 500 ms of it evaluation."
     rows[1] = runs.step(2, attempt=2, time_s=runs.T0 + 2.6)
-    assert between(tmp_path / "c", rows) == "", "the time between attempts is no training"
+    assert between_steps_text(tmp_path / "c", rows) == "", "the time between attempts is no training"
 
 
-def between(folder: Path, rows: list[Record]) -> str:
+def between_steps_text(folder: Path, rows: list[Record]) -> str:
     data = read_run(runs.make_run(folder, {0: rows}))
     shares = summary.time_shares(data, steptable.build(data.ranks))
     assert shares is not None
@@ -113,7 +113,7 @@ def test_unattributed_time_is_reported_as_other(tmp_path):
     assert table.phases["other"].tolist() == pytest.approx([0.3])
 
 
-def ranked(folder: Path, *own_s: float, step_s: float = 1.0) -> summary.Comparison:
+def compare_ranks(folder: Path, *own_s: float, step_s: float = 1.0) -> summary.Comparison:
     rows: dict[int, list[Record]] = {}
     for rank, own in enumerate(own_s):
         phases = {"forward": own, "stall": step_s - own}
@@ -123,29 +123,29 @@ def ranked(folder: Path, *own_s: float, step_s: float = 1.0) -> summary.Comparis
 
 
 def test_two_rank_summary_compares_the_slower_rank_with_the_faster_rank(tmp_path):
-    text = sentences.rank_sentence(ranked(tmp_path, 0.5, 0.9))
+    text = sentences.rank_sentence(compare_ranks(tmp_path, 0.5, 0.9))
     expected = "Rank 1 on host-b was slowest: its own work took 1.80x rank 0's, which waited 500 ms per step"
     assert text == f"{expected} for it and the network."
 
 
 def test_slowest_rank_is_compared_with_the_median_of_the_other_ranks(tmp_path):
-    comparison = ranked(tmp_path, 0.5, 0.5, 0.8, 0.4)
+    comparison = compare_ranks(tmp_path, 0.5, 0.5, 0.8, 0.4)
     assert comparison.slowest is not None and comparison.slowest.rank == 2
     assert "its own work took 1.60x the median of the others, and they waited" in sentences.rank_sentence(comparison)
 
 
 def test_ranks_within_three_percent_are_reported_as_balanced(tmp_path):
-    assert sentences.rank_sentence(ranked(tmp_path / "a", 0.50, 0.51)) == (
+    assert sentences.rank_sentence(compare_ranks(tmp_path / "a", 0.50, 0.51)) == (
         "The 2 ranks were balanced: their own work differed by 2 %."
     )
-    tie = ranked(tmp_path / "b", 0.5, 0.5, 0.5)
+    tie = compare_ranks(tmp_path / "b", 0.5, 0.5, 0.5)
     assert tie.slowest is None and sentences.rank_headline(tie) == "balanced"
 
 
 def test_rank_comparison_handles_one_or_no_rank(tmp_path):
-    assert sentences.rank_sentence(ranked(tmp_path / "a", 0.5)).startswith("One process did all the work")
-    assert sentences.rank_sentence(ranked(tmp_path / "c", 0.5), world_size=2).startswith("Only 1 of 2 ranks has")
-    assert sentences.rank_sentence(ranked(tmp_path / "b")) == "No rank recorded a step."
+    assert sentences.rank_sentence(compare_ranks(tmp_path / "a", 0.5)).startswith("One process did all the work")
+    assert sentences.rank_sentence(compare_ranks(tmp_path / "c", 0.5), world_size=2).startswith("Only 1 of 2 ranks has")
+    assert sentences.rank_sentence(compare_ranks(tmp_path / "b")) == "No rank recorded a step."
 
 
 def test_rank_from_an_earlier_attempt_is_excluded_and_named(tmp_path):
@@ -155,7 +155,7 @@ def test_rank_from_an_earlier_attempt_is_excluded_and_named(tmp_path):
     assert [r.rank for r in comparison.ranks] == [0] and comparison.left_out == (1,)
 
 
-def ended(run) -> str:
+def ending_text(run) -> str:
     data = read_run(run)
     return sentences.ending_sentence(summary.ending(data), data.attempts, 160)
 
@@ -163,29 +163,29 @@ def ended(run) -> str:
 def test_ending_sentence_matches_the_outcome(tmp_path):
     rows: dict[int, list[Record]] = {r: [runs.start(r, 2), runs.step(1)] for r in range(2)}
     run = runs.make_run(tmp_path, rows)
-    assert ended(run) == "No rank recorded an outcome: the run is still active, or was killed after step 160."
+    assert ending_text(run) == "No rank recorded an outcome: the run is still active, or was killed after step 160."
     runs.end(run, 2)
-    assert ended(run) == "It finished at step 160."
+    assert ending_text(run) == "It finished at step 160."
     runs.end(run, 2, "preempted", 80)
-    assert ended(run) == "Stopped on request after step 80; the state is saved."
+    assert ending_text(run) == "Stopped on request after step 80; the state is saved."
     runs.end(run, 1, "failed", 81, host="host-a", message="The disk is full.\n  field: x")
     assert summary.ending(read_run(run)).message.endswith("The disk is full.\n  field: x")
-    assert ended(run) == "Rank 0 on host-a failed at step 81."
+    assert ending_text(run) == "Rank 0 on host-a failed at step 81."
 
 
 def test_process_liveness_distinguishes_running_from_killed(tmp_path):
     here = runs.start(host=socket.gethostname(), pid=os.getpid(), time_s=time.time())
     run = runs.make_run(tmp_path / "alive", {0: [here, runs.step(1)]})
-    assert ended(run).startswith("It is still running; step 160")
+    assert ending_text(run).startswith("It is still running; step 160")
     gone = dataclasses.replace(here, pid=runs.DEAD_PID)
     run = runs.make_run(tmp_path / "gone", {0: [gone, runs.step(1)]})
-    assert ended(run).startswith("Rank 0 died: it recorded no outcome, so it was killed")
+    assert ending_text(run).startswith("Rank 0 died: it recorded no outcome, so it was killed")
 
 
 def test_killed_rank_is_blamed_instead_of_its_peer(tmp_path):
     run = runs.make_run(tmp_path, {r: [runs.start(r, 2), runs.step(1)] for r in range(2)})
     runs.end(run, 1, "failed", 1, message="Lost rank 1.", secondary=True)
-    assert ended(run).startswith("Rank 1 died: it recorded no outcome")
+    assert ending_text(run).startswith("Rank 1 died: it recorded no outcome")
 
 
 def test_summary_reports_early_stop_attempts_and_planned_steps():

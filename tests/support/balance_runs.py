@@ -22,7 +22,7 @@ SAMPLE_BYTES = 256 << 20
 
 
 class Words:
-    """Samples of eight words, of which some labels do not count."""
+    """A dataset of eight-token samples with varying numbers of ignored labels."""
 
     def __len__(self) -> int:
         return 100

@@ -45,7 +45,7 @@ def wrapped(model: nn.Module, **options: Any) -> DistributedDataParallel:
 
 @contextmanager
 def compressed(ddp: nn.Module, codec: str = INT4, **options: Any) -> Iterator[Any]:
-    """A synchroniser whose threads end with the block."""
+    """Yield a gradient synchronizer, and close it on exit."""
     sync: Sync = build_sync(ddp, codec, **options)
     try:
         yield sync
@@ -87,7 +87,7 @@ def train(
     lr: float = 0.1,
     before: Callable[[int], None] = lambda step: None,
 ) -> list[str]:
-    """SGD with momentum-free updates, so that parameters are the only state; digests of the gradients by step."""
+    """Train with SGD without momentum, and return a digest of each step's gradients."""
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
     seen = []
     for step in steps:
@@ -100,7 +100,7 @@ def train(
 
 
 class Linears(nn.Module):
-    """Its loss is the inner product of parameters with what it is given, so the test chooses the gradients."""
+    """A model whose gradients equal its inputs, because its loss is their inner product with the parameters."""
 
     def __init__(self) -> None:
         super().__init__()

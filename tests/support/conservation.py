@@ -12,8 +12,8 @@ from trainingkit.sync.gradients.residuals import sum_pending_error
 STEPS = 50
 
 
-def integers(model: nn.Module, step: int, rank: int) -> dict[str, torch.Tensor]:
-    """Multiples of 1/8 up to 5: with the 8 bits of a bf16 scale, 50 steps of them fit into the 24 bits of fp32."""
+def exact_gradients(model: nn.Module, step: int, rank: int) -> dict[str, torch.Tensor]:
+    """Return multiples of 1/8 in [-5, 5], whose sums over 50 steps are exact in fp32 even with bf16 scales."""
     generator = torch.Generator().manual_seed(100 * step + rank)
     top = [24, 40][step % 2]
     return {n: torch.randint(-top, top + 1, p.shape, generator=generator) / 8.0 for n, p in model.named_parameters()}

@@ -95,7 +95,7 @@ def strike(where: str) -> None:
 
 
 def counting(pause_s: float = 0.0) -> nn.Module:
-    """For `[model] kind = "python"`."""
+    """Build the model for a recipe with `[model] kind = "python"`."""
     from trainingkit.trainer.membership import download
 
     download.MIN_DONOR_RATE_SHARE = 0  # On loopback, the measured rates of the donors differ only by chance.

@@ -48,7 +48,7 @@ class Wide(nn.Module):
         return self.body(x)
 
 
-def uneven(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
+def uneven_batches(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
     """Return seven batches of different sizes, so that loss weights matter."""
     generator = torch.Generator().manual_seed(100 + rank)
     made = []
@@ -94,7 +94,7 @@ def state_of(kit: Kit, optimizer: torch.optim.Optimizer, rate: Any) -> State:
 def train(
     context: Context, folder: str, sync: State, kill: tuple[int, float] | None, options: State
 ) -> tuple[dict[int, State], State]:
-    """Train; the state after each step, and the one that the run began with.
+    """Train, and return the state after each step and the initial state.
 
     Args:
         kill: a step, and how many seconds after it every rank dies.
@@ -124,7 +124,7 @@ def train(
             collector: Any = kit.journal._collector
             collector._describe_buckets = _without_groups(collector._describe_buckets)
         begun = {"step": kit.step_number, **state_of(kit, optimizer, rate)}
-        for batch in kit.batches(uneven(context.rank)) if not only else ():
+        for batch in kit.batches(uneven_batches(context.rank)) if not only else ():
             if own_rate:
                 optimizer.param_groups[0]["lr"] = 0.02 / (1 + kit.step_number)
             if own_groups:
@@ -171,7 +171,7 @@ def saved_twice(context: Context, folder: str) -> tuple[list[str], list[int]]:
     model = Wide()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     with Kit(open_rank(context, Path(folder)), model, optimizer, settings_of({}, run={"steps": SNAPSHOT_EVERY})) as kit:
-        for batch in kit.batches(uneven(context.rank)):
+        for batch in kit.batches(uneven_batches(context.rank)):
             kit.step(loss_fn, batch)
         assert kit.journal is not None
         kit._runtime.saving.save(kit.step_number, wait=True)
@@ -186,13 +186,13 @@ def note(folder: Path, rank: int, step: int, state: State) -> None:
         handle.write(json.dumps([step, digest(state)]) + "\n")
 
 
-def noted_last(folder: Path, rank: int) -> dict[int, str]:
-    """Hash of the state by step, the newest of each."""
+def last_digests(folder: Path, rank: int) -> dict[int, str]:
+    """Return the most recently logged state digest of each step."""
     lines = (folder / f"noted-{rank}.jsonl").read_text(encoding="utf-8").splitlines()
     return dict(json.loads(line) for line in lines)
 
 
-def refused(context: Context, folder: str, codec: str) -> str:
+def resume_error(context: Context, folder: str, codec: str) -> str:
     """Resume with an optimizer that fails only on rank 1, and return this rank's error."""
     model = Wide()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)

@@ -29,7 +29,7 @@ def adamw(model: nn.Module) -> torch.optim.Optimizer:
 def local_steps(
     context: Context, model: nn.Module, optimizer: Any, text: str, **options: Any
 ) -> Iterator[LocalStepsSync]:
-    """A synchroniser with several small buckets, whose threads end with the block."""
+    """Yield a local-step synchronizer with several small buckets, and close it on exit."""
     options = {"islands": "off", "bucket_mb": 0.05, **options}
     sync: Any = build_local_steps(model, optimizer, text, group=context.group, **options)
     try:
@@ -45,7 +45,7 @@ def local_step(model: nn.Module, optimizer: torch.optim.Optimizer, step: int, ra
     optimizer.step()
 
 
-def walk(
+def run_steps(
     sync: LocalStepsSync,
     optimizer: torch.optim.Optimizer,
     context: Context,
@@ -66,10 +66,10 @@ def parameters(model: nn.Module) -> list[torch.Tensor]:
 
 
 def agreed(sync: LocalStepsSync) -> dict[str, torch.Tensor]:
-    """Copies of the global model by name, flat."""
+    """Return flattened copies of the global model's parameters, by name."""
     return sync.state_dict()["agreed"]["parameters"]
 
 
-def fresh(seed: int = 1) -> nn.Module:
-    """The small model of the other tests."""
+def new_model(seed: int = 1) -> nn.Module:
+    """Build the small model of `compressed_models`."""
     return net(seed)

@@ -9,7 +9,7 @@ import pytest
 from trainingkit.sync import control
 
 
-def summed(context, max_direct_ranks):
+def control_sums(context, max_direct_ranks):
     before, control.MAX_DIRECT_RANKS = control.MAX_DIRECT_RANKS, max_direct_ranks
     try:
         message = control.ControlSum(context.group, width=3)
@@ -24,6 +24,6 @@ def summed(context, max_direct_ranks):
 
 @pytest.mark.parametrize("max_direct_ranks", [3, 2])
 def test_order_sensitive_float_sums_are_identical_on_all_ranks(pool, max_direct_ranks):
-    first, *others = pool.run(summed, 3, max_direct_ranks)
+    first, *others = pool.run(control_sums, 3, max_direct_ranks)
     assert others == [first, first]
     assert [(sums[0], sums[2]) for sums in first] == [(3.0, math.inf), (6.0, math.inf)]

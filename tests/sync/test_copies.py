@@ -13,7 +13,7 @@ import trainingkit
 from ranks import Context, Pool
 
 
-def copied(context: Context) -> list[float]:
+def copy_output_errors(context: Context) -> list[float]:
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Linear(64, 128))
     trainingkit.compress(model, "all|int4(block=64)")
@@ -26,4 +26,4 @@ def copied(context: Context) -> list[float]:
 
 
 def test_a_compressed_model_is_copied_and_saved(pool: Pool) -> None:
-    assert pool.run(copied, 2) == [[0.0, 0.0]] * 2
+    assert pool.run(copy_output_errors, 2) == [[0.0, 0.0]] * 2

@@ -13,7 +13,7 @@ from torch import nn
 
 from ranks import Context, Pool
 from support.compressed_models import INT4, batch, digest, gradients, loss_of, wrapped
-from support.local_step_runs import fresh, sgd
+from support.local_step_runs import new_model, sgd
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.mesh_sync import MeshSync
@@ -76,9 +76,9 @@ def step(sync: Sync, optimizer: Any, number: int, rank: int, *, taken: bool = Tr
     assert stats.wire_bytes >= 0
 
 
-def keeps_the_contract(context: Context, kind: type[Sync]) -> dict[str, Any]:
+def check_contract(context: Context, kind: type[Sync]) -> dict[str, Any]:
     """Run a synchronizer through its life cycle, and return the values that must be equal on its ranks."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     sync = SYNCHRONISERS[kind](context, model, optimizer)
     assert type(sync) is kind
@@ -126,7 +126,7 @@ def stored(sync: Sync) -> bytes:
 
 @pytest.mark.parametrize("kind", SYNCHRONISERS, ids=lambda kind: kind.__name__)
 def test_synchronizer_satisfies_the_contract(pool: Pool, kind: type[Sync]) -> None:
-    one, other = pool.run(keeps_the_contract, 2, kind)
+    one, other = pool.run(check_contract, 2, kind)
     assert one == other
 
 

@@ -169,8 +169,8 @@ def test_islands_hold_only_residuals_between_steps(pool: Pool) -> None:
     pool.run(check_islands, 4)
 
 
-def troubled_rounds(context: Context, kind: str, dtype: torch.dtype, threshold: float) -> list[tuple[str, int, int]]:
-    """Return the state, bytes and event count of each round. Rank 1 spoils one update and one whole round."""
+def faulty_rounds(context: Context, kind: str, dtype: torch.dtype, threshold: float) -> list[tuple[str, int, int]]:
+    """Return each round's state digest, bytes and event count. Rank 1 has one NaN update and one Inf residual."""
     history = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(footprint, "RECOMPUTE_ELEMENTS", threshold)
@@ -194,8 +194,8 @@ def troubled_rounds(context: Context, kind: str, dtype: torch.dtype, threshold: 
 def test_sync_rounds_match_with_recomputed_and_stored_updates(
     pool: Pool, kind: str, ranks: int, dtype: torch.dtype
 ) -> None:
-    recomputed = pool.run(troubled_rounds, ranks, kind, dtype, 0)
-    assert recomputed == pool.run(troubled_rounds, ranks, kind, dtype, math.inf)
+    recomputed = pool.run(faulty_rounds, ranks, kind, dtype, 0)
+    assert recomputed == pool.run(faulty_rounds, ranks, kind, dtype, math.inf)
     assert [events for _, _, events in recomputed[1]] == [0, 1, 0, 1, 0]
 
 

@@ -95,7 +95,7 @@ def on_ranks(context: Context, folder: str, name: str, codec: str, shared: bool)
     return {key: value.clone() for key, value in model.state_dict().items()}
 
 
-def alone(name: str, shared: bool, ranks: int) -> dict[str, torch.Tensor]:
+def train_reference(name: str, shared: bool, ranks: int) -> dict[str, torch.Tensor]:
     """The mean of the ranks' losses in one process."""
     model = Blocks(shared=shared)
     freeze(model, name, 0)
@@ -117,7 +117,7 @@ def alone(name: str, shared: bool, ranks: int) -> dict[str, torch.Tensor]:
 def test_any_loss_function_matches_single_process_training(pool: Pool, tmp_path: Path, name: str, codec: str) -> None:
     for shared in (False, True) if name == "plain" else (False,):
         found = pool.run(on_ranks, 2, str(tmp_path / str(shared)), name, codec, shared)
-        for key, right in alone(name, shared, 2).items():
+        for key, right in train_reference(name, shared, 2).items():
             assert torch.equal(found[0][key], found[1][key]), f"{key} differs between ranks"
             off = float((found[0][key] - right).abs().max())
             assert off < (1e-5 if codec == "none" else 1e-2), f"{key} is off by {off:.1e}"  # biases travel in bf16

@@ -43,14 +43,14 @@ class Attrs:
     labels: torch.Tensor
 
 
-class Own:
+class CustomBatch:
     """A custom batch class, as in PyTorch's documentation on pinned memory."""
 
     def __init__(self, ids: torch.Tensor, labels: torch.Tensor) -> None:
         self.ids, self.labels = ids, labels
 
 
-class InPlace(Own):
+class InPlace(CustomBatch):
     def to(self, device: torch.device) -> None:
         self.ids, self.labels = self.ids.to(device), self.labels.to(device)
 
@@ -69,7 +69,7 @@ KINDS = {
     "dataclass": Frozen(IDS, LABELS),
     "attrs": Attrs(IDS, LABELS),
     "namespace": SimpleNamespace(ids=IDS, labels=LABELS),
-    "own class": Own(IDS, LABELS),
+    "own class": CustomBatch(IDS, LABELS),
     "own .to": InPlace(IDS, LABELS),
     "tuple": (IDS, LABELS),
     "nested": {"text": UserDict({"ids": IDS, "labels": LABELS}), "names": ["a", "b", "c"]},

@@ -20,7 +20,7 @@ from trainingkit.trainer.session.session import Session
 
 
 @pytest.fixture(autouse=True)
-def device_stays() -> Iterator[None]:
+def reset_default_device() -> Iterator[None]:
     yield
     torch.set_default_device(None)
 

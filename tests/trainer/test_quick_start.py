@@ -1,4 +1,4 @@
-"""Nothing is opened twice or compiled in vain before the first step."""
+"""Start-up opens the data once and compiles only the codecs that training uses."""
 
 from pathlib import Path
 

@@ -30,7 +30,7 @@ CLOCK = ManualTime()
 
 @contextlib.contextmanager
 def simulated_cost() -> Iterator[None]:
-    """Add the seconds that `Counted` charges to the tuner's clock. They dwarf any timing noise."""
+    """Add the seconds that `CountedSum` charges to the tuner's clock. They dwarf any timing noise."""
     clock = SimpleNamespace(perf_counter=lambda: time.perf_counter() + CLOCK.monotonic())
     with mock.patch("trainingkit.tuning.time", clock):
         yield
@@ -42,7 +42,7 @@ def _simulated_cost() -> Iterator[None]:
         yield
 
 
-class Counted:
+class CountedSum:
     """Computes a sum in two ways, one a hundred times slower, and counts the calls of each."""
 
     def __init__(self, sources: tuple[str, ...] = ()) -> None:
@@ -65,7 +65,7 @@ def cache(tmp_path: Path) -> ChoiceCache:
 
 
 def test_cached_choice_is_not_measured_again(cache: ChoiceCache) -> None:
-    first, second, asked = Counted(), Counted(), []
+    first, second, asked = CountedSum(), CountedSum(), []
     tuner = Tuner(cache, before_measuring=asked.append)
     assert tuner.choose(first.choice) == "fast"
     winner = tuner.winners["sum"]
@@ -79,11 +79,11 @@ def test_cached_choice_is_not_measured_again(cache: ChoiceCache) -> None:
 
 
 def test_autotuning_is_announced_while_waiting_for_another_process(cache: ChoiceCache) -> None:
-    own, asked = Counted(), []
+    own, asked = CountedSum(), []
 
     @contextlib.contextmanager
     def lose_the_race() -> Iterator[None]:
-        Tuner(ChoiceCache(cache.path)).choose(Counted().choice)
+        Tuner(ChoiceCache(cache.path)).choose(CountedSum().choice)
         yield
 
     with mock.patch.object(cache, "measurement_lock", lose_the_race):
@@ -128,9 +128,9 @@ def tunedthing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
 def test_changed_driver_version_or_source_invalidates_the_cache(
     change: Callable[..., None], cache: ChoiceCache, tunedthing: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Tuner(cache).choose(Counted(("tunedthing",)).choice)
+    Tuner(cache).choose(CountedSum(("tunedthing",)).choice)
     change(tmp_path, monkeypatch)
-    later = Counted(("tunedthing",))
+    later = CountedSum(("tunedthing",))
     assert Tuner(cache).choose(later.choice) == "fast"
     assert (later.calls == 0) == (change is nothing_new)
 
@@ -147,7 +147,7 @@ def choose_at_once(context: Any) -> tuple[str | None, bool]:
     """Tune one choice that all ranks share, and one that is specific to each rank."""
     tuner = Tuner(ChoiceCache(context.tmp / "choices.json"))
     context.at_step(0)
-    shared = Counted()
+    shared = CountedSum()
     taken = tuner.choose(shared.choice)
     has_measured = shared.calls > 0
     tuner.choose(Choice(f"own {context.rank}", shared.choice.candidates, usual="slow"))
@@ -160,7 +160,7 @@ def test_concurrent_ranks_measure_a_choice_once(pool: Any, tmp_path: Path) -> No
     assert [measured for _, measured in found].count(True) == 1
 
 
-def keep_many(context: Any) -> list[bool]:
+def write_many_entries(context: Any) -> list[bool]:
     """Write cache entries continuously while reading those of the other ranks."""
     cache = ChoiceCache(context.tmp / "choices.json")
     for number in range(20):
@@ -171,11 +171,11 @@ def keep_many(context: Any) -> list[bool]:
 
 
 def test_concurrent_cache_writes_lose_no_entries(pool: Any) -> None:
-    assert pool.run(keep_many, 2) == [[True] * 40] * 2
+    assert pool.run(write_many_entries, 2) == [[True] * 40] * 2
 
 
-class Planted(KERNELS.get("torch")):  # type: ignore[misc]
-    """A kernel that appears to be the fastest, but differs from the reference in one bit."""
+class IncorrectKernel(KERNELS.get("torch")):  # type: ignore[misc]
+    """A kernel that claims to be the fastest, but writes a wrong message."""
 
     speed = 1000
 
@@ -189,13 +189,13 @@ class Planted(KERNELS.get("torch")):  # type: ignore[misc]
 def test_incorrect_kernel_is_never_chosen(
     cache: ChoiceCache, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setitem(KERNELS._entries, "planted", Planted)
+    monkeypatch.setitem(KERNELS._entries, "planted", IncorrectKernel)
     codec, values = Codec(INT4), torch.randn(4096)
-    assert codec._kernel_for_tensor(values) is Planted  # by the fixed order
+    assert codec._kernel_for_tensor(values) is IncorrectKernel  # by the fixed order
     tuner = Tuner(cache)
     with caplog.at_level(logging.WARNING):
         codec.warm(tuner)
-    assert codec._kernel_for_tensor(values) is not Planted
+    assert codec._kernel_for_tensor(values) is not IncorrectKernel
     assert tuner.winners[f"codec {INT4}"].refused.keys() == {"planted"}
     assert "planted is not used" in caplog.text
     again = Codec(INT4)
@@ -222,8 +222,8 @@ def test_corrupt_cache_is_recreated(cache: ChoiceCache, caplog: pytest.LogCaptur
     cache.path.parent.mkdir()
     for damage in ('{"half', "[1, 2]", '{"x": 3}'):
         cache.path.write_text(damage)
-        assert Tuner(cache).choose(Counted().choice) == "fast"
-        unmeasured = Counted()
+        assert Tuner(cache).choose(CountedSum().choice) == "fast"
+        unmeasured = CountedSum()
         assert Tuner(cache).choose(unmeasured.choice) == "fast"
         assert unmeasured.calls == 0
     assert "cannot be read and will be recreated" in caplog.text
@@ -239,8 +239,8 @@ def test_tuning_cache_evicts_the_oldest_entries(cache: ChoiceCache, monkeypatch:
 
 def test_unwritable_cache_does_not_prevent_tuning(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    assert Tuner(ChoiceCache(tmp_path / "file" / "choices.json")).choose(Counted().choice) == "fast"
-    assert Tuner(None).choose(Counted().choice) == "fast"
+    assert Tuner(ChoiceCache(tmp_path / "file" / "choices.json")).choose(CountedSum().choice) == "fast"
+    assert Tuner(None).choose(CountedSum().choice) == "fast"
 
 
 def test_candidate_must_beat_the_default_by_more_than_the_noise() -> None:

@@ -15,7 +15,7 @@ from trainingkit.core.errors import ConfigError
 SPEC = ChangesSettings(rates=("100mbit", "10mbit"), steps=80)
 
 
-def found(*, late: bool = False, behind: float = 1.01, same: bool = True) -> ChangesMeasurements:
+def measurements(*, late: bool = False, behind: float = 1.01, same: bool = True) -> ChangesMeasurements:
     calm = Phase("100mbit", 0, 80, "all|int4(block=64)", "all|int4(block=64)", 1.0)
     moves = [(83, "the link went from 100 to 10 Mbit/s")]
     moves += [(step, "again") for step in (120, 130)] if late else []
@@ -24,7 +24,7 @@ def found(*, late: bool = False, behind: float = 1.01, same: bool = True) -> Cha
 
 
 def test_checks_pass_when_compression_follows_the_link() -> None:
-    result = summarize(SPEC, found())
+    result = summarize(SPEC, measurements())
     values = {check.name: check.value for check in result.checks}
     assert values["steps_to_rung@100mbit"] == 0.0 and values["steps_to_rung@10mbit"] == 3.0
     assert values["moves_per_50_after@10mbit"] == 0.0 and result.holds
@@ -33,9 +33,9 @@ def test_checks_pass_when_compression_follows_the_link() -> None:
 @pytest.mark.parametrize(
     ("given", "fails"),
     [
-        (found(late=True), {"steps_to_rung@10mbit", "moves_per_50_after@10mbit"}),
-        (found(behind=1.2), {"behind_right@10mbit"}),
-        (found(same=False), {"same_decisions", "replay_same_bits"}),
+        (measurements(late=True), {"steps_to_rung@10mbit", "moves_per_50_after@10mbit"}),
+        (measurements(behind=1.2), {"behind_right@10mbit"}),
+        (measurements(same=False), {"same_decisions", "replay_same_bits"}),
     ],
 )
 def test_link_change_checks_fail_on_the_matching_faulty_measurement(
@@ -47,8 +47,8 @@ def test_link_change_checks_fail_on_the_matching_faulty_measurement(
 
 def test_result_round_trips_through_json_and_renders(tmp_path: Path) -> None:
     adapter = TypeAdapter(ChangesMeasurements)
-    again = adapter.validate_json(adapter.dump_json(found()))
-    assert again == found()
+    again = adapter.validate_json(adapter.dump_json(measurements()))
+    assert again == measurements()
     result = summarize(SPEC, again)
     write(result, tmp_path / "changes.json")
     assert read(tmp_path / "changes.json") == result

@@ -30,7 +30,7 @@ def train(history: History, attempt: int, hosts: str, steps: range, first_s: flo
         )
 
 
-def changed(history: History, attempt: int, step: int, *details: tuple[str, int]) -> None:
+def record_leave(history: History, attempt: int, step: int, *details: tuple[str, int]) -> None:
     for rank, (digest, samples) in enumerate(details):
         history.add(rank, [EventRecord(attempt, step, 0.0, "leave", "", {"digest": digest, "samples": samples})])
 
@@ -57,9 +57,9 @@ def test_pause_and_lost_steps_ignore_a_step_completed_only_by_the_killed_host() 
 def test_unequal_replicas_and_miscounted_samples_are_found() -> None:
     history = History()
     train(history, 1, "abc", range(1, 11), 1.0)
-    changed(history, 2, 10, ("x", 60), ("x", 60))
+    record_leave(history, 2, 10, ("x", 60), ("x", 60))
     train(history, 2, "ab", range(11, 16), 12.0)
-    changed(history, 3, 15, ("y", 80), ("y", 80), ("z", 86))
+    record_leave(history, 3, 15, ("y", 80), ("y", 80), ("z", 86))
     assert history.digests_equal() == history.samples_counted(2) == [True, False]
 
 

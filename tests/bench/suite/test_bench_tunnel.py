@@ -9,8 +9,8 @@ from trainingkit.bench.suite.tunnel import Comparison, TunnelSettings, summarize
 from trainingkit.bench.workers import TimeLimit
 
 
-def compared(hosts: int, ratio: float, unequal_losses: int = 0) -> Comparison:
-    """The machine drifts, which affects both turns of a round."""
+def paired_times(hosts: int, ratio: float, unequal_losses: int = 0) -> Comparison:
+    """Return paired direct and tunneled step times that drift together from round to round."""
     comparison = Comparison(hosts, message_bytes=12_500_000, unequal_losses=unequal_losses)
     for number, direct_s in enumerate([1.0, 1.5, 2.0, 2.5, 3.0]):
         comparison.turns.add(DIRECT, number, direct_s)
@@ -20,7 +20,7 @@ def compared(hosts: int, ratio: float, unequal_losses: int = 0) -> Comparison:
 
 
 def test_tunnel_overhead_goal_depends_on_the_host_count() -> None:
-    measured = [compared(2, 1.1), compared(3, 9.0, unequal_losses=1), compared(4, 1.1), Comparison(8)]
+    measured = [paired_times(2, 1.1), paired_times(3, 9.0, unequal_losses=1), paired_times(4, 1.1), Comparison(8)]
     result = summarize(TunnelSettings(), (measured, TimeLimit(None)))
     holds = {check.name: check.holds for check in result.checks}
     assert holds == {"step_ratio@2 hosts": False, "step_ratio@4 hosts": True, "unequal_losses": False}

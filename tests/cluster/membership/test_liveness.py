@@ -22,7 +22,7 @@ from trainingkit.core.errors import PeerLost, StepError
 LOCAL = own_address("")
 
 
-def held(context: Context, leaves_a_child: bool) -> str:
+def wait_for_peer_loss(context: Context, leaves_a_child: bool) -> str:
     """Block until the liveness monitor interrupts the wait, and return the error from `check`."""
     freed = f"freed/{context.rank}"
     watch = PeerWatch(
@@ -51,14 +51,14 @@ def held(context: Context, leaves_a_child: bool) -> str:
 @pytest.mark.parametrize(("lost", "leaves_a_child"), [(0, False), (1, False), (1, True), (2, False)])
 def test_surviving_ranks_report_which_rank_died(pool: Pool, lost: int, leaves_a_child: bool) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(held, 3, leaves_a_child, faults=[Fault(lost, 0, "kill")], deadline_s=20)
+        pool.run(wait_for_peer_loss, 3, leaves_a_child, faults=[Fault(lost, 0, "kill")], deadline_s=20)
     assert caught.value.died == {lost: signal.SIGKILL}
     heard = caught.value.results
     assert sorted(heard) == [rank for rank in range(3) if rank != lost]
     assert all(text.startswith(f"Lost rank {lost}: ") for text in heard.values()), heard
 
 
-def left_in_turn(context: Context, order: list[int]) -> int | None:
+def exit_in_order(context: Context, order: list[int]) -> int | None:
     """Let the ranks exit normally one after the other, while one is paused for a while."""
     watch = PeerWatch(context.store, context.rank, address=LOCAL, on_lost=lambda _rank: None)
     pids: list[int] = [0] * 3
@@ -81,7 +81,7 @@ def left_in_turn(context: Context, order: list[int]) -> int | None:
 
 @pytest.mark.parametrize("order", [[0, 1, 2], [2, 1, 0]])
 def test_slow_ranks_and_staggered_exits_are_not_failures(pool: Pool, order: list[int]) -> None:
-    assert pool.run(left_in_turn, 3, order) == [None] * 3
+    assert pool.run(exit_in_order, 3, order) == [None] * 3
 
 
 def test_unknown_connection_is_rejected() -> None:

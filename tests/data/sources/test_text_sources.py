@@ -23,11 +23,11 @@ def open_data(**table) -> Corpus:
     return choose(SOURCES, table, field="data").open()
 
 
-def everything(side: Source) -> bytes:
+def read_all(side: Source) -> bytes:
     return b"".join(bytes(side.sample(i)["input_ids"].astype(np.uint8)) for i in range(len(side)))
 
 
-def explained(error: DataError) -> bool:
+def has_all_fields(error: DataError) -> bool:
     return None not in (error.field, error.found, error.expected, error.next_step)
 
 
@@ -57,7 +57,7 @@ def test_stdlib_corpus_is_always_available() -> None:
 
 def test_the_standard_library_is_split_by_file() -> None:
     corpus = open_data(kind="stdlib")
-    held, learned = everything(corpus.validation), everything(corpus.train)
+    held, learned = read_all(corpus.validation), read_all(corpus.train)
     root = Path(sysconfig.get_path("stdlib"))
     for name in ("argparse.py", "json/decoder.py", "heapq.py"):
         text = (root / name).read_bytes()
@@ -109,8 +109,8 @@ def test_windows_never_cross_the_split_boundary(n: int, share: float, seq_len: i
 def test_corpus_with_few_files_holds_out_the_end_for_validation(make) -> None:
     folder = make({"b.txt": b"b" * 500, "a.txt": b"a" * 500, "empty.txt": b"", ".hidden": b"h"})
     corpus = open_data(kind="text", path=str(folder), seq_len=10, validation_share=0.1)
-    assert everything(corpus.train).startswith(b"a" * 500 + b"\0b")
-    assert set(everything(corpus.validation)) - {0} == {ord("b")}
+    assert read_all(corpus.train).startswith(b"a" * 500 + b"\0b")
+    assert set(read_all(corpus.validation)) - {0} == {ord("b")}
     assert "1 empty files were skipped." in corpus.info.notes
     assert "1 hidden files were skipped." in corpus.info.notes
 
@@ -118,7 +118,7 @@ def test_corpus_with_few_files_holds_out_the_end_for_validation(make) -> None:
 def test_corpus_with_many_files_holds_out_whole_files_for_validation(make) -> None:
     folder = make({f"{i:03d}.txt": bytes([i]) * 40 for i in range(1, 61)})
     corpus = open_data(kind="text", path=str(folder), seq_len=8, validation_share=0.2)
-    train, held = set(everything(corpus.train)) - {0}, set(everything(corpus.validation)) - {0}
+    train, held = set(read_all(corpus.train)) - {0}, set(read_all(corpus.validation)) - {0}
     assert not train & held and train | held == set(range(1, 61))
     assert 4 <= len(held) <= 24
 
@@ -126,9 +126,9 @@ def test_corpus_with_many_files_holds_out_whole_files_for_validation(make) -> No
 def test_path_accepts_a_file_or_a_glob(make) -> None:
     folder = make({"x/one.txt": b"1" * 100, "y/two.txt": b"2" * 100, "y/two.md": b"3" * 100})
     one = open_data(kind="text", path=str(folder / "x" / "one.txt"), seq_len=5, validation_share=0.2)
-    assert set(everything(one.train)) == {ord("1")}
+    assert set(read_all(one.train)) == {ord("1")}
     two = open_data(kind="text", path=str(folder / "**" / "*.txt"), seq_len=5, validation_share=0.2)
-    assert set(everything(two.train)) <= {ord("1"), ord("2"), 0}
+    assert set(read_all(two.train)) <= {ord("1"), ord("2"), 0}
 
 
 def test_corpus_digest_is_independent_of_its_location(make, tmp_path: Path) -> None:
@@ -170,7 +170,7 @@ def test_bad_paths_are_explained(make, tmp_path: Path, path: str, files: dict[st
     make(files)
     with pytest.raises(DataError, match=problem) as caught:
         open_data(kind="text", path=str(tmp_path / path))
-    assert explained(caught.value)
+    assert has_all_fields(caught.value)
 
 
 def test_pipes_and_broken_symlinks_are_skipped_and_named(make) -> None:
@@ -182,7 +182,7 @@ def test_pipes_and_broken_symlinks_are_skipped_and_named(make) -> None:
     for name, why in (("broken", "a broken symbolic link"), ("pipe", "not a regular file")):
         with pytest.raises(DataError, match=f"cannot be read: {why}") as caught:
             open_data(kind="text", path=str(folder / name))
-        assert explained(caught.value)
+        assert has_all_fields(caught.value)
 
 
 def test_linked_folders_are_read_once(make) -> None:
@@ -197,7 +197,7 @@ def test_a_file_that_shrinks_is_an_error_not_a_crash(make) -> None:
     make({"a.txt": b"a" * 10})
     with pytest.raises(DataError, match="changed while it was in use") as caught:
         corpus.train.sample(90)
-    assert explained(caught.value)
+    assert has_all_fields(caught.value)
 
 
 @settings(deadline=None, max_examples=50)

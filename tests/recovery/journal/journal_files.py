@@ -26,7 +26,7 @@ def message(step: int, bucket: int, row: int) -> bytes:
 
 
 def rows_of(step: int, rank: int) -> dict[str, bytes]:
-    """What a rank keeps of a step: its own messages and those of the rank before it."""
+    """Return the messages that a rank journals for a step: its own and the previous rank's."""
     kept = {rank, (rank - 1) % RANKS}
     return {row_name(b, row): message(step, b, row) for b in range(BUCKETS) for row in sorted(kept)}
 

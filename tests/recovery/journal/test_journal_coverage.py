@@ -30,8 +30,8 @@ def path_of(journal: Path, rank: int) -> Path:
     return next(slot.path for slot in slots(journal) if slot.rank == rank)
 
 
-def end_of(journal: Path, rank: int, step: int) -> int:
-    """Where a step's record begins in a rank's file."""
+def offset_of(journal: Path, rank: int, step: int) -> int:
+    """Return the offset of a step's record in a rank's file."""
     found = next(each for each in scans(journal) if each.slot.rank == rank)
     entry = next(each for each in found.entries if each.step == step)
     whole = found.slot.path.read_bytes()
@@ -71,7 +71,7 @@ def test_losing_the_files_of_two_ranks_prevents_replay(journal: Path) -> None:
 
 @pytest.mark.parametrize("behind", [1, 3])
 def test_coverage_ends_with_the_rank_that_was_killed_first(journal: Path, behind: int) -> None:
-    path, cut = path_of(journal, 1), end_of(journal, 1, 31 - behind)
+    path, cut = path_of(journal, 1), offset_of(journal, 1, 31 - behind)
     path.write_bytes(path.read_bytes()[: cut + 20])
     found = covered(journal)
     more = f"other ranks' files hold {behind} step{'s' if behind > 1 else ''} more"
@@ -85,7 +85,7 @@ def test_journal_file_lagging_beyond_the_writer_queue_counts_as_lost(
     """A kill explains a lag of up to the writer's queue length. A larger lag means that records were lost."""
     for rank in range(RANKS):
         write(tmp_path, rank, range(11, 96 + (0 if lost else behind)))
-    path, cut = path_of(tmp_path, 1), end_of(tmp_path, 1, 96 - behind if lost else 96)
+    path, cut = path_of(tmp_path, 1), offset_of(tmp_path, 1, 96 - behind if lost else 96)
     path.write_bytes(path.read_bytes()[: cut + 20])
     found = covered(tmp_path)
     assert (found.end, found.lost) == (end, lost) and all_messages(found)
@@ -100,7 +100,7 @@ def rotated(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def spoil(path: Path, how: str) -> None:
+def damage_file(path: Path, how: str) -> None:
     """Delete or empty the file, truncate its header, or flip a byte in the header."""
     whole = path.read_bytes()
     left = {"empty": b"", "cut": whole[:30], "flipped": whole[:30] + b"?" + whole[31:]}
@@ -114,7 +114,7 @@ def spoil(path: Path, how: str) -> None:
 @pytest.mark.parametrize("rank", range(RANKS))
 def test_journal_tolerates_losing_the_newest_segment_of_one_rank(rotated: Path, rank: int, base: int, how: str) -> None:
     """Another rank's records show that the segment existed, so the rank does not count as killed earlier."""
-    spoil([slot.path for slot in slots(rotated) if slot.rank == rank][-1], how)
+    damage_file([slot.path for slot in slots(rotated) if slot.rank == rank][-1], how)
     found = covered(rotated, Base("r", 1, base, RANKS))
     assert (found.end, found.lost, found.why) == (30, (rank,), None) and all_messages(found)
     assert len(found.steps) == 30 - base
@@ -122,7 +122,7 @@ def test_journal_tolerates_losing_the_newest_segment_of_one_rank(rotated: Path, 
 
 @pytest.mark.parametrize("how", ["gone", "cut", "flipped"])
 def test_losing_an_older_segment_keeps_coverage(rotated: Path, how: str) -> None:
-    spoil(path_of(rotated, 1), how)
+    damage_file(path_of(rotated, 1), how)
     found = covered(rotated)
     assert (found.end, found.lost, found.why) == (30, (), None) and all_messages(found)
 
@@ -145,7 +145,7 @@ def test_short_segment_before_a_newer_one_counts_as_lost(rotated: Path) -> None:
         if slot.first_step == 21:
             whole = slot.path.read_bytes()
             slot.path.write_bytes(whole[: whole.index(b"TKJR", 12)])
-    path, cut = path_of(rotated, 1), end_of(rotated, 1, 18)
+    path, cut = path_of(rotated, 1), offset_of(rotated, 1, 18)
     path.write_bytes(path.read_bytes()[:cut])
     found = covered(rotated)
     assert (found.end, found.lost) == (20, (1,)) and all_messages(found)
@@ -154,7 +154,7 @@ def test_short_segment_before_a_newer_one_counts_as_lost(rotated: Path) -> None:
 def test_losing_two_newest_segments_ends_coverage_at_the_missing_message(rotated: Path) -> None:
     for slot in slots(rotated):
         if slot.first_step == 21 and slot.rank < 2:
-            spoil(slot.path, "flipped")
+            damage_file(slot.path, "flipped")
     found = covered(rotated)
     assert found.end == 20 and found.why is not None
     assert found.why.startswith("the message of rank 0 for step 21 is in no file; rank 0's seg-00000021.a1.tkj is")
@@ -182,7 +182,7 @@ def test_records_after_a_full_disk_count_as_lost(tmp_path: Path, monkeypatch: py
 
 @pytest.mark.parametrize("step", [27, 30])
 def test_corrupt_tail_on_one_rank_does_not_limit_coverage(journal: Path, step: int) -> None:
-    path, at = path_of(journal, 1), end_of(journal, 1, step)
+    path, at = path_of(journal, 1), offset_of(journal, 1, step)
     whole = path.read_bytes()
     path.write_bytes(whole[: at + 30] + b"?" + whole[at + 31 :])
     found = covered(journal)
@@ -209,7 +209,7 @@ def test_gap_between_attempts_ends_coverage(journal: Path) -> None:
     for rank in range(RANKS):
         write(journal, rank, range(26, 41), attempt=2, base_step=25)
     for rank in (0, 1):
-        path, cut = path_of(journal, rank), end_of(journal, rank, 20)
+        path, cut = path_of(journal, rank), offset_of(journal, rank, 20)
         path.write_bytes(path.read_bytes()[:cut])
     found = covered(journal)
     assert (found.end, found.attempt) == (19, 1) and all_messages(found)
@@ -217,7 +217,7 @@ def test_gap_between_attempts_ends_coverage(journal: Path) -> None:
 
 def test_two_corrupt_files_end_coverage_at_the_missing_message(journal: Path) -> None:
     for rank, step in ((1, 20), (2, 17)):
-        path, cut = path_of(journal, rank), end_of(journal, rank, step)
+        path, cut = path_of(journal, rank), offset_of(journal, rank, step)
         whole = path.read_bytes()
         path.write_bytes(whole[: cut + 30] + b"?" + whole[cut + 31 :])
     found = covered(journal)

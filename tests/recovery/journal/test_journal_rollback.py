@@ -37,7 +37,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
     return run
 
 
-def alone(run: RunFolder) -> None:
+def keep_only_rank_0(run: RunFolder) -> None:
     """Keep only rank 0's journal, to match the single-process snapshots."""
     for slot in slots(run.journal):
         if slot.rank:
@@ -45,7 +45,7 @@ def alone(run: RunFolder) -> None:
 
 
 def test_survey_lists_recoverable_steps(run: RunFolder) -> None:
-    alone(run)
+    keep_only_rank_0(run)
     found = survey(run)
     assert [(lead.found.step, lead.end) for lead in found.leads] == [(30, 35), (20, 28), (10, 28)]
     assert found.reach() == [(10, 28), (30, 35)]
@@ -54,7 +54,7 @@ def test_survey_lists_recoverable_steps(run: RunFolder) -> None:
 
 @pytest.mark.parametrize(("step", "base"), [(33, 30), (25, 20), (20, 20), (14, 10), (30, 30)])
 def test_rollback_ends_the_run_at_the_requested_step(run: RunFolder, step: int, base: int) -> None:
-    alone(run)
+    keep_only_rank_0(run)
     before = {str(slot.path.relative_to(run.journal)): slot.path.read_bytes() for slot in slots(run.journal)}
     done = roll_back(run, step)
     assert (done.snapshot_step, done.replayed) == (base, step - base)
@@ -74,7 +74,7 @@ def test_rollback_ends_the_run_at_the_requested_step(run: RunFolder, step: int, 
 @pytest.mark.parametrize(("step", "attempt"), [(33, 2), (38, 3)])
 def test_rollback_can_target_an_intermediate_attempt(run: RunFolder, step: int, attempt: int) -> None:
     """Attempt 3 replayed attempt 2 to step 34 and trained to 40. The segments of both are truncated."""
-    alone(run)
+    keep_only_rank_0(run)
     write(run.journal, 0, range(35, 41), world_size=1, attempt=3, base_step=34, base_attempt=2)
     assert survey(run).reach() == [(10, 28), (30, 40)]
     done = roll_back(run, step)
@@ -83,7 +83,7 @@ def test_rollback_can_target_an_intermediate_attempt(run: RunFolder, step: int, 
 
 
 def test_rollback_moves_newer_in_memory_snapshots_aside(run: RunFolder) -> None:
-    alone(run)
+    keep_only_rank_0(run)
     with Snapshots(run.snapshots, keep=9) as snapshots:
         memory = memory_folder(run.snapshots)
         state = {MARK: {"run": "r", "attempt": 2}}
@@ -104,7 +104,7 @@ def test_rollback_moves_newer_in_memory_snapshots_aside(run: RunFolder) -> None:
 @pytest.mark.parametrize("copies", [0, 1])
 def test_rollback_on_a_full_disk_changes_nothing(run: RunFolder, monkeypatch: pytest.MonkeyPatch, copies: int) -> None:
     """The disk fills up while the rollback copies either the segment or the in-memory snapshot."""
-    alone(run)
+    keep_only_rank_0(run)
     with Snapshots(run.snapshots, keep=9) as snapshots:
         memory = memory_folder(run.snapshots)
         snapshots.save(40, {"model/a": torch.zeros(2)}, {}, memory=memory, wait=True)
@@ -168,7 +168,7 @@ def test_rollback_handles_a_changed_world_size(run: RunFolder) -> None:
     ("step", "expected"), [(29, "steps 20 to 28, after the snapshot of step 20"), (5, "steps 10 to 28, 30 to 35")]
 )
 def test_unreachable_step_is_refused_without_changes(run: RunFolder, step: int, expected: str) -> None:
-    alone(run)
+    keep_only_rank_0(run)
     before = sorted(path for path in run.root.rglob("*"))
     with pytest.raises(CheckpointError) as told:
         roll_back(run, step)

@@ -17,8 +17,8 @@ PARAMETERS = 10_000_000
 BUCKETS = 20
 
 
-def loads(code_s: float = 0.1) -> tuple[ExchangeLoad, ...]:
-    """Of a model of `PARAMETERS`, by the ratios of the list of levels."""
+def level_loads(code_s: float = 0.1) -> tuple[ExchangeLoad, ...]:
+    """Return the exchange load of each compression level for a model of `PARAMETERS` parameters."""
     plain = 2 * 3 / 4 * 4 * PARAMETERS / BUCKETS
     return tuple(
         ExchangeLoad((plain / level.ratio,) * BUCKETS, 2, 0.0 if level.codec == PLAIN else code_s, ())
@@ -29,7 +29,7 @@ def loads(code_s: float = 0.1) -> tuple[ExchangeLoad, ...]:
 def situation(mbit: float, *, compute_s: float = 2.0, byte_s: float = 0.0, **more: float) -> JobProfile:
     link = Link(mbit * 1e6 / 8, more.pop("latency_s", 1e-4))
     window = ComputeWindow(compute_s, compute_s * 2 / 3, 1.0, byte_s)
-    return JobProfile(4, link, window, more.pop("rest_s", 0.1), loads(**more))
+    return JobProfile(4, link, window, more.pop("rest_s", 0.1), level_loads(**more))
 
 
 def test_fast_link_gets_plain_ddp():

@@ -44,7 +44,7 @@ COURSE = [
 ]
 
 
-def moved(context: Context, changes: list[LevelChange], folder: str) -> dict[str, Any]:
+def replay_levels(context: Context, changes: list[LevelChange], folder: str) -> dict[str, Any]:
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     for change in changes:
         write_change(path, change)
@@ -77,14 +77,14 @@ def moved(context: Context, changes: list[LevelChange], folder: str) -> dict[str
 @pytest.fixture(scope="module")
 def course_of_two(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     """Run the whole schedule of level changes on two ranks."""
-    return pool.run(moved, 2, COURSE, str(tmp_path_factory.mktemp("course")))
+    return pool.run(replay_levels, 2, COURSE, str(tmp_path_factory.mktemp("course")))
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_level_changes_conserve_gradients_and_keep_ranks_equal(
     pool: Pool, ranks: int, course_of_two: list[dict[str, Any]], tmp_path: Path
 ) -> None:
-    ended = course_of_two if ranks == 2 else pool.run(moved, ranks, COURSE, str(tmp_path))
+    ended = course_of_two if ranks == 2 else pool.run(replay_levels, ranks, COURSE, str(tmp_path))
     assert all(one["digests"] == ended[0]["digests"] for one in ended)
     owed = sum_pending_error([one["state"] for one in ended])
     for name, got in ended[0]["got"].items():
@@ -107,11 +107,11 @@ def test_same_level_changes_give_bitwise_equal_results(
     (tmp_path / "a").mkdir()
     (tmp_path / "b").mkdir()
     first = course_of_two[0]["digests"]
-    assert pool.run(moved, 2, COURSE, str(tmp_path / "a"))[0]["digests"] == first
-    assert pool.run(moved, 2, COURSE[:3], str(tmp_path / "b"))[0]["digests"] != first
+    assert pool.run(replay_levels, 2, COURSE, str(tmp_path / "a"))[0]["digests"] == first
+    assert pool.run(replay_levels, 2, COURSE[:3], str(tmp_path / "b"))[0]["digests"] != first
 
 
-def unjudged(context: Context) -> dict[str, Any]:
+def train_without_commit(context: Context) -> dict[str, Any]:
     """Run a plain loop that never calls `commit`, with evaluations between steps."""
     model = net()
     ddp = wrapped(model)
@@ -135,7 +135,7 @@ def unjudged(context: Context) -> dict[str, Any]:
 
 
 def test_plain_training_loop_is_timed(pool: Pool) -> None:
-    windows = pool.run(unjudged, 2)[0]["windows"]
+    windows = pool.run(train_without_commit, 2)[0]["windows"]
     assert len(windows) >= 9
     assert all(0.0 < window < 60.0 for window in windows[2:]), windows
 
@@ -143,7 +143,7 @@ def test_plain_training_loop_is_timed(pool: Pool) -> None:
 CUTS = (5, 9, 12, 17, 21, 25)
 
 
-def resumed(context: Context, changes: list[LevelChange], folder: str, cuts: Collection[int]) -> list[str]:
+def train_with_resumes(context: Context, changes: list[LevelChange], folder: str, cuts: Collection[int]) -> list[str]:
     """Return a digest of each step. At each cut, rebuild the model and the synchronizer from their states."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     for change in changes:
@@ -175,8 +175,8 @@ def _step(model: Any, sync: Any, step: int, rank: int) -> str:
 @pytest.mark.long
 def test_resume_across_level_changes_is_bitwise_exact(pool: Pool, tmp_path: Path) -> None:
     (tmp_path / "whole").mkdir()
-    whole = pool.run(resumed, 2, COURSE, str(tmp_path / "whole"), ())
-    assert pool.run(resumed, 2, COURSE, str(tmp_path), CUTS) == whole
+    whole = pool.run(train_with_resumes, 2, COURSE, str(tmp_path / "whole"), ())
+    assert pool.run(train_with_resumes, 2, COURSE, str(tmp_path), CUTS) == whole
 
 
 def test_compression_schedule_state_round_trips_and_loads_the_older_format() -> None:

@@ -22,7 +22,7 @@ FOUR = Level(START_CODEC, every=4, tau=4)
 STEPS = 16
 
 
-class Listed(torch.optim.AdamW):
+class ListAdamW(torch.optim.AdamW):
     """An optimizer that keeps a list in its state on some ranks, as L-BFGS does."""
 
     def __init__(self, parameters: Any, *, lists: bool) -> None:
@@ -43,7 +43,7 @@ def step(sync: Any, optimizer: Any, number: int, rank: int) -> None:
     sync.commit()
 
 
-def walked(sync: Any, optimizer: Any, model: Any, rank: int) -> dict[str, Any]:
+def run_steps(sync: Any, optimizer: Any, model: Any, rank: int) -> dict[str, Any]:
     bits, local_steps = [], []
     for number in range(STEPS):
         step(sync, optimizer, number, rank)
@@ -53,22 +53,22 @@ def walked(sync: Any, optimizer: Any, model: Any, rank: int) -> dict[str, Any]:
     return {"bits": bits, "apart": local_steps}
 
 
-def wanted(context: Context, folder: str, lists_on: list[int]) -> dict[str, Any]:
+def train_and_replay(context: Context, folder: str, lists_on: list[int]) -> dict[str, Any]:
     """Train on a link that calls for local steps, and then replay the recorded changes."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     model = net()
-    optimizer = Listed(model.parameters(), lists=context.rank in lists_on)
+    optimizer = ListAdamW(model.parameters(), lists=context.rank in lists_on)
     with pretend_link(context, 1e3):
         settings = AutoSettings(max_every=4, max_ratio=8.0)
         sync: Any = build_sync(wrapped(model), "auto", auto=settings, optimizer=optimizer)
-        whole = walked(sync, optimizer, model, context.rank)
+        whole = run_steps(sync, optimizer, model, context.rank)
     for change in sync.policy.changes:
         write_change(path, change)
     state, changes = sync.policy.state_dict(), read_changes(path)
     model = net()
-    optimizer = Listed(model.parameters(), lists=context.rank in lists_on)
+    optimizer = ListAdamW(model.parameters(), lists=context.rank in lists_on)
     sync = build_sync(wrapped(model), "auto", auto=AutoSettings(replay=path), optimizer=optimizer)
-    again = walked(sync, optimizer, model, context.rank)
+    again = run_steps(sync, optimizer, model, context.rank)
     return {"whole": whole, "again": again, "changes": changes, "state": state}
 
 
@@ -76,7 +76,7 @@ def wanted(context: Context, folder: str, lists_on: list[int]) -> dict[str, Any]
 @pytest.mark.long_variants
 def test_auto_avoids_local_steps_with_unmergeable_optimizers(pool: Pool, lists_on: list[int], tmp_path: Path) -> None:
     """The refusal is logged once, and a replay is bitwise equal."""
-    one, other = pool.run(wanted, 2, str(tmp_path), lists_on)
+    one, other = pool.run(train_and_replay, 2, str(tmp_path), lists_on)
     assert one == other
     assert not any(one["whole"]["apart"])
     _, last = one["changes"]
@@ -89,34 +89,34 @@ def test_auto_avoids_local_steps_with_unmergeable_optimizers(pool: Pool, lists_o
 
 
 def test_auto_uses_local_steps_with_mergeable_optimizers(pool: Pool, tmp_path: Path) -> None:
-    one, other = pool.run(wanted, 2, str(tmp_path), [])
+    one, other = pool.run(train_and_replay, 2, str(tmp_path), [])
     assert one["whole"]["apart"] == other["whole"]["apart"] == [True] * STEPS
     assert [change.level for change in one["changes"]] == [Level(START_CODEC), Level(START_CODEC, every=4, tau=1)]
     assert one["again"] == one["whole"] and not one["state"]["together"]
 
 
-def repeated(
+def build_replay(
     context: Context, folder: str, changes: list[LevelChange], lists_at: int
-) -> tuple[Any, Listed, SwitchingSync]:
+) -> tuple[Any, ListAdamW, SwitchingSync]:
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
     for change in changes:
         write_change(path, change)
     model = net()
-    optimizer = Listed(model.parameters(), lists=context.rank == lists_at)
+    optimizer = ListAdamW(model.parameters(), lists=context.rank == lists_at)
     sync = build_sync(wrapped(model), "auto", auto=AutoSettings(replay=path), optimizer=optimizer)
     assert isinstance(sync, SwitchingSync)
     return model, optimizer, sync
 
 
-def out(context: Context, folder: str) -> dict[str, Any]:
+def enter_local_steps(context: Context, folder: str) -> dict[str, Any]:
     """Replay level changes that start local steps, recorded with another optimizer."""
     changes = [
         LevelChange(0, Level(START_CODEC), "begin"),
         LevelChange(3, FOUR, "test"),
         LevelChange(8, Level(START_CODEC), "test"),
     ]
-    model, optimizer, sync = repeated(context, folder, changes, lists_at=1)
+    model, optimizer, sync = build_replay(context, folder, changes, lists_at=1)
     for number in range(2):
         step(sync, optimizer, number, context.rank)
     text = ""
@@ -130,19 +130,19 @@ def out(context: Context, folder: str) -> dict[str, Any]:
 
 
 def test_unreplayable_change_is_refused_before_local_steps_start(pool: Pool, tmp_path: Path) -> None:
-    one, other = pool.run(out, 2, str(tmp_path))
+    one, other = pool.run(enter_local_steps, 2, str(tmp_path))
     assert one == other and not one["apart"]
     assert "optimizer.state[0].old_steps" in one["text"] and "list on rank 1" in one["text"]
 
 
-def back(context: Context, folder: str) -> dict[str, Any]:
+def leave_local_steps(context: Context, folder: str) -> dict[str, Any]:
     """Add lists to the optimizer state during local steps, which blocks the switch back, and remove them later."""
     changes = [
         LevelChange(0, Level(START_CODEC), "begin"),
         LevelChange(2, FOUR, "test"),
         LevelChange(6, Level(START_CODEC), "test"),
     ]
-    model, optimizer, sync = repeated(context, folder, changes, lists_at=-1)
+    model, optimizer, sync = build_replay(context, folder, changes, lists_at=-1)
     for number in range(5):
         step(sync, optimizer, number, context.rank)
     optimizer.lists = context.rank == 1
@@ -167,7 +167,7 @@ def back(context: Context, folder: str) -> dict[str, Any]:
 
 def test_retried_switch_applies_residuals_once(pool: Pool, tmp_path: Path) -> None:
     """A refused switch to gradients keeps the residuals, and the successful retry applies them."""
-    ended = pool.run(back, 2, str(tmp_path))
+    ended = pool.run(leave_local_steps, 2, str(tmp_path))
     missing = outstanding_updates([one["state"] for one in ended])
     assert sum(float(values.abs().sum()) for values in missing.values()) > 0.1, "the test says something"
     for one in ended:

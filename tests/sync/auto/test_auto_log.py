@@ -11,7 +11,7 @@ from support.compressed_models import net, wrapped
 from trainingkit.sync.auto.levels import LEVELS, LevelChange
 
 
-class Heard(logging.Handler):
+class LogCollector(logging.Handler):
     """Collects log messages."""
 
     def __init__(self) -> None:
@@ -22,9 +22,9 @@ class Heard(logging.Handler):
         self.texts.append(record.getMessage())
 
 
-def log_of_a_move(context: Context) -> list[str]:
+def log_level_change(context: Context) -> list[str]:
     sync: Any = tk.compress(wrapped(net()), "auto")
-    log, heard = logging.getLogger("trainingkit"), Heard()
+    log, heard = logging.getLogger("trainingkit"), LogCollector()
     before = log.level
     log.addHandler(heard)
     log.setLevel(logging.INFO)
@@ -38,6 +38,6 @@ def log_of_a_move(context: Context) -> list[str]:
 
 
 def test_only_rank_0_logs_a_level_change(pool: Pool) -> None:
-    first, second = pool.run(log_of_a_move, 2)
+    first, second = pool.run(log_level_change, 2)
     assert len(first) == 1 and first[0] == "Compression off from step 8: a test says so"
     assert second == []

@@ -130,7 +130,7 @@ def test_a_checkpoint_of_local_steps_resumes_bitwise_in_the_same_or_a_new_synchr
     assert len({*first, *second}) == 1
 
 
-def refused(context: Context, why: str) -> tuple[bool, str, str]:
+def run_unsupported_loop(context: Context, why: str) -> tuple[bool, str, str]:
     with slow_link(context):
         script = Script(context)
         if why == "lacks":
@@ -144,12 +144,12 @@ def refused(context: Context, why: str) -> tuple[bool, str, str]:
 
 @pytest.mark.parametrize("why", ["lacks", "join"])
 def test_loops_that_cannot_take_local_steps_keep_exchanging_gradients(pool: Pool, why: str) -> None:
-    first, second = pool.run(refused, 2, why)
+    first, second = pool.run(run_unsupported_loop, 2, why)
     assert first == second and not first[0]
     assert "no local steps in this run" in first[2] and why in first[2]
 
 
-def from_a_release(context: Context) -> list[Any]:
+def load_legacy_state(context: Context) -> list[Any]:
     state = {"steps": 9, "own": {}, "answer": {}, "pilot": {"controller": {"rung": "all|int4(block=64)"}}}
     with slow_link(context):
         script = Script(context)
@@ -165,7 +165,7 @@ def from_a_release(context: Context) -> list[Any]:
 
 
 def test_state_from_an_earlier_release_keeps_compression_limits_and_bf16_embeddings(pool: Pool) -> None:
-    sent, wire_format, local_steps, ratio = pool.run(from_a_release, 2)[0]
+    sent, wire_format, local_steps, ratio = pool.run(load_legacy_state, 2)[0]
     assert sent == pytest.approx(2 * 2 * VOCABULARY * WIDTH + 4.25 / 8 * WIDTH**2, rel=0.01)
     dense = ["all|bf16", "all|int2(block=256)", "all|int3(block=64)", "all|int4(block=64)", "all|int8(block=64)"]
     sparse = ["topk(density=0.015625, chunk=4096)|int2(block=256)", "topk(density=0.05, chunk=4096)|int4(block=64)"]

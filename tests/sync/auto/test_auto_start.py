@@ -57,7 +57,7 @@ def test_unsatisfiable_compression_limits_are_refused(name: str, value: float) -
     assert f"field:     sync.{name}" in text and f"found:     {value}" in text and "Leave" in text
 
 
-def begins(context: Context, max_ratio: float, rate: float | None) -> tuple[str, set[str], float]:
+def run_first_step(context: Context, max_ratio: float, rate: float | None) -> tuple[str, set[str], float]:
     """Return the first level, the codecs that were compiled, and the first step's compression ratio."""
     compiled: set[str] = set()
     with pytest.MonkeyPatch.context() as patch, pretend_link(context, rate) if rate else contextlib.nullcontext():
@@ -78,13 +78,13 @@ def begins(context: Context, max_ratio: float, rate: float | None) -> tuple[str,
 def test_initial_codec_respects_limits_and_unused_codecs_are_not_compiled(
     pool: Pool, max_ratio: float, rate: float | None, codec: str
 ) -> None:
-    for first, compiled, ratio in pool.run(begins, 2, max_ratio, rate):
+    for first, compiled, ratio in pool.run(run_first_step, 2, max_ratio, rate):
         assert first == codec
         assert compiled == (set() if codec == PLAIN else {str(parse(codec)), str(parse(BF16))})
         assert ratio == pytest.approx(1.0) if codec == PLAIN else 2.0 < ratio < max_ratio
 
 
-def refused(context: Context) -> str:
+def invalid_limit_error(context: Context) -> str:
     try:
         build_sync(wrapped(net()), "auto", auto=AutoSettings(max_ratio=0.5))
     except ConfigError as error:
@@ -93,5 +93,5 @@ def refused(context: Context) -> str:
 
 
 def test_compress_refuses_impossible_limits_on_all_ranks(pool: Pool) -> None:
-    for text in pool.run(refused, 2):
+    for text in pool.run(invalid_limit_error, 2):
         assert "These limits allow no compression level" in text

@@ -37,8 +37,8 @@ BOUND, TERNARY_BOUND, ROWS_BOUND = 1.2, 1.35, 3.0
 what it left of blocks whose sizes differ, which it tells least of."""
 
 
-def drawn(kind: str, seed: int) -> torch.Tensor:
-    """[VALUES] fp32 of one distribution."""
+def draw_values(kind: str, seed: int) -> torch.Tensor:
+    """Draw `VALUES` fp32 values from the named distribution."""
     torch.manual_seed(seed)
     normal, uniform = torch.randn(VALUES), torch.rand(VALUES) * 2 - 1
     kinds = {
@@ -64,7 +64,7 @@ def decoded(values: torch.Tensor, spec: str) -> torch.Tensor:
     return out
 
 
-def judged(energy: float, crest: float, elements: int) -> BucketErrors:
+def bucket_errors(energy: float, crest: float, elements: int) -> BucketErrors:
     return BucketErrors(
         energy,
         crest,
@@ -76,9 +76,9 @@ def judged(energy: float, crest: float, elements: int) -> BucketErrors:
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("present", CANDIDATES)
 def test_error_estimate_matches_fresh_samples(kind: str, present: str) -> None:
-    seen = block_statistics(decoded(drawn(kind, 1), present).view(-1, 256)).before_encoding(present)
+    seen = block_statistics(decoded(draw_values(kind, 1), present).view(-1, 256)).before_encoding(present)
     guess = BucketErrors.from_sample(seen, VALUES, dict.fromkeys(CANDIDATES, 0))
-    fresh = drawn(kind, 2)
+    fresh = draw_values(kind, 2)
     square = float(fresh.double().square().sum())
     bound = BOUND if present != INT2 else ROWS_BOUND if kind == "rows of many sizes" else TERNARY_BOUND
     for codec in CANDIDATES:
@@ -88,7 +88,7 @@ def test_error_estimate_matches_fresh_samples(kind: str, present: str) -> None:
 
 
 def test_bucket_statistics_match_their_formulas() -> None:
-    blocks = drawn("laplace", 3)[: 7 * 256].view(7, 256)
+    blocks = draw_values("laplace", 3)[: 7 * 256].view(7, 256)
     seen = block_statistics(blocks)
     exact = blocks.double()
     assert math.isclose(seen.energy, float(exact.square().sum()), rel_tol=1e-12)
@@ -99,7 +99,7 @@ def test_bucket_statistics_match_their_formulas() -> None:
 
 
 def test_bucket_statistics_are_independent_of_thread_count() -> None:
-    blocks, threads = drawn("heavy", 4).view(-1, 256), torch.get_num_threads()
+    blocks, threads = draw_values("heavy", 4).view(-1, 256), torch.get_num_threads()
     seen = []
     for count in (1, 2):
         torch.set_num_threads(count)
@@ -114,7 +114,7 @@ numbers = st.lists(st.tuples(st.floats(1e-6, 1e6), st.floats(1.0, 64.0), st.inte
 @settings(deadline=None, max_examples=60)
 @given(numbers, st.sampled_from(CANDIDATES), st.randoms(use_true_random=False))
 def test_format_choice_keeps_the_byte_budget_and_never_raises_the_error(rows, base, random) -> None:
-    buckets = [judged(energy, crest, 256 * blocks) for energy, crest, blocks in rows]
+    buckets = [bucket_errors(energy, crest, 256 * blocks) for energy, crest, blocks in rows]
     before = [random.choice(CANDIDATES) for _ in buckets]
     found = choose_formats(buckets, base, before)
     same = [base] * len(buckets)
@@ -128,9 +128,9 @@ def test_format_choice_keeps_the_byte_budget_and_never_raises_the_error(rows, ba
     st.lists(st.tuples(st.floats(1e-3, 1e3), st.floats(3.0, 40.0)), min_size=2, max_size=4), st.sampled_from(CANDIDATES)
 )
 def test_format_choice_is_near_optimal(rows, base) -> None:
-    """Never worse than the best one that leaves the bytes of one step up unspent, which bounds what is lost."""
+    """The choice is within about 3% of the optimum for a budget that is smaller by one format upgrade."""
     elements = 1024
-    buckets = [judged(energy, crest, elements) for energy, crest in rows]
+    buckets = [bucket_errors(energy, crest, elements) for energy, crest in rows]
     same = [base] * len(buckets)
     found = total_expected_error(buckets, choose_formats(buckets, base, same))
     spare = message_bytes(INT8, elements) - message_bytes(INT4, elements)
@@ -141,27 +141,27 @@ def test_format_choice_is_near_optimal(rows, base) -> None:
 
 def test_buckets_with_larger_gradients_get_more_bits() -> None:
     """The number of bits grows with a bucket's gradient magnitude and crest factor."""
-    large, even, small = judged(4.0, 12.0, 4096), judged(1.0, 2.9, 4096), judged(0.05, 2.9, 4096)
+    large, even, small = bucket_errors(4.0, 12.0, 4096), bucket_errors(1.0, 2.9, 4096), bucket_errors(0.05, 2.9, 4096)
     assert choose_formats([large, even, small], INT3, [INT3] * 3) == [INT4, INT3, INT2]
-    far, near = judged(1.0, 17.0, 4096), judged(0.5, 2.9, 4096)
+    far, near = bucket_errors(1.0, 17.0, 4096), bucket_errors(0.5, 2.9, 4096)
     assert choose_formats([far, near], INT3, [INT3] * 2) == [INT4, INT2]
-    assert choose_formats([judged(1.0, 2.9, 4096), near], INT3, [INT3] * 2) == [INT3, INT3]
+    assert choose_formats([bucket_errors(1.0, 2.9, 4096), near], INT3, [INT3] * 2) == [INT3, INT3]
 
 
 def test_far_larger_gradients_get_eight_bits() -> None:
-    buckets = [judged(100.0, 7.0, 4096), judged(1.0, 7.0, 4096), judged(0.01, 7.0, 4096)]
+    buckets = [bucket_errors(100.0, 7.0, 4096), bucket_errors(1.0, 7.0, 4096), bucket_errors(0.01, 7.0, 4096)]
     assert choose_formats(buckets, INT4, [INT4] * 3) == [INT8, INT2, INT2]
 
 
 def test_similar_buckets_keep_the_base_format() -> None:
     """Moving from int4 to int8 doubles the bytes, which a higher crest factor alone does not justify."""
     for base in (INT3, INT4, INT8):
-        buckets = [judged(1.0, crest, 4096) for crest in (2.9, 4.7, 7.0, 12.0, 24.0)]
+        buckets = [bucket_errors(1.0, crest, 4096) for crest in (2.9, 4.7, 7.0, 12.0, 24.0)]
         assert choose_formats(buckets, base, [base] * 5) == [base] * 5
 
 
 def test_formats_change_only_for_a_gain_or_to_fit_the_budget() -> None:
-    alike = [judged(1.0, 7.0, 4096), judged(1.01, 7.1, 4096)]
+    alike = [bucket_errors(1.0, 7.0, 4096), bucket_errors(1.01, 7.1, 4096)]
     assert choose_formats(alike, INT4, [INT4, INT4]) == [INT4, INT4]
     assert choose_formats(alike, INT4, [INT8, INT8]) == [INT4, INT4], "what does not fit cannot stay"
 
@@ -171,8 +171,8 @@ def test_fp8_replaces_int8_only_at_high_crest_factors() -> None:
     assert all(
         interpolate(c, CRESTS, ERRORS[INT8]) < interpolate(c, CRESTS, ERRORS[E4M3]) for c in (2.9, 12.0, 32.3, 42.7)
     )
-    assert choose_formats([judged(1.0, 60.0, 4096)], INT8, [INT8]) == [E4M3]
-    assert choose_formats([judged(1.0, 12.0, 4096)], INT8, [INT8]) == [INT8]
+    assert choose_formats([bucket_errors(1.0, 60.0, 4096)], INT8, [INT8]) == [E4M3]
+    assert choose_formats([bucket_errors(1.0, 12.0, 4096)], INT8, [INT8]) == [INT8]
 
 
 def test_only_normalized_candidate_levels_support_bucket_formats() -> None:

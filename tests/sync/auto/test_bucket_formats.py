@@ -44,7 +44,7 @@ def bell(energy: float) -> ValueStats:
 SEEN = {LARGE: bell(80.0), MIDDLE: bell(1.0), SMALL: bell(0.02)}
 
 
-class Flight:
+class FormatDriver:
     """Steps a `BucketFormats` as the synchronizer does."""
 
     def __init__(self, *, active: bool = True) -> None:
@@ -68,7 +68,7 @@ class Flight:
 
 
 def test_formats_are_chosen_at_fixed_steps() -> None:
-    flight = Flight()
+    flight = FormatDriver()
     flight.fly(FIRST_STEPS - 1, THREE, SEEN)
     assert flight.codecs(THREE) == [INT3] * 3
     flight.fly(1, THREE, SEEN)
@@ -82,14 +82,14 @@ def test_formats_are_chosen_at_fixed_steps() -> None:
 
 
 def test_disabled_adaptation_keeps_the_base_format() -> None:
-    flight = Flight(active=False)
+    flight = FormatDriver(active=False)
     flight.fly(2 * RENEW_STEPS, THREE, SEEN)
     assert (flight.codecs(THREE), flight.choices, flight.values.state_dict()) == ([INT3] * 3, [], {})
     assert flight.values.describe() == {}
 
 
 def test_level_change_triggers_a_new_format_choice() -> None:
-    flight = Flight()
+    flight = FormatDriver()
     flight.fly(FIRST_STEPS + 3, THREE, SEEN, then=FOUR)
     assert flight.codecs(THREE) == [INT3] * 3, "of this level nothing is known any more"
     assert flight.codecs(FOUR) != [INT3] * 3
@@ -97,7 +97,7 @@ def test_level_change_triggers_a_new_format_choice() -> None:
 
 
 def test_format_choice_waits_for_normalization_and_its_warmup() -> None:
-    flight = Flight()
+    flight = FormatDriver()
     flight.fly(RENEW_STEPS + 1, Level(INT3), SEEN, then=THREE)
     assert flight.choices == []
     moved = flight.steps
@@ -107,23 +107,23 @@ def test_format_choice_waits_for_normalization_and_its_warmup() -> None:
 
 
 def test_statistics_of_an_aborted_step_are_discarded() -> None:
-    flight = Flight()
+    flight = FormatDriver()
     flight.values.add_sample(LARGE, bell(9.0))
     flight.values.step_done(1, Level(INT3), Level(INT3), {LARGE: COSTS}, committed=False)
     assert flight.values.state_dict()["known"] == []
 
 
 def test_zero_bucket_keeps_the_base_codec() -> None:
-    flight = Flight()
+    flight = FormatDriver()
     flight.fly(FIRST_STEPS, THREE, {**SEEN, BucketId("still", ELEMENTS): ValueStats()})
     assert flight.codecs(THREE) == [INT4, INT3, INT2]
     assert flight.values.codec(BucketId("still", ELEMENTS), THREE) == INT3
 
 
 def test_format_state_resumes_exactly() -> None:
-    flight = Flight()
+    flight = FormatDriver()
     flight.fly(RENEW_STEPS - 4, THREE, SEEN)
-    other = Flight()
+    other = FormatDriver()
     other.values.load_state_dict(json.loads(json.dumps(flight.values.state_dict())))
     other.steps = flight.steps
     assert other.codecs(THREE) == flight.codecs(THREE)
@@ -138,7 +138,7 @@ def test_format_state_resumes_exactly() -> None:
 
 def test_rebuilt_buckets_stay_within_the_byte_budget() -> None:
     """Unchanged buckets keep their codec, and new ones use the cheapest until the next choice."""
-    flight = Flight()
+    flight = FormatDriver()
     flight.fly(FIRST_STEPS, THREE, SEEN)
     cut = BucketId("middle", 2 * ELEMENTS)
     assert flight.values.codec(cut, THREE) == INT2

@@ -28,7 +28,7 @@ STEPS = RENEW_STEPS + 4
 ADAPTIVE = {"adaptive": True, "normalise": True, "warmup_steps": 0}
 
 
-class Chosen(nn.Module):
+class GivenGradients(nn.Module):
     """A model whose gradients are its inputs: three matrices in separate buckets, and an exempt vector and head."""
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Chosen(nn.Module):
         return torch.stack([*products, 0.0 * self.head.weight.sum()]).sum()
 
 
-def wanted(step: int, rank: int) -> dict[str, torch.Tensor]:
+def make_gradients(step: int, rank: int) -> dict[str, torch.Tensor]:
     generator = torch.Generator().manual_seed(100 * step + rank)
     turns = step if step < TURN else 2 * TURN - step
     found = {name: GROWTH[name] ** turns * torch.randn(shape, generator=generator) for name, shape in SHAPES.items()}
@@ -51,14 +51,14 @@ def wanted(step: int, rank: int) -> dict[str, torch.Tensor]:
 
 
 def stepped(ddp: nn.Module, sync: Any, step: int, rank: int, *, taken: bool = True) -> int:
-    """One step; the bytes that this rank sent."""
+    """Take one step, and return the bytes that this rank sent."""
     ddp.zero_grad()
-    ddp(wanted(step, rank)).backward()
+    ddp(make_gradients(step, rank)).backward()
     return (sync.commit() if taken else sync.abort()).wire_bytes
 
 
-def run_of(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]:
-    ddp, choices, sent, seen = wrapped(Chosen()), list[FormatChoice](), [], []
+def train(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]:
+    ddp, choices, sent, seen = wrapped(GivenGradients()), list[FormatChoice](), [], []
     got = {name: torch.zeros(shape, dtype=torch.float64) for name, shape in SHAPES.items()}
     with compressed(ddp, codec, **options) as sync:
         sync.formats.on_choice = choices.append
@@ -75,7 +75,7 @@ def run_of(context: Context, codec: str, options: dict[str, Any]) -> dict[str, A
 
 @pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.slow), 3])
 def test_ranks_agree_on_formats_within_budget_and_conserve_gradients(pool: Pool, ranks: int) -> None:
-    plain, own = (pool.run(run_of, ranks, INT3, {**ADAPTIVE, "adaptive": adaptive}) for adaptive in (False, True))
+    plain, own = (pool.run(train, ranks, INT3, {**ADAPTIVE, "adaptive": adaptive}) for adaptive in (False, True))
     assert all(one["choices"] == own[0]["choices"] and one["seen"] == own[0]["seen"] for one in own)
     assert all(
         most >= sent
@@ -84,7 +84,7 @@ def test_ranks_agree_on_formats_within_budget_and_conserve_gradients(pool: Pool,
     )
     owed = sum_pending_error([extract_residuals(one["state"]) for one in own])
     for name in SHAPES:
-        each = [wanted(step, rank)[name].double() for step in range(STEPS) for rank in range(ranks)]
+        each = [make_gradients(step, rank)[name].double() for step in range(STEPS) for rank in range(ranks)]
         given = torch.stack(each).sum(0)
         lost = given.flatten() / ranks - own[0]["got"][name].flatten() - owed[name]
         assert lost.abs().max() < 1e-6 * STEPS * max(each_step.abs().max() for each_step in each), name
@@ -97,9 +97,9 @@ def test_ranks_agree_on_formats_within_budget_and_conserve_gradients(pool: Pool,
     assert "of the expected error of all|int3(block=64) in all buckets" in own[0]["choices"][0].reason
 
 
-def continued(context: Context, stop_at: int) -> dict[str, Any]:
+def train_and_resume(context: Context, stop_at: int) -> dict[str, Any]:
     """Train without interruption, and again with a resume from the saved state in a new DDP and synchronizer."""
-    ddp = wrapped(Chosen())
+    ddp = wrapped(GivenGradients())
     with compressed(ddp, INT3, **ADAPTIVE) as sync:
         for step in range(stop_at):
             stepped(ddp, sync, step, context.rank)
@@ -119,17 +119,17 @@ def continued(context: Context, stop_at: int) -> dict[str, Any]:
 
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_adaptive_formats_resume_bitwise(pool: Pool, ranks: int) -> None:
-    for one in pool.run(continued, ranks, FIRST_STEPS + 4):
+    for one in pool.run(train_and_resume, ranks, FIRST_STEPS + 4):
         assert one["straight"] == one["again"]
         assert one["values"][0] == one["values"][1]
         assert len({codec for _, _, codec in one["values"][0]["chosen"]}) == 3
 
 
-def given_up(context: Context) -> list[Any]:
+def train_with_abort(context: Context) -> list[Any]:
     """Return the states with and without an aborted step, at a step that collects statistics."""
     states = []
     for extra in (0, 1):
-        ddp = wrapped(Chosen())
+        ddp = wrapped(GivenGradients())
         with compressed(ddp, INT3, **ADAPTIVE) as sync:
             for step in range(16):
                 stepped(ddp, sync, step, context.rank)
@@ -140,6 +140,6 @@ def given_up(context: Context) -> list[Any]:
 
 
 def test_aborted_step_does_not_change_bucket_statistics(pool: Pool) -> None:
-    before, after = pool.run(given_up, 2)[0]
+    before, after = pool.run(train_with_abort, 2)[0]
     assert before == after
     assert before["known"]

@@ -22,7 +22,7 @@ def plain_loss(ddp: nn.Module, step: int, rank: int) -> torch.Tensor:
 
 @dataclass(frozen=True)
 class Cell:
-    """One combination.
+    """One combination of a model, DDP options and a training loop.
 
     Args:
         model: builds it, the same on every rank.
@@ -133,12 +133,12 @@ class Mixed(nn.Module):
 
 
 def small() -> nn.Module:
-    """Nothing is worth compressing."""
+    """Return a model whose parameters are all too small to compress."""
     torch.manual_seed(1)
     return nn.Sequential(nn.Linear(FEATURES, 16), nn.Tanh(), nn.Linear(16, 5))
 
 
-class WithNothing(nn.Module):
+class WithEmptyParameter(nn.Module):
     """A parameter of zero elements between others."""
 
     def __init__(self) -> None:
@@ -170,5 +170,5 @@ CELLS = {
     "bf16": Cell(model=in_bf16, rtol=2.0**-7),
     "mixed dtypes": Cell(model=Mixed, rtol=2.0**-7),
     "all exempt": Cell(model=small, squeezes=False),
-    "zero elements": Cell(model=WithNothing),
+    "zero elements": Cell(model=WithEmptyParameter),
 }

@@ -30,7 +30,7 @@ from trainingkit.sync.gradients.residuals import (
 TOTAL = 9
 
 
-def resumed(context: Context, codec: str, stop_at: int, warmup: int) -> dict[str, Any]:
+def train_and_resume(context: Context, codec: str, stop_at: int, warmup: int) -> dict[str, Any]:
     """Train without interruption, and again with a resume from the saved state in a new DDP and synchronizer."""
     ddp = wrapped(net())
     with compressed(ddp, codec, warmup_steps=warmup) as sync:
@@ -66,7 +66,7 @@ def _digests(state: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.long_variants
 def test_compressed_state_resumes_bitwise(pool: Pool, ranks: int, codec: str, stop_at: int) -> None:
     """Stops before the first step, in the warm-up (three steps) and after it."""
-    for one in pool.run(resumed, ranks, codec, stop_at, 3):
+    for one in pool.run(train_and_resume, ranks, codec, stop_at, 3):
         assert one["again"] == one["straight"]
         assert one["owed"] > 0
 
@@ -93,7 +93,7 @@ def test_local_residuals_survive_a_new_bucket_layout(pool: Pool, ranks: int) -> 
         assert {name: digest([t]) for name, t in one["after"].items()} == one["before"]
 
 
-def foreign(context: Context, change: str) -> None:
+def load_mismatched_state(context: Context, change: str) -> None:
     ddp = wrapped(net())
     with compressed(ddp) as sync:
         train(ddp, context, range(1))
@@ -118,7 +118,7 @@ def foreign(context: Context, change: str) -> None:
 )
 def test_the_state_of_another_model_is_refused(pool: Pool, change: str, texts: list[str]) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(foreign, 2, change)
+        pool.run(load_mismatched_state, 2, change)
     told = caught.value.traceback
     assert "CheckpointError: A residual in the snapshot does not fit the model." in told
     assert "next step: Resume with the model that made the snapshot." in told
@@ -138,7 +138,7 @@ def test_plain_ddp_state_loads_with_empty_residuals(pool: Pool) -> None:
     assert pool.run(starts_from_plain, 2) == [True, True]
 
 
-def plain_ignores(context: Context) -> list[str]:
+def load_into_ddp(context: Context) -> list[str]:
     said: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())  # type: ignore[method-assign]
@@ -150,14 +150,14 @@ def plain_ignores(context: Context) -> list[str]:
 
 
 def test_plain_ddp_reports_dropping_saved_residuals(pool: Pool) -> None:
-    assert pool.run(plain_ignores, 2) == [["the snapshot's residuals were dropped: plain DDP has no use for them"]] * 2
+    assert pool.run(load_into_ddp, 2) == [["the snapshot's residuals were dropped: plain DDP has no use for them"]] * 2
 
 
 SIZES = {"a": 70, "b": 1, "c": 129, "d": 300}
 
 
-def carried(ranks: int, rank: int) -> BucketPart:
-    """A part over SIZES as a rank of a sharded exchange holds it, with residuals that are small integers."""
+def make_part(ranks: int, rank: int) -> BucketPart:
+    """Return one rank's `BucketPart` of a sharded exchange, with small integer residuals."""
     runs, start = [], 0
     for name, size in SIZES.items():
         runs.append(Segment(name, start, start, size))
@@ -172,12 +172,12 @@ def carried(ranks: int, rank: int) -> BucketPart:
 
 
 def states_of(ranks: int) -> list[ResidualState]:
-    return [residual_views([carried(ranks, rank)], rank) for rank in range(ranks)]
+    return [residual_views([make_part(ranks, rank)], rank) for rank in range(ranks)]
 
 
 def test_pending_error_is_mean_local_residual_plus_reply_residual() -> None:
     ranks = 4
-    parts = [carried(ranks, rank) for rank in range(ranks)]
+    parts = [make_part(ranks, rank) for rank in range(ranks)]
     mean = torch.stack([part.residuals.own for part in parts]).double().mean(dim=0)
     answers = torch.cat([part.residuals.reply for part in parts if part.residuals.reply is not None]).double()
     found = torch.cat(list(sum_pending_error(states_of(ranks)).values()))
@@ -193,7 +193,7 @@ def test_redistribution_preserves_pending_error() -> None:
         assert len(states) == ranks
         placed = []
         for rank, state in enumerate(states):
-            part = carried(max(2, ranks), 0)
+            part = make_part(max(2, ranks), 0)
             part.residuals.own.zero_()
             assert part.residuals.reply is not None
             part.residuals.reply.zero_()
@@ -214,9 +214,9 @@ def test_redistribution_error_is_within_half_an_ulp() -> None:
 @settings(deadline=None, max_examples=8)
 @given(ranks=st.integers(2, 9))
 def test_reply_residuals_that_changed_owner_are_counted(ranks: int) -> None:
-    """A state placed in the same part loses nothing; in a part of other parameters, exactly what moved away."""
+    """Loading into the same layout loses nothing. Another layout loses exactly the elements that changed owner."""
     for rank, state in enumerate(states_of(ranks)):
-        assert load_residuals(carried(ranks, rank), rank, state) == 0
+        assert load_residuals(make_part(ranks, rank), rank, state) == 0
         part = BucketPart([Segment("d", 0, 0, SIZES["d"])], owners=ranks, granule=8)
         held = sum(values.numel() for _, values in state["answer"].get("d", ()))
         lost = load_residuals(part, rank, state)

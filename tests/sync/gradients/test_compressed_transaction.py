@@ -38,8 +38,8 @@ def backward(ddp: nn.Module, step: int, rank: int, *, poison: float | None = Non
     loss.backward()
 
 
-def buckets(context: Context, codec: str, poison: float | None, explicit: bool) -> dict[str, Any]:
-    """Steps in which rank 1's gradient may be poisoned once. Without `poison` that step is left out altogether."""
+def run_bad_step(context: Context, codec: str, poison: float | None, explicit: bool) -> dict[str, Any]:
+    """Train with `poison` in one of rank 1's gradients at `BAD_STEP`. If it is None, skip that step."""
     ddp = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     found: dict[str, Any] = {"finite": [], "gradients": []}
@@ -76,8 +76,8 @@ def buckets(context: Context, codec: str, poison: float | None, explicit: bool) 
 def test_non_finite_step_leaves_state_unchanged(
     pool: Pool, ranks: int, codec: str, poison: float, explicit: bool
 ) -> None:
-    ended = pool.run(buckets, ranks, codec, poison, explicit)
-    clean = pool.run(buckets, ranks, codec, None, explicit)
+    ended = pool.run(run_bad_step, ranks, codec, poison, explicit)
+    clean = pool.run(run_bad_step, ranks, codec, None, explicit)
     for rank, (one, without) in enumerate(zip(ended, clean, strict=True)):
         assert one["finite"] == ended[0]["finite"], "all ranks see the same"
         bad = one["finite"][BAD_STEP]
@@ -88,7 +88,7 @@ def test_non_finite_step_leaves_state_unchanged(
         assert (one["steps"], without["steps"]) == (STEPS, STEPS - 1)
 
 
-def commits_anyway(context: Context) -> list[str]:
+def commit_nan_step(context: Context) -> list[str]:
     ddp = wrapped(net())
     with compressed(ddp) as sync:
         backward(ddp, 0, context.rank)
@@ -102,12 +102,12 @@ def commits_anyway(context: Context) -> list[str]:
 
 
 def test_committing_a_non_finite_step_keeps_residuals_clean(pool: Pool) -> None:
-    for before, after in pool.run(commits_anyway, 2):
+    for before, after in pool.run(commit_nan_step, 2):
         assert before == after
 
 
-def scaled(context: Context, scale: float, bad: bool) -> dict[str, Any]:
-    """A loop with a GradScaler (scale 0: without one); in a bad step rank 1's scaled loss overflows."""
+def train_scaled(context: Context, scale: float, bad: bool) -> dict[str, Any]:
+    """Train with a GradScaler unless `scale` is 0. With `bad`, rank 1's scaled loss overflows in one step."""
     ddp = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     skipped, scales = [], []
@@ -138,8 +138,8 @@ def scaled(context: Context, scale: float, bad: bool) -> dict[str, Any]:
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_registered_grad_scaler_does_not_change_results(pool: Pool, ranks: int) -> None:
     """Loss scales are powers of two, so scaling and unscaling are exact."""
-    plain = pool.run(scaled, ranks, 0.0, False)
-    with_scaler = pool.run(scaled, ranks, 2.0**14, False)
+    plain = pool.run(train_scaled, ranks, 0.0, False)
+    with_scaler = pool.run(train_scaled, ranks, 2.0**14, False)
     for one, other in zip(plain, with_scaler, strict=True):
         assert other["scales"][-1] > 2.0**14, "the scale grew on the way"
         assert (other["model"], other["own"]) == (one["model"], one["own"]), "residuals are kept unscaled"
@@ -147,7 +147,7 @@ def test_registered_grad_scaler_does_not_change_results(pool: Pool, ranks: int) 
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_an_overflow_on_one_rank_skips_the_step_on_all(pool: Pool, ranks: int) -> None:
-    ended = pool.run(scaled, ranks, 2.0**14, True)
+    ended = pool.run(train_scaled, ranks, 2.0**14, True)
     for one in ended:
         assert one["skipped"] == [step == BAD_STEP for step in range(STEPS)]
         assert one["scales"] == ended[0]["scales"]
@@ -156,7 +156,7 @@ def test_an_overflow_on_one_rank_skips_the_step_on_all(pool: Pool, ranks: int) -
     assert min(ended[0]["scales"]) < max(ended[0]["scales"])
 
 
-class Inner(nn.Module):
+class GivenGradients(nn.Module):
     """A model whose gradient is its input."""
 
     def __init__(self) -> None:
@@ -169,19 +169,19 @@ class Inner(nn.Module):
         return (self.matrix * matrix).sum() + (self.bias * bias).sum() + 0.0 * self.head.weight.sum()
 
 
-def given(step: int, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
+def make_gradients(step: int, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
     generator = torch.Generator().manual_seed(10 * step + rank)
     return torch.randn(96, 64, generator=generator), torch.randn(40, generator=generator)
 
 
 def weighted(context: Context, weights: list[float], options: dict[str, Any], steps: int) -> dict[str, Any]:
-    ddp = wrapped(Inner(), **options)
+    ddp = wrapped(GivenGradients(), **options)
     total = torch.zeros(96, 64)
     with compressed(ddp, "all|int8(block=64)") as sync:
         sync.weight = weights[context.rank]
         for step in range(steps):
             ddp.zero_grad()
-            matrix, bias = given(step, context.rank)
+            matrix, bias = make_gradients(step, context.rank)
             if not sync.weight and sum(weights):
                 matrix = matrix * math.nan
             ddp(matrix, bias).backward()
@@ -194,7 +194,7 @@ def weighted(context: Context, weights: list[float], options: dict[str, Any], st
 def mean_of(weights: list[float], steps: int) -> torch.Tensor:
     shares = [weight / sum(weights) for weight in weights]
     return sum(  # type: ignore[return-value]
-        (share * given(step, rank)[0].double() for step in range(steps) for rank, share in enumerate(shares)),
+        (share * make_gradients(step, rank)[0].double() for step in range(steps) for rank, share in enumerate(shares)),
         torch.zeros(96, 64, dtype=torch.float64),
     )
 

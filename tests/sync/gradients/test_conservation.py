@@ -14,7 +14,7 @@ import torch
 
 from ranks import Context, Pool
 from support.compressed_models import INT4, TOPK, Linears, batch, compressed, loss_of, net, wrapped
-from support.conservation import STEPS, integers, pending_and_lost
+from support.conservation import STEPS, exact_gradients, pending_and_lost
 from trainingkit.codec import Codec
 
 
@@ -25,7 +25,7 @@ def chosen_gradients(context: Context, codec: str) -> dict[str, Any]:
     got = {n: torch.zeros(p.numel(), dtype=torch.float64) for n, p in model.named_parameters()}
     with compressed(ddp, codec, warmup_steps=7) as sync:
         for step in range(STEPS):
-            wanted = integers(model, step, context.rank)
+            wanted = exact_gradients(model, step, context.rank)
             ddp.zero_grad()
             ddp(wanted).backward()
             for name, parameter in model.named_parameters():
@@ -55,7 +55,7 @@ def test_three_ranks_conserve_gradients_up_to_rounding(pool: Pool, codec: str) -
         assert values.abs().max() <= STEPS * 16 * 2.0**-24, name
 
 
-class Watched(Codec):
+class CheckedCodec(Codec):
     """Checks that each decoded message plus the new residual is bitwise equal to the input plus the old residual."""
 
     checks = 0
@@ -68,14 +68,14 @@ class Watched(Codec):
         self.decode(message, said)
         assert torch.equal(said + new_residual, total)
         assert torch.equal(said.double() + new_residual.double(), total.double())
-        Watched.checks += 1
+        CheckedCodec.checks += 1
 
 
 def watched_training(context: Context, codec: str) -> dict[str, Any]:
     from trainingkit.sync import build
 
-    build.Codec, before = Watched, build.Codec
-    Watched.checks = 0
+    build.Codec, before = CheckedCodec, build.Codec
+    CheckedCodec.checks = 0
     try:
         ddp = wrapped(net())
         names = dict(ddp.module.named_parameters())
@@ -93,7 +93,7 @@ def watched_training(context: Context, codec: str) -> dict[str, Any]:
                     given[name] += own.grad.double().flatten()
                     got[name] += parameter.grad.double().flatten()
             state = sync.state_dict()
-        assert Watched.checks >= STEPS * len(names) // 10
+        assert CheckedCodec.checks >= STEPS * len(names) // 10
     finally:
         build.Codec = before
     return {"given": given, "got": got, "state": {"own": state["own"], "answer": state["answer"]}}

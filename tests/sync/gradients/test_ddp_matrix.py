@@ -40,7 +40,7 @@ def run_cell(context: Context, name: str) -> dict[str, Any]:
     largest = {
         n: max(float(step[n].abs().max()) for step in plain if n in step and step[n].numel()) for n in _all(plain)
     }
-    off = {n: _furthest(plain, exact, n) / max(largest[n], 1e-9) for n in largest}
+    off = {n: _max_error(plain, exact, n) / max(largest[n], 1e-9) for n in largest}
     total = {n: (_sum(plain, n) - _sum(coarse, n)).abs().max() / max(largest[n], 1e-9) for n in largest}
     return {
         "squeezed": {n: off[n] for n in off if n in names},
@@ -82,7 +82,7 @@ def _sum(steps: Grads, name: str) -> torch.Tensor:
     return torch.stack([step[name] for step in steps if name in step]).sum(dim=0)
 
 
-def _furthest(steps: Grads, others: Grads, name: str) -> float:
+def _max_error(steps: Grads, others: Grads, name: str) -> float:
     return max(float((a[name] - b[name]).abs().max()) for a, b in zip(steps, others, strict=True) if name in a)
 
 
@@ -108,7 +108,7 @@ def test_every_ddp_configuration_matches_plain_gradients(pool: Pool, name: str) 
 
 
 def static_graph_with_accumulation(context: Context, codec: str) -> list[str]:
-    """The first backward of a static graph may not be a local one; later ones may."""
+    """Accumulate with `static_graph`, which allows `no_sync` only after the first backward pass."""
     ddp = wrapped(net(), static_graph=True, find_unused_parameters=False)
     seen = []
     with compressed(ddp, codec) as sync:
@@ -149,8 +149,8 @@ def test_step_without_an_exchange_is_refused(pool: Pool) -> None:
         assert "the very first backward must not be under no_sync" in told
 
 
-def no_rebuild_warning(context: Context) -> tuple[list[str], int]:
-    """A default DDP: two dense steps, then its final buckets, seen once."""
+def train_default_ddp(context: Context) -> tuple[list[str], int]:
+    """Train across DDP's default bucket rebuild. Return the log messages and the synchronizer's step count."""
     said: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())  # type: ignore[method-assign]
@@ -164,7 +164,7 @@ def no_rebuild_warning(context: Context) -> tuple[list[str], int]:
 
 
 def test_unmodified_loop_is_compressed_after_the_bucket_rebuild(pool: Pool) -> None:
-    assert pool.run(no_rebuild_warning, 3) == [([], 5)] * 3
+    assert pool.run(train_default_ddp, 3) == [([], 5)] * 3
 
 
 def two_models(context: Context) -> bool:
@@ -192,7 +192,7 @@ def test_two_models_can_be_compressed_in_one_process(pool: Pool) -> None:
     assert pool.run(two_models, 3) == [True] * 3
 
 
-def let_go(context: Context) -> bool:
+def is_model_collected(context: Context) -> bool:
     """Return whether a compressed model is garbage collected, although DDP's native reducer references its hook."""
     ddp = wrapped(net())
     with compressed(ddp):
@@ -204,7 +204,7 @@ def let_go(context: Context) -> bool:
 
 
 def test_deleted_model_frees_its_memory_and_groups(pool: Pool) -> None:
-    assert pool.run(let_go, 2) == [True] * 2
+    assert pool.run(is_model_collected, 2) == [True] * 2
 
 
 def in_two_groups(context: Context) -> list[str]:
@@ -221,7 +221,7 @@ def test_compression_works_on_a_process_subgroup(pool: Pool) -> None:
     assert ended[0] == ended[1] and ended[2] == ended[3] and ended[0] != ended[2]
 
 
-def refused(context: Context, what: str) -> str:
+def setup_error(context: Context, what: str) -> str:
     models = {
         "not DDP": net,
         "sparse": lambda: DistributedDataParallel(nn.Sequential(nn.Embedding(9, 4, sparse=True), nn.Linear(4, 2))),
@@ -261,7 +261,7 @@ def refused(context: Context, what: str) -> str:
     ],
 )
 def test_unsupported_models_are_refused_at_setup(pool: Pool, what: str, texts: list[str]) -> None:
-    for told in pool.run(refused, 2, what):
+    for told in pool.run(setup_error, 2, what):
         for text in texts:
             assert text in told
 
@@ -285,8 +285,8 @@ def test_a_compiled_model_keeps_its_names(pool: Pool) -> None:
     assert ended[0]["names"] == ended[0]["plain"]
 
 
-def uneven(context: Context) -> list[str]:
-    """Ranks have other numbers of batches; DDP's `join` lets the early ones answer with zeros."""
+def train_with_join(context: Context) -> list[str]:
+    """Train on unequal numbers of batches under DDP's `join`, in which finished ranks contribute zeros."""
     ddp = wrapped(net(), find_unused_parameters=False)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     with compressed(ddp) as sync:
@@ -299,7 +299,7 @@ def uneven(context: Context) -> list[str]:
 
 
 def test_ddp_join_handles_uneven_inputs(pool: Pool) -> None:
-    ended = pool.run(uneven, 3)
+    ended = pool.run(train_with_join, 3)
     assert ended == [ended[0]] * 3
     assert ended[0][1] == "5"
 

@@ -1,4 +1,4 @@
-"""A rank that dies in an exchange, a stage that fails, a door that is closed: an error at once, never a hang."""
+"""A dead rank, a failing exchange stage and a closed synchronizer each raise promptly instead of hanging."""
 
 from __future__ import annotations
 
@@ -79,8 +79,8 @@ def test_a_rank_that_dies_in_an_exchange_is_noticed_at_once(pool: Pool, ranks: i
         assert found["threads"] == [], "close ends the threads after an error, too"
 
 
-def fails_here(context: Context) -> list[str]:
-    """Raise an error that is unrelated to peers in an exchange stage of rank 0."""
+def fail_in_exchange(context: Context) -> list[str]:
+    """Raise an error that is unrelated to peers in the last stage of each exchange."""
     ddp = wrapped(net())
     told = []
     with compressed(ddp) as sync:
@@ -105,13 +105,13 @@ def _raise() -> None:
 
 
 def test_local_exchange_error_is_persistent_and_not_reported_as_a_lost_peer(pool: Pool) -> None:
-    for told in pool.run(fails_here, 2):
+    for told in pool.run(fail_in_exchange, 2):
         assert told[0].startswith("RuntimeError: ") and "The gradient exchange failed on rank " in told[0]
         assert f"(host {socket.gethostname()}): StepError: A message is damaged.\n" in told[0]
         assert len(told) == 2
 
 
-def closed(context: Context) -> str:
+def train_after_close(context: Context) -> str:
     others = set(threading.enumerate())
     ddp = wrapped(net())
     with compressed(ddp):
@@ -126,7 +126,7 @@ def closed(context: Context) -> str:
 
 
 def test_closed_exchange_raises_and_suggests_detach(pool: Pool) -> None:
-    for told in pool.run(closed, 2):
+    for told in pool.run(train_after_close, 2):
         assert told.startswith("The gradient exchange of this model is closed.")
         assert "Call `detach` instead of `close`" in told
 

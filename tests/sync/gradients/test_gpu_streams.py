@@ -27,8 +27,8 @@ def keep_busy(device: torch.device, cycles: int = BUSY_CYCLES) -> None:
         torch.cuda._sleep(cycles)
 
 
-def exchanged_late(context: Context, kind: str) -> float:
-    """The largest error of a mean gradient, as a share of its norm, where kernels lag behind calls."""
+def error_on_busy_device(context: Context, kind: str) -> float:
+    """Return the largest relative error of a mean gradient while the device lags behind the host."""
     device = device_of(context, kind)
     ddp = wrapped(net().to(device))
     own = copy.deepcopy(ddp.module)
@@ -54,10 +54,10 @@ def exchanged_late(context: Context, kind: str) -> float:
 @pytest.mark.parametrize("kind", ["cpu", ON_A_GPU])
 def test_exchange_waits_for_gradient_kernels(pool: Pool, kind: str) -> None:
     bf16_rounding = 2**-7
-    assert max(pool.run(exchanged_late, 2, kind)) < bf16_rounding
+    assert max(pool.run(error_on_busy_device, 2, kind)) < bf16_rounding
 
 
-def left_early(context: Context, kind: str) -> bool:
+def sends_during_backward(context: Context, kind: str) -> bool:
     """Return whether a bucket was sent while kernels of the same backward pass were still queued."""
     device = device_of(context, kind)
     ddp = wrapped(net().to(device))
@@ -82,11 +82,11 @@ def left_early(context: Context, kind: str) -> bool:
 
 @pytest.mark.parametrize("kind", ["cpu", ON_A_GPU])
 def test_bucket_is_sent_during_backward(pool: Pool, kind: str) -> None:
-    assert all(pool.run(left_early, 2, kind))
+    assert all(pool.run(sends_during_backward, 2, kind))
 
 
 def steps_without_waiting(context: Context) -> None:
-    """A script's loop after `compress(model)`: PyTorch raises where the host waits for the GPU."""
+    """Train after `compress(model)` with CUDA's sync debug mode set to raise in the last steps."""
     device = device_of(context, "cuda")
     group = dist.new_group(backend="nccl")
     ddp = DistributedDataParallel(net().to(device), process_group=group)

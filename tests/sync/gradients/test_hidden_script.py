@@ -143,7 +143,7 @@ def test_optimizer_changes_to_its_param_groups_are_preserved(pool):
     assert pool.run(count_steps, 2)[0] == [1, 2, 3, 4, 5]
 
 
-def look_at_the_model(context: Context, training: bool) -> torch.Tensor:
+def evaluate_and_save(context: Context, training: bool) -> torch.Tensor:
     """Evaluate and save between steps, and between forward and backward."""
     model, probe = runs.make_model(), runs.make_batch(0, 0)[0]
     ddp, optimizer = DistributedDataParallel(model), runs.OPTIMIZERS["sgd"](model.parameters())
@@ -173,10 +173,10 @@ def look_at_the_model(context: Context, training: bool) -> torch.Tensor:
 
 @pytest.mark.parametrize("training", [True, False])
 def test_overlapped_exchange_evaluates_and_saves_synchronized_weights(pool, training):
-    assert distance(pool.run(look_at_the_model, 2, training)[0], follow_rule("sgd", 2)[-1]) < 1e-4
+    assert distance(pool.run(evaluate_and_save, 2, training)[0], follow_rule("sgd", 2)[-1]) < 1e-4
 
 
-def make_mistakes(context: Context) -> None:
+def check_unsupported_loops(context: Context) -> None:
     ddp = DistributedDataParallel(runs.make_model())
     with pytest.raises(ConfigError, match="wraps another one"):
         trainingkit.compress(ddp, "hidden", optimizer=ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.AdamW))
@@ -204,4 +204,4 @@ def make_mistakes(context: Context) -> None:
 
 
 def test_overlapped_exchange_refuses_unsupported_training_loops(pool):
-    pool.run(make_mistakes, 2)
+    pool.run(check_unsupported_loops, 2)

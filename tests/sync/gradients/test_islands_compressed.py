@@ -10,7 +10,7 @@ import torch
 
 from ranks import Context, Pool, RankFailed
 from support.compressed_models import INT4, TOPK, Linears, compressed, gradients, net, train, wrapped
-from support.conservation import STEPS, integers, pending_and_lost
+from support.conservation import STEPS, exact_gradients, pending_and_lost
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 from trainingkit.sync.section import SyncSection
@@ -27,7 +27,7 @@ def chosen_gradients(context: Context, codec: str, islands: Any) -> dict[str, An
     with compressed(ddp, codec, warmup_steps=7, islands=islands) as sync:
         facts = sync.describe()
         for step in range(STEPS):
-            wanted = integers(model, step, context.rank)
+            wanted = exact_gradients(model, step, context.rank)
             ddp.zero_grad()
             ddp(wanted).backward()
             for name, parameter in model.named_parameters():
@@ -51,7 +51,7 @@ def test_islands_conserve_gradients_exactly(pool: Pool, codec: str, islands: lis
     assert facts["islands_reason"] == "sync.islands says so"
 
 
-def resumed(context: Context, start: Any, go_on: Any, stop_at: int) -> dict[str, Any]:
+def train_and_resume(context: Context, start: Any, go_on: Any, stop_at: int) -> dict[str, Any]:
     """Train on islands without interruption, and again with a resume on other islands."""
     ddp = wrapped(net())
     with compressed(ddp, INT4, islands=start) as sync:
@@ -67,19 +67,19 @@ def resumed(context: Context, start: Any, go_on: Any, stop_at: int) -> dict[str,
 
 
 def test_islands_resume_bitwise(pool: Pool) -> None:
-    for one in pool.run(resumed, 4, TWO_BY_TWO, TWO_BY_TWO, 3):
+    for one in pool.run(train_and_resume, 4, TWO_BY_TWO, TWO_BY_TWO, 3):
         assert one["straight"] == one["again"]
 
 
 @pytest.mark.parametrize(("start", "go_on"), [("off", TWO_BY_TWO), (TWO_BY_TWO, "off"), (TWO_BY_TWO, CROSSED)])
 @pytest.mark.long_variants
 def test_state_loads_with_a_different_island_layout(pool: Pool, start: Any, go_on: Any) -> None:
-    ended = pool.run(resumed, 4, start, go_on, 3)
+    ended = pool.run(train_and_resume, 4, start, go_on, 3)
     assert all(one["again"] == ended[0]["again"] for one in ended), "the same bits on all ranks"
     assert all(bool(grad.isfinite().all()) for grad in ended[0]["grads"])
 
 
-def described(context: Context, islands: Any) -> dict[str, Any]:
+def describe_sync(context: Context, islands: Any) -> dict[str, Any]:
     with compressed(wrapped(net()), INT4, islands=islands) as sync:
         return sync.describe()
 
@@ -97,7 +97,7 @@ def described(context: Context, islands: Any) -> dict[str, Any]:
 def test_flat_exchange_is_used_when_islands_do_not_help(
     pool: Pool, ranks: int, islands: Any, exchange: str, reason: str
 ) -> None:
-    for facts in pool.run(described, ranks, islands):
+    for facts in pool.run(describe_sync, ranks, islands):
         assert facts["exchange"] == exchange
         assert facts["islands"] == [list(range(ranks))]
         assert facts["islands_reason"].startswith(reason)
@@ -105,7 +105,7 @@ def test_flat_exchange_is_used_when_islands_do_not_help(
 
 def test_islands_for_another_world_size_are_refused(pool: Pool) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(described, 3, TWO_BY_TWO)
+        pool.run(describe_sync, 3, TWO_BY_TWO)
     for words in (
         "does not match the ranks of this job",
         "4 ranks in [[0, 1], [2, 3]]",

@@ -39,7 +39,7 @@ SHAPES = {"first": (64, 128), "second": (128, 128)}
 BAD_STEP = 3
 
 
-class Chosen(nn.Module):
+class GivenGradients(nn.Module):
     """A model whose gradients are its inputs: two compressed matrices, and an exempt vector and head."""
 
     def __init__(self) -> None:
@@ -54,8 +54,8 @@ class Chosen(nn.Module):
         return torch.stack([*products, 0.0 * self.head.weight.sum()]).sum()
 
 
-def wanted(step: int, rank: int) -> dict[str, torch.Tensor]:
-    """Gradients whose elements differ in size by factors of a hundred and more, always the same elements."""
+def make_grads(step: int, rank: int) -> dict[str, torch.Tensor]:
+    """Return random gradients with fixed per-element scales that differ by factors of 100 and more."""
     sizes, generator = torch.Generator().manual_seed(9), torch.Generator().manual_seed(100 * step + rank)
     shapes = {**SHAPES, "bias": (33,)}
     return {
@@ -71,7 +71,7 @@ def state_digest(state: dict[str, Any]) -> dict[str, Any]:
 
 def chosen_steps(context: Context, codec: str, steps: int, options: dict[str, Any]) -> dict[str, Any]:
     """Gradients by step, and the state after the last one."""
-    ddp = wrapped(Chosen())
+    ddp = wrapped(GivenGradients())
     scale = options.get("scale", 1.0)
     weights = options.get("weights")
     seen = []
@@ -82,7 +82,7 @@ def chosen_steps(context: Context, codec: str, steps: int, options: dict[str, An
         for step in range(steps):
             ddp.zero_grad()
             sync.weight = weights[step][context.rank] if weights else 1.0
-            (ddp(wanted(step, context.rank)) * scale).backward()
+            (ddp(make_grads(step, context.rank)) * scale).backward()
             seen.append({n: p.grad.flatten() / scale for n, p in ddp.module.named_parameters() if p.grad is not None})
         return {"gradients": seen, "state": sync.state_dict()}
 
@@ -104,7 +104,7 @@ def reference(codec: Codec, ranks: int, name: str, steps: int) -> tuple[list[tor
     for step in range(steps):
         total = torch.zeros(n)
         for rank in range(ranks):
-            total += gather_summaries(wanted(step, rank)[name].flatten() / unit, own[rank])
+            total += gather_summaries(make_grads(step, rank)[name].flatten() / unit, own[rank])
         mean = total * (1.0 / ranks)
         mean = (gather_summaries(mean, answer) if ranks > 2 else mean) * unit
         seen.append(mean)
@@ -140,11 +140,11 @@ def test_normalized_exchange_matches_the_reference(pool: Pool, ranks: int, codec
 
 def test_normalization_reduces_the_error_of_small_elements(pool: Pool) -> None:
     """Normalization at least halves the error relative to each element's magnitude."""
-    sizes = torch.stack([wanted(step, 0)["second"].flatten().abs() for step in range(16)]).mean(dim=0)
+    sizes = torch.stack([make_grads(step, 0)["second"].flatten().abs() for step in range(16)]).mean(dim=0)
     errors = []
     for normalise in (False, True):
         steps = pool.run(chosen_steps, 2, INT4, 16, {"normalise": normalise})[0]["gradients"]
-        true = [(wanted(step, 0)["second"] + wanted(step, 1)["second"]).flatten() / 2 for step in range(16)]
+        true = [(make_grads(step, 0)["second"] + make_grads(step, 1)["second"]).flatten() / 2 for step in range(16)]
         off = torch.stack([(g["second"] - mean) / sizes for g, mean in zip(steps, true, strict=True)])
         errors.append(float(off[8:].square().mean().sqrt()))
     assert errors[1] < 0.5 * errors[0]
@@ -158,8 +158,8 @@ def test_gradients_are_conserved_up_to_fp32_rounding(pool: Pool, ranks: int) -> 
     owed = sum_pending_error([extract_residuals(one["state"]) for one in ended])
     for name in SHAPES:
         got = sum(g[name].double() for g in ended[0]["gradients"])
-        given = sum(wanted(s, r)[name].double().flatten() / ranks for s in range(steps) for r in range(ranks))
-        largest = max(wanted(s, r)[name].abs().max() for s in range(steps) for r in range(ranks))
+        given = sum(make_grads(s, r)[name].double().flatten() / ranks for s in range(steps) for r in range(ranks))
+        largest = max(make_grads(s, r)[name].abs().max() for s in range(steps) for r in range(ranks))
         assert owed[name].abs().max() > 1e-4 * largest
         assert (got + owed[name] - given).abs().max() < 1e-6 * steps * largest
 
@@ -184,7 +184,7 @@ def test_zero_weight_rank_keeps_its_residuals_and_shares_the_moment(pool: Pool) 
         assert torch.allclose(still[name], owed[name], rtol=1e-6, atol=0.0)
 
 
-def resumed(context: Context, codec: str, stop_at: int, buckets_mb: float) -> dict[str, Any]:
+def train_and_resume(context: Context, codec: str, stop_at: int, buckets_mb: float) -> dict[str, Any]:
     """Train without interruption, and again with a resume from the saved state in a new DDP and synchronizer."""
     ddp = wrapped(net())
     with compressed(ddp, codec, warmup_steps=2, normalise=True) as sync:
@@ -210,7 +210,7 @@ def resumed(context: Context, codec: str, stop_at: int, buckets_mb: float) -> di
 
 @pytest.mark.parametrize(("ranks", "codec", "stop_at"), [(2, INT2, 1), (2, INT4, 4), (3, INT4, 4)])
 def test_normalized_state_resumes_bitwise(pool: Pool, ranks: int, codec: str, stop_at: int) -> None:
-    ended = pool.run(resumed, ranks, codec, stop_at, 0.05)
+    ended = pool.run(train_and_resume, ranks, codec, stop_at, 0.05)
     for one in ended:
         assert one["placed"] == one["before"], "an aborted step shows the buckets and changes nothing"
         assert one["again"] == one["straight"] == ended[0]["straight"]
@@ -219,12 +219,12 @@ def test_normalized_state_resumes_bitwise(pool: Pool, ranks: int, codec: str, st
 
 
 def test_new_bucket_layout_keeps_residuals_and_moments(pool: Pool) -> None:
-    for one in pool.run(resumed, 2, INT4, 4, 25.0):
+    for one in pool.run(train_and_resume, 2, INT4, 4, 25.0):
         assert one["placed"] == one["before"]
 
 
-def rebuilt(context: Context) -> dict[str, Any]:
-    """DDP puts its buckets in another order after the first backward; until then it reduces by itself."""
+def rebuild_and_detach(context: Context) -> dict[str, Any]:
+    """Train across DDP's bucket rebuild, then detach. Return digests of the gradients and both states."""
     ddp = wrapped(net(), find_unused_parameters=False)
     with compressed(ddp, normalise=True) as sync:
         seen = train(ddp, context, range(5))
@@ -235,24 +235,24 @@ def rebuilt(context: Context) -> dict[str, Any]:
 
 
 def test_moments_survive_bucket_rebuild_and_detach(pool: Pool) -> None:
-    ended = pool.run(rebuilt, 3)
+    ended = pool.run(rebuild_and_detach, 3)
     for one in ended:
         assert one["seen"] == ended[0]["seen"] and one["state"]["moment"] == ended[0]["state"]["moment"]
         assert one["detached"] == one["state"], "plain DDP teaches nothing"
 
 
-def given_up(context: Context, poison: bool) -> dict[str, Any]:
+def train_with_abort(context: Context, poison: bool) -> dict[str, Any]:
     """Train with and without a step that is aborted, or that has an unchecked NaN on rank 1."""
     found: dict[str, Any] = {}
     for kind in ("with", "without"):
-        ddp = wrapped(Chosen())
+        ddp = wrapped(GivenGradients())
         seen = []
         with compressed(ddp, normalise=True) as sync:
             for step in range(6):
                 if step == BAD_STEP and kind == "without":
                     continue
                 ddp.zero_grad()
-                grads = wanted(step, context.rank)
+                grads = make_grads(step, context.rank)
                 if step == BAD_STEP and poison and context.rank == 1:
                     grads["first"][0, 0] = math.nan
                 ddp(grads).backward()
@@ -266,33 +266,33 @@ def given_up(context: Context, poison: bool) -> dict[str, Any]:
 
 @pytest.mark.parametrize("poison", [True, False], ids=["nan", "abort"])
 def test_aborted_step_leaves_state_unchanged(pool: Pool, poison: bool) -> None:
-    for one in pool.run(given_up, 3, poison):
+    for one in pool.run(train_with_abort, 3, poison):
         assert one["with"] == one["without"]
 
 
-def switched(context: Context, first: bool) -> dict[str, Any]:
+def toggle_normalization(context: Context, first: bool) -> dict[str, Any]:
     """Load a normalized state into an unnormalized synchronizer or the reverse, and initialize its buckets."""
     said: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())  # type: ignore[method-assign]
     log = logging.getLogger("trainingkit")
     level = log.level
-    ddp = wrapped(Chosen())
+    ddp = wrapped(GivenGradients())
     with compressed(ddp, normalise=first) as sync:
         for step in range(3):
-            ddp(wanted(step, context.rank)).backward()
+            ddp(make_grads(step, context.rank)).backward()
         before = sync.state_dict()
-    other = wrapped(Chosen())
+    other = wrapped(GivenGradients())
     with compressed(other, normalise=not first) as sync:
         log.addHandler(handler)
         log.setLevel(logging.INFO)
         sync.load_state_dict(before)
         log.setLevel(level)
         log.removeHandler(handler)
-        other(wanted(3, context.rank)).backward()
+        other(make_grads(3, context.rank)).backward()
         sync.abort()
         after = sync.state_dict()
-        other(wanted(3, context.rank)).backward()
+        other(make_grads(3, context.rank)).backward()
         went_on = digest(gradients(other))
     return {"before": before, "after": after, "said": said, "went_on": went_on, "kind": sync.describe()["normalise"]}
 
@@ -311,7 +311,7 @@ def switched(context: Context, first: bool) -> dict[str, Any]:
     ],
 )
 def test_residuals_convert_between_normalized_and_raw_states(pool: Pool, first: bool, told: str) -> None:
-    ended = pool.run(switched, 3, first)
+    ended = pool.run(toggle_normalization, 3, first)
     before, after = (sum_pending_error([extract_residuals(one[when]) for one in ended]) for when in ("before", "after"))
     for name, owed in before.items():
         assert owed.any() or name == "head.weight"
@@ -322,22 +322,22 @@ def test_residuals_convert_between_normalized_and_raw_states(pool: Pool, first: 
         assert one["went_on"] == ended[0]["went_on"]
 
 
-def foreign(context: Context) -> None:
-    ddp = wrapped(Chosen())
+def load_mismatched_moment(context: Context) -> None:
+    ddp = wrapped(GivenGradients())
     with compressed(ddp, normalise=True) as sync:
         sync.load_state_dict({"steps": 1, "own": {}, "answer": {}, "moment": {"first": torch.ones(3)}})
 
 
 def test_second_moment_with_a_mismatched_size_is_refused(pool: Pool) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(foreign, 2)
+        pool.run(load_mismatched_moment, 2)
     told = caught.value.traceback
     assert "CheckpointError: A second moment in the snapshot does not fit the model." in told
     assert "field:     sync.moment.first" in told and "expected:  8192 elements" in told
 
 
 def part_with_state(ranks: int, rank: int) -> BucketPart:
-    """A part as a rank of a sharded exchange holds it, in a unit that differs from element to element."""
+    """Return one rank's normalized `BucketPart`, with random residuals and second moments."""
     part = BucketPart([Segment("a", 0, 0, 70), Segment("b", 70, 70, 301)], owners=ranks, granule=8, normalise=True)
     everybody, mine = torch.Generator().manual_seed(5), torch.Generator().manual_seed(rank)
     assert part.moment is not None and part.residuals.reply is not None

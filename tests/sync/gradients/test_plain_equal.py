@@ -72,7 +72,7 @@ def test_codec_none_registers_no_hook(pool: Pool, ranks: int) -> None:
     assert pool.run(none, ranks, {}) == pool.run(plain, ranks, {})
 
 
-def alone(context: Context) -> list[list[str]]:
+def train_single_rank(context: Context) -> list[list[str]]:
     ddp, bare = wrapped(net()), net()
     with compressed(ddp, TOPK) as sync:
         assert type(sync) is SingleProcess
@@ -83,12 +83,12 @@ def alone(context: Context) -> list[list[str]]:
 
 
 def test_single_rank_matches_plain_training(pool: Pool) -> None:
-    [[wrapped_seen, bare_seen]] = pool.run(alone, 1)
+    [[wrapped_seen, bare_seen]] = pool.run(train_single_rank, 1)
     assert wrapped_seen == bare_seen
 
 
-def leaves_in_mid_run(context: Context) -> list[Any]:
-    """CompressedSync for three steps, then detached; beside it plain DDP that starts from the same parameters."""
+def detach_mid_run(context: Context) -> list[Any]:
+    """Detach after three compressed steps. Return the next gradient digests, and those of plain DDP."""
     ddp = wrapped(net())
     with compressed(ddp, INT4) as sync:
         train(ddp, context, range(3))
@@ -106,5 +106,5 @@ def leaves_in_mid_run(context: Context) -> list[Any]:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_a_hook_can_be_detached_in_mid_run(pool: Pool, ranks: int) -> None:
-    for after, expected in pool.run(leaves_in_mid_run, ranks):
+    for after, expected in pool.run(detach_mid_run, ranks):
         assert after == expected

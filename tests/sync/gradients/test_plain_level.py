@@ -16,8 +16,8 @@ from trainingkit.sync.auto.policy import AutoSettings
 STEPS = 4
 
 
-def on_plain(context: Context, folder: str, weights: list[list[float]]) -> dict[str, Any]:
-    """Steps on the plain level from the first one on; `weights` by step and rank."""
+def train_uncompressed(context: Context, folder: str, weights: list[list[float]]) -> dict[str, Any]:
+    """Train at the uncompressed level. `weights` is indexed by step and rank."""
     path = Path(folder) / f"changes-{context.rank}.jsonl"
     write_change(path, LevelChange(0, Level(PLAIN), "begin"))
     ours, plain = net(), net()
@@ -50,7 +50,7 @@ def _means(step: int, weights: list[float]) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_equal_weights_match_ddp_bitwise(pool: Pool, tmp_path: Path, ranks: int) -> None:
-    ended = pool.run(on_plain, ranks, str(tmp_path), [[7.0] * ranks] * STEPS)
+    ended = pool.run(train_uncompressed, ranks, str(tmp_path), [[7.0] * ranks] * STEPS)
     assert all(one["same"] and one["seen"] == ended[0]["seen"] for one in ended)
 
 
@@ -64,6 +64,6 @@ def test_equal_weights_match_ddp_bitwise(pool: Pool, tmp_path: Path, ranks: int)
     ids=["constant", "of one step", "zero"],
 )
 def test_unequal_weights_give_the_weighted_mean(pool: Pool, tmp_path: Path, weights: list[list[float]]) -> None:
-    ended = pool.run(on_plain, 3, str(tmp_path), weights)
+    ended = pool.run(train_uncompressed, 3, str(tmp_path), weights)
     assert all(one["seen"] == ended[0]["seen"] for one in ended)
     assert max(one["worst"] for one in ended) < 1e-6

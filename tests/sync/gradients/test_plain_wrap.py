@@ -27,7 +27,7 @@ class Layer(nn.Module):
         return x + self.outer(self.between(self.inner(self.before(x))))
 
 
-def buckets(context: Context) -> list[list[list[int]]]:
+def bucket_dims(context: Context) -> list[list[list[int]]]:
     """Per step and bucket: how many dimensions each parameter has."""
     seen: list[list[int]] = []
     ddp = wrap_in_ddp(nn.Sequential(*(Layer() for _ in range(LAYERS))), context.group, bucket_mb=0.02)
@@ -48,15 +48,15 @@ def buckets(context: Context) -> list[list[list[int]]]:
 
 
 def test_ddp_buckets_are_stable_with_1d_parameters_in_the_last_bucket(pool: Pool) -> None:
-    for steps in pool.run(buckets, 2):
+    for steps in pool.run(bucket_dims, 2):
         assert steps[0] == steps[1] == steps[2]
         *first, last = steps[0]
         assert len(first) >= 2 and all(set(dims) == {2} for dims in first)
         assert last.count(1) == 4 * LAYERS and sum(map(len, steps[0])) == 6 * LAYERS
 
 
-def beside_a_scripts_own(context: Context) -> tuple[bool, float]:
-    """Whether the first step's gradients have the bits of a script's own DDP, and the largest relative difference."""
+def compare_with_ddp(context: Context) -> tuple[bool, float]:
+    """Return whether the first gradients equal ordinary DDP's bitwise, and the largest relative difference."""
     own, ours = wrapped(net()), wrap_in_ddp(net(), context.group, bucket_mb=0.02)
     for ddp in (own, ours):
         train(ddp, context, range(1))
@@ -69,5 +69,5 @@ def beside_a_scripts_own(context: Context) -> tuple[bool, float]:
 def test_sums_match_ddp_bitwise_on_two_ranks_and_up_to_rounding_on_three(
     pool: Pool, ranks: int, same_bits: bool
 ) -> None:
-    for same, local_steps in pool.run(beside_a_scripts_own, ranks):
+    for same, local_steps in pool.run(compare_with_ddp, ranks):
         assert same == same_bits and local_steps < 1e-5

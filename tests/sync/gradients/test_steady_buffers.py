@@ -43,7 +43,7 @@ def _tensors(tree: Any) -> list[torch.Tensor]:
     return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
 
 
-def made_by_the_exchange(context: Context, codec: str) -> list[str]:
+def exchange_allocations(context: Context, codec: str) -> list[str]:
     """Return the large allocations of the exchange threads in three steady steps."""
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Sequential(nn.Linear(256, 256), nn.Linear(256, 256)))
@@ -83,5 +83,5 @@ def made_by_the_exchange(context: Context, codec: str) -> list[str]:
 def test_steady_state_exchange_allocates_only_message_buffers(pool: Pool, codec: str) -> None:
     head_and_biases = 256 * 256 + 2 * 256
     message = HEADER_BYTES + message_bytes(codec, 256 * 256) + 2 * head_and_biases
-    for steady in pool.run(made_by_the_exchange, 2, codec):
+    for steady in pool.run(exchange_allocations, 2, codec):
         assert steady == [f"aten.empty.memory_format: {2 * message} bytes"] * 3

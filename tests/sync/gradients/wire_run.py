@@ -44,8 +44,8 @@ def decoder() -> torch.nn.Module:
     return section.build(info)
 
 
-def by_formula(buckets: Sequence[Sequence[str]], sizes: dict[str, int], compressed: set[str], codec: str) -> int:
-    """What one rank sends in a step, from `codec.size` alone: 2 (N-1) messages of a shard for each bucket."""
+def predicted_bytes(buckets: Sequence[Sequence[str]], sizes: dict[str, int], compressed: set[str], codec: str) -> int:
+    """Return the bytes that one rank sends per step: 2 (N-1) shard messages per bucket."""
     total = 0
     for names in buckets:
         message = HEADER_BYTES
@@ -60,7 +60,7 @@ def by_formula(buckets: Sequence[Sequence[str]], sizes: dict[str, int], compress
 
 
 def measure(rank: int, codec: str) -> dict[str, Any]:
-    """Bytes of one step: all ranks' by the interface, this rank's by the synchroniser and by formula."""
+    """Return one step's bytes: the interface's count for all ranks, and this rank's reported and predicted bytes."""
     model = decoder()
     ddp = DistributedDataParallel(model, find_unused_parameters=True, bucket_cap_mb=2)
     sync: Any = build_sync(ddp, codec, warmup_steps=0)
@@ -76,7 +76,7 @@ def measure(rank: int, codec: str) -> dict[str, Any]:
     found = {"interface": (_interface_bytes() - before) / STEPS / RANKS, "counted": counted}
     if codec != "none":
         sizes = {name: parameter.numel() for name, parameter in model.named_parameters()}
-        found["formula"] = by_formula(list(sync._buckets._buckets), sizes, compressed_names(model), codec)
+        found["formula"] = predicted_bytes(list(sync._buckets._buckets), sizes, compressed_names(model), codec)
         found["buckets"] = len(sync._buckets._buckets)
     found["parameters"] = sum(parameter.numel() for parameter in model.parameters())
     sync.close()
@@ -101,8 +101,8 @@ def rank_main(rank: int, store: str) -> None:
     dist.barrier()
 
 
-def take_own_network() -> None:
-    """A fresh network namespace, in which nothing else sends."""
+def isolate_network() -> None:
+    """Enter a new network namespace, which has no other traffic."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNET) != 0:
         raise OSError(ctypes.get_errno(), "unshare(CLONE_NEWNET) failed")
@@ -113,7 +113,7 @@ def take_own_network() -> None:
 
 
 def main(store: str) -> int:
-    take_own_network()
+    isolate_network()
     children = []
     for rank in range(RANKS):
         child = os.fork()

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def log_lines() -> Iterator[list[str]]:
-    """Warnings and errors, as they come."""
+    """Yield a list that collects logged warnings and errors."""
     heard: list[str] = []
     handler = logging.Handler(logging.WARNING)
     handler.emit = lambda record: heard.append(record.getMessage())

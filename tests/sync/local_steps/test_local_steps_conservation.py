@@ -16,13 +16,13 @@ from trainingkit.sync.local_steps.state import apply_pending_rounds, final_model
 STEPS = 13
 
 
-def moves(model: torch.nn.Module, step: int, rank: int) -> list[torch.Tensor]:
-    """How far each parameter goes in a step: multiples of 1/8, so that fp32 need not round sums of them."""
+def updates(model: torch.nn.Module, step: int, rank: int) -> list[torch.Tensor]:
+    """Return one step's parameter updates, as multiples of 1/8 whose sums are exact in fp32."""
     generator = torch.Generator().manual_seed(100 * step + rank)
     return [torch.randint(-9, 10, p.shape, generator=generator) / 8.0 for p in model.parameters()]
 
 
-def chosen_moves(context: Context, text: str, weights: list[float], steps: int) -> dict[str, Any]:
+def apply_updates(context: Context, text: str, weights: list[float], steps: int) -> dict[str, Any]:
     model = nn.Sequential(Linears(), Linears(), Linears())
     for p in model.parameters():
         nn.init.zeros_(p)
@@ -33,7 +33,7 @@ def chosen_moves(context: Context, text: str, weights: list[float], steps: int) 
     with local_steps(context, model, optimizer, text) as sync:
         sync.weight = weights[context.rank]
         for step in range(steps):
-            for (name, p), move in zip(model.named_parameters(), moves(model, step, context.rank), strict=True):
+            for (name, p), move in zip(model.named_parameters(), updates(model, step, context.rank), strict=True):
                 with torch.no_grad():
                     p.sub_(move)
                 gone[name] += move.flatten().double()
@@ -44,7 +44,7 @@ def chosen_moves(context: Context, text: str, weights: list[float], steps: int) 
     return {"start": start, "gone": gone, "state": state, "bits": bits, "stats": stats}
 
 
-def lost(ended: list[dict[str, Any]], shares: list[float]) -> dict[str, torch.Tensor]:
+def lost_updates(ended: list[dict[str, Any]], shares: list[float]) -> dict[str, torch.Tensor]:
     """Return the workers' updates minus the global model's update and the residuals."""
     missing = outstanding_updates([one["state"] for one in ended])
     now = ended[0]["state"]["agreed"]["parameters"]
@@ -70,9 +70,9 @@ TEXTS = [
 @pytest.mark.long_variants
 def test_local_updates_equal_global_update_plus_residuals(pool: Pool, ranks: int, text: str) -> None:
     """N is a power of two and the scales are bf16, so only the differences from the global model are rounded."""
-    ended = pool.run(chosen_moves, ranks, text, [1.0] * ranks, STEPS)
+    ended = pool.run(apply_updates, ranks, text, [1.0] * ranks, STEPS)
     assert all(one["bits"] == ended[0]["bits"] for one in ended), "the global model is the same bits on all ranks"
-    for name, values in lost(ended, [1 / ranks] * ranks).items():
+    for name, values in lost_updates(ended, [1 / ranks] * ranks).items():
         assert not values.any(), name
     owes = any(values.any() for values in ended[0]["state"]["update"]["own"].values())
     assert owes == ("none" not in text), "something is owed, or the test says nothing"
@@ -81,22 +81,22 @@ def test_local_updates_equal_global_update_plus_residuals(pool: Pool, ranks: int
 @pytest.mark.parametrize("weights", [[1.0, 3.0], [5.0, 0.0, 11.0]])
 def test_global_update_is_the_weighted_mean(pool: Pool, weights: list[float]) -> None:
     """The codec is lossless, so there are no residuals."""
-    ended = pool.run(chosen_moves, len(weights), "every(4)|none", weights, 8)
+    ended = pool.run(apply_updates, len(weights), "every(4)|none", weights, 8)
     shares = [weight / sum(weights) for weight in weights]
-    for name, values in lost(ended, shares).items():
+    for name, values in lost_updates(ended, shares).items():
         assert values.abs().max() < 1e-5, name
-        assert (lost(ended, [1 / len(weights)] * len(weights))[name]).abs().max() > 0.1 or "head" in name
+        assert (lost_updates(ended, [1 / len(weights)] * len(weights))[name]).abs().max() > 0.1 or "head" in name
 
 
 def test_residual_decay_is_measured(pool: Pool) -> None:
     """Each round discards a tenth of the residuals, and the statistics report the total magnitude."""
     text = f"every(2, decay=0.9)|{TOPK}"
-    first = pool.run(chosen_moves, 2, text, [1.0, 1.0], 2)
+    first = pool.run(apply_updates, 2, text, [1.0, 1.0], 2)
     for one in first:
         left = sum(float(values.double().abs().sum()) for values in one["state"]["update"]["own"].values())
         assert one["stats"]["decayed"] == pytest.approx(left / 0.9 * 0.1, rel=1e-4)
-    assert any(values.any() for values in lost(first, [0.5, 0.5]).values())
-    for before, after in zip(first, pool.run(chosen_moves, 2, text, [1.0, 1.0], 4), strict=True):
+    assert any(values.any() for values in lost_updates(first, [0.5, 0.5]).values())
+    for before, after in zip(first, pool.run(apply_updates, 2, text, [1.0, 1.0], 4), strict=True):
         assert after["stats"]["decayed"] > before["stats"]["decayed"]
 
 
@@ -110,7 +110,7 @@ def test_residual_decay_is_measured(pool: Pool) -> None:
 )
 def test_world_size_change_preserves_pending_updates(pool: Pool, text: str, before: int, after: int) -> None:
     """The change comes in mid-round, with residuals, unsynchronized steps and rounds in flight."""
-    ended = pool.run(chosen_moves, before, text, [float(rank + 1) for rank in range(before)], 7)
+    ended = pool.run(apply_updates, before, text, [float(rank + 1) for rank in range(before)], 7)
     states = [one["state"] for one in ended]
     new = redistribute(states, alone=after == 1)
     missing, now = (

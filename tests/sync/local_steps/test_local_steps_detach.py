@@ -11,7 +11,7 @@ from log_lines import log_lines
 
 from ranks import Context, Pool
 from support.compressed_models import INT4, TOPK, compressed, digest, wrapped
-from support.local_step_runs import fresh, local_step, local_steps, sgd, walk
+from support.local_step_runs import local_step, local_steps, new_model, run_steps, sgd
 from trainingkit.core.errors import StepError
 from trainingkit.sync.auto.levels import START_CODEC, Level, LevelChange, write_change
 from trainingkit.sync.auto.policy import AutoSettings
@@ -27,13 +27,13 @@ def flat(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     return {name: p.detach().flatten().clone() for name, p in model.named_parameters()}
 
 
-def left(context: Context, text: str, steps: int) -> dict[str, Any]:
+def train_and_detach(context: Context, text: str, steps: int) -> dict[str, Any]:
     """Train and detach. Return the states before and after detaching."""
-    model = fresh()
+    model = new_model()
     module = wrapped(model)
     optimizer = sgd(model)
     with local_steps(context, module, optimizer, text) as sync:
-        walk(sync, optimizer, context, range(steps))
+        run_steps(sync, optimizer, context, range(steps))
         sync.settle()
         before = sync.state_dict()
         sync.detach()
@@ -53,7 +53,7 @@ def left(context: Context, text: str, steps: int) -> dict[str, Any]:
 )
 def test_detach_applies_residuals(pool: Pool, text: str, rate: float) -> None:
     """The residuals are sent in bf16 and scaled by the outer learning rate, and none remain."""
-    one, other = pool.run(left, 2, text, 2 * H + 1)
+    one, other = pool.run(train_and_detach, 2, text, 2 * H + 1)
     assert one["then"] == other["then"]
     missing = outstanding_updates([one["before"], other["before"]])
     assert sum(float(values.abs().sum()) for values in missing.values()) > 0.1, "the test says something"
@@ -67,12 +67,12 @@ def test_detach_applies_residuals(pool: Pool, text: str, rate: float) -> None:
         assert torch.equal(values, one["now"][name]), "what an outer step had of momentum is no debt"
 
 
-def refused(context: Context) -> dict[str, Any]:
+def retry_detach(context: Context) -> dict[str, Any]:
     """Try to detach while rank 1's optimizer state has a list, and again without it."""
-    model = fresh()
+    model = new_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with local_steps(context, wrapped(model), optimizer, f"every({H})|{INT4}") as sync:
-        walk(sync, optimizer, context, range(H))
+        run_steps(sync, optimizer, context, range(H))
         before, state = flat(model), sync.state_dict()
         kept = optimizer.state[next(iter(model.parameters()))]
         if context.rank == 1:
@@ -90,7 +90,7 @@ def refused(context: Context) -> dict[str, Any]:
 
 def test_failed_detach_leaves_residuals_unapplied(pool: Pool) -> None:
     """The next attempt then applies them exactly once."""
-    ended = pool.run(refused, 2)
+    ended = pool.run(retry_detach, 2)
     missing = outstanding_updates([one["state"] for one in ended])
     for one in ended:
         assert one["texts"] == ended[0]["texts"] and "list on rank 1" in one["texts"][0] and one["unpaid"]
@@ -99,22 +99,22 @@ def test_failed_detach_leaves_residuals_unapplied(pool: Pool) -> None:
             assert (one["now"][name] - wanted).abs().max() <= 2**-7 * values.abs().max() + 1e-6, name
 
 
-def after_gradients(context: Context, detached: bool) -> dict[str, Any]:
-    """Local steps from the state of a synchroniser of gradients."""
-    model = fresh()
+def load_gradient_state(context: Context, detached: bool) -> dict[str, Any]:
+    """Take local steps after loading the state of a gradient synchronizer."""
+    model = new_model()
     optimizer = sgd(model)
     with compressed(wrapped(model), INT4) as sync:
         local_step(sync.module, optimizer, 0, context.rank)
         if detached:
             sync.detach()
         state = sync.state_dict()
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     with local_steps(context, wrapped(model), optimizer, f"every({H})|{INT4}") as sync, log_lines() as heard:
         sync.load_state_dict(state)
         is_local_steps, same = sync.local_steps, []
         for step in range(H):
-            walk(sync, optimizer, context, range(step, step + 1))
+            run_steps(sync, optimizer, context, range(step, step + 1))
             same.append(digest(list(model.parameters())))
         again = sync.state_dict()["detached"]
         return {"apart": is_local_steps, "same": same, "detached": again, "heard": heard}
@@ -122,14 +122,14 @@ def after_gradients(context: Context, detached: bool) -> dict[str, Any]:
 
 @pytest.mark.parametrize("detached", [True, False])
 def test_detached_gradient_state_does_not_disable_local_steps(pool: Pool, detached: bool) -> None:
-    one, other = pool.run(after_gradients, 2, detached)
+    one, other = pool.run(load_gradient_state, 2, detached)
     assert one["apart"] and other["apart"] and not one["detached"]
     assert [a == b for a, b in zip(one["same"], other["same"], strict=True)] == [False, False, True]
     told = "the snapshot's synchronizer (gradients) was detached, but from now on ranks take local steps"
     assert one["heard"] == other["heard"] == [DROPPED, *([told] if detached else [])]
 
 
-def going(context: Context, folder: str, model: Any, optimizer: Any, apart_at: int) -> SwitchingSync:
+def switching_sync(context: Context, folder: str, model: Any, optimizer: Any, apart_at: int) -> SwitchingSync:
     """Exchange gradients at first, and switch to local steps at a given step."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
@@ -143,18 +143,18 @@ def going(context: Context, folder: str, model: Any, optimizer: Any, apart_at: i
     return sync
 
 
-def squeezed_after(context: Context, folder: str, owes: bool) -> dict[str, Any]:
+def load_detached_state(context: Context, folder: str, owes: bool) -> dict[str, Any]:
     """Load a detached local-step state into a synchronizer that can switch to local steps."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     with local_steps(context, wrapped(model), optimizer, f"every(4, tau=4)|{START_CODEC}") as sync:
-        walk(sync, optimizer, context, range(5))
+        run_steps(sync, optimizer, context, range(5))
         sync.detach()
         state = sync.state_dict()
     if owes:
         next(iter(state["update"]["own"].values())).fill_(1.0)
     before = flat(model)
-    sync = going(context, folder, model, optimizer, apart_at=9)
+    sync = switching_sync(context, folder, model, optimizer, apart_at=9)
     with log_lines() as heard:
         goes_on = sync.continues(state)
         sync.load_state_dict(state)
@@ -172,7 +172,7 @@ def squeezed_after(context: Context, folder: str, owes: bool) -> dict[str, Any]:
 
 @pytest.mark.parametrize("owes", [False, True])
 def test_detached_local_step_state_does_not_disable_compression(pool: Pool, owes: bool, tmp_path: Path) -> None:
-    one, other = pool.run(squeezed_after, 2, str(tmp_path), owes)
+    one, other = pool.run(load_detached_state, 2, str(tmp_path), owes)
     told = "the snapshot's synchronizer (local steps) was detached, but from now on gradients are compressed"
     dropped = "; its residuals are dropped" if owes else ""
     assert one["bits"] == other["bits"]
@@ -181,11 +181,11 @@ def test_detached_local_step_state_does_not_disable_compression(pool: Pool, owes
         assert each["heard"] == [told + dropped]
 
 
-def after_auto(context: Context, folder: str, fixed: bool) -> dict[str, Any]:
+def resume_auto_state(context: Context, folder: str, fixed: bool) -> dict[str, Any]:
     """Resume a run in which "auto" chose local steps, with fixed local steps or with "auto" again."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
-    sync = going(context, folder, model, optimizer, apart_at=2)
+    sync = switching_sync(context, folder, model, optimizer, apart_at=2)
     for step in range(3):
         local_step(sync.module, optimizer, step, context.rank)
         sync.commit()
@@ -194,10 +194,10 @@ def after_auto(context: Context, folder: str, fixed: bool) -> dict[str, Any]:
     sync.close()
     with log_lines() as heard:
         if fixed:
-            with local_steps(context, wrapped(fresh()), optimizer, f"every({H})|{INT4}") as taken:
+            with local_steps(context, wrapped(new_model()), optimizer, f"every({H})|{INT4}") as taken:
                 taken.load_state_dict(state)
                 return {"heard": heard, "apart": taken.local_steps, "owes": owes}
-        sync = going(context, folder, fresh(), optimizer, apart_at=2)
+        sync = switching_sync(context, folder, new_model(), optimizer, apart_at=2)
         sync.load_state_dict(state)
         sync.close()
         return {"heard": heard, "apart": sync.local_steps, "owes": owes}
@@ -205,5 +205,5 @@ def after_auto(context: Context, folder: str, fixed: bool) -> dict[str, Any]:
 
 @pytest.mark.parametrize("fixed", [True, False])
 def test_pending_gradient_residuals_are_never_dropped_silently(pool: Pool, fixed: bool, tmp_path: Path) -> None:
-    for one in pool.run(after_auto, 2, str(tmp_path), fixed):
+    for one in pool.run(resume_auto_state, 2, str(tmp_path), fixed):
         assert one["owes"] and one["apart"] and one["heard"] == ([DROPPED] if fixed else [])

@@ -11,17 +11,17 @@ from torch import nn
 
 from ranks import Context, Pool
 from support.compressed_models import INT4, digest
-from support.local_step_runs import adamw, agreed, fresh, local_step, local_steps, parameters, sgd, walk
+from support.local_step_runs import adamw, agreed, local_step, local_steps, new_model, parameters, run_steps, sgd
 from trainingkit.sync.gradients.plain import SingleProcess
 
 STEPS = 6
 
 
-def every_one_dense(context: Context) -> dict[str, Any]:
-    """every(1)|none, beside a loop of its arithmetic over all ranks' models in this process."""
-    model = fresh()
+def sync_every_step(context: Context) -> dict[str, Any]:
+    """Train with `every(1)|none`, and with a reference loop that simulates all ranks."""
+    model = new_model()
     optimizer = sgd(model)
-    workers = [fresh() for _ in range(context.world_size)]
+    workers = [new_model() for _ in range(context.world_size)]
     optimizers = [sgd(worker) for worker in workers]
     center = parameters(workers[0])
     furthest = 0.0
@@ -32,14 +32,14 @@ def every_one_dense(context: Context) -> dict[str, Any]:
             for rank, (worker, own) in enumerate(zip(workers, optimizers, strict=True)):
                 local_step(worker, own, step, rank)
             for at, *locals_ in zip(center, *(worker.parameters() for worker in workers), strict=True):
-                furthest = max(furthest, meet(at, [each.detach() for each in locals_]))
+                furthest = max(furthest, outer_update(at, [each.detach() for each in locals_]))
                 for each in locals_:
                     each.data.copy_(at)
     return {"model": digest(list(model.parameters())), "center": digest(center), "ulp": furthest}
 
 
-def meet(agreed: torch.Tensor, workers: list[torch.Tensor]) -> float:
-    """agreed -= mean of (agreed - worker), in fp32 and rank order; how far that is from averaging, in ulp.
+def outer_update(agreed: torch.Tensor, workers: list[torch.Tensor]) -> float:
+    """Subtract the mean of (agreed - worker) from `agreed` in fp32. Return the distance from averaging, in ULP.
 
     An ulp is of the largest number that takes part in an element.
     """
@@ -56,26 +56,26 @@ def meet(agreed: torch.Tensor, workers: list[torch.Tensor]) -> float:
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_dense_sync_every_step_matches_a_manual_loop_bitwise(pool: Pool, ranks: int) -> None:
     """The result is also within 2 ULP of averaging the parameters."""
-    ended = pool.run(every_one_dense, ranks)
+    ended = pool.run(sync_every_step, ranks)
     for one in ended:
         assert one["model"] == one["center"] == ended[0]["model"]
         assert one["ulp"] <= 2.0
 
 
-def plainly(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> str:
+def train_plain(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> str:
     for step in range(steps):
         local_step(model, optimizer, step, 0)
     return digest(list(model.parameters()))
 
 
 def one_worker(context: Context) -> list[str]:
-    found = [plainly(model := fresh(), adamw(model), STEPS)]
+    found = [train_plain(model := new_model(), adamw(model), STEPS)]
     for text in ("every(3)|none", f"every(2, delay=1)|{INT4}"):
-        model = fresh()
+        model = new_model()
         optimizer = adamw(model)
         with local_steps(context, model, optimizer, text) as sync:
             assert isinstance(sync, SingleProcess)
-            walk(sync, optimizer, context, range(STEPS))
+            run_steps(sync, optimizer, context, range(STEPS))
         found.append(digest(list(model.parameters())))
     return found
 
@@ -89,10 +89,10 @@ OUTER = "outer_lr=0.7, outer_momentum=0.9, nesterov=true"
 
 
 def outer_sgd(context: Context, lag: int, nesterov: bool) -> float:
-    """Against torch.optim.SGD over the global model, whose gradient is the mean difference."""
-    model = fresh()
+    """Return the largest difference from a reference that takes the outer step with torch.optim.SGD."""
+    model = new_model()
     optimizer = sgd(model)
-    workers = [fresh() for _ in range(context.world_size)]
+    workers = [new_model() for _ in range(context.world_size)]
     optimizers = [sgd(worker) for worker in workers]
     center = [nn.Parameter(p) for p in parameters(workers[0])]
     outer = torch.optim.SGD(center, lr=0.7, momentum=0.9, nesterov=nesterov)
@@ -135,9 +135,9 @@ def test_outer_step_matches_torch_sgd(pool: Pool, ranks: int, nesterov: bool, la
     assert max(pool.run(outer_sgd, ranks, lag, nesterov)) < 1e-6
 
 
-def held_wire(context: Context, text: str, free: int) -> list[float]:
+def block_exchange(context: Context, text: str, free: int) -> list[float]:
     """Block every rank's exchange from step 3 until `free` more steps have finished."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     gate = threading.Event()
     waited = []
@@ -153,7 +153,7 @@ def held_wire(context: Context, text: str, free: int) -> list[float]:
             local_step(model, optimizer, step, context.rank)
             waited.append(sync.commit().waited_s)
         gate.set()
-        walk(sync, optimizer, context, range(3 + free, 12))
+        run_steps(sync, optimizer, context, range(3 + free, 12))
         assert sync.stats()["rounds"] >= 3
     return waited
 
@@ -161,13 +161,13 @@ def held_wire(context: Context, text: str, free: int) -> list[float]:
 @pytest.mark.parametrize(("text", "free"), [(f"every(3, delay=1)|{INT4}", 2), (f"every(3, tau=2)|{INT4}", 1)])
 def test_no_step_waits_for_a_delayed_round(pool: Pool, text: str, free: int) -> None:
     """The exchange is blocked, so a step that waited for it would hang."""
-    for waited in pool.run(held_wire, 2, text, free):
+    for waited in pool.run(block_exchange, 2, text, free):
         assert waited == [0.0] * (3 + free)
 
 
 def in_bf16(context: Context) -> dict[str, Any]:
     """Run two rounds in which the models change, and two in which they do not."""
-    model = fresh().to(torch.bfloat16)
+    model = new_model().to(torch.bfloat16)
     generator = torch.Generator().manual_seed(context.rank)
     seen = []
     with local_steps(context, model, sgd(model), "every(1)|none") as sync:
@@ -188,25 +188,25 @@ def test_global_model_of_bf16_workers_is_fp32(pool: Pool) -> None:
     assert moved != more and still == [more, more]
 
 
-def adopts(context: Context) -> list[bool]:
+def adopt_weights(context: Context) -> list[bool]:
     """Adopt identical local weights, as DDP produces, as the global model."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, f"every(2)|{INT4}") as sync:
-        walk(sync, optimizer, context, range(3))
+        run_steps(sync, optimizer, context, range(3))
         moved = [sync.settle(), sync.settle()]
         for p in model.parameters():
             p.data.add_(1.0)
         sync.adopt()
         same = all(torch.equal(v, p.flatten()) for v, p in zip(agreed(sync).values(), model.parameters(), strict=True))
-        walk(sync, optimizer, context, range(4, 8))
-    return [*moved, same, digest(list(model.parameters())) == digest(agreed_in_order(sync, model))]
+        run_steps(sync, optimizer, context, range(4, 8))
+    return [*moved, same, digest(list(model.parameters())) == digest(ordered_globals(sync, model))]
 
 
-def agreed_in_order(sync: Any, model: nn.Module) -> list[torch.Tensor]:
+def ordered_globals(sync: Any, model: nn.Module) -> list[torch.Tensor]:
     found = agreed(sync)
     return [found[name] for name, _ in model.named_parameters()]
 
 
 def test_identical_local_weights_become_the_global_model(pool: Pool) -> None:
-    assert pool.run(adopts, 2) == [[True, False, True, False]] * 2
+    assert pool.run(adopt_weights, 2) == [[True, False, True, False]] * 2

@@ -15,14 +15,14 @@ from torch.nn.parallel import DistributedDataParallel
 import trainingkit as tk
 from ranks import Context, Pool
 from support.compressed_models import INT4, batch, digest, loss_of
-from support.local_step_runs import fresh, sgd
+from support.local_step_runs import new_model, sgd
 
 H = 3
 
 
-def sets_the_flag(context: Context, options: dict[str, Any], leave: bool) -> dict[str, Any]:
-    """Accumulates as nanoGPT does, by DDP's own flag; a comm hook counts the buckets that DDP would exchange."""
-    model = fresh()
+def toggle_grad_sync(context: Context, options: dict[str, Any], leave: bool) -> dict[str, Any]:
+    """Accumulate with `require_backward_grad_sync`, as nanoGPT does, and count the buckets that DDP reduces."""
+    model = new_model()
     ddp = DistributedDataParallel(model, **options)
     seen = []
 
@@ -55,15 +55,15 @@ UNUSED = {"find_unused_parameters": True}
     ("options", "leave"), [({}, False), ({"static_graph": True}, False), ({}, True), (UNUSED, True)]
 )
 def test_gradients_stay_local_regardless_of_the_ddp_sync_flag(pool: Pool, options: dict[str, Any], leave: bool) -> None:
-    ended = pool.run(sets_the_flag, 2, options, leave)
+    ended = pool.run(toggle_grad_sync, 2, options, leave)
     same = [a == b for a, b in zip(*(one["bits"] for one in ended), strict=True)]
     assert same == [False, False, True] * 2 + [leave, leave, True]
     assert (ended[0]["exchanged"] > 0) == leave
 
 
-def loops(context: Context, case: str, text: str) -> dict[str, Any]:
+def run_unequal_loops(context: Context, case: str, text: str) -> dict[str, Any]:
     """Take thirty steps, in which rank 1 skips a step or has fewer batches, depending on the case."""
-    model = fresh(seed=1 + context.rank)
+    model = new_model(seed=1 + context.rank)
     optimizer = sgd(model)
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0**14, enabled=case.startswith("scaler"))
     sync: Any = tk.compress(model, text, optimizer=optimizer)
@@ -100,7 +100,7 @@ CASES = ["scaler", "scaler at first", "scaler at the end", "gradients", "zeros",
 @pytest.mark.long_variants
 def test_ranks_stay_aligned_when_one_skips_steps(pool: Pool, case: str) -> None:
     """Skipped steps are detected automatically, and a rank with fewer batches waits in `settle`."""
-    one, other = pool.run(loops, 2, case, f"every({H})|{INT4}")
+    one, other = pool.run(run_unequal_loops, 2, case, f"every({H})|{INT4}")
     assert one["bits"] == other["bits"] and one["finite"]
     assert other["steps"] == {"batch": 10 * H - 1, "fewer": 8}.get(case, 10 * H)
 
@@ -109,20 +109,20 @@ def test_ranks_stay_aligned_when_one_skips_steps(pool: Pool, case: str) -> None:
     "text", [f"every({H}, tau=2)|none", f"every({H}, fragments=3)|none", f"every({H}, delay=1)|none"]
 )
 def test_settle_synchronizes_ranks_with_unequal_step_counts_and_pending_rounds(pool: Pool, text: str) -> None:
-    one, other = pool.run(loops, 2, "fewer", text)
+    one, other = pool.run(run_unequal_loops, 2, "fewer", text)
     assert one["bits"] == other["bits"] and one["finite"]
 
 
-def loads(context: Context, case: str, text: str) -> dict[str, Any]:
-    """Loads a checkpoint after some steps, or before the first; on rank 0 alone, or another on each rank."""
-    model = fresh()
+def load_checkpoint(context: Context, case: str, text: str) -> dict[str, Any]:
+    """Load weights before or during training, on rank 0 or on all ranks, depending on the case."""
+    model = new_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
     sync: Any = tk.compress(model, text, optimizer=optimizer)
     at = 0 if case == "at first" else H + 1
     wanted: dict[str, torch.Tensor] = {}
     for step in range(3 * H + 1):
         if step == at:
-            other = fresh(seed=7 + (case == "other heads") * context.rank)
+            other = new_model(seed=7 + (case == "other heads") * context.rank)
             wanted = {name: value.clone() for name, value in other.state_dict().items()}
             if case == "averages":
                 for parameter, value in zip(model.parameters(), wanted.values(), strict=True):
@@ -149,7 +149,7 @@ TOPK = "topk(density=0.05, chunk=4096)|int4"
 )
 def test_loaded_weights_take_effect_on_all_ranks(pool: Pool, case: str, text: str) -> None:
     """If ranks load different weights, those of the lowest rank win."""
-    one, other = pool.run(loads, 2, case, text)
+    one, other = pool.run(load_checkpoint, 2, case, text)
     assert one["bits"] == other["bits"]
     assert one["far"] < 1e-3
 
@@ -161,9 +161,9 @@ class Wrapper(torch.optim.Optimizer):
         self.optimizer = optimizer
 
 
-def saves(context: Context) -> dict[str, Any]:
+def save_mid_round(context: Context) -> dict[str, Any]:
     """Saves between two rounds, and after the last one; the optimizer is wrapped twice."""
-    model = torch.nn.Sequential(fresh(), torch.nn.Linear(5, 5), torch.nn.Linear(5, 5))
+    model = torch.nn.Sequential(new_model(), torch.nn.Linear(5, 5), torch.nn.Linear(5, 5))
     model[2].weight = model[1].weight
     ddp = DistributedDataParallel(model)
     optimizer = sgd(model)
@@ -191,7 +191,7 @@ def saves(context: Context) -> dict[str, Any]:
 
 
 def test_state_dicts_hold_the_global_model(pool: Pool) -> None:
-    one, other = pool.run(saves, 2)
+    one, other = pool.run(save_mid_round, 2)
     assert one["own"] != other["own"]
     assert one["given"] == other["given"] == one["wanted"] == other["wanted"]
     assert one["settled"] == other["settled"]

@@ -14,23 +14,23 @@ from torch.nn.parallel import DistributedDataParallel
 import trainingkit as tk
 from ranks import Context, Pool
 from support.compressed_models import INT4, batch, digest, loss_of
-from support.local_step_runs import adamw, agreed, fresh, local_step, local_steps, sgd, walk
+from support.local_step_runs import adamw, agreed, local_step, local_steps, new_model, run_steps, sgd
 
 H = 3
 GIVEN_UP = "A sync round was dropped on all ranks: a sum was not finite. It is repeated."
 
 
-def spoilt(context: Context, text: str, steps: int) -> dict[str, Any]:
+def corrupt_final_round(context: Context, text: str, steps: int) -> dict[str, Any]:
     """Corrupt a residual on rank 1 before the loop's last round."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync, log_lines() as heard:
         residuals = sync.fragments[0].buckets[0].parts[0].residuals
         begun = torch.cat([p.detach().flatten().clone() for p in model.parameters()])
-        walk(sync, optimizer, context, range(H - 1))
+        run_steps(sync, optimizer, context, range(H - 1))
         if context.rank == 1:
             residuals.own.fill_(math.inf)
-        walk(sync, optimizer, context, range(H - 1, steps))
+        run_steps(sync, optimizer, context, range(H - 1, steps))
         own = torch.cat([p.detach().flatten().clone() for p in model.parameters()])
         moved = [sync.settle(), sync.settle()]
         end = torch.cat([p.detach().flatten() for p in model.parameters()])
@@ -51,7 +51,7 @@ def spoilt(context: Context, text: str, steps: int) -> dict[str, Any]:
 )
 def test_dropped_final_round_is_retried(pool: Pool, text: str, steps: int) -> None:
     """The round is either in flight or just completed. The final model includes every rank's steps."""
-    one, other = pool.run(spoilt, 2, text, steps)
+    one, other = pool.run(corrupt_final_round, 2, text, steps)
     assert torch.equal(one["end"], other["end"])
     assert one["moved"] == [True, False]
     assert GIVEN_UP in one["heard"] and not any("not in the model" in line for line in one["heard"])
@@ -62,9 +62,9 @@ def test_dropped_final_round_is_retried(pool: Pool, text: str, steps: int) -> No
     assert (one["end"] - one["begun"] - went).norm() <= 0.2 * went.norm()
 
 
-def hopeless(context: Context) -> dict[str, Any]:
+def overflow_every_retry(context: Context) -> dict[str, Any]:
     """Make the updates so large that their sum overflows in every retry."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, "every(2)|none") as sync, log_lines() as heard:
         before = digest(agreed(sync))
@@ -80,7 +80,7 @@ def hopeless(context: Context) -> dict[str, Any]:
 
 
 def test_repeatedly_dropped_final_round_warns_about_lost_steps(pool: Pool) -> None:
-    for one in pool.run(hopeless, 2):
+    for one in pool.run(overflow_every_retry, 2):
         assert one["kept"]
         assert one["heard"][:2] == [GIVEN_UP] * 2
         assert one["heard"][2].startswith(
@@ -89,31 +89,31 @@ def test_repeatedly_dropped_final_round_warns_about_lost_steps(pool: Pool) -> No
         assert len(one["heard"]) == 3
 
 
-def resumed_after_one(context: Context) -> bool:
+def resume_after_dropped_round(context: Context) -> bool:
     """Resume from a state that was saved after a dropped round."""
     ends = []
     for cut in (False, True):
-        model = fresh()
+        model = new_model()
         optimizer = sgd(model)
         with local_steps(context, model, optimizer, f"every({H})|{INT4}") as sync:
             residuals = sync.fragments[0].buckets[0].parts[0].residuals
             if context.rank == 1:
                 residuals.own.fill_(math.inf)
-            walk(sync, optimizer, context, range(H))
+            run_steps(sync, optimizer, context, range(H))
             if cut:
                 sync.load_state_dict(sync.state_dict())
             assert sync.settle()
         ends.append(digest(list(model.parameters())))
-    return ends[0] == ends[1] != digest(list(fresh().parameters()))
+    return ends[0] == ends[1] != digest(list(new_model().parameters()))
 
 
 def test_dropped_round_is_remembered_across_resume(pool: Pool) -> None:
-    assert pool.run(resumed_after_one, 2) == [True, True]
+    assert pool.run(resume_after_dropped_round, 2) == [True, True]
 
 
-def left(context: Context, resumes: bool) -> dict[str, Any]:
-    """Detached after four steps, then DDP: settling, evaluating and saving must not bring the old model back."""
-    model = fresh()
+def train_and_detach(context: Context, resumes: bool) -> dict[str, Any]:
+    """Detach after four steps. Report whether settling, evaluating and saving keep the newer DDP weights."""
+    model = new_model()
     module = DistributedDataParallel(model)
     optimizer = adamw(model)
     sync: Any = tk.compress(module, f"every({H})|{INT4}", optimizer=optimizer)
@@ -142,7 +142,7 @@ def left(context: Context, resumes: bool) -> dict[str, Any]:
 
 @pytest.mark.parametrize("resumes", [False, True])
 def test_detach_returns_synchronization_to_ddp(pool: Pool, resumes: bool) -> None:
-    one, other = pool.run(left, 2, resumes)
+    one, other = pool.run(train_and_detach, 2, resumes)
     assert [a == b for a, b in zip(one["same"], other["same"], strict=True)][4:] == [True] * 5
     for each in (one, other):
         assert each["kept"] == [True] * 4 and not each["apart"] and each["sent"] == 4
@@ -153,7 +153,7 @@ class Branched(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.main = fresh()
+        self.main = new_model()
         self.side = nn.Linear(48, 5)
 
     def forward(self, x: torch.Tensor, *, aside: bool) -> torch.Tensor:
@@ -161,7 +161,7 @@ class Branched(nn.Module):
         return found + self.side(x) if aside else found
 
 
-def leaves_branches(context: Context) -> list[str]:
+def detach_with_unused_layer(context: Context) -> list[str]:
     torch.manual_seed(2)
     model = Branched()
     module = DistributedDataParallel(model, find_unused_parameters=True)
@@ -181,5 +181,5 @@ def leaves_branches(context: Context) -> list[str]:
 
 
 def test_ddp_handles_layers_that_become_unused_after_detach(pool: Pool) -> None:
-    one, other = pool.run(leaves_branches, 2)
+    one, other = pool.run(detach_with_unused_layer, 2)
     assert one[2:] == other[2:]

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 import trainingkit as tk
 from ranks import Context, Fault, Pool, RankFailed
 from support.compressed_models import INT4, TOPK, batch, digest, loss_of
-from support.local_step_runs import adamw, agreed, fresh, local_step, local_steps, sgd, walk
+from support.local_step_runs import adamw, agreed, local_step, local_steps, new_model, run_steps, sgd
 from trainingkit.core.errors import ConfigError, PeerLost, StepError
 from trainingkit.sync.local_steps.build import build_local_steps
 from trainingkit.sync.local_steps.state import apply_pending_rounds
@@ -23,9 +23,9 @@ from trainingkit.sync.local_steps.state import apply_pending_rounds
 H = 3
 
 
-def breaks_down(context: Context, at: int, text: str) -> dict[str, Any]:
+def diverge_on_rank_1(context: Context, at: int, text: str) -> dict[str, Any]:
     """Put NaN into rank 1's parameter and moments after step `at`, so that it aborts steps until it is reset."""
-    model = fresh()
+    model = new_model()
     optimizer = adamw(model)
     told = []
     bits: list[str] = []
@@ -51,7 +51,7 @@ def breaks_down(context: Context, at: int, text: str) -> dict[str, Any]:
 @pytest.mark.parametrize("at", [H, H + 1])
 def test_diverged_worker_resets_to_the_global_model(pool: Pool, text: str, at: int) -> None:
     """Divergence is detected at the end of a round, or in mid-round when a step is aborted."""
-    ended = pool.run(breaks_down, 2, at, text)
+    ended = pool.run(diverge_on_rank_1, 2, at, text)
     assert all(one["sound"] and one["bits"] == ended[0]["bits"] for one in ended)
     assert ended[0]["told"] == []
     (step, told), *more = ended[1]["told"]
@@ -61,11 +61,11 @@ def test_diverged_worker_resets_to_the_global_model(pool: Pool, text: str, at: i
     assert "The optimizer's state of 1 parameters was reset." in told
 
 
-def without_the_sick(context: Context) -> bool:
+def sync_with_inf_update(context: Context) -> bool:
     """Run a round in which rank 1's update is not finite, so that only rank 0's counts."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
-    healthy = fresh()
+    healthy = new_model()
     other = sgd(healthy)
     with local_steps(context, model, optimizer, "every(2)|none") as sync:
         for step in range(2):
@@ -74,35 +74,35 @@ def without_the_sick(context: Context) -> bool:
             if step == 1 and context.rank == 1:
                 next(model.parameters()).data.fill_(math.inf)
             sync.commit()
-    begun = list(fresh().parameters())
+    begun = list(new_model().parameters())
     return all(
         torch.equal(p, b - (b - h)) for p, h, b in zip(model.parameters(), healthy.parameters(), begun, strict=True)
     )
 
 
 def test_non_finite_update_gets_zero_weight(pool: Pool) -> None:
-    assert pool.run(without_the_sick, 2) == [True, True]
+    assert pool.run(sync_with_inf_update, 2) == [True, True]
 
 
-def given_up(context: Context, text: str) -> dict[str, Any]:
+def drop_one_round(context: Context, text: str) -> dict[str, Any]:
     """Make a residual on rank 1 non-finite, so that all ranks drop one round and resend its updates."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync:
         residuals = sync.fragments[0].buckets[0].parts[0].residuals
         if context.rank == 1:
             residuals.own.fill_(math.inf)
         before = digest(agreed(sync))
-        walk(sync, optimizer, context, range(H - 1))
+        run_steps(sync, optimizer, context, range(H - 1))
         local_step(model, optimizer, H - 1, context.rank)
         told = list(sync.commit().events)
         if "delay" in text:
-            walk(sync, optimizer, context, range(H, 2 * H - 1))
+            run_steps(sync, optimizer, context, range(H, 2 * H - 1))
             local_step(model, optimizer, 2 * H - 1, context.rank)
             told += sync.commit().events
         dropped = digest(agreed(sync)) == before
         residuals.own.zero_()
-        walk(sync, optimizer, context, range(2 * H, 4 * H))
+        run_steps(sync, optimizer, context, range(2 * H, 4 * H))
         sync.settle()
         return {"told": told, "dropped": dropped, "moved": digest(agreed(sync)) != before, "end": digest(agreed(sync))}
 
@@ -110,56 +110,56 @@ def given_up(context: Context, text: str) -> dict[str, Any]:
 @pytest.mark.parametrize("text", [f"every({H})|{INT4}", f"every({H}, delay=1)|{INT4}"])
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_non_finite_sum_drops_the_round_on_all_ranks(pool: Pool, ranks: int, text: str) -> None:
-    ended = pool.run(given_up, ranks, text)
+    ended = pool.run(drop_one_round, ranks, text)
     for one in ended:
         assert one["told"] == ["A sync round was dropped on all ranks: a sum was not finite. It is repeated."]
         assert one["dropped"] and one["moved"] and one["end"] == ended[0]["end"]
 
 
-def healed_in_flight(context: Context) -> dict[str, Any]:
+def reset_during_round(context: Context) -> dict[str, Any]:
     """Reset rank 0 during a round that is then dropped, which discards its steps and their weight."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     first = next(model.parameters())
     with local_steps(context, model, optimizer, f"every({H}, delay=1)|{INT4}") as sync:
         residuals = sync.fragments[0].buckets[0].parts[0].residuals
         if context.rank == 1:
             residuals.own.fill_(math.inf)
-        walk(sync, optimizer, context, range(H))
+        run_steps(sync, optimizer, context, range(H))
         if context.rank == 0:
             first.data.fill_(math.nan)
             sync.abort()
         else:
-            walk(sync, optimizer, context, range(H, H + 1))
-        walk(sync, optimizer, context, range(H + 1, 2 * H - 1))
+            run_steps(sync, optimizer, context, range(H, H + 1))
+        run_steps(sync, optimizer, context, range(H + 1, 2 * H - 1))
         told = sync.state_dict()["fragments"][0]
     return {"tokens": told["tokens"], "since": told["since"], "flying": told["flying"]}
 
 
 def test_reset_rank_loses_the_weight_of_its_discarded_steps(pool: Pool) -> None:
-    healed, sound = pool.run(healed_in_flight, 2)
+    healed, sound = pool.run(reset_during_round, 2)
     assert healed == {"tokens": H - 2, "since": 2 * H - 1, "flying": False}
     assert sound == {"tokens": 2 * H - 1, "since": 2 * H - 1, "flying": False}
 
 
-def loaded_while_flying(context: Context) -> dict[str, Any]:
+def load_during_round(context: Context) -> dict[str, Any]:
     """Load a state while a round of the same synchronizer is in flight."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     text = f"every({H}, delay=1, decay=0.9)|{TOPK}"
     with local_steps(context, model, optimizer, text) as sync:
-        walk(sync, optimizer, context, range(2 * H - 1))
+        run_steps(sync, optimizer, context, range(2 * H - 1))
         state = sync.state_dict()
         decayed = sync.stats()["decayed"]
-        walk(sync, optimizer, context, range(2 * H - 1, 3 * H + 1))
+        run_steps(sync, optimizer, context, range(2 * H - 1, 3 * H + 1))
         after = [digest(list(model.parameters())), digest(agreed(sync)), sync.stats()["decayed"]]
-        walk(sync, optimizer, context, range(3 * H + 1, 4 * H))
+        run_steps(sync, optimizer, context, range(3 * H + 1, 4 * H))
         assert all(fragment.in_flight for fragment in sync.fragments)
         sync.load_state_dict(state)
         back = sync.stats()["decayed"]
-        walk(sync, optimizer, context, range(2 * H - 1, 3 * H + 1))
+        run_steps(sync, optimizer, context, range(2 * H - 1, 3 * H + 1))
         again = [digest(list(model.parameters())), digest(agreed(sync)), sync.stats()["decayed"]]
-        walk(sync, optimizer, context, range(3 * H + 1, 3 * H + 1 + H))
+        run_steps(sync, optimizer, context, range(3 * H + 1, 3 * H + 1 + H))
         assert all(fragment.in_flight for fragment in sync.fragments)
         with torch.no_grad():
             for parameter in model.parameters():
@@ -171,7 +171,7 @@ def loaded_while_flying(context: Context) -> dict[str, Any]:
 
 
 def test_state_loads_while_a_round_is_in_flight(pool: Pool) -> None:
-    for one in pool.run(loaded_while_flying, 2):
+    for one in pool.run(load_during_round, 2):
         assert one["again"][:2] == one["after"][:2]
         assert one["again"][2] == pytest.approx(one["after"][2])
         assert one["back"] == pytest.approx(one["decayed"]) and one["decayed"] > 0
@@ -183,14 +183,14 @@ def other_outer_step(context: Context) -> bool:
     texts = [f"every({H}, delay=1{outer})|none" for outer in ("", ", outer_lr=0.5")]
     states = []
     for text in texts:
-        model = fresh()
+        model = new_model()
         optimizer = sgd(model)
         with local_steps(context, model, optimizer, text) as sync:
             if states:
                 sync.load_state_dict(states[0])
                 expected = apply_pending_rounds(states[0])["agreed"]["parameters"]
                 return all(torch.equal(agreed(sync)[name], values) for name, values in expected.items())
-            walk(sync, optimizer, context, range(H + 1))
+            run_steps(sync, optimizer, context, range(H + 1))
             states.append(sync.state_dict())
             assert states[0]["fragments"][0]["flying"]
     return False
@@ -202,7 +202,7 @@ def test_round_in_flight_keeps_its_original_outer_optimizer_settings(pool: Pool)
 
 def script(context: Context, wrap: bool, scale: float, accumulate: int) -> dict[str, Any]:
     """Run a user's loop with one `compress` call. With a loss scale, rank 1 overflows in step 4."""
-    model: nn.Module = fresh(seed=1 + context.rank * (not wrap))
+    model: nn.Module = new_model(seed=1 + context.rank * (not wrap))
     module = DistributedDataParallel(model) if wrap else model
     optimizer = adamw(model)
     sync = tk.compress(module, f"every({H})|{INT4}", optimizer=optimizer)
@@ -240,9 +240,9 @@ def test_one_compress_call_enables_local_steps_in_a_script(
         assert min(ended[1]["scales"]) < min(ended[0]["scales"]), "a scale is a rank's own"
 
 
-def leaves(context: Context, wrap: bool) -> list[bool]:
-    """Back to plain DDP after five steps."""
-    model = fresh()
+def train_and_detach(context: Context, wrap: bool) -> list[bool]:
+    """Detach after five steps, and return a digest of the weights after each step."""
+    model = new_model()
     module = DistributedDataParallel(model) if wrap else model
     optimizer = sgd(model)
     sync = tk.compress(module, f"every({H})|{INT4}", optimizer=optimizer)
@@ -257,21 +257,21 @@ def leaves(context: Context, wrap: bool) -> list[bool]:
 
 
 def test_detach_restores_plain_ddp(pool: Pool) -> None:
-    ended = pool.run(leaves, 2, True)
+    ended = pool.run(train_and_detach, 2, True)
     assert [a == b for a, b in zip(*ended, strict=True)] == [False, False, True, False, False, True, True, True]
 
 
 def test_detach_requires_ddp(pool: Pool) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(leaves, 2, False)
+        pool.run(train_and_detach, 2, False)
     assert (
         f"{StepError.__name__}: detach() requires a model wrapped in DistributedDataParallel." in caught.value.traceback
     )
     assert "Call settle() on all ranks, then wrap the model in DDP." in caught.value.traceback
 
 
-def refused(context: Context, case: str) -> str:
-    model = fresh()
+def setup_error(context: Context, case: str) -> str:
+    model = new_model()
     cases: dict[str, dict[str, Any]] = {
         "optimizer": {"optimizer": None},
         "warmup": {"warmup_steps": 3},
@@ -310,7 +310,7 @@ def refused(context: Context, case: str) -> str:
     ],
 )
 def test_invalid_setup_is_refused_on_all_ranks(pool: Pool, case: str, texts: list[str]) -> None:
-    for told in pool.run(refused, 2, case):
+    for told in pool.run(setup_error, 2, case):
         for text in texts:
             assert text in told
 
@@ -325,7 +325,7 @@ def test_invalid_setup_is_refused_on_all_ranks(pool: Pool, case: str, texts: lis
 )
 def test_single_worker_gets_the_same_validation(text: str, settings: dict[str, Any], told: str) -> None:
     """A run that begins with one worker may go on with more."""
-    model = fresh()
+    model = new_model()
     with pytest.raises(ConfigError) as caught:
         build_local_steps(model, sgd(model), text, group=None, **settings)
     assert told in str(caught.value)
@@ -333,16 +333,16 @@ def test_single_worker_gets_the_same_validation(text: str, settings: dict[str, A
 
 def loses_a_peer(context: Context, text: str) -> dict[str, Any]:
     """Kill the last rank when a round starts. The others return their errors."""
-    model = fresh()
+    model = new_model()
     optimizer = sgd(model)
     with local_steps(context, model, optimizer, text) as sync:
-        walk(sync, optimizer, context, range(H - 1))
+        run_steps(sync, optimizer, context, range(H - 1))
         local_step(model, optimizer, H - 1, context.rank)
         context.at_step(H)
         begin = time.monotonic()
         try:
             sync.commit()
-            walk(sync, optimizer, context, range(H, 3 * H))
+            run_steps(sync, optimizer, context, range(H, 3 * H))
         except PeerLost as error:
             return {"text": str(error), "seconds": time.monotonic() - begin}
     return {}

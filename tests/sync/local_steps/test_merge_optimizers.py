@@ -27,7 +27,7 @@ CHANGES = [
 ]
 
 
-def stepped(rank: int, seen_on: int, make: Callable[[Any], torch.optim.Optimizer]) -> torch.optim.Optimizer:
+def trained_optimizer(rank: int, seen_on: int, make: Callable[[Any], torch.optim.Optimizer]) -> torch.optim.Optimizer:
     """Two steps on two parameters; the first has gradients on one rank only."""
     parameters = [nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2, 2))]
     optimizer = make(parameters)
@@ -48,8 +48,8 @@ def optimizers() -> dict[str, Callable[[Any], torch.optim.Optimizer]]:
     }
 
 
-def made_one(context: Context, name: str, seen_on: int) -> dict[str, Any]:
-    optimizer = stepped(context.rank, seen_on, optimizers()[name])
+def merge_states(context: Context, name: str, seen_on: int) -> dict[str, Any]:
+    optimizer = trained_optimizer(context.rank, seen_on, optimizers()[name])
     before = [{key: _copy(value) for key, value in state.items()} for state in _states(optimizer)]
     merge_optimizer_states(optimizer, context.group, CPU)
     return {"before": before, "after": [dict(state) for state in _states(optimizer)]}
@@ -67,7 +67,7 @@ def _copy(value: Any) -> Any:
 @pytest.mark.parametrize("seen_on", [0, 1, 2])
 def test_missing_optimizer_state_is_merged_as_zeros(pool: Pool, name: str, seen_on: int) -> None:
     """All ranks take the step counters of whichever rank has the state."""
-    ended = pool.run(made_one, 3, name, seen_on)
+    ended = pool.run(merge_states, 3, name, seen_on)
     only, shared = ended[seen_on]["before"]
     assert only and not ended[(seen_on + 1) % 3]["before"][0], "the test says something"
     for one in ended:
@@ -83,9 +83,9 @@ def test_missing_optimizer_state_is_merged_as_zeros(pool: Pool, name: str, seen_
     assert shared
 
 
-def changed(context: Context, case: str) -> dict[str, Any]:
+def merge_mismatched(context: Context, case: str) -> dict[str, Any]:
     """Give rank 1 an optimizer that differs from rank 0's."""
-    optimizer = stepped(context.rank, 0, lambda p: torch.optim.AdamW(p, lr=0.01))
+    optimizer = trained_optimizer(context.rank, 0, lambda p: torch.optim.AdamW(p, lr=0.01))
     shared = optimizer.param_groups[0]["params"][1]
     if context.rank == 1 and case == "groups":
         optimizer.add_param_group({"params": [nn.Parameter(torch.ones(2))]})
@@ -118,13 +118,13 @@ def changed(context: Context, case: str) -> dict[str, Any]:
     ],
 )
 def test_unmergeable_state_is_refused_on_all_ranks(pool: Pool, case: str, texts: list[str]) -> None:
-    ended = pool.run(changed, 2, case)
+    ended = pool.run(merge_mismatched, 2, case)
     assert ended[0] == ended[1]
     for text in texts:
         assert text in ended[0]["text"]
 
 
-def quantised(context: Context) -> list[torch.Tensor]:
+def merge_quantized(context: Context) -> list[torch.Tensor]:
     """Use a state of quantized codes and scales, which cannot be averaged separately."""
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(4))], lr=0.1)
     state = optimizer.state[optimizer.param_groups[0]["params"][0]]
@@ -135,11 +135,11 @@ def quantised(context: Context) -> list[torch.Tensor]:
 
 
 def test_quantized_state_is_copied_instead_of_averaged(pool: Pool) -> None:
-    for codes, scale in pool.run(quantised, 2):
+    for codes, scale in pool.run(merge_quantized, 2):
         assert codes.tolist() == [0, 1, 2, 3] and scale.tolist() == [1.0, 1.0]
 
 
-def settings(context: Context) -> dict[str, Any]:
+def merge_hyperparameters(context: Context) -> dict[str, Any]:
     heard: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: heard.append(record.getMessage())
@@ -156,7 +156,7 @@ def settings(context: Context) -> dict[str, Any]:
 
 def test_differing_hyperparameters_are_taken_from_rank_0(pool: Pool) -> None:
     """This happens if each rank's scheduler follows its own loss."""
-    first, second = pool.run(settings, 2)
+    first, second = pool.run(merge_hyperparameters, 2)
     assert first["found"] == second["found"] == [(0.01, 0.01), (0.25, 0.0)]
     assert second["is_tensor"] and first["heard"] == []
     assert sorted(second["heard"]) == [

@@ -31,7 +31,7 @@ COURSE = [
 ]
 
 
-def made(context: Context, changes: list[LevelChange], folder: str) -> tuple[Any, Any, SwitchingSync]:
+def build_replay(context: Context, changes: list[LevelChange], folder: str) -> tuple[Any, Any, SwitchingSync]:
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
     for change in changes:
@@ -51,8 +51,8 @@ def step(model: Any, optimizer: Any, sync: Any, number: int, rank: int, *, uneve
     sync.commit()
 
 
-def moved(context: Context, changes: list[LevelChange], folder: str) -> dict[str, Any]:
-    model, optimizer, sync = made(context, changes, folder)
+def replay_levels(context: Context, changes: list[LevelChange], folder: str) -> dict[str, Any]:
+    model, optimizer, sync = build_replay(context, changes, folder)
     models, optimizers, local_steps, sent = [], [], [], []
     for number in range(STEPS):
         step(model, optimizer, sync, number, context.rank)
@@ -70,7 +70,7 @@ def moved(context: Context, changes: list[LevelChange], folder: str) -> dict[str
 
 @pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.slow), 3])
 def test_mode_switches_keep_ranks_equal_and_are_reproducible(pool: Pool, ranks: int, tmp_path: Path) -> None:
-    ended = pool.run(moved, ranks, COURSE, str(tmp_path))
+    ended = pool.run(replay_levels, ranks, COURSE, str(tmp_path))
     assert all(one["models"] == ended[0]["models"] for one in ended), "the global model is one"
     for number in range(STEPS):
         local_steps = 3 <= number + 1 < 18 or number + 1 >= 24
@@ -78,7 +78,7 @@ def test_mode_switches_keep_ranks_equal_and_are_reproducible(pool: Pool, ranks: 
         assert local_steps or len({one["optimizers"][number] for one in ended}) == 1, "replicas have one optimizer"
     assert ended[0]["optimizers"][9] != ended[1]["optimizers"][9], "where ranks take local steps each has its own"
     assert ended[0]["sent"][2] == ended[0]["sent"][3], "a step between two rounds sends nothing"
-    again = pool.run(moved, ranks, COURSE, str(tmp_path))
+    again = pool.run(replay_levels, ranks, COURSE, str(tmp_path))
     for key in ("models", "optimizers", "apart"):
         assert [one[key] for one in again] == [one[key] for one in ended]
 
@@ -87,9 +87,9 @@ CUTS = (2, 3, 6, 9, 13, 18, 27)
 """In each of the modes, with a round on its way, and where one mode has just begun."""
 
 
-def resumed(context: Context, folder: str, cuts: Collection[int]) -> list[str]:
+def train_with_resumes(context: Context, folder: str, cuts: Collection[int]) -> list[str]:
     """Return a digest of this rank's model after each step. At each cut, rebuild everything from the state."""
-    model, optimizer, sync = made(context, COURSE, folder)
+    model, optimizer, sync = build_replay(context, COURSE, folder)
     digests = []
     for number in range(STEPS):
         if number in cuts:
@@ -97,7 +97,7 @@ def resumed(context: Context, folder: str, cuts: Collection[int]) -> list[str]:
             parameters = {name: values.clone() for name, values in model.state_dict().items()}
             moments = copy.deepcopy(optimizer.state_dict())
             sync.close()
-            model, optimizer, sync = made(context, COURSE, folder)
+            model, optimizer, sync = build_replay(context, COURSE, folder)
             model.load_state_dict(parameters)
             optimizer.load_state_dict(moments)
             sync.load_state_dict(state)
@@ -109,12 +109,12 @@ def resumed(context: Context, folder: str, cuts: Collection[int]) -> list[str]:
 
 @pytest.mark.long
 def test_resume_across_mode_switches_is_bitwise_exact(pool: Pool, tmp_path: Path) -> None:
-    assert pool.run(resumed, 2, str(tmp_path), CUTS) == pool.run(resumed, 2, str(tmp_path), ())
+    assert pool.run(train_with_resumes, 2, str(tmp_path), CUTS) == pool.run(train_with_resumes, 2, str(tmp_path), ())
 
 
-def brought_back(context: Context, folder: str) -> dict[str, Any]:
+def switch_to_gradients(context: Context, folder: str) -> dict[str, Any]:
     """Take one local step and switch back to gradients. Return the models and moments before and after."""
-    model, optimizer, sync = made(
+    model, optimizer, sync = build_replay(
         context, [LevelChange(0, Level(START_CODEC), "begin"), LevelChange(2, FOUR, "test")], folder
     )
     for number in range(2):
@@ -134,7 +134,7 @@ def brought_back(context: Context, folder: str) -> dict[str, Any]:
 
 def test_switching_back_to_gradients_keeps_all_local_updates(pool: Pool, tmp_path: Path) -> None:
     """The last round is sent in int4 and its residuals in bf16, so only bf16 rounding is lost."""
-    one, other = pool.run(brought_back, 2, str(tmp_path))
+    one, other = pool.run(switch_to_gradients, 2, str(tmp_path))
     for number, begin in enumerate(one["begin"]):
         assert torch.equal(one["agreed"][number], other["agreed"][number])
         mean = (one["own"][number] + other["own"][number]) / 2.0
@@ -174,7 +174,7 @@ def test_mode_switches_round_trip(tmp_path: Path) -> None:
     assert read_changes(path) == COURSE
 
 
-def scripted(context: Context, folder: str) -> str:
+def replay_without_optimizer(context: Context, folder: str) -> str:
     """Run a script that does not pass its optimizer."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     write_change(path, COURSE[0])
@@ -187,5 +187,5 @@ def scripted(context: Context, folder: str) -> str:
 
 
 def test_replaying_local_steps_requires_the_optimizer(pool: Pool, tmp_path: Path) -> None:
-    text = pool.run(scripted, 2, str(tmp_path))[0]
+    text = pool.run(replay_without_optimizer, 2, str(tmp_path))[0]
     assert "sync.replay" in text and str(TWO) in text and "next step" in text

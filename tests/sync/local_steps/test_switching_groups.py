@@ -25,7 +25,7 @@ CHANGES = [
 ]
 
 
-def made(
+def build_replay(
     context: Context, folder: str, model: Any, parameters: Any, changes: list[LevelChange]
 ) -> tuple[Any, SwitchingSync]:
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
@@ -45,10 +45,10 @@ def step(optimizer: Any, sync: Any, number: int, rank: int) -> None:
     sync.commit()
 
 
-def regrouped(context: Context, folder: str, alone: bool) -> dict[str, Any]:
+def change_param_groups(context: Context, folder: str, alone: bool) -> dict[str, Any]:
     """Add a parameter group, change rates and freeze a layer during local steps, and switch back at step 12."""
     model: Any = net()
-    optimizer, sync = made(context, folder, model, list(model[:9].parameters()), CHANGES)
+    optimizer, sync = build_replay(context, folder, model, list(model[:9].parameters()), CHANGES)
     same: list[str] = []
     try:
         for number in range(15):
@@ -71,25 +71,25 @@ def regrouped(context: Context, folder: str, alone: bool) -> dict[str, Any]:
 
 
 def test_parameter_groups_can_change_during_local_steps(pool: Pool, tmp_path: Path) -> None:
-    one, other = pool.run(regrouped, 2, str(tmp_path), False)
+    one, other = pool.run(change_param_groups, 2, str(tmp_path), False)
     assert one["error"] == other["error"] == ""
     assert one["same"][4] != other["same"][4] and one["same"][11:] == other["same"][11:]
     assert one["moved"] and one["rates"] == other["rates"] == [(0.002, 0.1), (0.05, 0.01)]
 
 
 def test_param_group_change_on_one_rank_raises_on_all_ranks(pool: Pool, tmp_path: Path) -> None:
-    one, other = pool.run(regrouped, 2, str(tmp_path), True)
+    one, other = pool.run(change_param_groups, 2, str(tmp_path), True)
     assert one["error"] == other["error"]
     assert "The optimizers of rank 0 and rank 1 hold different parameters." in one["error"]
     assert len(one["same"]) == 11, "at the change back to gradients, where they must become one"
 
 
-def thawed(context: Context, folder: str) -> str:
+def unfreeze_layer(context: Context, folder: str) -> str:
     """A layer that was frozen when the model was wrapped trains from step 4 on."""
     model: Any = net()
     model[3].requires_grad_(False)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    optimizer, sync = made(context, folder, model, trained, CHANGES)
+    optimizer, sync = build_replay(context, folder, model, trained, CHANGES)
     number = 0
     try:
         for number in range(8):
@@ -105,15 +105,15 @@ def thawed(context: Context, folder: str) -> str:
 
 
 def test_unfreezing_a_layer_during_local_steps_is_refused(pool: Pool, tmp_path: Path) -> None:
-    for text in pool.run(thawed, 2, str(tmp_path)):
+    for text in pool.run(unfreeze_layer, 2, str(tmp_path)):
         assert text.startswith("5: Parameters were unfrozen after local steps began")
         assert "3.weight, " in text and "field:     optimizer.param_groups" in text and "Unfreeze them before" in text
 
 
-def left(context: Context, folder: str, at: int, resumes: bool) -> dict[str, Any]:
+def train_and_detach(context: Context, folder: str, at: int, resumes: bool) -> dict[str, Any]:
     """Detach while the level changes call for local steps."""
     model: Any = net()
-    optimizer, sync = made(context, folder, model, model.parameters(), CHANGES)
+    optimizer, sync = build_replay(context, folder, model, model.parameters(), CHANGES)
     same, local_steps = [], []
     for number in range(at + 4):
         if number == at:
@@ -131,6 +131,6 @@ def left(context: Context, folder: str, at: int, resumes: bool) -> dict[str, Any
 
 @pytest.mark.parametrize(("at", "resumes"), [(1, False), (5, False), (5, True)])
 def test_detach_disables_local_steps(pool: Pool, at: int, resumes: bool, tmp_path: Path) -> None:
-    one, other = pool.run(left, 2, str(tmp_path), at, resumes)
+    one, other = pool.run(train_and_detach, 2, str(tmp_path), at, resumes)
     assert one["same"][at:] == other["same"][at:]
     assert one["apart"][at:] == [False] * 4 and not one["settled"]

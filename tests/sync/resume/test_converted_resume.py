@@ -92,7 +92,7 @@ def test_an_optimizer_may_keep_a_counter_beside_the_states_of_its_parameters(poo
     assert pool.run(steps_with_a_counter, 2) == [[], []]
 
 
-def saves(context: Context, codec: str, folder: Path, shards: int) -> torch.Tensor:
+def train_and_save(context: Context, codec: str, folder: Path, shards: int) -> torch.Tensor:
     """Save in the middle of a round, and return the model that settling then gives."""
     script = Script(codec, shards=shards)
     script.train(range(5))
@@ -103,7 +103,7 @@ def saves(context: Context, codec: str, folder: Path, shards: int) -> torch.Tens
     return weights
 
 
-def loads(context: Context, codec: str, folder: Path, shards: int) -> tuple[torch.Tensor, str, str]:
+def load_and_train(context: Context, codec: str, folder: Path, shards: int) -> tuple[torch.Tensor, str, str]:
     script = Script(codec, shards=shards)
     with logged_warnings() as warnings:
         script.load_distributed(folder, sync_first=True)
@@ -126,8 +126,8 @@ def loads(context: Context, codec: str, folder: Path, shards: int) -> tuple[torc
     ],
 )
 def test_changing_the_world_size_keeps_the_local_steps_of_all_old_ranks(pool: Pool, tmp_path: Path, codec, old, new):
-    expected = pool.run(saves, old, codec, tmp_path, 0)[0]
-    results = pool.run(loads, new, codec, tmp_path, 0)
+    expected = pool.run(train_and_save, old, codec, tmp_path, 0)[0]
+    results = pool.run(load_and_train, new, codec, tmp_path, 0)
     assert len({end for _, end, _ in results}) == 1
     assert f"saved by {old} ranks, and {new} continue" in results[0][2]
     torch.testing.assert_close(results[0][0], expected, rtol=0, atol=1e-6)
@@ -135,8 +135,8 @@ def test_changing_the_world_size_keeps_the_local_steps_of_all_old_ranks(pool: Po
 
 @pytest.mark.long
 def test_resharded_resume_warns_and_continues_from_the_last_sync_round(pool: Pool, tmp_path: Path):
-    pool.run(saves, 4, DILOCO, tmp_path, 2)
-    first, second = pool.run(loads, 2, DILOCO, tmp_path, 0)
+    pool.run(train_and_save, 4, DILOCO, tmp_path, 2)
+    first, second = pool.run(load_and_train, 2, DILOCO, tmp_path, 0)
     assert first[1] == second[1] and "another part of the model" in first[2]
 
 
@@ -163,8 +163,8 @@ def test_shards_that_load_the_state_of_rank_0_warn_and_stay_equal(pool: Pool, co
     assert ["not exact" in each for each in warnings] == [False, True, True, True]
 
 
-def from_a_release(context: Context, codec: str, shards: int, name: str) -> tuple[float, str]:
-    """Releases stored the same entries without the rank's own. Return the error as a fraction of the update."""
+def resume_legacy(context: Context, codec: str, shards: int, name: str) -> tuple[float, str]:
+    """Resume from a state without per-rank entries. Return the error relative to the update, and the warnings."""
     script, name = Script(codec, shards=shards, sgd=True), name.format(context.rank)
     script.train(range(3))
     state, middle = script.sync.state_dict(), script.weights()
@@ -196,6 +196,6 @@ def from_a_release(context: Context, codec: str, shards: int, name: str) -> tupl
         (f"every(3)|{INT4}", 0, "sync-{}", 1e-6),
     ],
 )
-def test_a_distributed_checkpoint_of_a_release_loads(pool: Pool, codec, shards, name, limit):
-    for error, warning in pool.run(from_a_release, 4 if shards else 2, codec, shards, name):
+def test_legacy_distributed_checkpoint_loads(pool: Pool, codec, shards, name, limit):
+    for error, warning in pool.run(resume_legacy, 4 if shards else 2, codec, shards, name):
         assert error < limit and ("from an earlier release" in warning) == (name == "sync")

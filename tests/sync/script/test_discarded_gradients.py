@@ -41,7 +41,7 @@ def emptied_before_step(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
     return step not in LEFT_OUT
 
 
-def adding_up(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+def accumulating(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
     """Two exchanges for one step, without `no_sync`."""
     backward(ddp, step, rank)
     if step % 2:
@@ -51,7 +51,7 @@ def adding_up(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
 
 
 def combining(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
-    """The loop keeps the gradients of one task and joins them with those of the next."""
+    """Save the gradients of one backward pass, and add them to those of the next."""
     backward(ddp, step, rank)
     kept = [parameter.grad.clone() for parameter in ddp.parameters()]
     if step % 2:
@@ -63,8 +63,8 @@ def combining(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
     return True
 
 
-def by_hand(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
-    """No optimizer at all."""
+def manual_update(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """Update the parameters without an optimizer."""
     backward(ddp, step, rank)
     with torch.no_grad():
         for parameter in ddp.parameters():
@@ -90,9 +90,9 @@ LOOPS: dict[str, tuple[Any, dict[str, Any]]] = {
     "zeroed-at-the-top": (skipping, {"none": False, "late": False}),
     "emptied-after-the-step": (skipping, {"none": True, "late": True}),
     "emptied-before-the-step": (emptied_before_step, {}),
-    "adding-up": (adding_up, {}),
+    "adding-up": (accumulating, {}),
     "combining": (combining, {}),
-    "by-hand": (by_hand, {}),
+    "by-hand": (manual_update, {}),
     "in-a-closure": (in_a_closure, {}),
 }
 
@@ -116,8 +116,8 @@ def test_implicit_steps_match_explicit_commit_and_abort(pool: Pool, name: str) -
     assert pool.run(run, 2, name, False) == pool.run(run, 2, name, True)
 
 
-def turns(context: Context, codec: str, normalise: bool) -> list[bool]:
-    """Whether a head's residual stays as it is while no rank uses the head."""
+def alternate_heads(context: Context, codec: str, normalise: bool) -> list[bool]:
+    """Use two heads alternately. Return, per step, whether the unused head kept its residual."""
 
     class Heads(nn.Module):
         def __init__(self) -> None:
@@ -144,4 +144,4 @@ def turns(context: Context, codec: str, normalise: bool) -> list[bool]:
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.parametrize("normalise", [False, True])
 def test_residuals_of_an_unused_head_are_kept_until_the_next_use(pool: Pool, ranks: int, normalise: bool) -> None:
-    assert pool.run(turns, ranks, TOPK, normalise) == [[True] * 3] * ranks
+    assert pool.run(alternate_heads, ranks, TOPK, normalise) == [[True] * 3] * ranks

@@ -17,8 +17,8 @@ from trainingkit.sync.build import build_sync
 from trainingkit.sync.script.drift import exceeds_rounding
 
 
-def bare(context: Context, codec: str) -> str:
-    """The loss goes through the bare model."""
+def bypass_ddp(context: Context, codec: str) -> str:
+    """Compute the loss with `ddp.module`, and return the error that the optimizer step raises."""
     ddp = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     with compressed(ddp, codec):
@@ -62,13 +62,13 @@ def local_steps(context: Context, codec: str) -> bool:
 
 @pytest.mark.parametrize("codec", ["none", INT4])
 def test_rank_that_bypasses_gradient_synchronization_is_reported(pool: Pool, codec: str) -> None:
-    assert all("the bare model" in text for text in pool.run(bare, 2, codec))
+    assert all("the bare model" in text for text in pool.run(bypass_ddp, 2, codec))
     assert all(pool.run(local_steps, 2, codec))
     with pytest.raises(RankFailed, match="a loss that does not depend on the model"):
         pool.run(without_targets, 2, codec)
 
 
-def alone(context: Context) -> str:
+def compress_on_rank_0(context: Context) -> str:
     """Only rank 0 compresses."""
     ddp = wrapped(net())
     if context.rank == 0:
@@ -80,7 +80,7 @@ def alone(context: Context) -> str:
 
 
 def test_compress_on_only_one_rank_is_reported(pool: Pool) -> None:
-    assert "Call trainingkit.compress on every rank" in pool.run(alone, 2)[0]
+    assert "Call trainingkit.compress on every rank" in pool.run(compress_on_rank_0, 2)[0]
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def run(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]
     return {"digest": digest(list(model.parameters())), "model": model.state_dict(), "bytes": bytes_}
 
 
-def alone() -> dict[str, torch.Tensor]:
+def train_reference() -> dict[str, torch.Tensor]:
     """One process that sees both ranks' batches."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -52,15 +52,15 @@ def alone() -> dict[str, torch.Tensor]:
 def test_unfrozen_layers_are_exchanged(pool: Pool, codec: str, options: dict[str, Any]) -> None:
     first, second = pool.run(run, 2, codec, options)
     assert first["digest"] == second["digest"]
-    right, start = alone(), net().state_dict()
+    right, start = train_reference(), net().state_dict()
     moved = max(float((right[name] - start[name]).abs().max()) for name in right)
     off = max(float((first["model"][name] - right[name]).abs().max()) for name in right) / moved
     assert off < (1e-5 if codec == "none" else 0.1)
     assert first["bytes"] >= 4 * sum(values.numel() for values in right.values())
 
 
-def copied(context: Context, codec: str) -> list[bool]:
-    """Whether a copy and a file have the model's values, and the copy trains without a synchroniser."""
+def check_copies(context: Context, codec: str) -> list[bool]:
+    """Return whether copied and saved models keep the weights, and whether a copy bypasses the synchronizer."""
     ddp = wrapped(net())
     with compressed(ddp, codec, warmup_steps=None if codec == "none" else 0) as sync:
         loss_of(ddp, batch(0, context.rank)).backward()
@@ -77,4 +77,4 @@ def copied(context: Context, codec: str) -> list[bool]:
 
 @pytest.mark.parametrize("codec", ["none", INT4])
 def test_model_copy_has_no_synchronizer(pool: Pool, codec: str) -> None:
-    assert pool.run(copied, 2, codec) == [[True] * 4] * 2
+    assert pool.run(check_copies, 2, codec) == [[True] * 4] * 2

@@ -1,4 +1,4 @@
-"""The fitted step times, the deal that follows them, and what later runs take from them. Hosts are simulated."""
+"""Fitting step times, splitting batches by them, and caching them for later runs, on simulated hosts."""
 
 from __future__ import annotations
 

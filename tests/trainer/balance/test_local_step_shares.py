@@ -43,8 +43,8 @@ def trained(context: Context, folder: str, balance: Any, tight: bool = False) ->
     }
 
 
-def by_hand(counts: tuple[int, ...]) -> list[torch.Tensor]:
-    """The same samples in one process: every rank's local steps, then the mean of the ranks by their tokens."""
+def train_reference(counts: tuple[int, ...]) -> list[torch.Tensor]:
+    """Simulate each rank's local steps in one process, and average the ranks weighted by their tokens."""
     model = small_model()
     loaders = [Loader(Words(), SIZE, 3, rank, len(counts), threads=0) for rank in range(len(counts))]
     for loader in loaders:
@@ -77,7 +77,7 @@ def test_round_averages_over_the_tokens_of_all_ranks(pool: Pool, tmp_path: Path,
     counts = SHARES[ranks]
     ends = pool.run(trained, ranks, str(tmp_path), list(counts))
     assert {(end["step"], end["counts"], end["samples"]) for end in ends} == {(STEPS, counts, STEPS * SIZE * ranks)}
-    for found, wanted in zip(ends[0]["model"], by_hand(counts), strict=True):
+    for found, wanted in zip(ends[0]["model"], train_reference(counts), strict=True):
         assert torch.allclose(torch.tensor(found), wanted, rtol=1e-5, atol=1e-6)
     assert all(end["model"] == ends[0]["model"] for end in ends)
 

@@ -54,7 +54,7 @@ def test_memory_estimate_survives_a_membership_change(monkeypatch: pytest.Monkey
     assert [new.max_batch_size(4) for _ in range(BUDGET_WARMUP_STEPS + 1)][-1] == 11
 
 
-def served(context: Context, unlike: bool) -> tuple[bool, list[str]]:
+def try_balancing(context: Context, unlike: bool) -> tuple[bool, list[str]]:
     """Return whether this rank's loader supports balancing, and the run's notices."""
     said: list[str] = []
     balance = LoadBalancer(
@@ -69,8 +69,8 @@ def served(context: Context, unlike: bool) -> tuple[bool, list[str]]:
 
 
 def test_unequal_prefetch_depths_disable_balancing(pool: Pool) -> None:
-    assert pool.run(served, 2, False) == [(True, [])] * 2
-    assert pool.run(served, 2, True) == [(False, [LOADERS_DIFFER])] * 2
+    assert pool.run(try_balancing, 2, False) == [(True, [])] * 2
+    assert pool.run(try_balancing, 2, True) == [(False, [LOADERS_DIFFER])] * 2
 
 
 def test_equal_machines_skip_computing_speeds_for_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -35,8 +35,8 @@ class Items(Words, Dataset[dict[str, Any]]):
         return self.sample(index)
 
 
-def from_torch(context: Context, folder: str, balance: Any, workers: int, limited: bool) -> list[int]:
-    """Two epochs of 100 samples: six batches of sixteen, and a rest of four. Returns what this rank took of each."""
+def train_dataloader(context: Context, folder: str, balance: Any, workers: int, limited: bool) -> list[int]:
+    """Train for two epochs of 100 samples in global batches of 16. Return this rank's batch sizes."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 16))
     settings = config(step={"accumulate": 2}, balance=balance)
@@ -56,8 +56,8 @@ def from_torch(context: Context, folder: str, balance: Any, workers: int, limite
 @pytest.mark.parametrize("workers", [0, 2])
 def test_dataloader_repeats_the_step_after_out_of_memory(pool: Pool, tmp_path: Path, workers: int) -> None:
     """Rank 1 has memory for six samples. Batches that were prefetched with the old shares are discarded."""
-    pool.run(from_torch, 2, str(tmp_path / "roomy"), "off", 0, False)
-    first, second = pool.run(from_torch, 2, str(tmp_path / "tight"), "auto", workers, True)
+    pool.run(train_dataloader, 2, str(tmp_path / "roomy"), "off", 0, False)
+    first, second = pool.run(train_dataloader, 2, str(tmp_path / "tight"), "auto", workers, True)
     assert first[:4] == [8, 8, 12, 12] and second[:4] == [8, 8, 4, 4]
     assert len(first) == len(second) == 2 + 2 * 7
     assert mean_losses(tmp_path / "tight", 2) == pytest.approx(mean_losses(tmp_path / "roomy", 2), rel=1e-6)
@@ -97,14 +97,14 @@ def limited_group(room_bytes: int) -> Iterator[Path]:
         folder.rmdir()
 
 
-def refused(folder: Path) -> int:
-    """How often a group has reached its limit."""
+def limit_hits(folder: Path) -> int:
+    """Return how often a cgroup has reached its memory limit."""
     if (folder / "memory.failcnt").exists():
         return read(folder, "memory.failcnt")
     return int(dict(line.split() for line in (folder / "memory.events").read_text().splitlines())["max"])
 
 
-def quick_but_small(context: Context, folder: str) -> dict[str, Any]:
+def train_with_memory_limit(context: Context, folder: str) -> dict[str, Any]:
     """Rank 0 is many times as fast as rank 1, and has memory for fourteen of the sixteen samples."""
     clock = ManualTime()
 
@@ -128,7 +128,7 @@ def quick_but_small(context: Context, folder: str) -> dict[str, Any]:
             kit.step(works, batch)
             if kit.step_number == 16:
                 break
-        return {"seen": seen, "refused": refused(limit) if limit is not None else 0}
+        return {"seen": seen, "refused": limit_hits(limit) if limit is not None else 0}
 
 
 @pytest.mark.skipif(parent_of_groups() is None, reason="needs the right to limit memory by cgroups")
@@ -136,6 +136,6 @@ def quick_but_small(context: Context, folder: str) -> dict[str, Any]:
 def test_no_new_share_exceeds_a_real_memory_limit(pool: Pool, tmp_path: Path) -> None:
     """By speed alone rank 0 would take fifteen of sixteen samples."""
     pool.close()  # Used workers could serve samples from free heap, which the new group does not count.
-    first, second = pool.run(quick_but_small, 2, str(tmp_path))
+    first, second = pool.run(train_with_memory_limit, 2, str(tmp_path))
     assert first["refused"] == 0
     assert 8 < max(first["seen"]) <= ROOM and min(second["seen"]) >= 16 - ROOM

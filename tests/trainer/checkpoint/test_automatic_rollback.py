@@ -15,7 +15,7 @@ from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.skipped_batches import read_skips
 
 
-class Without(Counting):
+class SkippingLoader(Counting):
     """A loader that omits some batches."""
 
     def __init__(self, rank: int, missing: range) -> None:
@@ -40,10 +40,10 @@ def train(
     )
     while True:
         torch.manual_seed(1)
-        model, loader = Net(), Without(context.rank, missing)
+        model, loader = Net(), SkippingLoader(context.rank, missing)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
-        def loss(called: Any, batch: Any, loader: Without = loader) -> torch.Tensor:
+        def loss(called: Any, batch: Any, loader: SkippingLoader = loader) -> torch.Tensor:
             high = context.rank == 1 and loader.number in spikes
             if context.rank == 0 and loader.number == stop:
                 (Path(folder) / "stop").touch()
@@ -60,7 +60,7 @@ def train(
             return digest([model.state_dict(), optimizer.state_dict()])
 
 
-def told(folder: Path) -> list[tuple[int, str]]:
+def spike_events(folder: Path) -> list[tuple[int, str]]:
     return [(step, text) for step, event, text in events(folder) if event == "spike"]
 
 
@@ -70,7 +70,7 @@ def test_rollback_matches_a_run_without_the_spiking_batches(pool: Pool, tmp_path
     assert ends == pool.run(train, 2, str(tmp_path / "never"), range(0), range(21, 41), 1, 42)
     run = RunFolder(tmp_path / "back")
     assert read_skips(run) == [(21, 40)]
-    assert told(run.root) == [
+    assert spike_events(run.root) == [
         (39, "3 spikes in a row: the run rolls back to step 20 and skips the batches since then.")
     ]
     rows = [row for row in decisions.read(run.decisions) if row["choice"] == "gone back to step"]
@@ -85,5 +85,5 @@ def test_stop_request_during_rollback_takes_effect_afterwards(pool: Pool, tmp_pa
 
 def test_run_without_rollbacks_continues_and_suggests_recover(pool: Pool, tmp_path: Path) -> None:
     pool.run(train, 2, str(tmp_path), range(38, 41), range(0), 0, 42)
-    ((step, text),) = told(tmp_path)
+    ((step, text),) = spike_events(tmp_path)
     assert step == 39 and text.endswith(f"roll back to a step before it rose: trainingkit recover {tmp_path}")

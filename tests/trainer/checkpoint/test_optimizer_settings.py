@@ -25,7 +25,7 @@ def optimizer_of(**settings: Any) -> torch.optim.AdamW:
     return torch.optim.AdamW([groups[0], {**groups[1], "lr": 1.0, **settings}], lr=0.1)
 
 
-def kept_of(optimizer: torch.optim.Optimizer) -> Any:
+def saved_settings(optimizer: torch.optim.Optimizer) -> Any:
     """Return the optimizer's settings after a round trip through the journal."""
     return jsonstate.loads(jsonstate.dumps(list(get_hyperparameters(optimizer)), where="groups"), where="groups")
 
@@ -35,7 +35,7 @@ def test_hyperparameters_are_restored_with_their_types() -> None:
     group = optimizer.param_groups[1]
     group.update(weight_decay=0.5, betas=(0.8, 0.9), label="b")
     group["scale"].fill_(3.0)
-    kept = kept_of(optimizer)
+    kept = saved_settings(optimizer)
     other = optimizer_of(scale=torch.tensor(2.0), label="a")
     tensor = other.param_groups[1]["scale"]
     assert set_hyperparameters(other, kept) is None
@@ -53,7 +53,7 @@ VALUES += [np.float32(0.1), np.float32(0.2), np.float64(0.1), np.int64(3), np.bo
 @pytest.mark.parametrize("before", [0.5, {"a": 1}, (1, 2)], ids=repr)
 def test_restored_values_replace_values_of_any_type(before: Any, after: Any) -> None:
     optimizer = optimizer_of(extra=before)
-    assert set_hyperparameters(optimizer, kept_of(optimizer_of(extra=after))) is None
+    assert set_hyperparameters(optimizer, saved_settings(optimizer_of(extra=after))) is None
     found = optimizer.param_groups[1]["extra"]
     assert (type(found), repr(found)) == (type(after), repr(after))
     assert find_unencoded_setting(get_hyperparameters(optimizer)) is None
@@ -62,7 +62,7 @@ def test_restored_values_replace_values_of_any_type(before: Any, after: Any) -> 
 def test_nested_tensor_is_restored_in_place() -> None:
     tensor = torch.tensor(2.0)
     optimizer = optimizer_of(extra={"a": [tensor, 1]})
-    assert set_hyperparameters(optimizer, kept_of(optimizer_of(extra={"a": [torch.tensor(5.0), 2]}))) is None
+    assert set_hyperparameters(optimizer, saved_settings(optimizer_of(extra={"a": [torch.tensor(5.0), 2]}))) is None
     assert optimizer.param_groups[1]["extra"] == {"a": [5.0, 2]}
     assert optimizer.param_groups[1]["extra"]["a"][0] is tensor
 
@@ -84,13 +84,13 @@ def test_nested_tensor_is_restored_in_place() -> None:
     ids=["tensor", "its type", "its shape", "number", "number's type", "builtin", "function", "dtype", "tuple", "dict"],
 )
 def test_unrestorable_setting_is_reported(before: Any, after: Any) -> None:
-    kept = kept_of(optimizer_of(extra=after))
+    kept = saved_settings(optimizer_of(extra=after))
     assert set_hyperparameters(optimizer_of(extra=after), kept) is None
     assert set_hyperparameters(optimizer_of(extra=before), kept) == "extra"
 
 
 class Changed:
-    """Something with values of its own."""
+    """An object with state that JSON cannot serialize."""
 
     def __init__(self, value: int) -> None:
         self.value = value
@@ -106,6 +106,6 @@ class Changed:
 )
 def test_unserializable_setting_is_reported_as_changed(value: Any) -> None:
     optimizer = optimizer_of(extra=value)
-    kept = kept_of(optimizer)
+    kept = saved_settings(optimizer)
     assert find_unencoded_setting(kept) == "extra"
     assert set_hyperparameters(optimizer, kept) == "extra"

@@ -18,7 +18,7 @@ def state(batches: int, kept: dict[str, Any], **other: Any) -> dict[str, Any]:
     return {"epoch": 0, "feed": feed(batches, **other), "kept": kept}
 
 
-def taken(tmp_path: Path, before: dict[str, Any], after: dict[int, dict[str, Any]]) -> dict[str, Any]:
+def resumed_state(tmp_path: Path, before: dict[str, Any], after: dict[int, dict[str, Any]]) -> dict[str, Any]:
     """Return the data position with which rank 1 resumes."""
     step = Step(9, 1, {}, {}, {rank: {"extra": extra} for rank, extra in after.items()}, {})
     common = find_common_state(open_alone(tmp_path), Coverage((step,), 1, None, (1,)), before)
@@ -28,7 +28,7 @@ def taken(tmp_path: Path, before: dict[str, Any], after: dict[int, dict[str, Any
 def test_lost_rank_adopts_the_data_position_of_aligned_peers(tmp_path: Path) -> None:
     before = state(2, {"judge": {"best": 3.0}}, rank=1)
     before["feed"].pop("rank")
-    found = taken(tmp_path, before, {rank: state(9, {"judge": {"best": 2.0}}) for rank in (0, 2)})
+    found = resumed_state(tmp_path, before, {rank: state(9, {"judge": {"best": 2.0}}) for rank in (0, 2)})
     assert found["feed"] == {**feed(9), "pass_random": before["feed"]["pass_random"]}
     assert found["kept"] == {"judge": {"best": 2.0}}
 
@@ -36,6 +36,6 @@ def test_lost_rank_adopts_the_data_position_of_aligned_peers(tmp_path: Path) -> 
 def test_lost_rank_keeps_an_independent_data_position(tmp_path: Path) -> None:
     before = state(2, {"judge": {"best": 3.0}, "own": 10})
     after = {rank: state(9, {"judge": {"best": 2.0}, "own": rank}, shard=rank) for rank in (0, 2)}
-    found = taken(tmp_path, before, after)
+    found = resumed_state(tmp_path, before, after)
     assert found["feed"] == before["feed"]
     assert found["kept"] == {"judge": {"best": 2.0}, "own": 10}

@@ -24,7 +24,7 @@ def run(pool: Pool, folder: Path, text: str, *, ranks: int = 2, kill: Any = None
     return pool.run(train, ranks, str(folder), {"codec": text}, kill, options)
 
 
-def killed(pool: Pool, folder: Path, text: str, kill: tuple[int, float], **options: Any) -> None:
+def run_and_kill(pool: Pool, folder: Path, text: str, kill: tuple[int, float], **options: Any) -> None:
     with pytest.raises(RankFailed):
         run(pool, folder, text, kill=kill, **options)
 
@@ -59,7 +59,7 @@ def told(folder: Path, kind: str) -> list[str]:
 def test_replay_restores_the_global_model_of_the_last_round(pool: Pool, tmp_path: Path, text: str, ranks: int) -> None:
     straight = run(pool, tmp_path / "straight", text, ranks=ranks, **NO_SNAPSHOT)
     folder = tmp_path / "run"
-    killed(pool, folder, text, (9, 0.0), ranks=ranks, **NO_SNAPSHOT)
+    run_and_kill(pool, folder, text, (9, 0.0), ranks=ranks, **NO_SNAPSHOT)
     resumed = run(pool, folder, text, ranks=ranks, **NO_SNAPSHOT)
     step = resumed[0][1]["step"]
     assert step in rounds_of(straight)
@@ -75,8 +75,8 @@ def test_replay_restores_the_global_model_of_the_last_round(pool: Pool, tmp_path
 def test_replay_chains_across_two_kills(pool: Pool, tmp_path: Path) -> None:
     """The second attempt's journal continues the first one's, from the same snapshot."""
     text, folder = f"every(4)|{INT4}", tmp_path / "run"
-    killed(pool, folder, text, (5, 0.0), **NO_SNAPSHOT)
-    killed(pool, folder, text, (9, 0.0), held=True, **NO_SNAPSHOT)
+    run_and_kill(pool, folder, text, (5, 0.0), **NO_SNAPSHOT)
+    run_and_kill(pool, folder, text, (9, 0.0), held=True, **NO_SNAPSHOT)
     before = run(pool, folder, text, only=True, **NO_SNAPSHOT)
     assert before[0][1]["step"] in (8, 9)
     assert len({begun["agreed"] for _, begun in before}) == 1
@@ -101,7 +101,7 @@ def stop_at_snapshot(pool: Pool, folder: Path, text: str) -> Any:
 def test_sync_round_pending_at_snapshot_time_is_replayed_after_a_kill(pool: Pool, tmp_path: Path) -> None:
     text = f"every(4, tau=2, outer_momentum=0.5)|{INT4}"
     straight = stop_at_snapshot(pool, tmp_path, text)
-    killed(pool, tmp_path, text, (10, 0.0), **NO_SNAPSHOT)
+    run_and_kill(pool, tmp_path, text, (10, 0.0), **NO_SNAPSHOT)
     check_same(run(pool, tmp_path, text, only=True, **NO_SNAPSHOT), straight, 10)
 
 
@@ -146,7 +146,7 @@ def test_round_replay_tolerates_losing_the_journal_of_one_rank(pool: Pool, tmp_p
 def test_replay_is_skipped_if_the_snapshot_is_newer_than_the_last_sync_round(pool: Pool, tmp_path: Path) -> None:
     """The snapshot is newer than the last round, because it includes each rank's local steps."""
     text, folder = f"every(3)|{INT4}", tmp_path / "run"
-    killed(pool, folder, text, (5, 0.0), waits=True, noted=True)
+    run_and_kill(pool, folder, text, (5, 0.0), waits=True, noted=True)
     resumed = run(pool, folder, text, only=True)
     assert resumed[0][1]["step"] == 4
     assert told(folder, "replay") == []
@@ -169,7 +169,7 @@ def test_rollback_targets_only_round_boundaries(pool: Pool, tmp_path: Path) -> N
 def test_journal_with_other_sync_settings_is_not_replayed(pool: Pool, tmp_path: Path, before: str, after: str) -> None:
     folder = tmp_path / "run"
     first, second = (f"{each}|{INT4}".removeprefix("|") for each in (before, after))
-    killed(pool, folder, first, (6, 0.0), **NO_SNAPSHOT)
+    run_and_kill(pool, folder, first, (6, 0.0), **NO_SNAPSHOT)
     resumed = run(pool, folder, second, only=True, **NO_SNAPSHOT)
     assert resumed[0][1]["step"] == 0
     what = "model changes" if after else "gradients"

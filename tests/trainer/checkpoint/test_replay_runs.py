@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from ranks import Pool, RankFailed
-from support.journal_runs import INT4, SNAPSHOT_EVERY, STEPS, State, noted_last, refused, saved_twice, train
+from support.journal_runs import INT4, SNAPSHOT_EVERY, STEPS, State, last_digests, resume_error, saved_twice, train
 from support.small_runs import digest, events
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import find
@@ -29,12 +29,12 @@ def run(pool: Pool, folder: Path, sync: State, *, ranks: int = RANKS, kill: Kill
     return pool.run(train, ranks, str(folder), sync, kill, options)
 
 
-def killed(pool: Pool, folder: Path, sync: State, kill: Kill, **options: Any) -> None:
+def run_and_kill(pool: Pool, folder: Path, sync: State, kill: Kill, **options: Any) -> None:
     with pytest.raises(RankFailed):
         run(pool, folder, sync, kill=kill, **options)
 
 
-def at_random(draw: random.Random) -> Kill:
+def random_kill(draw: random.Random) -> Kill:
     """A moment in the middle of any step but the first and the last."""
     return draw.randint(2, STEPS - 2), draw.uniform(0.0, 0.05)
 
@@ -79,7 +79,7 @@ def straight(undisturbed: Undisturbed) -> Any:
 @pytest.mark.parametrize("seed", range(2))
 def test_replay_after_a_random_kill_is_exact(pool: Pool, tmp_path: Path, straight: Any, seed: int) -> None:
     folder = tmp_path / "run"
-    killed(pool, folder, {}, at_random(random.Random(seed)))
+    run_and_kill(pool, folder, {}, random_kill(random.Random(seed)))
     resumed = run(pool, folder, {}, only=True)
     assert check_same(resumed, straight, folder) >= 1
 
@@ -90,7 +90,7 @@ def test_replay_is_exact_for_twenty_random_kills(pool: Pool, tmp_path: Path, str
     draw, steps = random.Random(7), []
     for number in range(20):
         folder = tmp_path / str(number)
-        killed(pool, folder, {}, at_random(draw))
+        run_and_kill(pool, folder, {}, random_kill(draw))
         steps.append(check_same(run(pool, folder, {}, only=True), straight, folder))
     assert len(set(steps)) > 5
 
@@ -232,7 +232,7 @@ def test_resumed_run_is_journaled_again(pool: Pool, tmp_path: Path) -> None:
     """The first attempt's segments are removed once every snapshot is newer than the start of the second."""
     folder = tmp_path / "run"
     longer: State = {"run": {"steps": 20}}
-    killed(pool, folder, {}, (5, 0.0), ranks=2)
+    run_and_kill(pool, folder, {}, (5, 0.0), ranks=2)
     before = run(pool, folder, {}, ranks=2, **longer)
     assert max(before[0][0]) == 20
     lose_newest(folder)
@@ -241,12 +241,12 @@ def test_resumed_run_is_journaled_again(pool: Pool, tmp_path: Path) -> None:
     assert {slot.attempt for slot in slots(RunFolder(folder).journal)} == {2, 3}
 
 
-def check_noted(resumed: Any, folder: Path) -> int:
+def check_logged_state(resumed: Any, folder: Path) -> int:
     """Check that every rank resumes with the state that it last logged for that step, and return the step."""
     step = resumed[0][1]["step"]
     for rank, (_, begun) in enumerate(resumed):
         state = {name: value for name, value in begun.items() if name not in ("step", "written")}
-        assert (begun["step"], digest(state)) == (step, noted_last(folder, rank)[step]), f"rank {rank} at step {step}"
+        assert (begun["step"], digest(state)) == (step, last_digests(folder, rank)[step]), f"rank {rank} at step {step}"
     return step
 
 
@@ -254,11 +254,11 @@ def check_noted(resumed: Any, folder: Path) -> int:
 def test_repeated_kills_between_snapshots_lose_no_steps(pool: Pool, tmp_path: Path) -> None:
     """The run is killed twice soon after a resume, each time before a new snapshot is complete."""
     folder = tmp_path / "run"
-    killed(pool, folder, {}, (5, 0.0), ranks=2, noted=True, waits=True)
-    killed(pool, folder, {}, (6, 0.0), ranks=2, noted=True, held=True)
-    killed(pool, folder, {}, (7, 0.0), ranks=2, noted=True, held=True)
+    run_and_kill(pool, folder, {}, (5, 0.0), ranks=2, noted=True, waits=True)
+    run_and_kill(pool, folder, {}, (6, 0.0), ranks=2, noted=True, held=True)
+    run_and_kill(pool, folder, {}, (7, 0.0), ranks=2, noted=True, held=True)
     assert {found.step for found in find(RunFolder(folder).snapshots) if found.problem is None} == {0, 4}
-    assert check_noted(run(pool, folder, {}, ranks=2, only=True), folder) == 7
+    assert check_logged_state(run(pool, folder, {}, ranks=2, only=True), folder) == 7
     texts = [text for _, event, text in events(folder) if event == "replay"]
     assert len(texts) == 3 and all(text.startswith("Snapshot of step 4, then ") for text in texts)
 
@@ -266,16 +266,16 @@ def test_repeated_kills_between_snapshots_lose_no_steps(pool: Pool, tmp_path: Pa
 @pytest.mark.long
 def test_journal_enabled_on_resume_records_steps_immediately(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    killed(pool, folder, {}, (5, 0.0), ranks=2, journal={"steps": "off"}, waits=True)
-    killed(pool, folder, {}, (7, 0.0), ranks=2, noted=True)
-    assert check_noted(run(pool, folder, {}, ranks=2, only=True), folder) == 7
+    run_and_kill(pool, folder, {}, (5, 0.0), ranks=2, journal={"steps": "off"}, waits=True)
+    run_and_kill(pool, folder, {}, (7, 0.0), ranks=2, noted=True)
+    assert check_logged_state(run(pool, folder, {}, ranks=2, only=True), folder) == 7
 
 
 @pytest.mark.long
 def test_replay_can_start_from_an_in_memory_snapshot(pool: Pool, tmp_path: Path, straight: Any) -> None:
     folder = tmp_path / "run"
     memory: State = {"snapshot": {"every": 0, "memory_every": 3}}
-    killed(pool, folder, {}, (8, 0.0), waits=True, **memory)
+    run_and_kill(pool, folder, {}, (8, 0.0), waits=True, **memory)
     resumed = run(pool, folder, {}, only=True, **memory)
     assert check_same(resumed, straight, folder) == 8
     (text,) = (text for _, event, text in events(folder) if event == "replay")
@@ -284,8 +284,8 @@ def test_replay_can_start_from_an_in_memory_snapshot(pool: Pool, tmp_path: Path,
 
 def test_snapshot_failure_on_one_rank_is_reported_to_all(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
-    killed(pool, folder, {"codec": INT4}, (3, 0.0), ranks=2)
-    told = pool.run(refused, 2, str(folder), INT4)
+    run_and_kill(pool, folder, {"codec": INT4}, (3, 0.0), ranks=2)
+    told = pool.run(resume_error, 2, str(folder), INT4)
     assert told == ["A snapshot failed: ValueError: this rank's own trouble"] * 2
 
 

@@ -59,7 +59,7 @@ def train(context: Context, folder: str, codec: str, steps: int) -> dict[str, An
     return {"model": digest(weights), "weights": weights, "used": used, "begun": begun, "ended": ended, "drawn": drawn}
 
 
-def owed(states: list[dict[str, Any]]) -> dict[str, torch.Tensor]:
+def pending_error(states: list[dict[str, Any]]) -> dict[str, torch.Tensor]:
     return {
         name: values
         for name, values in sum_pending_error([extract_residuals(state) for state in states]).items()
@@ -81,11 +81,11 @@ def test_world_size_changes_preserve_residuals_and_data_position(pool: Pool, tmp
         steps += 3
         ended = pool.run(train, ranks, str(tmp_path), codec, steps)
         assert len({each["model"] for each in ended}) == 1
-        now = owed([each["begun"] for each in ended])
+        now = pending_error([each["begun"] for each in ended])
         assert set(now) == set(before)
         for name, values in before.items():
             torch.testing.assert_close(now[name], values, rtol=1e-6, atol=1e-9)
-        before = owed([each["ended"] for each in ended])
+        before = pending_error([each["ended"] for each in ended])
         assert codec == "auto" or bool(before) == (codec != "none" and ranks > 1)
         assert len({each["drawn"] for each in ended}) == ranks, "no two ranks draw the same numbers"
         for step in range(steps - 2, steps + 1):
@@ -103,7 +103,7 @@ def test_world_size_changes_preserve_residuals_and_data_position(pool: Pool, tmp
 
 
 def oracle(schedule: list[tuple[int, int]]) -> dict[str, torch.Tensor]:
-    """The same global batches in one plain loop: (ranks, steps) after each other."""
+    """Train on the same global batches in plain PyTorch. `schedule` lists consecutive (ranks, steps) phases."""
     model = wide()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     order, at, data = SampleOrder(SAMPLES, SEED), 0, Numbered()
@@ -118,8 +118,8 @@ def oracle(schedule: list[tuple[int, int]]) -> dict[str, torch.Tensor]:
     return model.state_dict()
 
 
-def walk(context: Context, folder: str, steps: int, sampled: bool) -> list[int]:
-    """Samples that a loader of torch's gives this rank."""
+def train_indices(context: Context, folder: str, steps: int, sampled: bool) -> list[int]:
+    """Train with a DataLoader or a list of batches, and return the sample indices that this rank used."""
     data = [(torch.randn(FEATURES), index) for index in range(24)]
     if sampled:
         sampler = DistributedSampler(data, context.world_size, context.rank, seed=3)  # type: ignore[arg-type]
@@ -144,8 +144,8 @@ def test_distributed_sampler_resumes_on_another_world_size(
     """No sample is repeated if the number of consumed batches is divisible by the new world size."""
     done = {(2, 0): 3, (3, 0): 2, (3, 1): 1}[first, again]
     left = -(-(12 - first * done) // then) + (1 if again else 0)
-    before = pool.run(walk, first, str(tmp_path), done, True)
-    after = pool.run(walk, then, str(tmp_path), done + left, True)
+    before = pool.run(train_indices, first, str(tmp_path), done, True)
+    after = pool.run(train_indices, then, str(tmp_path), done + left, True)
     seen = sorted(index for rank in (*before, *after) for index in rank)
     told = [text for _, event, text in events(tmp_path) if event == "data"]
     if again:
@@ -156,7 +156,7 @@ def test_distributed_sampler_resumes_on_another_world_size(
 
 
 def test_loader_that_cannot_be_repartitioned_is_reported(pool: Pool, tmp_path: Path) -> None:
-    pool.run(walk, 2, str(tmp_path), 3, False)
-    pool.run(walk, 3, str(tmp_path), 5, False)
+    pool.run(train_indices, 2, str(tmp_path), 3, False)
+    pool.run(train_indices, 3, str(tmp_path), 5, False)
     told = [text for _, event, text in events(tmp_path) if event == "data"]
     assert len(told) == 1 and told[0].startswith("The loader's position was saved by 2 ranks, and 3 continue: ")

@@ -72,12 +72,12 @@ def straight(pool: Pool, tmp_path_factory: pytest.TempPathFactory, sync: dict[st
 def in_flight(pool: Pool, tmp_path_factory: pytest.TempPathFactory, sync: dict[str, Any]) -> Path:
     """A run that was killed during local steps, with a snapshot of step 8. Tests resume copies of it."""
     folder = tmp_path_factory.mktemp("in_flight") / "run"
-    killed(pool, folder, sync, 10, 8)
+    run_and_kill(pool, folder, sync, 10, 8)
     return folder
 
 
-def killed(pool: Pool, folder: Path, sync: dict[str, Any], at: int, every: int) -> None:
-    """A run of two ranks whose last snapshot is of the step before `at` that `every` divides."""
+def run_and_kill(pool: Pool, folder: Path, sync: dict[str, Any], at: int, every: int) -> None:
+    """Train on two ranks with a snapshot every `every` steps, and kill both at step `at`."""
     with pytest.raises(RankFailed):
         pool.run(train, 2, str(folder), sync, TOTAL, every, faults=[Fault(r, at, "kill") for r in range(2)])
 
@@ -88,7 +88,7 @@ def test_killed_run_resumes_bitwise(
     pool: Pool, tmp_path: Path, sync: dict[str, Any], straight: tuple[Any, Path], every: int, at: int
 ) -> None:
     expected, folder = straight
-    killed(pool, tmp_path / "killed", sync, at, every)
+    run_and_kill(pool, tmp_path / "killed", sync, at, every)
     assert pool.run(train, 2, str(tmp_path / "killed"), sync) == expected
     assert expected[0] == expected[1], "back at gradients replicas are one, optimizer included"
     for rank in range(2):

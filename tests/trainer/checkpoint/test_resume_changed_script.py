@@ -22,7 +22,7 @@ TINY = Path(__file__).parents[1] / "tiny.toml"
 
 
 @pytest.fixture(autouse=True)
-def threads_stay() -> Iterator[None]:
+def restore_thread_count() -> Iterator[None]:
     before = torch.get_num_threads()
     yield
     torch.set_num_threads(before)
@@ -40,7 +40,7 @@ def script(folder: Path, steps: int, *, kind: Any = torch.optim.AdamW, **section
     return model
 
 
-def changed(folder: Path) -> list[str]:
+def change_events(folder: Path) -> list[str]:
     return [text for _, event, text in events(folder) if event == "changed"]
 
 
@@ -65,10 +65,10 @@ def test_optimizer_class_may_move_to_another_module(tmp_path: Path) -> None:
 
 def test_changed_script_settings_are_reported_once_and_recorded(tmp_path: Path) -> None:
     script(tmp_path, 3)
-    assert changed(tmp_path) == []
+    assert change_events(tmp_path) == []
     other = {"sync": {"codec": INT8}, "step": {"accumulate": 2, "clip_norm": 0.5}}
     script(tmp_path, 5, **other)
-    said = changed(tmp_path)
+    said = change_events(tmp_path)
     assert [text.partition(" (")[0] for text in said] == [
         "Changed: run.steps: 3 -> 5",
         "Changed: step.accumulate: 1 -> 2",
@@ -80,7 +80,7 @@ def test_changed_script_settings_are_reported_once_and_recorded(tmp_path: Path) 
     assert kept["sync.codec"] == (3, INT8) and kept["step.clip_norm"] == (3, 0.5)
     assert toml.load(RunFolder(tmp_path).recipe)["sync"]["codec"] == INT8
     script(tmp_path, 5, **other)
-    assert changed(tmp_path) == said, "the second time nothing has changed"
+    assert change_events(tmp_path) == said, "the second time nothing has changed"
 
 
 def test_resume_refuses_a_changed_seed(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_resume_refuses_a_changed_seed(tmp_path: Path) -> None:
     error = caught.value
     assert (error.field, error.found, error.expected) == ("run.seed", "9", "0, as the run began")
     assert error.next_step == "Leave it as it was, or start a new run: name another run.folder, and set run.seed there."
-    assert RunFolder(tmp_path).recipe.read_bytes() == before and changed(tmp_path) == []
+    assert RunFolder(tmp_path).recipe.read_bytes() == before and change_events(tmp_path) == []
 
 
 def test_moved_or_older_run_folder_reports_no_changes(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ def test_moved_or_older_run_folder_reports_no_changes(tmp_path: Path) -> None:
     lines = [line for line in text.splitlines() if not line.startswith("join_s")]
     run.recipe.write_text("\n".join([*lines, "[gone]", "setting = 3"]))
     script(run.root, 3)
-    assert changed(run.root) == []
+    assert change_events(run.root) == []
 
 
 @pytest.mark.parametrize("edited", [True, False])

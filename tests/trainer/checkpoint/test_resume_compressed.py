@@ -39,7 +39,7 @@ def loss_fn(model: Any, batch: Any) -> torch.Tensor:
     return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
 
-def train_squeezed(context: Context, folder: str, codec: str, stop_at: int | None) -> dict[str, Any]:
+def train_compressed(context: Context, folder: str, codec: str, stop_at: int | None) -> dict[str, Any]:
     """Train with compression on uneven batches. A lower step count stands in for a stop."""
     steps = TOTAL if stop_at is None else stop_at
     sync = {"codec": codec, "warmup_steps": 3, "bucket_mb": 0.02}
@@ -68,9 +68,9 @@ def train_squeezed(context: Context, folder: str, codec: str, stop_at: int | Non
 )
 @pytest.mark.long_variants
 def test_compressed_run_resumes_bitwise(pool: Pool, tmp_path: Path, codec: str, ranks: int, stop_at: int) -> None:
-    straight = pool.run(train_squeezed, ranks, str(tmp_path / "straight"), codec, None)
-    pool.run(train_squeezed, ranks, str(tmp_path / "stopped"), codec, stop_at)
-    resumed = pool.run(train_squeezed, ranks, str(tmp_path / "stopped"), codec, None)
+    straight = pool.run(train_compressed, ranks, str(tmp_path / "straight"), codec, None)
+    pool.run(train_compressed, ranks, str(tmp_path / "stopped"), codec, stop_at)
+    resumed = pool.run(train_compressed, ranks, str(tmp_path / "stopped"), codec, None)
     assert resumed == straight
     for rank in range(ranks):
         assert straight[rank]["steps"] == TOTAL and straight[rank]["owed"]

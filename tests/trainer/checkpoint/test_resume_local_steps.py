@@ -116,7 +116,7 @@ def test_final_exchange_bytes_are_reported(pool: Pool, tmp_path: Path) -> None:
     assert told[0][1].startswith(f"Ranks synchronize every 40 steps, and run.steps is {TOTAL}: they train separately")
 
 
-def settles(context: Context, folder: str) -> list[str]:
+def exit_mid_round(context: Context, folder: str) -> list[str]:
     """End the loop early, right after a mid-round snapshot, to compare the visible and the saved model."""
     sync = {"codec": f"every(4)|{INT4}", "bucket_mb": 0.02, "islands": "off"}
     model = wide()
@@ -132,7 +132,7 @@ def settles(context: Context, folder: str) -> list[str]:
 
 
 def test_early_loop_exit_saves_the_synchronized_model(pool: Pool, tmp_path: Path) -> None:
-    first, second = pool.run(settles, 2, str(tmp_path))
+    first, second = pool.run(exit_mid_round, 2, str(tmp_path))
     assert first[0] != second[0] and first[1:] == second[1:]
     assert first[1:4:2] == ["True", "False"] and first[2] == first[4]
     good, _ = newest_good(tmp_path / "snapshots")
@@ -197,7 +197,7 @@ def test_resume_accepts_another_sync_interval(pool: Pool, tmp_path: Path) -> Non
     assert sorted(losses(tmp_path)) == list(range(1, TOTAL + 1))
 
 
-def poisoned(context: Context, folder: str, codec: str, poison: list[int]) -> dict[str, Any]:
+def train_with_nan(context: Context, folder: str, codec: str, poison: list[int]) -> dict[str, Any]:
     """The last rank's loss is NaN in the steps `poison`."""
     model = wide()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -212,7 +212,7 @@ def poisoned(context: Context, folder: str, codec: str, poison: list[int]) -> di
 
 @pytest.mark.parametrize("poison", [[2], [3], [4, 5, 6]], ids=["mid-round", "round's end", "whole round"])
 def test_local_step_is_aborted_on_one_rank_only(pool: Pool, tmp_path: Path, poison: list[int]) -> None:
-    ended = pool.run(poisoned, 2, str(tmp_path), f"every(3)|{INT4}", poison)
+    ended = pool.run(train_with_nan, 2, str(tmp_path), f"every(3)|{INT4}", poison)
     assert ended[0] == ended[1] and ended[0]["rate"] == 9, "one model, and schedules stay aligned"
     for rank in range(2):
         told = [(step, text) for step, event, text in events(tmp_path, rank) if event == "abort"]
@@ -220,7 +220,7 @@ def test_local_step_is_aborted_on_one_rank_only(pool: Pool, tmp_path: Path, pois
         assert told == ([(step, f"Step {step} {alone}") for step in poison] if rank else [])
 
 
-def evaluated(context: Context, folder: str) -> dict[str, Any]:
+def train_and_evaluate(context: Context, folder: str) -> dict[str, Any]:
     model = wide().eval()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     settings = config(run={"steps": 5}, sync={"codec": "every(4)|none", "islands": "off"})
@@ -238,7 +238,7 @@ def evaluated(context: Context, folder: str) -> dict[str, Any]:
 
 
 def test_evaluation_uses_the_global_model(pool: Pool, tmp_path: Path) -> None:
-    ended = pool.run(evaluated, 2, str(tmp_path))
+    ended = pool.run(train_and_evaluate, 2, str(tmp_path))
     losses_ = ended[0]["losses"]
     assert losses_ == ended[1]["losses"]
     assert len(set(losses_[:4])) == 1 and len(set(losses_[3:])) == 3, "it changes with a round, and at the run's end"

@@ -233,8 +233,8 @@ STEPS_KEPT = 9
 """With the steps of the journal: snapshots of 0, 4 and 8, and one step more."""
 
 
-def journalled(context: Context, folder: str, steps: int) -> dict[int, dict[str, Any]]:
-    """Train with a journal; the state by step in hashes, from the step on which it goes on.
+def train_journaled(context: Context, folder: str, steps: int) -> dict[int, dict[str, Any]]:
+    """Train with a journal, and return the state digests of each step, including the starting step.
 
     Model with buffers, optimizer, schedule, random numbers and place in the data change in every step.
     """
@@ -270,8 +270,8 @@ def wait_for_writers(journal: JournalWriter, snapshots: Snapshots) -> None:
     snapshots.wait()
 
 
-def spoil_journal(run: RunFolder, rng: random.Random) -> tuple[str, Path]:
-    """Damage a segment of one rank's, or of both; how, and the first of them."""
+def damage_journal(run: RunFolder, rng: random.Random) -> tuple[str, Path]:
+    """Damage a journal segment on one or both ranks. Return the kind of damage and the first damaged file."""
     kinds = ["flip", "cut", "missing", "stale", "swapped", "both cut"]
     kind = rng.choice(kinds)
     segments = sorted((run.root / "journal").glob("rank-*/*.tkj"))
@@ -293,10 +293,10 @@ def spoil_journal(run: RunFolder, rng: random.Random) -> tuple[str, Path]:
     return kind, path
 
 
-def must_come_back(run: RunFolder, kind: str, path: Path) -> int:
-    """The step that a resume must begin with: the last after the newest snapshot that any of the two ranks' files
-    holds, because each has both messages. A rank whose newest file was cut behind its opening looks as after a kill,
-    so nobody goes on beyond its end.
+def expected_step(run: RunFolder, kind: str, path: Path) -> int:
+    """Return the step that a resume must restore: the last consecutive one in either rank's journal.
+
+    Each rank stores both messages. A newest segment truncated after its header looks like a kill, and ends the replay.
     """
     base, _ = newest_good(run.snapshots)
     assert base is not None
@@ -313,10 +313,10 @@ def must_come_back(run: RunFolder, kind: str, path: Path) -> int:
 def journals(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> tuple[list[dict[int, dict[str, Any]]], Path]:
     """The states of an undisturbed run by rank and step, and the folder of one that was killed after step 9."""
     folder = tmp_path_factory.mktemp("journal")
-    straight = pool.run(journalled, RANKS, str(folder / "straight"), STEPS_KEPT + 3)
+    straight = pool.run(train_journaled, RANKS, str(folder / "straight"), STEPS_KEPT + 3)
     faults = [Fault(rank, STEPS_KEPT + 1, "kill") for rank in range(RANKS)]
     with pytest.raises(RankFailed):
-        pool.run(journalled, RANKS, str(folder / "killed"), STEPS_KEPT + 3, faults=faults)
+        pool.run(train_journaled, RANKS, str(folder / "killed"), STEPS_KEPT + 3, faults=faults)
     return straight, folder / "killed"
 
 
@@ -329,9 +329,9 @@ def test_corrupt_journal_never_restores_a_wrong_state(
     run = RunFolder(shutil.copytree(killed, tmp_path / "run"))
     if seed % 2:  # so that the segment before the newest counts, too
         shutil.rmtree(max(run.snapshots.glob("step-*")))
-    kind, path = spoil_journal(run, random.Random(seed))
-    expected = must_come_back(run, kind, path)
-    resumed = pool.run(journalled, RANKS, str(run.root), STEPS_KEPT + 3)
+    kind, path = damage_journal(run, random.Random(seed))
+    expected = expected_step(run, kind, path)
+    resumed = pool.run(train_journaled, RANKS, str(run.root), STEPS_KEPT + 3)
     for rank in range(RANKS):
         first = min(resumed[rank])
         said = [text for _, event, text in events(run.root) if event == "replay"]

@@ -12,7 +12,7 @@ import torch
 
 from ranks import Context, Pool
 from support import journal_runs
-from support.journal_runs import INT4, Wide, uneven
+from support.journal_runs import INT4, Wide, uneven_batches
 from support.small_runs import config, digest, events, loss_fn, losses, open_rank, starts
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.runfolder import RunFolder
@@ -49,7 +49,7 @@ def _train(context: Context, folder: str, options: dict[str, Any]) -> str:
         sync["replay"] = str(Path(folder).with_name("levels.jsonl"))
     settings = config(run={"steps": STEPS}, sync=sync, snapshot=snapshot)
     with Kit(open_rank(context, Path(folder)), model, optimizer, settings) as kit:
-        for batch in kit.batches(uneven(context.rank)):
+        for batch in kit.batches(uneven_batches(context.rank)):
             kit.step(loss_fn, batch)
             step = kit.step_number
             if "best" in options:

@@ -40,7 +40,7 @@ class Clock:
         return self.s
 
 
-def lost_share(interval_s: float, cost_s: float, mtbf_s: float) -> float:
+def slowdown(interval_s: float, cost_s: float, mtbf_s: float) -> float:
     """Return the wall seconds per second of progress in Daly's model of an endless job with free restarts."""
     return mtbf_s * (math.exp((interval_s + cost_s) / mtbf_s) - 1.0) / interval_s
 
@@ -49,9 +49,9 @@ def lost_share(interval_s: float, cost_s: float, mtbf_s: float) -> float:
 @given(cost_s=st.floats(1e-3, 50.0), mtbf_s=st.floats(200.0, 1e7))
 def test_best_interval_minimizes_lost_time(cost_s: float, mtbf_s: float) -> None:
     best = best_interval_s(cost_s, mtbf_s)
-    at_best = lost_share(best, cost_s, mtbf_s)
+    at_best = slowdown(best, cost_s, mtbf_s)
     for factor in (0.5, 0.8, 1.25, 2.0):
-        assert at_best <= lost_share(factor * best, cost_s, mtbf_s) * (1 + 1e-9)
+        assert at_best <= slowdown(factor * best, cost_s, mtbf_s) * (1 + 1e-9)
     if cost_s < 1e-4 * mtbf_s:
         assert best == pytest.approx(math.sqrt(2.0 * cost_s * mtbf_s), rel=0.01), "Young's"
 

@@ -11,7 +11,7 @@ from torch import nn
 from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMETERS, probe
 
 
-def stepped(seed: int = 0, count: int = 3) -> torch.optim.AdamW:
+def trained_adamw(seed: int = 0, count: int = 3) -> torch.optim.AdamW:
     """AdamW after one step."""
     generator = torch.Generator().manual_seed(seed)
     shapes = [(96, 64), (7,), (0,)] * count
@@ -40,9 +40,9 @@ CHANGES: list[tuple[str, Callable[[torch.optim.Optimizer], object]]] = [
 
 @pytest.mark.parametrize(("part", "change"), CHANGES, ids=range(len(CHANGES)))
 def test_probe_changes_only_for_the_modified_part(part: str, change: Callable[[torch.optim.Optimizer], object]) -> None:
-    optimizer = stepped()
+    optimizer = trained_adamw()
     before = probe(optimizer)
-    assert before == probe(stepped()) and before.keys() == {PARAMETERS, OPTIMIZER}
+    assert before == probe(trained_adamw()) and before.keys() == {PARAMETERS, OPTIMIZER}
     change(optimizer)
     after = probe(optimizer)
     assert {name for name in before if before[name] != after[name]} == {part}
@@ -58,7 +58,7 @@ def test_probe_is_independent_of_memory_layout() -> None:
 
 
 def test_probe_covers_each_of_many_tensors() -> None:
-    optimizer = stepped(count=64)
+    optimizer = trained_adamw(count=64)
     parameters = optimizer.param_groups[0]["params"]
     before = probe(optimizer)
     parameters[-2].data.mul_(2.0)

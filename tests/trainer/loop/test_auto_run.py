@@ -1,4 +1,4 @@
-"""A run under "auto": its changes are in the run's records, and a run that repeats them has the same bits."""
+"""A run with the codec "auto" records its level changes, and replaying them is bitwise exact."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def train(context: Context, folder: str, sync: dict[str, Any], steps: int, is_sc
     return digest(model.state_dict())
 
 
-def rungs(folder: Path) -> list[dict[str, Any]]:
+def level_decisions(folder: Path) -> list[dict[str, Any]]:
     return [row for row in decisions.read(folder / "decisions.jsonl") if row["choice"] == "rung"]
 
 
 def test_level_changes_are_recorded_and_replay_bitwise(pool: Pool, tmp_path: Path) -> None:
     first = pool.run(train, 2, str(tmp_path / "a"), {"codec": "auto"}, 40)
     assert len(set(first)) == 1
-    rows = rungs(tmp_path / "a")
+    rows = level_decisions(tmp_path / "a")
     assert [row["step"] for row in rows] == [0, 1] and rows[0]["value"]["embeddings"] and rows[0]["value"]["slow_link"]
     assert rows[1]["value"]["hidden"] and "times the speed of the fastest host alone" in rows[1]["reason"]
     assert all(row["reason"] for row in rows)
@@ -55,7 +55,7 @@ def test_level_changes_are_recorded_and_replay_bitwise(pool: Pool, tmp_path: Pat
 
 def test_auto_does_not_select_overlapped_exchange_for_custom_loops(pool: Pool, tmp_path: Path) -> None:
     pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 3, True)
-    assert [bool(row["value"].get("hidden")) for row in rungs(tmp_path)] == [False, False]
+    assert [bool(row["value"].get("hidden")) for row in level_decisions(tmp_path)] == [False, False]
 
 
 @pytest.mark.long
@@ -75,10 +75,10 @@ def test_resumed_replay_is_bitwise_exact(pool: Pool, tmp_path: Path) -> None:
 
 def test_resumed_run_keeps_its_compression_level(pool: Pool, tmp_path: Path, tmp_path_factory: Any) -> None:
     pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 12)
-    before = rungs(tmp_path)
+    before = level_decisions(tmp_path)
     resumed = pool.run(train, 2, str(tmp_path), {"codec": "auto"}, 14)
     assert resumed == pool.run(train, 2, str(tmp_path_factory.mktemp("whole")), {"codec": "auto"}, 14)
     text = (tmp_path / "decisions.jsonl").read_text()
     continued = [json.loads(line) for line in text.splitlines() if "rung.continued" in line]
     assert [row["step"] for row in continued] == [12]
-    assert rungs(tmp_path) == before
+    assert level_decisions(tmp_path) == before

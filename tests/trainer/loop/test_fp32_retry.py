@@ -21,8 +21,8 @@ from trainingkit.trainer.kit import Kit
 CODEC = {"codec": "all|int4(block=64)", "warmup_steps": 0, "bucket_mb": 0.02}
 
 
-class Times(nn.Module):
-    """Multiplies by what the test sets."""
+class Scale(nn.Module):
+    """Multiplies its input by `factor`."""
 
     factor = 1.0
 
@@ -31,14 +31,14 @@ class Times(nn.Module):
 
 
 class Net(nn.Module):
-    """Two matrices that are compressed, and a place for numbers that fp16 cannot hold."""
+    """Has two compressed matrices, and can scale its activations to overflow fp16."""
 
     def __init__(self) -> None:
         super().__init__()
         self.first = nn.Linear(FEATURES, 96)
         self.large = nn.Linear(96, 96)
         self.head = nn.Linear(96, 3)
-        self.times, self.factor = Times(), 1.0
+        self.times, self.factor = Scale(), 1.0
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         hidden = self.times(torch.tanh(self.first(x))) * self.factor
@@ -46,7 +46,7 @@ class Net(nn.Module):
 
 
 def train(context: Context, folder: str, steps: int, trouble: dict[int, str], options: dict[str, Any]) -> Any:
-    """Train in fp16; `trouble` says in which steps what happens on the last rank. Returns what is left at the end."""
+    """Train in fp16, and return the final state. `trouble` schedules faults on the last rank."""
     session = dataclasses.replace(open_rank(context, Path(folder)), compute=options.get("compute", "fp16"))
     torch.manual_seed(1)
     model = Net()
@@ -66,7 +66,7 @@ def train(context: Context, folder: str, steps: int, trouble: dict[int, str], op
             loss = nn.functional.cross_entropy(called(batch[0]).float(), batch[1])
             return loss * {"nan": float("nan"), "gradient": 3e4, "spike": 30.0}.get(here or "", 1.0)
 
-        for batch in kit.batches(numbered(context.rank)):
+        for batch in kit.batches(make_batches(context.rank)):
             kit.step(loss_fn, batch)
             scales.append(scaler.get_scale() if scaler is not None else 1.0)
         state = kit._state.history.state_dict()
@@ -78,7 +78,7 @@ def train(context: Context, folder: str, steps: int, trouble: dict[int, str], op
     return {**found, "scales": scales, "state": state, "residuals": residuals}
 
 
-def numbered(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
+def make_batches(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
     generator = torch.Generator().manual_seed(rank)
     x = torch.randn(7, 8, FEATURES, generator=generator)
     return [(each, (each.sum(dim=1) > 0).long()) for each in x]

@@ -21,7 +21,7 @@ from rich.console import Console
 
 import trainingkit as tk
 from ranks import Context, Pool
-from ranks.collector import usual_collector
+from ranks.collector import default_gc
 from support.small_runs import Net, batches, config, digest, events, loss_fn, losses, open_alone, open_rank
 from trainingkit.core.errors import CheckpointError, StepError
 from trainingkit.core.outcome import read as read_outcomes
@@ -37,7 +37,7 @@ from trainingkit.trainer.state.control import StopRequest
 
 
 @pytest.fixture(autouse=True)
-def threads_stay() -> Iterator[None]:
+def restore_thread_count() -> Iterator[None]:
     before = torch.get_num_threads()
     yield
     torch.set_num_threads(before)
@@ -90,7 +90,7 @@ def test_gc_is_frozen_during_the_run_and_unfrozen_after(
         if ends == "badly" and kit.step_number == 2:
             raise ZeroDivisionError
 
-    with usual_collector():
+    with default_gc():
         with contextlib.suppress(ZeroDivisionError):
             loop(tmp_path, look)
         assert left_out[:2] == [0, 0] and left_out[2] > 10_000
@@ -217,7 +217,7 @@ def test_first_signal_stops_after_the_step_and_second_interrupt_raises_immediate
         stop.restore()
 
 
-def evaluated(context: Context, folder: str, resume_at: int | None) -> dict[str, float]:
+def train_and_evaluate(context: Context, folder: str, resume_at: int | None) -> dict[str, float]:
     """Train with batch norm, whose statistics differ between ranks until they are aligned; then measure."""
     torch.manual_seed(1)
     model = Net(0.0)
@@ -230,12 +230,12 @@ def evaluated(context: Context, folder: str, resume_at: int | None) -> dict[str,
 
 
 def test_evaluation_is_the_same_on_all_ranks_and_after_a_resume(pool: Pool, tmp_path: Path) -> None:
-    first = pool.run(evaluated, 2, str(tmp_path), None)
-    again = pool.run(evaluated, 2, str(tmp_path), None)
+    first = pool.run(train_and_evaluate, 2, str(tmp_path), None)
+    again = pool.run(train_and_evaluate, 2, str(tmp_path), None)
     assert first[0] == first[1] == again[0] == again[1]
 
 
-def lane_sums(context: Context) -> list[list[float]]:
+def control_sums(context: Context) -> list[list[float]]:
     """Run three consecutive control all-reduces."""
     control = ControlSum(context.group, width=2)
     seen = []
@@ -246,7 +246,7 @@ def lane_sums(context: Context) -> list[list[float]]:
 
 
 def test_control_message_is_summed_over_ranks(pool: Pool) -> None:
-    assert pool.run(lane_sums, 3) == [[[3.0, 0.0], [3.0, 3.0], [3.0, 6.0]]] * 3
+    assert pool.run(control_sums, 3) == [[[3.0, 0.0], [3.0, 3.0], [3.0, 6.0]]] * 3
     alone = ControlSum(None, width=1)
     alone.start([4.0])
     assert alone.finish() == [4.0]

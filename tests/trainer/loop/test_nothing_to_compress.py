@@ -16,7 +16,7 @@ from trainingkit.sync.build import NOTHING_COMPRESSED
 from trainingkit.trainer.kit import Kit
 
 
-class Heard(logging.Handler):
+class LogCollector(logging.Handler):
     """Collects log messages."""
 
     def __init__(self) -> None:
@@ -27,9 +27,9 @@ class Heard(logging.Handler):
         self.texts.append(record.getMessage())
 
 
-def warned(context: Context, width: int, codec: str, frozen: bool) -> list[str]:
+def compress_warnings(context: Context, width: int, codec: str, frozen: bool) -> list[str]:
     """What `compress` writes to the log for a model of two matrices, of which the first may be frozen."""
-    heard, log = Heard(), logging.getLogger("trainingkit")
+    heard, log = LogCollector(), logging.getLogger("trainingkit")
     log.addHandler(heard)
     model = nn.Sequential(nn.Linear(width, width), nn.Linear(width, 2))
     model[0].requires_grad_(not frozen)
@@ -43,13 +43,13 @@ def warned(context: Context, width: int, codec: str, frozen: bool) -> list[str]:
 
 def test_compress_warns_when_nothing_is_compressible(pool: Pool) -> None:
     int4 = "all|int4"
-    assert pool.run(warned, 2, 8, int4, False) == [[NOTHING_COMPRESSED], []], "on rank 0 only"
-    assert pool.run(warned, 2, 64, int4, True) == [[NOTHING_COMPRESSED], []], (
+    assert pool.run(compress_warnings, 2, 8, int4, False) == [[NOTHING_COMPRESSED], []], "on rank 0 only"
+    assert pool.run(compress_warnings, 2, 64, int4, True) == [[NOTHING_COMPRESSED], []], (
         "what is frozen has no gradient to squeeze"
     )
-    assert pool.run(warned, 2, 64, int4, False) == [[], []]
-    assert pool.run(warned, 2, 8, "none", False) == [[], []]
-    assert pool.run(warned, 1, 8, int4, False) == [[]]
+    assert pool.run(compress_warnings, 2, 64, int4, False) == [[], []]
+    assert pool.run(compress_warnings, 2, 8, "none", False) == [[], []]
+    assert pool.run(compress_warnings, 1, 8, int4, False) == [[]]
 
 
 def run_small(context: Context, folder: str) -> None:

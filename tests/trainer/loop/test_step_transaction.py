@@ -17,8 +17,8 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.trainer.kit import Kit
 
 
-def poisoned(context: Context, folder: str, settings: dict[str, Any], poison: list[int]) -> list[dict[str, str]]:
-    """Rank 1's loss is NaN in the steps `poison`. The state before and after each step."""
+def train_with_nan(context: Context, folder: str, settings: dict[str, Any], poison: list[int]) -> list[dict[str, str]]:
+    """Make the last rank's loss NaN in the steps `poison`. Return the state before and after each step."""
     session = open_rank(context, Path(folder))
     torch.manual_seed(1)
     model = Net(0.0)
@@ -50,7 +50,7 @@ def _state(model: torch.nn.Module, optimizer: torch.optim.Optimizer, rate: Any) 
 @pytest.mark.parametrize(("ranks", "accumulate"), crossed([1, 2, 3], [1, 2], quick=[(1, 2), (2, 2), (3, 1)]))
 def test_an_aborted_step_changes_nothing_anywhere(pool: Pool, tmp_path: Path, ranks: int, accumulate: int) -> None:
     settings = {"run": {"steps": 5}, "step": {"accumulate": accumulate}}
-    ended = pool.run(poisoned, ranks, str(tmp_path), settings, [3])
+    ended = pool.run(train_with_nan, ranks, str(tmp_path), settings, [3])
     for rank in range(ranks):
         states = ended[rank][::accumulate]
         assert states[3] == states[2], "step 3 was aborted"
@@ -70,7 +70,7 @@ def test_an_aborted_step_changes_nothing_anywhere(pool: Pool, tmp_path: Path, ra
 def test_too_many_aborts_in_a_row_end_the_run_with_a_reason(pool: Pool, tmp_path: Path) -> None:
     settings = {"run": {"steps": 9}, "step": {"max_aborts": 3}}
     with pytest.raises(RankFailed) as caught:
-        pool.run(poisoned, 2, str(tmp_path), settings, [2, 4, 5, 6])
+        pool.run(train_with_nan, 2, str(tmp_path), settings, [2, 4, 5, 6])
     text = caught.value.traceback
     assert "StepError: 3 steps in a row were aborted because the gradient was not finite." in text
     assert "field:     step.max_aborts" in text

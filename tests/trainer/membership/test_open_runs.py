@@ -50,7 +50,7 @@ TWO_STEPS = r"(.*?\nstep +\d+/){2}"
 RELAY = 9
 
 
-class Night:
+class OpenRun:
     """An open run that trains slowly until `finish`. Host 0 is reached through `router`."""
 
     def __init__(self, hosts, router, port):
@@ -108,17 +108,17 @@ class Night:
 
 
 @pytest.fixture
-def night(hosts):
+def open_run(hosts):
     with contextlib.closing(Router(port := reserve_port())) as router:
-        yield Night(hosts, router, port)
+        yield OpenRun(hosts, router, port)
 
 
 @pytest.mark.long
-def test_run_without_a_host_count_starts_immediately_and_admits_a_late_host(night):
-    night.invite(grace_s=60)
-    night.expect(0, TWO_STEPS)
-    night.join(1)
-    night.finish(0, 1)
+def test_run_without_a_host_count_starts_immediately_and_admits_a_late_host(open_run):
+    open_run.invite(grace_s=60)
+    open_run.expect(0, TWO_STEPS)
+    open_run.join(1)
+    open_run.finish(0, 1)
 
 
 @pytest.mark.parametrize(
@@ -129,150 +129,150 @@ def test_run_without_a_host_count_starts_immediately_and_admits_a_late_host(nigh
         pytest.param(0, ("workers=2",), marks=pytest.mark.slow),
     ],
 )
-def test_healed_network_partition_keeps_the_side_with_more_steps(night, loser, overrides):
-    night.invite(*overrides)
-    night.join(1)
-    night.router.is_up.clear()
+def test_healed_network_partition_keeps_the_side_with_more_steps(open_run, loser, overrides):
+    open_run.invite(*overrides)
+    open_run.join(1)
+    open_run.router.is_up.clear()
     for host in (0, 1):
-        night.expect(host, f"was dropped{TWO_STEPS}")
-    night.pace(loser, "inf")
-    night.hosts.expect(1 - loser, f"step +{night.step(loser) + 5}/")
-    night.router.reset()
-    night.router.is_up.set()
-    night.expect(loser, "This host joins it")
-    night.pace(loser, 0.5)
-    night.expect(loser, f"set aside.*has joined{TWO_STEPS}")
-    night.finish(0, 1, is_lossless=loser == 0)
-    assert list(night.hosts.run(loser).root.glob("aside/branch-*/snapshots/step-*"))
+        open_run.expect(host, f"was dropped{TWO_STEPS}")
+    open_run.pace(loser, "inf")
+    open_run.hosts.expect(1 - loser, f"step +{open_run.step(loser) + 5}/")
+    open_run.router.reset()
+    open_run.router.is_up.set()
+    open_run.expect(loser, "This host joins it")
+    open_run.pace(loser, 0.5)
+    open_run.expect(loser, f"set aside.*has joined{TWO_STEPS}")
+    open_run.finish(0, 1, is_lossless=loser == 0)
+    assert list(open_run.hosts.run(loser).root.glob("aside/branch-*/snapshots/step-*"))
 
 
 @pytest.mark.long
-def test_short_network_outage_does_not_drop_hosts(night):
-    night.invite(grace_s=60)
-    night.join(1)
-    night.router.is_up.clear()
-    night.expect(0, "no heartbeat")
-    night.router.is_up.set()
-    night.expect(0, f"are back{TWO_STEPS}")
-    assert not changes(night.hosts.run(0), "leave")
+def test_short_network_outage_does_not_drop_hosts(open_run):
+    open_run.invite(grace_s=60)
+    open_run.join(1)
+    open_run.router.is_up.clear()
+    open_run.expect(0, "no heartbeat")
+    open_run.router.is_up.set()
+    open_run.expect(0, f"are back{TWO_STEPS}")
+    assert not changes(open_run.hosts.run(0), "leave")
 
 
 @pytest.mark.parametrize("sleeper", [pytest.param(0, marks=pytest.mark.long), pytest.param(1, marks=pytest.mark.slow)])
-def test_suspended_host_rejoins_after_waking(night, sleeper):
-    night.invite()
-    night.join(1)
-    night.hosts.signal(sleeper, signal.SIGSTOP)
-    night.expect(1 - sleeper, f"was dropped{TWO_STEPS}")
-    night.hosts.signal(sleeper, signal.SIGCONT)
-    night.expect(1 - sleeper, "has joined")
-    night.finish(0, 1)
+def test_suspended_host_rejoins_after_waking(open_run, sleeper):
+    open_run.invite()
+    open_run.join(1)
+    open_run.hosts.signal(sleeper, signal.SIGSTOP)
+    open_run.expect(1 - sleeper, f"was dropped{TWO_STEPS}")
+    open_run.hosts.signal(sleeper, signal.SIGCONT)
+    open_run.expect(1 - sleeper, "has joined")
+    open_run.finish(0, 1)
 
 
 @pytest.mark.long
-def test_invited_host_continues_without_the_first_host_and_both_recover_from_restarts(night):
-    night.invite()
-    night.join(1)
-    night.kill(0)
-    night.expect(1, f"1 worker continues{TWO_STEPS}")
-    night.kill(1)
-    night.start(1)
-    night.expect(1, f"No other host answers{TWO_STEPS}")
-    night.start(0)
-    night.expect(0, f"has joined{TWO_STEPS}")
-    night.finish(0, 1)
+def test_invited_host_continues_without_the_first_host_and_both_recover_from_restarts(open_run):
+    open_run.invite()
+    open_run.join(1)
+    open_run.kill(0)
+    open_run.expect(1, f"1 worker continues{TWO_STEPS}")
+    open_run.kill(1)
+    open_run.start(1)
+    open_run.expect(1, f"No other host answers{TWO_STEPS}")
+    open_run.start(0)
+    open_run.expect(0, f"has joined{TWO_STEPS}")
+    open_run.finish(0, 1)
 
 
 @pytest.mark.long
-def test_host_that_returns_after_training_ends_downloads_the_result(night):
-    night.invite()
-    night.join(1)
-    night.router.is_up.clear()
-    night.expect(1, f"was dropped{TWO_STEPS}")
-    night.pace(1, "inf")
-    night.hosts.expect(0, f"step +{night.step(1) + 5}/")
-    night.router.reset()
-    night.router.is_up.set()
-    night.expect(1, "This host joins it")
-    night.pace(0, 0)
-    night.expect(0, "to copy the result")
-    night.finish(0, 1)
-    night.expect(1, f"Downloading the result of step {STEPS}.*set aside")
+def test_host_that_returns_after_training_ends_downloads_the_result(open_run):
+    open_run.invite()
+    open_run.join(1)
+    open_run.router.is_up.clear()
+    open_run.expect(1, f"was dropped{TWO_STEPS}")
+    open_run.pace(1, "inf")
+    open_run.hosts.expect(0, f"step +{open_run.step(1) + 5}/")
+    open_run.router.reset()
+    open_run.router.is_up.set()
+    open_run.expect(1, "This host joins it")
+    open_run.pace(0, 0)
+    open_run.expect(0, "to copy the result")
+    open_run.finish(0, 1)
+    open_run.expect(1, f"Downloading the result of step {STEPS}.*set aside")
 
 
 @pytest.mark.long
-def test_hosts_train_separately_without_the_relay_and_merge_after_a_relay_restart(night):
-    night.start(RELAY, "relay", *night.route[:2])
-    night.invitation = night.hosts.expect(RELAY, INVITATION)[1]
-    night.invite()
-    night.join(1)
+def test_hosts_train_separately_without_the_relay_and_merge_after_a_relay_restart(open_run):
+    open_run.start(RELAY, "relay", *open_run.route[:2])
+    open_run.invitation = open_run.hosts.expect(RELAY, INVITATION)[1]
+    open_run.invite()
+    open_run.join(1)
     for returns in (True, False):
-        night.kill(RELAY)
+        open_run.kill(RELAY)
         for host in (0, 1):
-            night.expect(host, f"was dropped{TWO_STEPS}")
+            open_run.expect(host, f"was dropped{TWO_STEPS}")
         if returns:
-            night.start(RELAY)
-            night.expect(0, f"has joined{TWO_STEPS}")
-    night.finish(0)
-    night.finish(1)
+            open_run.start(RELAY)
+            open_run.expect(0, f"has joined{TWO_STEPS}")
+    open_run.finish(0)
+    open_run.finish(1)
 
 
 @pytest.mark.slow
-def test_three_host_run_survives_the_inviting_host_leaving_and_stops_on_request(night):
-    night.invite()
-    night.join(1)
-    night.join(2)
-    night.hosts.commands[0].signal(signal.SIGTERM)
-    night.hosts.finish(75, 0)
-    night.expect(2, f"1 worker continues{TWO_STEPS}")
-    night.start(0, *shlex.split(night.hosts.expect(0, r"to return: trainingkit (.*)")[1]))
-    night.expect(0, "3 workers continue")
-    night.start(3, "stop", str(night.hosts.run(2).root))
-    night.hosts.finish(75, 0, 1, 2)
+def test_three_host_run_survives_the_inviting_host_leaving_and_stops_on_request(open_run):
+    open_run.invite()
+    open_run.join(1)
+    open_run.join(2)
+    open_run.hosts.commands[0].signal(signal.SIGTERM)
+    open_run.hosts.finish(75, 0)
+    open_run.expect(2, f"1 worker continues{TWO_STEPS}")
+    open_run.start(0, *shlex.split(open_run.hosts.expect(0, r"to return: trainingkit (.*)")[1]))
+    open_run.expect(0, "3 workers continue")
+    open_run.start(3, "stop", str(open_run.hosts.run(2).root))
+    open_run.hosts.finish(75, 0, 1, 2)
     for host in range(3):
-        night.start(host)
-    night.expect(0, "3 workers continue")
-    night.finish(0, 1, 2)
+        open_run.start(host)
+    open_run.expect(0, "3 workers continue")
+    open_run.finish(0, 1, 2)
 
 
 @pytest.mark.slow
-def test_long_step_does_not_trigger_the_heartbeat_timeout(night):
-    night.invite()
-    night.join(1)
-    night.pace(1, 6)
-    night.expect(0, TWO_STEPS)
-    night.finish(0, 1)
-    assert not changes(night.hosts.run(0), "leave", "regroup")
+def test_long_step_does_not_trigger_the_heartbeat_timeout(open_run):
+    open_run.invite()
+    open_run.join(1)
+    open_run.pace(1, 6)
+    open_run.expect(0, TWO_STEPS)
+    open_run.finish(0, 1)
+    assert not changes(open_run.hosts.run(0), "leave", "regroup")
 
 
 @pytest.mark.slow
-def test_descriptors_and_threads_do_not_grow_with_the_steps(night):
+def test_descriptors_and_threads_do_not_grow_with_the_steps(open_run):
     def usage_at(step):
-        night.hosts.expect(0, f"step +{step}/")
-        processes = [each for command in night.hosts.commands.values() for each in orphans(command.marker)]
+        open_run.hosts.expect(0, f"step +{step}/")
+        processes = [each for command in open_run.hosts.commands.values() for each in orphans(command.marker)]
         return [sum(map(count, processes)) for count in (psutil.Process.num_fds, psutil.Process.num_threads)]
 
-    night.invite("run.steps=100000")
-    night.join(1)
+    open_run.invite("run.steps=100000")
+    open_run.join(1)
     for host in (0, 1):
-        night.pace(host, 0)
+        open_run.pace(host, 0)
     assert all(late < early + 10 for early, late in zip(usage_at(210), usage_at(1210), strict=True))
 
 
 @pytest.mark.long
-def test_hosts_that_share_a_folder_need_a_quorum_to_train(night):
-    night.invite("membership.grace_s=4")
-    night.join(1, "--folder", str(night.hosts.run(0).root))
-    night.expect(0, "the majority rule applies")
-    night.router.is_up.clear()
-    night.expect(0, f"was dropped{TWO_STEPS}")
-    night.expect(1, "Training is paused")
-    night.router.reset()
-    night.router.is_up.set()
-    night.expect(1, "has joined")
-    night.pace(1, 0)
-    night.finish(0)
-    night.hosts.finish(0, 1)
-    assert "1 worker continues" not in night.hosts.commands[1].stdout()
+def test_hosts_that_share_a_folder_need_a_quorum_to_train(open_run):
+    open_run.invite("membership.grace_s=4")
+    open_run.join(1, "--folder", str(open_run.hosts.run(0).root))
+    open_run.expect(0, "the majority rule applies")
+    open_run.router.is_up.clear()
+    open_run.expect(0, f"was dropped{TWO_STEPS}")
+    open_run.expect(1, "Training is paused")
+    open_run.router.reset()
+    open_run.router.is_up.set()
+    open_run.expect(1, "has joined")
+    open_run.pace(1, 0)
+    open_run.finish(0)
+    open_run.hosts.finish(0, 1)
+    assert "1 worker continues" not in open_run.hosts.commands[1].stdout()
 
 
 @pytest.mark.long
@@ -284,17 +284,17 @@ def test_hosts_that_share_a_folder_need_a_quorum_to_train(night):
     ],
     ids=["per-host data", "restarts"],
 )
-def test_settings_that_prevent_training_during_a_partition_are_reported(night, setting, expected):
-    night.invite(setting)
-    night.expect(0, expected)
+def test_settings_that_prevent_training_during_a_partition_are_reported(open_run, setting, expected):
+    open_run.invite(setting)
+    open_run.expect(0, expected)
 
 
 @pytest.mark.long
-def test_a_host_with_other_settings_is_refused_instead_of_training_alone(night):
-    night.invite()
-    night.start(1, "join", night.invitation, "--allow-code", *settings("optimizer.lr=0.5"))
-    night.hosts.finish(2, 1)
-    assert "differ in optimizer.lr" in night.hosts.commands[1].stderr()
+def test_a_host_with_other_settings_is_refused_instead_of_training_alone(open_run):
+    open_run.invite()
+    open_run.start(1, "join", open_run.invitation, "--allow-code", *settings("optimizer.lr=0.5"))
+    open_run.hosts.finish(2, 1)
+    assert "differ in optimizer.lr" in open_run.hosts.commands[1].stderr()
 
 
 def test_tie_between_network_partitions_makes_exactly_one_side_rejoin():

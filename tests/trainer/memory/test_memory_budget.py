@@ -68,7 +68,7 @@ def loss_fn(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
     return model(batch).square().mean()
 
 
-def begin(
+def make_kit(
     folder: Path, steps: int, budget: str | None, kind: type[torch.optim.Optimizer] = torch.optim.SGD
 ) -> tuple[Any, torch.Tensor]:
     """A kit and its one batch."""
@@ -105,17 +105,17 @@ def test_partial_checkpointing_meets_the_budget_with_equal_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The budget has room for half of the activations that a first run measures."""
-    plain, batch = begin(tmp_path / "plain", 7, None)
+    plain, batch = make_kit(tmp_path / "plain", 7, None)
     with plain:
         losses = [plain.step(loss_fn, batch) for _ in range(7)]
-    roomy, batch = begin(tmp_path / "roomy", CHOOSE_STEP, "900GB")
+    roomy, batch = make_kit(tmp_path / "roomy", CHOOSE_STEP, "900GB")
     with roomy, budget_meter(monkeypatch):
         for _ in range(CHOOSE_STEP):
             roomy.step(loss_fn, batch)
         budget = roomy._loop.budget
         assert budget.checkpointed == []
         limit = int((budget.min_peak + 0.5 * sum(block.bytes for block in budget._blocks)) / USABLE_FRACTION)
-    kit, batch = begin(tmp_path / "kept", 7, f"{limit}B")
+    kit, batch = make_kit(tmp_path / "kept", 7, f"{limit}B")
     with kit, budget_meter(monkeypatch) as meter:
         found = [kit.step(loss_fn, batch) for _ in range(7)]
         assert len(kit._loop.budget.checkpointed) == BLOCKS - BLOCKS // 2
@@ -126,7 +126,7 @@ def test_partial_checkpointing_meets_the_budget_with_equal_results(
 
 
 def test_impossible_budget_fails_with_remedies(tmp_path: Path) -> None:
-    kit, batch = begin(tmp_path, 5, "50 MB", torch.optim.AdamW)
+    kit, batch = make_kit(tmp_path, 5, "50 MB", torch.optim.AdamW)
     with pytest.raises(StepError, match="Peak memory exceeds") as caught, kit:
         for _ in range(5):
             kit.step(loss_fn, batch)
@@ -177,7 +177,7 @@ def test_exceeding_the_memory_budget_saves_a_snapshot_and_fails_all_ranks(
 
 @pytest.mark.parametrize("steps", [3, 4])
 def test_a_run_that_finishes_above_its_budget_only_warns(tmp_path: Path, steps: int) -> None:
-    kit, batch = begin(tmp_path, steps, "1MB")
+    kit, batch = make_kit(tmp_path, steps, "1MB")
     with kit:
         for each in kit.batches([batch]):
             kit.step(loss_fn, each)
@@ -189,7 +189,7 @@ def test_step_over_the_memory_budget_enables_checkpointing_and_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peaks = reported_peaks(monkeypatch)
-    kit, batch = begin(tmp_path, 7, "1GB")
+    kit, batch = make_kit(tmp_path, 7, "1GB")
     with kit:
         for step in range(7):
             peaks.append(2 * 10**9 * (step == 5))
@@ -255,7 +255,7 @@ def test_budget_does_not_change_losses_of_a_decoder_with_kv_cache(tmp_path: Path
     assert losses["900GB"] == pytest.approx(losses[None], rel=1e-5)
 
 
-class Counts(Wide):
+class Unrepeatable(Wide):
     """Returns a different output on each call."""
 
     calls = 0
@@ -275,7 +275,7 @@ class OwnGenerator(Wide):
 
 
 def test_block_with_unrepeatable_gradients_is_detected() -> None:
-    for kind, gradients_match in ((Wide, True), (Counts, True), (OwnGenerator, False)):
+    for kind, gradients_match in ((Wide, True), (Unrepeatable, True), (OwnGenerator, False)):
         module = kind()
         block = MeasuredBlock(module)
         module(torch.randn(64, WIDTH, requires_grad=True)).sum().backward()

@@ -38,7 +38,7 @@ def small(words: Path, *more: str) -> Recipe:
     return load_recipe("default", [*SMALL, *WORDS, f"data.path='{words}'", *more])
 
 
-def found(recipe: Recipe, ranks: int = 1) -> Prediction:
+def estimate(recipe: Recipe, ranks: int = 1) -> Prediction:
     return predict(recipe, ranks=ranks, device=torch.device("cpu"))
 
 
@@ -46,7 +46,7 @@ def test_parameter_and_state_bytes_match_a_manual_count(words: Path) -> None:
     recipe = small(words)
     count = recipe.model_section().parameter_count(recipe.data_section().open().info)
     assert count is not None
-    plain, tight = found(recipe), found(small(words, "optimizer.states=8bit"))
+    plain, tight = estimate(recipe), estimate(small(words, "optimizer.states=8bit"))
     assert plain.how == FAKE_TENSOR_METHOD
     assert 4 * count <= plain.parts[PARAMETERS] <= 4 * count + 4096, "and the table of rotary positions"
     vectors = 5 * 64  # two norms a layer and the last one: too small for 8 bits
@@ -59,19 +59,19 @@ def test_parameter_and_state_bytes_match_a_manual_count(words: Path) -> None:
 
 
 def test_predicted_activation_memory_scales_linearly_with_batch_size(words: Path) -> None:
-    one, two = (found(small(words, f"batch.size={size}")).phases["step"][ACTIVATIONS] for size in (8, 16))
+    one, two = (estimate(small(words, f"batch.size={size}")).phases["step"][ACTIVATIONS] for size in (8, 16))
     assert two == pytest.approx(2 * one, rel=0.1)
 
 
 @pytest.mark.long
 def test_compression_adds_residuals_to_the_buckets(words: Path) -> None:
-    plain, int4 = (found(small(words, f"sync.codec='{codec}'"), ranks=2) for codec in ("none", "all|int4(block=64)"))
-    assert EXCHANGE not in found(small(words)).parts
+    plain, int4 = (estimate(small(words, f"sync.codec='{codec}'"), ranks=2) for codec in ("none", "all|int4(block=64)"))
+    assert EXCHANGE not in estimate(small(words)).parts
     weights = plain.parts[PARAMETERS]
     assert EXCHANGE not in plain.parts, "the gradients are the buckets"
     assert plain.parts["gradients"] == pytest.approx(weights, rel=0.01)
     assert int4.parts[EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the residual and its pending copy"
-    local = found(small(words, "sync.codec='every(4)|all|int4'"), ranks=2)
+    local = estimate(small(words, "sync.codec='every(4)|all|int4'"), ranks=2)
     assert local.how == FAKE_TENSOR_METHOD
     assert local.phases["step"][EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the global model and the residual"
 
@@ -87,7 +87,7 @@ def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path:
     )
     recipe = small(words)
     recipe = recipe.model_copy(update={"model": {"kind": "python", "ref": f"{tmp_path / 'looks.py'}:Looks"}})
-    prediction = found(recipe)
+    prediction = estimate(recipe)
     assert "two and four samples" in prediction.how
     assert prediction.parts[PARAMETERS] == 4 * 256 * 256
     assert prediction.phases["step"][ACTIVATIONS] >= 8 * 64 * 256 * 4
@@ -100,8 +100,8 @@ def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path:
 def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
     words: Path, axis: str, low: float, high: float
 ) -> None:
-    whole = found(small(words)).phases["step"]
-    part = found(small(words, f"parallel.{axis}=2", "parallel.micro_batches=4"), ranks=2)
+    whole = estimate(small(words)).phases["step"]
+    part = estimate(small(words, f"parallel.{axis}=2", "parallel.micro_batches=4"), ranks=2)
     assert part.how == FAKE_TENSOR_METHOD
     unsplit = 4 * 256 * 64 if axis == "tensor" else 0  # the embedding
     assert part.parts[PARAMETERS] == pytest.approx((whole[PARAMETERS] + unsplit) / 2, rel=0.01)
@@ -113,7 +113,7 @@ def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
 @pytest.mark.parametrize("setting", ["optimizer.kind=muon", "lora.rank=4", "memory.chunked_loss=on"])
 def test_predicted_step_memory_matches_the_measured_peak(words: Path, setting: str) -> None:
     recipe = small(words, setting)
-    prediction, info = found(recipe), recipe.data_section().open().info
+    prediction, info = estimate(recipe), recipe.data_section().open().info
     with TensorMeter() as meter:
         model, ids = recipe.build_model(info), torch.zeros(8, 64, dtype=torch.int64)
         prepare_local_model(model, recipe, ids.device)
@@ -141,7 +141,7 @@ def test_frozen_base_memory_is_predicted_from_the_storage_dtype(words: Path, tmp
         ("precision.weights=bf16", 2 * (layers + rest)),
         ("model.quantization=nf4", 4.5 / 8 * layers + 4 * rest),
     ):
-        prediction = found(
+        prediction = estimate(
             load_recipe("default", [*WORDS, f"data.path='{words}'", "precision.compute=fp32", *base, setting])
         )
         assert prediction.how == FAKE_TENSOR_METHOD
@@ -223,7 +223,7 @@ def test_a_budget_beyond_free_memory_is_lowered(words: Path) -> None:
     assert not any("budget" in str(way) for way in find_remedies(held, recipe, ranks=1, blocks=4))
 
 
-def held_of_a_shard(context: Context) -> dict[str, int]:
+def shard_memory(context: Context) -> dict[str, int]:
     forget_meshes()
     model = torch.nn.Linear(64, 64, bias=False)
     fully_shard(model, mesh=init_device_mesh("cpu", (context.world_size,)))
@@ -234,7 +234,7 @@ def held_of_a_shard(context: Context) -> dict[str, int]:
 
 
 def test_memory_accounting_counts_only_local_shards(pool: Pool) -> None:
-    for held in pool.run(held_of_a_shard, 2):
+    for held in pool.run(shard_memory, 2):
         assert held[PARAMETERS] == held["gradients"] == 4 * 64 * 64 // 2
         assert held[STATES] == 2 * held[PARAMETERS] + 4, "and the count of steps"
 

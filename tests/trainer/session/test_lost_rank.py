@@ -54,7 +54,7 @@ def test_update_is_not_applied_after_a_rank_is_lost(tmp_path: Path, fails: bool)
 
 
 def loses_its_peer(context: Context, folder: str) -> None:
-    """A run whose gradients travel by NCCL, which would wait for minutes."""
+    """Train over NCCL, which alone would wait minutes for a dead peer, and expect `PeerLost`."""
     device = torch.device("cuda", context.rank)
     torch.cuda.set_device(device)
     group = dist.new_group(backend="cpu:gloo,cuda:nccl")

@@ -36,7 +36,7 @@ except tk.core.errors.RunFolderError as error:
 
 
 @pytest.fixture(autouse=True)
-def at_once(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def no_lock_wait(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     before = torch.get_num_threads()
     monkeypatch.setattr(session, "RELEASE_WAIT_S", 0.0)
     yield

@@ -98,7 +98,7 @@ def test_step_limit_ends_epochs_early(tmp_path: Path) -> None:
     assert train(tmp_path, None, run={"steps": 6})["seen"] == [0] * LENGTH + [1] * 2
 
 
-class Told:
+class EpochRecorder:
     """A loader whose sampler records its `set_epoch` calls."""
 
     def __init__(self) -> None:
@@ -114,7 +114,7 @@ class Told:
 
 def test_set_epoch_is_called_in_manual_epoch_loops_too(tmp_path: Path) -> None:
     for counted in (True, False):
-        loader = Told()
+        loader = EpochRecorder()
         model = Net(0.0)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with Kit(open_alone(tmp_path / str(counted)), model, optimizer, config()) as kit:
@@ -124,7 +124,7 @@ def test_set_epoch_is_called_in_manual_epoch_loops_too(tmp_path: Path) -> None:
         assert loader.epochs == [0, 1, 2]
 
 
-def uneven(context: Context, folder: str) -> tuple[list[int], int]:
+def train_uneven_epochs(context: Context, folder: str) -> tuple[list[int], int]:
     """Two epochs of which rank 1 has one batch less, with run.steps set, too."""
     torch.manual_seed(1)
     model = Net(0.0)
@@ -139,7 +139,7 @@ def uneven(context: Context, folder: str) -> tuple[list[int], int]:
 
 
 def test_epochs_end_on_all_ranks_with_the_shortest_data(pool: Pool, tmp_path: Path) -> None:
-    assert pool.run(uneven, 2, str(tmp_path), deadline_s=20) == [([0, 0, 1, 1], 4)] * 2
+    assert pool.run(train_uneven_epochs, 2, str(tmp_path), deadline_s=20) == [([0, 0, 1, 1], 4)] * 2
 
 
 def test_finished_attach_run_reports_nothing_left_to_do(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -17,7 +17,7 @@ from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.session.session import Session
 
 
-class Died(Exception):
+class SimulatedKill(Exception):
     """The script ends at once, as if it were killed: nothing is saved."""
 
 
@@ -47,8 +47,8 @@ AVERAGES = {
 }
 
 
-def averaged(session: Session, kind: str, *, walked: bool, dies_at: int | None = None, **sections: Any) -> str:
-    """Eight steps, each followed by an update of the average; a snapshot every third. The average, as a digest."""
+def train_averaged(session: Session, kind: str, *, walked: bool, dies_at: int | None = None, **sections: Any) -> str:
+    """Train for eight steps with weight averaging and a snapshot every third step. Return the average's digest."""
     torch.manual_seed(3)
     model = Net(0.0)
     average = AVERAGES[kind](model)
@@ -62,7 +62,7 @@ def averaged(session: Session, kind: str, *, walked: bool, dies_at: int | None =
         ):
             if kit.step_number == dies_at:
                 kit._runtime.checkpointer.wait()  # or its thread would write into the folder of the resumed run
-                raise Died
+                raise SimulatedKill
             kit.step(loss_fn, batch)
             average.update_parameters(model)
     return digest(average.state_dict())
@@ -70,21 +70,21 @@ def averaged(session: Session, kind: str, *, walked: bool, dies_at: int | None =
 
 @pytest.mark.parametrize(("kind", "walked"), [("module", True), ("object", True), ("object", False)])
 def test_averaged_weights_resume_after_a_kill(tmp_path: Path, kind: str, walked: bool) -> None:
-    right = averaged(open_alone(tmp_path / "whole"), kind, walked=walked)
-    with pytest.raises(Died):
-        averaged(open_alone(tmp_path / "cut"), kind, walked=walked, dies_at=7)
-    assert averaged(open_alone(tmp_path / "cut"), kind, walked=walked) == right
+    right = train_averaged(open_alone(tmp_path / "whole"), kind, walked=walked)
+    with pytest.raises(SimulatedKill):
+        train_averaged(open_alone(tmp_path / "cut"), kind, walked=walked, dies_at=7)
+    assert train_averaged(open_alone(tmp_path / "cut"), kind, walked=walked) == right
     assert not [path for path in (tmp_path / "cut").rglob("*") if path.suffix in (".pt", ".pkl", ".distcp")]
 
 
-def each_its_own(context: Context, folder: str, dies_at: int | None) -> str | None:
-    """Rank 0 alone keeps an average, as many scripts do; the others must save with it all the same."""
+def average_on_rank_0(context: Context, folder: str, dies_at: int | None) -> str | None:
+    """Train with averaged weights registered only on rank 0, as many scripts do."""
     torch.manual_seed(3)
     model = Net(0.0)
     average = Average(model)
     settings = config(run={"steps": 5}, snapshot={"every": 2})
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with contextlib.suppress(Died), Kit(open_rank(context, Path(folder)), model, optimizer, settings) as kit:
+    with contextlib.suppress(SimulatedKill), Kit(open_rank(context, Path(folder)), model, optimizer, settings) as kit:
         if context.rank == 0:
             kit.keep("average", average)
         for batch in kit.batches(batches(5, rank=context.rank)):
@@ -92,14 +92,14 @@ def each_its_own(context: Context, folder: str, dies_at: int | None) -> str | No
             torch.distributed.barrier(group=context.group)
             average.update_parameters(model)
             if kit.step_number == dies_at:
-                raise Died
+                raise SimulatedKill
     return digest(average.state_dict()) if context.rank == 0 else None
 
 
 def test_extra_state_can_exist_on_one_rank_only(pool: Pool, tmp_path: Path) -> None:
-    right = pool.run(each_its_own, 2, str(tmp_path / "whole"), None)
-    pool.run(each_its_own, 2, str(tmp_path / "cut"), 3)
-    assert pool.run(each_its_own, 2, str(tmp_path / "cut"), None) == right
+    right = pool.run(average_on_rank_0, 2, str(tmp_path / "whole"), None)
+    pool.run(average_on_rank_0, 2, str(tmp_path / "cut"), 3)
+    assert pool.run(average_on_rank_0, 2, str(tmp_path / "cut"), None) == right
 
 
 def test_unserializable_state_is_refused_immediately(tmp_path: Path) -> None:

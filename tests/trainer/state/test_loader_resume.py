@@ -61,7 +61,7 @@ class Stream(IterableDataset[Any]):
         yield from order
 
 
-class Keeping:
+class StatefulLoader:
     """A stateful loader with a tensor in its state, like torchdata's. The loop must save its generator."""
 
     def __init__(self) -> None:
@@ -98,11 +98,11 @@ KINDS: dict[str, Callable[[], Any]] = {
     "batch sampler": lambda: DataLoader(DATA, batch_sampler=BatchSampler(DistributedSampler(DATA, 1, 0), 4, False)),
     "iterable": lambda: DataLoader(Stream(), batch_size=4),
     "workers": lambda: loader(shuffle=True, generator=seeded(), num_workers=1),
-    "stateful": Keeping,
+    "stateful": StatefulLoader,
 }
 
 
-def walk(make: Callable[[], Any], stop: int, saved: Any, *, each: bool = False, reseeds: bool = False) -> Any:
+def iterate(make: Callable[[], Any], stop: int, saved: Any, *, each: bool = False, reseeds: bool = False) -> Any:
     """Return the batches from the start, or from `saved`, up to `stop`, and the state that a snapshot stores."""
     seed_all(1)
     kept, generators = saved or (None, None)
@@ -132,22 +132,22 @@ def walk(make: Callable[[], Any], stop: int, saved: Any, *, each: bool = False, 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_resumed_loader_keeps_the_sample_order(kind: str) -> None:
-    whole, _, _ = walk(KINDS[kind], -1, None)
+    whole, _, _ = iterate(KINDS[kind], -1, None)
     assert len(whole) == EPOCHS * LENGTH and whole[:LENGTH] != whole[LENGTH : 2 * LENGTH]
     for stop in STOPS if kind != "workers" else (6,):
-        first, saved, _ = walk(KINDS[kind], stop, None)
-        rest, _, said = walk(KINDS[kind], -1, saved)
+        first, saved, _ = iterate(KINDS[kind], stop, None)
+        rest, _, said = iterate(KINDS[kind], -1, saved)
         assert (first + rest, said) == (whole, [])
 
 
 @pytest.mark.parametrize("how", [{"reseeds": True}, {"each": True}, {"each": True, "reseeds": True}])
 def test_resume_supports_a_generator_seeded_per_epoch(how: dict[str, bool]) -> None:
-    whole, _, _ = walk(KINDS["loader"], -1, None, **how)
+    whole, _, _ = iterate(KINDS["loader"], -1, None, **how)
     for stop in STOPS:
         if how == {"each": True} and stop == LENGTH:
             continue  # nothing shows yet that the second epoch begins with a fresh one
-        first, saved, _ = walk(KINDS["loader"], stop, None, **how)
-        assert first + walk(KINDS["loader"], -1, saved, **how)[0] == whole
+        first, saved, _ = iterate(KINDS["loader"], stop, None, **how)
+        assert first + iterate(KINDS["loader"], -1, saved, **how)[0] == whole
 
 
 class Unseeded(Dataset[int]):
@@ -165,12 +165,12 @@ def test_unreproducible_sample_order_is_reported() -> None:
     def made() -> Any:
         return DataLoader(Unseeded(), batch_size=4)
 
-    _, saved, _ = walk(made, 3, None)
-    _, _, said = walk(made, -1, saved)
+    _, saved, _ = iterate(made, 3, None)
+    _, _, said = iterate(made, -1, saved)
     assert len(said) == 1 and "may be repeated or skipped: the loader now yields a different batch" in said[0]
-    _, saved, _ = walk(KINDS["loader"], 3, None)
+    _, saved, _ = iterate(KINDS["loader"], 3, None)
     del saved[0]["loader_random"]  # as an earlier version kept it
-    _, _, said = walk(KINDS["loader"], -1, saved)
+    _, _, said = iterate(KINDS["loader"], -1, saved)
     assert len(said) == 1 and "does not hold the state of the loader's own random generator" in said[0]
 
 

@@ -19,7 +19,7 @@ from trainingkit.trainer.state.data_position import ResumableLoader
 from trainingkit.trainer.state.rng import random_state, seed_all, set_random_state
 
 
-def taken(feed: ResumableLoader, count: int, *, noise: bool) -> list[str]:
+def next_digests(feed: ResumableLoader, count: int, *, noise: bool) -> list[str]:
     """Hashes of the next batches; with `noise` the loop draws random numbers between them, as dropout does."""
     found = []
     stream = iter(feed)
@@ -38,16 +38,16 @@ def test_loader_resumes_at_the_next_batch(kind: str, before: int, after: int, no
         return ResumableLoader(LOADERS[kind](0, 1), passes=None)
 
     seed_all(3)
-    whole = taken(fresh(), before + after, noise=noise)
+    whole = next_digests(fresh(), before + after, noise=noise)
     seed_all(3)
     feed = fresh()
-    assert taken(feed, before, noise=noise) == whole[:before]
+    assert next_digests(feed, before, noise=noise) == whole[:before]
     state, generators = json.loads(json.dumps(feed.state_dict())), random_state()
     seed_all(99)
     resumed = fresh()
     resumed.load_state_dict(state)
     set_random_state(generators)
-    assert taken(resumed, after, noise=noise) == whole[before:]
+    assert next_digests(resumed, after, noise=noise) == whole[before:]
 
 
 def test_distributed_sampler_gets_the_epoch_and_resumes() -> None:
@@ -55,13 +55,13 @@ def test_distributed_sampler_gets_the_epoch_and_resumes() -> None:
         data = list(range(10))
         return DataLoader(data, batch_size=5, sampler=DistributedSampler(data, 1, 0, shuffle=True))  # type: ignore[arg-type]
 
-    whole = taken(ResumableLoader(loader(), passes=3), 6, noise=False)
+    whole = next_digests(ResumableLoader(loader(), passes=3), 6, noise=False)
     assert len(set(whole)) == 6, "each pass has its own order"
     feed = ResumableLoader(loader(), passes=3)
-    assert taken(feed, 3, noise=False) == whole[:3]
+    assert next_digests(feed, 3, noise=False) == whole[:3]
     resumed = ResumableLoader(loader(), passes=3)
     resumed.load_state_dict(feed.state_dict())
-    assert taken(resumed, 3, noise=False) == whole[3:]
+    assert next_digests(resumed, 3, noise=False) == whole[3:]
 
 
 class Stream(IterableDataset[Any]):
@@ -73,12 +73,12 @@ def test_iterable_dataset_resumes_at_the_next_batch() -> None:
     def loader() -> Iterable[Any]:
         return DataLoader(Stream(), batch_size=2)
 
-    whole = taken(ResumableLoader(loader(), passes=1), 6, noise=False)
+    whole = next_digests(ResumableLoader(loader(), passes=1), 6, noise=False)
     feed = ResumableLoader(loader(), passes=1)
-    taken(feed, 4, noise=False)
+    next_digests(feed, 4, noise=False)
     resumed = ResumableLoader(loader(), passes=1)
     resumed.load_state_dict(feed.state_dict())
-    assert taken(resumed, 2, noise=False) == whole[4:]
+    assert next_digests(resumed, 2, noise=False) == whole[4:]
 
 
 @settings(deadline=None, max_examples=20)

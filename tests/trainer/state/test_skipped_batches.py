@@ -23,7 +23,7 @@ from trainingkit.trainer.state.skipped_batches import (
 )
 
 
-class Watched(Counting):
+class RecordingLoader(Counting):
     """Notes the number of every batch that it gives out."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Watched(Counting):
 def train(folder: Path, steps: int, accumulate: int = 1) -> list[int]:
     """Numbers of the batches that were trained on."""
     torch.manual_seed(1)
-    model, loader, used = Net(), Watched(), []
+    model, loader, used = Net(), RecordingLoader(), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     settings = config(run={"steps": steps}, step={"accumulate": accumulate}, snapshot={"every": 2})
     with Kit(open_alone(folder), model, optimizer, settings) as kit:
@@ -92,7 +92,7 @@ def test_malformed_skip_list_is_refused(tmp_path: Path) -> None:
         read_skips(run)
 
 
-def taken(spans: list[Span], steps: int) -> list[int]:
+def used_batches(spans: list[Span], steps: int) -> list[int]:
     """Numbers of the batches that a run's steps take."""
     found: list[int] = []
     skipping = BatchSkipper(spans, accumulate=1, notify=lambda *_: None)
@@ -108,5 +108,5 @@ def test_rolled_back_run_never_repeats_skipped_batches() -> None:
         spans = [(first, first + draw.randrange(4)) for first in draw.sample(range(1, 40), draw.randrange(4))]
         now = draw.randrange(2, 30)
         step = draw.randrange(now)
-        before, after = taken(spans, 60), taken(spans_after_rollback(spans, step, now), 60 - now + step)
+        before, after = used_batches(spans, 60), used_batches(spans_after_rollback(spans, step, now), 60 - now + step)
         assert after == before[:step] + before[now:], (spans, step, now)

@@ -10,8 +10,8 @@ from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.train_state import StepHistory
 
 
-def apart(context: Context) -> list[float]:
-    """Give each rank a different loss scale."""
+def broadcast_history(context: Context) -> list[float]:
+    """Give each rank a different loss scale, then broadcast the step history."""
     scaler = LossScaler()
     scaler._scale = 2.0 ** (4 + context.rank)
     parts = StepHistory(scaler=scaler, clipper=None)
@@ -20,7 +20,7 @@ def apart(context: Context) -> list[float]:
 
 
 def test_ranks_adopt_the_step_history_of_rank_0(pool: Pool) -> None:
-    assert pool.run(apart, 2) == [[16.0, True]] * 2
+    assert pool.run(broadcast_history, 2) == [[16.0, True]] * 2
 
 
 def test_single_process_keeps_its_step_history() -> None:

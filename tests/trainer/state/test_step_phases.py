@@ -58,7 +58,7 @@ def test_phase_clock_omits_excluded_time_from_step_time() -> None:
 
 
 class Device:
-    """A clock and what it measures: kernels run one after the other, while the host goes on."""
+    """A simulated GPU and its clock. Kernels run sequentially, and asynchronously to the host."""
 
     def __init__(self) -> None:
         self.now_s = self.idle_s = 0
@@ -175,7 +175,7 @@ def test_gpu_kernel_time_is_attributed_to_the_launching_phase(tmp_path: Path) ->
     assert max(record.phases["backward"] for record in step_records(tmp_path, 0)[1:]) > 0.05
 
 
-def uneven(context: Context, folder: str, where: str, slow: int, norm: bool) -> None:
+def train_with_straggler(context: Context, folder: str, where: str, slow: int, norm: bool) -> None:
     """Hold one rank in its loader or forward until the other is blocked, then advance the clocks of both."""
     delayed = context.tmp / "delayed"
 
@@ -221,7 +221,7 @@ def uneven(context: Context, folder: str, where: str, slow: int, norm: bool) -> 
 def test_slow_rank_appears_as_a_stall_on_its_peer(
     pool: Pool, tmp_path: Path, where: str, slow: int, norm: bool
 ) -> None:
-    pool.run(uneven, 2, str(tmp_path), where, slow, norm)
+    pool.run(train_with_straggler, 2, str(tmp_path), where, slow, norm)
     own = step_records(tmp_path, slow)[SLOW_STEP - 1]
     other = step_records(tmp_path, 1 - slow)[SLOW_STEP - 1]
     assert own.phases[where] > SLOW_S

@@ -66,7 +66,7 @@ def draw(shape: tuple[int, ...], seed: int, magnitude: float) -> torch.Tensor:
     return values * magnitude * (values.abs() > 0.3)
 
 
-def owed(coder: object, shape: tuple[int, ...]) -> torch.Tensor:
+def owner_residual(coder: object, shape: tuple[int, ...]) -> torch.Tensor:
     """Return the owner's residual."""
     two_sided = coder.small if isinstance(coder, PowerSGD) else coder
     assert isinstance(two_sided, TwoSided)
@@ -91,7 +91,7 @@ def test_agreed_means_plus_residuals_equal_true_means(name, shape, seed, magnitu
         residuals = [y - said for y, said in zip(ys, agreed.decoded, strict=True)]
         put_in += sum(values) / WORKERS
         got += agreed.mean
-    kept = sum(residuals) / WORKERS + owed(coder, shape)
+    kept = sum(residuals) / WORKERS + owner_residual(coder, shape)
     torch.testing.assert_close(got + kept, put_in, rtol=0, atol=4e-4 * magnitude)
 
 
@@ -113,7 +113,7 @@ CONTRACTIONS = [name for name in FORMS if name not in {"int2", "int4 stochastic"
 @settings(deadline=None, max_examples=10)
 @given(st.integers(1, 9000), st.integers(0, 1000), MAGNITUDES)
 def test_quantization_error_is_smaller_than_the_input(name, n, seed, magnitude):
-    """Error feedback needs it: |y - said| < |y|, unless y is zero, or random places miss what is not."""
+    """Error feedback needs |y - decoded| < |y|, unless y is zero or random selection misses all nonzero values."""
     y = draw((2, n), seed, magnitude)
     said = FORMS[name].decoded(y, KEY)
     left, was = (y - said).double().norm(dim=1), y.double().norm(dim=1)

@@ -39,7 +39,7 @@ def randoms(*shape: int, seed: int = 0) -> torch.Tensor:
 
 
 def elias_fano(indices: list[int], chunk: int, low: int) -> str:
-    """The bits, as text: low parts, then for each value of the high part a 0 after its indices' 1s."""
+    """Return the Elias-Fano bit string: the low bits of each index, then the high parts in unary."""
     lows = "".join(format(index, "b").zfill(low)[-low:] if low else "" for index in indices)
     highs = "0".join("1" * sum(index >> low == high for index in indices) for high in range(((chunk - 1) >> low) + 1))
     return lows + highs

@@ -128,7 +128,7 @@ def test_diverged_run_records_the_step():
 @settings(deadline=None, max_examples=30)
 @given(seed=st.integers(0, 2**31), rounds=st.integers(1, 4), decay=st.sampled_from([1.0, 0.5]))
 def test_sent_values_plus_residuals_equal_the_inputs(seed, rounds, decay):
-    """With decay 1, all that came in is either in the means or still owed; with less, the last residual is scaled."""
+    """With decay 1, the means plus the residuals equal the inputs. A lower decay scales the last residual."""
     draw = torch.Generator().manual_seed(seed)
     wire = SimulatedExchange(SHAPES, CARRIED, Scheme("l", "l", "gradient", Largest, decay=decay), workers=2, steps=9)
     came = heard = torch.zeros(64, 64, dtype=torch.float64)

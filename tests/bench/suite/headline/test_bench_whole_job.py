@@ -28,8 +28,8 @@ def results():
     return ChatResults(store)
 
 
-def play(results, *, auto_int8=True, compile_s=200.0, bf16=None, **options):
-    """Follow the plan. Compiling saves a fifth of a step, and int8 a third. Without a factor, bf16 fails."""
+def simulate(results, *, auto_int8=True, compile_s=200.0, bf16=None, **options):
+    """Simulate the planned launches. Compiling saves 1/5 of a step, int8 1/3. bf16 fails unless `bf16` is given."""
     turns = []
     for turn in whole_job.plan_turns(HeadlineSettings(cases=("whole-job",), **options).chat_request, results):
         turns.append(turn)
@@ -49,7 +49,7 @@ def play(results, *, auto_int8=True, compile_s=200.0, bf16=None, **options):
 
 @pytest.mark.parametrize(("auto_int8", "vs_trl"), [(True, 2.5), (False, 15 / 9)])
 def test_summary_checks_default_settings_and_reports_speedups_with_and_without_int8(results, auto_int8, vs_trl):
-    play(results, auto_int8=auto_int8)
+    simulate(results, auto_int8=auto_int8)
     result = whole_job.extend(summarize(results), results)
     assert [check.low for check in result.checks] == pytest.approx([vs_trl, 1.8, 1.5]) and result.notes == []
     over_trl = {row["int8"]: row["value"] for row in rows_of(result, "job-ratio", against=TRL_ALONE)}
@@ -61,22 +61,22 @@ def test_summary_checks_default_settings_and_reports_speedups_with_and_without_i
     ("compile_s", "bf16", "best"), [(95, 2, ""), (85, None, "+compile"), (85, 0.5, "+bf16"), (5, 0.5, "+bf16+compile")]
 )
 def test_trl_gets_the_settings_that_shorten_the_whole_job(results, compile_s, bf16, best):
-    assert TRL_ALONE + best in play(results, compile_s=compile_s, bf16=bf16)[-1].names
+    assert TRL_ALONE + best in simulate(results, compile_s=compile_s, bf16=bf16)[-1].names
 
 
 def test_the_chart_shows_our_defaults_and_the_fastest_trl_variant(results):
-    play(results, bf16=0.5)
+    simulate(results, bf16=0.5)
     chart = ElementTree.fromstring(job_svg(whole_job.extend(summarize(results), results)))
     _, *texts, _ = (each.text for each in chart if each.text)
     assert texts == ["TrainingKit, 2 hosts", "100 s", "TrainingKit, one host", "180 s", "TRL, one host", "225 s"]
 
 
 def test_benchmark_rounds_alternate_launch_order_and_resume_skips_finished_launches(results):
-    turns = play(results, repeats=2)
+    turns = simulate(results, repeats=2)
     assert [turn.link for turn in turns if turn.round] == [*["10mbit"] * 2, *["unshaped"] * 2, *["10mbit"] * 2]
     assert "in 2 of the 3 rounds" in whole_job.extend(summarize(results), results).notes[0]
-    assert [(turn.round, len(turn.names)) for turn in play(results)] == [(3, 1), (3, 1), (3, 3)]
-    assert play(results) == [] and play(results, repeats=2, again=True) == turns
+    assert [(turn.round, len(turn.names)) for turn in simulate(results)] == [(3, 1), (3, 1), (3, 3)]
+    assert simulate(results) == [] and simulate(results, repeats=2, again=True) == turns
 
 
 @pytest.mark.slow

@@ -54,14 +54,14 @@ def loss_after(spec: CurveSpec, steps: int) -> float:
     return 1.0 + 4.0 * 0.5 ** (steps / HALVING[kind]) + 0.1 * abs(math.log2(spec.rate / best)) + 0.001 * spec.seed
 
 
-def made(spec: CurveSpec) -> Curve:
+def make_curve(spec: CurveSpec) -> Curve:
     """Return the loss curve that `loss_after` defines."""
     steps = [*range(0, spec.steps, spec.eval_every), spec.steps]
     losses = [[float(at), loss_after(spec, at)] for at in steps]
     return Curve(spec=spec, losses=losses, proof="p", end="e", sent_bytes=1e6, seconds=1.0, torch=torch.__version__)
 
 
-def finding(kept: dict[CurveSpec, Curve]) -> Callable[[CurveSpec], Curve | None]:
+def lookup_in(kept: dict[CurveSpec, Curve]) -> Callable[[CurveSpec], Curve | None]:
     """Look a curve up in memory."""
     return kept.get
 
@@ -76,11 +76,11 @@ def measured(step_s: dict[str, float], rounds: int = 5) -> NetworkMeasurements:
 
 
 def run_all(
-    spec: Workload, names: Sequence[str], make: Callable[[CurveSpec], Curve] = made
+    spec: Workload, names: Sequence[str], make: Callable[[CurveSpec], Curve] = make_curve
 ) -> tuple[Callable[[CurveSpec], Curve | None], dict[CurveSpec, Curve]]:
     """Generate every run of the plan. Return a lookup function, and the runs by their settings."""
     kept: dict[CurveSpec, Curve] = {}
-    find = finding(kept)
+    find = lookup_in(kept)
     for _ in range(200):
         if not (missing := Search(spec, find).missing_runs(names)):
             return find, kept
@@ -89,7 +89,7 @@ def run_all(
 
 
 def shifted(curve: Curve, by: float) -> Curve:
-    """The same curve, with all losses after the first one moved."""
+    """Return a copy of the curve with `by` added to every loss after step 0."""
     losses = [[step, loss + (by if step else 0.0)] for step, loss in curve.losses]
     return curve.model_copy(update={"losses": losses})
 
@@ -108,7 +108,7 @@ def fill(folder: Path, links: Sequence[str], **options: Any) -> Cache:
         if group in groups_on(link, tuple(GROUPS)):
             write_cached(cache.times_path(link, group), measured(turns))
     while todo := cache.search().missing_every30_runs():
-        write_cached(cache.curve_path(todo[0]), made(todo[0]))
+        write_cached(cache.curve_path(todo[0]), make_curve(todo[0]))
     for name, whole in itertools.product(names, (False, True)):
         seen = Search(spec, find).reach(name, 0)
         assert seen is not None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from formula_curves import cache_of, fill, made, measured, result_of, workload
+from formula_curves import cache_of, fill, make_curve, measured, result_of, workload
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -119,7 +119,7 @@ def test_a_bench_that_measured_nothing_fails_and_says_why(asked, words, tmp_path
         result_of(tmp_path, **options, **asked, no_run=False)
     assert caught.value.exit_code == FAILED and words in str(caught.value) and "--no-run lists" in str(caught.value)
     assert result_of(tmp_path, **options).notes, "what is missing can be listed"
-    first = made(cache.workload.curve_spec(BASELINE, 3e-3, cache.workload.sweep_steps))
+    first = make_curve(cache.workload.curve_spec(BASELINE, 3e-3, cache.workload.sweep_steps))
     write_cached(cache.curve_path(first.spec), first)
     assert result_of(tmp_path, **options, **asked, no_run=False).rows == [], "a first curve of the sweep is a beginning"
 
@@ -136,5 +136,5 @@ def test_unwritable_cache_names_the_option(tmp_path):
     (tmp_path / "curves").write_text("a file")
     spec = CurveSpec(name="plain", rate=1.0, steps=1)
     with pytest.raises(ConfigError, match="cannot be cached") as caught:
-        write_cached(cache_of(tmp_path).curve_path(spec), made(spec))
+        write_cached(cache_of(tmp_path).curve_path(spec), make_curve(spec))
     assert caught.value.field == "--cache"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 import pytest
-from formula_curves import WINNER, fill, made, measured, result_of, run_all, shifted, summary_of, workload
+from formula_curves import WINNER, fill, make_curve, measured, result_of, run_all, shifted, summary_of, workload
 
 from trainingkit.bench.result import write_cached
 from trainingkit.bench.stats import first_crossing
@@ -27,7 +27,7 @@ def test_seed_that_misses_the_target_prevents_a_speedup(tmp_path):
     spec = SPEC
 
     def make(one):
-        return shifted(made(one), 3.0 if one.name == WINNER and one.seed == 2 else 0.0)
+        return shifted(make_curve(one), 3.0 if one.name == WINNER and one.seed == 2 else 0.0)
 
     find, kept = run_all(spec, [BASELINE, WINNER, BF16], make)
     assert {curve.spec.steps for curve in kept.values() if curve.spec.name == WINNER and curve.spec.seed == 0} == {
@@ -67,7 +67,7 @@ def test_baseline_is_timed_to_its_first_target_crossing():
     spec = SPEC
 
     def make(one):
-        bent = made(one)
+        bent = make_curve(one)
         if (one.name, one.rate, one.steps) == (BASELINE, 3e-3, 160) and one.seed < 2:
             step = 140 if one.seed == 0 else 150
             bent.losses[step // 10 :] = [[float(at), 1.1] for at in range(step, 161, 10)]

@@ -7,7 +7,7 @@ import os
 
 import pytest
 import torch
-from formula_curves import cache_of, made
+from formula_curves import cache_of, make_curve
 
 from trainingkit.bench.rank import Rank, RankSettings
 from trainingkit.bench.result import write_cached
@@ -93,7 +93,7 @@ def test_batch_suffix_sets_the_batch_size_and_keeps_the_sample_order(pool):
     assert read("plain", 3) == read("plain+batch(1)", 6) == read("plain+batch(3)", 2)
 
 
-def turns_on_a_rank(context, folder):
+def run_trials(context, folder):
     torch.set_num_threads(1)
     spec = NetworkJob(
         hosts=2, scale="tiny", codec="all|int8", timeout_s=20.0, warm_steps=1, contenders=tuple(NAMES[1:])
@@ -117,7 +117,7 @@ def turns_on_a_rank(context, folder):
 
 
 def test_local_step_trial_covers_one_complete_round(pool, tmp_path):
-    one, other = pool.run(turns_on_a_rank, 2, tmp_path, deadline_s=60)
+    one, other = pool.run(run_trials, 2, tmp_path, deadline_s=60)
     for name, began, period in ((NAMES[1], 2, 2), (NAMES[2], 4, 3)):
         (steps, rounds), taken, after, flying, own, agreed = one[name]
         assert steps == began, name
@@ -141,7 +141,7 @@ def test_missing_curve_is_computed_once_and_is_bitwise_equal_on_a_shaped_link(tm
         return search.missing_runs([BASELINE])
 
     while (todo := missing(cache.search()))[0].steps == 4:
-        write_cached(cache.curve_path(todo[0]), made(todo[0]))
+        write_cached(cache.curve_path(todo[0]), make_curve(todo[0]))
 
     cache.train_missing(missing, 0.0, statuses.append)
     assert missing(cache.search()) == [wanted] and not statuses

@@ -8,9 +8,9 @@ import pytest
 from formula_curves import (
     WINNER,
     fill,
-    finding,
+    lookup_in,
     loss_after,
-    made,
+    make_curve,
     measured,
     result_of,
     run_all,
@@ -152,41 +152,41 @@ def test_search_yields_best_rates_a_target_and_shortest_runs_per_seed():
     assert limit.curve.spec.name == BASELINE + MUON
 
 
-def swept(optimizer, best_of):
+def run_sweep(optimizer, best_of):
     """Return a sweep's curves, whose loss grows with the distance from the best rate."""
     kept: dict[CurveSpec, Curve] = {}
-    while missing := [each for each in Search(SPEC, finding(kept)).sweep(optimizer) if each not in kept]:
+    while missing := [each for each in Search(SPEC, lookup_in(kept)).sweep(optimizer) if each not in kept]:
         away = abs(math.log2(missing[0].rate / best_of(missing[0].steps)))
-        kept[missing[0]] = shifted(made(missing[0]).model_copy(update={"losses": [[1.0, 2.0]]}), away)
+        kept[missing[0]] = shifted(make_curve(missing[0]).model_copy(update={"losses": [[1.0, 2.0]]}), away)
     return kept
 
 
 def test_rate_sweep_continues_until_the_best_rate_is_bracketed():
-    kept = swept("muon", lambda steps: 0.045)
+    kept = run_sweep("muon", lambda steps: 0.045)
     assert sorted(curve.spec.rate for curve in kept.values()) == pytest.approx([0.02, 0.04, 0.08, 0.16])
-    assert Search(SPEC, finding(kept)).swept_rate("muon") == pytest.approx(0.04)
+    assert Search(SPEC, lookup_in(kept)).swept_rate("muon") == pytest.approx(0.04)
     assert {curve.spec.steps for curve in kept.values()} == {SPEC.sweep_steps}
 
 
 def test_best_short_run_rates_are_compared_at_full_length():
-    kept = swept("adamw", lambda steps: 1.4e-3 if steps == SPEC.sweep_steps else 5e-3)
+    kept = run_sweep("adamw", lambda steps: 1.4e-3 if steps == SPEC.sweep_steps else 5e-3)
     by_length = {
         steps: sorted(curve.spec.rate for curve in kept.values() if curve.spec.steps == steps) for steps in (40, 160)
     }
     assert by_length[40] == pytest.approx([7.5e-4, 1.5e-3, 3e-3])
     assert by_length[160] == pytest.approx([7.5e-4, 1.5e-3, 3e-3, 6e-3, 1.2e-2]), "the two best, and up to the best"
-    assert Search(SPEC, finding(kept)).swept_rate("adamw") == pytest.approx(6e-3)
-    found = Search(SPEC, finding(kept)).describe_sweep("adamw")
+    assert Search(SPEC, lookup_in(kept)).swept_rate("adamw") == pytest.approx(6e-3)
+    found = Search(SPEC, lookup_in(kept)).describe_sweep("adamw")
     assert (found["rate"], found["steps"], found["half_and_double_worse"]) == (6e-3, 160, True)
     assert list(found["loss_by_rate"]) == ["0.00075", "0.0015", "0.003", "0.006", "0.012"]
     one = next(key for key, curve in kept.items() if curve.spec.steps == 160)
     del kept[one]
-    assert Search(SPEC, finding(kept)).swept_rate("adamw") is None, "while one is missing, none is chosen"
+    assert Search(SPEC, lookup_in(kept)).swept_rate("adamw") is None, "while one is missing, none is chosen"
 
 
 def test_unbracketed_best_rate_is_flagged():
-    kept = swept("adamw", lambda steps: 1e3)
-    found = Search(SPEC, finding(kept)).describe_sweep("adamw")
+    kept = run_sweep("adamw", lambda steps: 1e3)
+    found = Search(SPEC, lookup_in(kept)).describe_sweep("adamw")
     assert len(found["loss_by_rate"]) == 6
     assert not found["half_and_double_worse"]
 
@@ -201,7 +201,7 @@ def test_compressed_run_is_extended_to_reach_the_baseline_loss():
     """The compressed run is slightly worse at the baseline's length, so it needs more steps."""
 
     def behind(spec: CurveSpec) -> Curve:
-        return shifted(made(spec), 0.02) if spec.name == "all|int4" else made(spec)
+        return shifted(make_curve(spec), 0.02) if spec.name == "all|int4" else make_curve(spec)
 
     find, kept = run_all(SPEC, [BASELINE, "all|int4"], behind)
     assert SPEC.lengths("all|int4") == SPEC.lengths("all|int4+fp32") == [160, 176]
@@ -274,7 +274,7 @@ def test_traffic_of_syncing_every_30_steps_is_compared_with_plain_ddp():
     group.wire_bytes[EVERY30], today.wire_bytes["plain"] = [10e3] * 5, [65e6] * 5
     checks = {
         c.name: c
-        for c in summary_of(SPEC, {"10mbit": Times({"today": today, "apart": group})}, finding({})).every30_checks()
+        for c in summary_of(SPEC, {"10mbit": Times({"today": today, "apart": group})}, lookup_in({})).every30_checks()
     }
     assert checks["every30_bytes_share"].value == pytest.approx(10e3 / 65e6)
     assert checks["every30_bytes_share"].holds
@@ -306,13 +306,13 @@ def test_bad_options_are_refused_before_anything_runs(options, text, field, tmp_
 def test_sync_every_30_steps_uses_the_learning_rate_of_the_small_sweep():
     kept: dict[CurveSpec, Curve] = {}
     spec = workload(hosts=2)
-    while todo := Search(spec, finding(kept)).missing_every30_runs():
-        curve = made(todo[0])
+    while todo := Search(spec, lookup_in(kept)).missing_every30_runs():
+        curve = make_curve(todo[0])
         kept[curve.spec] = shifted(curve, 0.1 * abs(math.log2(curve.spec.rate / 1.2e-2)))
     assert {curve.spec.scale for curve in kept.values()} == {"tiny"}
     pair = [curve.spec for curve in kept.values() if curve.spec.steps == EVERY30_STEPS]
     (apart,) = [one for one in pair if one.name == EVERY30]
     dense = [kept[one] for one in pair if one.name == BASELINE]
     assert apart.rate == min(dense, key=lambda curve: curve.last_loss).spec.rate
-    rows = summary_of(spec, {}, finding(kept)).every30_rows()
+    rows = summary_of(spec, {}, lookup_in(kept)).every30_rows()
     assert [row["rounds"] for row in rows] == [10 * number for number in range(11)]
