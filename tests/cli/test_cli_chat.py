@@ -16,7 +16,7 @@ from trainingkit.cli.next_step import command_after_training, warn_if_unfinished
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.host_record import HostRecord
-from trainingkit.trainer.trained.generate import _Stream
+from trainingkit.trainer.trained.generate import TextModel, _Stream
 
 GREEDY = ("--temperature", 0, "--max-new-tokens", 6)
 QUESTIONS = ["Where is parcel 3?", "Is it late?"]
@@ -147,3 +147,15 @@ def test_chat_distinguishes_a_waiting_run_from_a_wrong_folder(command, tmp_path)
 
 def test_hint_after_training_suggests_the_chat_command(folder):
     assert "\nTry it: trainingkit chat " in command_after_training(RunFolder(folder / "run"))
+
+
+@pytest.mark.parametrize("top_k", [0, 5])
+def test_sampling_matches_transformers_with_and_without_top_k(folder, top_k):
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder / "base")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "base")
+    ids, settings = tokenizer.encode("Hi"), {"do_sample": True, "top_k": top_k, "eos_token_id": None}
+    torch.manual_seed(0)
+    expected = model.generate(torch.tensor([ids]), max_new_tokens=12, **settings)[0, len(ids) :]
+    ours = TextModel(model, tokenizer, is_chat=True, settings=settings | {"eos_token_id": []}, context=None)
+    torch.manual_seed(0)
+    assert ours.generate(ids, max_new_tokens=12)[0] == tokenizer.decode(expected)

@@ -155,7 +155,8 @@ class TextModel:
         options = {key: self.settings[key] for key in ("repetition_penalty",) if self.settings.get(key)}
         sample = bool(self.settings.get("do_sample")) if temperature is None else temperature > 0
         if sample:
-            options |= {key: self.settings[key] for key in ("top_k", "top_p", "min_p") if self.settings.get(key)}
+            filters = {key: self.settings.get(key) for key in ("top_k", "top_p", "min_p")}
+            options |= {key: value for key, value in filters.items() if value is not None}  # top_k = 0 disables top-k.
             options["temperature"] = temperature or self.settings.get("temperature") or 1.0
         from transformers import GenerationConfig
 
