@@ -21,7 +21,7 @@ from trainingkit.cluster.rendezvous import find_ranks
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.start import load_for_host
-from trainingkit.launch.worker_count import fit_workers_to_devices, note_idle_devices
+from trainingkit.launch.worker_count import fit_workers_to_devices, load_for_devices, note_idle_devices
 from trainingkit.trainer.memory import check
 
 STAND_IN = """
@@ -172,6 +172,12 @@ def test_idle_gpus_are_reported_unless_the_user_chose_the_workers(capsys: pytest
         for asked in ([], ["workers=2"], ["run.device=cpu"]):
             note_idle_devices(load_recipe("default", asked), asked)
     assert capsys.readouterr().out == "Note: Training on 2 of 3 GPUs. Add --workers 3 to use all.\n"
+
+
+@pytest.mark.parametrize(("mesh", "workers"), [("shard=1", 4), ("shard=2", 2), ("replicate=2", 2), ("replicate=4", 4)])
+def test_all_gpus_get_workers_unless_the_recipe_sets_a_mesh(mesh: str, workers: int) -> None:
+    with machine("abcd"):
+        assert load_for_devices("default", [f"parallel.{mesh}"]).workers == workers
 
 
 def test_more_workers_than_gpus_are_refused_when_cuda_is_required() -> None:

@@ -35,8 +35,9 @@ def load_for_devices(name: str, overrides: Sequence[str]) -> Recipe:
     # A parallel layout or per-rank settings may not fit another number of workers.
     is_tied = recipe.parallel.spreads or not isinstance(recipe.balance, str) or not isinstance(recipe.sync.islands, str)
     gpus = 0 if workers_given(overrides) else _usable_gpus(recipe)
-    if recipe.workers < gpus and not file_sets_workers(name) and not is_tied:
-        return recipe.model_copy(update={"workers": gpus})
+    workers = min(gpus, recipe.parallel.replicate or gpus)
+    if recipe.workers < workers and not file_sets_workers(name) and not is_tied:
+        return recipe.model_copy(update={"workers": workers})
     return fit_workers_to_devices(recipe, overrides)
 
 
@@ -54,7 +55,8 @@ def with_host_workers(recipe: Recipe, overrides: Sequence[str], *, keep: bool) -
 def note_idle_devices(recipe: Recipe, overrides: Iterable[str]) -> None:
     """Print a notice if the recipe leaves GPUs unused and the command line did not ask for that."""
     if not workers_given(overrides) and recipe.workers < (gpus := _usable_gpus(recipe)):
-        print_line(f"Note: Training on {recipe.workers} of {gpus} GPUs. Add --workers {gpus} to use all.")
+        action = "Remove parallel.replicate and add" if recipe.parallel.replicate else "Add"
+        print_line(f"Note: Training on {recipe.workers} of {gpus} GPUs. {action} --workers {gpus} to use all.")
 
 
 def fit_workers_to_devices(recipe: Recipe, overrides: Iterable[str]) -> Recipe:
