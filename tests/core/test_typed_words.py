@@ -167,3 +167,28 @@ def test_deeply_nested_recipe_is_refused(tmp_path):
     file.write_text("a = " + "[" * 5000 + "]" * 5000)
     with pytest.raises(ConfigError, match="nested too deeply"):
         load_recipe(str(file))
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "expected"),
+    [
+        ("eval.samples", "1k", 1000),
+        ("eval.first_step", "1k", 1000),
+        ("snapshot.every", "1k", 1000),
+        ("snapshot.every", "5m", "5m"),
+        ("snapshot.every", "Auto", "auto"),
+        ("snapshot.staging", "Auto", "auto"),
+        ("snapshot.max_interval", "Off", "off"),
+        ("sync.islands", "Off", "off"),
+    ],
+)
+def test_settings_with_several_types_accept_the_common_spellings(key: str, text: str, expected: object) -> None:
+    table, name = key.split(".")
+    assert getattr(getattr(load_recipe("default", [f"{key}={text}"]), table), name) == expected
+
+
+def test_error_for_a_setting_with_several_types_names_the_key_and_each_type() -> None:
+    with pytest.raises(ConfigError) as caught:
+        load_recipe("default", ["eval.samples=lots"])
+    assert (caught.value.field, caught.value.expected) == ("eval.samples", "a valid integer, or 'auto'")
+    assert "more after" not in caught.value.problem

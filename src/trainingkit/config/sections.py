@@ -21,6 +21,7 @@ from pydantic import (
 
 from trainingkit.core.answers import MAX_ANSWERS
 from trainingkit.core.choices import match_choice
+from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.section import Section
@@ -268,8 +269,10 @@ class SnapshotSection(Section):
     @field_validator("staging", mode="before")
     @classmethod
     def _validate_staging(cls, staging: object) -> str:
+        if match_choice(str(staging), ["auto"]):
+            return "auto"
         try:
-            if staging == "auto" or parse_bytes(str(staging), field="snapshot.staging") >= 0:
+            if parse_bytes(str(staging), field="snapshot.staging") >= 0:
                 return str(staging)
         except ConfigError:
             pass
@@ -278,6 +281,8 @@ class SnapshotSection(Section):
     @field_validator("every")
     @classmethod
     def _validate_every(cls, every: int | str) -> int | str:
+        if isinstance(every, str) and not _is_time(every):  # "5m" is a time, not five million steps.
+            every = coerce(every, int | Literal["auto"], name="every")
         if every == "auto" or (isinstance(every, int) and every >= 0):
             return every
         if isinstance(every, int) or not _is_time(every):
@@ -287,7 +292,9 @@ class SnapshotSection(Section):
     @field_validator("max_interval")
     @classmethod
     def _validate_max_interval(cls, interval: str) -> str:
-        if interval != "off" and not _is_time(interval):
+        if match_choice(interval, ["off"]):
+            return "off"
+        if not _is_time(interval):
             raise ValueError("a time above 0, such as '10min', or 'off'")
         return interval
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from datetime import date, datetime
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from trainingkit.core import units
 from trainingkit.core.choices import match_choice, parse_bool
@@ -69,6 +69,7 @@ def coerce(value: Any, wanted: Any, *, name: str) -> Any:
         name: The setting's name. If it ends in a unit, as `grace_s` does, other units are converted.
     """
     kinds = get_args(wanted) if get_origin(wanted) in (Union, UnionType) else (wanted,)
+    kinds = tuple(get_args(kind)[0] if get_origin(kind) is Annotated else kind for kind in kinds)
     if isinstance(value, str):
         converted = _from_text(value, kinds, name)
         if str(converted).lower() != value.lower() and not _is_plain_number(value):

@@ -7,7 +7,8 @@ plain table in the recipe and resolved by the package (`choose`), so that a new 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, TypeVar
+from types import NoneType, UnionType
+from typing import Any, ClassVar, TypeVar, Union, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
 
@@ -77,8 +78,12 @@ def _to_config_error(section: type[BaseModel], error: ValidationError, field: st
     # A misspelled key also causes a "missing" error. Report the misspelling first.
     first = min(error.errors(), key=lambda details: details["type"] != "extra_forbidden")
     path = [str(part) for part in first["loc"]]
+    alternatives = [first]
+    if _is_union(section, path[:-1]):  # pydantic reports each member of a union, with its type as the last name.
+        path = path[:-1]
+        alternatives = [each for each in error.errors() if each["loc"][:-1] == first["loc"][:-1]]
     dotted = ".".join([field, *path] if field else path)
-    more = error.error_count() - 1
+    more = error.error_count() - len(alternatives)
     also = f" ({more} more after this one)" if more else ""
     cause = _config_error_in(first)
     if cause is not None:
@@ -112,7 +117,9 @@ def _to_config_error(section: type[BaseModel], error: ValidationError, field: st
         f"A setting has an invalid value.{also}",
         field=dotted,
         found=repr(first["input"]),
-        expected=first["msg"].removeprefix("Input should be ").removeprefix("Value error, "),
+        expected=", or ".join(
+            each["msg"].removeprefix("Input should be ").removeprefix("Value error, ") for each in alternatives
+        ),
         next_step=f"Change it; {_DOCS_HINT}",
     )
 
@@ -132,6 +139,14 @@ def _model_at(section: type[BaseModel], path: list[str]) -> type[BaseModel] | No
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
             return None
     return model
+
+
+def _is_union(section: type[BaseModel], path: list[str]) -> bool:
+    """Return whether the setting at `path` accepts several types besides None."""
+    owner = _model_at(section, path[:-1])
+    info = owner.model_fields.get(path[-1]) if owner and path else None
+    wanted = info.annotation if info else None
+    return get_origin(wanted) in (Union, UnionType) and sum(each is not NoneType for each in get_args(wanted)) > 1
 
 
 def _describe_expected_value(section: type[BaseModel], path: list[str]) -> str:

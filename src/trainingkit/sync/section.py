@@ -10,6 +10,7 @@ from pydantic import Field, field_validator, model_validator
 from trainingkit.cluster.islands import Islands
 from trainingkit.codec import parse
 from trainingkit.codec.spec import split_flags
+from trainingkit.core.choices import match_choice
 from trainingkit.core.coerce import coerce
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import Section
@@ -152,8 +153,8 @@ class SyncSection(Section):
     @field_validator("islands", mode="before")
     @classmethod
     def _validate_islands(cls, islands: object) -> object:
-        if islands in (AUTO_ISLANDS, NO_ISLANDS):
-            return islands
+        if isinstance(islands, str) and (choice := match_choice(islands, (AUTO_ISLANDS, NO_ISLANDS))):
+            return choice
         if not isinstance(islands, list) or not all(
             isinstance(group, list) and all(type(rank) is int for rank in group) for group in islands
         ):
