@@ -18,10 +18,12 @@ from ranks import Context, Pool
 from support.slow_link import pretend_stage_link
 from trainingkit.codec import Codec
 from trainingkit.core.records import StepRecord, read_records
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.boundary import MessageFormat, decode, encode
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.parallel_model import parallelize
+from trainingkit.trainer.setup.planning import observe_run
 from trainingkit.trainer.trainer import Trainer
 
 KINDS = {"bf16": 2.0**-8, "int8": 2.0**-7, "int4": 2.0**-3}
@@ -131,3 +133,11 @@ def test_the_stage_codec_is_announced_counted_and_kept_on_resume(
     assert resumed[0][1].step == 3
     for _, step in started + resumed:
         assert step.wire_bytes == pytest.approx(8 * 16 * 16 * bytes_per_value, rel=0.2) and step.phases["stall"] > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("is_slow", "bytes_per_value"), [(True, 1), (False, 4)])
+def test_calibration_uses_the_stage_codec_that_auto_chose(pool: Pool, tmp_path: Path, is_slow, bytes_per_value) -> None:
+    pool.run(train_stages, 2, write_recipe(tmp_path, steps=8), is_slow)
+    settings = observe_run(RunFolder(tmp_path / "run")).job.trainer
+    assert settings.boundary_bytes == pytest.approx(bytes_per_value, rel=0.1) and not settings.auto_boundary

@@ -195,7 +195,7 @@ def alternatives(best: Plan, space: Space) -> list[Alternative]:
     if is_link_slow(best):
         baseline = best
         if job.trainer is None:
-            job, space = replace(job, trainer=TrainerSettings()), _restrict_to_trainable(job, space)
+            job, space = replace(job, trainer=TrainerSettings(auto_boundary=True)), _restrict_to_trainable(job, space)
             note = "the best layout that `train` runs as predicted"
             options.append(_search_alternative("all hosts", job, cluster, space, note))
             baseline = options[0].plan

@@ -18,6 +18,13 @@ Fp8Scaling = Literal["delayed", "tensorwise", "rowwise", "blockwise"]
 MIN_COMPRESSED_ELEMENTS = 4096
 """Smaller tensors are sent in bf16, as in `sync.parameters`."""
 MAX_LORA_RANK = 4096
+BOUNDARY_BYTES = {"bf16": 2.0, "int8": 1.06, "int4": 0.56, "int4-rotated": 0.6}
+"""Bytes per activation for each `parallel.boundary`, including block scales."""
+SLOW_BPS = 500e6
+"""Below this link rate, `parallel.boundary = "auto"` chooses int8.
+
+It is about the rate at which a consumer GPU produces fp32 activations with half of a 7B model.
+"""
 
 FP8_SCALINGS: tuple[Fp8Scaling, ...] = get_args(Fp8Scaling)
 
@@ -194,6 +201,7 @@ class TrainerSettings:
         boundary_bytes: Bytes per activation that is sent between pipeline stages.
         fill: The mean padded length of a batch, as a fraction of the longest sample.
         frozen_bytes: Mean bytes per frozen weight on the device, if a 16-bit, 4-bit or streamed base changes that.
+        auto_boundary: A pipeline that spans a slow link sends int8, whatever `boundary_bytes` is.
     """
 
     balanced: bool = True
@@ -204,6 +212,7 @@ class TrainerSettings:
     boundary_bytes: float = 4.0
     fill: float = 1.0
     frozen_bytes: float | None = None
+    auto_boundary: bool = False
 
 
 @dataclass(frozen=True)

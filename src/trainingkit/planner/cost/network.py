@@ -15,7 +15,7 @@ import math
 from dataclasses import dataclass
 
 from trainingkit.planner.cluster.spec import Cluster
-from trainingkit.planner.layout import Layout, TrainingJob
+from trainingkit.planner.layout import BOUNDARY_BYTES, SLOW_BPS, Layout, TrainingJob
 from trainingkit.planner.models import Transformer
 from trainingkit.planner.schedule import SCHEDULES
 
@@ -110,13 +110,19 @@ def pipeline_islands(job: TrainingJob, cluster: Cluster, layout: Layout) -> int:
     return min(layout.pp, 2 if straddles else -(-ranks // cluster.island))
 
 
-def boundary_bytes(job: TrainingJob, layout: Layout) -> float:
-    """Return the size of a rank's message to the next stage."""
+def boundary_bytes(job: TrainingJob, layout: Layout, cluster: Cluster | None = None) -> float:
+    """Return the size of a rank's message to the next stage. Without `cluster`, the link is assumed to be fast."""
     assert isinstance(job.model, Transformer)
     elements = layout.micro_batch * job.seq // layout.cp * job.model.hidden
     if job.trainer:
-        return elements * job.trainer.boundary_bytes
+        is_int8 = job.trainer.auto_boundary and cluster is not None and _spans_slow_link(job, cluster, layout)
+        return elements * (BOUNDARY_BYTES["int8"] if is_int8 else job.trainer.boundary_bytes)
     return elements * job.width / (layout.tp if job.software.scatter_sends else 1)
+
+
+def _spans_slow_link(job: TrainingJob, cluster: Cluster, layout: Layout) -> bool:
+    host_bps = 8 * cluster.far_bytes_s * cluster.per_node * cluster.far_share
+    return host_bps < SLOW_BPS and pipeline_islands(job, cluster, layout) > 1
 
 
 def tied_seconds(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
@@ -138,7 +144,7 @@ def link_busy_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, micros
     n_bytes = 0.0
     if layout.pp > 1 and (islands := pipeline_islands(job, cluster, layout)) > 1:
         senders = min(1.0, stage_stride(job, layout) / cluster.island)
-        n_bytes += (2 if islands > 2 else 1) * layout.virtual * senders * boundary_bytes(job, layout)
+        n_bytes += (2 if islands > 2 else 1) * layout.virtual * senders * boundary_bytes(job, layout, cluster)
     tokens = layout.micro_batch * job.seq / layout.cp / layout.tp
     if layout.ep > 1:  # dispatch and combine, in forward and in backward
         remote = 1 - 1 / axis_group(cluster, layout.ep, layout.tp).islands

@@ -106,7 +106,7 @@ def send_time(job: TrainingJob, cluster: Cluster, layout: Layout) -> float:
     """Estimate the time of one message between adjacent stages."""
     if layout.pp == 1:
         return 0.0
-    n_bytes, islands = network.boundary_bytes(job, layout), network.pipeline_islands(job, cluster, layout)
+    n_bytes, islands = network.boundary_bytes(job, layout, cluster), network.pipeline_islands(job, cluster, layout)
     mostly_far = islands > 1 and not job.trainer and network.stage_stride(job, layout) >= cluster.island // 2
     far_share = 1.0 if mostly_far else (islands - 1) / (layout.pp - 1)  # the schedule takes one mean time for all hops
     sent = far_share * network.send_seconds(cluster, n_bytes, far=True)

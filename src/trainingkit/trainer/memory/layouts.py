@@ -24,6 +24,7 @@ from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.splitting import check_cuts
 from trainingkit.parallel.stage_partition import slowest_speed_per_stage
 from trainingkit.parallel.stage_planning import plan_stages
+from trainingkit.planner.layout import BOUNDARY_BYTES
 from trainingkit.sync.auto.levels import START_CODEC, Level
 from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.balance.deal import CostModel, body_matrices
@@ -33,7 +34,7 @@ from trainingkit.trainer.loss import find_loss
 from trainingkit.trainer.memory.footprint import build_on_meta, count_moments, footprints
 from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel, int8_layers
 from trainingkit.trainer.setup.int8_base import MIN_WEIGHTS
-from trainingkit.trainer.setup.planning import BOUNDARY_BYTES, fixed_level
+from trainingkit.trainer.setup.planning import fixed_level
 from trainingkit.trainer.setup.prepare_model import (
     SAMPLE_CANDIDATES,
     cast_for_prediction,

@@ -30,7 +30,7 @@ from trainingkit.planner import Answer, plan
 from trainingkit.planner.calibration import ObservedHost, ObservedRun, ObservedStep
 from trainingkit.planner.cluster import Cluster
 from trainingkit.planner.interface import find_cluster
-from trainingkit.planner.layout import Layout, Stack, Trainable, TrainerSettings, TrainingJob
+from trainingkit.planner.layout import BOUNDARY_BYTES, Layout, Stack, Trainable, TrainerSettings, TrainingJob
 from trainingkit.planner.models import find_model
 from trainingkit.planner.schedule import SCHEDULES
 from trainingkit.planner.search import Space
@@ -44,8 +44,6 @@ from trainingkit.trainer.memory_model import ParameterBytes
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import cast_for_prediction, model_features
 
-BOUNDARY_BYTES = {"bf16": 2.0, "int8": 1.06, "int4": 0.56, "int4-rotated": 0.6}
-"""Bytes per activation for each `parallel.boundary`, including block scales."""
 SAMPLED_BATCHES = 32
 WARMUP_STEPS = 2
 """Steps that are ignored after a start or a change of the codec, because they compile kernels and allocate buffers."""
@@ -180,6 +178,7 @@ def _apply_recipe(
             boundary_bytes=BOUNDARY_BYTES.get(recipe.parallel.boundary, weight_bytes),
             fill=fill,
             frozen_bytes=frozen_bytes,
+            auto_boundary=recipe.parallel.boundary == "auto",
         ),
     )
 
@@ -232,6 +231,8 @@ def observe_run(run: RunFolder, stack: Stack | None = None) -> ObservedRun:
     layout = _layout_from_recipe(recipe, start.world_size, level)
     samples = recipe.samples_per_step(layout.dp)
     precision = "fp8" if recipe.precision.compute == "fp8" else start.machine.get("compute", "fp32")
+    if boundary := start.sync.get("boundary"):  # The format that "auto" chose must not change with the fitted link.
+        recipe = recipe.model_copy(update={"parallel": recipe.parallel.model_copy(update={"boundary": boundary})})
     job = recipe_job(recipe, samples, precision, stack)
     complete = len(ranks) == start.world_size
     tokens = {number: sum(steps[number].tokens for _, steps in ranks.values()) for number in numbers}

@@ -13,11 +13,10 @@ import torch.distributed as dist
 from trainingkit.cluster.messages import all_gather_json, max_over_ranks
 from trainingkit.core import decisions
 from trainingkit.parallel.boundary import UNCOMPRESSED
+from trainingkit.planner.layout import SLOW_BPS
 from trainingkit.trainer.session.session import Session
 
 CHOICE = "parallel.boundary"
-SLOW_BPS = 500e6
-"""About the rate at which a consumer GPU produces fp32 activations with half of a 7B model."""
 PROBE_BYTES = (1 << 18, 1 << 20, 1 << 22, 1 << 24)
 PROBE_TRIALS = 3
 ENOUGH_S = 0.1

@@ -121,6 +121,7 @@ def _start_run(folder: Path, name: str, layout: Layout, samples: int) -> FixedBa
     plan = {"layout": asdict(layout), "job": {"global_batch": samples}, "sync": sync}
     overrides: dict[str, Any] = dict(text.split("=", 1) for text in as_overrides(recipe_settings(plan)))
     overrides |= {"lora.rank": LORA_RANK if name == LORA else 0, "balance": "off", "run.tune": "false"}
+    overrides["parallel.boundary"] = "none"  # Runs start on the unshaped link, and keep their format at every rate.
     run_name = name.replace(" ", "").replace(",", "-")
     training = FixedBatchTraining(decoder_recipe(folder, run_name, overrides, model=MODEL, seq=SEQ))
     training.train_steps(max(WARMUP_STEPS, layout.every + layout.tau))
