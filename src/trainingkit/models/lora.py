@@ -42,7 +42,7 @@ class LoraSection(Section):
     targets: Patterns | None = Field(
         default=None,
         description="layers to adapt, such as ['q_proj', 'v_proj']; default: the linear layers, except heads and "
-        "tied, frozen or fused ones",
+        "tied, frozen or fused ones, or else the convolutions",
     )
     dropout: float = Field(default=0.0, ge=0, lt=1, description="dropout probability of the adapters' inputs")
     rslora: bool = Field(default=False, description="scale adapters by alpha / sqrt(rank) (rank-stabilized LoRA)")

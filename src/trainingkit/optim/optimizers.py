@@ -122,7 +122,8 @@ class MuonSection(OptimizerSection):
     )
     ns_form: Literal["auto", "iterated", "gram"] = Field(
         default="auto",
-        description="'iterated' computes in bf16 and 'gram' in fp32; 'auto' uses 'gram' if a device lacks bf16",
+        description="'iterated' computes whole matrices in bf16, and 'gram' in fp32; 'auto' uses 'gram' if a device "
+        "lacks bf16",
     )
     split_qkv: bool = Field(default=False, description="split a fused QKV projection into three square matrices")
     adjust_lr_fn: Literal["original", "match_rms_adamw"] = Field(

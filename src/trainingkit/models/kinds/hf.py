@@ -63,7 +63,9 @@ class HfSection(ModelSection):
         Field(default=None, description="attention kernel, as in from_pretrained; default: transformers' choice")
     )
     quantization: Literal["nf4", "fp4"] | None = Field(
-        default=None, description="with LoRA: store the frozen linear layers in 4 bits (QLoRA); requires bitsandbytes"
+        default=None,
+        description="with LoRA: store the frozen linear layers in 4 bits (QLoRA); requires bitsandbytes; default: only "
+        "if the checkpoint does",
     )
     whole_checkpoint: bool = Field(
         default=True,
