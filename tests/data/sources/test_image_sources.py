@@ -174,13 +174,15 @@ def test_ambiguous_nested_class_folders_are_refused(tmp_path: Path) -> None:
         open_data(path=str(tmp_path))
 
 
-def test_mixed_images_become_rgb_and_follow_exif_orientation(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", ["exif", "xmp"])
+def test_mixed_images_become_rgb_and_follow_their_orientation_tag(tmp_path: Path, kind: str) -> None:
     write_folders(tmp_path, mode="L")
     exif = Image.Exif()
     exif[0x0112] = 6
     sideways = Image.new("RGB", (4, 6), (255, 0, 0))
     sideways.paste((0, 0, 255), (0, 0, 4, 3))
-    sideways.save(tmp_path / "cat" / "a.jpg", exif=exif, quality=100, subsampling=0)
+    tag = exif if kind == "exif" else b'<x:xmpmeta><rdf:Description tiff:Orientation="6"/></x:xmpmeta>'
+    sideways.save(tmp_path / "cat" / "a.jpg", quality=100, subsampling=0, **{kind: tag})
     corpus = open_data(path=str(tmp_path), mean=[0.0], std=[1.0])
     assert corpus.info.image_shape == (3, 4, 6) and not corpus.info.notes
     samples = [side.sample(i) for side in (corpus.train, corpus.validation) for i in range(len(side))]

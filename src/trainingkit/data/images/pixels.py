@@ -31,7 +31,7 @@ FULL_DECODE_MAX_BYTES = 32 * 10**6
 """Datasets up to this size are fully decoded."""
 TAIL_BYTES = 4096
 END_MARKERS = {"PNG": b"IEND", "JPEG": b"\xff\xd9", "GIF": b";"}
-CACHE_VERSION = 1
+CACHE_VERSION = 2
 
 LARGE_PIXELS = 1 << 20
 MAX_NAMES_SHOWN = 5
@@ -161,7 +161,8 @@ def read_header(opener: Opener, *, decode: bool) -> ImageHeader:
     try:
         with opener() as handle, image.open(handle) as picture:
             width, height = picture.size
-            if "exif" in picture.info and picture.getexif().get(ORIENTATION_TAG, 1) in TRANSPOSED_ORIENTATIONS:
+            has_metadata = picture.info.keys() & {"exif", "xmp", "XML:com.adobe.xmp"}
+            if has_metadata and picture.getexif().get(ORIENTATION_TAG, 1) in TRANSPOSED_ORIENTATIONS:
                 width, height = height, width
             if _has_more_than_8_bits(picture):
                 return ImageHeader(problem="more than 8 bits per channel; scale it to 8 bits")
