@@ -174,7 +174,7 @@ def test_idle_gpus_are_reported_unless_the_user_chose_the_workers(capsys: pytest
     assert capsys.readouterr().out == "Note: Training on 2 of 3 GPUs. Add --workers 3 to use all.\n"
 
 
-@pytest.mark.parametrize(("mesh", "workers"), [("shard=1", 4), ("shard=2", 2), ("replicate=2", 2), ("replicate=4", 4)])
+@pytest.mark.parametrize(("mesh", "workers"), [("shard=1", 4), ("shard=2", 2), ("replicate=1", 1), ("replicate=4", 4)])
 def test_all_gpus_get_workers_unless_the_recipe_sets_a_mesh(mesh: str, workers: int) -> None:
     with machine("abcd"):
         assert load_for_devices("default", [f"parallel.{mesh}"]).workers == workers

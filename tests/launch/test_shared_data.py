@@ -209,3 +209,10 @@ def test_a_missing_local_model_names_the_option(table, tmp_path, monkeypatch):
     offer = Offer(table, "job", "1", resuming=False)
     with pytest.raises(ConfigError, match="--invite --share-model"):
         local_recipe(offer, local_run_folder(offer, None), [], allow_code=False, download=fetch)
+
+
+def test_data_sharing_warns_about_an_unused_test_split(tmp_path):
+    for name in ("data", "validation", "test"):
+        (tmp_path / f"{name}.jsonl").write_text('{"text": "a"}\n')
+    with contextlib.closing(DataServer("127.0.0.1", {KEY: tmp_path})) as server:
+        assert "does not read: 'test.jsonl'." in "".join(server.warnings())

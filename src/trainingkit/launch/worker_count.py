@@ -36,7 +36,8 @@ def load_for_devices(name: str, overrides: Sequence[str]) -> Recipe:
     is_tied = recipe.parallel.spreads or not isinstance(recipe.balance, str) or not isinstance(recipe.sync.islands, str)
     gpus = 0 if workers_given(overrides) else _usable_gpus(recipe)
     workers = min(gpus, recipe.parallel.replicate or gpus)
-    if recipe.workers < workers and not file_sets_workers(name) and not is_tied:
+    is_needed = recipe.workers < workers or workers == recipe.parallel.replicate
+    if is_needed and not file_sets_workers(name) and not is_tied:
         return recipe.model_copy(update={"workers": workers})
     return fit_workers_to_devices(recipe, overrides)
 
