@@ -41,7 +41,7 @@ def _tiny_step_fn(model_folder: Path, device: torch.device, compute: str, fused:
 
     config = AutoConfig.from_pretrained(model_folder, trust_remote_code=False).get_text_config()
     config.update({name: value for name, value in NARROW.items() if hasattr(config, name)})
-    model: Any = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+    model: Any = AutoModelForCausalLM.from_config(config, dtype=torch.float32, trust_remote_code=False)
     add_adapters(model, LoraSection(rank=8))
     for fusion in find_fusions(model) if fused else ():
         fusion.install(FUSED)

@@ -130,7 +130,7 @@ class Batches:
 
         config = AutoConfig.from_pretrained(model_folder, trust_remote_code=False)
         with torch.device("meta"):
-            model = AutoModelForCausalLM.from_config(config)
+            model = AutoModelForCausalLM.from_config(config, trust_remote_code=False)
         head = model.get_output_embeddings().weight
         tables = {id(head), *(id(each.weight) for each in model.modules() if isinstance(each, torch.nn.Embedding))}
         weights = sum(each.numel() for each in model.parameters() if each.ndim > 1 and id(each) not in tables)

@@ -311,7 +311,7 @@ def _build_model(trial: Trial, vocab_size: int) -> Any:
 
     if trial.task == "scratch":
         config = AutoConfig.for_model("llama", vocab_size=vocab_size, tie_word_embeddings=False, **SCRATCH_DECODER)
-        return AutoModelForCausalLM.from_config(config)
+        return AutoModelForCausalLM.from_config(config, trust_remote_code=False)
     model: Any = AutoModelForCausalLM.from_pretrained(trial.model, dtype=torch.float32, trust_remote_code=False)
     if trial.task == "full":
         return model
