@@ -79,7 +79,7 @@ def _to_config_error(section: type[BaseModel], error: ValidationError, field: st
     first = min(error.errors(), key=lambda details: details["type"] != "extra_forbidden")
     path = [str(part) for part in first["loc"]]
     alternatives = [first]
-    if _is_union(section, path[:-1]):  # pydantic reports each member of a union, with its type as the last name.
+    if _is_union(section, path[:-1]):  # pydantic reports each union member and appends its type to `loc`.
         path = path[:-1]
         alternatives = [each for each in error.errors() if each["loc"][:-1] == first["loc"][:-1]]
     dotted = ".".join([field, *path] if field else path)

@@ -224,7 +224,7 @@ def _validation_tables(path: str) -> list[DataFile]:
 def _group_by_split(
     tables: list[DataFile], *, dotted: bool = False, infer_train: bool = False
 ) -> tuple[list[DataFile], list[DataFile]]:
-    """Return the training and validation tables. Without a split named like "train", all are training data.
+    """Return the training and validation tables. By default, all are training data if none is named like "train".
 
     Args:
         dotted: Also look for the split between dots, as in wiki.train.raw.

@@ -62,7 +62,7 @@ class CheckpointLayout:
         dtype: The dtype of most of the base's weights.
         copied: The base's tensors that the model lacks and the export keeps.
         omitted: The names of those that it cannot keep.
-        originals: Like `sources`, which is empty if the class changes, but only for measuring what training changed.
+        originals: The base tensor of each parameter, even if the class changes. Used to measure the update.
     """
 
     keeps_class: bool = False

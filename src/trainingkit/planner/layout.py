@@ -201,7 +201,7 @@ class TrainerSettings:
         boundary_bytes: Bytes per activation that is sent between pipeline stages.
         fill: The mean padded length of a batch, as a fraction of the longest sample.
         frozen_bytes: Mean bytes per frozen weight on the device, if a 16-bit, 4-bit or streamed base changes that.
-        auto_boundary: A pipeline that spans a slow link sends int8, whatever `boundary_bytes` is.
+        auto_boundary: Whether a pipeline sends int8 over a slow link, overriding `boundary_bytes`.
     """
 
     balanced: bool = True

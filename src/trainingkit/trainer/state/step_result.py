@@ -27,7 +27,7 @@ class Attempt:
         step: The step number, starting at 1.
         loss: The mean loss on this rank.
         grad_norm: The unscaled norm before clipping. It is bitwise equal on all ranks, except in a local step.
-        is_local: Whether this is a local or hidden step, on which each rank decides without collectives.
+        is_local: Whether this is a local or hidden step, on which each replica decides independently.
         is_retry: Whether a guard asked to recompute these micro-batches a final time.
         out_of_memory: Whether this rank ran out of memory. If so, `grad_norm` is NaN.
         micro_batches: The inputs, or nothing if the engine did not keep them for a retry.
