@@ -66,7 +66,7 @@ class SupervisedFineTuning(Task):
         variables = data.settings.chat_template_kwargs or {}
         unread = [name for name in variables if name not in str(tokenizer.chat_template)]
         set_template_defaults(tokenizer, variables)
-        encode, end_of_turn = _encoder(data, formats)
+        encode, end_of_turn = _build_chat_encoder(data, formats)
         columns = [column for each in formats for column in each.columns]
         columns = list(dict.fromkeys([*columns, *filter(None, _optional_columns(data))]))
         report = fields.UnusedFieldReport(partial(_converter(data, formats).advise, data.files.head))
@@ -181,7 +181,7 @@ def _converter(data: TaskInput, layouts: list[chats.ChatFormat]) -> chat_rows.Ch
     return chat_rows.ChatRowConverter(layouts, _has_named_columns(data), data.settings.system_column, template)
 
 
-def _encoder(data: TaskInput, layouts: list[chats.ChatFormat]) -> tuple[Encode, str]:
+def _build_chat_encoder(data: TaskInput, layouts: list[chats.ChatFormat]) -> tuple[Encode, str]:
     """Return the encoder of the rows, and the token that ends an answer."""
     tokenizer, named = data.model.tokenizer, _has_named_columns(data)
     if data.is_legacy:
@@ -198,7 +198,7 @@ def _encoder(data: TaskInput, layouts: list[chats.ChatFormat]) -> tuple[Encode, 
         return ConvertingEncoder(_converter(data, layouts), encode, needs_questions), end_of_turn
     new_run, select = data.as_current(), partial(fields.with_selected, list(data.selectors.values()))
     try:
-        current, _ = _encoder(new_run, _layouts(new_run) or layouts)
+        current, _ = _build_chat_encoder(new_run, _layouts(new_run) or layouts)
     except ConfigError:  # A stored run resumes even if a new one would refuse its template.
         return flag_outdated_rows(encode, None), end_of_turn
     return flag_outdated_rows(encode, lambda rows: current(list(map(select, rows)))), end_of_turn
