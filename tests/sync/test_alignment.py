@@ -24,7 +24,7 @@ def written_bytes():
 
 
 def adapter_model(seed):
-    """Build small trainable layers from `seed`, with a frozen weight and a buffer of 4 MB each that ignore it."""
+    """Build a model with small layers seeded by `seed`, and a constant frozen weight and buffer of 4 MB each."""
     model = nn.Sequential(nn.BatchNorm1d(FEATURES), net(seed))
     model.base = nn.Parameter(torch.arange(LARGE).float(), requires_grad=False)
     model.register_buffer("mask", torch.ones(LARGE))
@@ -32,6 +32,7 @@ def adapter_model(seed):
 
 
 def start_and_train(context, codec, base_differs):
+    """Check that setup gives all ranks rank 0's weights, then train. Return the bytes that this process wrote."""
     model = adapter_model(seed=context.rank)
     model.base[-1] += base_differs * context.rank
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -55,7 +56,7 @@ def test_frozen_weights_are_sent_only_if_they_differ(pool, codec):
     assert max(pool.run(start_and_train, 2, codec, False)) < LARGE
 
 
-def broadcast_buffers(context):
+def check_buffer_broadcast(context):
     buffers, broadcast = {"mask": torch.ones(5000), "mean": torch.zeros(5000)}, BufferBroadcast()
     for step in range(6):
         buffers["mean"] += 1 + context.rank
@@ -66,7 +67,7 @@ def broadcast_buffers(context):
 
 
 def test_previously_constant_buffer_is_broadcast_after_a_change(pool):
-    pool.run(broadcast_buffers, 3)
+    pool.run(check_buffer_broadcast, 3)
 
 
 def compress_unequal_models(context):

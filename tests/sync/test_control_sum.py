@@ -10,6 +10,7 @@ from trainingkit.sync import control
 
 
 def control_sums(context, max_direct_ranks):
+    """Sum two vectors across ranks with a `ControlSum` built under the given `MAX_DIRECT_RANKS`."""
     before, control.MAX_DIRECT_RANKS = control.MAX_DIRECT_RANKS, max_direct_ranks
     try:
         message = control.ControlSum(context.group, width=3)

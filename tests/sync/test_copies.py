@@ -14,6 +14,7 @@ from ranks import Context, Pool
 
 
 def copy_output_errors(context: Context) -> list[float]:
+    """Return how far the outputs of a deep copy and a pickled copy are from the compressed model's."""
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Linear(64, 128))
     trainingkit.compress(model, "all|int4(block=64)")

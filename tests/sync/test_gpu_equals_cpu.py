@@ -27,7 +27,7 @@ ISLANDS = [[0, 1], [2, 3]]
 DILOCO = f"every(2, tau=1, outer_lr=0.7, outer_momentum=0.9, decay=0.5)|{INT4}"
 
 
-def outcome(context: Context, kind: str, codec: str, options: dict[str, Any]) -> tuple[str, str]:
+def train_and_digest(context: Context, kind: str, codec: str, options: dict[str, Any]) -> tuple[str, str]:
     """Train with an unused layer, NaN on one rank and a resume. Return digests of the weights and the state."""
     with closing(Run(context, kind, codec, **options)) as run:
         run.step(0)
@@ -45,15 +45,16 @@ def outcome(context: Context, kind: str, codec: str, options: dict[str, Any]) ->
         return digest(each.cpu() for each in run.model.parameters()), digest(saved)
 
 
-def compare(context: Context, codec: str, options: dict[str, Any]) -> str:
+def check_gpu_matches_cpu(context: Context, codec: str, options: dict[str, Any]) -> str:
     if options.get("residuals") == "host" and context.rank > 0:
         options = {**options, "residuals": "device"}
-    found = outcome(context, "cuda", codec, options)
-    assert found == outcome(context, "cpu", codec, options)
+    found = train_and_digest(context, "cuda", codec, options)
+    assert found == train_and_digest(context, "cpu", codec, options)
     return found[0]
 
 
 def case(name: str, ranks: int, codec: str, **options: Any) -> Any:
+    """Return a pytest parameter set that requires `ranks` GPUs."""
     return pytest.param(ranks, codec, options, id=name, marks=pytest.mark.gpu(ranks))
 
 
@@ -73,7 +74,7 @@ def case(name: str, ranks: int, codec: str, **options: Any) -> Any:
     ],
 )
 def test_compressed_sync_matches_on_gpu_and_cpu(pool: Pool, ranks: int, codec: str, options: dict[str, Any]) -> None:
-    assert len(set(pool.run(compare, ranks, codec, options))) == 1
+    assert len(set(pool.run(check_gpu_matches_cpu, ranks, codec, options))) == 1
 
 
 @pytest.mark.slow
@@ -87,7 +88,7 @@ def test_compressed_sync_matches_on_gpu_and_cpu(pool: Pool, ranks: int, codec: s
 def test_compressed_sync_matches_on_gpu_and_cpu_for_larger_configurations(
     pool: Pool, ranks: int, codec: str, options: dict[str, Any]
 ) -> None:
-    assert len(set(pool.run(compare, ranks, codec, options))) == 1
+    assert len(set(pool.run(check_gpu_matches_cpu, ranks, codec, options))) == 1
 
 
 def load_on_one_rank(context: Context, kind: str) -> list[str]:
@@ -115,10 +116,11 @@ def test_compression_level_changes_match_on_gpu_and_cpu(pool: Pool, tmp_path: An
     levels = {0: Level(PLAIN), 1: Level(INT4), 4: Level(INT4, every=2, tau=1), 7: Level(PLAIN), 9: Level(INT4)}
     for step, level in levels.items():
         write_change(tmp_path / "levels", LevelChange(step, level, ""))
-    assert len(set(pool.run(compare, 2, "auto", {"auto": AutoSettings(replay=tmp_path / "levels")}))) == 1
+    assert len(set(pool.run(check_gpu_matches_cpu, 2, "auto", {"auto": AutoSettings(replay=tmp_path / "levels")}))) == 1
 
 
-def replay(context: Context) -> None:
+def check_message_replay(context: Context) -> None:
+    """Check that a GPU step's recorded messages reproduce its gradients on both the GPU and the CPU."""
     with closing(Run(context, "cuda", INT4)) as run, closing(Run(context, "cpu", INT4)) as on_cpu:
         recorded = []
         run.sync.tap = lambda messages: recorded.append(replace(messages, rows=messages.rows.clone()))
@@ -132,10 +134,10 @@ def replay(context: Context) -> None:
 
 @pytest.mark.gpu(2)
 def test_recorded_messages_replay_on_both_devices(pool: Pool) -> None:
-    pool.run(replay, 2)
+    pool.run(check_message_replay, 2)
 
 
-def with_little_memory(context: Context, codec: str) -> tuple[float, list[str]]:
+def train_with_low_gpu_memory(context: Context, codec: str) -> tuple[float, list[str]]:
     """Return the GPU bytes per parameter and the notices. Rank 0 is told that its GPU is nearly full."""
     with pytest.MonkeyPatch.context() as patch:
         if context.rank == 0:
@@ -151,7 +153,7 @@ def with_little_memory(context: Context, codec: str) -> tuple[float, list[str]]:
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize("codec", [INT4, f"every(2)|{INT4}"])
 def test_state_moves_to_the_host_when_memory_is_short(pool: Pool, codec: str) -> None:
-    (short, (notice,)), (roomy, no_notices) = pool.run(with_little_memory, 2, codec)
+    (short, (notice,)), (roomy, no_notices) = pool.run(train_with_low_gpu_memory, 2, codec)
     assert short < 13, "only weights, gradients and DDP's buckets"
     assert roomy > short + 8
     assert "Compression runs on the CPU" in notice and "sync.residuals" in notice

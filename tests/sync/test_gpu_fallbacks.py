@@ -14,6 +14,7 @@ from trainingkit.kernels.self_check import KernelCheck, SelfCheck
 
 
 def train(context, situation):
+    """Run one GPU backward pass in the named situation. Return whether it compresses and reports a CPU fallback."""
     torch.cuda.set_device(context.rank)
     model = DistributedDataParallel(torch.nn.Linear(64, 64).cuda())
     inputs = torch.full((1, 64), 2.0 * context.rank, device="cuda")

@@ -33,15 +33,15 @@ from trainingkit.sync.local_steps.synchronizer import LocalStepsSync
 H = 2
 
 
-def switching(context: Context, model: nn.Module, optimizer: Any) -> Sync:
-    """Gradients in the first step, local steps after it."""
+def build_switching_sync(context: Context, model: nn.Module, optimizer: Any) -> Sync:
+    """Build a synchronizer that exchanges gradients in the first step, and then takes local steps."""
     path = context.tmp / f"decisions-{context.rank}.jsonl"
     for change in (LevelChange(0, Level(INT4), "begin"), LevelChange(1, Level(INT4, every=H, tau=0), "test")):
         write_change(path, change)
     return build_sync(wrapped(model), "auto", auto=AutoSettings(replay=path), optimizer=optimizer)
 
 
-def on_a_mesh(context: Context, model: nn.Module, _optimizer: Any) -> Sync:
+def build_mesh_sync(context: Context, model: nn.Module, _optimizer: Any) -> Sync:
     """Build two model-parallel replicas that exchange compressed gradients."""
     mesh = Mesh(Degrees(replicate=2), "cpu")
     placed = parallelize(model, mesh, loss=lambda output: output, weigh=lambda _batch: 1.0)
@@ -56,13 +56,13 @@ SYNCHRONISERS: dict[type[Sync], Callable[[Context, nn.Module, Any], Sync]] = {
     LocalStepsSync: lambda context, model, optimizer: build_local_steps(
         model, optimizer, f"every({H})|{INT4}", group=context.group, bucket_mb=0.05
     ),
-    SwitchingSync: switching,
-    MeshSync: on_a_mesh,
+    SwitchingSync: build_switching_sync,
+    MeshSync: build_mesh_sync,
 }
 
 
 def step(sync: Sync, optimizer: Any, number: int, rank: int, *, taken: bool = True) -> None:
-    """Two micro-batches, as a loop with commits takes them."""
+    """Run two micro-batches, then step and commit, or abort if `taken` is false."""
     optimizer.zero_grad()
     sync.begin()
     for last in (False, True):
@@ -99,11 +99,11 @@ def check_contract(context: Context, kind: type[Sync]) -> dict[str, Any]:
     with sync.agreed_weights():
         assert digest(list(model.parameters())) == same["global model"]
     assert digest(list(model.parameters())) == own
-    state = stored(sync)
+    state = serialize_state(sync)
     sync.load_state_dict(torch.load(io.BytesIO(state)))
-    assert stored(sync) == state
+    assert serialize_state(sync) == state
     sync.load_state_dict(sync.state_views())
-    assert stored(sync) == state
+    assert serialize_state(sync) == state
     assert digest(list(model.parameters())) == own
     sync.settle()
     same["settled"] = digest(list(model.parameters()))
@@ -117,8 +117,8 @@ def check_contract(context: Context, kind: type[Sync]) -> dict[str, Any]:
     return same if sync.ranks > 1 else {}
 
 
-def stored(sync: Sync) -> bytes:
-    """The state as a file."""
+def serialize_state(sync: Sync) -> bytes:
+    """Return the bytes that `torch.save` writes for the synchronizer's state."""
     file = io.BytesIO()
     torch.save(sync.state_dict(), file)
     return file.getvalue()

@@ -44,6 +44,7 @@ class Allocations:
         self._lock = threading.Lock()
 
     def live(self, dtype: torch.dtype | None = None) -> int:
+        """Return the tracked bytes that are still allocated, optionally for one dtype."""
         return sum(size for storage, size, kind in self._storages if dtype in (None, kind) and not storage.expired())
 
     def wait_for(self, expected: int) -> None:
@@ -51,6 +52,7 @@ class Allocations:
         until(lambda: 0 <= self.live() - expected <= SLACK, deadline_s=30, what=f"{expected} bytes, from {self.live()}")
 
     def create(self, factory: Callable[..., torch.Tensor], *args: Any, **kwargs: Any) -> torch.Tensor:
+        """Call a tensor factory, track the new storage and update the peaks."""
         tensor = factory(*args, **kwargs)
         with self._lock:
             kept = [each for each in self._storages if not each[0].expired()]
@@ -60,7 +62,7 @@ class Allocations:
 
 
 @contextlib.contextmanager
-def tracked() -> Iterator[Allocations]:
+def track_allocations() -> Iterator[Allocations]:
     """Track allocations without the garbage collector, which the trainer freezes."""
     allocations = Allocations()
     with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
@@ -73,7 +75,7 @@ def tracked() -> Iterator[Allocations]:
         yield allocations
 
 
-def matrices(dtype: torch.dtype = torch.float32) -> tuple[nn.Module, torch.optim.Optimizer]:
+def make_model_and_optimizer(dtype: torch.dtype = torch.float32) -> tuple[nn.Module, torch.optim.Optimizer]:
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))).to(dtype)
     return model, torch.optim.SGD(model.parameters(), lr=0.01)
 
@@ -86,11 +88,12 @@ def step(sync: Sync, optimizer: torch.optim.Optimizer) -> None:
     sync.commit()
 
 
-def tensors_of(state: Any, path: str = "") -> dict[str, torch.Tensor]:
+def collect_tensors(state: Any, path: str = "") -> dict[str, torch.Tensor]:
+    """Return the tensors of a nested state, keyed by path."""
     if isinstance(state, torch.Tensor):
         return {path: state}
     items = state.items() if isinstance(state, dict) else enumerate(state) if isinstance(state, list | tuple) else ()
-    return {name: each for key, value in items for name, each in tensors_of(value, f"{path}/{key}").items()}
+    return {name: each for key, value in items for name, each in collect_tensors(value, f"{path}/{key}").items()}
 
 
 def check_footprint(context: Context, codec: str, dtype: torch.dtype, normalise: bool) -> None:
@@ -99,24 +102,24 @@ def check_footprint(context: Context, codec: str, dtype: torch.dtype, normalise:
     The state and the buffers that every schedule needs already exceed the lower bound. The upper bounds cover all
     buckets in flight, one bucket's temporaries per stage, and one finished collective on each of Gloo's threads.
     """
-    model, optimizer = matrices(dtype)
+    model, optimizer = make_model_and_optimizer(dtype)
     if codec.startswith("every"):
         build = partial(build_local_steps, model, optimizer, codec, group=context.group, bucket_mb=BUCKET_MB)
     else:
         build = partial(build_sync, wrap_in_ddp(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP), codec)
-    with tracked() as allocations, contextlib.closing(build(embeddings=True, normalise=normalise)) as sync:
+    with track_allocations() as allocations, contextlib.closing(build(embeddings=True, normalise=normalise)) as sync:
         sizes = SyncedParameters(ELEMENTS, 0, MATRIX, dtype.itemsize)
         expected = sync_footprint(codec, sizes, context.world_size, normalise=normalise, bucket_mb=BUCKET_MB)
         allocations.peak = allocations.fp32_peak = 0
         step(sync, optimizer)
         allocations.wait_for(expected.state)
         step(sync, optimizer)
-        assert sum(each.nbytes for each in tensors_of(sync.state_views()).values()) == expected.saved
+        assert sum(each.nbytes for each in collect_tensors(sync.state_views()).values()) == expected.saved
         assert allocations.fp32_peak <= expected.state + expected.working + SLACK
         assert 0.75 * expected.peak <= allocations.peak <= expected.peak + SLACK
         sync.settle()
         allocations.wait_for(expected.state)
-        views, again, copies = (tensors_of(get()) for get in (sync.state_views, sync.state_views, sync.state_dict))
+        views, again, copies = (collect_tensors(get()) for get in (sync.state_views, sync.state_views, sync.state_dict))
         assert digest(views) == digest(copies)
         assert all(views[name].data_ptr() == again[name].data_ptr() != copies[name].data_ptr() for name in views)
 
@@ -139,13 +142,14 @@ def test_footprint_matches_live_storage(
 
 
 def check_switching(context: Context) -> None:
+    """Check the allocated bytes per parameter as the run switches between int4, local steps and no compression."""
     path = context.tmp / f"decisions-{context.rank}.jsonl"
     for start, level in ((0, Level(INT4)), (2, Level(INT4, every=2, tau=1)), (4, Level(INT4)), (5, Level(PLAIN))):
         write_change(path, LevelChange(start, level, "test"))
-    model, optimizer = matrices()
+    model, optimizer = make_model_and_optimizer()
     ddp = wrap_in_ddp(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP)
     sync = build_sync(ddp, "auto", auto=AutoSettings(replay=path), optimizer=optimizer, embeddings=True)
-    with tracked() as allocations, contextlib.closing(sync):
+    with track_allocations() as allocations, contextlib.closing(sync):
         for bytes_per_parameter in (8, 12, 12, 4, 8, 0):
             step(sync, optimizer)
             allocations.wait_for(bytes_per_parameter * ELEMENTS)
@@ -156,11 +160,12 @@ def test_switching_frees_the_previous_mode(pool: Pool) -> None:
 
 
 def check_islands(context: Context) -> None:
-    model, optimizer = matrices()
+    """Check that an exchange between two islands keeps 8 bytes per parameter allocated."""
+    model, optimizer = make_model_and_optimizer()
     sync = build_sync(
         wrap_in_ddp(model, context.group, bucket_mb=BUCKET_MB, kind=StepDDP), INT4, islands=[[0, 1], [2, 3]]
     )
-    with tracked() as allocations, contextlib.closing(sync):
+    with track_allocations() as allocations, contextlib.closing(sync):
         step(sync, optimizer)
         allocations.wait_for(8 * ELEMENTS)
 
@@ -169,7 +174,9 @@ def test_islands_hold_only_residuals_between_steps(pool: Pool) -> None:
     pool.run(check_islands, 4)
 
 
-def faulty_rounds(context: Context, kind: str, dtype: torch.dtype, threshold: float) -> list[tuple[str, int, int]]:
+def run_non_finite_rounds(
+    context: Context, kind: str, dtype: torch.dtype, threshold: float
+) -> list[tuple[str, int, int]]:
     """Return each round's state digest, bytes and event count. Rank 1 has one NaN update and one Inf residual."""
     history = []
     with pytest.MonkeyPatch.context() as patch:
@@ -179,7 +186,7 @@ def faulty_rounds(context: Context, kind: str, dtype: torch.dtype, threshold: fl
                 if (context.rank, number) == (1, 3):
                     run.sync.fragments[0].buckets[-1].parts[0].residuals.own[:1].fill_(math.inf)
                 stats = run.step(number, factor=math.nan if (context.rank, number) == (1, 1) else 1.0)
-                history.append((digest(tensors_of(run.sync.state_dict())), stats.wire_bytes, len(stats.events)))
+                history.append((digest(collect_tensors(run.sync.state_dict())), stats.wire_bytes, len(stats.events)))
     return history
 
 
@@ -194,13 +201,13 @@ def faulty_rounds(context: Context, kind: str, dtype: torch.dtype, threshold: fl
 def test_sync_rounds_match_with_recomputed_and_stored_updates(
     pool: Pool, kind: str, ranks: int, dtype: torch.dtype
 ) -> None:
-    recomputed = pool.run(faulty_rounds, ranks, kind, dtype, 0)
-    assert recomputed == pool.run(faulty_rounds, ranks, kind, dtype, math.inf)
+    recomputed = pool.run(run_non_finite_rounds, ranks, kind, dtype, 0)
+    assert recomputed == pool.run(run_non_finite_rounds, ranks, kind, dtype, math.inf)
     assert [events for _, _, events in recomputed[1]] == [0, 1, 0, 1, 0]
 
 
 def accumulate(context: Context, bucket_views: bool) -> tuple[list[str], float]:
-    """Return the mean gradients of two steps, and how many copies of the gradients were ever seen."""
+    """Accumulate gradients for two steps. Return their digests, and their total storage relative to the model's."""
     model = net()
     ddp = wrap_in_ddp(model, context.group, bucket_mb=0.05, kind=StepDDP, bucket_views=bucket_views)
     assert not gradients(model)

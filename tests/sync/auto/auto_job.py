@@ -27,11 +27,13 @@ BUCKETS, DELAY_S = 12, 0.02
 
 
 def link_of(mbit: float) -> Link:
+    """Return a `Link` that delivers 95% of `mbit` Mbit/s."""
     return Link(0.95 * mbit * 1e6 / 8, DELAY_S if mbit < 1000 else 1e-4)
 
 
 @cache
 def load_of(level: Level, shapes: Shapes, ranks: int) -> ExchangeLoad:
+    """Estimate the bytes sent and the codec time of one exchange at a compression level."""
     ring = 2 * (ranks - 1) / ranks
     if level.codec == PLAIN:
         return ExchangeLoad((ring * 4 * sum(rows * columns for rows, columns in shapes) / BUCKETS,) * BUCKETS, 1, 0.0)
@@ -59,7 +61,11 @@ class EqualRanks:
 
 @dataclass
 class Job:
-    """Batches vary by `spread`, the first step takes `cold` times as long, and messages below `burst` look fast."""
+    """Simulates a training job's timings to drive an `AutoPolicy`.
+
+    Batch sizes vary by the fraction `spread`, and the first step takes `cold` times as long. Exchanges of fewer than
+    `burst` bytes report 1 GB/s, whatever the link's bandwidth.
+    """
 
     mbit: float
     shapes: Shapes = DISTILGPT2
@@ -95,12 +101,15 @@ class Job:
         )
 
     def load(self, level: Level) -> ExchangeLoad:
+        """Return the bytes sent and the codec time of one exchange at `level`."""
         return load_of(replace(level, hidden=False), self.shapes, self.ranks)
 
     def wire_s(self, level: Level) -> float:
+        """Return the seconds that the link needs to transmit one exchange at `level`."""
         return self.load(level).sent_bytes / link_of(self.mbit).bytes_per_s
 
     def run(self, steps: int) -> Job:
+        """Report simulated steps to the policy, and record each step's level in `used`."""
         for _ in range(steps):
             level = self.policy.at(len(self.used))
             tokens = self._random.uniform(1 - self.spread, 1 + self.spread)

@@ -26,14 +26,14 @@ def level_loads(code_s: float = 0.1) -> tuple[ExchangeLoad, ...]:
     )
 
 
-def situation(mbit: float, *, compute_s: float = 2.0, byte_s: float = 0.0, **more: float) -> JobProfile:
+def make_job_profile(mbit: float, *, compute_s: float = 2.0, byte_s: float = 0.0, **more: float) -> JobProfile:
     link = Link(mbit * 1e6 / 8, more.pop("latency_s", 1e-4))
     window = ComputeWindow(compute_s, compute_s * 2 / 3, 1.0, byte_s)
     return JobProfile(4, link, window, more.pop("rest_s", 0.1), level_loads(**more))
 
 
 def test_fast_link_gets_plain_ddp():
-    found = advise(situation(10_000))
+    found = advise(make_job_profile(10_000))
     assert found.chosen.level.codec == PLAIN
     assert found.sentences == (
         "Your link is fast enough: plain DDP keeps 100% of the speed without any exchange. "
@@ -43,7 +43,7 @@ def test_fast_link_gets_plain_ddp():
 
 
 def test_advice_picks_the_least_lossy_codec_that_overlaps_with_compute():
-    found = advise(situation(60))
+    found = advise(make_job_profile(60))
     assert str(found.chosen.level) == "all|int4(block=64)"
     assert found.chosen.hides and not found.rows[2].hides
     assert found.rho == pytest.approx(60e6 / 7.5e6 / 2.1)
@@ -53,7 +53,7 @@ def test_advice_picks_the_least_lossy_codec_that_overlaps_with_compute():
 
 
 def test_remedies_are_suggested_when_no_level_overlaps_fully():
-    found = advise(situation(5), max_ratio=10.0)
+    found = advise(make_job_profile(5), max_ratio=10.0)
     assert found.chosen.allowed and not found.chosen.hides
     assert "It still waits" in found.sentences[1]
     assert "Once a run has proved stable, " in found.sentences[1]
@@ -61,7 +61,7 @@ def test_remedies_are_suggested_when_no_level_overlaps_fully():
 
 
 def test_advice_respects_compression_limits():
-    slow = situation(10)
+    slow = make_job_profile(10)
     limited, wide = advise(slow, max_ratio=10.0), advise(slow)
     assert limited.chosen.allowed and limited.chosen.level.ratio <= 10.0
     assert all(row.allowed for row in wide.rows)
@@ -70,12 +70,12 @@ def test_advice_respects_compression_limits():
 
 def test_advice_reports_when_one_rank_would_be_faster():
     """One rank needs 4 * 2 + 0.1 s for the batches of all four."""
-    assert "One rank alone would be faster: 8.1 s" in advise(situation(0.1)).sentences[-2]
-    assert not any("One rank alone" in sentence for sentence in advise(situation(25)).sentences)
+    assert "One rank alone would be faster: 8.1 s" in advise(make_job_profile(0.1)).sentences[-2]
+    assert not any("One rank alone" in sentence for sentence in advise(make_job_profile(25)).sentences)
 
 
 def test_cpu_cost_per_byte_favors_compression():
-    free, dear = advise(situation(100_000)), advise(situation(100_000, byte_s=5e-9))
+    free, dear = advise(make_job_profile(100_000)), advise(make_job_profile(100_000, byte_s=5e-9))
     assert dear.rows[0].step_s - free.rows[0].step_s == pytest.approx(60e6 * 5e-9, rel=0.05)
     assert free.best == 0 and dear.best > 0
 
@@ -90,7 +90,7 @@ def test_cpu_cost_per_byte_favors_compression():
 )
 def test_forecast_is_bounded_by_transfer_and_compute_time(mbit, compute_s, rest_s, code_s, busy):
     byte_s = busy / (2 * mbit * 1e6 / 8)
-    asked = situation(mbit, compute_s=compute_s, byte_s=byte_s, rest_s=rest_s, code_s=code_s)
+    asked = make_job_profile(mbit, compute_s=compute_s, byte_s=byte_s, rest_s=rest_s, code_s=code_s)
     found = advise(asked)
     for row in found.rows:
         assert row.step_s >= asked.none_s * (1 - 1e-9)
@@ -106,7 +106,7 @@ def test_forecast_is_bounded_by_transfer_and_compute_time(mbit, compute_s, rest_
 @settings(deadline=None, max_examples=60)
 @given(mbit=st.floats(1, 1e5), compute_s=st.floats(0.01, 100), code_s=st.floats(0, 1))
 def test_the_best_level_is_the_one_that_the_rule_picks(mbit, compute_s, code_s):
-    asked = situation(mbit, compute_s=compute_s, code_s=code_s)
+    asked = make_job_profile(mbit, compute_s=compute_s, code_s=code_s)
     by_level = dict(zip(asked.levels, asked.loads, strict=True))
     for can_hide in (False, True):
         choice = choose_level(by_level, asked.link, asked.window, trial_s=asked.rest_s if can_hide else None)

@@ -49,24 +49,28 @@ def test_a_lossy_level_is_chosen_only_if_it_reaches_a_loss_sooner(exponent: floa
     assert chosen.extra_steps == 0 or chosen.step_s * (1 + chosen.extra_steps) < int4.step_s
 
 
-def trained(mbit: float, auto: AutoSettings) -> Job:
+def simulate_ten_steps(mbit: float, auto: AutoSettings) -> Job:
     return Job(mbit, SHAPES, compute_s=1.0, estimate_s=1.0, settings=auto).run(10)
 
 
 def test_exchange_overlap_with_a_small_gain_is_used_only_for_finetuning() -> None:
     scratch = AutoSettings(pretraining=Pretraining(2, uses_muon=False))
-    assert trained(6, replace(scratch, finetuning=True)).used[-1].hidden
-    assert not any(level.hidden or level.local_steps for level in trained(6, scratch).used)
-    assert trained(10_000, scratch).used[-1] == Level(PLAIN)
+    assert simulate_ten_steps(6, replace(scratch, finetuning=True)).used[-1].hidden
+    assert not any(level.hidden or level.local_steps for level in simulate_ten_steps(6, scratch).used)
+    assert simulate_ten_steps(10_000, scratch).used[-1] == Level(PLAIN)
 
 
 def test_pretraining_on_a_slow_link_selects_local_steps_and_reports_the_extra_steps() -> None:
-    job = trained(0.5, AutoSettings(pretraining=MUON))
+    job = simulate_ten_steps(0.5, AutoSettings(pretraining=MUON))
     assert job.used[-1].local_steps and "% more steps to the same loss" in job.policy.changes[-1].reason
 
 
 def test_resumed_pretraining_keeps_the_overlapped_exchange() -> None:
-    job = trained(6, AutoSettings()).resume(settings=AutoSettings(pretraining=Pretraining(2, uses_muon=False))).run(10)
+    job = (
+        simulate_ten_steps(6, AutoSettings())
+        .resume(settings=AutoSettings(pretraining=Pretraining(2, uses_muon=False)))
+        .run(10)
+    )
     assert job.used[9].hidden and set(job.used[9:]) == {job.used[9]}
 
 

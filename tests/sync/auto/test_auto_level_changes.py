@@ -45,6 +45,7 @@ COURSE = [
 
 
 def replay_levels(context: Context, changes: list[LevelChange], folder: str) -> dict[str, Any]:
+    """Replay compression level changes. Return the summed local and averaged gradients, residuals and digests."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     for change in changes:
         write_change(path, change)
@@ -120,11 +121,11 @@ def train_without_commit(context: Context) -> dict[str, Any]:
     with compressed(ddp, "auto") as sync:
         step_done = sync.policy.step_done
 
-        def watched(step: int, seen: Any, loads: Any) -> None:
+        def record_compute_window(step: int, seen: Any, loads: Any) -> None:
             windows.append(seen.window_s)
             step_done(step, seen, loads)
 
-        sync.policy.step_done = watched
+        sync.policy.step_done = record_compute_window
         for step in range(12):
             optimizer.zero_grad()
             loss_of(ddp, batch(step, context.rank)).backward()

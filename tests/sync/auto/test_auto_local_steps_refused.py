@@ -44,6 +44,7 @@ def step(sync: Any, optimizer: Any, number: int, rank: int) -> None:
 
 
 def run_steps(sync: Any, optimizer: Any, model: Any, rank: int) -> dict[str, Any]:
+    """Train and close `sync`. Return each step's weight digest and whether local steps were active."""
     bits, local_steps = [], []
     for number in range(STEPS):
         step(sync, optimizer, number, rank)
@@ -98,6 +99,7 @@ def test_auto_uses_local_steps_with_mergeable_optimizers(pool: Pool, tmp_path: P
 def build_replay(
     context: Context, folder: str, changes: list[LevelChange], lists_at: int
 ) -> tuple[Any, ListAdamW, SwitchingSync]:
+    """Build a model, an optimizer and a synchronizer that replays `changes`. Rank `lists_at` gets list state."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
     for change in changes:

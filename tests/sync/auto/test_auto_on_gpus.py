@@ -25,7 +25,7 @@ SETTINGS = AutoSettings(max_ratio=8.0, max_every=1)
 
 
 class LaggingClock:
-    """A device that reaches one mark per second, and has run until `reached_s`."""
+    """Simulates GPU timing events one second apart, of which those up to `reached_s` have completed."""
 
     def __init__(self) -> None:
         self.reached_s = self._marked_s = 0.0
@@ -45,7 +45,7 @@ def test_step_timer_defers_measurements_until_gpu_work_completes() -> None:
     clock, module = LaggingClock(), torch.nn.Identity()
     timer = StepTimer(module, WireMeter(), StageClock(), clock)
 
-    def step(buckets: int) -> tuple[float, ...]:
+    def time_step(buckets: int) -> tuple[float, ...]:
         module(None)
         for _ in range(buckets):
             timer.bucket_ready()
@@ -54,25 +54,25 @@ def test_step_timer_defers_measurements_until_gpu_work_completes() -> None:
         timer.reset()
         return seen.tokens, seen.window_s, seen.exposed_s
 
-    assert step(2) == (UNKNOWN,) * 3
+    assert time_step(2) == (UNKNOWN,) * 3
     clock.reached_s = 4.0
-    assert step(3) == (2, 2.0, 1.0)
+    assert time_step(3) == (2, 2.0, 1.0)
     clock.reached_s = 9.0
     timer.discard_unread()
-    assert step(4) == (UNKNOWN,) * 3
+    assert time_step(4) == (UNKNOWN,) * 3
 
 
 def levels_on_a_changing_link(context: Context) -> list[str]:
-    """Replace the measured times with those of a link that is slow for five steps, and then very fast."""
+    """Return the codecs chosen on a simulated link that is slow for five steps, and then very fast."""
     measured: list[Measurement] = []
 
-    def inject(seen: Measurement) -> list[float]:
+    def fake_measurement_row(seen: Measurement) -> list[float]:
         measured.append(seen)
         rate = 1e4 if len(measured) <= 5 else 1e11
         return list(astuple(Measurement(0.01, 0.005, 1.0, 0.0, rate, 0.0, tokens=1.0)))
 
     with pytest.MonkeyPatch.context() as patch, closing(Run(context, "cuda", "auto", auto=SETTINGS)) as run:
-        patch.setattr(Measurement, "row", inject)
+        patch.setattr(Measurement, "row", fake_measurement_row)
         for step in range(15):
             run.backward(step)
             torch.accelerator.synchronize()
@@ -87,6 +87,7 @@ def test_a_gpu_run_compresses_while_the_link_is_slow(pool: Pool) -> None:
 
 
 def name_in_float64(context: Context) -> str:
+    """Return the name of the synchronizer that `compress` chooses for a float64 model on a GPU."""
     with closing(compress(wrapped(net().to(device_of(context, "cuda"), torch.float64)))) as sync:
         return sync.describe()["name"]
 
@@ -96,7 +97,7 @@ def test_auto_falls_back_to_plain_ddp_for_float64_models(pool: Pool) -> None:
     assert pool.run(name_in_float64, 2) == ["plain DDP, fp32 wire"] * 2
 
 
-def attached_on_a_slow_link(context: Context, max_every: int) -> tuple[list[Level], Measurement]:
+def train_attached_on_slow_link(context: Context, max_every: int) -> tuple[list[Level], Measurement]:
     """Return the recorded levels, and the last real measurement that has timings."""
     model, folder = net(), context.tmp / "run"
     run = {"folder": str(folder), "steps": 13, "device": "cuda", "tune": False}
@@ -113,7 +114,7 @@ def attached_on_a_slow_link(context: Context, max_every: int) -> tuple[list[Leve
 @pytest.mark.gpu(2)
 @pytest.mark.parametrize("max_every", [1, 2])
 def test_trainer_enables_and_records_auto_compression_on_gpus(pool: Pool, max_every: int) -> None:
-    (first, second), seen = pool.run(attached_on_a_slow_link, 2, max_every)[0]
+    (first, second), seen = pool.run(train_attached_on_slow_link, 2, max_every)[0]
     assert first.codec == second.codec == "all|int4(block=64)"
     assert second.every == max_every
     assert 0 < seen.window_s < math.inf

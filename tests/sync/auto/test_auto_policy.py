@@ -17,11 +17,11 @@ from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, all_levels, 
 from trainingkit.sync.auto.policy import AutoSettings
 
 
-def switches(job: Job) -> list[int]:
+def find_level_change_steps(job: Job) -> list[int]:
     return [step for step, (old, new) in enumerate(itertools.pairwise(job.used), 1) if old != new]
 
 
-def stated_gain(job: Job) -> float:
+def parse_predicted_speedup(job: Job) -> float:
     return float(re.findall(r"Expect ([\d.]+) times", job.policy.changes[-1].reason)[0])
 
 
@@ -29,7 +29,7 @@ def stated_gain(job: Job) -> float:
 def test_level_is_printed_once_and_uneven_batches_do_not_change_it(mbit: float) -> None:
     job = Job(mbit, SMOLLM2_LORA, spread=0.3).run(100)
     assert [change.step for change in job.policy.changes] == [0, 1]
-    assert 1.8 < stated_gain(job) <= 2.0 and job.policy.settled(100)
+    assert 1.8 < parse_predicted_speedup(job) <= 2.0 and job.policy.settled(100)
 
 
 @pytest.mark.parametrize(("estimate_s", "cold"), [(1.0, 1.0), (12.0, 50.0), (30.0, 1.0)])
@@ -71,12 +71,14 @@ def test_finetuning_overlaps_the_exchange_until_synchronous_exchange_is_faster()
 def test_a_fast_link_is_never_compressed() -> None:
     job = Job(10_000, spread=0.3).run(50)
     assert set(job.used) == {Level(PLAIN)} and not job.compiled
-    assert len(job.policy.changes) == 2 and stated_gain(job) == pytest.approx(2.0, abs=0.05)
+    assert len(job.policy.changes) == 2 and parse_predicted_speedup(job) == pytest.approx(2.0, abs=0.05)
 
 
 def test_auto_reports_when_the_fastest_host_alone_would_be_faster() -> None:
     slow_link, slow_host = Job(0.5, compute_s=0.1).run(8), Job(100, SMOLLM2_LORA, slowness=[1, 4]).run(8)
-    assert stated_gain(slow_link) < 1.0 and stated_gain(slow_host) == pytest.approx(0.5, abs=0.02)
+    assert parse_predicted_speedup(slow_link) < 1.0 and parse_predicted_speedup(slow_host) == pytest.approx(
+        0.5, abs=0.02
+    )
     assert "One host alone would be faster" in slow_link.policy.changes[-1].reason
 
 
@@ -85,19 +87,19 @@ def test_auto_follows_link_changes_and_ignores_short_dips() -> None:
     for mbit, steps in ((10, 2), (10_000, 8), (2.5, 20), (10_000, 20)):
         job.mbit = mbit
         job.run(steps)
-    assert switches(job) == [24, 46]
+    assert find_level_change_steps(job) == [24, 46]
     assert job.used[24].low_rank and job.used[-1] == Level(PLAIN)
     assert job.policy.changes[-1].reason.startswith("the link has become faster; at 9.5 Gbit/s")
 
 
 def test_burst_bandwidth_on_small_messages_does_not_disable_compression() -> None:
     job = Job(100, SMOLLM2_LORA, compute_s=0.1, estimate_s=0.1, burst=1e6, can_hide=False).run(300)
-    assert max(switches(job), default=0) <= 6 and job.used[-1].codec != PLAIN
+    assert max(find_level_change_steps(job), default=0) <= 6 and job.used[-1].codec != PLAIN
 
 
 def test_auto_backs_off_after_spurious_bandwidth_increases() -> None:
     job = Job(2.5, SMOLLM2_LORA, burst=2e6).run(1000)
-    assert 0 < len(switches(job)) < 20 and sum(level.codec == PLAIN for level in job.used) < 40
+    assert 0 < len(find_level_change_steps(job)) < 20 and sum(level.codec == PLAIN for level in job.used) < 40
 
 
 def test_unfreezing_parameters_reselects_the_compression_level() -> None:

@@ -27,6 +27,7 @@ JOBS = st.fixed_dictionaries(
 
 
 def choose(shapes: Shapes, ranks: int, mbit: float, compute_s: float = 12.0, **options: Any) -> Choice:
+    """Return the compression level choice for a model's shapes, a world size and a bandwidth."""
     loads = {level: load_of(level, shapes, ranks) for level in all_levels()}
     options = {"trial_s": 0.01 * compute_s, **options}
     return choose_level(loads, link_of(mbit), ComputeWindow(compute_s, 0.15 * compute_s, 1.0), **options)
@@ -57,6 +58,7 @@ def test_accuracy_is_given_up_only_if_no_accurate_exchange_fits_well_into_a_step
     level, rate = choose(**job).level, link_of(job["mbit"]).bytes_per_s
 
     def shortest_wire_s(levels: list[Level]) -> float:
+        """Return the shortest transfer time among levels whose codec takes under a tenth of the compute time."""
         loads = [load_of(each, job["shapes"], job["ranks"]) for each in levels]
         return min(
             (each.sent_bytes / rate + 0.02 for each in loads if each.code_s < job["compute_s"] / 10), default=1e9

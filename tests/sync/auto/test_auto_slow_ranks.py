@@ -34,7 +34,7 @@ def language_model() -> nn.Module:
     return nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), hidden, nn.Tanh(), head)
 
 
-def tokens(step: int, rank: int) -> torch.Tensor:
+def make_batch(step: int, rank: int) -> torch.Tensor:
     return torch.randint(VOCABULARY, (64,), generator=torch.Generator().manual_seed(100 * step + rank))
 
 
@@ -42,7 +42,9 @@ def loss_of(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
     return nn.functional.cross_entropy(model(batch), batch % 7)
 
 
-def slow_link(context: Context, compute_s: float = 0.5, rate: float = RATE) -> contextlib.AbstractContextManager[Any]:
+def simulate_slow_link(
+    context: Context, compute_s: float = 0.5, rate: float = RATE
+) -> contextlib.AbstractContextManager[Any]:
     return pretend_link(context, rate, compute_s)
 
 
@@ -60,18 +62,19 @@ class Script:
         losses = []
         for step in steps:
             self.optimizer.zero_grad()
-            loss = loss_of(self.ddp, tokens(step, self.rank))
+            loss = loss_of(self.ddp, make_batch(step, self.rank))
             loss.backward()
             self.optimizer.step()
             losses.append(loss.item())
         return losses
 
     def weights(self) -> str:
+        """Return a digest of the parameters."""
         return digest(list(self.model.parameters()))
 
 
-def first_steps(context: Context) -> dict[str, Any]:
-    with slow_link(context, 0.01), contextlib.redirect_stderr(io.StringIO()) as stderr:
+def train_without_local_steps(context: Context) -> dict[str, Any]:
+    with simulate_slow_link(context, 0.01), contextlib.redirect_stderr(io.StringIO()) as stderr:
         script = Script(context, local_steps=False)
         script.train(range(6))
         found = {**script.sync.stats(), "weights": script.weights(), "local": script.sync.local_steps}
@@ -81,14 +84,15 @@ def first_steps(context: Context) -> dict[str, Any]:
 
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.long)])
 def test_all_steps_are_compressed_across_the_ddp_bucket_rebuild(pool: Pool, ranks: int) -> None:
-    first, *others = pool.run(first_steps, ranks)
+    first, *others = pool.run(train_without_local_steps, ranks)
     assert first["steps"] == 6 and first["sent_bytes"] < FP32_BYTES / 2 and first["embeddings"] and not first["local"]
     assert all(other["weights"] == first["weights"] for other in others)
     assert [found["stderr"].count("One host alone would be faster") for found in (first, others[0])] == [1, 0]
 
 
-def with_local_steps(context: Context) -> dict[str, Any]:
-    with slow_link(context):
+def train_settle_and_detach(context: Context) -> dict[str, Any]:
+    """Take unequal numbers of steps per rank, settle and detach. Return weight digests of each phase and statistics."""
+    with simulate_slow_link(context):
         script = Script(context)
         losses = script.train(range(20 + 3 * context.rank))
         found = {"local": script.sync.local_steps, "own": script.weights(), "steps": script.sync.stats()["steps"]}
@@ -102,15 +106,16 @@ def with_local_steps(context: Context) -> dict[str, Any]:
 
 
 def test_passing_the_optimizer_enables_local_steps_with_unequal_step_counts(pool: Pool) -> None:
-    first, second = pool.run(with_local_steps, 2)
+    first, second = pool.run(train_settle_and_detach, 2)
     assert first["local"] and first["own"] != second["own"] and (first["steps"], second["steps"]) == (20, 23)
     assert first["settled"] == second["settled"] and first["sent"] < FP32_BYTES
     assert first["losses"][-1] < first["losses"][0] / 2
     assert first["detached"] == second["detached"] != first["settled"] and not first["still_local"]
 
 
-def resumed(context: Context) -> list[str]:
-    with slow_link(context):
+def train_and_resume(context: Context) -> list[str]:
+    """Return the final weight digests of an uninterrupted run, a reload in place and a resume in a new script."""
+    with simulate_slow_link(context):
         script = Script(context)
         script.train(range(9))
         saved = copy.deepcopy([each.state_dict() for each in (script.model, script.optimizer, script.sync)])
@@ -126,12 +131,13 @@ def resumed(context: Context) -> list[str]:
 
 
 def test_a_checkpoint_of_local_steps_resumes_bitwise_in_the_same_or_a_new_synchronizer(pool: Pool) -> None:
-    first, second = pool.run(resumed, 2)
+    first, second = pool.run(train_and_resume, 2)
     assert len({*first, *second}) == 1
 
 
 def run_unsupported_loop(context: Context, why: str) -> tuple[bool, str, str]:
-    with slow_link(context):
+    """Train under DDP's `join` or with a parameter missing from the optimizer, which both rule out local steps."""
+    with simulate_slow_link(context):
         script = Script(context)
         if why == "lacks":
             script.optimizer.param_groups[0]["params"].pop()
@@ -151,7 +157,7 @@ def test_loops_that_cannot_take_local_steps_keep_exchanging_gradients(pool: Pool
 
 def load_legacy_state(context: Context) -> list[Any]:
     state = {"steps": 9, "own": {}, "answer": {}, "pilot": {"controller": {"rung": "all|int4(block=64)"}}}
-    with slow_link(context):
+    with simulate_slow_link(context):
         script = Script(context)
         script.sync.load_state_dict(state)
         script.train(range(2))
@@ -173,31 +179,34 @@ def test_state_from_an_earlier_release_keeps_compression_limits_and_bf16_embeddi
     assert not local_steps and ratio <= 10
 
 
-def attached(context: Context, folder: Path, sync: dict[str, Any]) -> str:
+def train_attached(context: Context, folder: Path, sync: dict[str, Any]) -> str:
     model = language_model()
     config = {"run": {"folder": str(folder), "steps": 12, "tune": False}, "balance": "off", "sync": sync}
-    with slow_link(context, 0.05), tk.attach(model, torch.optim.AdamW(model.parameters(), lr=0.01), config) as kit:
-        for batch in kit.batches([tokens(step, context.rank) for step in range(12)]):
+    with (
+        simulate_slow_link(context, 0.05),
+        tk.attach(model, torch.optim.AdamW(model.parameters(), lr=0.01), config) as kit,
+    ):
+        for batch in kit.batches([make_batch(step, context.rank) for step in range(12)]):
             kit.step(loss_of, batch)
     return digest(list(model.parameters()))
 
 
 def test_trainer_records_its_initial_level_and_replays_bitwise(pool: Pool, tmp_path: Path) -> None:
-    ends = pool.run(attached, 2, tmp_path / "first", {})
+    ends = pool.run(train_attached, 2, tmp_path / "first", {})
     first, second, *_ = read_changes(tmp_path / "first/decisions.jsonl")
     assert first.embeddings and first.slow_link and "an uncompressed exchange would take" in first.reason
     assert second.step == 1 and second.level.local_steps
     assert (tmp_path / "first/metrics/rank-0.jsonl").read_text().count("speed of the fastest host alone") == 1
-    assert pool.run(attached, 2, tmp_path / "again", {"replay": str(tmp_path / "first/decisions.jsonl")}) == ends
+    assert pool.run(train_attached, 2, tmp_path / "again", {"replay": str(tmp_path / "first/decisions.jsonl")}) == ends
 
 
-def moved_to_another_link(context: Context) -> list[Any]:
+def resume_on_slow_link(context: Context) -> list[Any]:
     """Save a state on one host, and resume it on a slow link."""
     script = Script(context, local_steps=False, find_unused_parameters=True)
     script.train(range(3))
     state, before = script.sync.state_dict(), script.sync.stats()
     script.sync.close()
-    with slow_link(context):
+    with simulate_slow_link(context):
         script = Script(context, local_steps=False, find_unused_parameters=True)
         script.sync.load_state_dict(state)
         script.train(range(3, 5))
@@ -207,12 +216,13 @@ def moved_to_another_link(context: Context) -> list[Any]:
 
 
 def test_plain_ddp_state_resumes_with_compression_on_a_slow_link(pool: Pool) -> None:
-    name, sent_bytes, change = pool.run(moved_to_another_link, 2)[0]
+    name, sent_bytes, change = pool.run(resume_on_slow_link, 2)[0]
     assert name == "auto: none" and sent_bytes < FP32_BYTES / 10
     assert change.step == 3 and change.reason == "the link has changed to 0.08 Mbit/s"
 
 
-def with_changes(context: Context, changes: list[LevelChange]) -> tuple[int, dict[str, torch.Tensor]]:
+def replay_level_changes(context: Context, changes: list[LevelChange]) -> tuple[int, dict[str, torch.Tensor]]:
+    """Add a per-rank constant to one weight in each step. Return the number of rounds and the final state dict."""
     path = context.tmp / f"levels-{context.rank}.jsonl"
     for change in changes:
         write_change(path, change)
@@ -234,23 +244,23 @@ def test_changing_the_local_step_level_adds_no_round_and_loses_no_step(pool: Poo
     """Changes come before a round, with one in flight, and after one. Rounds start after steps 4, 8 and 12."""
     course = [(0, "all|int8(block=64)", 8), (2, "all|bf16", 4), (4, "all|int8(block=64)", 8), (6, "all|bf16", 4)]
     changes = [LevelChange(step, Level(codec, every=every, tau=1), "test") for step, codec, every in course]
-    (rounds, first), (_, second) = pool.run(with_changes, 2, changes)
+    (rounds, first), (_, second) = pool.run(replay_level_changes, 2, changes)
     assert rounds == 3 and digest(first) == digest(second)
     moved = first["1.weight"] - language_model().state_dict()["1.weight"]
     torch.testing.assert_close(moved, torch.full_like(moved, 14 * 2.0), rtol=0.005, atol=0.0)
 
 
-def probed(context: Context, hosts: str, rate: float) -> tuple[Network, float]:
+def probe_simulated_link(context: Context, hosts: str, rate: float) -> tuple[Network, float]:
     """Probe a link of `rate` bytes per second, on which rank 1 always arrives early. Also return the time taken."""
     seconds: list[float] = []
 
-    def timed(_group: Any, values: torch.Tensor) -> float:
+    def fake_all_reduce_time(_group: Any, values: torch.Tensor) -> float:
         seconds.append(0.04 + values.nbytes * 4 / 3 / rate)
         return seconds[-1] + (context.rank == 1)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(link_probe, "host_key", lambda: hosts[context.rank])
-        patch.setattr("trainingkit.cluster.probe.collectives._time_all_reduce", timed)
+        patch.setattr("trainingkit.cluster.probe.collectives._time_all_reduce", fake_all_reduce_time)
         return probe_network(context.group, context.group, 300_000_000, torch.device("cpu")), sum(seconds)
 
 
@@ -259,7 +269,7 @@ def probed(context: Context, hosts: str, rate: float) -> tuple[Network, float]:
     [("aab", 3e5, True), ("aab", 1.2e6, True), ("abc", 1.2e8, True), ("abc", 1.2e9, False), ("aaa", 1.0, False)],
 )
 def test_the_probe_finds_a_slow_link_quickly(pool: Pool, hosts: str, rate: float, slow: bool) -> None:
-    found = pool.run(probed, 3, hosts, rate)
+    found = pool.run(probe_simulated_link, 3, hosts, rate)
     (network, seconds), ranks = found[0], max(map(hosts.count, hosts))
     assert found == [found[0]] * 3 and network.hosts.count(network.hosts[0]) == ranks and seconds < 1.6
     assert (network.slow_link is not None) == slow

@@ -56,7 +56,7 @@ def draw_values(kind: str, seed: int) -> torch.Tensor:
 KINDS = ("even", "bell", "laplace", "student, 5 degrees", "rows of many sizes", "elements of many sizes", "heavy")
 
 
-def decoded(values: torch.Tensor, spec: str) -> torch.Tensor:
+def encode_and_decode(values: torch.Tensor, spec: str) -> torch.Tensor:
     codec = Codec(spec)
     message, out = torch.zeros(codec.message_bytes(len(values)), dtype=torch.uint8), torch.zeros(len(values))
     assert codec.encode(values, None, message, None)
@@ -76,13 +76,13 @@ def bucket_errors(energy: float, crest: float, elements: int) -> BucketErrors:
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("present", CANDIDATES)
 def test_error_estimate_matches_fresh_samples(kind: str, present: str) -> None:
-    seen = block_statistics(decoded(draw_values(kind, 1), present).view(-1, 256)).before_encoding(present)
+    seen = block_statistics(encode_and_decode(draw_values(kind, 1), present).view(-1, 256)).before_encoding(present)
     guess = BucketErrors.from_sample(seen, VALUES, dict.fromkeys(CANDIDATES, 0))
     fresh = draw_values(kind, 2)
     square = float(fresh.double().square().sum())
     bound = BOUND if present != INT2 else ROWS_BOUND if kind == "rows of many sizes" else TERNARY_BOUND
     for codec in CANDIDATES:
-        true = float((fresh - decoded(fresh, codec)).double().square().sum()) / square
+        true = float((fresh - encode_and_decode(fresh, codec)).double().square().sum()) / square
         told = guess.error(codec) / guess.energy
         assert true / bound < told < true * bound, f"{codec}: {told:.3g} for {true:.3g}"
 

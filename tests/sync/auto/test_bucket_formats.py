@@ -36,12 +36,12 @@ LARGE, MIDDLE, SMALL = (BucketId(name, ELEMENTS) for name in ("large", "middle",
 COSTS = {codec: message_bytes(codec, ELEMENTS) for codec in CANDIDATES}
 
 
-def bell(energy: float) -> ValueStats:
+def gaussian_stats(energy: float) -> ValueStats:
     """Return the statistics of normally distributed values."""
     return ValueStats(energy, 7.0 * energy, 0.64 * energy, 4096.0)
 
 
-SEEN = {LARGE: bell(80.0), MIDDLE: bell(1.0), SMALL: bell(0.02)}
+SEEN = {LARGE: gaussian_stats(80.0), MIDDLE: gaussian_stats(1.0), SMALL: gaussian_stats(0.02)}
 
 
 class FormatDriver:
@@ -54,6 +54,7 @@ class FormatDriver:
         self.steps = 0
 
     def fly(self, steps: int, level: Level, seen: dict[BucketId, ValueStats], *, then: Level | None = None) -> None:
+        """Simulate steps at `level` with bucket statistics `seen`. Switch to level `then` at the end, if given."""
         for left in range(steps, 0, -1):
             if self.values.samples(self.steps):
                 for place, look in seen.items():
@@ -64,6 +65,7 @@ class FormatDriver:
             self.values.step_done(self.steps, level, following, costs, committed=True)
 
     def codecs(self, level: Level) -> list[str]:
+        """Return each bucket's current codec at `level`."""
         return [self.values.codec(place, level) for place in SEEN]
 
 
@@ -73,9 +75,13 @@ def test_formats_are_chosen_at_fixed_steps() -> None:
     assert flight.codecs(THREE) == [INT3] * 3
     flight.fly(1, THREE, SEEN)
     assert flight.codecs(THREE) == [INT4, INT3, INT2]
-    flight.fly(RENEW_STEPS - FIRST_STEPS - 1, THREE, {LARGE: bell(1e-4), MIDDLE: bell(1.0), SMALL: bell(1e4)})
+    flight.fly(
+        RENEW_STEPS - FIRST_STEPS - 1,
+        THREE,
+        {LARGE: gaussian_stats(1e-4), MIDDLE: gaussian_stats(1.0), SMALL: gaussian_stats(1e4)},
+    )
     assert flight.codecs(THREE) == [INT4, INT3, INT2]
-    flight.fly(1, THREE, {LARGE: bell(1e-4), MIDDLE: bell(1.0), SMALL: bell(1e4)})
+    flight.fly(1, THREE, {LARGE: gaussian_stats(1e-4), MIDDLE: gaussian_stats(1.0), SMALL: gaussian_stats(1e4)})
     assert flight.values.codec(SMALL, THREE) == INT4
     assert [choice.step for choice in flight.choices] == [FIRST_STEPS, RENEW_STEPS]
     assert flight.choices[0].codecs == {"large": INT4, "middle": INT3, "small": INT2}
@@ -108,7 +114,7 @@ def test_format_choice_waits_for_normalization_and_its_warmup() -> None:
 
 def test_statistics_of_an_aborted_step_are_discarded() -> None:
     flight = FormatDriver()
-    flight.values.add_sample(LARGE, bell(9.0))
+    flight.values.add_sample(LARGE, gaussian_stats(9.0))
     flight.values.step_done(1, Level(INT3), Level(INT3), {LARGE: COSTS}, committed=False)
     assert flight.values.state_dict()["known"] == []
 
@@ -127,7 +133,7 @@ def test_format_state_resumes_exactly() -> None:
     other.values.load_state_dict(json.loads(json.dumps(flight.values.state_dict())))
     other.steps = flight.steps
     assert other.codecs(THREE) == flight.codecs(THREE)
-    turned = {LARGE: bell(1e-4), MIDDLE: bell(1.0), SMALL: bell(1e4)}
+    turned = {LARGE: gaussian_stats(1e-4), MIDDLE: gaussian_stats(1.0), SMALL: gaussian_stats(1e4)}
     for one in (flight, other):
         one.fly(SAMPLE_EVERY, THREE, turned)
     assert other.choices == flight.choices[1:]

@@ -50,7 +50,7 @@ def make_gradients(step: int, rank: int) -> dict[str, torch.Tensor]:
     return {**found, "bias": torch.randn(33, generator=generator)}
 
 
-def stepped(ddp: nn.Module, sync: Any, step: int, rank: int, *, taken: bool = True) -> int:
+def run_step(ddp: nn.Module, sync: Any, step: int, rank: int, *, taken: bool = True) -> int:
     """Take one step, and return the bytes that this rank sent."""
     ddp.zero_grad()
     ddp(make_gradients(step, rank)).backward()
@@ -63,7 +63,7 @@ def train(context: Context, codec: str, options: dict[str, Any]) -> dict[str, An
     with compressed(ddp, codec, **options) as sync:
         sync.formats.on_choice = choices.append
         for step in range(STEPS):
-            sent.append(stepped(ddp, sync, step, context.rank))
+            sent.append(run_step(ddp, sync, step, context.rank))
             seen.append(digest(gradients(ddp)))
             for name, total in got.items():
                 grad = dict(ddp.module.named_parameters())[name].grad
@@ -102,17 +102,19 @@ def train_and_resume(context: Context, stop_at: int) -> dict[str, Any]:
     ddp = wrapped(GivenGradients())
     with compressed(ddp, INT3, **ADAPTIVE) as sync:
         for step in range(stop_at):
-            stepped(ddp, sync, step, context.rank)
+            run_step(ddp, sync, step, context.rank)
         tensors, plain = detach_tensors(sync.state_dict(), "sync")
         stored = loads(dumps(plain, where="sync"), where="sync"), {n: t.clone() for n, t in tensors.items()}
         model = copy.deepcopy(ddp.module)
-        straight = [(stepped(ddp, sync, step, context.rank), digest(gradients(ddp))) for step in range(stop_at, STEPS)]
+        straight = [(run_step(ddp, sync, step, context.rank), digest(gradients(ddp))) for step in range(stop_at, STEPS)]
         end = sync.state_dict()
     fresh = wrapped(model)
     with compressed(fresh, INT3, **ADAPTIVE) as sync:
         sync.load_state_dict(attach_tensors(*stored))
         assert sync.state_dict()["values"] == stored[0]["values"]
-        again = [(stepped(fresh, sync, step, context.rank), digest(gradients(fresh))) for step in range(stop_at, STEPS)]
+        again = [
+            (run_step(fresh, sync, step, context.rank), digest(gradients(fresh))) for step in range(stop_at, STEPS)
+        ]
         other = sync.state_dict()
     return {"straight": straight, "again": again, "values": [end["values"], other["values"]]}
 
@@ -132,9 +134,9 @@ def train_with_abort(context: Context) -> list[Any]:
         ddp = wrapped(GivenGradients())
         with compressed(ddp, INT3, **ADAPTIVE) as sync:
             for step in range(16):
-                stepped(ddp, sync, step, context.rank)
+                run_step(ddp, sync, step, context.rank)
             for _ in range(extra):
-                stepped(ddp, sync, 77, context.rank, taken=False)
+                run_step(ddp, sync, 77, context.rank, taken=False)
             states.append(sync.state_dict()["values"])
     return states
 

@@ -16,7 +16,7 @@ Loss = Callable[[nn.Module, int, int], torch.Tensor]
 
 
 def plain_loss(ddp: nn.Module, step: int, rank: int) -> torch.Tensor:
-    """The mean square of `compressed_models`."""
+    """Return the default loss on a rank's batch, with the input cast to the model's dtype."""
     return loss_of(ddp, batch(step, rank).to(next(ddp.parameters()).dtype))
 
 
@@ -25,14 +25,14 @@ class Cell:
     """One combination of a model, DDP options and a training loop.
 
     Args:
-        model: builds it, the same on every rank.
-        options: of DistributedDataParallel.
-        loss: by (ddp, step, rank).
-        micro_batches: backwards per step.
-        clip: whether gradients are clipped to a norm far below theirs.
-        dense_steps: steps that must look exactly like plain DDP's traffic.
-        compresses: whether anything is large enough to be compressed.
-        rtol: how far the fp32 exchange may be from plain DDP, relative to the largest gradient.
+        model: Builds the same model on every rank.
+        options: Keyword arguments of DistributedDataParallel.
+        loss: Computes the loss from (ddp, step, rank).
+        micro_batches: Backward passes per step.
+        clip: Whether gradients are clipped to a norm far below theirs.
+        dense_steps: Steps whose traffic must equal plain DDP's.
+        squeezes: Whether any parameter is large enough to be compressed.
+        rtol: How far the fp32 exchange may be from plain DDP, relative to the largest gradient.
     """
 
     model: Callable[[], nn.Module] = net
@@ -46,7 +46,7 @@ class Cell:
 
 
 class Branches(nn.Module):
-    """Which branch is used depends on step and rank; one is never used."""
+    """Runs one of four branches per forward pass, which leaves the other branches' parameters unused."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class Checkpointed(nn.Module):
         return checkpoint(self.body, x, use_reentrant=False)  # type: ignore[return-value]
 
 
-class Pictures(nn.Module):
+class ChannelsLastNet(nn.Module):
     """Has channels-last convolutions, whose gradients are not contiguous."""
 
     def __init__(self) -> None:
@@ -88,19 +88,21 @@ class Pictures(nn.Module):
         return self.out(self.wide(self.body(x)).mean(dim=(2, 3)))
 
 
-def picture_loss(ddp: nn.Module, step: int, rank: int) -> torch.Tensor:
+def image_loss(ddp: nn.Module, step: int, rank: int) -> torch.Tensor:
     x = batch(step, rank, size=4)[:, :48].reshape(1, 3, 8, 8).to(memory_format=torch.channels_last)
     return ddp(x).square().mean()
 
 
 def frozen_and_tied() -> nn.Module:
-    """The first matrix does not train; two layers share one; the embedding is the head."""
+    """Build a model with tied weights whose first matrix is frozen."""
     model = net()
     model[0].weight.requires_grad_(False)  # type: ignore[union-attr]
     return Tied(model)
 
 
 class Tied(nn.Module):
+    """Shares one weight between two hidden layers, and another between the embedding and the head."""
+
     def __init__(self, body: nn.Module) -> None:
         super().__init__()
         self.body = body
@@ -115,12 +117,12 @@ class Tied(nn.Module):
         return self.head(self.body[4:](middle) + self.words(torch.zeros(len(x), dtype=torch.long)))  # type: ignore[index]
 
 
-def in_bf16() -> nn.Module:
+def make_bf16_model() -> nn.Module:
     return net().to(torch.bfloat16)
 
 
-class Mixed(nn.Module):
-    """Two dtypes, so two kinds of buckets."""
+class MixedDtypeNet(nn.Module):
+    """Has fp32 and bf16 parameters, which DDP puts in separate buckets."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -139,7 +141,7 @@ def small() -> nn.Module:
 
 
 class WithEmptyParameter(nn.Module):
-    """A parameter of zero elements between others."""
+    """Has a parameter with zero elements."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -165,10 +167,10 @@ CELLS = {
     "clipping": Cell(clip=True, rtol=1e-3),
     "checkpointing": Cell(model=Checkpointed),
     "checkpointing, static graph": Cell(model=Checkpointed, options={"static_graph": True}, dense_steps=2),
-    "channels_last": Cell(model=Pictures, loss=picture_loss),
+    "channels_last": Cell(model=ChannelsLastNet, loss=image_loss),
     "frozen and tied": Cell(model=frozen_and_tied),
-    "bf16": Cell(model=in_bf16, rtol=2.0**-7),
-    "mixed dtypes": Cell(model=Mixed, rtol=2.0**-7),
+    "bf16": Cell(model=make_bf16_model, rtol=2.0**-7),
+    "mixed dtypes": Cell(model=MixedDtypeNet, rtol=2.0**-7),
     "all exempt": Cell(model=small, squeezes=False),
     "zero elements": Cell(model=WithEmptyParameter),
 }

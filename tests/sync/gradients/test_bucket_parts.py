@@ -105,6 +105,7 @@ def test_only_fp32_cpu_buckets_are_encoded_in_place() -> None:
 
 
 def in_place_elements(part: BucketPart, bucket: torch.Tensor) -> int:
+    """Load `bucket` into `part`, and count the elements that are views of the bucket instead of copies."""
     part.take(bucket, 1.0)
     own = bucket.untyped_storage().data_ptr()
     return sum(p.tensor.numel() for p in part.values.pieces if p.tensor.untyped_storage().data_ptr() == own)

@@ -45,14 +45,14 @@ def train_and_resume(context: Context, codec: str, stop_at: int, warmup: int) ->
         state = attach_tensors(*stored)
         kept = copy.deepcopy(state)
         sync.load_state_dict(state)
-        assert _digests(sync.state_dict()) == _digests(kept), "before the first step, too"
+        assert _digest_state(sync.state_dict()) == _digest_state(kept), "before the first step, too"
         again = train(fresh, context, range(stop_at, TOTAL))
-        assert _digests(state) == _digests(kept), "what was given is not touched"
-        assert _digests(sync.state_dict()) == _digests(end)
+        assert _digest_state(state) == _digest_state(kept), "what was given is not touched"
+        assert _digest_state(sync.state_dict()) == _digest_state(end)
     return {"straight": straight, "again": again, "owed": float(sum(r.abs().sum() for r in end["own"].values()))}
 
 
-def _digests(state: dict[str, Any]) -> dict[str, Any]:
+def _digest_state(state: dict[str, Any]) -> dict[str, Any]:
     answers = {name: [(start, digest([values])) for start, values in p] for name, p in state["answer"].items()}
     return {
         "steps": state["steps"],
@@ -71,7 +71,7 @@ def test_compressed_state_resumes_bitwise(pool: Pool, ranks: int, codec: str, st
         assert one["owed"] > 0
 
 
-def other_buckets(context: Context) -> dict[str, Any]:
+def load_into_larger_bucket(context: Context) -> dict[str, Any]:
     """Load the state of small buckets into one large bucket. An aborted step only initializes the buckets."""
     ddp = wrapped(net())
     with compressed(ddp) as sync:
@@ -89,7 +89,7 @@ def other_buckets(context: Context) -> dict[str, Any]:
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_local_residuals_survive_a_new_bucket_layout(pool: Pool, ranks: int) -> None:
-    for one in pool.run(other_buckets, ranks):
+    for one in pool.run(load_into_larger_bucket, ranks):
         assert {name: digest([t]) for name, t in one["after"].items()} == one["before"]
 
 
@@ -126,7 +126,7 @@ def test_the_state_of_another_model_is_refused(pool: Pool, change: str, texts: l
         assert text in told
 
 
-def starts_from_plain(context: Context) -> bool:
+def resume_from_plain_ddp_state(context: Context) -> bool:
     ddp = wrapped(net())
     with compressed(ddp) as sync:
         sync.load_state_dict(PlainDDP(ddp).state_dict())
@@ -135,10 +135,11 @@ def starts_from_plain(context: Context) -> bool:
 
 
 def test_plain_ddp_state_loads_with_empty_residuals(pool: Pool) -> None:
-    assert pool.run(starts_from_plain, 2) == [True, True]
+    assert pool.run(resume_from_plain_ddp_state, 2) == [True, True]
 
 
 def load_into_ddp(context: Context) -> list[str]:
+    """Load a state with residuals into `PlainDDP`, and return the log messages."""
     said: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())  # type: ignore[method-assign]
@@ -171,7 +172,7 @@ def make_part(ranks: int, rank: int) -> BucketPart:
     return part
 
 
-def states_of(ranks: int) -> list[ResidualState]:
+def make_residual_states(ranks: int) -> list[ResidualState]:
     return [residual_views([make_part(ranks, rank)], rank) for rank in range(ranks)]
 
 
@@ -180,12 +181,12 @@ def test_pending_error_is_mean_local_residual_plus_reply_residual() -> None:
     parts = [make_part(ranks, rank) for rank in range(ranks)]
     mean = torch.stack([part.residuals.own for part in parts]).double().mean(dim=0)
     answers = torch.cat([part.residuals.reply for part in parts if part.residuals.reply is not None]).double()
-    found = torch.cat(list(sum_pending_error(states_of(ranks)).values()))
+    found = torch.cat(list(sum_pending_error(make_residual_states(ranks)).values()))
     assert torch.equal(found, (mean + answers)[: found.numel()])
 
 
 def test_redistribution_preserves_pending_error() -> None:
-    states = states_of(4)
+    states = make_residual_states(4)
     before = sum_pending_error(states)
     assert all(values.any() for name, values in before.items() if name != "b")
     for ranks in (2, 3, 1, 5):
@@ -215,16 +216,18 @@ def test_redistribution_error_is_within_half_an_ulp() -> None:
 @given(ranks=st.integers(2, 9))
 def test_reply_residuals_that_changed_owner_are_counted(ranks: int) -> None:
     """Loading into the same layout loses nothing. Another layout loses exactly the elements that changed owner."""
-    for rank, state in enumerate(states_of(ranks)):
+    for rank, state in enumerate(make_residual_states(ranks)):
         assert load_residuals(make_part(ranks, rank), rank, state) == 0
         part = BucketPart([Segment("d", 0, 0, SIZES["d"])], owners=ranks, granule=8)
         held = sum(values.numel() for _, values in state["answer"].get("d", ()))
         lost = load_residuals(part, rank, state)
-        assert lost == held - _kept(residual_views([part], rank)["answer"].get("d", []), state["answer"].get("d", []))
+        assert lost == held - _check_overlap(
+            residual_views([part], rank)["answer"].get("d", []), state["answer"].get("d", [])
+        )
 
 
-def _kept(now: Pieces, before: Pieces) -> int:
-    """Check that the elements present in both are equal, and return their number."""
+def _check_overlap(now: Pieces, before: Pieces) -> int:
+    """Check that two lists of residual slices agree where they overlap, and return the overlap's size."""
     count = 0
     for start, values in now:
         for other, others in before:

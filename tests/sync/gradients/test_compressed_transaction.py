@@ -174,7 +174,10 @@ def make_gradients(step: int, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.randn(96, 64, generator=generator), torch.randn(40, generator=generator)
 
 
-def weighted(context: Context, weights: list[float], options: dict[str, Any], steps: int) -> dict[str, Any]:
+def train_with_rank_weights(
+    context: Context, weights: list[float], options: dict[str, Any], steps: int
+) -> dict[str, Any]:
+    """Return the matrix's averaged gradients, summed over the steps, and its final residual."""
     ddp = wrapped(GivenGradients(), **options)
     total = torch.zeros(96, 64)
     with compressed(ddp, "all|int8(block=64)") as sync:
@@ -191,7 +194,7 @@ def weighted(context: Context, weights: list[float], options: dict[str, Any], st
     return {"total": total, "owed": owed.get("matrix")}
 
 
-def mean_of(weights: list[float], steps: int) -> torch.Tensor:
+def sum_exact_weighted_means(weights: list[float], steps: int) -> torch.Tensor:
     shares = [weight / sum(weights) for weight in weights]
     return sum(  # type: ignore[return-value]
         (share * make_gradients(step, rank)[0].double() for step in range(steps) for rank, share in enumerate(shares)),
@@ -206,8 +209,8 @@ def test_uneven_batches_give_the_mean_over_tokens(pool: Pool, weights: list[floa
     """A rank without tokens has a NaN gradient, which must not reach the mean."""
     steps = 12
     options = {"find_unused_parameters": not rebuild}
-    ended = pool.run(weighted, len(weights), weights, options, steps)
-    wanted = mean_of(weights, steps)
+    ended = pool.run(train_with_rank_weights, len(weights), weights, options, steps)
+    wanted = sum_exact_weighted_means(weights, steps)
     for rank, one in enumerate(ended):
         assert torch.equal(one["total"], ended[0]["total"])
         assert (one["total"] - wanted).abs().max() < 0.05, "the sum over steps is off by one step's rounding at most"
@@ -216,13 +219,13 @@ def test_uneven_batches_give_the_mean_over_tokens(pool: Pool, weights: list[floa
 
 
 def test_equal_weights_match_unweighted_averaging(pool: Pool) -> None:
-    runs = [pool.run(weighted, 3, [weight] * 3, {}, 4) for weight in (1.0, 37.0, 0.0)]
+    runs = [pool.run(train_with_rank_weights, 3, [weight] * 3, {}, 4) for weight in (1.0, 37.0, 0.0)]
     for run in runs[1:]:
         for one, other in zip(run, runs[0], strict=True):
             assert torch.equal(one["total"], other["total"]) and torch.equal(one["owed"], other["owed"])
 
 
-def bad_weight(context: Context, weight: float) -> None:
+def train_with_invalid_weight(context: Context, weight: float) -> None:
     ddp = wrapped(net())
     with compressed(ddp) as sync:
         sync.weight = weight
@@ -232,7 +235,7 @@ def bad_weight(context: Context, weight: float) -> None:
 @pytest.mark.parametrize("weight", [-1.0, math.nan, math.inf])
 def test_invalid_weight_is_refused(pool: Pool, weight: float) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(bad_weight, 2, weight)
+        pool.run(train_with_invalid_weight, 2, weight)
     assert "ConfigError: sync.weight is negative or not finite." in caught.value.traceback
     assert f"found:     {weight}" in caught.value.traceback
     assert "expected:  a finite number, not negative" in caught.value.traceback

@@ -18,7 +18,8 @@ from support.conservation import STEPS, exact_gradients, pending_and_lost
 from trainingkit.codec import Codec
 
 
-def chosen_gradients(context: Context, codec: str) -> dict[str, Any]:
+def exchange_known_gradients(context: Context, codec: str) -> dict[str, Any]:
+    """Return the sums over all steps of the local and the averaged gradients, and the final residuals."""
     ddp = wrapped(Linears())
     model = ddp.module
     given = {n: torch.zeros(p.numel(), dtype=torch.float64) for n, p in model.named_parameters()}
@@ -41,7 +42,7 @@ def chosen_gradients(context: Context, codec: str) -> dict[str, Any]:
 @pytest.mark.long_variants
 def test_integer_gradients_are_conserved_exactly(pool: Pool, ranks: int, codec: str) -> None:
     """N is a power of two and the scales are bf16, so no operation rounds."""
-    owed, lost = pending_and_lost(pool.run(chosen_gradients, ranks, codec))
+    owed, lost = pending_and_lost(pool.run(exchange_known_gradients, ranks, codec))
     assert any(values.any() for values in owed.values()), "something is owed, or the test says nothing"
     for name, values in lost.items():
         assert not values.any(), name
@@ -50,7 +51,7 @@ def test_integer_gradients_are_conserved_exactly(pool: Pool, ranks: int, codec: 
 @pytest.mark.parametrize("codec", [INT4, TOPK])
 def test_three_ranks_conserve_gradients_up_to_rounding(pool: Pool, codec: str) -> None:
     """Multiplying by 1/3 rounds once per element and step, by half an ULP of a mean of at most 16."""
-    _, lost = pending_and_lost(pool.run(chosen_gradients, 3, codec))
+    _, lost = pending_and_lost(pool.run(exchange_known_gradients, 3, codec))
     for name, values in lost.items():
         assert values.abs().max() <= STEPS * 16 * 2.0**-24, name
 
@@ -71,7 +72,8 @@ class CheckedCodec(Codec):
         CheckedCodec.checks += 1
 
 
-def watched_training(context: Context, codec: str) -> dict[str, Any]:
+def train_with_checked_codec(context: Context, codec: str) -> dict[str, Any]:
+    """Return the sums over all steps of the local and the averaged gradients, and the final residuals."""
     from trainingkit.sync import build
 
     build.Codec, before = CheckedCodec, build.Codec
@@ -103,7 +105,7 @@ def watched_training(context: Context, codec: str) -> dict[str, Any]:
 @pytest.mark.parametrize("ranks", [2, 3])
 @pytest.mark.long_variants
 def test_every_encode_conserves_its_input_bitwise(pool: Pool, ranks: int, codec: str) -> None:
-    ended = pool.run(watched_training, ranks, codec)
+    ended = pool.run(train_with_checked_codec, ranks, codec)
     _, lost = pending_and_lost(ended)
     for name, values in lost.items():
         size = sum(one["given"][name].abs().max() for one in ended) / STEPS

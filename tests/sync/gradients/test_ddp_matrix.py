@@ -32,16 +32,20 @@ Grads = list[dict[str, torch.Tensor]]
 
 
 def run_cell(context: Context, name: str) -> dict[str, Any]:
+    """Run the named DDP configuration plainly and with fp32 and int4 codecs. Return gradient errors and bytes sent."""
     cell = CELLS[name]
     plain, _ = _train(cell, context, "none")
     exact, _ = _train(cell, context, "all|fp32")
     coarse, facts = _train(cell, context, INT4)
     names = compressed_names(cell.model())
     largest = {
-        n: max(float(step[n].abs().max()) for step in plain if n in step and step[n].numel()) for n in _all(plain)
+        n: max(float(step[n].abs().max()) for step in plain if n in step and step[n].numel())
+        for n in _gradient_names(plain)
     }
     off = {n: _max_error(plain, exact, n) / max(largest[n], 1e-9) for n in largest}
-    total = {n: (_sum(plain, n) - _sum(coarse, n)).abs().max() / max(largest[n], 1e-9) for n in largest}
+    total = {
+        n: (_sum_over_steps(plain, n) - _sum_over_steps(coarse, n)).abs().max() / max(largest[n], 1e-9) for n in largest
+    }
     return {
         "squeezed": {n: off[n] for n in off if n in names},
         "exempt": {n: off[n] for n in off if n not in names},
@@ -74,11 +78,11 @@ def _train(cell: Cell, context: Context, codec: str) -> tuple[Grads, dict[str, A
     return seen, {"bytes": sent, "fp32_bytes": facts["fp32_bytes"]}
 
 
-def _all(steps: Grads) -> list[str]:
+def _gradient_names(steps: Grads) -> list[str]:
     return sorted({name for step in steps for name, value in step.items() if value.numel()})
 
 
-def _sum(steps: Grads, name: str) -> torch.Tensor:
+def _sum_over_steps(steps: Grads, name: str) -> torch.Tensor:
     return torch.stack([step[name] for step in steps if name in step]).sum(dim=0)
 
 
@@ -129,7 +133,8 @@ def test_static_graph_with_accumulation_keeps_reducing(pool: Pool) -> None:
     assert len(set(ended[0])) == STEPS
 
 
-def never_exchanges(context: Context) -> str:
+def commit_without_exchange(context: Context) -> str:
+    """Commit a step that has no final micro-batch, and return the error message."""
     ddp = wrapped(net())
     with compressed(ddp) as sync:
         train(ddp, context, range(1))
@@ -144,7 +149,7 @@ def never_exchanges(context: Context) -> str:
 
 
 def test_step_without_an_exchange_is_refused(pool: Pool) -> None:
-    for told in pool.run(never_exchanges, 2):
+    for told in pool.run(commit_without_exchange, 2):
         assert told.startswith("No gradient was exchanged since the last step.")
         assert "the very first backward must not be under no_sync" in told
 
@@ -167,10 +172,10 @@ def test_unmodified_loop_is_compressed_after_the_bucket_rebuild(pool: Pool) -> N
     assert pool.run(train_default_ddp, 3) == [([], 5)] * 3
 
 
-def two_models(context: Context) -> bool:
-    """Train two compressed models alternately in one process, to compare with training each alone."""
+def compare_interleaved_training(context: Context) -> bool:
+    """Return whether two compressed models train the same when interleaved as when run one after the other."""
 
-    def both(together: bool) -> list[list[str]]:
+    def train_both_models(together: bool) -> list[list[str]]:
         models = [wrapped(net(seed)) for seed in (1, 2)]
         seen: list[list[str]] = [[], []]
         if together:
@@ -185,11 +190,11 @@ def two_models(context: Context) -> bool:
             seen[1] = train(models[1], context, range(4))
         return seen
 
-    return both(True) == both(False)
+    return train_both_models(True) == train_both_models(False)
 
 
 def test_two_models_can_be_compressed_in_one_process(pool: Pool) -> None:
-    assert pool.run(two_models, 3) == [True] * 3
+    assert pool.run(compare_interleaved_training, 3) == [True] * 3
 
 
 def is_model_collected(context: Context) -> bool:
@@ -207,8 +212,8 @@ def test_deleted_model_frees_its_memory_and_groups(pool: Pool) -> None:
     assert pool.run(is_model_collected, 2) == [True] * 2
 
 
-def in_two_groups(context: Context) -> list[str]:
-    """Two pairs of ranks, each with a DDP over a group of its own (a replica axis beside others)."""
+def train_in_two_groups(context: Context) -> list[str]:
+    """Train two pairs of ranks independently, each with DDP over its own process group."""
     pairs = [dist.new_group(ranks, backend="gloo") for ranks in ([0, 1], [2, 3])]
     ddp = wrapped(net(), process_group=pairs[context.rank // 2])
     with compressed(ddp) as sync:
@@ -217,11 +222,12 @@ def in_two_groups(context: Context) -> list[str]:
 
 
 def test_compression_works_on_a_process_subgroup(pool: Pool) -> None:
-    ended = pool.run(in_two_groups, 4)
+    ended = pool.run(train_in_two_groups, 4)
     assert ended[0] == ended[1] and ended[2] == ended[3] and ended[0] != ended[2]
 
 
 def setup_error(context: Context, what: str) -> str:
+    """Build a synchronizer with the named invalid setup, and return the error message."""
     models = {
         "not DDP": net,
         "sparse": lambda: DistributedDataParallel(nn.Sequential(nn.Embedding(9, 4, sparse=True), nn.Linear(4, 2))),
@@ -266,8 +272,8 @@ def test_unsupported_models_are_refused_at_setup(pool: Pool, what: str, texts: l
             assert text in told
 
 
-def compiled(context: Context) -> dict[str, Any]:
-    """The same model compiled and not: same names in the state, same parameters compressed, same bits on all ranks."""
+def train_compiled(context: Context) -> dict[str, Any]:
+    """Train a compiled model. Return gradient digests, the residuals' names and the original parameter names."""
     torch._dynamo.reset()
     model = net()
     eager: Any = torch.compile(model, backend="eager")
@@ -280,7 +286,7 @@ def compiled(context: Context) -> dict[str, Any]:
 
 
 def test_a_compiled_model_keeps_its_names(pool: Pool) -> None:
-    ended = pool.run(compiled, 2)
+    ended = pool.run(train_compiled, 2)
     assert ended[0] == ended[1]
     assert ended[0]["names"] == ended[0]["plain"]
 
@@ -306,8 +312,8 @@ def test_ddp_join_handles_uneven_inputs(pool: Pool) -> None:
 
 def test_invalid_codec_fails_the_rank_with_its_cause(pool: Pool) -> None:
     with pytest.raises(RankFailed, match="There is no quantizer"):
-        pool.run(_bad_codec, 2)
+        pool.run(_build_with_invalid_codec, 2)
 
 
-def _bad_codec(context: Context) -> None:
+def _build_with_invalid_codec(context: Context) -> None:
     build_sync(wrapped(net()), "all|int5")

@@ -23,7 +23,7 @@ from trainingkit.sync.control import detect_lost_peers
 FATAL_STEP = 3
 
 
-def loses_a_peer(context: Context, stage: int) -> dict[str, Any]:
+def kill_peer_during_exchange(context: Context, stage: int) -> dict[str, Any]:
     """Kill the last rank between two stages of a bucket's exchange. The others return their errors."""
     others = set(threading.enumerate())  # of an earlier test's model that is not collected yet
     ddp = wrapped(net())
@@ -54,20 +54,20 @@ def _die_at(sync: Any, stage: int) -> None:
     """Die in a stage of the first bucket. Later buckets are withheld, or a peer could complete the step first."""
     put = sync._queue.put
 
-    def deadly(stages: Any, done: Any) -> None:
+    def put_with_fatal_stage(stages: Any, done: Any) -> None:
         stages = list(stages)
         stages[stage] = lambda: os.kill(os.getpid(), signal.SIGKILL)
         sync._queue.put = lambda stages, done: None
         put(stages, done)
 
-    sync._queue.put = deadly
+    sync._queue.put = put_with_fatal_stage
 
 
 @pytest.mark.parametrize(("ranks", "stage"), [(2, 0), (2, 1), (3, 0), (3, 1), (3, 2)])
 @pytest.mark.long_variants
 def test_a_rank_that_dies_in_an_exchange_is_noticed_at_once(pool: Pool, ranks: int, stage: int) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(loses_a_peer, ranks, stage, grace_s=20.0)
+        pool.run(kill_peer_during_exchange, ranks, stage, grace_s=20.0)
     assert caught.value.died == {ranks - 1: signal.SIGKILL}
     assert not caught.value.stuck
     assert sorted(caught.value.results) == list(range(ranks - 1))
@@ -87,10 +87,10 @@ def fail_in_exchange(context: Context) -> list[str]:
         train(ddp, context, range(2))
         put = sync._queue.put
 
-        def broken(stages: Any, done: Any) -> None:
-            put([*stages[:-1], _raise], done)
+        def put_with_failing_stage(stages: Any, done: Any) -> None:
+            put([*stages[:-1], _raise_step_error], done)
 
-        sync._queue.put = broken
+        sync._queue.put = put_with_failing_stage
         for step in (2, 3):
             try:
                 with detect_lost_peers():
@@ -100,7 +100,7 @@ def fail_in_exchange(context: Context) -> list[str]:
     return told
 
 
-def _raise() -> None:
+def _raise_step_error() -> None:
     raise StepError("A message is damaged.")
 
 

@@ -23,12 +23,13 @@ STEADY = 5
 
 
 def waits(trace: Any) -> list[str]:
-    """Return where TrainingKit blocked the training thread until the GPU had caught up."""
+    """Return the source locations at which TrainingKit synchronized the training thread with the GPU."""
     found = [each.location for each in trace.synchronizations if each.thread == "training"]
     return [location for location in found if location.startswith("trainingkit/")]
 
 
-def traced_steps(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]:
+def trace_steady_steps(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Trace two steps after warmup. Return the bytes sent and copied, host synchronizations and NCCL calls."""
     with closing(Run(context, "cuda", codec, **options)) as run:
         for step in range(STEADY):
             run.step(step)
@@ -56,7 +57,7 @@ def test_only_compressed_messages_are_copied_to_the_host(
     pool: Pool, ranks: int, codec: str, options: Any, allowed_waits: int
 ) -> None:
     """A sync round may synchronize with the GPU once, to check that this rank's update is finite."""
-    for found in pool.run(traced_steps, ranks, codec, options):
+    for found in pool.run(trace_steady_steps, ranks, codec, options):
         assert 0 < found["sent"] <= found["copied"] <= 1.1 * found["sent"]
         assert len(found["waits"]) == allowed_waits, found["waits"]
         assert {thread for _, thread in found["nccl"]} <= {"training"}
@@ -64,15 +65,16 @@ def test_only_compressed_messages_are_copied_to_the_host(
 
 @pytest.mark.gpu(4, simulated=True)
 def test_islands_reduce_with_nccl_from_the_training_thread(pool: Pool) -> None:
-    whole_messages = pool.run(traced_steps, 2, INT4, {})[0]["sent"]
-    for found in pool.run(traced_steps, 4, INT4, {"islands": [[0, 1], [2, 3]]}):
+    whole_messages = pool.run(trace_steady_steps, 2, INT4, {})[0]["sent"]
+    for found in pool.run(trace_steady_steps, 4, INT4, {"islands": [[0, 1], [2, 3]]}):
         assert 0 < found["copied"] <= 1.1 * whole_messages / 2
         assert found["waits"] == []
         assert any("alltoall" in name for name, _ in found["nccl"])
         assert {thread for _, thread in found["nccl"]} == {"training"}
 
 
-def script_waits(context: Context, codec: str, scaled: bool) -> list[str]:
+def trace_script_synchronizations(context: Context, codec: str, scaled: bool) -> list[str]:
+    """Return where TrainingKit synchronizes with the GPU in two steady steps of a plain `compress` loop."""
     device = device_of(context, "cuda")
     group = dist.new_group(backend="nccl")
     ddp = DistributedDataParallel(net().to(device), process_group=group, bucket_cap_mb=SMALL_MB)
@@ -100,16 +102,16 @@ def script_waits(context: Context, codec: str, scaled: bool) -> list[str]:
 @pytest.mark.gpu(2, simulated=True)
 @pytest.mark.parametrize(("codec", "scaled"), [("auto", True), (INT4, False), (INT4, True)])
 def test_compress_adds_no_synchronization_to_a_script(pool: Pool, codec: str, scaled: bool) -> None:
-    assert pool.run(script_waits, 2, codec, scaled) == [[], []]
+    assert pool.run(trace_script_synchronizations, 2, codec, scaled) == [[], []]
 
 
-def order_of_encoding(context: Context) -> None:
+def check_encoding_overlaps_backward(context: Context) -> None:
     """Hold the exchange thread back until backward is queued, as happens when the host is far ahead of the GPU."""
     device = device_of(context, "cuda")
     ddp = wrapped(net().to(device))
     queued, marks = threading.Event(), []
 
-    def late_in_backward(_gradient: torch.Tensor) -> None:
+    def release_exchange_thread(_gradient: torch.Tensor) -> None:
         marks.append(simulated_cuda.mark())
         queued.set()
 
@@ -118,7 +120,7 @@ def order_of_encoding(context: Context) -> None:
         loss_of(ddp, x).backward()
         sync.commit()
         ddp.zero_grad()
-        ddp.module[0].weight.register_hook(late_in_backward)
+        ddp.module[0].weight.register_hook(release_exchange_thread)
         sync._queue.put([lambda: queued.wait(60)], lambda _error: None)
         with simulated_cuda.trace() as trace:
             loss = loss_of(ddp, x)
@@ -133,11 +135,11 @@ def order_of_encoding(context: Context) -> None:
 
 @pytest.mark.gpu(simulated=True)
 def test_the_first_bucket_does_not_wait_for_the_rest_of_backward(pool: Pool) -> None:
-    pool.run(order_of_encoding, 2)
+    pool.run(check_encoding_overlaps_backward, 2)
 
 
-def with_a_constant_buffer(context: Context, codec: str) -> tuple[int, int]:
-    """Return the waits and copied bytes of a forward pass, and check that a changed buffer is still aligned."""
+def trace_buffer_broadcast(context: Context, codec: str) -> tuple[int, int]:
+    """Return a forward pass's GPU synchronizations and copied bytes. Check that a changed buffer is still broadcast."""
     model, device = net(), device_of(context, "cuda")
     model.register_buffer("table", torch.arange(10_000))
     ddp = wrapped(model.to(device), process_group=dist.new_group(backend="nccl"))
@@ -156,6 +158,6 @@ def with_a_constant_buffer(context: Context, codec: str) -> tuple[int, int]:
 @pytest.mark.gpu(2, simulated=True)
 @pytest.mark.parametrize(("codec", "allowed_waits"), [("auto", 0), (INT4, 1)])
 def test_constant_buffers_stay_on_the_gpu(pool: Pool, codec: str, allowed_waits: int) -> None:
-    for waited, copied in pool.run(with_a_constant_buffer, 2, codec):
+    for waited, copied in pool.run(trace_buffer_broadcast, 2, codec):
         assert waited == allowed_waits
         assert copied <= 4

@@ -64,7 +64,7 @@ def sends_during_backward(context: Context, kind: str) -> bool:
     seen: list[bool] = []
     with compressed(ddp) as sync:
 
-        def half_way(_gradient: torch.Tensor) -> None:
+        def wait_for_first_bucket(_gradient: torch.Tensor) -> None:
             keep_busy(device, 4 * BUSY_CYCLES)
             done = torch.cuda.Event() if device.type == "cuda" else None
             if done is not None:
@@ -72,10 +72,10 @@ def sends_during_backward(context: Context, kind: str) -> bool:
             until(lambda: sync.stats()["sent_bytes"], deadline_s=20, what="a bucket on its way")
             seen.append(done is None or not done.query())
 
-        def watch(_module: nn.Module, _inputs: object, output: torch.Tensor) -> None:
-            output.register_hook(half_way)
+        def add_backward_hook(_module: nn.Module, _inputs: object, output: torch.Tensor) -> None:
+            output.register_hook(wait_for_first_bucket)
 
-        ddp.module[2].register_forward_hook(watch)
+        ddp.module[2].register_forward_hook(add_backward_hook)
         loss_of(ddp, batch(0, context.rank).to(device)).backward()
     return seen == [True]
 
@@ -85,7 +85,7 @@ def test_bucket_is_sent_during_backward(pool: Pool, kind: str) -> None:
     assert all(pool.run(sends_during_backward, 2, kind))
 
 
-def steps_without_waiting(context: Context) -> None:
+def train_without_host_sync(context: Context) -> None:
     """Train after `compress(model)` with CUDA's sync debug mode set to raise in the last steps."""
     device = device_of(context, "cuda")
     group = dist.new_group(backend="nccl")
@@ -104,4 +104,4 @@ def steps_without_waiting(context: Context) -> None:
 
 @pytest.mark.gpu(2)
 def test_uncompressed_steps_cause_no_cuda_sync(pool: Pool) -> None:
-    pool.run(steps_without_waiting, 2)
+    pool.run(train_without_host_sync, 2)

@@ -48,10 +48,12 @@ class Script:
         self.scheduler.step()
 
     def parts(self) -> list[Any]:
+        """Return the stateful objects that a checkpoint saves and loads."""
         return [self.model, self.optimizer, self.scheduler, self.scaler, self.sync]
 
 
 def train(context: Context, codec: str, options: dict[str, Any], resume_at: int | None = None, nans: Any = ()) -> Any:
+    """Train with an optional resume. Return the final weights, and rank 0's stale and global weights after step 3."""
     script, previews = Script(context, codec, **options), {}
     for step in range(STEPS):
         if step == resume_at:
@@ -71,7 +73,8 @@ def train(context: Context, codec: str, options: dict[str, Any], resume_at: int 
     return flat_weights(script.model), previews
 
 
-def check_rule(pool: Any, ranks: int, options: dict[str, Any]) -> None:
+def check_against_reference(pool: Any, ranks: int, options: dict[str, Any]) -> None:
+    """Check that all ranks end with equal weights, which match the reference update rule."""
     (weights, previews), *others = pool.run(train, ranks, "hidden|none", options, deadline_s=180)
     expected = follow_rule("adamw", ranks, clips_first_trial=False)  # the script has not clipped a mean by then
     assert all(torch.equal(weights, other) for other, _ in others)
@@ -81,12 +84,12 @@ def check_rule(pool: Any, ranks: int, options: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(("ranks", "options"), [(2, {}), (3, {"fused": True})])
 def test_overlapped_exchange_in_a_custom_loop_matches_the_reference_update(pool, ranks, options):
-    check_rule(pool, ranks, options)
+    check_against_reference(pool, ranks, options)
 
 
 @pytest.mark.gpu(2)
 def test_overlapped_exchange_in_a_custom_loop_matches_the_reference_update_on_gpus(pool):
-    check_rule(pool, 2, {"device": "cuda"})
+    check_against_reference(pool, 2, {"device": "cuda"})
 
 
 def test_a_checkpoint_resumes_exactly_and_a_nan_step_is_skipped_on_all_ranks(pool):
@@ -126,6 +129,7 @@ class CountingSGD(torch.optim.SGD):
 
 
 def count_steps(context: Context) -> list[int]:
+    """Train for five steps, and return the optimizer's own step counter after each."""
     ddp, counts = DistributedDataParallel(runs.make_model()), []
     optimizer = CountingSGD(ddp.parameters())
     sync = trainingkit.compress(ddp, "hidden|none", optimizer=optimizer)

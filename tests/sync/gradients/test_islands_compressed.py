@@ -19,7 +19,8 @@ TWO_BY_TWO = [[0, 1], [2, 3]]
 CROSSED = [[0, 3], [1, 2]]
 
 
-def chosen_gradients(context: Context, codec: str, islands: Any) -> dict[str, Any]:
+def exchange_known_gradients(context: Context, codec: str, islands: Any) -> dict[str, Any]:
+    """Return the summed local and averaged gradients, the final residuals and the synchronizer's description."""
     ddp = wrapped(Linears())
     model = ddp.module
     given = {n: torch.zeros(p.numel(), dtype=torch.float64) for n, p in model.named_parameters()}
@@ -41,7 +42,7 @@ def chosen_gradients(context: Context, codec: str, islands: Any) -> dict[str, An
 @pytest.mark.parametrize(("codec", "islands"), [(INT4, TWO_BY_TWO), (TOPK, CROSSED)])
 @pytest.mark.long_variants
 def test_islands_conserve_gradients_exactly(pool: Pool, codec: str, islands: list[list[int]]) -> None:
-    ended = pool.run(chosen_gradients, 4, codec, islands)
+    ended = pool.run(exchange_known_gradients, 4, codec, islands)
     owed, lost = pending_and_lost(ended)
     assert any(values.any() for values in owed.values()), "something is owed, or the test says nothing"
     for name, values in lost.items():

@@ -69,8 +69,8 @@ def state_digest(state: dict[str, Any]) -> dict[str, Any]:
     return {"own": digest(state["own"]), "answer": answers, "moment": digest(state["moment"])}
 
 
-def chosen_steps(context: Context, codec: str, steps: int, options: dict[str, Any]) -> dict[str, Any]:
-    """Gradients by step, and the state after the last one."""
+def exchange_known_gradients(context: Context, codec: str, steps: int, options: dict[str, Any]) -> dict[str, Any]:
+    """Return each step's averaged gradients, and the synchronizer's final state."""
     ddp = wrapped(GivenGradients())
     scale = options.get("scale", 1.0)
     weights = options.get("weights")
@@ -94,7 +94,7 @@ def reference(codec: Codec, ranks: int, name: str, steps: int) -> tuple[list[tor
     square, unit, known = torch.zeros(n), torch.ones(n), False
     message, said, seen = torch.zeros(codec.message_bytes(n), dtype=torch.uint8), torch.zeros(n), []
 
-    def gather_summaries(values: torch.Tensor, residual: torch.Tensor) -> torch.Tensor:
+    def quantize_with_feedback(values: torch.Tensor, residual: torch.Tensor) -> torch.Tensor:
         left = torch.zeros(n)
         codec.encode(values, residual, message, left)
         codec.decode(message, said)
@@ -104,9 +104,9 @@ def reference(codec: Codec, ranks: int, name: str, steps: int) -> tuple[list[tor
     for step in range(steps):
         total = torch.zeros(n)
         for rank in range(ranks):
-            total += gather_summaries(make_grads(step, rank)[name].flatten() / unit, own[rank])
+            total += quantize_with_feedback(make_grads(step, rank)[name].flatten() / unit, own[rank])
         mean = total * (1.0 / ranks)
-        mean = (gather_summaries(mean, answer) if ranks > 2 else mean) * unit
+        mean = (quantize_with_feedback(mean, answer) if ranks > 2 else mean) * unit
         seen.append(mean)
         square = square + 0.05 * (mean * mean - square) if known else mean * mean
         known, root = True, square.double().sqrt().float()
@@ -125,7 +125,7 @@ def reference(codec: Codec, ranks: int, name: str, steps: int) -> tuple[list[tor
 @pytest.mark.parametrize("codec", [INT4, INT2])
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_normalized_exchange_matches_the_reference(pool: Pool, ranks: int, codec: str) -> None:
-    ended = pool.run(chosen_steps, ranks, codec, 4, {})
+    ended = pool.run(exchange_known_gradients, ranks, codec, 4, {})
     for name in SHAPES:
         seen, state = reference(Codec(codec), ranks, name, 4)
         for rank, one in enumerate(ended):
@@ -143,7 +143,7 @@ def test_normalization_reduces_the_error_of_small_elements(pool: Pool) -> None:
     sizes = torch.stack([make_grads(step, 0)["second"].flatten().abs() for step in range(16)]).mean(dim=0)
     errors = []
     for normalise in (False, True):
-        steps = pool.run(chosen_steps, 2, INT4, 16, {"normalise": normalise})[0]["gradients"]
+        steps = pool.run(exchange_known_gradients, 2, INT4, 16, {"normalise": normalise})[0]["gradients"]
         true = [(make_grads(step, 0)["second"] + make_grads(step, 1)["second"]).flatten() / 2 for step in range(16)]
         off = torch.stack([(g["second"] - mean) / sizes for g, mean in zip(steps, true, strict=True)])
         errors.append(float(off[8:].square().mean().sqrt()))
@@ -154,7 +154,7 @@ def test_normalization_reduces_the_error_of_small_elements(pool: Pool) -> None:
 def test_gradients_are_conserved_up_to_fp32_rounding(pool: Pool, ranks: int) -> None:
     """The decoded means plus the denormalized residuals sum to the input gradients."""
     steps = 20
-    ended = pool.run(chosen_steps, ranks, INT4, steps, {})
+    ended = pool.run(exchange_known_gradients, ranks, INT4, steps, {})
     owed = sum_pending_error([extract_residuals(one["state"]) for one in ended])
     for name in SHAPES:
         got = sum(g[name].double() for g in ended[0]["gradients"])
@@ -166,7 +166,7 @@ def test_gradients_are_conserved_up_to_fp32_rounding(pool: Pool, ranks: int) -> 
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_grad_scaler_does_not_change_results(pool: Pool, ranks: int) -> None:
-    plain, scaled = (pool.run(chosen_steps, ranks, INT4, 3, {"scale": scale}) for scale in (1.0, 2.0**12))
+    plain, scaled = (pool.run(exchange_known_gradients, ranks, INT4, 3, {"scale": scale}) for scale in (1.0, 2.0**12))
     for one, other in zip(plain, scaled, strict=True):
         assert [digest(g) for g in one["gradients"]] == [digest(g) for g in other["gradients"]]
         assert state_digest(one["state"]) == state_digest(other["state"]), "the moment is of unscaled gradients"
@@ -174,8 +174,8 @@ def test_grad_scaler_does_not_change_results(pool: Pool, ranks: int) -> None:
 
 def test_zero_weight_rank_keeps_its_residuals_and_shares_the_moment(pool: Pool) -> None:
     all_in, one_out = [1.0, 1.0, 1.0], [2.0, 0.0, 1.0]
-    before = pool.run(chosen_steps, 3, INT4, 3, {"weights": [all_in] * 3})
-    after = pool.run(chosen_steps, 3, INT4, 4, {"weights": [all_in] * 3 + [one_out]})
+    before = pool.run(exchange_known_gradients, 3, INT4, 3, {"weights": [all_in] * 3})
+    after = pool.run(exchange_known_gradients, 3, INT4, 4, {"weights": [all_in] * 3 + [one_out]})
     assert len({digest(one["state"]["moment"]) for one in after}) == 1
     assert len({digest(one["gradients"][3]) for one in after}) == 1
     owed, still = (to_gradient_units(extract_residuals(ended[1]["state"]))["own"] for ended in (before, after))

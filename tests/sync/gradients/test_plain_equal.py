@@ -15,12 +15,13 @@ from trainingkit.sync.gradients.plain import PlainDDP, SingleProcess
 STEPS = range(5)
 
 
-def plain(context: Context, options: dict[str, Any], dtype: str = "float32") -> list[str]:
+def train_plain_ddp(context: Context, options: dict[str, Any], dtype: str = "float32") -> list[str]:
     model = net().to(getattr(torch, dtype))
     return _train(wrapped(model, **options), context)
 
 
 def detached(context: Context, options: dict[str, Any], dtype: str = "float32") -> list[str]:
+    """Train after detaching the synchronizer, and return a digest of each step."""
     model = net().to(getattr(torch, dtype))
     ddp = wrapped(model, **options)
     with compressed(ddp) as sync:
@@ -29,18 +30,20 @@ def detached(context: Context, options: dict[str, Any], dtype: str = "float32") 
 
 
 def none(context: Context, options: dict[str, Any]) -> list[str]:
+    """Check that the codec "none" registers no DDP hook. Then train a new DDP model, and return its digests."""
     ddp = wrapped(net(), **options)
     with compressed(ddp, "none") as sync:
         assert type(sync) is PlainDDP
-        ddp.register_comm_hook(None, _never)  # DDP takes one hook only: none was taken
+        ddp.register_comm_hook(None, _unreachable_hook)  # DDP takes one hook only: none was taken
         return _train(wrapped(net(), **options), context)
 
 
-def _never(state, bucket):  # type: ignore[no-untyped-def]  # DDP reads the annotations
+def _unreachable_hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP reads the annotations
     raise AssertionError
 
 
 def _train(ddp: nn.Module, context: Context) -> list[str]:
+    """Train, and return a digest of the gradients and weights after each step."""
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     seen = []
     for step in STEPS:
@@ -57,19 +60,19 @@ def _train(ddp: nn.Module, context: Context) -> list[str]:
 @pytest.mark.long_variants
 def test_detached_hook_matches_plain_ddp(pool: Pool, ranks: int, unused: bool) -> None:
     options = {"find_unused_parameters": unused}
-    expected = pool.run(plain, ranks, options)
+    expected = pool.run(train_plain_ddp, ranks, options)
     assert pool.run(detached, ranks, options) == expected
     assert len(set(map(str, expected))) == 1, "all ranks agree"
 
 
 def test_detached_hook_matches_plain_ddp_in_bf16(pool: Pool) -> None:
     options = {"gradient_as_bucket_view": True}
-    assert pool.run(detached, 3, options, "bfloat16") == pool.run(plain, 3, options, "bfloat16")
+    assert pool.run(detached, 3, options, "bfloat16") == pool.run(train_plain_ddp, 3, options, "bfloat16")
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3])
 def test_codec_none_registers_no_hook(pool: Pool, ranks: int) -> None:
-    assert pool.run(none, ranks, {}) == pool.run(plain, ranks, {})
+    assert pool.run(none, ranks, {}) == pool.run(train_plain_ddp, ranks, {})
 
 
 def train_single_rank(context: Context) -> list[list[str]]:

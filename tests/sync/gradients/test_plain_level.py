@@ -29,7 +29,7 @@ def train_uncompressed(context: Context, folder: str, weights: list[list[float]]
             for model in (ddp, own):
                 model.zero_grad()
                 loss_of(model, batch(step, context.rank)).backward()
-            for mine, expected in zip(gradients(ours), _means(step, of_step), strict=True):
+            for mine, expected in zip(gradients(ours), _exact_mean_gradients(step, of_step), strict=True):
                 worst = max(worst, float((mine - expected).abs().max()))
             same &= digest(gradients(ours)) == digest(gradients(plain))
             seen.append(digest(gradients(ours)))
@@ -37,7 +37,7 @@ def train_uncompressed(context: Context, folder: str, weights: list[list[float]]
     return {"worst": worst, "seen": seen, "same": same}
 
 
-def _means(step: int, weights: list[float]) -> list[torch.Tensor]:
+def _exact_mean_gradients(step: int, weights: list[float]) -> list[torch.Tensor]:
     alone = []
     for rank in range(len(weights)):
         model = net()

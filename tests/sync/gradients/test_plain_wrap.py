@@ -15,7 +15,7 @@ LAYERS = 4
 
 
 class Layer(nn.Module):
-    """As in a decoder: norms are registered after the matrices, and the first of them is used first."""
+    """Registers its norms after its matrices but runs a norm first, as a decoder layer does."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -23,22 +23,22 @@ class Layer(nn.Module):
         self.before, self.between = nn.LayerNorm(64), nn.LayerNorm(64)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """[rows, 64] to the same."""
+        """Apply the residual block to an input of shape [rows, 64]."""
         return x + self.outer(self.between(self.inner(self.before(x))))
 
 
 def bucket_dims(context: Context) -> list[list[list[int]]]:
-    """Per step and bucket: how many dimensions each parameter has."""
+    """Return each parameter's number of dimensions, grouped by step and DDP bucket."""
     seen: list[list[int]] = []
     ddp = wrap_in_ddp(nn.Sequential(*(Layer() for _ in range(LAYERS))), context.group, bucket_mb=0.02)
 
-    def note(state, bucket):  # type: ignore[no-untyped-def]  # DDP reads the annotations
+    def record_bucket_dims(state, bucket):  # type: ignore[no-untyped-def]  # DDP reads the annotations
         seen.append([parameter.dim() for parameter in bucket.parameters()])
         done: Future[torch.Tensor] = Future()
         done.set_result(bucket.buffer())
         return done
 
-    ddp.register_comm_hook(None, note)
+    ddp.register_comm_hook(None, record_bucket_dims)
     steps = []
     for _ in range(3):
         seen.clear()

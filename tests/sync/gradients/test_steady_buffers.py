@@ -22,7 +22,7 @@ LARGE = 8 << 10
 """Bytes; each matrix of the model has 256 KiB, and its message a seventh of that."""
 
 
-class NewMemory(TorchDispatchMode):
+class AllocationRecorder(TorchDispatchMode):
     """Records each operation on this thread that allocates a large result."""
 
     def __init__(self, found: list[str]) -> None:
@@ -31,15 +31,15 @@ class NewMemory(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        known = {each.untyped_storage().data_ptr() for each in _tensors((args, kwargs))}
-        for each in _tensors(result):
+        known = {each.untyped_storage().data_ptr() for each in _tensor_leaves((args, kwargs))}
+        for each in _tensor_leaves(result):
             storage = each.untyped_storage()
             if storage.nbytes() > LARGE and storage.data_ptr() not in known:
                 self._found.append(f"{func}: {storage.nbytes()} bytes")
         return result
 
 
-def _tensors(tree: Any) -> list[torch.Tensor]:
+def _tensor_leaves(tree: Any) -> list[torch.Tensor]:
     return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, torch.Tensor)]
 
 
@@ -50,19 +50,19 @@ def exchange_allocations(context: Context, codec: str) -> list[str]:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     found: list[str] = []
 
-    def watched(stage: Callable[..., None]) -> Callable[..., None]:
+    def track_allocations(stage: Callable[..., None]) -> Callable[..., None]:
         def run(*args: Any) -> None:
-            with NewMemory(found):
+            with AllocationRecorder(found):
                 stage(*args)
 
         return run
 
     put = OrderedQueue.put
 
-    def put_watched(queue: OrderedQueue, stages: Sequence[Callable[[], None]], done: Callable[..., None]) -> None:
-        put(queue, tuple(map(watched, stages)), watched(done))
+    def put_with_tracking(queue: OrderedQueue, stages: Sequence[Callable[[], None]], done: Callable[..., None]) -> None:
+        put(queue, tuple(map(track_allocations, stages)), track_allocations(done))
 
-    def steps(count: int) -> list[str]:
+    def train_and_list_allocations(count: int) -> list[str]:
         found.clear()
         for _ in range(count):
             optimizer.zero_grad()
@@ -71,10 +71,10 @@ def exchange_allocations(context: Context, codec: str) -> list[str]:
         return list(found)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(OrderedQueue, "put", put_watched)
+        patch.setattr(OrderedQueue, "put", put_with_tracking)
         sync = compress(model, codec)
-        steps(6)
-        steady = steps(3)
+        train_and_list_allocations(6)
+        steady = train_and_list_allocations(3)
     sync.close()
     return steady
 

@@ -21,7 +21,7 @@ INT4, TOPK = "all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4"
 
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, Any]]:
-    """One run of `wire_run` in a network namespace of its own, where nothing else sends."""
+    """Run `wire_run` in an isolated network namespace, and return its byte counts by codec."""
     if os.geteuid() != 0:
         pytest.skip("a network namespace needs root")
     require_lab()

@@ -36,8 +36,8 @@ SENT_COLUMN = 8
 CLONE_NEWNET = 0x40000000
 
 
-def decoder() -> torch.nn.Module:
-    """10.8 M parameters: 6 layers, width 384, bytes as tokens."""
+def build_llama() -> torch.nn.Module:
+    """Build a byte-level Llama with 6 layers of width 384 and 10.8 M parameters."""
     info = DataInfo("none", "language", "", "not stated", 1, 1, vocab_size=256, seq_len=16)
     section = LlamaSection(layers=6, hidden=384, feed_forward=1024, heads=6, kv_heads=6)
     torch.manual_seed(1)
@@ -59,9 +59,9 @@ def predicted_bytes(buckets: Sequence[Sequence[str]], sizes: dict[str, int], com
     return total
 
 
-def measure(rank: int, codec: str) -> dict[str, Any]:
-    """Return one step's bytes: the interface's count for all ranks, and this rank's reported and predicted bytes."""
-    model = decoder()
+def measure_sent_bytes(rank: int, codec: str) -> dict[str, Any]:
+    """Return the bytes per rank and step as counted on loopback, as reported by `commit` and as predicted."""
+    model = build_llama()
     ddp = DistributedDataParallel(model, find_unused_parameters=True, bucket_cap_mb=2)
     sync: Any = build_sync(ddp, codec, warmup_steps=0)
     tokens = torch.randint(0, 256, (1, 16), generator=torch.Generator().manual_seed(rank))
@@ -95,7 +95,7 @@ def _interface_bytes() -> int:
 def rank_main(rank: int, store: str) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(store, RANKS), rank=rank, world_size=RANKS)
-    found = {codec: measure(rank, codec) for codec in CODECS}
+    found = {codec: measure_sent_bytes(rank, codec) for codec in CODECS}
     if rank == 0:
         print(json.dumps(found), flush=True)
     dist.barrier()

@@ -16,13 +16,14 @@ from trainingkit.sync.local_steps.state import apply_pending_rounds, final_model
 STEPS = 13
 
 
-def updates(model: torch.nn.Module, step: int, rank: int) -> list[torch.Tensor]:
+def make_updates(model: torch.nn.Module, step: int, rank: int) -> list[torch.Tensor]:
     """Return one step's parameter updates, as multiples of 1/8 whose sums are exact in fp32."""
     generator = torch.Generator().manual_seed(100 * step + rank)
     return [torch.randint(-9, 10, p.shape, generator=generator) / 8.0 for p in model.parameters()]
 
 
 def apply_updates(context: Context, text: str, weights: list[float], steps: int) -> dict[str, Any]:
+    """Apply known updates as local steps. Return the initial weights, the summed updates and the final state."""
     model = nn.Sequential(Linears(), Linears(), Linears())
     for p in model.parameters():
         nn.init.zeros_(p)
@@ -33,7 +34,7 @@ def apply_updates(context: Context, text: str, weights: list[float], steps: int)
     with local_steps(context, model, optimizer, text) as sync:
         sync.weight = weights[context.rank]
         for step in range(steps):
-            for (name, p), move in zip(model.named_parameters(), updates(model, step, context.rank), strict=True):
+            for (name, p), move in zip(model.named_parameters(), make_updates(model, step, context.rank), strict=True):
                 with torch.no_grad():
                     p.sub_(move)
                 gone[name] += move.flatten().double()

@@ -23,7 +23,7 @@ H = 3
 DROPPED = "the snapshot's residuals were dropped: local steps cannot use gradient residuals"
 
 
-def flat(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+def copy_flat_weights(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     return {name: p.detach().flatten().clone() for name, p in model.named_parameters()}
 
 
@@ -37,7 +37,7 @@ def train_and_detach(context: Context, text: str, steps: int) -> dict[str, Any]:
         sync.settle()
         before = sync.state_dict()
         sync.detach()
-        now, after = flat(model), sync.state_dict()
+        now, after = copy_flat_weights(model), sync.state_dict()
         local_step(module, optimizer, steps, context.rank)
         return {"before": before, "now": now, "after": after, "then": digest(list(model.parameters()))}
 
@@ -73,7 +73,7 @@ def retry_detach(context: Context) -> dict[str, Any]:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with local_steps(context, wrapped(model), optimizer, f"every({H})|{INT4}") as sync:
         run_steps(sync, optimizer, context, range(H))
-        before, state = flat(model), sync.state_dict()
+        before, state = copy_flat_weights(model), sync.state_dict()
         kept = optimizer.state[next(iter(model.parameters()))]
         if context.rank == 1:
             kept["old"] = []
@@ -82,10 +82,10 @@ def retry_detach(context: Context) -> dict[str, Any]:
             with pytest.raises(StepError) as caught:
                 sync.detach()
             texts.append(str(caught.value))
-            unpaid &= digest(flat(model)) == digest(before) and sync.local_steps
+            unpaid &= digest(copy_flat_weights(model)) == digest(before) and sync.local_steps
         kept.pop("old", None)
         sync.detach()
-        return {"texts": texts, "unpaid": unpaid, "state": state, "before": before, "now": flat(model)}
+        return {"texts": texts, "unpaid": unpaid, "state": state, "before": before, "now": copy_flat_weights(model)}
 
 
 def test_failed_detach_leaves_residuals_unapplied(pool: Pool) -> None:
@@ -130,7 +130,7 @@ def test_detached_gradient_state_does_not_disable_local_steps(pool: Pool, detach
 
 
 def switching_sync(context: Context, folder: str, model: Any, optimizer: Any, apart_at: int) -> SwitchingSync:
-    """Exchange gradients at first, and switch to local steps at a given step."""
+    """Build a synchronizer that exchanges gradients at first, and switches to local steps at step `apart_at`."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
     for change in (
@@ -153,12 +153,12 @@ def load_detached_state(context: Context, folder: str, owes: bool) -> dict[str, 
         state = sync.state_dict()
     if owes:
         next(iter(state["update"]["own"].values())).fill_(1.0)
-    before = flat(model)
+    before = copy_flat_weights(model)
     sync = switching_sync(context, folder, model, optimizer, apart_at=9)
     with log_lines() as heard:
         goes_on = sync.continues(state)
         sync.load_state_dict(state)
-        kept = digest(flat(model)) == digest(before)
+        kept = digest(copy_flat_weights(model)) == digest(before)
         mine = sync.state_dict()
         bits = []
         for step in range(2):

@@ -68,7 +68,8 @@ def train_plain(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int) 
     return digest(list(model.parameters()))
 
 
-def one_worker(context: Context) -> list[str]:
+def train_single_rank(context: Context) -> list[str]:
+    """Return the weight digests of a plain loop and of two local-step configurations on one rank."""
     found = [train_plain(model := new_model(), adamw(model), STEPS)]
     for text in ("every(3)|none", f"every(2, delay=1)|{INT4}"):
         model = new_model()
@@ -81,14 +82,14 @@ def one_worker(context: Context) -> list[str]:
 
 
 def test_single_worker_averaging_matches_plain_training(pool: Pool) -> None:
-    plain, *others = pool.run(one_worker, 1)[0]
+    plain, *others = pool.run(train_single_rank, 1)[0]
     assert others == [plain, plain]
 
 
 OUTER = "outer_lr=0.7, outer_momentum=0.9, nesterov=true"
 
 
-def outer_sgd(context: Context, lag: int, nesterov: bool) -> float:
+def compare_with_outer_sgd(context: Context, lag: int, nesterov: bool) -> float:
     """Return the largest difference from a reference that takes the outer step with torch.optim.SGD."""
     model = new_model()
     optimizer = sgd(model)
@@ -105,11 +106,11 @@ def outer_sgd(context: Context, lag: int, nesterov: bool) -> float:
             for rank, (worker, own) in enumerate(zip(workers, optimizers, strict=True)):
                 local_step(worker, own, step, rank)
             if begun and (step + 1 - lag) % 3 == 0:
-                apply(workers, begun, center, outer)
+                apply_outer_step(workers, begun, center, outer)
             if (step + 1) % 3 == 0:
                 begun = [parameters(worker) for worker in workers]
             if begun and not lag and (step + 1) % 3 == 0:
-                apply(workers, begun, center, outer)
+                apply_outer_step(workers, begun, center, outer)
         ended = sync.state_dict()
     agreed = ended["agreed"]["parameters"].values()
     apart_by = [float((a - b.flatten()).abs().max()) for a, b in zip(agreed, center, strict=True)]
@@ -117,7 +118,10 @@ def outer_sgd(context: Context, lag: int, nesterov: bool) -> float:
     return max(*apart_by, *(float((a - b).abs().max()) for a, b in zip(model.parameters(), own, strict=True)))
 
 
-def apply(workers: list[nn.Module], begun: list[list[torch.Tensor]], center: Any, outer: torch.optim.Optimizer) -> None:
+def apply_outer_step(
+    workers: list[nn.Module], begun: list[list[torch.Tensor]], center: Any, outer: torch.optim.Optimizer
+) -> None:
+    """Step the global weights `center` with the workers' mean update, and rebase each worker on the result."""
     for index, at in enumerate(center):
         at.grad = torch.stack([at.detach() - each[index] for each in begun]).mean(0)
     outer.step()
@@ -132,7 +136,7 @@ def apply(workers: list[nn.Module], begun: list[list[torch.Tensor]], center: Any
 )
 def test_outer_step_matches_torch_sgd(pool: Pool, ranks: int, nesterov: bool, lag: int) -> None:
     """Covers one or more workers, and both immediate and delayed rounds."""
-    assert max(pool.run(outer_sgd, ranks, lag, nesterov)) < 1e-6
+    assert max(pool.run(compare_with_outer_sgd, ranks, lag, nesterov)) < 1e-6
 
 
 def block_exchange(context: Context, text: str, free: int) -> list[float]:
@@ -165,7 +169,7 @@ def test_no_step_waits_for_a_delayed_round(pool: Pool, text: str, free: int) -> 
         assert waited == [0.0] * (3 + free)
 
 
-def in_bf16(context: Context) -> dict[str, Any]:
+def run_bf16_rounds(context: Context) -> dict[str, Any]:
     """Run two rounds in which the models change, and two in which they do not."""
     model = new_model().to(torch.bfloat16)
     generator = torch.Generator().manual_seed(context.rank)
@@ -182,7 +186,7 @@ def in_bf16(context: Context) -> dict[str, Any]:
 
 def test_global_model_of_bf16_workers_is_fp32(pool: Pool) -> None:
     """Rounding the global model to bf16 is not an update, so an unchanged worker sends zeros."""
-    ended = pool.run(in_bf16, 2)
+    ended = pool.run(run_bf16_rounds, 2)
     assert ended[0] == ended[1] and ended[0]["finer"]
     moved, more, *still = ended[0]["seen"]
     assert moved != more and still == [more, more]
@@ -200,10 +204,10 @@ def adopt_weights(context: Context) -> list[bool]:
         sync.adopt()
         same = all(torch.equal(v, p.flatten()) for v, p in zip(agreed(sync).values(), model.parameters(), strict=True))
         run_steps(sync, optimizer, context, range(4, 8))
-    return [*moved, same, digest(list(model.parameters())) == digest(ordered_globals(sync, model))]
+    return [*moved, same, digest(list(model.parameters())) == digest(list_global_weights(sync, model))]
 
 
-def ordered_globals(sync: Any, model: nn.Module) -> list[torch.Tensor]:
+def list_global_weights(sync: Any, model: nn.Module) -> list[torch.Tensor]:
     found = agreed(sync)
     return [found[name] for name, _ in model.named_parameters()]
 

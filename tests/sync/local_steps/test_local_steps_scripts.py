@@ -26,11 +26,11 @@ def toggle_grad_sync(context: Context, options: dict[str, Any], leave: bool) -> 
     ddp = DistributedDataParallel(model, **options)
     seen = []
 
-    def count(group, bucket):
+    def counting_allreduce_hook(group, bucket):
         seen.append(bucket.index())
         return allreduce_hook(group, bucket)
 
-    ddp.register_comm_hook(None, count)
+    ddp.register_comm_hook(None, counting_allreduce_hook)
     optimizer = sgd(model)
     sync: Any = tk.compress(ddp, f"every({H})|{INT4}", optimizer=optimizer)
     same = []
@@ -154,21 +154,21 @@ def test_loaded_weights_take_effect_on_all_ranks(pool: Pool, case: str, text: st
     assert one["far"] < 1e-3
 
 
-class Wrapper(torch.optim.Optimizer):
-    """Delegates, as Accelerate's does, and was never initialised as an optimizer."""
+class OptimizerWrapper(torch.optim.Optimizer):
+    """Wraps an optimizer without calling `Optimizer.__init__`, as Accelerate's wrapper does."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer = optimizer
 
 
 def save_mid_round(context: Context) -> dict[str, Any]:
-    """Saves between two rounds, and after the last one; the optimizer is wrapped twice."""
+    """Save and reload a model between two rounds, with a doubly wrapped optimizer. Return digests and warnings."""
     model = torch.nn.Sequential(new_model(), torch.nn.Linear(5, 5), torch.nn.Linear(5, 5))
     model[2].weight = model[1].weight
     ddp = DistributedDataParallel(model)
     optimizer = sgd(model)
     with log_lines() as heard:
-        sync: Any = tk.compress(ddp, f"every({H})|{INT4}", optimizer=Wrapper(Wrapper(optimizer)))
+        sync: Any = tk.compress(ddp, f"every({H})|{INT4}", optimizer=OptimizerWrapper(OptimizerWrapper(optimizer)))
         for step in range(H + 1):
             optimizer.zero_grad()
             loss_of(ddp, batch(step, context.rank)).backward()

@@ -178,7 +178,7 @@ def test_state_loads_while_a_round_is_in_flight(pool: Pool) -> None:
         assert one["afresh"] and not one["owes"]
 
 
-def other_outer_step(context: Context) -> bool:
+def load_with_other_outer_lr(context: Context) -> bool:
     """Load a state with a round in flight into a synchronizer with different outer optimizer settings."""
     texts = [f"every({H}, delay=1{outer})|none" for outer in ("", ", outer_lr=0.5")]
     states = []
@@ -197,10 +197,10 @@ def other_outer_step(context: Context) -> bool:
 
 
 def test_round_in_flight_keeps_its_original_outer_optimizer_settings(pool: Pool) -> None:
-    assert pool.run(other_outer_step, 2) == [True, True]
+    assert pool.run(load_with_other_outer_lr, 2) == [True, True]
 
 
-def script(context: Context, wrap: bool, scale: float, accumulate: int) -> dict[str, Any]:
+def run_user_loop(context: Context, wrap: bool, scale: float, accumulate: int) -> dict[str, Any]:
     """Run a user's loop with one `compress` call. With a loss scale, rank 1 overflows in step 4."""
     model: nn.Module = new_model(seed=1 + context.rank * (not wrap))
     module = DistributedDataParallel(model) if wrap else model
@@ -230,7 +230,7 @@ def test_one_compress_call_enables_local_steps_in_a_script(
     pool: Pool, wrap: bool, scale: float, accumulate: int
 ) -> None:
     """Covers models with and without DDP, gradient accumulation, and a GradScaler that skips a step."""
-    ended = pool.run(script, 2, wrap, scale, accumulate)
+    ended = pool.run(run_user_loop, 2, wrap, scale, accumulate)
     assert ended[0]["begun"] == ended[1]["begun"]
     same = [a == b for a, b in zip(ended[0]["bits"], ended[1]["bits"], strict=True)]
     assert same == [False, False, True] * 3, "gradients stay on their rank, and models meet each third step"
@@ -271,6 +271,7 @@ def test_detach_requires_ddp(pool: Pool) -> None:
 
 
 def setup_error(context: Context, case: str) -> str:
+    """Set up local steps with the named invalid setting, and return the error message."""
     model = new_model()
     cases: dict[str, dict[str, Any]] = {
         "optimizer": {"optimizer": None},
@@ -331,7 +332,7 @@ def test_single_worker_gets_the_same_validation(text: str, settings: dict[str, A
     assert told in str(caught.value)
 
 
-def loses_a_peer(context: Context, text: str) -> dict[str, Any]:
+def kill_peer_at_round_start(context: Context, text: str) -> dict[str, Any]:
     """Kill the last rank when a round starts. The others return their errors."""
     model = new_model()
     optimizer = sgd(model)
@@ -351,7 +352,7 @@ def loses_a_peer(context: Context, text: str) -> dict[str, Any]:
 @pytest.mark.parametrize(("ranks", "text"), [(2, f"every({H})|{INT4}"), (3, f"every({H}, delay=1)|{INT4}")])
 def test_lost_peer_is_detected_at_the_next_sync_round(pool: Pool, ranks: int, text: str) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(loses_a_peer, ranks, text, faults=[Fault(ranks - 1, H, "kill")], grace_s=20.0)
+        pool.run(kill_peer_at_round_start, ranks, text, faults=[Fault(ranks - 1, H, "kill")], grace_s=20.0)
     assert caught.value.died == {ranks - 1: signal.SIGKILL}
     for found in caught.value.results.values():
         assert found["text"].startswith("Lost the connection to another rank.")

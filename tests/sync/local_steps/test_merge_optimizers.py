@@ -28,7 +28,7 @@ CHANGES = [
 
 
 def trained_optimizer(rank: int, seen_on: int, make: Callable[[Any], torch.optim.Optimizer]) -> torch.optim.Optimizer:
-    """Two steps on two parameters; the first has gradients on one rank only."""
+    """Return an optimizer after two steps on two parameters. The first has gradients only on rank `seen_on`."""
     parameters = [nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2, 2))]
     optimizer = make(parameters)
     for step in range(2):
@@ -39,6 +39,7 @@ def trained_optimizer(rank: int, seen_on: int, make: Callable[[Any], torch.optim
 
 
 def optimizers() -> dict[str, Callable[[Any], torch.optim.Optimizer]]:
+    """Return a factory for each optimizer under test, by name."""
     return {
         "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, amsgrad=True),
         "sgd": lambda p: torch.optim.SGD(p, lr=0.01, momentum=0.9),
@@ -50,16 +51,16 @@ def optimizers() -> dict[str, Callable[[Any], torch.optim.Optimizer]]:
 
 def merge_states(context: Context, name: str, seen_on: int) -> dict[str, Any]:
     optimizer = trained_optimizer(context.rank, seen_on, optimizers()[name])
-    before = [{key: _copy(value) for key, value in state.items()} for state in _states(optimizer)]
+    before = [{key: _clone_if_tensor(value) for key, value in state.items()} for state in _parameter_states(optimizer)]
     merge_optimizer_states(optimizer, context.group, CPU)
-    return {"before": before, "after": [dict(state) for state in _states(optimizer)]}
+    return {"before": before, "after": [dict(state) for state in _parameter_states(optimizer)]}
 
 
-def _states(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
+def _parameter_states(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
     return [optimizer.state.get(p, {}) for group in optimizer.param_groups for p in group["params"]]
 
 
-def _copy(value: Any) -> Any:
+def _clone_if_tensor(value: Any) -> Any:
     return value.clone() if isinstance(value, torch.Tensor) else value
 
 
@@ -84,7 +85,7 @@ def test_missing_optimizer_state_is_merged_as_zeros(pool: Pool, name: str, seen_
 
 
 def merge_mismatched(context: Context, case: str) -> dict[str, Any]:
-    """Give rank 1 an optimizer that differs from rank 0's."""
+    """Merge states after making rank 1's optimizer differ from rank 0's, and return the error message."""
     optimizer = trained_optimizer(context.rank, 0, lambda p: torch.optim.AdamW(p, lr=0.01))
     shared = optimizer.param_groups[0]["params"][1]
     if context.rank == 1 and case == "groups":
@@ -125,7 +126,7 @@ def test_unmergeable_state_is_refused_on_all_ranks(pool: Pool, case: str, texts:
 
 
 def merge_quantized(context: Context) -> list[torch.Tensor]:
-    """Use a state of quantized codes and scales, which cannot be averaged separately."""
+    """Merge optimizer states of quantized codes and scales, which cannot be averaged separately."""
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(4))], lr=0.1)
     state = optimizer.state[optimizer.param_groups[0]["params"][0]]
     state["codes"] = torch.arange(4, dtype=torch.uint8) + context.rank
@@ -179,7 +180,8 @@ class Branched(nn.Module):
         return found + self.side(x) if aside else found
 
 
-def branches(context: Context, folder: str, aside_on: int) -> dict[str, Any]:
+def train_with_rank_specific_layer(context: Context, folder: str, aside_on: int) -> dict[str, Any]:
+    """Replay `CHANGES` while only rank `aside_on` uses the side layer, in steps 1 to 3."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     for change in CHANGES:
         write_change(path, change)
@@ -197,13 +199,13 @@ def branches(context: Context, folder: str, aside_on: int) -> dict[str, Any]:
         kept.append(model.side.weight in optimizer.state)
         sync.commit()
     sync.close()
-    values = [state[key] for state in _states(optimizer) for key in sorted(state)]
+    values = [state[key] for state in _parameter_states(optimizer) for key in sorted(state)]
     return {"kept": kept, "model": digest(list(model.parameters())), "moments": digest(values)}
 
 
 @pytest.mark.parametrize("aside_on", [0, 1])
 def test_optimizer_state_of_one_rank_is_merged_into_all_ranks(pool: Pool, aside_on: int, tmp_path: Path) -> None:
-    ended = pool.run(branches, 2, str(tmp_path), aside_on)
+    ended = pool.run(train_with_rank_specific_layer, 2, str(tmp_path), aside_on)
     assert ended[aside_on]["kept"] == [False] + [True] * 6
     assert ended[1 - aside_on]["kept"] == [False] * 4 + [True] * 3
     assert ended[0]["model"] == ended[1]["model"] and ended[0]["moments"] == ended[1]["moments"]

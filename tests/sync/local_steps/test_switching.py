@@ -32,6 +32,7 @@ COURSE = [
 
 
 def build_replay(context: Context, changes: list[LevelChange], folder: str) -> tuple[Any, Any, SwitchingSync]:
+    """Build a model, an optimizer and a synchronizer that replays the given level changes."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
     for change in changes:
@@ -52,6 +53,7 @@ def step(model: Any, optimizer: Any, sync: Any, number: int, rank: int, *, uneve
 
 
 def replay_levels(context: Context, changes: list[LevelChange], folder: str) -> dict[str, Any]:
+    """Train through the level changes. Return per-step model and optimizer digests, modes and bytes sent."""
     model, optimizer, sync = build_replay(context, changes, folder)
     models, optimizers, local_steps, sent = [], [], [], []
     for number in range(STEPS):
@@ -144,7 +146,8 @@ def test_switching_back_to_gradients_keeps_all_local_updates(pool: Pool, tmp_pat
     assert one["agreed_steps"] == other["agreed_steps"] == one["own_steps"], "counters are rank 0's"
 
 
-def measured_rounds(context: Context) -> dict[str, Any]:
+def train_auto_on_slow_link(context: Context) -> dict[str, Any]:
+    """Return the level changes, a digest of the global weights and the timing measurements."""
     model = net()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with pretend_link(context, 1e3) as measured:
@@ -159,7 +162,7 @@ def measured_rounds(context: Context) -> dict[str, Any]:
 
 
 def test_policy_gets_timings_once_per_sync_round_after_warmup(pool: Pool) -> None:
-    one, other = pool.run(measured_rounds, 2)
+    one, other = pool.run(train_auto_on_slow_link, 2)
     assert (one["changes"], one["bits"]) == (other["changes"], other["bits"])
     assert [(change.step, change.level.every) for change in one["changes"]] == [(0, 1), (1, 4)]
     timed = {step: seen for step, seen in enumerate(one["measured"], 1) if seen.window_s > 0}
@@ -175,7 +178,7 @@ def test_mode_switches_round_trip(tmp_path: Path) -> None:
 
 
 def replay_without_optimizer(context: Context, folder: str) -> str:
-    """Run a script that does not pass its optimizer."""
+    """Return the error from replaying a switch to local steps without passing the optimizer."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     write_change(path, COURSE[0])
     write_change(path, COURSE[1])

@@ -28,6 +28,7 @@ CHANGES = [
 def build_replay(
     context: Context, folder: str, model: Any, parameters: Any, changes: list[LevelChange]
 ) -> tuple[Any, SwitchingSync]:
+    """Build an optimizer and a synchronizer that replays the given level changes."""
     path = Path(folder) / f"decisions-{context.rank}.jsonl"
     path.unlink(missing_ok=True)
     for change in changes:
@@ -85,7 +86,7 @@ def test_param_group_change_on_one_rank_raises_on_all_ranks(pool: Pool, tmp_path
 
 
 def unfreeze_layer(context: Context, folder: str) -> str:
-    """A layer that was frozen when the model was wrapped trains from step 4 on."""
+    """Unfreeze a layer at step 4 that was frozen when DDP wrapped it. Return the failing step and its error."""
     model: Any = net()
     model[3].requires_grad_(False)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]

@@ -19,7 +19,8 @@ LOCAL_SGD = "every(3)|none"
 DILOCO = f"every(3, delay=1, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|{INT4}"
 
 
-def from_rank_0(context: Context, codec: str, sgd: bool, save_at: int) -> tuple[str, bool, str]:
+def resume_from_rank_0_state(context: Context, codec: str, sgd: bool, save_at: int) -> tuple[str, bool, str]:
+    """Return the resumed run's weight digest, whether it equals the uninterrupted run's, and the warnings."""
     script = Script(codec, sgd=sgd)
     script.model[1].train(not sgd)  # in evaluation mode, BatchNorm's buffers stay constant
     script.train(range(save_at))
@@ -40,16 +41,17 @@ def from_rank_0(context: Context, codec: str, sgd: bool, save_at: int) -> tuple[
     ("codec", "lost"), [(DILOCO, "optimizer state"), (INT4, "residuals"), (f"hidden|{INT4}", "trial weights")]
 )
 def test_loading_the_state_of_rank_0_on_another_rank_warns_of_the_missing_parts(pool: Pool, codec: str, lost: str):
-    (weights, _, silent), (same, _, warning) = pool.run(from_rank_0, 2, codec, False, 3)
+    (weights, _, silent), (same, _, warning) = pool.run(resume_from_rank_0_state, 2, codec, False, 3)
     assert weights == same and not silent
     assert "not exact: rank-1-of-2 loaded the state of rank-0-of-2" in warning and lost in warning
 
 
 def test_rank_0_state_resumes_exactly_without_per_rank_state(pool: Pool):
-    assert [each[1:] for each in pool.run(from_rank_0, 2, LOCAL_SGD, True, 3)] == [(True, "")] * 2
+    assert [each[1:] for each in pool.run(resume_from_rank_0_state, 2, LOCAL_SGD, True, 3)] == [(True, "")] * 2
 
 
-def loads_on_some_ranks(context: Context, codec: str, ranks: tuple[int, ...]) -> str:
+def load_on_some_ranks(context: Context, codec: str, ranks: tuple[int, ...]) -> str:
+    """Resume with the synchronizer's state loaded only on `ranks`. Return the warnings and any error message."""
     script = Script(codec)
     script.train(range(3))
     script.save_files(context.tmp)
@@ -71,14 +73,15 @@ def loads_on_some_ranks(context: Context, codec: str, ranks: tuple[int, ...]) ->
 
 @pytest.mark.parametrize("codec", [LOCAL_SGD, INT4])
 def test_loading_on_rank_0_alone_is_reported_on_all_ranks(pool: Pool, codec: str):
-    assert all("resumed from different states" in text for text in pool.run(loads_on_some_ranks, 2, codec, (0,)))
+    assert all("resumed from different states" in text for text in pool.run(load_on_some_ranks, 2, codec, (0,)))
 
 
 def test_resuming_without_the_state_is_reported(pool: Pool):
-    assert "no state of the synchronizer was loaded" in pool.run(loads_on_some_ranks, 2, LOCAL_SGD, ())[0]
+    assert "no state of the synchronizer was loaded" in pool.run(load_on_some_ranks, 2, LOCAL_SGD, ())[0]
 
 
-def steps_with_a_counter(_context: Context) -> list[str]:
+def step_with_global_counter(_context: Context) -> list[str]:
+    """Take a step with an optimizer state entry that belongs to no parameter, and return the warnings."""
     script = Script(INT4)
     state: Any = script.optimizer.state
     state["k"] = torch.tensor([3])
@@ -89,7 +92,7 @@ def steps_with_a_counter(_context: Context) -> list[str]:
 
 
 def test_an_optimizer_may_keep_a_counter_beside_the_states_of_its_parameters(pool: Pool):
-    assert pool.run(steps_with_a_counter, 2) == [[], []]
+    assert pool.run(step_with_global_counter, 2) == [[], []]
 
 
 def train_and_save(context: Context, codec: str, folder: Path, shards: int) -> torch.Tensor:
@@ -140,7 +143,7 @@ def test_resharded_resume_warns_and_continues_from_the_last_sync_round(pool: Poo
     assert first[1] == second[1] and "another part of the model" in first[2]
 
 
-def shards_from_rank_0(context: Context, codec: str) -> tuple[str, str]:
+def resume_shards_from_rank_0_state(context: Context, codec: str) -> tuple[str, str]:
     script = Script(codec, shards=2)
     script.train(range(3))
     script.save_distributed(context.tmp / "all")
@@ -158,7 +161,7 @@ def shards_from_rank_0(context: Context, codec: str) -> tuple[str, str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", [DILOCO, INT4])
 def test_shards_that_load_the_state_of_rank_0_warn_and_stay_equal(pool: Pool, codec: str):
-    weights, warnings = zip(*pool.run(shards_from_rank_0, 4, codec), strict=True)
+    weights, warnings = zip(*pool.run(resume_shards_from_rank_0_state, 4, codec), strict=True)
     assert len(set(weights)) == 1
     assert ["not exact" in each for each in warnings] == [False, True, True, True]
 

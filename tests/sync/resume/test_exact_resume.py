@@ -20,8 +20,8 @@ STREAMING = f"every(4, fragments=2, delay=1)|{INT4}"
 SAVE_AT = 5
 
 
-def resumes(context: Context, codec: str, options: dict[str, Any], save_at: int = SAVE_AT) -> bool:
-    """Compare each way to save and load, with the synchronizer loaded first and last. Return `local_steps`."""
+def check_exact_resume(context: Context, codec: str, options: dict[str, Any], save_at: int = SAVE_AT) -> bool:
+    """Check that each checkpoint format and load order resumes bitwise. Return whether the run used local steps."""
     files, distributed = context.tmp / "files", context.tmp / "distributed"
     save_at += 4 * (codec == "auto")  # by then it has measured enough steps, and has made its last choice
     steps = save_at + 4
@@ -68,17 +68,17 @@ def resumes(context: Context, codec: str, options: dict[str, Any], save_at: int 
     ],
 )
 def test_each_codec_resumes_from_files_and_distributed_checkpoints(pool: Pool, ranks, codec, options):
-    local_steps = pool.run(resumes, ranks, codec, options, deadline_s=180)
+    local_steps = pool.run(check_exact_resume, ranks, codec, options, deadline_s=180)
     assert set(local_steps) == {codec in (STREAMING, DILOCO, "diloco", "auto")}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("save_at", [0, 1, 2])
 def test_checkpoint_before_the_bucket_rebuild_resumes_exactly(pool: Pool, save_at: int):
-    pool.run(resumes, 2, INT4, {"sgd": True}, save_at)
+    pool.run(check_exact_resume, 2, INT4, {"sgd": True}, save_at)
 
 
-def skips_before_saving(context: Context) -> None:
+def check_resume_after_skipped_step(context: Context) -> None:
     script = Script(DILOCO)
     script.train(range(4), skips=(3, 1))
     dcp.async_save({"sync": script.sync.state_dict()}, checkpoint_id=context.tmp / "async").result()
@@ -93,10 +93,11 @@ def skips_before_saving(context: Context) -> None:
 
 
 def test_step_skipped_by_one_rank_before_an_async_save_resumes_exactly(pool: Pool):
-    pool.run(skips_before_saving, 2)
+    pool.run(check_resume_after_skipped_step, 2)
 
 
 def train_scaled(script: Script, scaler: Any, rank: int, steps: range) -> None:
+    """Train with a GradScaler. Rank 1's loss overflows in step 1."""
     for step in steps:
         script.optimizer.zero_grad()
         loss = loss_of(script.wrapped, batch(step, rank)) * (math.inf if (step, rank) == (1, 1) else 1.0)
@@ -105,7 +106,8 @@ def train_scaled(script: Script, scaler: Any, rank: int, steps: range) -> None:
         scaler.update()
 
 
-def resumes_scaler(context: Context) -> list[int]:
+def check_scaler_resume(context: Context) -> list[int]:
+    """Check that a GradScaler resumes exactly, with and without `sync.scaler` set. Return both warning counts."""
     script, scaler = Script(DILOCO), torch.amp.GradScaler("cpu", growth_interval=4)
     train_scaled(script, scaler, context.rank, range(5))
     script.save_files(context.tmp)
@@ -125,21 +127,21 @@ def resumes_scaler(context: Context) -> list[int]:
 
 
 def test_loss_scale_is_restored_per_rank_and_a_late_scaler_warns(pool: Pool):
-    assert pool.run(resumes_scaler, 2) == [[0, 0], [0, 1]]
+    assert pool.run(check_scaler_resume, 2) == [[0, 0], [0, 1]]
 
 
-def settles_buffers(context: Context) -> tuple[str, str]:
+def train_and_digest_buffers(context: Context) -> tuple[str, str]:
     script = Script(DILOCO)
     script.train(range(4))
     return script.finish()[1], digest(list(script.model.buffers()))
 
 
 def test_settle_gives_all_ranks_the_buffers_of_rank_0(pool: Pool):
-    (first, first_settled), (second, second_settled) = pool.run(settles_buffers, 2)
+    (first, first_settled), (second, second_settled) = pool.run(train_and_digest_buffers, 2)
     assert first == first_settled == second_settled != second
 
 
-def loads_another_model(context: Context) -> None:
+def check_loaded_weights_override_sync_state(context: Context) -> None:
     script = Script(DILOCO)
     initial = {name: value.clone() for name, value in script.model.state_dict().items()}
     script.train(range(4))
@@ -153,4 +155,4 @@ def loads_another_model(context: Context) -> None:
 
 
 def test_loaded_state_does_not_overwrite_weights_from_another_checkpoint(pool: Pool):
-    pool.run(loads_another_model, 2)
+    pool.run(check_loaded_weights_override_sync_state, 2)

@@ -19,7 +19,7 @@ def backward(ddp: nn.Module, step: int, rank: int) -> None:
     loss_of(ddp, batch(step, rank)).backward()
 
 
-def skipping(ddp: Any, step: int, rank: int, optimizer: Any, *, none: bool, late: bool) -> bool:
+def step_or_skip(ddp: Any, step: int, rank: int, optimizer: Any, *, none: bool, late: bool) -> bool:
     """Clear the gradients before backward or after the step, and skip some steps."""
     if not late:
         optimizer.zero_grad(set_to_none=none)
@@ -31,8 +31,8 @@ def skipping(ddp: Any, step: int, rank: int, optimizer: Any, *, none: bool, late
     return step not in LEFT_OUT
 
 
-def emptied_before_step(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
-    """The optimizer steps with no gradients."""
+def step_with_cleared_gradients(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """Clear the gradients before the optimizer step if `step` is in `LEFT_OUT`."""
     backward(ddp, step, rank)
     if step in LEFT_OUT:
         optimizer.zero_grad()
@@ -41,8 +41,8 @@ def emptied_before_step(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
     return step not in LEFT_OUT
 
 
-def accumulating(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
-    """Two exchanges for one step, without `no_sync`."""
+def step_with_accumulation(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """Accumulate two backward passes per optimizer step without `no_sync`, so that both are exchanged."""
     backward(ddp, step, rank)
     if step % 2:
         optimizer.step()
@@ -73,8 +73,8 @@ def manual_update(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
     return True
 
 
-def in_a_closure(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
-    """The optimizer calls the backward."""
+def step_with_closure(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
+    """Run the backward pass in a closure that the optimizer calls."""
 
     def closure() -> float:
         optimizer.zero_grad()
@@ -86,19 +86,19 @@ def in_a_closure(ddp: Any, step: int, rank: int, optimizer: Any) -> bool:
 
 
 LOOPS: dict[str, tuple[Any, dict[str, Any]]] = {
-    "emptied-at-the-top": (skipping, {"none": True, "late": False}),
-    "zeroed-at-the-top": (skipping, {"none": False, "late": False}),
-    "emptied-after-the-step": (skipping, {"none": True, "late": True}),
-    "emptied-before-the-step": (emptied_before_step, {}),
-    "adding-up": (accumulating, {}),
+    "emptied-at-the-top": (step_or_skip, {"none": True, "late": False}),
+    "zeroed-at-the-top": (step_or_skip, {"none": False, "late": False}),
+    "emptied-after-the-step": (step_or_skip, {"none": True, "late": True}),
+    "emptied-before-the-step": (step_with_cleared_gradients, {}),
+    "adding-up": (step_with_accumulation, {}),
     "combining": (combining, {}),
     "by-hand": (manual_update, {}),
-    "in-a-closure": (in_a_closure, {}),
+    "in-a-closure": (step_with_closure, {}),
 }
 
 
-def run(context: Context, name: str, explicit: bool) -> tuple[str, str]:
-    """Return digests of the model and the residuals."""
+def run_loop(context: Context, name: str, explicit: bool) -> tuple[str, str]:
+    """Run the named loop, with or without explicit commits. Return digests of the model and the residuals."""
     loop, settings = LOOPS[name]
     ddp: DistributedDataParallel = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1, fused=True)
@@ -113,7 +113,7 @@ def run(context: Context, name: str, explicit: bool) -> tuple[str, str]:
 @pytest.mark.parametrize("name", LOOPS)
 @pytest.mark.long_variants
 def test_implicit_steps_match_explicit_commit_and_abort(pool: Pool, name: str) -> None:
-    assert pool.run(run, 2, name, False) == pool.run(run, 2, name, True)
+    assert pool.run(run_loop, 2, name, False) == pool.run(run_loop, 2, name, True)
 
 
 def alternate_heads(context: Context, codec: str, normalise: bool) -> list[bool]:

@@ -30,8 +30,8 @@ def bypass_ddp(context: Context, codec: str) -> str:
     return ""
 
 
-def without_targets(context: Context, codec: str) -> None:
-    """In the third step rank 1's loss depends on no parameter."""
+def train_with_constant_loss(context: Context, codec: str) -> None:
+    """Train, replacing rank 1's third loss with one that depends on no parameter."""
     ddp = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     build_sync(ddp, codec)
@@ -44,7 +44,7 @@ def without_targets(context: Context, codec: str) -> None:
         optimizer.step()
 
 
-def local_steps(context: Context, codec: str) -> bool:
+def step_without_exchange(context: Context, codec: str) -> bool:
     """Take steps under `no_sync` and one on a regularizer alone, which need no exchange."""
     ddp = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
@@ -63,13 +63,13 @@ def local_steps(context: Context, codec: str) -> bool:
 @pytest.mark.parametrize("codec", ["none", INT4])
 def test_rank_that_bypasses_gradient_synchronization_is_reported(pool: Pool, codec: str) -> None:
     assert all("the bare model" in text for text in pool.run(bypass_ddp, 2, codec))
-    assert all(pool.run(local_steps, 2, codec))
+    assert all(pool.run(step_without_exchange, 2, codec))
     with pytest.raises(RankFailed, match="a loss that does not depend on the model"):
-        pool.run(without_targets, 2, codec)
+        pool.run(train_with_constant_loss, 2, codec)
 
 
 def compress_on_rank_0(context: Context) -> str:
-    """Only rank 0 compresses."""
+    """Build a synchronizer on rank 0 only, and return its timeout error."""
     ddp = wrapped(net())
     if context.rank == 0:
         try:
@@ -99,7 +99,7 @@ def test_advice_matches_the_training_setup(module: str, name: str, advice: str) 
     assert advice in str(caught.value)
 
 
-def drifting(context: Context, codec: str, factor: float, at: int = 2) -> tuple[int, str] | None:
+def train_with_diverging_replica(context: Context, codec: str, factor: float, at: int = 2) -> tuple[int, str] | None:
     """Scale one layer on rank 1 only, and return the step and text of the resulting error."""
     ddp = wrapped(net())
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
@@ -118,16 +118,16 @@ def drifting(context: Context, codec: str, factor: float, at: int = 2) -> tuple[
 
 @pytest.mark.parametrize("codec", ["none", INT4])
 def test_replica_drift_raises_the_same_error_on_every_rank(pool: Pool, codec: str) -> None:
-    ((step, text),) = set(pool.run(drifting, 3, codec, 1.1))
+    ((step, text),) = set(pool.run(train_with_diverging_replica, 3, codec, 1.1))
     host = socket.gethostname()
     assert step == 4
     assert f"3.weight differs between rank 0 (host {host}) and rank 1 (host {host})" in text
-    assert pool.run(drifting, 3, codec, 1 + 1e-6) == [None] * 3
+    assert pool.run(train_with_diverging_replica, 3, codec, 1 + 1e-6) == [None] * 3
 
 
 def test_initial_replica_mismatch_raises_only_above_the_tolerance(pool: Pool) -> None:
-    assert pool.run(drifting, 2, "none", 1.01, 0) == [None] * 2
-    assert all(pool.run(drifting, 2, "none", 1.5, 0))
+    assert pool.run(train_with_diverging_replica, 2, "none", 1.01, 0) == [None] * 2
+    assert all(pool.run(train_with_diverging_replica, 2, "none", 1.5, 0))
 
 
 def test_drift_check_flags_scaled_updates_and_tolerates_rounding_noise() -> None:
@@ -138,6 +138,7 @@ def test_drift_check_flags_scaled_updates_and_tolerates_rounding_noise() -> None
 
 
 def attach_with_unequal_updates(context: Context) -> str:
+    """Train with a different learning rate on each rank, and return the resulting error."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     config = {"run": {"folder": str(context.tmp / "run"), "steps": 8}, "sync": {"codec": "none"}}

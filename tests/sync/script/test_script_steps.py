@@ -20,6 +20,7 @@ both_wrappers = pytest.mark.parametrize("sharded", [False, True], ids=["ddp", "f
 
 
 def distribute(model, mesh):
+    """Shard the model over `mesh` with FSDP2, or wrap it in DDP if there is no mesh."""
     if mesh is None:
         return wrapped(model, init_sync=False)
     for layer in model:
@@ -28,7 +29,7 @@ def distribute(model, mesh):
     return fully_shard(model, mesh=mesh)
 
 
-def flat(tensors):
+def gather_and_flatten(tensors):
     return torch.cat([(t.full_tensor() if isinstance(t, DTensor) else t).detach().flatten() for t in tensors])
 
 
@@ -55,11 +56,11 @@ def load_and_skip(context, sharded, how):
             elif how == "abort":
                 sync.abort()
         assert sync.stats()["steps"] == 5
-        checkpoint = flat(model.state_dict().values())
+        checkpoint = gather_and_flatten(model.state_dict().values())
         if context.rank < 2:  # one replica has an extra batch
             optimizer.step()
         sync.settle()
-        return checkpoint, digest([flat(model.parameters())])
+        return checkpoint, digest([gather_and_flatten(model.parameters())])
 
 
 @both_wrappers
@@ -79,11 +80,11 @@ def test_local_steps_follow_loaded_weights_and_skipped_steps(pool, sharded, how)
                 common.grad += (common - own).detach() * len(steps) / sum(map(len, steps_by_replica))
         outer.step()
     checkpoints, settled = zip(*pool.run(load_and_skip, 4, sharded, how), strict=True)
-    torch.testing.assert_close(list(checkpoints), [flat(expected.parameters())] * 4)
+    torch.testing.assert_close(list(checkpoints), [gather_and_flatten(expected.parameters())] * 4)
     assert len(set(settled)) == 1
 
 
-def unequal_batches(context, sharded, codec):
+def train_on_unequal_batches(context, sharded, codec):
     model = distribute(net(), whole_mesh(2, 2)["shard"] if sharded else None)
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
     with contextlib.closing(tk.compress(model, codec, optimizer=optimizer)) as sync:
@@ -92,7 +93,7 @@ def unequal_batches(context, sharded, codec):
             optimizer.zero_grad()
             loss_of(model, batch(step, context.rank, SAMPLES[context.rank])).backward()
             optimizer.step()
-    return flat(model.parameters())
+    return gather_and_flatten(model.parameters())
 
 
 @both_wrappers
@@ -102,13 +103,13 @@ def test_mean_is_weighted_by_sync_weight(pool, sharded, codec):
     model = net()
     for step in range(3):
         sgd_step(model, torch.cat([batch(step, rank, size) for rank, size in enumerate(SAMPLES)]))
-    expected = flat(model.parameters())
-    for weights in pool.run(unequal_batches, 4, sharded, codec):
-        assert (weights - expected).norm() < 0.01 * (expected - flat(net().parameters())).norm()
+    expected = gather_and_flatten(model.parameters())
+    for weights in pool.run(train_on_unequal_batches, 4, sharded, codec):
+        assert (weights - expected).norm() < 0.01 * (expected - gather_and_flatten(net().parameters())).norm()
 
 
 def sharded_residuals(context, explicit):
-    """Skip one step of a model that fills several buckets."""
+    """Train a sharded model with several buckets, skipping one step. Return a digest of the residuals."""
     torch.manual_seed(0)
     widths = [(FEATURES, 1100), (1100, 1100), (1100, 256), (256, 5)]
     model = distribute(nn.Sequential(*(nn.Linear(*pair) for pair in widths)), whole_mesh(2, 2)["shard"])
@@ -132,6 +133,7 @@ def test_sharded_error_feedback_covers_all_buckets_but_no_discarded_gradient(poo
 
 
 def discriminator_gradients(context, generator_step, use_optimizer):
+    """Return digests of a GAN discriminator's gradients, optionally with a generator backward pass between steps."""
     discriminator, generator = wrapped(net()), nn.Linear(FEATURES, FEATURES)
     seen = []
     with contextlib.closing(tk.compress(discriminator, TOPK, warmup_steps=0)):

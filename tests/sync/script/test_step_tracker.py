@@ -15,6 +15,8 @@ from trainingkit.sync.script.steps import StepListener, StepTracker
 
 
 class Recorder(StepListener):
+    """Appends each hook call to `events`, prefixed with this listener's name."""
+
     def __init__(self, name: str, events: list[str]) -> None:
         self.name, self.events = name, events
 

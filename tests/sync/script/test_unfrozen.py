@@ -14,8 +14,8 @@ from support.compressed_models import INT4, batch, compressed, digest, loss_of, 
 FROZEN_STEPS, STEPS = 2, 6
 
 
-def run(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]:
-    """The first two layers are unfrozen after some steps."""
+def train_and_unfreeze(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Train with the first two linear layers frozen for `FROZEN_STEPS` steps."""
     model = net()
     for parameter in [*model[0].parameters(), *model[3].parameters()]:
         parameter.requires_grad_(False)
@@ -33,7 +33,7 @@ def run(context: Context, codec: str, options: dict[str, Any]) -> dict[str, Any]
 
 
 def train_reference() -> dict[str, torch.Tensor]:
-    """One process that sees both ranks' batches."""
+    """Train on both ranks' batches in one process, and return the state dict."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in range(STEPS):
@@ -50,7 +50,7 @@ def train_reference() -> dict[str, torch.Tensor]:
 @pytest.mark.parametrize("options", [{}, {"find_unused_parameters": False}], ids=["find-unused", "rebuilt-buckets"])
 @pytest.mark.parametrize("codec", ["none", INT4])
 def test_unfrozen_layers_are_exchanged(pool: Pool, codec: str, options: dict[str, Any]) -> None:
-    first, second = pool.run(run, 2, codec, options)
+    first, second = pool.run(train_and_unfreeze, 2, codec, options)
     assert first["digest"] == second["digest"]
     right, start = train_reference(), net().state_dict()
     moved = max(float((right[name] - start[name]).abs().max()) for name in right)
