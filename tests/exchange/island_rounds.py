@@ -37,10 +37,12 @@ def exchange_cases(ranks: int) -> list[tuple[str, Islands]]:
 
 
 def all_cases() -> list[tuple[str, Islands]]:
+    """List the (exchange name, island layout) pairs for every world size in `SHAPES`."""
     return [each for ranks in SHAPES for each in exchange_cases(ranks)]
 
 
 def named(built_as: tuple[str, Islands]) -> str:
+    """Format an exchange name and its island layout as a test id."""
     return f"{built_as[0]}:{built_as[1]}"
 
 
@@ -76,10 +78,12 @@ class OneRank:
         return self.kind([part], self.communicators, lambda: weight, StageClock())
 
     def put(self, x: torch.Tensor) -> None:
+        """Copy this rank's input for the next round into `values`."""
         self.values[: x.numel()] = x
 
     @property
     def mean(self) -> torch.Tensor:
+        """Return a copy of the last round's result without its padding."""
         assert not self.values[self.layout.elements :].any(), "padding stays zero"
         return self.values[: self.layout.elements].clone()
 
@@ -89,7 +93,7 @@ class OneRank:
 
 
 class AllRanks:
-    """Every rank of an exchange, in this process."""
+    """Simulates all ranks of an exchange in one process, with in-memory communicators."""
 
     def __init__(self, built_as: tuple[str, Islands], **options: Any) -> None:
         exchange, islands = built_as

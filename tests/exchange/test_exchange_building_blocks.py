@@ -56,13 +56,13 @@ def test_encoded_shard_is_a_slice_of_the_full_message(elements: int, owners: int
     codec = Codec(spec)
     layout = Layout(elements, owners, codec.granule)
     x = torch.randn(layout.padded, generator=torch.Generator().manual_seed(elements))
-    whole, size = _code(codec, x), codec.message_bytes(layout.shard)
+    whole, size = _encode(codec, x), codec.message_bytes(layout.shard)
     for owner in range(owners):
         shard = x[owner * layout.shard : (owner + 1) * layout.shard]
-        assert torch.equal(_code(codec, shard), whole[owner * size : (owner + 1) * size])
+        assert torch.equal(_encode(codec, shard), whole[owner * size : (owner + 1) * size])
 
 
-def _code(codec: Codec, x: torch.Tensor) -> torch.Tensor:
+def _encode(codec: Codec, x: torch.Tensor) -> torch.Tensor:
     message = torch.zeros(codec.message_bytes(x.numel()), dtype=torch.uint8)
     codec.encode(x, None, message, torch.empty_like(x))
     return message
@@ -91,16 +91,16 @@ def test_factors_are_weights_normalized_to_mean_one(weights: list[int]) -> None:
 
 
 def test_headers_combine_into_one_finite_flag_and_factors() -> None:
-    def headers_of(*headers: tuple[bool, float]) -> tuple[bool, list[float]]:
+    def round_trip_headers(*headers: tuple[bool, float]) -> tuple[bool, list[float]]:
         rows = torch.zeros(len(headers), HEADER_BYTES + 3, dtype=torch.uint8)
         for row, (finite, weight) in zip(rows, headers, strict=True):
             write_header(row, finite=finite, weight=weight)
         return read_headers(rows)
 
-    assert headers_of((True, 1.0), (True, 3.0)) == (True, [0.5, 1.5])
-    assert headers_of((True, 1.0), (False, 3.0)) == (False, [0.5, 1.5])
-    assert headers_of((True, 1.0), (False, 0.0)) == (True, [2.0, 0.0])
-    assert headers_of((True, 0.0), (False, 0.0)) == (False, [1.0, 1.0])
+    assert round_trip_headers((True, 1.0), (True, 3.0)) == (True, [0.5, 1.5])
+    assert round_trip_headers((True, 1.0), (False, 3.0)) == (False, [0.5, 1.5])
+    assert round_trip_headers((True, 1.0), (False, 0.0)) == (True, [2.0, 0.0])
+    assert round_trip_headers((True, 0.0), (False, 0.0)) == (False, [1.0, 1.0])
 
 
 def run_collectives(context: Context) -> tuple[list[list[int]], list[list[int]], int]:

@@ -118,7 +118,8 @@ def test_the_mean_is_weighted(built_as: Built, step: int) -> None:
     torch.testing.assert_close(job.agreed().double(), wanted, rtol=1e-6, atol=1e-6)
 
 
-def on_real_ranks(context: Context, cases: list[Built]) -> list[torch.Tensor]:
+def exchange_over_gloo(context: Context, cases: list[Built]) -> list[torch.Tensor]:
+    """Run one round per case and codec, and return the mean from each."""
     found = []
     for exchange, islands in cases:
         rank = OneRank(exchange, real_communicators(context, exchange, islands))
@@ -135,7 +136,7 @@ def on_real_ranks(context: Context, cases: list[Built]) -> list[torch.Tensor]:
 @pytest.mark.parametrize("ranks", [4, 6, pytest.param(8, marks=pytest.mark.slow)])
 def test_real_ranks_match_simulated_ranks_bitwise(pool: Pool, ranks: int) -> None:
     cases = exchange_cases(ranks)
-    ended = pool.run(on_real_ranks, ranks, cases)
+    ended = pool.run(exchange_over_gloo, ranks, cases)
     for index, case in enumerate(cases):
         job = AllRanks(case)
         for step, spec in enumerate(SPECS):

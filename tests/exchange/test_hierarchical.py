@@ -24,6 +24,7 @@ class Reference:
         self.owed = torch.zeros(len(islands.groups), self.places, self.shard)
 
     def step(self, codec: Codec, inputs: list[torch.Tensor]) -> torch.Tensor:
+        """Return the compressed mean of the ranks' inputs, and update the residuals."""
         mean = torch.zeros(self.places, self.shard)
         for island, group in enumerate(self.islands.groups):
             for place in range(self.places):
@@ -64,7 +65,7 @@ def test_rank_keeps_residuals_only_for_its_shard() -> None:
         assert one.residuals.reply is None, "between two islands nobody encodes a mean again"
 
 
-def with_residuals(islands: Islands, seed: int) -> AllRanks:
+def make_ranks_with_residuals(islands: Islands, seed: int) -> AllRanks:
     """Give every rank residuals for all elements, as after loading the state of a flat exchange."""
     job = AllRanks(("hierarchical", islands))
     for rank, one in enumerate(job.ranks):
@@ -74,7 +75,7 @@ def with_residuals(islands: Islands, seed: int) -> AllRanks:
 
 @pytest.mark.parametrize("islands", [TWO_BY_TWO, Islands.from_groups([[0, 1], [2, 3], [4, 5], [6, 7]])], ids=str)
 def test_residuals_from_a_flat_exchange_are_sent_once(islands: Islands) -> None:
-    job, count = with_residuals(islands, 77), islands.ranks
+    job, count = make_ranks_with_residuals(islands, 77), islands.ranks
     given, got = job.pending(), torch.zeros(ELEMENTS, dtype=torch.float64)
     job.exchange([eighths(9, rank) for rank in range(count)], INT4)  # aborted
     for step, spec in enumerate([INT4, TOPK, INT4, TOPK]):
@@ -87,7 +88,7 @@ def test_residuals_from_a_flat_exchange_are_sent_once(islands: Islands) -> None:
 
 
 def test_inherited_residuals_wait_while_the_rank_has_zero_weight() -> None:
-    job = with_residuals(TWO_BY_TWO, 5)
+    job = make_ranks_with_residuals(TWO_BY_TWO, 5)
     outside = slice(job.ranks[0].layout.padded // 2, ELEMENTS)
     debt = job.ranks[0].residuals.own[outside].clone()
     for step in range(2):

@@ -11,7 +11,8 @@ from trainingkit.exchange.timing import WireMeter
 ROUNDS = 300
 
 
-def metered(context: Context) -> list[tuple[int, bool]]:
+def meter_all_reduces(context: Context) -> list[tuple[int, bool]]:
+    """Return each metered all-reduce's byte count, and whether its duration is non-negative."""
     meter, values = WireMeter(), torch.ones(64)
     found = []
     for number in range(ROUNDS):
@@ -25,7 +26,7 @@ def metered(context: Context) -> list[tuple[int, bool]]:
 
 
 def test_each_transfer_is_counted_once_in_its_step(pool: Pool) -> None:
-    for found in pool.run(metered, 2):
+    for found in pool.run(meter_all_reduces, 2):
         assert found == [(number, True) for number in range(ROUNDS)]
 
 

@@ -16,19 +16,22 @@ LIMIT_S = 20.0
 
 
 class Log:
-    """What happened, in order."""
+    """Records the order in which stages run and rounds finish."""
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, int, str]] = []
         self.ended: list[tuple[int, BaseException | None]] = []
 
     def stage(self, stage: int, number: int) -> Callable[[], None]:
+        """Return a stage for round `number` that logs its call and its thread."""
+
         def run() -> None:
             self.lines.append((f"stage {stage}", number, threading.current_thread().name))
 
         return run
 
     def done(self, number: int) -> Callable[[BaseException | None], None]:
+        """Return a completion callback that logs round `number` and its error, if any."""
         return lambda error: self.ended.append((number, error))
 
 
@@ -88,10 +91,10 @@ def test_stage_error_fails_the_current_and_all_later_queued_rounds(queue: Ordere
 def test_failing_completion_callback_does_not_stop_the_threads(queue: OrderedQueue) -> None:
     log = Log()
 
-    def bad(_error: BaseException | None) -> None:
+    def failing_callback(_error: BaseException | None) -> None:
         raise ValueError("the end")
 
-    queue.put([], bad)
+    queue.put([], failing_callback)
     queue.put([log.stage(0, 1)], log.done(1))
     queue.close()
     assert [(number, str(error)) for number, error in log.ended] == [(1, "the end")]

@@ -26,7 +26,7 @@ STEPS = 3
 
 @dataclass(frozen=True)
 class Case:
-    """The compressed and exempt elements, the codec of each step, and the ranks' weights."""
+    """Describes a test case: the exchange, the element counts, each step's codec and the ranks' weights."""
 
     exchange: str
     squeezed: int
@@ -45,27 +45,29 @@ CASES = [
 ]
 
 
-def values_of(case: Case, rank: int, step: int) -> list[torch.Tensor]:
+def make_inputs(case: Case, rank: int, step: int) -> list[torch.Tensor]:
+    """Return a rank's random inputs for the compressed part and the exempt part."""
     generator = torch.Generator().manual_seed(10_000 * step + 100 * rank + case.squeezed % 97)
     sizes = (case.squeezed, case.exempt)
     return [torch.randn(n, generator=generator) * 10.0 ** (step - rank % 3) for n in sizes]
 
 
-def weight_of(case: Case, rank: int) -> float:
+def rank_weight(case: Case, rank: int) -> float:
     return case.weights[rank % len(case.weights)]
 
 
-def parts_of(
+def make_parts(
     case: Case, owners: int, codec: Codec, carried: list[tuple[Layout, torch.Tensor, Residuals]]
 ) -> list[Part]:
+    """Build a round's two parts, one compressed with `codec` and one sent in bf16."""
     codecs = [codec, Codec("all|bf16")]
     return [
-        Part(each, layout, in_pieces(values, layout), owed)
+        Part(each, layout, split_into_pieces(values, layout), owed)
         for each, (layout, values, owed) in zip(codecs, carried, strict=True)
     ]
 
 
-def in_pieces(values: torch.Tensor, layout: Layout) -> Values:
+def split_into_pieces(values: torch.Tensor, layout: Layout) -> Values:
     """Split the values into up to three pieces at granule boundaries."""
     cuts = sorted({0, layout.granule, (layout.padded // layout.granule // 2 + 1) * layout.granule, layout.padded})
     cuts = [cut for cut in cuts if cut <= layout.padded]
@@ -75,20 +77,20 @@ def in_pieces(values: torch.Tensor, layout: Layout) -> Values:
 def run_cases(context: Context, cases: Sequence[Case]) -> list[list[list[torch.Tensor]]]:
     """Return the exchanged means for each case and step."""
     communicators = [Communicator(dist.new_group(backend="gloo")) for _ in range(2)]
-    return [_one_case(context, case, communicators) for case in cases]
+    return [_run_case(context, case, communicators) for case in cases]
 
 
-def _one_case(context: Context, case: Case, communicators: Sequence[Communicator]) -> list[list[torch.Tensor]]:
+def _run_case(context: Context, case: Case, communicators: Sequence[Communicator]) -> list[list[torch.Tensor]]:
     kind = EXCHANGES.get(case.exchange)
     owners = kind.role(communicators).shards
     layouts = [Layout(case.squeezed, owners, GRANULE), Layout(case.exempt, owners, 1)]
     carried = [(layout, torch.zeros(layout.padded), Residuals.zeros(layout)) for layout in layouts]
     found = []
     for step in range(STEPS):
-        parts = parts_of(case, owners, Codec(case.specs[step]), carried)
+        parts = make_parts(case, owners, Codec(case.specs[step]), carried)
         wholes = [values for _, values, _ in carried]
-        round_ = kind(parts, communicators, lambda: weight_of(case, context.rank), StageClock())
-        for whole, values in zip(wholes, values_of(case, context.rank, step), strict=True):
+        round_ = kind(parts, communicators, lambda: rank_weight(case, context.rank), StageClock())
+        for whole, values in zip(wholes, make_inputs(case, context.rank, step), strict=True):
             whole[: values.numel()] = values
         sent = sum(each.sent_bytes for each in communicators)
         for stage in round_.stages:
@@ -126,6 +128,7 @@ class Reference:
         self.owed = [torch.zeros(self.shard) for _ in range(owners)]
 
     def step(self, codec: Codec, inputs: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:
+        """Return the compressed, weighted mean of the ranks' inputs, and update the residuals."""
         mean = torch.zeros(self.owners, self.shard)
         total = sum(weights)
         for owner in range(self.owners):
@@ -149,14 +152,14 @@ def _round_trip(codec: Codec, x: torch.Tensor, residual: torch.Tensor) -> tuple[
     return said, owed
 
 
-def expected(case: Case, ranks: int) -> list[list[torch.Tensor]]:
+def compute_reference_means(case: Case, ranks: int) -> list[list[torch.Tensor]]:
     owners = ranks if case.exchange == "sharded" else 1
     references = [Reference(case.squeezed, ranks, owners, GRANULE), Reference(case.exempt, ranks, owners, 1)]
-    weights = [weight_of(case, rank) for rank in range(ranks)]
+    weights = [rank_weight(case, rank) for rank in range(ranks)]
     found = []
     for step in range(STEPS):
         codecs = [reference_codec(case.specs[step]), reference_codec("all|bf16")]
-        inputs = zip(*(values_of(case, rank, step) for rank in range(ranks)), strict=True)
+        inputs = zip(*(make_inputs(case, rank, step) for rank in range(ranks)), strict=True)
         found.append(
             [
                 reference.step(codec, given, weights)
@@ -176,7 +179,7 @@ def reference_codec(spec: str) -> Codec:
 def test_mean_matches_the_reference_bitwise_on_all_ranks(pool: Pool, ranks: int) -> None:
     ended = pool.run(run_cases, ranks, CASES)
     for index, case in enumerate(CASES):
-        wanted = expected(case, ranks)
+        wanted = compute_reference_means(case, ranks)
         for rank in range(ranks):
             for step in range(STEPS):
                 for got, want in zip(ended[rank][index][step], wanted[step], strict=True):
@@ -213,7 +216,7 @@ def exchange_inf(context: Context, exchange: str, weights: list[float], bad_rank
     values[300:] = 0.0
     if context.rank == bad_rank:
         values[299] = float("inf")
-    part = Part(Codec(INT4), layout, in_pieces(values, layout), residuals)
+    part = Part(Codec(INT4), layout, split_into_pieces(values, layout), residuals)
     round_ = kind([part], communicators, lambda: weights[context.rank], StageClock())
     for stage in round_.stages:
         stage()
