@@ -20,6 +20,7 @@ from trainingkit.sync.build import build_sync
 
 
 def loaded_kernels() -> list[str]:
+    """Return the names of the disk-cached Numba kernels that this process has compiled or loaded."""
     if "numba" not in sys.modules:
         return []
     from numba.core.dispatcher import Dispatcher
@@ -29,6 +30,7 @@ def loaded_kernels() -> list[str]:
 
 
 def train(rank: int, store: str, codec: str, bias: bool) -> None:
+    """Run four backward passes. Rank 0 prints the loaded kernels and the thread that imported Numba."""
     importers = []
 
     def note_importer(event: str, arguments: tuple) -> None:

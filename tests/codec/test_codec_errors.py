@@ -10,7 +10,8 @@ from trainingkit.kernels import KERNELS
 ABLE = [name for name in KERNELS.names() if KERNELS.get(name).missing() is None]
 
 
-def buffers(codec: Codec, n: int):
+def make_buffers(codec: Codec, n: int):
+    """Return an input, a residual, a message buffer and an output for `n` values."""
     return torch.ones(n), torch.zeros(n), torch.zeros(codec.message_bytes(n), dtype=torch.uint8), torch.zeros(n)
 
 
@@ -27,7 +28,7 @@ def buffers(codec: Codec, n: int):
 )
 def test_incompatible_tensor_is_refused(which, tensor, words):
     codec = Codec("all|int4")
-    arguments = list(buffers(codec, 100))
+    arguments = list(make_buffers(codec, 100))
     arguments[which] = tensor
     with pytest.raises(ConfigError) as caught:
         codec.encode(*arguments)
@@ -36,7 +37,7 @@ def test_incompatible_tensor_is_refused(which, tensor, words):
 
 def test_output_residual_must_not_alias_the_inputs():
     codec = Codec("all|int4")
-    x, residual, message, _ = buffers(codec, 100)
+    x, residual, message, _ = make_buffers(codec, 100)
     for taken, name in ((x, "x"), (residual, "residual")):
         with pytest.raises(ConfigError, match=f"the memory of {name}\n"):
             codec.encode(x, residual, message, taken)

@@ -30,7 +30,7 @@ LARGEST = torch.finfo(torch.float32).max
 modest = settings(max_examples=12, deadline=None)
 
 
-def values(kind: str, n: int, seed: int) -> torch.Tensor:
+def draw_values(kind: str, n: int, seed: int) -> torch.Tensor:
     generator = torch.Generator().manual_seed(seed)
     normal = torch.randn(n, generator=generator)
     if kind == "ties":
@@ -45,16 +45,18 @@ def values(kind: str, n: int, seed: int) -> torch.Tensor:
 
 
 def bits(tensor: torch.Tensor) -> torch.Tensor:
+    """View fp32 values as int32, for bitwise comparison."""
     return tensor.view(torch.int32)
 
 
-def encoded(codec: Codec, x: torch.Tensor, residual: torch.Tensor | None):
+def encode(codec: Codec, x: torch.Tensor, residual: torch.Tensor | None):
+    """Encode into prefilled buffers. Return the finite flag, the message and the new residual."""
     message = torch.full((codec.message_bytes(x.numel()),), 0xA5, dtype=torch.uint8)
     new_residual = torch.full_like(x, 3.0)
     return codec.encode(x, residual, message, new_residual), message, new_residual
 
 
-def decoded(codec: Codec, message: torch.Tensor, n: int) -> torch.Tensor:
+def decode(codec: Codec, message: torch.Tensor, n: int) -> torch.Tensor:
     out = torch.full((n,), -5.0)
     codec.decode(message, out)
     return out
@@ -67,14 +69,14 @@ inputs = {"kind": st.sampled_from(KINDS), "n": st.sampled_from(SIZES), "seed": s
 @modest
 @given(**inputs)
 def test_decoded_plus_residual_is_the_input(spec, kernel, kind, n, seed):
-    x, residual = values(kind, n, seed), values(kind, n, seed + 1) * 0.25
+    x, residual = draw_values(kind, n, seed), draw_values(kind, n, seed + 1) * 0.25
     if kind == "huge":
         residual = residual * 0
     kept = x.clone(), residual.clone()
     codec = Codec(spec, kernel=kernel)
-    finite, message, new_residual = encoded(codec, x, residual)
+    finite, message, new_residual = encode(codec, x, residual)
     assert finite
-    said = decoded(codec, message, n)
+    said = decode(codec, message, n)
     assert torch.equal(new_residual, x + residual - said)
     if codec.spec.quantiser.exact:
         assert torch.equal(said + new_residual, x + residual)
@@ -88,12 +90,12 @@ def test_decoded_plus_residual_is_the_input(spec, kernel, kind, n, seed):
 @modest
 @given(**inputs, weight=st.floats(-2, 2, width=32), with_residual=st.booleans())
 def test_all_kernels_give_the_same_bits(spec, kind, n, seed, weight, with_residual):
-    x, base = values(kind, n, seed), values("normal", n, seed + 2)
-    residual = values("normal", n, seed + 1) if with_residual else None
+    x, base = draw_values(kind, n, seed), draw_values("normal", n, seed + 2)
+    residual = draw_values("normal", n, seed + 1) if with_residual else None
     results = []
     for name in ABLE:
         codec = Codec(spec, kernel=name)
-        finite, message, new_residual = encoded(codec, x, residual)
+        finite, message, new_residual = encode(codec, x, residual)
         weighted, summed = torch.empty(n), base.clone()
         codec.decode(message, weighted, weight=weight)
         codec.decode(message, summed, weight=weight, accumulate=True)
@@ -108,15 +110,15 @@ def test_all_kernels_give_the_same_bits(spec, kind, n, seed, weight, with_residu
 @settings(max_examples=6, deadline=None)
 @given(n=st.sampled_from(SIZES[1:]), bad=st.sampled_from([float("nan"), float("inf"), -float("inf")]), data=st.data())
 def test_non_finite_input_is_flagged_and_the_message_stays_valid(spec, kernel, n, bad, data):
-    x = values("normal", n, n)
+    x = draw_values("normal", n, n)
     for _ in range(data.draw(st.integers(1, 3))):
         x[data.draw(st.integers(0, n - 1))] = bad
     codec = Codec(spec, kernel=kernel)
-    finite, message, _ = encoded(codec, x, torch.zeros(n))
-    again = encoded(Codec(spec, kernel="torch"), x, torch.zeros(n))
+    finite, message, _ = encode(codec, x, torch.zeros(n))
+    again = encode(Codec(spec, kernel="torch"), x, torch.zeros(n))
     assert not finite and not again[0]
     assert torch.equal(message, again[1])
-    assert decoded(codec, message, n).isfinite().all()
+    assert decode(codec, message, n).isfinite().all()
 
 
 @pytest.mark.parametrize("spec", SPECS)
@@ -126,21 +128,21 @@ def test_slice_messages_concatenate_to_the_full_message(spec, kind, parts, seed)
     codec = Codec(spec)
     granule = max(codec.granule, 1)
     sizes = [part * granule for part in parts if part * granule < 70000] + [granule // 3]
-    x = values(kind, sum(sizes), seed)
-    _, whole, whole_residual = encoded(codec, x, None)
-    pieces = [encoded(codec, piece, None) for piece in x.split(sizes)]
+    x = draw_values(kind, sum(sizes), seed)
+    _, whole, whole_residual = encode(codec, x, None)
+    pieces = [encode(codec, piece, None) for piece in x.split(sizes)]
     assert torch.equal(torch.cat([message for _, message, _ in pieces]), whole)
     assert torch.equal(torch.cat([residual for _, _, residual in pieces]), whole_residual)
     start = sum(sizes[:-1])
     tail = whole[codec.byte_offset(start) :]
-    assert torch.equal(decoded(codec, tail, sizes[-1]), decoded(codec, whole, len(x))[start:])
+    assert torch.equal(decode(codec, tail, sizes[-1]), decode(codec, whole, len(x))[start:])
 
 
 @pytest.mark.parametrize("spec", SPECS)
 def test_omitting_the_output_residual_keeps_the_message(spec):
     for kernel in ABLE:
-        codec, x = Codec(spec, kernel=kernel), values("normal", 5000, 1)
-        _, message, _ = encoded(codec, x, x * 0.5)
+        codec, x = Codec(spec, kernel=kernel), draw_values("normal", 5000, 1)
+        _, message, _ = encode(codec, x, x * 0.5)
         alone = torch.zeros_like(message)
         assert codec.encode(x, x * 0.5, alone, None)
         assert torch.equal(alone, message)
@@ -148,10 +150,10 @@ def test_omitting_the_output_residual_keeps_the_message(spec):
 
 @pytest.mark.parametrize("kernel", ABLE)
 def test_topk_selection_matches_torch_topk(kernel):
-    x = values("normal", 4096 * 3, 8)
+    x = draw_values("normal", 4096 * 3, 8)
     codec = Codec("topk(0.05)|fp32", kernel=kernel)
-    _, message, _ = encoded(codec, x, None)
-    kept = decoded(codec, message, len(x)).view(3, 4096)
+    _, message, _ = encode(codec, x, None)
+    kept = decode(codec, message, len(x)).view(3, 4096)
     rows = x.view(3, 4096)
     expected = torch.zeros_like(rows)
     best = rows.abs().topk(205, dim=1).indices
@@ -162,14 +164,14 @@ def test_topk_selection_matches_torch_topk(kernel):
 def test_equal_magnitudes_are_kept_by_lowest_index(kernel):
     x = torch.tensor([1.0, -1.0] * 50)
     codec = Codec("topk(0.1, chunk=100)|fp32", kernel=kernel)
-    _, message, _ = encoded(codec, x, None)
-    assert decoded(codec, message, 100).nonzero().flatten().tolist() == list(range(10))
+    _, message, _ = encode(codec, x, None)
+    assert decode(codec, message, 100).nonzero().flatten().tolist() == list(range(10))
 
 
 def test_residual_carries_small_values_until_they_are_sent():
     codec = Codec("topk(0.02, chunk=100)|int4|elias_fano")
-    x, residual, total = values("normal", 1000, 3), torch.zeros(1000), torch.zeros(1000, dtype=torch.float64)
+    x, residual, total = draw_values("normal", 1000, 3), torch.zeros(1000), torch.zeros(1000, dtype=torch.float64)
     for _ in range(200):
-        _, message, residual = encoded(codec, x, residual)
-        total += decoded(codec, message, 1000)
+        _, message, residual = encode(codec, x, residual)
+        total += decode(codec, message, 1000)
     assert ((total / 200 - x).abs() < 0.02 * x.abs().max() * 100 / 2 / 10).all()

@@ -15,13 +15,15 @@ SPEC = "lowrank(16)|int4"
 ROW_BYTES = 2 + 16 // 2
 
 
-def with_spectrum(rows: int, columns: int, decay: float) -> torch.Tensor:
+def make_matrix(rows: int, columns: int, decay: float) -> torch.Tensor:
+    """Return a random matrix whose singular values are 1, `decay`, `decay**2` and so on."""
     size = min(rows, columns)
     left, right = (torch.linalg.qr(torch.randn(n, size)).Q for n in (rows, columns))
     return (left * decay ** torch.arange(size)) @ right.T
 
 
 def round_trip(matrix: torch.Tensor, residual: torch.Tensor | None = None):
+    """Encode and decode. Return the codec, the finite flag, the message, the decoded matrix and the new residual."""
     codec, x = matrix_codec(Codec(SPEC), (matrix.shape[0], matrix.shape[1])), matrix.flatten()
     assert isinstance(codec, LowRankCodec)
     message = torch.full((codec.message_bytes(len(x)),), 0xA5, dtype=torch.uint8)
@@ -35,7 +37,7 @@ def round_trip(matrix: torch.Tensor, residual: torch.Tensor | None = None):
 @pytest.mark.parametrize("decay", [0.5, 0.9])
 @pytest.mark.parametrize("scale", [1e-12, 1.0, 1e9])
 def test_low_rank_error_is_close_to_truncated_svd_error(shape, decay, scale):
-    matrix = scale * with_spectrum(*shape, decay)
+    matrix = scale * make_matrix(*shape, decay)
     _, finite, message, decoded, error = round_trip(matrix)
     best = torch.linalg.svdvals(matrix.double())[16:].norm()
     assert finite and message[0] == FACTORS and len(message) == 1 + sum(shape) * ROW_BYTES
@@ -75,7 +77,7 @@ def test_error_feedback_delivers_a_full_rank_matrix():
 
 
 def test_low_rank_codec_preserves_zero_rows_and_columns():
-    matrix = with_spectrum(200, 150, 0.1)
+    matrix = make_matrix(200, 150, 0.1)
     matrix[:5], matrix[:, 7] = 0, 0
     decoded = round_trip(matrix)[3]
     assert not decoded[:5].any() and not decoded[:, 7].any()
@@ -141,6 +143,7 @@ def test_unsupported_combinations_are_refused():
 
 
 def encode_random(spec: str, shape: tuple[int, int], senders: int) -> tuple[Codec, torch.Tensor]:
+    """Encode one random matrix per sender, and return the codec and the messages."""
     codec = LowRankCodec(Codec(spec), shape)
     messages = torch.empty(senders, codec.message_bytes(shape[0] * shape[1]), dtype=torch.uint8)
     for message in messages:
@@ -151,7 +154,7 @@ def encode_random(spec: str, shape: tuple[int, int], senders: int) -> tuple[Code
 
 
 def product_in_fp64(message: torch.Tensor, shape: tuple[int, int], bits: int) -> torch.Tensor:
-    """Decode factors as docs/reference/wire-format.md specifies."""
+    """Decode both factors as docs/reference/wire-format.md specifies, and multiply them in fp64."""
     blocks = message[1:].view(sum(shape), -1)
     fields = ((blocks[:, 2:, None] >> torch.arange(8)) & 1).view(len(blocks), -1, bits)
     levels = (fields << torch.arange(bits)).sum(2) - 2 ** (bits - 1)
@@ -201,23 +204,23 @@ def test_decode_sum_accepts_mixed_low_rank_and_sparse_row_messages():
 @pytest.mark.parametrize("kind", ["full", "steep", "rank one", "every 16th row", "rows that cancel"])
 @pytest.mark.parametrize("scale", [1e-14, 1.0, 1e14])
 def test_cholesky_qr_is_about_as_accurate_as_householder_qr(monkeypatch, kind, scale):
-    matrix = with_spectrum(640, 200, {"steep": 0.4, "rank one": 0.0}.get(kind, 0.9))
+    matrix = make_matrix(640, 200, {"steep": 0.4, "rank one": 0.0}.get(kind, 0.9))
     if kind == "every 16th row":
         matrix[torch.arange(640) % 16 > 0] = 0
     if kind == "rows that cancel":
         matrix = torch.cat([matrix[:16], -matrix[:16], torch.zeros(608, 200)])
 
-    def error() -> float:
+    def factorization_error() -> float:
         factors = low_rank.factorize(scale * matrix, 16).double()
         return float((factors[:640] @ factors[640:].T / scale - matrix).norm() / matrix.norm())
 
-    cholesky = error()
+    cholesky = factorization_error()
     monkeypatch.setattr(low_rank, "LARGE_MATRIX", matrix.numel() + 1)
-    assert cholesky < 1.1 * error() + 3e-3  # Quantizing the factors adds about 0.1.
+    assert cholesky < 1.1 * factorization_error() + 3e-3  # Quantizing the factors adds about 0.1.
 
 
 def test_large_matrix_encoding_includes_the_residual_and_preserves_zero_rows():
-    matrix, residual = with_spectrum(403, 150, 0.5), with_spectrum(403, 150, 0.5)
+    matrix, residual = make_matrix(403, 150, 0.5), make_matrix(403, 150, 0.5)
     for each in (matrix, residual):
         each[:5], each[:, 7] = 0, 0
     _, finite, _, decoded, error = round_trip(matrix, residual.flatten())

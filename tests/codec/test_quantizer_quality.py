@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from trainingkit.codec import Codec, message_bytes
 
 
-def errors(spec: str, x: torch.Tensor) -> torch.Tensor:
+def quantization_errors(spec: str, x: torch.Tensor) -> torch.Tensor:
     codec, new_residual = Codec(spec), torch.empty_like(x)
     message = torch.empty(codec.message_bytes(x.numel()), dtype=torch.uint8)
     assert codec.encode(x, None, message, new_residual)
@@ -27,7 +27,7 @@ def best_ternary(x: torch.Tensor) -> torch.Tensor:
 @pytest.mark.parametrize("block", [64, 256])
 def test_int2_is_near_the_best_ternary_scale(block, factor):
     x = torch.randn(40, block, generator=torch.Generator().manual_seed(0)) * factor
-    lost = errors(f"all|int2(block={block})", x.flatten()).view_as(x).square().sum(1)
+    lost = quantization_errors(f"all|int2(block={block})", x.flatten()).view_as(x).square().sum(1)
     assert lost.sum() < 1.1 * best_ternary(x).sum()
 
 
@@ -35,7 +35,7 @@ def test_int2_is_near_the_best_ternary_scale(block, factor):
 def test_int2_preserves_most_energy_of_topk_values(factor):
     x = torch.randn(64 * 4096, generator=torch.Generator().manual_seed(1)).view(64, 4096) * factor
     kept = x.gather(1, x.abs().topk(64, dim=1).indices)
-    lost = errors("all|int2", kept.flatten().contiguous()).view_as(kept).square().sum(1)
+    lost = quantization_errors("all|int2", kept.flatten().contiguous()).view_as(kept).square().sum(1)
     assert best_ternary(kept).sum() < 0.014 * kept.square().sum()
     assert lost.sum() < 0.036 * kept.square().sum()
 
@@ -46,7 +46,7 @@ def test_int2_maps_values_above_the_threshold_to_their_mean(block, seed, power, 
     """Oracle in fp64. Steps of 1/4096 of the block's largest decide the nearest cases, and an eighth the scale."""
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(block, generator=generator) * (tail * torch.randn(block, generator=generator)).exp() * 2.0**power
-    said = (x - errors(f"all|int2(block={block})", x)).double()
+    said = (x - quantization_errors(f"all|int2(block={block})", x)).double()
     size, step = x.double().abs(), x.double().abs().max() / 2048
     above = size - 0.75 * size.mean()
     assert (said[above > 2 * step] != 0).all() and (said[above < -2 * step] == 0).all()
@@ -59,9 +59,11 @@ def test_int2_maps_values_above_the_threshold_to_their_mean(block, seed, power, 
 
 def test_int2_saturates_and_underflows_outside_its_scale_range():
     x = torch.tensor([3e10, -3e10, 1e9, 1.0] * 16)
-    said = x.double() - errors("all|int2", x).double()
+    said = x.double() - quantization_errors("all|int2", x).double()
     assert said.unique().tolist() == [-57344.0, 0.0, 57344.0] and said.abs().sum() == 32 * 57344.0
-    assert torch.equal(errors("all|int2", x * 0 + 2.0**-48), x * 0 + 2.0**-48), "kept until there is more of it"
+    assert torch.equal(quantization_errors("all|int2", x * 0 + 2.0**-48), x * 0 + 2.0**-48), (
+        "kept until there is more of it"
+    )
 
 
 def test_error_feedback_delivers_an_outlier_over_several_rounds():
@@ -99,7 +101,7 @@ def test_bits_per_value_match_the_documented_sizes(spec, bits):
 def test_quantization_error_falls_with_more_bits():
     x = torch.randn(8192, generator=torch.Generator().manual_seed(2))
     specs = ["all|int2", "all|int3", "all|int4", "all|fp8(format=e5m2)", "all|fp8", "all|int8", "all|fp32"]
-    lost = [float(errors(spec, x).square().mean()) for spec in specs]
+    lost = [float(quantization_errors(spec, x).square().mean()) for spec in specs]
     assert lost == sorted(lost, reverse=True) and len(set(lost)) == len(lost)
     assert lost[0] < 0.2 and lost[1] < 0.065 and lost[-1] == 0
 
@@ -108,4 +110,6 @@ def test_quantization_error_falls_with_more_bits():
 def test_fp8_error_is_within_half_an_ulp(form, fraction):
     x = torch.randn(4096, generator=torch.Generator().manual_seed(3))
     large = x.abs() > 1e-2
-    assert (errors(f"all|fp8(format={form})", x)[large].abs() <= x[large].abs() * 2.0 ** (-fraction - 1)).all()
+    assert (
+        quantization_errors(f"all|fp8(format={form})", x)[large].abs() <= x[large].abs() * 2.0 ** (-fraction - 1)
+    ).all()

@@ -19,7 +19,7 @@ PAGE = Path(__file__).parents[2] / "docs/reference/wire-format.md"
 VECTORS = json.loads(re.search(r"```json\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL).group(1))
 
 
-def floats(text: str) -> torch.Tensor:
+def parse_hex_floats(text: str) -> torch.Tensor:
     raw = bytes.fromhex(text)
     return torch.tensor(struct.unpack(f"<{len(raw) // 4}f", raw))
 
@@ -32,7 +32,7 @@ def test_format_page_has_a_test_vector_for_each_component():
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
 def test_independent_reader_decodes_the_test_vectors(vector):
-    decoded = floats(vector["decoded"])
+    decoded = parse_hex_floats(vector["decoded"])
     found = wire_reader.decode(vector["codec"], bytes.fromhex(vector["message"]), len(decoded))
     assert struct.pack(f"<{len(found)}f", *found).hex() == vector["decoded"]
 
@@ -54,7 +54,7 @@ def needs_jit(codec: str, kernel: str) -> bool:
     ],
 )
 def test_codec_reproduces_the_test_vectors(vector, kernel):
-    x = floats(vector["x"])
+    x = parse_hex_floats(vector["x"])
     codec = Codec(vector["codec"], kernel=kernel)
     message = torch.zeros(message_bytes(vector["codec"], len(x)), dtype=torch.uint8)
     assert codec.encode(x, None, message, None)
