@@ -25,7 +25,7 @@ COUNT = 4096 + 77
 
 @pytest.fixture(autouse=True)
 def unchecked_kernels(monkeypatch):
-    """Isolate each test from the checks and warnings that the process remembers."""
+    """Clear the cached kernel self-checks and their warnings around each test."""
     caches = (choice._codec_check, adamw.adamw_check, moments.moments_check, moments.fastest, small_states._pick_kernel)
     monkeypatch.setattr(self_check, "_seen", set())
     monkeypatch.setattr(self_check, "_pending", [])
@@ -38,6 +38,7 @@ def unchecked_kernels(monkeypatch):
 
 @contextlib.contextmanager
 def no_synchronization():
+    """Make operations that synchronize the host with the GPU raise an error."""
     with warnings.catch_warnings(action="ignore"):  # PyTorch calls the debug mode a prototype.
         torch.cuda.set_sync_debug_mode("error")
     try:
@@ -55,6 +56,7 @@ def assert_same(found, expected):
 
 
 def round_trip(codec, device):
+    """Encode and decode fixed inputs on `device` without synchronizing, and return all outputs."""
     x, residual, total = randn(3, COUNT).to(device)
     codec.warm(device=device)
     with no_synchronization():
@@ -99,7 +101,7 @@ def test_pipeline_messages_carry_nan_without_synchronizing():
 
 
 def test_the_second_moment_matches_the_cpu_without_synchronizing():
-    def update(device):
+    def update_second_moment(device):
         chosen, memory = moments.fastest(device), randn(4, COUNT).abs().to(device)
         mean, square, unit, residual = memory
         with no_synchronization():
@@ -107,7 +109,7 @@ def test_the_second_moment_matches_the_cpu_without_synchronizing():
             chosen.settle(mean, 0.3, unit, (residual,))
         return total, memory
 
-    assert_same(update("cuda"), update("cpu"))
+    assert_same(update_second_moment("cuda"), update_second_moment("cpu"))
 
 
 def test_all_kernels_pass_the_self_check_report():
@@ -118,6 +120,7 @@ def test_all_kernels_pass_the_self_check_report():
 
 
 def flip_a_bit(plan, x, residual, message, new_residual, flag, encode=TorchKernel.encode_async):
+    """Encode as the torch kernel does, but corrupt one bit of the message on a GPU."""
     encode(plan, x, residual, message, new_residual, flag)
     if x.is_cuda:
         message[-1:].bitwise_xor_(1)
@@ -173,7 +176,7 @@ def test_the_trainer_prints_once_that_triton_is_missing(monkeypatch, tmp_path, c
 
 
 class SmallAdamW:
-    """One parameter with 8-bit states, optionally continuing from another instance."""
+    """Trains one parameter with 8-bit AdamW states, optionally starting from a copy of another instance."""
 
     def __init__(self, device, start=None, dtype=torch.float32, **settings):
         weights = randn(COUNT) if start is None else start.weight.detach()

@@ -16,7 +16,7 @@ PLAN = RowPlan("all", 64, 64, "linear", 4, 64, 34, 34)
 UNKNOWN_WIDTH = RowPlan("all", 64, 64, "linear", 9, 64, 74, 74)
 
 
-def without_numba(monkeypatch):
+def hide_numba(monkeypatch):
     find = importlib.util.find_spec
     monkeypatch.setattr(importlib.util, "find_spec", lambda name, *rest: None if name == "numba" else find(name, *rest))
 
@@ -30,7 +30,7 @@ def test_auto_falls_back_to_torch_with_one_warning(monkeypatch, caplog):
     _warn_numba_missing.cache_clear()
     assert pick("auto", PLAN)
     assert not caplog.records
-    without_numba(monkeypatch)
+    hide_numba(monkeypatch)
     assert pick("auto", PLAN) is KERNELS.get("torch")
     assert pick("auto", PLAN) is KERNELS.get("torch")
     assert [record.getMessage().count("pip install numba") for record in caplog.records] == [1]
@@ -38,7 +38,7 @@ def test_auto_falls_back_to_torch_with_one_warning(monkeypatch, caplog):
 
 
 def test_requesting_missing_numba_gives_an_install_hint(monkeypatch):
-    without_numba(monkeypatch)
+    hide_numba(monkeypatch)
     with pytest.raises(ConfigError) as caught:
         Codec("all|int4", kernel="numba")
     for words in ("numba is not installed", "field:     kernel", "pip install numba"):

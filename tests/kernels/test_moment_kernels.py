@@ -38,7 +38,7 @@ def reference_sum(roots: list[np.float32]) -> np.float32:
 
 
 def random_inputs(n: int, seed: int, spread: float) -> list[torch.Tensor]:
-    """A mean, a second moment, a unit and two residuals, with sizes over many powers of two."""
+    """Return a random mean gradient, second moment, normalization scale and two residuals."""
     generator = torch.Generator().manual_seed(seed)
     mean, size, *rest = (torch.randn(n, generator=generator) for _ in range(5))
     return [mean * (size * spread).exp2(), (mean * size).square(), *(values.abs() + 0.1 for values in rest)]

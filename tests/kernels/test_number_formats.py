@@ -16,6 +16,7 @@ TORCH, NUMBA = KERNELS.get("torch"), KERNELS.get("numba")
 
 
 def linear_plan(bits: int, block: int, n: int) -> RowPlan:
+    """Return the `RowPlan` for `n` dense values, quantized linearly to `bits` bits in blocks of `block`."""
     whole, tail = divmod(n, block)
     block_bytes = 2 + block * bits // 8
     value_bytes = whole * block_bytes + (2 + -(-tail * bits // 8) if tail else 0)
@@ -23,6 +24,7 @@ def linear_plan(bits: int, block: int, n: int) -> RowPlan:
 
 
 def through(codes, packed, back):
+    """Pack `codes` into `packed`, and unpack them into `back`."""
     JOIN(codes, 0, packed, 0)  # noqa: F821
     SPREAD(packed, 0, back, 0)  # noqa: F821
 

@@ -35,12 +35,14 @@ CASES += [
 
 @pytest.fixture(scope="module")
 def compiled(tmp_path_factory):
+    """Yield a cached function that compiles a workload's kernels for a GPU target in a worker process."""
     environment = {"TRITON_INTERPRET": "0", "TRITON_CACHE_DIR": str(tmp_path_factory.mktemp("triton"))}
     with worker.start(**environment) as pool:
         yield functools.cache(lambda target, workload: pool.submit(compile_for, target, workload).result())
 
 
 def assert_launchable_and_exact(kernel, target):
+    """Check that a kernel fits the thread and shared memory limits, and uses no FMA or approximate math."""
     assert kernel.threads <= 1024 and kernel.shared_bytes <= 64 * 1024, kernel.name
     if target.startswith("sm_"):
         assert "st.global" in kernel.assembly, kernel.name

@@ -40,11 +40,12 @@ LARGEST = np.finfo(np.float32).max
 
 @pytest.fixture(scope="module")
 def triton():
+    """Yield a worker process that runs Triton kernels, in the interpreter if there is no GPU."""
     with worker.start(**worker.interpreter_env()) as pool:
         yield pool
 
 
-def values(kind: str, n: int, seed: int) -> np.ndarray:
+def draw_values(kind: str, n: int, seed: int) -> np.ndarray:
     draw = np.random.default_rng(seed)
     normal = draw.standard_normal(n)
     if kind == "ties":
@@ -63,8 +64,8 @@ def limit_size(spec: str, n: int) -> int:
     return n if spec.startswith("all") else min(n, 4 * granule(spec))
 
 
-def assert_same(triton, plan: RowPlan, *arguments) -> worker.Outcome:
-    """Compare both outcomes field by field, and return the reference's."""
+def assert_triton_matches_torch(triton, plan: RowPlan, *arguments) -> worker.Outcome:
+    """Compare an encode and decode by the Triton and torch kernels, and return the torch kernel's outputs."""
     found = triton.submit(worker.round_trip, "triton", plan, *arguments).result()
     expected = worker.round_trip("torch", plan, *arguments)
     wrong = [name for name, one, other in zip(expected._fields, found, expected, strict=True) if one != other]
@@ -83,20 +84,20 @@ def assert_same(triton, plan: RowPlan, *arguments) -> worker.Outcome:
 )
 def test_triton_matches_the_reference_bitwise(triton, spec, kind, n, seed, weight, with_residual):
     n = limit_size(spec, n)
-    x, base = values(kind, n, seed), values("normal", n, seed + 2)
-    residual = values("tiny" if kind == "huge" else "normal", n, seed + 1) if with_residual else None
+    x, base = draw_values(kind, n, seed), draw_values("normal", n, seed + 2)
+    residual = draw_values("tiny" if kind == "huge" else "normal", n, seed + 1) if with_residual else None
     for run in runs(parse(spec), n):
         part = slice(run.start, run.stop)
         old = None if residual is None else residual[part]
-        outcome = assert_same(triton, run.plan, x[part], old, base[part], weight)
+        outcome = assert_triton_matches_torch(triton, run.plan, x[part], old, base[part], weight)
         assert outcome.finite and outcome.sound
 
 
 @pytest.mark.parametrize("weight", [-0.0, 1e-45, 3e38, 0.1])
 def test_triton_applies_decode_weights_like_the_reference(triton, weight):
-    x = values("normal", 100, 6)
+    x = draw_values("normal", 100, 6)
     for spec in ("all|int4", "topk(0.3, chunk=100)|bf16|bits"):
-        assert_same(triton, runs(parse(spec), 100)[0].plan, x, None, x, weight)
+        assert_triton_matches_torch(triton, runs(parse(spec), 100)[0].plan, x, None, x, weight)
 
 
 @pytest.mark.parametrize(
@@ -114,16 +115,16 @@ def test_every_linear_width_matches_the_reference(triton, bits, kind):
         plan = RowPlan(
             "all", width, width, "linear", bits, block, block_bytes, width // block * block_bytes + tail_bytes
         )
-        x = values(kind, 2 * width, bits)
-        assert_same(triton, plan, x, None, x, 1.0)
+        x = draw_values(kind, 2 * width, bits)
+        assert_triton_matches_torch(triton, plan, x, None, x, 1.0)
 
 
 @every_spec
 def test_non_finite_input_is_flagged_and_encoded_like_the_reference(triton, spec):
-    x = values("normal", limit_size(spec, 150), 3)
+    x = draw_values("normal", limit_size(spec, 150), 3)
     x[[0, len(x) // 2, -1]] = np.nan, np.inf, -np.inf
     for run in runs(parse(spec), len(x)):
-        part, base = x[run.start : run.stop], values("zeros", run.stop - run.start, 0)
+        part, base = x[run.start : run.stop], draw_values("zeros", run.stop - run.start, 0)
         found = triton.submit(worker.round_trip, "triton", run.plan, part, None, base, 1.0).result()
         expected = worker.round_trip("torch", run.plan, part, None, base, 1.0)
         assert found.finite == expected.finite == bool(np.isfinite(part).all())
@@ -133,7 +134,7 @@ def test_non_finite_input_is_flagged_and_encoded_like_the_reference(triton, spec
 @every_spec
 def test_omitting_the_output_residual_keeps_the_message(triton, spec):
     plan = runs(parse(spec), 1024)[0].plan
-    x = values("normal", 2 * plan.width, 4)
+    x = draw_values("normal", 2 * plan.width, 4)
     expected = worker.without_new_residual("torch", plan, x)
     assert triton.submit(worker.without_new_residual, "triton", plan, x).result() == expected
 
@@ -143,7 +144,7 @@ def test_omitting_the_output_residual_keeps_the_message(triton, spec):
 @given(seed=st.integers(0, 10**6), cells=st.integers(0, 3), accumulate=st.booleans())
 def test_corrupt_messages_are_detected_without_out_of_bounds_writes(triton, spec, seed, cells, accumulate):
     plan, draw = runs(parse(spec), 200)[0].plan, np.random.default_rng(seed)
-    intact = worker.without_new_residual("torch", plan, values("normal", 200, seed))
+    intact = worker.without_new_residual("torch", plan, draw_values("normal", 200, seed))
     message = np.frombuffer(intact, np.uint8).copy()
     message[draw.integers(0, plan.index_bytes, cells)] = draw.integers(0, 256, cells)
     sound, out, kept = triton.submit(worker.decoded, "triton", plan, message, accumulate).result()
@@ -172,8 +173,8 @@ def test_rows_beyond_the_maximum_width_are_unsupported(triton):
     fits, wider = (runs(parse(f"topk(0.02, chunk={chunk})|int4"), 2 * chunk)[0].plan for chunk in (16384, 20000))
     assert triton.submit(worker.supports, fits).result()
     assert not triton.submit(worker.supports, wider).result()
-    x = values("normal", 16384, 5)
-    assert_same(triton, fits, x, x * np.float32(0.5), x, -0.5)
+    x = draw_values("normal", 16384, 5)
+    assert_triton_matches_torch(triton, fits, x, x * np.float32(0.5), x, -0.5)
 
 
 @every_spec

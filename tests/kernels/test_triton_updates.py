@@ -21,11 +21,12 @@ from trainingkit.kernels.trial_adamw import probe_trial, with_torch, with_triton
 
 @pytest.fixture(scope="module")
 def triton():
+    """Yield a worker process that runs Triton kernels, in the interpreter if there is no GPU."""
     with worker.start(**worker.interpreter_env()) as pool:
         yield pool
 
 
-def self_checks():
+def run_triton_self_checks():
     device = TritonKernel.devices()[0]
     codecs = [codec_check(runs(parse(spec), 512)[0].plan, device) for spec in ("all|int4", "topk(chunk=512)|int4")]
     return [check.result("triton") for check in (*codecs, moments_check(device), adamw_check(device))]
@@ -34,11 +35,11 @@ def self_checks():
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_triton_update_kernels_pass_the_self_check(triton):
-    assert [(each.status, each.detail) for each in triton.submit(self_checks).result()] == [("ok", "")] * 4
+    assert [(each.status, each.detail) for each in triton.submit(run_triton_self_checks).result()] == [("ok", "")] * 4
 
 
-def adamw_steps(kernel, count, dtype, scale):
-    """Return weights and states after three steps, each followed by memory that must not be written."""
+def run_adamw_steps(kernel, count, dtype, scale):
+    """Take three steps. Return the weights and states, with trailing padding that reveals out-of-bounds writes."""
     device = TritonKernel.devices()[0] if kernel is TritonAdamW else "cpu"
     generator = torch.Generator().manual_seed(count)
     weight = torch.randn(count + 70, generator=generator).to(device, dtype)
@@ -54,21 +55,21 @@ def adamw_steps(kernel, count, dtype, scale):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(("count", "scale"), [(1, 1.0), (63, 1e-21), (64, 0.0), (513, 1e19), (70, 3e38), (1100, 1e-3)])
 def test_adamw_matches_the_reference(triton, count, dtype, scale):
-    found = triton.submit(adamw_steps, TritonAdamW, count, dtype, scale).result()
-    assert found == adamw_steps(TorchAdamW, count, dtype, scale)
+    found = triton.submit(run_adamw_steps, TritonAdamW, count, dtype, scale).result()
+    assert found == run_adamw_steps(TorchAdamW, count, dtype, scale)
 
 
 @pytest.mark.long
 def test_the_trial_step_matches_plain_pytorch(triton):
-    found = triton.submit(trial_weights).result()
+    found = triton.submit(probe_trial_step_kernel).result()
     torch.testing.assert_close(torch.tensor(found), probe_trial(with_torch, "cpu"))
 
 
-def trial_weights():
+def probe_trial_step_kernel():
     return probe_trial(with_triton, TritonKernel.devices()[0]).tolist()
 
 
-def rotated_rows():
+def probe_rotation_kernel():
     from trainingkit.kernels.triton.rotation import quantize
 
     return probe_rotation(quantize, TritonKernel.devices()[0]).tolist()
@@ -76,10 +77,11 @@ def rotated_rows():
 
 @pytest.mark.long
 def test_rotated_quantization_matches_the_reference(triton):
-    assert triton.submit(rotated_rows).result() == probe_rotation(rotation.quantize, "cpu").tolist()
+    assert triton.submit(probe_rotation_kernel).result() == probe_rotation(rotation.quantize, "cpu").tolist()
 
 
-def moment_step(name, count):
+def update_second_moment(name, count):
+    """Run the named moment kernel once. Return its sum and all buffers, including their padding."""
     kernel, device = MOMENT_KERNELS.get(name), TritonKernel.devices()[0] if name == "triton" else "cpu"
     memory = torch.rand(5, count + 9, generator=torch.Generator().manual_seed(count)).add_(0.01).to(device)
     mean, square, unit, one, other = memory[:, :count]
@@ -91,10 +93,10 @@ def moment_step(name, count):
 @pytest.mark.long
 @pytest.mark.parametrize("count", [0, 1, 1024, 1025, 7000])
 def test_the_second_moment_matches_the_reference(triton, count):
-    assert triton.submit(moment_step, "triton", count).result() == moment_step("torch", count)
+    assert triton.submit(update_second_moment, "triton", count).result() == update_second_moment("torch", count)
 
 
-def fold(values):
+def sum_with_triton(values):
     from trainingkit.kernels.triton.moment import TILE, fold_sums, launch
 
     sums = torch.tensor(values, device=TritonKernel.devices()[0])
@@ -107,4 +109,4 @@ def test_multi_tile_reduction_matches_the_reference_summation_order(triton):
     from trainingkit.kernels.reference.bits import _sum_by_halving
 
     values = torch.randn(4999, generator=torch.Generator().manual_seed(0))
-    assert triton.submit(fold, values.tolist()).result() == _sum_by_halving(values).item()
+    assert triton.submit(sum_with_triton, values.tolist()).result() == _sum_by_halving(values).item()

@@ -31,6 +31,8 @@ TARGETS["gfx942"] = GPUTarget("hip", "gfx942", 64)
 
 @dataclass(frozen=True)
 class Compiled:
+    """Holds a compiled Triton kernel's resource usage and generated code."""
+
     name: str
     threads: int
     shared_bytes: int
@@ -42,6 +44,8 @@ class Compiled:
 
 @dataclass(frozen=True)
 class _Driver:
+    """Stands in for Triton's GPU driver, so that kernels compile for `target` without a GPU."""
+
     target: str
 
     def get_current_device(self) -> str:
@@ -65,11 +69,11 @@ def compile_for(target: str, workload: str) -> list[Compiled]:
 
     triton.runtime.driver.set_active(_Driver(target))
     with mock.patch.object(triton.JITFunction, "run", compile_only):
-        _launch(workload)
+        _launch_workload(workload)
     return [_describe(binary) for binary in binaries.values()]
 
 
-def _launch(workload: str) -> None:
+def _launch_workload(workload: str) -> None:
     if workload == "adamw":
         probe_adamw(Coefficients.at(1, 0.01, (0.9, 0.95), 1e-8, 0.1), TritonAdamW, "cpu")
         probe_trial(with_triton, "cpu")
@@ -88,6 +92,7 @@ def _launch(workload: str) -> None:
 
 
 def _describe(binary: Any) -> Compiled:
+    """Extract the resource usage and generated code from a compiled kernel."""
     if "ptx" in binary.asm:
         assembly = binary.asm["ptx"]
         with tempfile.NamedTemporaryFile(suffix=".cubin") as file:

@@ -29,9 +29,9 @@ class Outcome(NamedTuple):
 
 
 def start(**environment: str) -> ProcessPoolExecutor:
-    """One worker with these variables in its environment."""
+    """Create a pool of one worker process with these environment variables."""
     spawn = multiprocessing.get_context("spawn")
-    return ProcessPoolExecutor(1, mp_context=spawn, initializer=_prepare, initargs=(environment,))
+    return ProcessPoolExecutor(1, mp_context=spawn, initializer=_init_worker, initargs=(environment,))
 
 
 def interpreter_env() -> dict[str, str]:
@@ -39,7 +39,7 @@ def interpreter_env() -> dict[str, str]:
     return {} if torch.cuda.is_available() else {"TRITON_INTERPRET": "1"}
 
 
-def _prepare(environment: dict[str, str]) -> None:
+def _init_worker(environment: dict[str, str]) -> None:
     os.environ.update(environment)
     torch.set_num_threads(1)
 
@@ -47,25 +47,25 @@ def _prepare(environment: dict[str, str]) -> None:
 def round_trip(
     kernel: str, plan: RowPlan, x: np.ndarray, residual: np.ndarray | None, base: np.ndarray, weight: float
 ) -> Outcome:
-    """Encode `x` and `residual`, decode the message with the weight into new memory, and onto `base`."""
+    """Encode `x` plus `residual`. Decode with `weight` twice, into a new tensor and accumulating onto `base`."""
     chosen = KERNELS.get(kernel)
-    given, old, summed = (_tensor(array, chosen) for array in (x, residual, base))
+    given, old, summed = (_to_kernel_device(array, chosen) for array in (x, residual, base))
     n_rows = given.numel() // plan.width
     message = torch.full((n_rows * plan.row_bytes,), 0xA5, dtype=torch.uint8, device=given.device)
     new_residual, weighted = torch.full_like(given, 3.0), torch.full_like(given, -5.0)
     finite = chosen.encode(plan, given, old, message, new_residual)
     sound = chosen.decode(plan, message, weighted, weight, False)
     sound &= chosen.decode(plan, message, summed, weight, True)
-    return Outcome(finite, sound, *(_bytes(part) for part in (message, new_residual, weighted, summed)))
+    return Outcome(finite, sound, *(_to_bytes(part) for part in (message, new_residual, weighted, summed)))
 
 
 def without_new_residual(kernel: str, plan: RowPlan, x: np.ndarray) -> bytes:
     """Encode without an output residual, and return the message."""
     chosen = KERNELS.get(kernel)
-    given = _tensor(x, chosen)
+    given = _to_kernel_device(x, chosen)
     message = torch.zeros(given.numel() // plan.width * plan.row_bytes, dtype=torch.uint8, device=given.device)
     assert chosen.encode(plan, given, None, message, None)
-    return _bytes(message)
+    return _to_bytes(message)
 
 
 def decoded(kernel: str, plan: RowPlan, message: np.ndarray, accumulate: bool) -> tuple[bool, bytes, bool]:
@@ -76,7 +76,7 @@ def decoded(kernel: str, plan: RowPlan, message: np.ndarray, accumulate: bool) -
     room = torch.full((3 * n,), 4.0, device=code.device)
     sound = chosen.decode(plan, code, room[n : 2 * n], 0.75, accumulate)
     around = torch.cat([room[:n], room[2 * n :]])
-    return sound, _bytes(room[n : 2 * n]), bool((around == 4.0).all())
+    return sound, _to_bytes(room[n : 2 * n]), bool((around == 4.0).all())
 
 
 def by_codec(kernel: str, spec: str, x: np.ndarray) -> tuple[bytes, bytes]:
@@ -87,7 +87,7 @@ def by_codec(kernel: str, spec: str, x: np.ndarray) -> tuple[bytes, bytes]:
     out = torch.empty_like(given)
     assert codec.encode(given, None, message, None)
     codec.decode(message, out)
-    return _bytes(message), _bytes(out)
+    return _to_bytes(message), _to_bytes(out)
 
 
 def supports(plan: RowPlan) -> bool:
@@ -96,14 +96,14 @@ def supports(plan: RowPlan) -> bool:
 
 
 def chosen_by_auto(plan: RowPlan, device: str) -> str:
-    """The name of the kernel that "auto" takes."""
+    """Return the name of the kernel that "auto" selects."""
     chosen = pick("auto", plan, device)
     return next(name for name in KERNELS.names() if KERNELS.get(name) is chosen)
 
 
-def _tensor(array: np.ndarray | None, kernel: Any) -> Any:
+def _to_kernel_device(array: np.ndarray | None, kernel: Any) -> Any:
     return None if array is None else torch.from_numpy(array.copy()).to(kernel.devices()[0])
 
 
-def _bytes(tensor: torch.Tensor) -> bytes:
+def _to_bytes(tensor: torch.Tensor) -> bytes:
     return tensor.cpu().numpy().tobytes()
