@@ -28,7 +28,7 @@ class TokenNet(nn.Module):
 
 
 class ConvNet(nn.Module):
-    """Three convolutions, the last of them in groups, and a head."""
+    """A tiny image classifier with two ordinary convolutions, a grouped one and a linear head."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ HIDDEN = {"words": ["up.weight", "down.weight"], "pixels": ["second.weight", "th
 
 
 def make(kind: str, seed: int = 0) -> nn.Module:
-    """A net of that kind; the same for the same seed."""
+    """Build a seeded `TokenNet` for "words" or `ConvNet` for "pixels"."""
     torch.manual_seed(seed)
     return {"words": TokenNet, "pixels": ConvNet}[kind]()
 
@@ -76,15 +76,15 @@ def put_gradients(model: nn.Module, step: int, scale: float = 1.0) -> None:
 
 
 def muon(model: nn.Module, **settings: object) -> MuonAdamW:
-    """The registry's optimizer over a model, by default in the form of torch's Muon on any CPU."""
+    """Build the registered Muon optimizer, by default with the Newton-Schulz form of `torch.optim.Muon`."""
     return OPTIMIZERS.get("muon")(**{"ns_form": "iterated", **settings}).build(model)
 
 
 class TorchMuon:
-    """The reference: torch.optim.Muon on copies of the hidden matrices, and torch.optim.AdamW on the rest.
+    """Runs torch.optim.Muon on copies of the hidden matrices and torch.optim.AdamW on the rest, as a reference.
 
     Args:
-        rows: each matrix is several, of so many of its rows.
+        rows: Splits each matrix into blocks of this many rows, which Muon updates separately.
     """
 
     def __init__(self, model: nn.Module, hidden: Iterable[str], *, fused: bool = True, rows: int = 10_000) -> None:
@@ -114,18 +114,19 @@ class TorchMuon:
                 parameter.copy_(torch.cat([*parts]).reshape(parameter.shape))
 
     def momenta(self) -> dict[str, Tensor]:
-        """Muon's momentum buffers by name."""
+        """Return Muon's momentum buffers by parameter name."""
         pairs = zip(self._shown, self._cut, strict=True)
         return {
             name: torch.cat([self.muon.state[part]["momentum_buffer"] for part in parts]) for (_, name), parts in pairs
         }
 
     def _parts(self, tensor: Tensor) -> tuple[Tensor, ...]:
+        """Flatten a tensor to a matrix, and split it into row blocks."""
         return tensor.reshape(tensor.shape[0], -1).split(self._rows)
 
 
 def bits(tensors: nn.Module | Mapping[str, Tensor]) -> str:
-    """A hash over the bits of a model's parameters, or of named tensors, with their shapes."""
+    """Hash the names, shapes, dtypes and bytes of a model's parameters or of named tensors."""
     named = dict(tensors.named_parameters()) if isinstance(tensors, nn.Module) else tensors
     found = hashlib.sha256()
     for name in sorted(named):
@@ -135,7 +136,7 @@ def bits(tensors: nn.Module | Mapping[str, Tensor]) -> str:
 
 
 def state_bits(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
-    """A hash over parameters and optimizer state by parameter name."""
+    """Hash a model's parameters and their optimizer state."""
     named = {name: p.detach() for name, p in model.named_parameters()}
     for name, parameter in model.named_parameters():
         named |= {f"{name}/{key}": value for key, value in optimizer.state.get(parameter, {}).items()}

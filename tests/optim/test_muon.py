@@ -18,7 +18,7 @@ from trainingkit.optim.optimizers import MuonSection
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 
-def names(model: nn.Module, parameters: list[nn.Parameter]) -> list[str]:
+def parameter_names(model: nn.Module, parameters: list[nn.Parameter]) -> list[str]:
     known = {id(parameter): name for name, parameter in model.named_parameters()}
     return [known[id(parameter)] for parameter in parameters]
 
@@ -69,7 +69,7 @@ def test_channels_last_does_not_change_muon_updates() -> None:
 @pytest.mark.parametrize("kind", HIDDEN)
 def test_hidden_matrices_are_assigned_to_muon(kind: str) -> None:
     model = make(kind)
-    assert names(model, hidden_matrices(model)) == HIDDEN[kind]
+    assert parameter_names(model, hidden_matrices(model)) == HIDDEN[kind]
     groups = muon(model, lr=0.5, muon_lr=0.25, weight_decay=0.125).param_groups
     assert [(g["algorithm"], g["lr"], g["weight_decay"]) for g in groups] == [
         ("muon", 0.25, 0.125),
@@ -88,14 +88,16 @@ def test_non_hidden_parameters_are_assigned_to_adamw() -> None:
     model.add_module("turned", nn.ConvTranspose1d(4, 3, 2))
     model.down.weight.requires_grad_(False)
     model.add_module("inside", nn.Conv1d(4, 3, 2))
-    assert names(model, hidden_matrices(model)) == ["up.weight", "inside.weight"], "with an embedding, no input filters"
+    assert parameter_names(model, hidden_matrices(model)) == ["up.weight", "inside.weight"], (
+        "with an embedding, no input filters"
+    )
 
 
 def test_declared_output_head_is_excluded_from_muon() -> None:
     model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 5))
-    assert names(model, hidden_matrices(model)) == ["0.weight"]
+    assert parameter_names(model, hidden_matrices(model)) == ["0.weight"]
     model.get_output_embeddings = lambda: model[0]  # type: ignore[assignment]
-    assert names(model, hidden_matrices(model)) == ["1.weight"]
+    assert parameter_names(model, hidden_matrices(model)) == ["1.weight"]
 
 
 def test_default_decoder_uses_muon_only_for_layer_matrices() -> None:
@@ -104,10 +106,10 @@ def test_default_decoder_uses_muon_only_for_layer_matrices() -> None:
     recipe = load_recipe("default", ["optimizer.kind=muon", "model.layers=2"])
     model = recipe.model_section().build(recipe.data_section().open().info)
     optimizer = recipe.optimizer_section().build(model)
-    taken = names(model, optimizer.param_groups[0]["params"])
+    taken = parameter_names(model, optimizer.param_groups[0]["params"])
     assert taken == [name for name, p in model.named_parameters() if ".layers." in name and p.dim() == 2]
     assert len(taken) == 14
-    rest = names(model, optimizer.param_groups[1]["params"])
+    rest = parameter_names(model, optimizer.param_groups[1]["params"])
     assert rest == ["model.embed_tokens.weight", "lm_head.weight"]
 
 
@@ -185,13 +187,13 @@ def test_adamw_hyperparameters_apply_only_to_adamw_groups(name: str, value: floa
 
 def test_schedule_preserves_the_muon_to_adamw_lr_ratio() -> None:
     optimizer = muon(make("words"), lr=0.004, muon_lr=0.02)
-    rate = RecipeSchedule(optimizer, _Halving(), 3)
+    rate = RecipeSchedule(optimizer, _HalvingSchedule(), 3)
     for update in range(3):
         assert [group["lr"] for group in optimizer.param_groups] == [f / 2**update for f in (0.02, 0.004, 0.004)]
         rate.step()
 
 
-class _Halving(ScheduleSection):
+class _HalvingSchedule(ScheduleSection):
     def factor(self, update: int, total: int) -> float:
         return 0.5**update
 

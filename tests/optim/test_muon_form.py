@@ -15,10 +15,12 @@ from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameter
 
 
 def cpu(*, bf16):
+    """Return a patch that tells Muon whether the CPU has fast bf16 matmuls."""
     return mock.patch.object(muon_adamw, "has_fast_bf16", lambda: bf16)
 
 
-def plain_loop(*, bf16, prepare=lambda optimizer: None, **settings):
+def train_without_attach(*, bf16, prepare=lambda optimizer: None, **settings):
+    """Take one Muon step, and return a digest of the weights and the optimizer state."""
     model = make("words")
     with cpu(bf16=bf16):
         optimizer = tk.muon(model, **settings)
@@ -28,7 +30,8 @@ def plain_loop(*, bf16, prepare=lambda optimizer: None, **settings):
     return state_bits(model, optimizer)
 
 
-def attached_loop(folder, steps, *, bf16, **settings):
+def train_attached(folder, steps, *, bf16, **settings):
+    """Train with `attach`. Return the Newton-Schulz form and a digest of the weights and the optimizer state."""
     model = make("words")
     optimizer = tk.muon(model, **settings)
     config = {"run": {"folder": str(folder), "steps": steps, "threads": 1, "device": "cpu"}, "sync": {"codec": "none"}}
@@ -39,21 +42,25 @@ def attached_loop(folder, steps, *, bf16, **settings):
 
 
 def test_muon_form_defaults_by_device_and_can_be_overridden():
-    iterated, gram = plain_loop(bf16=False, ns_form="iterated"), plain_loop(bf16=True, ns_form="gram")
-    assert plain_loop(bf16=True) == iterated != gram == plain_loop(bf16=False)
+    iterated, gram = (
+        train_without_attach(bf16=False, ns_form="iterated"),
+        train_without_attach(bf16=True, ns_form="gram"),
+    )
+    assert train_without_attach(bf16=True) == iterated != gram == train_without_attach(bf16=False)
 
 
-def on_unequal_ranks(context, bf16):
+def attach_on_mixed_cpus(context, bf16):
+    """Attach with per-rank bf16 support. Return the chosen Newton-Schulz form and an unattached run's digest."""
     model = make("words")
     optimizer = tk.muon(model)
     config = {"run": {"folder": str(context.tmp / "run"), "threads": 1, "device": "cpu"}, "sync": {"codec": "none"}}
     with cpu(bf16=bf16[context.rank]), tk.attach(model, optimizer, config):
-        return optimizer.param_groups[0]["ns_form"], plain_loop(bf16=bf16[context.rank])
+        return optimizer.param_groups[0]["ns_form"], train_without_attach(bf16=bf16[context.rank])
 
 
 @pytest.mark.parametrize(("bf16", "form"), [((True, False), "gram"), ((True, True), "iterated")])
 def test_ranks_agree_on_the_muon_form_with_and_without_attach(pool, bf16, form):
-    first, second = pool.run(on_unequal_ranks, 2, bf16)
+    first, second = pool.run(attach_on_mixed_cpus, 2, bf16)
     assert first == second and first[0] == form
 
 
@@ -61,17 +68,20 @@ def test_ranks_agree_on_the_muon_form_with_and_without_attach(pool, bf16, form):
 @pytest.mark.parametrize(("bf16", "settings"), [(False, {}), (True, {}), (True, {"ns_form": "iterated"})])
 def test_resume_on_another_cpu_keeps_the_muon_form(tmp_path, bf16, settings):
     """An explicit "iterated" stores no form, like the snapshots of earlier releases."""
-    expected = attached_loop(tmp_path / "straight", 4, bf16=bf16, **settings)
-    attached_loop(tmp_path / "moved", 2, bf16=bf16, **settings)
-    assert attached_loop(tmp_path / "moved", 4, bf16=not bf16) == expected
+    expected = train_attached(tmp_path / "straight", 4, bf16=bf16, **settings)
+    train_attached(tmp_path / "moved", 2, bf16=bf16, **settings)
+    assert train_attached(tmp_path / "moved", 4, bf16=not bf16) == expected
 
 
 def test_missing_ns_form_in_saved_state_defaults_to_iterated():
     old = tk.muon(make("words"), ns_form="iterated")
     assert "ns_form" not in old.param_groups[0]
-    expected = plain_loop(bf16=True)
-    assert plain_loop(bf16=False, prepare=lambda new: new.load_state_dict(old.state_dict())) == expected
-    assert plain_loop(bf16=False, prepare=lambda new: set_hyperparameters(new, get_hyperparameters(old))) == expected
+    expected = train_without_attach(bf16=True)
+    assert train_without_attach(bf16=False, prepare=lambda new: new.load_state_dict(old.state_dict())) == expected
+    assert (
+        train_without_attach(bf16=False, prepare=lambda new: set_hyperparameters(new, get_hyperparameters(old)))
+        == expected
+    )
 
 
 @pytest.mark.parametrize("stored", ['ns_form = "iterated"', ""])

@@ -24,16 +24,16 @@ def gpt2() -> nn.Module:
     return GPT2LMHeadModel(GPT2Config(**sizes, resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0))
 
 
-def put_gradients(model: nn.Module) -> None:
+def compute_gradients(model: nn.Module) -> None:
     tokens = torch.arange(24).view(3, 8)
     model.zero_grad()
     model(input_ids=tokens, labels=tokens).loss.backward()
 
 
-def step_of(name: str, model: nn.Module, **settings: Any) -> torch.Tensor:
+def compute_weight_update(name: str, model: nn.Module, **settings: Any) -> torch.Tensor:
     """Return the change of a weight in one update."""
     before = model.get_parameter(name).detach().clone()
-    put_gradients(model)
+    compute_gradients(model)
     muon(model, muon_lr=1.0, weight_decay=0.0, **settings).step()
     return model.get_parameter(name).detach() - before
 
@@ -43,18 +43,18 @@ def step_of(name: str, model: nn.Module, **settings: Any) -> torch.Tensor:
 def test_transposed_weight_matches_torch_muon(name: str, adjust: str) -> None:
     model = gpt2()
     weight = model.get_parameter(name := f"transformer.h.0.{name}.weight")
-    put_gradients(model)
+    compute_gradients(model)
     assert weight.grad is not None
     matrix = nn.Parameter(torch.zeros_like(weight.T, memory_format=torch.contiguous_format))
     matrix.grad = weight.grad.T.contiguous()
     torch.optim.Muon([matrix], lr=1.0, weight_decay=0.0, adjust_lr_fn=adjust).step()
-    found = step_of(name, model, adjust_lr_fn=adjust)
+    found = compute_weight_update(name, model, adjust_lr_fn=adjust)
     assert (found - matrix.detach().T).norm() < 0.02 * found.norm()
 
 
 def test_fused_qkv_can_be_split_into_three_matrices() -> None:
-    found = step_of("transformer.h.0.attn.c_attn.weight", gpt2(), split_qkv=True)
-    whole = step_of("transformer.h.0.attn.c_attn.weight", gpt2())
+    found = compute_weight_update("transformer.h.0.attn.c_attn.weight", gpt2(), split_qkv=True)
+    whole = compute_weight_update("transformer.h.0.attn.c_attn.weight", gpt2())
     for part in found.split(WIDTH, dim=1):
         values = torch.linalg.svdvals(part)
         assert values[0] < 1.35 and values.square().mean() > 0.3
@@ -115,6 +115,6 @@ def test_copied_optimizer_remembers_transposed_weights() -> None:
     optimizer = muon(model)
     other, copied = copy.deepcopy((model, optimizer))
     for net, stepped in ((model, optimizer), (other, copied)):
-        put_gradients(net)
+        compute_gradients(net)
         stepped.step()
     assert state_bits(model, optimizer) == state_bits(other, copied)

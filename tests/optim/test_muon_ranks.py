@@ -68,7 +68,7 @@ def test_muon_under_ddp_matches_one_process(pool: Pool, ranks: int, rows: int | 
         for net in (model, twin):
             for name, parameter in net.named_parameters():
                 parameter.grad = torch.from_numpy(gradients[name].copy())
-        for group, same in zip(optimizer.param_groups, _groups(by_hand), strict=True):
+        for group, same in zip(optimizer.param_groups, _all_param_groups(by_hand), strict=True):
             same["lr"] = group["lr"]
         optimizer.step()
         by_hand.step()
@@ -81,5 +81,5 @@ def test_muon_under_ddp_matches_one_process(pool: Pool, ranks: int, rows: int | 
         assert result["state"] == state_bits(model, optimizer)
 
 
-def _groups(by_hand: TorchMuon) -> list[dict[str, Any]]:
+def _all_param_groups(by_hand: TorchMuon) -> list[dict[str, Any]]:
     return [*by_hand.muon.param_groups, *by_hand.adamw.param_groups]

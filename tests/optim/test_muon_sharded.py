@@ -43,7 +43,7 @@ def train(model: Any, optimizer: torch.optim.Optimizer, steps: range) -> None:
 
 
 def only_matrices(kind: str) -> nn.Module:
-    """Train only Muon's parameters, because fused AdamW rounds a tensor's last elements differently."""
+    """Build a model that trains only Muon's matrices, as fused AdamW rounds a tensor's last elements differently."""
     model = make(kind)
     for name, parameter in model.named_parameters():
         parameter.requires_grad_(name in HIDDEN[kind])
@@ -51,12 +51,13 @@ def only_matrices(kind: str) -> nn.Module:
 
 
 def sharded(model: nn.Module, ranks: int, **settings: Any) -> tuple[nn.Module, torch.optim.Optimizer]:
+    """Shard the model with FSDP2, and return it with a Muon optimizer."""
     forget_meshes()
     fully_shard(model, mesh=init_device_mesh("cpu", (ranks,)))
     return model, muon(model, **settings)
 
 
-def whole_weights(model: nn.Module) -> dict[str, torch.Tensor]:
+def gather_full_weights(model: nn.Module) -> dict[str, torch.Tensor]:
     full: Any = {name: parameter.detach() for name, parameter in model.named_parameters()}
     return {name: tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for name, tensor in full.items()}
 
@@ -64,7 +65,7 @@ def whole_weights(model: nn.Module) -> dict[str, torch.Tensor]:
 def train_sharded(context: Context, kind: str, settings: dict[str, Any]) -> dict[str, torch.Tensor]:
     model, optimizer = sharded(only_matrices(kind), context.world_size, **settings)
     train(model, optimizer, range(STEPS))
-    return whole_weights(model)
+    return gather_full_weights(model)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +100,7 @@ def train_and_resume(context: Context) -> list[dict[str, torch.Tensor]]:
     dcp.load({"model": weights, "optimizer": state}, checkpoint_id=context.tmp / "checkpoint")
     set_state_dict(other, fresh, model_state_dict=weights, optim_state_dict=state)
     train(other, fresh, range(3, 6))
-    return [whole_weights(straight[0]), whole_weights(other)]
+    return [gather_full_weights(straight[0]), gather_full_weights(other)]
 
 
 def test_distributed_checkpoint_resumes_bitwise(pool: Pool) -> None:
@@ -115,7 +116,7 @@ def save_or_resume(context: Context, folder: Path, steps: int) -> dict[str, torc
     (dcp.save if steps else dcp.load)({"model": weights, "optimizer": state}, checkpoint_id=folder)
     set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=state)
     train(model, optimizer, range(2, 3))
-    return whole_weights(model)
+    return gather_full_weights(model)
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
@@ -133,7 +134,7 @@ def count_all_to_alls(context: Context, together: int) -> tuple[int, dict[str, t
     exchange = mock.patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single)
     with mock.patch.object(muon_update, "BATCH_ELEMENTS", together), exchange as calls:
         train(model, optimizer, range(1))
-    return calls.call_count, whole_weights(model)
+    return calls.call_count, gather_full_weights(model)
 
 
 def test_matrices_are_gathered_in_bounded_batches(pool: Pool) -> None:
@@ -143,6 +144,7 @@ def test_matrices_are_gathered_in_bounded_batches(pool: Pool) -> None:
 
 
 def shard_both_dimensions(context: Context) -> str:
+    """Shard a weight by rows and by columns, and return the error from building Muon."""
     forget_meshes()
     model = make("words")
     mesh = init_device_mesh("cpu", (2, context.world_size // 2))

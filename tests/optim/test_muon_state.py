@@ -21,6 +21,7 @@ from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 
 def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> str:
+    """Train with a decaying learning rate, and return a digest of the weights and the optimizer state."""
     for step in steps:
         put_gradients(model, step)
         for group in optimizer.param_groups:

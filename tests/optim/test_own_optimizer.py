@@ -43,13 +43,14 @@ def test_misspelled_setting_gets_a_suggestion() -> None:
 
 
 class NamedHead(TokenNet):
-    """Its head is not its last linear layer."""
+    """Declares an output head that is not the model's last linear layer."""
 
     def get_output_embeddings(self) -> nn.Module:
         return self.up
 
 
-def split(context: Context, wrapped: bool) -> list[list[int]]:
+def list_param_groups(context: Context, wrapped: bool) -> list[list[int]]:
+    """Return the parameter indices in each group of `tk.muon`, optionally for a model wrapped in DDP."""
     model = NamedHead()
     places = {id(parameter): place for place, parameter in enumerate(model.parameters())}
     optimizer = tk.muon(DistributedDataParallel(model) if wrapped else model)
@@ -57,7 +58,7 @@ def split(context: Context, wrapped: bool) -> list[list[int]]:
 
 
 def test_ddp_wrapper_does_not_change_parameter_groups(pool: Pool) -> None:
-    assert pool.run(split, 2, True) == pool.run(split, 2, False)
+    assert pool.run(list_param_groups, 2, True) == pool.run(list_param_groups, 2, False)
 
 
 def test_non_optimizer_is_refused_with_advice_on_combining_two() -> None:

@@ -55,7 +55,7 @@ def test_wsd_is_independent_of_run_length_before_the_decay(warmup: int, total: i
 def torch_lr_factors(
     parts: list[LRScheduler], milestones: list[int], optimizer: torch.optim.Optimizer, count: int
 ) -> list[float]:
-    """The factors that a chain of torch's schedulers gives to a peak rate of 1."""
+    """Return the first `count` learning rates from a `SequentialLR` over the given schedulers."""
     chain = SequentialLR(optimizer, parts, milestones)
     seen = []
     for _ in range(count):

@@ -11,13 +11,13 @@ from trainingkit.core.section import choose
 from trainingkit.optim import OPTIMIZERS
 
 
-def build(model: nn.Module, **settings: object) -> torch.optim.Optimizer:
+def build_sgd(model: nn.Module, **settings: object) -> torch.optim.Optimizer:
     return choose(OPTIMIZERS, {"kind": "sgd", **settings}, field="optimizer").build(model)
 
 
 def test_sgd_applies_weight_decay_only_to_matrices() -> None:
     model = nn.Linear(3, 2)
-    optimizer = build(model, lr=0.5, momentum=0.0, weight_decay=0.1)
+    optimizer = build_sgd(model, lr=0.5, momentum=0.0, weight_decay=0.1)
     before = [each.detach().clone() for each in model.parameters()]
     for parameter in model.parameters():
         parameter.grad = torch.zeros_like(parameter)
@@ -28,5 +28,5 @@ def test_sgd_applies_weight_decay_only_to_matrices() -> None:
 
 def test_nesterov_requires_momentum() -> None:
     with pytest.raises(ConfigError, match="a momentum above 0"):
-        build(nn.Linear(3, 2), momentum=0, nesterov=True)
-    assert build(nn.Linear(3, 2), nesterov=True).param_groups[0]["nesterov"]
+        build_sgd(nn.Linear(3, 2), momentum=0, nesterov=True)
+    assert build_sgd(nn.Linear(3, 2), nesterov=True).param_groups[0]["nesterov"]

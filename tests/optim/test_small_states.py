@@ -22,7 +22,7 @@ SHAPES = [(3, CPU_CHUNK // 2 + 5), (64, 65), (7,)]
 """One in several portions, the last of them no whole block; one in a single portion; one that stays in fp32."""
 
 
-def net(seed: int = 0) -> nn.Module:
+def make_model(seed: int = 0) -> nn.Module:
     torch.manual_seed(seed)
     model = nn.Module()
     for index, shape in enumerate(SHAPES):
@@ -39,11 +39,11 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: range) -> N
         optimizer.step()
 
 
-def codes(optimizer: torch.optim.Optimizer, model: nn.Module) -> list[torch.Tensor]:
+def quantized_moments(optimizer: torch.optim.Optimizer, model: nn.Module) -> list[torch.Tensor]:
     return [optimizer.state[model.p0][name] for name in ("exp_avg", "exp_avg_sq")]
 
 
-def flat(model: nn.Module) -> torch.Tensor:
+def flatten_weights(model: nn.Module) -> torch.Tensor:
     return torch.cat([parameter.detach().view(-1) for parameter in model.parameters()])
 
 
@@ -94,18 +94,18 @@ def test_weights_stay_stable_after_their_gradients_vanish() -> None:
     assert (weight.detach()[:, ::2] - before).abs().max() < 5e-3
 
 
-def build(kind: str, model: nn.Module) -> torch.optim.Optimizer:
+def build_optimizer(kind: str, model: nn.Module) -> torch.optim.Optimizer:
     more: dict[str, Any] = {"momentum": 0.9} if kind == "SGD" else {}
     return getattr(torch.optim, kind)(model.parameters(), lr=1e-2, **more)
 
 
 @pytest.mark.parametrize("kind", ELEMENTWISE)
 def test_updates_stay_close_to_fp32(kind: str) -> None:
-    plain, small, start = net(), net(), flat(net())
-    train(plain, build(kind, plain), range(8))
-    optimizer = SmallStates(build(kind, small))
+    plain, small, start = make_model(), make_model(), flatten_weights(make_model())
+    train(plain, build_optimizer(kind, plain), range(8))
+    optimizer = SmallStates(build_optimizer(kind, small))
     train(small, optimizer, range(8))
-    assert (flat(plain) - flat(small)).norm() < 0.04 * (flat(plain) - start).norm()
+    assert (flatten_weights(plain) - flatten_weights(small)).norm() < 0.04 * (flatten_weights(plain) - start).norm()
     kept = [value for value in optimizer.state[small.p0].values() if torch.is_tensor(value) and value.dim()]
     assert kept and all(value.dtype == torch.uint8 for value in kept)
     assert torch.equal(plain.p2, small.p2), "vectors keep fp32 states"
@@ -114,21 +114,23 @@ def test_updates_stay_close_to_fp32(kind: str) -> None:
 def test_numba_step_matches_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     ways = []
     for compiled in (True, False):
-        model = net()
+        model = make_model()
         monkeypatch.setattr(fused_adamw, "_has_numba", lambda compiled=compiled: compiled)
         train(model, SmallStates(torch.optim.AdamW(model.parameters(), lr=1e-2, weight_decay=0.3)), range(5))
-        ways.append(flat(model))
-    assert (ways[0] - ways[1]).norm() < 0.02 * (ways[1] - flat(net())).norm(), "but for the rounding of states"
+        ways.append(flatten_weights(model))
+    assert (ways[0] - ways[1]).norm() < 0.02 * (ways[1] - flatten_weights(make_model())).norm(), (
+        "but for the rounding of states"
+    )
 
 
 def test_results_are_bitwise_equal_for_any_thread_count() -> None:
     found, before = [], torch.get_num_threads()
     for threads in (1, 3):
         torch.set_num_threads(threads)
-        model = net()
-        optimizer = SmallStates(build("AdamW", model))
+        model = make_model()
+        optimizer = SmallStates(build_optimizer("AdamW", model))
         train(model, optimizer, range(3))
-        found.append([flat(model), *codes(optimizer, model)])
+        found.append([flatten_weights(model), *quantized_moments(optimizer, model)])
     torch.set_num_threads(before)
     assert all(torch.equal(one, other) for one, other in zip(*found, strict=True))
 
@@ -138,10 +140,10 @@ def test_numba_step_rounds_like_the_reference(monkeypatch: pytest.MonkeyPatch) -
     found = []
     for compiled in (True, False):
         monkeypatch.setattr(fused_adamw, "_has_numba", lambda compiled=compiled: compiled)
-        model = net()
+        model = make_model()
         optimizer = SmallStates(torch.optim.AdamW(model.parameters(), betas=(0.0, 0.0)))
         train(model, optimizer, range(2))
-        found.append([code.int() for code in codes(optimizer, model)])
+        found.append([code.int() for code in quantized_moments(optimizer, model)])
     for one, other in zip(*found, strict=True):
         assert ((one - other) != 0).float().mean() < 1e-3
 
@@ -182,9 +184,9 @@ def test_sparse_gradients_give_bounded_updates() -> None:
 
 
 def test_saved_state_dict_resumes_bitwise() -> None:
-    straight, model, other = net(), net(), net(seed=5)
-    train(straight, SmallStates(build("AdamW", straight)), range(6))
-    optimizer, fresh = SmallStates(build("AdamW", model)), SmallStates(build("AdamW", other))
+    straight, model, other = make_model(), make_model(), make_model(seed=5)
+    train(straight, SmallStates(build_optimizer("AdamW", straight)), range(6))
+    optimizer, fresh = SmallStates(build_optimizer("AdamW", model)), SmallStates(build_optimizer("AdamW", other))
     train(model, optimizer, range(3))
     file = io.BytesIO()
     torch.save([model.state_dict(), optimizer.state_dict()], file)
@@ -193,31 +195,31 @@ def test_saved_state_dict_resumes_bitwise() -> None:
     other.load_state_dict(weights)
     fresh.load_state_dict(state)
     train(other, fresh, range(3, 6))
-    assert torch.equal(flat(other), flat(straight))
+    assert torch.equal(flatten_weights(other), flatten_weights(straight))
 
 
 def test_snapshot_resumes_bitwise() -> None:
-    straight, model, other = net(), net(), net(seed=5)
-    train(straight, SmallStates(build("AdamW", straight)), range(6))
-    optimizer, fresh = SmallStates(build("AdamW", model)), SmallStates(build("AdamW", other))
+    straight, model, other = make_model(), make_model(), make_model(seed=5)
+    train(straight, SmallStates(build_optimizer("AdamW", straight)), range(6))
+    optimizer, fresh = SmallStates(build_optimizer("AdamW", model)), SmallStates(build_optimizer("AdamW", other))
     train(model, optimizer, range(3))
     tensors, rest = training_tensors(model, optimizer)
     restore_training(other, fresh, {name: tensor.clone() for name, tensor in tensors.items()}, rest)
     train(other, fresh, range(3, 6))
-    assert torch.equal(flat(other), flat(straight))
+    assert torch.equal(flatten_weights(other), flatten_weights(straight))
 
 
 def test_fp32_optimizer_state_can_be_loaded() -> None:
-    plain, model = net(), net()
-    before, after = build("AdamW", plain), build("AdamW", model)
+    plain, model = make_model(), make_model()
+    before, after = build_optimizer("AdamW", plain), build_optimizer("AdamW", model)
     train(plain, before, range(3))
     train(model, after, range(3))
-    small = SmallStates(build("AdamW", model))
+    small = SmallStates(build_optimizer("AdamW", model))
     small.load_state_dict(after.state_dict())
-    start = flat(model).clone()
+    start = flatten_weights(model).clone()
     train(plain, before, range(3, 6))
     train(model, small, range(3, 6))
-    assert (flat(plain) - flat(model)).norm() < 0.03 * (flat(plain) - start).norm()
+    assert (flatten_weights(plain) - flatten_weights(model)).norm() < 0.03 * (flatten_weights(plain) - start).norm()
 
 
 def test_recipe_with_8bit_states_uses_under_seven_bytes_per_parameter() -> None:
