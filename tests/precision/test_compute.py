@@ -15,12 +15,12 @@ CPU = torch.device("cpu")
 X = torch.randn(3, 4, generator=torch.Generator().manual_seed(0))
 
 
-def network() -> nn.Sequential:
+def make_model() -> nn.Sequential:
     torch.manual_seed(1)
     return nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 2))
 
 
-def gradients(model: nn.Module, context: Any) -> list[torch.Tensor]:
+def compute_gradients(model: nn.Module, context: Any) -> list[torch.Tensor]:
     with context:
         model(X).float().square().mean().backward()
     found = [parameter.grad for parameter in model.parameters()]
@@ -30,27 +30,27 @@ def gradients(model: nn.Module, context: Any) -> list[torch.Tensor]:
 
 @pytest.mark.parametrize("kind", ["bf16", "fp16"])
 def test_force_fp32_gives_fp32_gradients(kind: str) -> None:
-    model = network()
-    expected = gradients(model, ComputePrecision("fp32", CPU).forward())
+    model = make_model()
+    expected = compute_gradients(model, ComputePrecision("fp32", CPU).forward())
     compute = ComputePrecision(kind, CPU, model)
     with compute.force_fp32():
-        found = gradients(model, compute.forward())
+        found = compute_gradients(model, compute.forward())
     assert all(map(torch.equal, found, expected))
-    assert not all(map(torch.equal, gradients(model, compute.forward()), expected))
+    assert not all(map(torch.equal, compute_gradients(model, compute.forward()), expected))
 
 
 def test_force_fp32_upcasts_bf16_weights_and_fills_their_gradients() -> None:
-    model = network().bfloat16()
+    model = make_model().bfloat16()
     compute = ComputePrecision("bf16", CPU, model)
-    expected = gradients(copy.deepcopy(model).float(), ComputePrecision("fp32", CPU).forward())
+    expected = compute_gradients(copy.deepcopy(model).float(), ComputePrecision("fp32", CPU).forward())
     with compute.force_fp32():
-        found = gradients(model, compute.forward())
+        found = compute_gradients(model, compute.forward())
     assert all(torch.equal(a, b.bfloat16()) for a, b in zip(found, expected, strict=True))
     assert all(type(module.weight) is nn.Parameter for module in (model[0], model[2]))
 
 
 def test_pinned_modules_compute_in_fp32() -> None:
-    model = network()
+    model = make_model()
     compute = ComputePrecision("bf16", CPU, model)
     compute.pin_to_fp32(["2", "of.another.stage"])
     seen: dict[int, torch.dtype] = {}
@@ -62,7 +62,7 @@ def test_pinned_modules_compute_in_fp32() -> None:
         assert seen == {0: torch.bfloat16, 2: torch.float32}
         nn.init.zeros_(twin[2].weight)
         assert torch.equal(twin(X), twin[2].bias.expand(3, 2)), "a copy computes with its own weights"
-    again = ComputePrecision("bf16", CPU, network())
+    again = ComputePrecision("bf16", CPU, make_model())
     again.load_state_dict(compute.state_dict())
     assert again.state_dict() == compute.state_dict() == {"high": ["2", "of.another.stage"]}
     compute.close()

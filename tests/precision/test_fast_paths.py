@@ -35,6 +35,8 @@ class MatmulDtypes(TorchDispatchMode):
 
 
 def counting_compiler(calls: list[Any]) -> Callable[..., Any]:
+    """Return a `torch.compile` whose backend runs each graph eagerly and records the run in `calls`."""
+
     def backend(graph: Any, _inputs: Any) -> Any:
         return lambda *inputs: calls.append(graph) or graph(*inputs)
 

@@ -47,6 +47,7 @@ def test_linear_layer_matmuls_use_quantized_operands(name: str) -> None:
     FakeQuantized(FORMATS[name])(layer, x).backward(g)
 
     def cast(values: torch.Tensor) -> torch.Tensor:
+        """Quantize and dequantize the values with one scale for the whole tensor."""
         scale = FORMATS[name].scale(float(values.abs().max()))
         return (values * scale).to(FORMATS[name].dtype).float() / scale
 

@@ -29,6 +29,7 @@ WIDE = {"hidden_size": 64, "intermediate_size": 128}
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
+    """Save a tiny bf16 Llama checkpoint as the base model for fine-tuning."""
     return tiny_checkpoint(tmp_path_factory.mktemp("base"), "llama", dtype=torch.bfloat16, **WIDE)
 
 
@@ -40,11 +41,11 @@ def dtypes_in_training(settings):
     """Train, and return the dtypes of the frozen matrices as the trainer holds them."""
     seen = set()
 
-    class Observer(Callback):
+    class DtypeRecorder(Callback):
         def on_step_end(self, kit, _metrics):
             seen.update(frozen_dtypes(kit.model))
 
-    Trainer("finetune", settings, callbacks=[Observer()]).fit()
+    Trainer("finetune", settings, callbacks=[DtypeRecorder()]).fit()
     return seen
 
 
@@ -123,6 +124,7 @@ def test_a_matrix_that_the_checkpoint_holds_in_fp32_is_not_rounded(tmp_path):
 
 
 def train_as_rank(context, folder, base, extra):
+    """Train in bf16 on rank 0 and in fp32 on rank 1. Return the dtypes of the frozen matrices."""
     compute = ("bf16", "fp32")[context.rank]
     settings = run_settings(folder, base, f"precision.compute={compute}", "sync.codec=none", *extra)
     return dtypes_in_training(settings)
@@ -135,7 +137,7 @@ def test_frozen_base_dtype_is_equal_on_ranks_with_different_compute_dtypes(tmp_p
 
 
 class MatmulWork(TorchDispatchMode):
-    """Counts multiplications by dtype."""
+    """Counts the scalar multiplications in matmuls, by dtype."""
 
     def __init__(self):
         super().__init__()
@@ -148,17 +150,18 @@ class MatmulWork(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def formats_of_a_t4():
+def patch_t4_formats():
+    """Return a patch that offers only fp16 and fp32, as on an NVIDIA T4."""
     formats = [FormatOption("fp16", Autocast("cpu", torch.float16)), FormatOption("fp32")]
     return mock.patch("trainingkit.precision.build.available_formats", return_value=formats)
 
 
 def step_without_bf16(tmp_path, base, *settings):
-    """Train on a CPU that offers the formats of a T4. Return the last step's share of fp16 work and saved weights."""
+    """Run three steps without bf16. Return the last one's fp16 matmul share and MLP weights saved for backward."""
     recipe = load_recipe("finetune", run_settings(tmp_path, base, "precision.compute=auto", "lora.rank=1", *settings))
     model = build_initial_model(recipe, INFO)
     prepare_local_model(model, recipe, CPU)
-    with formats_of_a_t4():
+    with patch_t4_formats():
         compute = build_compute(recipe.precision, "fp32", CPU, model, max_reduce=list, gather=lambda offer: [offer])
     assert compute.needs_scaling
     losses, saved = [], []
@@ -195,15 +198,15 @@ def test_a_t4_saves_no_fp16_copies_of_a_bf16_base(tmp_path, base):
 def test_the_trainer_keeps_a_t4_in_fp16_with_packing_and_fused_kernels(tmp_path, base, quantization):
     matmuls, shares = MatmulWork(), []
 
-    class Observer(Callback):
+    class Fp16ShareRecorder(Callback):
         def on_step_end(self, _kit, _metrics):
             shares.append(matmuls.work[torch.float16] / sum(matmuls.work.values()))
             matmuls.work = dict.fromkeys(matmuls.work, 0)
 
     settings = ["precision.compute=auto", "precision.frozen=checkpoint", "lora.rank=1", "run.steps=5", *quantization]
     no_bf16 = mock.patch("trainingkit.trainer.session.session.has_fast_bf16", return_value=False)
-    with formats_of_a_t4(), no_bf16, matmuls:
-        Trainer("finetune", run_settings(tmp_path, base, *settings), callbacks=[Observer()]).fit()
+    with patch_t4_formats(), no_bf16, matmuls:
+        Trainer("finetune", run_settings(tmp_path, base, *settings), callbacks=[Fp16ShareRecorder()]).fit()
     assert shares[-1] > 0.9
 
 

@@ -34,7 +34,8 @@ def relative_error(found, expected):
     return float((found - expected).detach().norm() / expected.detach().norm())
 
 
-def calibrated(layer, loss, targets=1):
+def calibrate_int8_layer(layer, loss, targets=1):
+    """Freeze a layer, switch it to int8 matmuls, and return the errors from calibrating on `loss`."""
     matmul = Int8Matmul(layer.requires_grad_(False).eval(), WeightCache())
     wrap_forward(layer, Slot.FROZEN_MATMUL, matmul)
     errors = calibrate({layer: matmul}, {(layer, FORWARD), (layer, BACKWARD)}, lambda: loss().backward(), targets)
@@ -49,7 +50,7 @@ def test_int8_forward_and_backward_are_accurate_despite_an_outlier_channel(outpu
     layer.weight.data[:, 0] /= 300
     upstream, x = torch.randn(9, outputs), x.clone().requires_grad_()
     expected = layer(x), upstream @ layer.weight
-    calibrated(layer.to(device), lambda: layer(sample.to(device)).square().sum())
+    calibrate_int8_layer(layer.to(device), lambda: layer(sample.to(device)).square().sum())
     output = layer(x.to(device)).cpu()
     forward, backward = map(relative_error, (output, *torch.autograd.grad(output, x, upstream)), expected)
     assert 1e-3 < forward < 0.04
@@ -60,7 +61,7 @@ def test_int8_forward_and_backward_are_accurate_despite_an_outlier_channel(outpu
 @pytest.mark.parametrize("direction", [FORWARD, BACKWARD])
 def test_rounding_errors_average_out_over_steps(direction):
     layer, x, results = nn.Linear(128, 128), torch.randn(9, 128), []
-    calibrated(layer, lambda: layer(x).square().sum())
+    calibrate_int8_layer(layer, lambda: layer(x).square().sum())
     matmul, exact = frozen_matmul(layer), x @ (layer.weight.t() if direction == FORWARD else layer.weight)
     for step in (*range(128), 0):
         matmul.begin_step(step)
@@ -73,7 +74,7 @@ def test_the_estimated_loss_increase_matches_the_kl_divergence():
     layer, x = nn.Linear(64, 200), 3 * torch.randn(2000, 64)
     exact = layer(x).detach().double().log_softmax(1)
     labels = exact.exp().multinomial(1).flatten()
-    errors = calibrated(layer, lambda: nn.functional.cross_entropy(layer(x), labels), len(x))
+    errors = calibrate_int8_layer(layer, lambda: nn.functional.cross_entropy(layer(x), labels), len(x))
     divergence = nn.functional.kl_div(layer(x).double().log_softmax(1), exact, log_target=True, reduction="batchmean")
     assert errors[layer, FORWARD].loss == pytest.approx(float(divergence), rel=0.2)
 
@@ -96,18 +97,20 @@ def test_projections_reuse_a_quantized_input_until_it_changes():
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
+    """Save a tiny bf16 Llama checkpoint with tied embeddings as the base model for fine-tuning."""
     folder = tmp_path_factory.mktemp("base")
     return tiny_checkpoint(folder, "llama", dtype=torch.bfloat16, tie_word_embeddings=True, **SIZES)
 
 
 @contextmanager
 def open_kit(folder, base, *settings):
+    """Start a fine-tuning run with chunked loss, and yield its `Kit`."""
     kit, _ = Trainer("finetune", run_settings(folder, base, "memory.chunked_loss=on", *settings)).begin()
     with kit:
         yield kit
 
 
-def gradients(kit):
+def compute_gradients(kit):
     model, ids = kit.model.train(), IDS.to(kit.session.device)
     compute = ComputePrecision(kit.session.compute, ids.device, model)
     torch.manual_seed(0)
@@ -120,9 +123,9 @@ def gradients(kit):
 
 def assert_near_exact_gradients(folder, base, *settings):
     with open_kit(folder / "exact", base, *settings) as kit:
-        expected = gradients(kit)
+        expected = compute_gradients(kit)
     with open_kit(folder, base, INT8, *settings) as kit:
-        assert 1e-3 < relative_error(gradients(kit), expected) < 0.3  # the life cycle's bound for lossy formats
+        assert 1e-3 < relative_error(compute_gradients(kit), expected) < 0.3  # the life cycle's bound for lossy formats
 
 
 @pytest.mark.parametrize("family", [pytest.param(f, marks=[] if f == "gpt2" else pytest.mark.slow) for f in FAMILIES])
@@ -148,7 +151,7 @@ def test_int8_gradients_are_close_to_unquantized_gradients_across_settings(tmp_p
 @pytest.mark.parametrize("device", DEVICES)
 def test_int8_takes_two_bytes_per_weight_and_streams_with_equal_gradients(tmp_path, base, device):
     with open_kit(tmp_path, base, INT8, f"run.device={device}") as kit:
-        expected, stream = gradients(kit), weight_stream(kit.model)
+        expected, stream = compute_gradients(kit), weight_stream(kit.model)
         memory = MemoryModel.of(kit.model, kit.config, ranks=1, on_gpu=device == "cuda", compute="fp32")
         frozen = sum(each.numel() for each in kit.model.parameters() if not each.requires_grad)
         assert memory.frozen == pytest.approx(2 * frozen, rel=0.01)
@@ -156,7 +159,7 @@ def test_int8_takes_two_bytes_per_weight_and_streams_with_equal_gradients(tmp_pa
         assert stream.release(1 << 40) > 0 and len(stream.streamed_blocks) == 6
         if device == "cuda":  # Scales and the allocator's rounding are large beside matrices this small.
             assert before - torch.cuda.memory_allocated() == pytest.approx(2 * frozen, rel=0.15)
-        assert torch.equal(gradients(kit), expected)
+        assert torch.equal(compute_gradients(kit), expected)
 
 
 @pytest.mark.long
@@ -195,19 +198,20 @@ def test_evaluation_state_dict_and_copies_use_the_original_weights(tmp_path, bas
         torch.testing.assert_close(layer(x), -before)
 
 
-def cpu_with(speedup, name="a CPU"):
-    """Let "auto" consider tiny runs, on a CPU whose int8 matmuls have this speed."""
+def patch_int8_speedup(speedup, name="a CPU"):
+    """Return a patch that fakes the CPU's name and int8 speedup, and removes the size thresholds of "auto"."""
     floors = {"MIN_WEIGHTS": 0, "MIN_SAMPLES": 0}
     return mock.patch.multiple(int8_base, time_matmul=lambda *_, **__: [speedup, 1], cpu_name=lambda: name, **floors)
 
 
 def train(folder, base, *settings):
+    """Fine-tune with the `AUTO` setting, and return the logits of the reloaded model."""
     Trainer("finetune", run_settings(folder, base, "batch.global=2", AUTO, *settings)).fit()
     return logits(load_trained(folder / "run", deferred=True).model)
 
 
 def test_a_new_run_uses_int8_by_default_where_it_is_faster(tmp_path, base):
-    with cpu_with(2), open_kit(tmp_path, base, AUTO) as kit:
+    with patch_int8_speedup(2), open_kit(tmp_path, base, AUTO) as kit:
         assert any(map(frozen_matmul, kit.model.modules()))
 
 
@@ -228,7 +232,7 @@ def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
     ],
 )
 def test_incompatible_settings_disable_int8_with_a_notice(tmp_path, base, settings, notice):
-    with cpu_with(2), open_kit(tmp_path, base, AUTO, *settings) as kit:
+    with patch_int8_speedup(2), open_kit(tmp_path, base, AUTO, *settings) as kit:
         assert not any(map(frozen_matmul, kit.model.modules())) and notice in str(kit.session.notes)
 
 
@@ -242,11 +246,11 @@ def test_int8_is_disabled_if_no_pass_is_accurate_enough(tmp_path, base, capsys):
 @pytest.mark.long
 @pytest.mark.parametrize(("first", "later"), [(2, 1), (1, 2)])
 def test_resume_on_another_cpu_keeps_the_int8_decision(tmp_path, base, capsys, first, later):
-    with cpu_with(first):
+    with patch_int8_speedup(first):
         expected = train(tmp_path / "whole", base, "run.steps=2")
         train(tmp_path, base)
     assert (USED in capsys.readouterr().out) == (first == 2)
-    with cpu_with(later):
+    with patch_int8_speedup(later):
         assert torch.equal(train(tmp_path, base, "run.steps=2"), expected)
 
 
@@ -255,13 +259,14 @@ def test_resuming_an_earlier_release_does_not_enable_int8(tmp_path, base):
     expected, recipe = train(tmp_path / "whole", base, "run.steps=2"), tmp_path / "run" / "recipe.toml"
     train(tmp_path, base)
     recipe.write_text(re.sub(r"\A.*\n|auto_int8 = true\n", "", recipe.read_text()))
-    with cpu_with(2):
+    with patch_int8_speedup(2):
         Trainer("finetune", run_settings(tmp_path, base, "batch.global=2", AUTO, "run.steps=2")).fit()
     assert torch.equal(logits(load_trained(tmp_path / "run", deferred=True).model), expected)
 
 
-def train_on_own_cpu(context, settings):
-    with cpu_with(2 - context.rank, f"CPU {context.rank}"):
+def train_on_mixed_cpus(context, settings):
+    """Train with a simulated int8 speedup of 2 on rank 0 and none on rank 1."""
+    with patch_int8_speedup(2 - context.rank, f"CPU {context.rank}"):
         Trainer("finetune", settings).fit()
 
 
@@ -269,7 +274,7 @@ def train_on_own_cpu(context, settings):
 def test_hosts_with_and_without_int8_train_and_resume_together(tmp_path, base, pool):
     shared = ("optimizer.kind=sgd", "sync.codec=none", "balance=off", "batch.global=2", AUTO)
     for name, steps in (("whole", 2), ("resumed", 1), ("resumed", 2)):
-        pool.run(train_on_own_cpu, 2, run_settings(tmp_path / name, base, *shared, f"run.steps={steps}"))
+        pool.run(train_on_mixed_cpus, 2, run_settings(tmp_path / name, base, *shared, f"run.steps={steps}"))
     rows = json.loads((tmp_path / "resumed/run/choices.json").read_text()).values()
     chosen = {row["about"].get("device"): "1" in row["winner"]["taken"] for row in rows}
     assert chosen["CPU 0"] and not chosen["CPU 1"]

@@ -16,8 +16,10 @@ from trainingkit.precision.section import PrecisionSection
 DEVICES = {"bf16": ("bf16", ["bf16", "fp32"]), "t4": ("fp32", ["fp16", "fp32"]), "plain": ("fp32", ["fp32"])}
 
 
-def behavior(device: str, peers: list[Any], offers: list[Any] | None = None, compute: str = "auto") -> tuple[Any, Any]:
-    """Return a rank's offers, and everything about its precision that the other ranks depend on."""
+def negotiate_precision(
+    device: str, peers: list[Any], offers: list[Any] | None = None, compute: str = "auto"
+) -> tuple[Any, Any]:
+    """Build a rank's precision. Return the offers, and its collective sizes and flags, which must match its peers'."""
     default, formats = DEVICES[device]
     model, reduce = nn.Sequential(*(nn.Linear(2, 2) for _ in range(3))), mock.Mock(side_effect=list)
     section, cpu = PrecisionSection.model_validate({"compute": compute}), torch.device("cpu")
@@ -32,12 +34,12 @@ def behavior(device: str, peers: list[Any], offers: list[Any] | None = None, com
 
 def test_joining_rank_adopts_the_precision_behavior_of_existing_ranks() -> None:
     for first, second, joiner in itertools.product(DEVICES, repeat=3):
-        offers, expected = behavior(first, behavior(second, [])[0])
-        assert behavior(joiner, [], offers) == (offers, expected), (first, second, joiner)
+        offers, expected = negotiate_precision(first, negotiate_precision(second, [])[0])
+        assert negotiate_precision(joiner, [], offers) == (offers, expected), (first, second, joiner)
         is_only_t4 = joiner == "t4" and "t4" not in (first, second)
-        assert build.loses_fp16(behavior(joiner, [])[0], offers) == is_only_t4, (first, second, joiner)
+        assert build.loses_fp16(negotiate_precision(joiner, [])[0], offers) == is_only_t4, (first, second, joiner)
 
 
 def test_mixed_bf16_and_fp32_ranks_both_enable_the_fp32_retry() -> None:
-    offers, expected = behavior("bf16", [], compute="bf16")
-    assert behavior("plain", offers, compute="fp32")[1] == expected == ([], False, True)
+    offers, expected = negotiate_precision("bf16", [], compute="bf16")
+    assert negotiate_precision("plain", offers, compute="fp32")[1] == expected == ([], False, True)

@@ -11,7 +11,7 @@ from trainingkit.precision.policies import LOSS_WINDOW
 from trainingkit.precision.section import PrecisionSection
 
 
-def build() -> ComputePrecision:
+def build_loss_rate_precision() -> ComputePrecision:
     section = PrecisionSection(compute="loss-rate")
     return build_compute(section, "bf16", torch.device("cpu"), nn.Linear(2, 2), max_reduce=list, gather=lambda x: [x])
 
@@ -19,12 +19,12 @@ def build() -> ComputePrecision:
 def test_compute_dtype_follows_the_loss_slope_and_survives_resume() -> None:
     losses = [4.0 * 0.98**step for step in range(3 * LOSS_WINDOW)] + [1.2] * 5 * LOSS_WINDOW
     losses += [1.2 - 0.01 * step for step in range(3 * LOSS_WINDOW)]
-    compute, moves = build(), {}
+    compute, moves = build_loss_rate_precision(), {}
     for step, loss in enumerate(losses, 1):
         moves[step] = compute.after_step(loss, committed=True)
         if step == 100:
             saved = compute.state_dict()
-            compute = build()
+            compute = build_loss_rate_precision()
             compute.load_state_dict(saved)
         with compute.forward():
             dtype = nn.Linear(2, 2)(torch.ones(1, 2)).dtype

@@ -42,6 +42,7 @@ class OutlierNet(nn.Module):
 
 
 def train(session: Any, steps: int, outlier_at: int, **sections: Any) -> tuple[Kit, str]:
+    """Train with an outlier channel from step `outlier_at`. Return the chosen formats and a digest of the weights."""
     torch.manual_seed(1)
     model = OutlierNet()
     with torch.no_grad():
@@ -99,7 +100,7 @@ def test_new_run_can_start_from_saved_formats(tmp_path: Path) -> None:
     ):
         path.write_text(text)
         with pytest.raises(ConfigError, match=words):
-            build(OutlierNet(), policy=str(path))
+            build_precision(OutlierNet(), policy=str(path))
 
 
 def test_auto_precision_works_with_attach(tmp_path: Path) -> None:
@@ -111,14 +112,14 @@ def test_auto_precision_works_with_attach(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "run/precision.json").read_text())["formats"]["second"] == "fp8"
 
 
-def build(model: nn.Module, usual: str = "fp32", **section: Any) -> Any:
+def build_precision(model: nn.Module, usual: str = "fp32", **section: Any) -> Any:
     settings = PrecisionSection(**(AUTO | section))
     return build_compute(settings, usual, torch.device("cpu"), model, max_reduce=list, gather=lambda offer: [offer])
 
 
 def test_policy_is_disabled_on_a_device_with_one_fast_format() -> None:
     model = OutlierNet()
-    compute = build(model, emulate=False)
+    compute = build_precision(model, emulate=False)
     assert compute.policy is None
     assert compute.state_dict() == {}
     assert not any("forward" in module.__dict__ for module in model.modules())
@@ -131,7 +132,7 @@ def test_auto_precision_handles_checkpointed_frozen_and_shared_layers(reentrant:
     layers.append(layers[1])  # runs twice
     layers.append(nn.Linear(8, 2))
     layers[2].requires_grad_(False)
-    compute = build(layers)
+    compute = build_precision(layers)
     twins = []
     for recompute in (False, True):
         layers.zero_grad()
@@ -148,7 +149,7 @@ def test_auto_precision_handles_checkpointed_frozen_and_shared_layers(reentrant:
 
 def test_model_without_linear_layers_gets_no_formats() -> None:
     model = nn.Sequential(nn.Conv1d(1, 2, 3), nn.Flatten())
-    compute = build(model)
+    compute = build_precision(model)
     with compute.forward():
         model(torch.ones(1, 1, 8)).sum().backward()
     assert compute.after_step(1.0, committed=True) == []

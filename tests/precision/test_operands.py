@@ -12,6 +12,7 @@ from trainingkit.precision.policies import MIN_GAIN
 
 
 def layer_stats(channel: float = 1.0, *, of: str = "x", name: str = "fp8", value: float = 1.0) -> RoundingStats:
+    """Return a layer's rounding statistics after scaling a channel of `of` by `channel` and one input by `value`."""
     torch.manual_seed(0)
     layer, x, g = nn.Linear(128, 256), torch.randn(512, 128), torch.randn(512, 256)
     (x if of == "x" else g)[:, 5] *= channel

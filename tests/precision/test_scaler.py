@@ -6,6 +6,7 @@ from trainingkit.precision.scaler import FP16_MAX, GROWTH_STEPS, INITIAL_SCALE, 
 
 
 def stable_scaler(scale: float = INITIAL_SCALE) -> LossScaler:
+    """Return a `LossScaler` that has seen `RECOVERY_STEPS` steps without an overflow."""
     scaler = LossScaler(scale)
     for _ in range(RECOVERY_STEPS):
         scaler.record_finite_step()

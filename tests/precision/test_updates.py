@@ -27,8 +27,8 @@ def test_stochastic_rounding_is_unbiased_and_keeps_exact_values() -> None:
     assert not torch.equal(round_stochastically(values, 2).double(), found)
 
 
-class Trained:
-    """A small model in bf16 that takes tiny steps towards zero."""
+class Bf16Run:
+    """Holds a small bf16 model and an optimizer with a tiny learning rate."""
 
     def __init__(self, kind: str, *, weights: str | None = "bf16") -> None:
         torch.manual_seed(1)
@@ -48,6 +48,7 @@ class Trained:
         )
 
     def take(self, steps: int) -> list[torch.Tensor]:
+        """Take optimizer steps with all-ones gradients, and return copies of the parameters."""
         for _ in range(steps):
             for parameter in self.model.parameters():
                 parameter.grad = torch.ones_like(parameter)
@@ -56,7 +57,7 @@ class Trained:
 
 
 def test_small_bf16_updates_survive_with_stochastic_rounding_and_otherwise_warn_once() -> None:
-    plain, random = Trained("AdamW", weights=None), Trained("AdamW")
+    plain, random = Bf16Run("AdamW", weights=None), Bf16Run("AdamW")
     assert torch.equal(plain.take(100)[0], torch.ones(160, 32).bfloat16()), "1e-4 is nothing beside 1 in bf16"
     assert len(plain.notes) == 1 and "do not change in an update" in plain.notes[0]
     assert float(random.take(100)[0].float().mean()) == pytest.approx(0.99, abs=2e-3)
@@ -82,9 +83,9 @@ def test_muon_splits_bf16_weights_like_fp32_weights() -> None:
 
 @pytest.mark.parametrize("kind", ["AdamW", "Adam", "SGD", "muon"])
 def test_bf16_replicas_stay_equal_and_resume_exactly(kind: str) -> None:
-    straight, other = Trained(kind), Trained(kind)
+    straight, other = Bf16Run(kind), Bf16Run(kind)
     other.take(3)
-    resumed = Trained(kind)
+    resumed = Bf16Run(kind)
     resumed.model.load_state_dict(other.model.state_dict())
     for old, new in zip(other.model.parameters(), resumed.model.parameters(), strict=True):
         resumed.optimizer.state[new] = copy.deepcopy(other.optimizer.state[old])  # torch's own way would round it
