@@ -30,7 +30,7 @@ CLOCK = ManualTime()
 
 @contextlib.contextmanager
 def simulated_cost() -> Iterator[None]:
-    """Add the seconds that `CountedSum` charges to the tuner's clock. They dwarf any timing noise."""
+    """Add the simulated run time of `CountedSum`, which dwarfs any timing noise, to the tuner's clock."""
     clock = SimpleNamespace(perf_counter=lambda: time.perf_counter() + CLOCK.monotonic())
     with mock.patch("trainingkit.tuning.time", clock):
         yield
@@ -43,7 +43,7 @@ def _simulated_cost() -> Iterator[None]:
 
 
 class CountedSum:
-    """Computes a sum in two ways, one a hundred times slower, and counts the calls of each."""
+    """Offers the tuner two implementations of a sum, one a hundred times slower, and counts their calls."""
 
     def __init__(self, sources: tuple[str, ...] = ()) -> None:
         self.calls = 0
@@ -51,6 +51,8 @@ class CountedSum:
         self.choice = Choice("sum", ways, usual="slow", case="1000 values", sources=sources)
 
     def _way(self, times: int) -> Callable[[], int]:
+        """Return a candidate implementation that takes `10 * times` simulated seconds."""
+
         def add() -> int:
             self.calls += 1
             CLOCK.sleep(10.0 * times)
@@ -83,6 +85,7 @@ def test_autotuning_is_announced_while_waiting_for_another_process(cache: Choice
 
     @contextlib.contextmanager
     def lose_the_race() -> Iterator[None]:
+        """Stand in for the measurement lock, and let another tuner cache its result first."""
         Tuner(ChoiceCache(cache.path)).choose(CountedSum().choice)
         yield
 
@@ -91,28 +94,28 @@ def test_autotuning_is_announced_while_waiting_for_another_process(cache: Choice
     assert (asked, own.calls) == (["sum"], 0)
 
 
-def new_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def change_os_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuning.platform, "release", lambda: "another")
 
 
-def new_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def change_package_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = tmp_path / "modules" / "tunedthing-1.0.dist-info"
     found.rename(found.with_name("tunedthing-1.1.dist-info"))
     (tmp_path / "modules" / "tunedthing-1.1.dist-info" / "METADATA").write_text("Name: tunedthing\nVersion: 1.1\n")
     machine._version.cache_clear()
 
 
-def new_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def change_package_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "modules" / "tunedthing.py").write_text("STRIDE = 2\n")
 
 
-def nothing_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     machine._version.cache_clear()
 
 
 @pytest.fixture
 def tunedthing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """An installed package that a choice depends on."""
+    """Put a fake package on `sys.path`, and make the tuner's cache key depend on its version."""
     about = tmp_path / "modules" / "tunedthing-1.0.dist-info"
     about.mkdir(parents=True)
     (about / "METADATA").write_text("Name: tunedthing\nVersion: 1.0\n")
@@ -124,7 +127,7 @@ def tunedthing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
     machine._version.cache_clear()
 
 
-@pytest.mark.parametrize("change", [new_driver, new_version, new_source, nothing_new])
+@pytest.mark.parametrize("change", [change_os_release, change_package_version, change_package_source, change_nothing])
 def test_changed_driver_version_or_source_invalidates_the_cache(
     change: Callable[..., None], cache: ChoiceCache, tunedthing: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,7 +135,7 @@ def test_changed_driver_version_or_source_invalidates_the_cache(
     change(tmp_path, monkeypatch)
     later = CountedSum(("tunedthing",))
     assert Tuner(cache).choose(later.choice) == "fast"
-    assert (later.calls == 0) == (change is nothing_new)
+    assert (later.calls == 0) == (change is change_nothing)
 
 
 def test_the_driver_of_a_gpu_is_read_from_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +146,7 @@ def test_the_driver_of_a_gpu_is_read_from_the_system(tmp_path: Path, monkeypatch
 
 
 @simulated_cost()
-def choose_at_once(context: Any) -> tuple[str | None, bool]:
+def tune_concurrently(context: Any) -> tuple[str | None, bool]:
     """Tune one choice that all ranks share, and one that is specific to each rank."""
     tuner = Tuner(ChoiceCache(context.tmp / "choices.json"))
     context.at_step(0)
@@ -155,7 +158,7 @@ def choose_at_once(context: Any) -> tuple[str | None, bool]:
 
 
 def test_concurrent_ranks_measure_a_choice_once(pool: Any, tmp_path: Path) -> None:
-    found = pool.run(choose_at_once, 3)
+    found = pool.run(tune_concurrently, 3)
     assert [taken for taken, _ in found] == ["fast"] * 3
     assert [measured for _, measured in found].count(True) == 1
 
@@ -205,6 +208,7 @@ def test_incorrect_kernel_is_never_chosen(
 
 def test_autotuner_rejects_failing_and_inaccurate_candidates(cache: ChoiceCache) -> None:
     def broken() -> torch.Tensor:
+        """Fail as a kernel does on a CPU that lacks one of its instructions."""
         raise RuntimeError("no such instruction")
 
     right = torch.arange(4.0)
