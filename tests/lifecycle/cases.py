@@ -83,7 +83,7 @@ _REFUSALS = [rule for rule in RULES if rule.status is Status.REFUSED]
 
 
 class Case(NamedTuple):
-    """One value of each dimension."""
+    """Describes one test configuration. Each field holds a value of the `DIMENSIONS` entry of the same name."""
 
     entry: str
     family: str
@@ -115,15 +115,18 @@ class Case(NamedTuple):
 
     @property
     def axes(self) -> dict[str, int]:
+        """Return the degree of each model-parallel axis that the case uses."""
         return {_AXES[feature]: 2 for feature in DIMENSIONS["mesh"][self.mesh] if feature in _AXES}
 
     @property
     def replicas(self) -> int:
+        """Return the number of model replicas."""
         exchanges = self.mesh == "replicas" or self.codec != "no_codec" or self.entry == "compress"
         return 2 if exchanges and self.mesh != "single" else 1
 
     @property
     def data_ranks(self) -> int:
+        """Return the number of ranks that read different samples."""
         return self.replicas * self.axes.get("shard", 1)
 
     @property
@@ -132,6 +135,7 @@ class Case(NamedTuple):
 
     @property
     def accumulate(self) -> int:
+        """Return the number of gradient accumulation steps."""
         return 2 if self.accumulation == "accumulate" else 1
 
     @property

@@ -19,7 +19,7 @@ LARGE = 4096
 def check_effects(case: Case, records: list[Record], trainable: int, device: str) -> None:
     """Check the records of an uninterrupted run of a model with this many trainable elements."""
     degraded = _check_notices(case, records[0].screen)
-    _check_matmuls(case, records, degraded)
+    _check_matmul_formats(case, records, degraded)
     _check_recomputation(case, records, degraded)
     _check_packing(case, records, device)
     _check_fused_kernels(case, records, degraded)
@@ -55,7 +55,7 @@ def _check_notices(case: Case, screen: str) -> set[F]:
     return {rule.feature for rule in matching}
 
 
-def _check_matmuls(case: Case, records: list[Record], degraded: set[F]) -> None:
+def _check_matmul_formats(case: Case, records: list[Record], degraded: set[F]) -> None:
     for record in records:
         assert record.int8_matmuls.keys() == ({"forward", "backward"} if case.frozen == "int8" else set())
         if F.FP8 in degraded:
@@ -67,6 +67,7 @@ def _check_matmuls(case: Case, records: list[Record], degraded: set[F]) -> None:
 
 
 def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) -> None:
+    """Check that backward recomputed activations and attention only as the checkpointing mode requires."""
     counts = sum((record.operators for record in records), Counter())
     passes = case.blocks * case.accumulate * case.data_ranks * case.axes.get("tensor", 1)
     passes *= PIPELINE_MICRO_BATCHES if "pipeline" in case.axes else 1
@@ -80,6 +81,7 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
 
 
 def _check_packing(case: Case, records: list[Record], device: str) -> None:
+    """Check that a text recipe announces packing or sorting where its mesh allows it, and skips the padding."""
     if case.entry != "recipe" or case.family == "vision":
         return
     if case.axes.keys() & {"tensor", "expert"}:
@@ -125,6 +127,7 @@ def _check_sent_bytes(case: Case, records: list[Record]) -> None:
 
 
 def _check_balance(case: Case, records: list[Record]) -> None:
+    """Check that batch sizes, or a pipeline's blocks, are divided among the ranks as `case.balance` says."""
     sizes = [{len(batch) for step in record.batches.values() for batch in step} for record in records]
     if case.balance == "shares" and "pipeline" not in case.axes:
         assert sizes == [{share * 2 * case.batch_size // sum(SHARES)} for share in SHARES]

@@ -43,7 +43,15 @@ LOSS_SCALE = 256.0
 
 @dataclass(frozen=True)
 class Job:
-    """One run of a case. `folder` has a subfolder for each disk."""
+    """Describes one run of a case.
+
+    Attributes:
+        pretrained: The folder of the initial model.
+        lora_targets: The layers that get adapters if the case uses LoRA.
+        folder: The output folder, with a subfolder for each simulated disk.
+        resumes: Whether `folder` holds a checkpoint to resume from.
+        rounds_like_a_gpu: Whether a CPU run groups attention calls and lays out matmuls as a GPU run does.
+    """
 
     case: Case
     pretrained: Path
@@ -54,6 +62,7 @@ class Job:
     rounds_like_a_gpu: bool = False
 
     def disk(self, rank: int) -> Path:
+        """Return the folder that simulates this rank's disk."""
         return self.folder / f"disk-{2 * rank // self.case.ranks if self.case.disks == 'two_disks' else 0}"
 
 
@@ -108,6 +117,7 @@ def kit_settings(job: Job) -> dict[str, Any]:
 
 
 def recipe(job: Job) -> Recipe:
+    """Build the recipe that configures the job's case."""
     case, settings = job.case, kit_settings(job)
     settings["run"]["compile"] = "on" if case.compile == "compiled" else "off"
     if case.adapter == "lora":
@@ -136,6 +146,8 @@ def recipe(job: Job) -> Recipe:
 
 
 class _Observer(trainingkit.Callback):
+    """Stores each step's metrics, and the final parameter and optimizer state sizes, in a `Record`."""
+
     def __init__(self, record: Record) -> None:
         self._record = record
 
@@ -152,9 +164,9 @@ def _run_recipe(job: Job, record: Record) -> None:
 
 
 def _run_attach(job: Job, record: Record) -> None:
-    case, model = job.case, _script_model(job)
+    case, model = job.case, _load_script_model(job)
     train, validation = workloads.samples(case.family, case.padding)
-    optimizer = _script_optimizer(case, model)
+    optimizer = _build_script_optimizer(case, model)
     module = torch.compile(model) if case.compile == "compiled" else model
     with trainingkit.attach(module, optimizer, kit_settings(job), callbacks=[_Observer(record)]) as kit:
         sampler = DistributedSampler(train, kit.world_size, kit.rank)
@@ -168,7 +180,7 @@ def _run_attach(job: Job, record: Record) -> None:
 def _run_compress(job: Job, record: Record) -> None:
     if job.device == "cuda":
         torch.cuda.set_device(dist.get_rank())
-    case, model = job.case, _script_model(job).to(job.device)
+    case, model = job.case, _load_script_model(job).to(job.device)
     blocks = next(module for module in model.modules() if isinstance(module, torch.nn.ModuleList))
     for block in blocks if case.compile == "compiled" else ():
         block.forward = torch.compile(block.forward)
@@ -180,8 +192,8 @@ def _run_compress(job: Job, record: Record) -> None:
     else:
         # This keeps DDP from rebuilding its buckets, for which a process sends its first two steps uncompressed.
         wrapped = DistributedDataParallel(model, init_sync=False, find_unused_parameters=True)
-    optimizer = _script_optimizer(case, model)
-    with _info_log_on_screen():
+    optimizer = _build_script_optimizer(case, model)
+    with _log_info_to_stdout():
         sync = trainingkit.compress(wrapped, CODECS[case.codec], optimizer=optimizer)
     with contextlib.closing(sync):
         script = _CompressScript(job, model, wrapped, optimizer, sync)
@@ -215,6 +227,7 @@ class _CompressScript:
             return self._wrapped(**{key: x.to(self._device) for key, x in workloads.collate(rows).items()}).loss
 
     def step(self, step: int, record: Record) -> Step:
+        """Take one optimizer step on this rank's share of the global batch, and return its metrics."""
         case, sent = self._case, self._sync.stats().get("sent_bytes")
         indices = torch.arange((step - 1) * GLOBAL_BATCH, step * GLOBAL_BATCH)
         shares = [share * GLOBAL_BATCH // sum(SHARES) for share in SHARES]
@@ -230,7 +243,7 @@ class _CompressScript:
                 self._scaler.scale(loss / denominator).backward()
             total += loss.item()
         self._scaler.unscale_(self._optimizer)
-        norm = _full(torch.nn.utils.clip_grad_norm_(self._model.parameters(), CLIP_NORM)).item()
+        norm = _gather_dtensors(torch.nn.utils.clip_grad_norm_(self._model.parameters(), CLIP_NORM)).item()
         self._scaler.step(self._optimizer)
         self._scaler.update()
         self._optimizer.zero_grad()
@@ -240,7 +253,7 @@ class _CompressScript:
         return Step(total.item() / self._targets(indices), norm, sent)
 
     def save(self) -> None:
-        state = _full({"model": self._model.state_dict(), "optimizer": self._optimizer.state_dict()})
+        state = _gather_dtensors({"model": self._model.state_dict(), "optimizer": self._optimizer.state_dict()})
         torch.save({**state, "sync": self._sync.state_dict()}, self._checkpoint)
 
     def resume(self) -> int:
@@ -250,32 +263,36 @@ class _CompressScript:
             return 0
         saved = torch.load(path, map_location="cpu")
         current = self._model.state_dict()
-        self._model.load_state_dict({name: _like(saved["model"][name], tensor) for name, tensor in current.items()})
+        self._model.load_state_dict(
+            {name: _shard_like(saved["model"][name], tensor) for name, tensor in current.items()}
+        )
         states = saved["optimizer"]["state"]
         for number, parameter in enumerate(p for group in self._optimizer.param_groups for p in group["params"]):
-            states[number] = {name: _like(value, parameter) for name, value in states[number].items()}
+            states[number] = {name: _shard_like(value, parameter) for name, value in states[number].items()}
         self._optimizer.load_state_dict(saved["optimizer"])
         if path == self._checkpoint:
             self._sync.load_state_dict(saved["sync"])
         return RESUME_STEP
 
     def _targets(self, indices: torch.Tensor) -> int:
+        """Count the loss targets of the samples at these indices."""
         return workloads.count_targets(self._case, workloads.collate([self._rows[index] for index in indices]))
 
     def _exchanging(self, on: bool) -> contextlib.AbstractContextManager[Any]:
+        """Turn gradient synchronization on or off for a micro-batch, and return the context to run it in."""
         if self._case.mesh == "shard":
             self._model.set_requires_gradient_sync(on)
         return contextlib.nullcontext() if on or self._case.mesh == "shard" else self._wrapped.no_sync()
 
 
-def _script_model(job: Job) -> Any:
+def _load_script_model(job: Job) -> Any:
     model = workloads.load_for_training(job.case, job.pretrained)
     if job.case.recompute == "recompute":
         model.gradient_checkpointing_enable(gradient_checkpointing_kwargs={"use_reentrant": False})
     return model
 
 
-def _script_optimizer(case: Case, model: Any) -> torch.optim.Optimizer:
+def _build_script_optimizer(case: Case, model: Any) -> torch.optim.Optimizer:
     if case.optimizer == "muon":
         return trainingkit.muon(model, **{key: value for key, value in OPTIMIZERS["muon"].items() if key != "kind"})
     optimizer = torch_optimizer(case, [p for p in model.parameters() if p.requires_grad])
@@ -283,22 +300,22 @@ def _script_optimizer(case: Case, model: Any) -> torch.optim.Optimizer:
 
 
 def _export(model: Any) -> None:
-    weights = {name: tensor.cpu().clone() for name, tensor in _full(model.state_dict()).items()}
+    weights = {name: tensor.cpu().clone() for name, tensor in _gather_dtensors(model.state_dict()).items()}
     model.save_pretrained("export", state_dict=weights, is_main_process=dist.get_rank() == 0)
 
 
-def _full(tree: Any) -> Any:
+def _gather_dtensors(tree: Any) -> Any:
     return tree_map_only(DTensor, DTensor.full_tensor, tree)
 
 
-def _like(value: Any, parameter: torch.Tensor) -> Any:
+def _shard_like(value: Any, parameter: torch.Tensor) -> Any:
     if isinstance(parameter, DTensor) and torch.is_tensor(value) and value.shape == parameter.shape:
         return distribute_tensor(value, parameter.device_mesh, parameter.placements, src_data_rank=None)
     return value
 
 
 @contextlib.contextmanager
-def _info_log_on_screen():
+def _log_info_to_stdout():
     handler, level = logging.StreamHandler(sys.stdout), LOG.level
     LOG.addHandler(handler)
     LOG.setLevel(logging.INFO)

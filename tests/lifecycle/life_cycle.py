@@ -114,6 +114,7 @@ def _check_against_reference(
 
 
 def _update_error(found: Weights, expected: Weights, initial: Weights) -> float:
+    """Return the L2 error of the weights, relative to the expected update."""
     return _distance(found, expected) / _distance(expected, initial)
 
 
@@ -127,7 +128,7 @@ def _micro_batches(case: Case, records: list[Record]) -> list[list[list[int]]]:
     copies = case.ranks // case.data_ranks
     lengths = {sample: length for record in records for sample, length in record.lengths.items()}
 
-    def divide(batch: list[int]) -> list[torch.Tensor]:
+    def split_for_pipeline(batch: list[int]) -> list[torch.Tensor]:
         if pieces > 1 and lengths and case.family == "moe":  # Its load-balancing loss depends on the groups.
             groups = group_similar_lengths(np.array([lengths[sample] for sample in batch]), pieces)
             return [torch.tensor(batch)[group] for group in groups]
@@ -135,7 +136,7 @@ def _micro_batches(case: Case, records: list[Record]) -> list[list[list[int]]]:
 
     for step in records[0].batches:
         batches = sorted(batch for record in records for batch in record.batches[step])[::copies]
-        steps.append([piece.tolist() for batch in batches for piece in divide(batch)])
+        steps.append([piece.tolist() for batch in batches for piece in split_for_pipeline(batch)])
     return steps
 
 
@@ -163,6 +164,7 @@ def _export_and_reload(job: Job, *options: str) -> Any:
 
 
 def _command(*arguments: object) -> str:
+    """Run a CLI command in this process, check that it succeeds, and return its stdout."""
     with contextlib.redirect_stdout(io.StringIO()) as output, pytest.raises(SystemExit) as ended:
         cli.main([str(argument) for argument in arguments])
     assert ended.value.code == 0, arguments

@@ -48,7 +48,7 @@ _MESH_PAIRS = {pair for pair in itertools.combinations(DIMENSION_OF, 2) if DIMEN
 
 
 def is_required(pair: Pair) -> bool:
-    """Return whether the cover needs a pair. A mesh of two axes is itself a pair, so only its inputs vary."""
+    """Return whether a pair of values must be tested. Two-axis meshes are paired only with family and padding."""
     return TWO_AXES.isdisjoint(pair) or any(DIMENSION_OF[value] in ("family", "padding") for value in pair)
 
 
@@ -110,6 +110,7 @@ def _simplest_cases() -> dict[Pair, Case]:
 
 
 def _score(pairs: set[Pair]) -> int:
+    """Count the pairs, with extra weight on those in `_MESH_PAIRS`."""
     return len(pairs) + 20 * len(pairs & _MESH_PAIRS)
 
 

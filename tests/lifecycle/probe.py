@@ -23,13 +23,15 @@ _aten = torch.ops.aten
 
 
 class Step(NamedTuple):
+    """Holds the metrics of one optimizer step."""
+
     loss: float
     grad_norm: float
     sent_bytes: int
 
 
 class Held(NamedTuple):
-    """This rank's part of a trainable parameter."""
+    """Describes this rank's shard of a trainable parameter, and the bytes of its optimizer state."""
 
     dims: int
     elements: int
@@ -83,10 +85,10 @@ class Record:
         self.compiled_calls[step] += counting_backend.calls - before
 
     def measure(self, optimizer: torch.optim.Optimizer) -> None:
-        """Note the size of each parameter and of its optimizer state."""
+        """Record the size of each local parameter shard and of its optimizer state in `held`."""
         for p in (p for group in optimizer.param_groups for p in group["params"]):
-            states = [_local(each) for each in optimizer.state[p].values() if torch.is_tensor(each) and each.dim()]
-            self.held.append(Held(p.dim(), _local(p).numel(), p.dtype, sum(each.nbytes for each in states)))
+            states = [_to_local(each) for each in optimizer.state[p].values() if torch.is_tensor(each) and each.dim()]
+            self.held.append(Held(p.dim(), _to_local(p).numel(), p.dtype, sum(each.nbytes for each in states)))
 
 
 class _CountingBackend:
@@ -106,6 +108,8 @@ counting_backend = _CountingBackend()
 
 
 class _OperatorCounter(TorchDispatchMode):
+    """Counts dispatched matmuls, activation functions and attention calls in a `Record`."""
+
     def __init__(self, record: Record) -> None:
         super().__init__()
         self._record = record
@@ -119,7 +123,7 @@ class _OperatorCounter(TorchDispatchMode):
         if node is not None and node.name().startswith(("_Fused", "_OnePass", "GeneratedBackwardFor_torch_attn")):
             self._record.fused_functions.add(node.name())
         if operator in (_aten.mm.default, _aten.mm.out, _aten.addmm.default, _aten.addmm.out):
-            left, right = map(_local, args[-2:])
+            left, right = map(_to_local, args[-2:])
             if {WIDE, WIDE // 2} & {*left.shape, *right.shape} and left.any() and right.any():
                 self._record.matmuls["fp8" if _fits_fp8(left) and _fits_fp8(right) else _FORMATS[left.dtype]] += 1
         elif operator.__name__.startswith(("qlinear_pointwise.", "_int_mm.")):
@@ -157,5 +161,5 @@ def _fits_fp8(values: torch.Tensor) -> bool:
     return not (values.float().contiguous().view(torch.int32) & (2**20 - 1)).any()
 
 
-def _local(tensor: torch.Tensor) -> torch.Tensor:
+def _to_local(tensor: torch.Tensor) -> torch.Tensor:
     return tensor._local_tensor if isinstance(tensor, DTensor) else tensor

@@ -74,7 +74,7 @@ def _optimizers(case: Case, model: nn.Module) -> list[torch.optim.Optimizer]:
 
 
 class _Muon(torch.optim.Optimizer):
-    """Muon by its definition on singular values. `torch.optim.Muon` iterates in bf16, too coarsely for an oracle."""
+    """Implements Muon with an fp64 SVD. `torch.optim.Muon` iterates in bf16, too coarsely for an oracle."""
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:

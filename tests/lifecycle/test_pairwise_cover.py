@@ -16,7 +16,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.trainer.setup.prepare_model import model_features
 
 
-def accepted(case: Case) -> bool:
+def passes_feature_check(case: Case) -> bool:
     try:
         return case.is_applicable() and check_features(case.features()) is not None
     except ConfigError:
@@ -33,7 +33,7 @@ def test_cover_contains_every_accepted_pair() -> None:
     contexts += [Case(*(rng.choice(list(values)) for values in DIMENSIONS.values())) for _ in range(200)]
     for first, second in itertools.combinations(DIMENSIONS.values(), 2):
         for pair in filter(is_required, set(itertools.product(first, second)) - covered):
-            assert not any(accepted(context.using(*pair)) for context in contexts), pair
+            assert not any(passes_feature_check(context.using(*pair)) for context in contexts), pair
 
 
 def test_every_lossless_feature_pair_is_covered_by_a_lossless_case() -> None:
@@ -48,7 +48,7 @@ def test_the_quick_subset_covers_every_feature_value() -> None:
 
 def test_pairwise_cases_are_valid_and_match_the_generated_recipes() -> None:
     for case in cover():
-        assert accepted(case), case
+        assert passes_feature_check(case), case
         if case.entry == "recipe":
             used = features_of(recipe(Job(case, Path("model"), ["layer"], Path())), case.ranks)
             assert {*used, *DIMENSIONS["family"][case.family]} == case.features(), case

@@ -58,6 +58,7 @@ def load_for_training(case: Case, folder: Path) -> Any:
 
 
 def wide_layers(model: nn.Module) -> list[str]:
+    """Return the names of the linear layers with `WIDE` inputs or outputs."""
     return [
         name for name, layer in model.named_modules() if isinstance(layer, nn.Linear) and WIDE in layer.weight.shape
     ]
@@ -73,6 +74,7 @@ def samples(family: str, padding: str) -> tuple[list[Batch], list[Batch]]:
 
 
 def indices_of(batch: Batch) -> list[int]:
+    """Decode each sample's dataset index from its first input value."""
     first = batch["input_ids"][:, 0] if "input_ids" in batch else batch["pixel_values"][:, 0, 0, 0] * ROWS
     return first.long().tolist()
 
