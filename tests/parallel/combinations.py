@@ -22,6 +22,8 @@ LENGTHS = (1, 3, 4, 6, 8, 12, 20, 24)
 
 
 def seeded(build: Callable[[], nn.Module]) -> Callable[[], nn.Module]:
+    """Wrap a model factory so that every call returns the same initial weights."""
+
     def model() -> nn.Module:
         torch.manual_seed(1)
         return build()
@@ -36,7 +38,7 @@ def _mixtral(**more: Any) -> nn.Module:
     return MixtralForCausalLM(MixtralConfig(**sizes, **more))
 
 
-def _lora(build: Callable[[], nn.Module], targets: list[str]) -> nn.Module:
+def _build_with_lora(build: Callable[[], nn.Module], targets: list[str]) -> nn.Module:
     from peft import LoraConfig, inject_adapter_in_model
 
     return inject_adapter_in_model(LoraConfig(r=2, target_modules=targets, init_lora_weights=False), build())
@@ -60,6 +62,8 @@ class Drifting(nn.Module):
 
 
 class DriftingNet(nn.Module):
+    """Predicts tokens with two `Drifting` blocks, and adds their auxiliary losses to its own."""
+
     def __init__(self) -> None:
         super().__init__()
         self.embed = nn.Embedding(50, 8)
@@ -76,7 +80,7 @@ tied = seeded(tiny_models.tied)
 mixtral = seeded(_mixtral)
 balanced = seeded(functools.partial(_mixtral, output_router_logits=True, router_aux_loss_coef=0.5))
 drifting = seeded(DriftingNet)
-lora = seeded(functools.partial(_lora, tiny_models.tied, ["q_proj", "o_proj", "up_proj", "down_proj"]))
+lora = seeded(functools.partial(_build_with_lora, tiny_models.tied, ["q_proj", "o_proj", "up_proj", "down_proj"]))
 
 
 def watched() -> nn.Module:
@@ -107,10 +111,12 @@ def watched_tie() -> nn.Module:
 
 
 def matmuls(folder: Path) -> Counter[str]:
+    """Count the matmuls that the `watched` model logged, by dtype."""
     return Counter((folder / "matmuls.txt").read_text().split())
 
 
 def padded() -> tuple[list[Any], list[Any]]:
+    """Return training and validation samples whose labels are masked beyond the lengths in `LENGTHS`."""
     tokens = torch.randint(3, 50, (len(LENGTHS), max(LENGTHS)), generator=torch.Generator().manual_seed(2))
     padding = torch.arange(max(LENGTHS)) >= torch.tensor(LENGTHS)[:, None]
     samples = [
@@ -139,6 +145,7 @@ def train(folder: Path, model: str, data: str, settings: dict[str, Any], *, work
 
 
 def command(folder: Path, *words: str) -> Finished:
+    """Run a CLI command in `folder`, and check that it succeeds."""
     done = run_cli(list(words), cwd=folder, deadline_s=110)
     assert done.code == 0, done.stderr + "".join(log.read_text()[-1200:] for log in folder.glob("run/logs/*"))
     return done

@@ -49,7 +49,7 @@ def local_steps(
                 find_loss(placed.module(**own)).backward()
             optimizer.step()
             if broken and step == 2 and mesh.coordinate("replicate") == 0:
-                _break(placed.shards, broken)
+                _inject_inf(placed.shards, broken)
             sync.commit()
         sync.settle()
         return {
@@ -58,7 +58,7 @@ def local_steps(
         }
 
 
-def _break(parts: torch.nn.Module, name: str) -> None:
+def _inject_inf(parts: torch.nn.Module, name: str) -> None:
     """Make a parameter non-finite on the ranks that hold its first element."""
     parameters = dict(parts.named_parameters())
     if name in parameters and parameters[name].numel():

@@ -13,7 +13,7 @@ MODEL_BYTES = 4 * WIDTH * WIDTH * BLOCKS
 
 
 class Wide(nn.Module):
-    """16 million parameters, whose blocks do little work."""
+    """Has 16 million parameters, in linear blocks that need little compute."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,7 +29,7 @@ class Wide(nn.Module):
 
 
 def wide(models: float) -> nn.Module:
-    """Build the model for a recipe with `[model] kind = "python"`.
+    """Limit this process's memory growth, and build a `Wide` model.
 
     Args:
         models: memory that the process may still take, in sizes of the model's parameters.

@@ -20,7 +20,7 @@ DECODER = 'kind = "llama", layers = 4, hidden = 16, feed_forward = 32, heads = 4
 
 
 def write_recipe(folder: Path, *, steps: int, model: str | None = None) -> Path:
-    """A decoder with four blocks, or FILE.py:NAME, that learns text of its own."""
+    """Write a text file and a recipe that trains a four-block decoder on it, or `model` (FILE.py:NAME)."""
     text = "".join(f"line {number} of {number * number % 97} words, then another\n" for number in range(400))
     (folder / "text.txt").write_text(text)
     path = folder / "recipe.toml"
@@ -40,7 +40,7 @@ precision = {{ compute = "fp32" }}  # the default is bf16 on CPUs that have it
 
 
 def train(recipe: Path, name: str, workers: int, settings: Mapping[str, object]) -> tuple[Path, Finished]:
-    """Train in a folder of that name, beside the recipe."""
+    """Run `trainingkit train` in the run folder `name` beside the recipe. Return the folder and the result."""
     folder = recipe.parent / name
     degrees = {key.removeprefix("parallel."): value for key, value in settings.items()}
     model = int(str(degrees.get("tensor", 1))) * int(str(degrees.get("pipeline", 1)))
@@ -54,7 +54,7 @@ def overrides(settings: Mapping[str, object]) -> list[str]:
 
 
 def model_of(folder: Path) -> dict[str, torch.Tensor]:
-    """The whole model of the newest snapshot."""
+    """Load the full model weights from the newest snapshot."""
     good, damaged = newest_good(RunFolder(folder).snapshots)
     assert good is not None
     assert not damaged

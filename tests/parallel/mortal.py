@@ -36,5 +36,5 @@ def frozen_start() -> nn.Module:
 
 
 def mortal() -> nn.Module:
-    """Build the model for a recipe with `[model] kind = "python"`."""
+    """Build a `FaultyModel` for a recipe with `[model] kind = "python"`."""
     return FaultyModel()

@@ -23,18 +23,18 @@ def find_loss(output: Any) -> torch.Tensor:
 
 
 def worst_difference(context: Context, family: str, degrees: dict[str, int], options: dict[str, Any]) -> float:
-    """Over all parameters of this rank: the largest difference, as a share of the parameter's largest value."""
+    """Return the largest of the relative errors that `differences` finds on this rank."""
     return max(differences(context, family, degrees, options).values())
 
 
 def differences(context: Context, family: str, degrees: dict[str, int], options: dict[str, Any]) -> dict[str, float]:
-    """Return each parameter's largest difference, relative to its largest value."""
+    """Train on a mesh, and return the relative errors of weights and gradient norms against one process."""
     known: list[Any] = [None, None, None]
     if context.rank == 0:
         known = [*alone(family, Degrees(**degrees).data_ranks, options.get("micro_batches", 1))]
     dist.broadcast_object_list(known, src=0)
     expected = known[0]
-    start = _start(family)
+    start = _initial_parameters(family)
     assert max(float((expected[name] - start[name]).abs().max()) for name in start) > 1e-3, "it has not learned"
     torch.manual_seed(0)
     mesh = Mesh(Degrees(**degrees), "cpu")
@@ -63,7 +63,7 @@ def differences(context: Context, family: str, degrees: dict[str, int], options:
     return found
 
 
-def _start(family: str) -> dict[str, torch.Tensor]:
+def _initial_parameters(family: str) -> dict[str, torch.Tensor]:
     torch.manual_seed(0)
     return {name: p.detach() for name, p in MODELS[family]().named_parameters()}
 

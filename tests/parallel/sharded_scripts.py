@@ -19,6 +19,7 @@ from trainingkit.core.errors import ConfigError
 
 
 def sharded(shards: DeviceMesh) -> Any:
+    """Build a small model, and shard it over the given mesh with FSDP2."""
     torch.manual_seed(0)
     model: Any = MODELS["one element"]()
     for block in model.blocks:
@@ -28,6 +29,7 @@ def sharded(shards: DeviceMesh) -> Any:
 
 
 def whole_mesh(copies: int, shards: int) -> DeviceMesh:
+    """Create a (replicate, shard) device mesh of this shape."""
     forget_meshes()
     return init_device_mesh("cpu", (copies, shards), mesh_dim_names=("replicate", "shard"))
 

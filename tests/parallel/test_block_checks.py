@@ -15,7 +15,7 @@ from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.parallel.blocks import check_chain, check_side_paths, model_blocks, outline_model
 
 
-class Pairs(nn.Module):
+class TupleOutputBlock(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.linear = nn.Linear(4, 4)
@@ -31,7 +31,7 @@ class BlockModel(nn.Module):
         super().__init__()
         self.how = how
         self.embed = nn.Linear(4, 4)
-        self.blocks = nn.ModuleList(Pairs() if how == "tuples" else nn.Linear(4, 4) for _ in range(4))
+        self.blocks = nn.ModuleList(TupleOutputBlock() if how == "tuples" else nn.Linear(4, 4) for _ in range(4))
         self.head = nn.Linear(4, 1)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
@@ -42,7 +42,7 @@ class BlockModel(nn.Module):
         return self.head(hidden + first if self.how == "skip" else hidden).mean()
 
 
-def check(how: str) -> None:
+def check_block_chain(how: str) -> None:
     torch.manual_seed(0)
     model, inputs = BlockModel(how), torch.randn(2, 4)
     found = outline_model(model)
@@ -51,7 +51,7 @@ def check(how: str) -> None:
 
 
 def test_sequential_blocks_can_be_pipelined() -> None:
-    check("chain")
+    check_block_chain("chain")
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_sequential_blocks_can_be_pipelined() -> None:
 )
 def test_non_sequential_blocks_are_refused(how: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
-        check(how)
+        check_block_chain(how)
 
 
 @pytest.mark.parametrize("how", ["selective", "full"])
@@ -81,7 +81,7 @@ def test_activation_checkpointing_preserves_gradients_and_batch_norm_statistics(
 
 
 class Stateful(nn.Module):
-    """Changes a counter, a shared list and a buffer, and computes with what it has changed."""
+    """Mutates a counter, a shared list and a buffer in forward, and uses all three in its output."""
 
     def __init__(self, log: list[int]) -> None:
         super().__init__()
@@ -111,7 +111,7 @@ def test_activation_checkpointing_does_not_repeat_side_effects(how: str) -> None
 
 
 class Bypass(BlockModel):
-    """Has a side path that leaves the first evaluation loss unchanged."""
+    """Adds a loss term that bypasses later blocks, but does not show in the initial evaluation loss."""
 
     def __init__(self, how: str) -> None:
         super().__init__(how)

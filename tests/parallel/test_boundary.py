@@ -56,7 +56,7 @@ def test_training_with_compressed_activations_stays_close_to_one_process(pool: P
     assert 0 < found < KINDS[kind]
 
 
-def round_trip(values: torch.Tensor, *, rotated: bool = True) -> torch.Tensor:
+def encode_and_decode_int4(values: torch.Tensor, *, rotated: bool = True) -> torch.Tensor:
     form, out = MessageFormat(Codec("all|int4"), rotated), torch.empty_like(values)
     form.decode(form.buffer(out, out.device).copy_(form.encode(values)), out)
     return out
@@ -67,7 +67,7 @@ def test_rotated_int4_preserves_small_values_beside_outlier_channels_and_tokens(
     hidden, ordinary = torch.randn(256, 128), torch.arange(256) % chat_tokens > 0
     hidden[:, ::64] += 40
     hidden[~ordinary, 64] = 25_000
-    errors = [(round_trip(hidden, rotated=each) - hidden)[ordinary, 1:64].std() for each in (True, False)]
+    errors = [(encode_and_decode_int4(hidden, rotated=each) - hidden)[ordinary, 1:64].std() for each in (True, False)]
     assert errors[0] < 0.2 and errors[1] > 0.8
 
 
@@ -75,29 +75,29 @@ def test_rotated_int4_preserves_small_values_beside_outlier_channels_and_tokens(
 @pytest.mark.parametrize("scale", [0.0, 1e-12, 1e6])
 def test_rotated_int4_handles_any_shape_and_scale_and_propagates_nan(shape: tuple[int, ...], scale: float) -> None:
     values = torch.randn(shape) * scale
-    assert (round_trip(values) - values).norm() <= 0.15 * values.norm()
+    assert (encode_and_decode_int4(values) - values).norm() <= 0.15 * values.norm()
     values.view(-1)[3] = torch.inf
-    assert not round_trip(values).isfinite().all()
+    assert not encode_and_decode_int4(values).isfinite().all()
 
 
 def test_integers_are_not_quantized() -> None:
-    assert torch.equal(round_trip(torch.arange(1000)), torch.arange(1000))
+    assert torch.equal(encode_and_decode_int4(torch.arange(1000)), torch.arange(1000))
 
 
 def passes_with_a_late_last_stage(context: Context) -> str:
-    """Hold the last stage back until the first one begins its third micro-batch."""
+    """Delay the last stage until the first begins its third micro-batch. Return this rank's order of passes."""
     rows, order = batch("plain", 8), []
     options = {"loss": find_loss, "weigh": len, "sample": rows, "micro_batches": 4, "boundary": "int8"}
     with mock.patch.object(Mesh, "spans_hosts", return_value=True):
         pipeline = parallelize(MODELS["plain"](), Mesh(Degrees(pipeline=2), "cpu"), **options).module
 
-    def timer(phase: str, name: str) -> contextlib.nullcontext:
+    def record_phase_and_wait(phase: str, name: str) -> contextlib.nullcontext:
         order.append(phase[0])
         if name in ("forward 3 in stage 0", "forward 1 in stage 1"):
             dist.barrier(context.group)
         return contextlib.nullcontext()
 
-    pipeline.timer = timer
+    pipeline.timer = record_phase_and_wait
     pipeline(**rows).backward()
     return "".join(order)
 
@@ -107,6 +107,7 @@ def test_pipeline_stage_runs_extra_forward_passes_while_the_next_stage_is_delaye
 
 
 def train_stages(context: Context, recipe: Path, is_slow: bool, *settings: str) -> tuple[str, StepRecord]:
+    """Train two pipeline stages over a mocked link, and return the stdout and the last step record."""
     layout = ("workers=2", "parallel.pipeline=2", "batch.size=8", "run.tune=false", "balance=off")
     with pretend_stage_link(context, is_slow=is_slow), contextlib.redirect_stdout(io.StringIO()) as screen:
         run = Trainer(recipe, [*layout, f"run.folder={recipe.parent / 'run'}", *settings]).fit().run

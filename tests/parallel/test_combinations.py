@@ -27,7 +27,7 @@ SHARD, TENSOR, PIPELINE = ({f"parallel.{axis}": 2} for axis in ("shard", "tensor
 FULL, SELECTIVE = ({"parallel.recompute": mode} for mode in ("full", "selective"))
 
 
-def slow(*values: Any, name: str) -> Any:
+def slow_param(*values: Any, name: str) -> Any:
     return pytest.param(*values, id=name, marks=pytest.mark.slow)
 
 
@@ -36,15 +36,15 @@ def slow(*values: Any, name: str) -> Any:
     [
         pytest.param("llama", "padded", PIPELINE | {"parallel.micro_batches": 8}, 2, id="padding-pipeline"),
         pytest.param("balanced", "identical", {"memory.budget": "64GiB"}, 1, id="router-budget"),
-        slow("lora", "padded", SHARD | TENSOR, 4, name="lora-shard-tensor"),
-        slow(
+        slow_param("lora", "padded", SHARD | TENSOR, 4, name="lora-shard-tensor"),
+        slow_param(
             "llama",
             "padded",
             PIPELINE | {"batch.size": 2, "parallel.micro_batches": 2, "step.accumulate": 2},
             4,
             name="padding-accumulation",
         ),
-        slow("llama", "padded", PIPELINE | SHARD, 4, name="padding-pipeline-shard"),
+        slow_param("llama", "padded", PIPELINE | SHARD, 4, name="padding-pipeline-shard"),
     ],
 )
 @pytest.mark.long_variants
@@ -77,7 +77,7 @@ def test_activation_checkpointing_works_without_model_parallelism(tmp_path: Path
 
 @pytest.mark.parametrize(
     ("settings", "workers"),
-    [pytest.param(FULL, 1, id="alone"), slow(TENSOR, 2, name="tensor"), slow(PIPELINE, 2, name="pipeline")],
+    [pytest.param(FULL, 1, id="alone"), slow_param(TENSOR, 2, name="tensor"), slow_param(PIPELINE, 2, name="pipeline")],
 )
 def test_bf16_weights_train_and_evaluate_with_fp32_matmuls(tmp_path: Path, settings: Any, workers: int) -> None:
     runs.train(tmp_path, "llama", "identical", settings | {"precision.weights": "bf16"}, workers=workers)
@@ -152,15 +152,16 @@ def test_finetuning_gives_the_same_model_for_every_parallelism_type(tmp_path: Pa
         runs.command(tmp_path, "export", axis, f"{axis}-export", "--merge")
         exports[axis] = load_file(tmp_path / f"{axis}-export" / "model.safetensors")
 
-    def distance(weights: dict[str, torch.Tensor]) -> float:
+    def distance_from_replicated(weights: dict[str, torch.Tensor]) -> float:
         return sum(float((weights[name] - value).norm()) for name, value in exports["replicate"].items())
 
-    update = distance(load_file(model / "model.safetensors"))
+    update = distance_from_replicated(load_file(model / "model.safetensors"))
     for axis, weights in exports.items():
-        assert distance(weights) < 0.01 * update, axis
+        assert distance_from_replicated(weights) < 0.01 * update, axis
 
 
 def frozen_tie_gradients(_context: Context) -> list[Any]:
+    """Run a pipeline with a frozen tied embedding, and return the tied weights' gradients."""
     model, sample = runs.tied(), batch("llama", 2)
     model.get_submodule("lm_head").requires_grad_(False)
     placed = parallelize(

@@ -21,6 +21,7 @@ INT4 = "all|int4(block=64)"
 
 
 def tied_update(_context, local_steps):
+    """Train two pipeline replicas with int4 compression, and return the change of the tied embedding."""
     mesh = Mesh(Degrees(replicate=2, pipeline=2), "cpu")
     torch.manual_seed(0)
     # With these sizes, quantization blocks straddle the tied weight and its neighbors, which differ between stages.
@@ -53,7 +54,7 @@ def test_tied_weight_gets_the_same_update_on_all_ranks(pool, local_steps):
 
 
 def tied_gradient(_context, embeddings):
-    """Return the gradient, and the bytes that this rank wrote during the step."""
+    """Return the tied embedding's gradient after one pipeline step, and the bytes that this rank wrote in it."""
     torch.manual_seed(0)
     model, sample = llama(tie_word_embeddings=True, vocab_size=8000), batch("llama", 2)
     mesh = Mesh(Degrees(pipeline=2), "cpu")

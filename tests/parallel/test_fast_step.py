@@ -54,6 +54,8 @@ def padded_batch(lengths: list[int]) -> dict[str, torch.Tensor]:
 
 
 def compare_with_one_process(_context: Context, schedule: str, form: str, shards: int) -> None:
+    """Check a pipeline's losses and gradients on padded batches against the unsplit model."""
+
     def build() -> Any:
         torch.manual_seed(0)
         return tiny_models.llama(num_hidden_layers=4, tie_word_embeddings=False)

@@ -27,6 +27,7 @@ def test_invited_stages_send_about_one_byte_per_activation_of_a_real_token(tmp_p
     log, spec = tmp_path / "log", LabSpec(hosts=2, link="10mbit", delay_s=0.02, disks=tmp_path / "disks")
 
     def invitation():
+        """Search the log for the printed `trainingkit join` command."""
         return re.search(r"trainingkit join (\S+)\s", log.read_text())
 
     with Lab(spec) as lab, log.open("ab") as out:

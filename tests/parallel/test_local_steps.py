@@ -32,15 +32,15 @@ def train_unsplit(pool: Pool, family: str, text: str, broken: str | None) -> dic
 )
 @pytest.mark.long_variants
 def test_model_parallel_replicas_match_unsplit_replicas(pool: Pool, family: str, mesh: str, text: str) -> None:
-    check(pool, family, mesh, text, None)
+    check_matches_unsplit(pool, family, mesh, text, None)
 
 
 @pytest.mark.parametrize("mesh", ["shard", "pipeline"])
 def test_unsendable_update_on_one_rank_is_dropped_by_the_whole_replica(pool: Pool, mesh: str) -> None:
-    check(pool, "plain", mesh, "every(3)|none", "head.weight")
+    check_matches_unsplit(pool, "plain", mesh, "every(3)|none", "head.weight")
 
 
-def check(pool: Pool, family: str, mesh: str, text: str, broken: str | None) -> None:
+def check_matches_unsplit(pool: Pool, family: str, mesh: str, text: str, broken: str | None) -> None:
     expected = train_unsplit(pool, family, text, broken)
     found: dict[str, torch.Tensor] = {}
     for rank in pool.run(local_steps, 4, family, {"replicate": 2, **MESHES[mesh]}, text, broken):

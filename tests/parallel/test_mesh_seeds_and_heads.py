@@ -18,7 +18,7 @@ from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.tensor import check_heads
 
 
-def place_of(_context: Context, degrees: dict[str, int]) -> tuple[int, dict[str, int]]:
+def get_data_rank_and_coordinates(_context: Context, degrees: dict[str, int]) -> tuple[int, dict[str, int]]:
     mesh = Mesh(Degrees(**degrees), "cpu")
     return mesh.data_rank, mesh.coordinates()
 
@@ -26,12 +26,12 @@ def place_of(_context: Context, degrees: dict[str, int]) -> tuple[int, dict[str,
 def test_ranks_with_the_same_data_share_a_seed(pool: Pool) -> None:
     """A rank's seed, and its samples, follow from its data rank."""
     for degrees in ({"replicate": 2, "tensor": 2}, {"shard": 2, "pipeline": 2}):
-        for (one, here), (two, there) in itertools.combinations(pool.run(place_of, 4, degrees), 2):
+        for (one, here), (two, there) in itertools.combinations(pool.run(get_data_rank_and_coordinates, 4, degrees), 2):
             alike = all(here.get(axis) == there.get(axis) for axis in ("replicate", "shard"))
             assert (one == two) == alike
 
 
-def matrices_on(_context: Context) -> list[str]:
+def list_stage_hidden_matrices(_context: Context) -> list[str]:
     mesh = Mesh(Degrees(pipeline=2), "cpu")
     placed = parallelize(MODELS["llama"](), mesh, loss=find_loss, weigh=len, sample=batch("llama", 2), micro_batches=2)
     found = {id(parameter) for parameter in hidden_matrices(placed.module)}
@@ -42,7 +42,7 @@ def test_muon_selects_the_same_matrices_with_and_without_a_pipeline(pool: Pool) 
     model = MODELS["llama"]()
     whole = {id(parameter) for parameter in hidden_matrices(model)}
     expected = [name for name, parameter in model.named_parameters() if id(parameter) in whole]
-    assert sorted(itertools.chain(*pool.run(matrices_on, 2))) == sorted(expected)
+    assert sorted(itertools.chain(*pool.run(list_stage_hidden_matrices, 2))) == sorted(expected)
 
 
 @pytest.mark.parametrize(("heads", "kv_heads", "wrong"), [(4, 2, None), (4, 1, "num_key_value_heads"), (3, 3, "att")])

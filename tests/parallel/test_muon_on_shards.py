@@ -25,7 +25,7 @@ STEPS = 3
 LAYOUTS = [("llama", {"shard": 2}), ("resnet", {"shard": 2}), ("llama", {"tensor": 2})]
 
 
-def gathered(local: torch.Tensor, like: Any) -> torch.Tensor:
+def gather_full_tensor(local: torch.Tensor, like: Any) -> torch.Tensor:
     local = local.detach().clone()
     if like is None:
         return local
@@ -49,9 +49,11 @@ def train_on_mesh(context: Context, family: str, degrees: dict[str, int], form: 
         placed.shards.clear_model_gradients()
         find_loss(placed.module(**samples)).backward()
         placed.shards.take_gradients()
-        gradients.append({name: gathered(part.grad, whole) for name, part, whole in placed.shards.named_shards()})
+        gradients.append(
+            {name: gather_full_tensor(part.grad, whole) for name, part, whole in placed.shards.named_shards()}
+        )
         optimizer.step()
-    return {name: gathered(part, whole) for name, part, whole in placed.shards.named_shards()}, gradients
+    return {name: gather_full_tensor(part, whole) for name, part, whole in placed.shards.named_shards()}, gradients
 
 
 def assert_matches_one_process(weights, family, form, *, tolerance, gradients=None):

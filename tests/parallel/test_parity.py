@@ -66,6 +66,7 @@ EVERY = [case for case in itertools.product(FAMILIES, MESHES, SCHEDULES) if is_s
 
 
 def check(pool: Pool, family: str, mesh: str, schedule: str) -> None:
+    """Check that training on this mesh and schedule matches training in one process."""
     degrees = MESHES[mesh]
     ranks = degrees.get("pipeline", 1) * degrees.get("shard", 1) * degrees.get("tensor", 1)
     options: dict[str, Any] = {}

@@ -21,6 +21,7 @@ def count_labels(batch: Any) -> int:
 
 
 def compare_with_one_process(_context: Context, unlabelled: int) -> None:
+    """Check a pipeline's loss and gradients against the unsplit model, with `unlabelled` rows masked."""
     batch, plain, mesh = tiny_models.batch("llama", 2), combinations.llama(), Mesh(Degrees(pipeline=2), "cpu")
     placed = parallelize(combinations.llama(), mesh, loss=find_loss, weigh=count_labels, sample=batch, micro_batches=2)
     batch["labels"][:unlabelled] = -100
@@ -38,6 +39,7 @@ def test_loss_and_gradients_match_one_process(pool: Any, unlabelled: int) -> Non
 
 
 def compare_ragged_batches(_context: Context) -> None:
+    """Check a sharded pipeline's gradients when sequence lengths differ between ranks and between batches."""
     batch, plain = tiny_models.batch("llama", 2), combinations.llama()
     mesh = Mesh(Degrees(pipeline=2, shard=2), "cpu")
     placed = parallelize(combinations.llama(), mesh, loss=find_loss, weigh=count_labels, sample=batch, micro_batches=2)

@@ -31,6 +31,7 @@ SLOW = {"gpu": "t4", "nodes": 2, "per_node": 1, "node_gbit": 0.001}
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
+    """Fine-tune for eight steps on two workers with int4 compression, and return the run folder."""
     folder = tmp_path_factory.mktemp("calibration")
     model, data = tiny_chat_model(folder / "model"), write_chats(folder / "chats.jsonl")
     words = ["train", "finetune", "--model", str(model), "--data", str(data), "--workers", "2"]
@@ -71,10 +72,14 @@ def test_calibration_accepts_metrics_of_one_rank_and_refuses_short_runs(run: Run
 
 
 def test_a_recipe_is_planned_with_its_adapters_and_codec(run: RunFolder) -> None:
-    def best(*overrides: str):
+    def find_best_plan(*overrides: str):
         return plan_recipe(load_recipe(str(run.recipe), overrides), SLOW, fix="dp=2,shard=0").best
 
-    full, lora, local = best("lora.rank=0"), best("lora.rank=1"), best("lora.rank=0", "sync.codec=every(8)")
+    full, lora, local = (
+        find_best_plan("lora.rank=0"),
+        find_best_plan("lora.rank=1"),
+        find_best_plan("lora.rank=0", "sync.codec=every(8)"),
+    )
     assert lora.time.exchange_s < full.time.exchange_s / 4
     assert local.time.exchange_s == pytest.approx(full.time.exchange_s / 8, rel=0.05)
 

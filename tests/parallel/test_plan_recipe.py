@@ -19,7 +19,7 @@ BLOCK = re.compile(r"```bash\n(trainingkit probe --workers 4.*?)```", re.DOTALL)
 
 
 def commands(page: str) -> list[list[str]]:
-    """The commands of the block that begins with the probe."""
+    """Return the arguments of each command in the page's code block that starts with the probe command."""
     found = BLOCK.search((ROOT / page).read_text(encoding="utf-8"))
     assert found is not None
     return [line.partition("#")[0].split()[1:] for line in found[1].splitlines()]

@@ -22,18 +22,19 @@ from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.sharded_state import Region, reshard_state
 
 
-def select(full: torch.Tensor, region: Region) -> torch.Tensor:
+def select_region(full: torch.Tensor, region: Region) -> torch.Tensor:
     for dim, ranges in enumerate(region.ranges):
         full = full.index_select(dim, torch.tensor([index for each in ranges for index in each], dtype=torch.long))
     return full
 
 
 def misplaced_shards(_context: Context, degrees: Degrees) -> list[str]:
+    """Return the names of the local shards that differ from their `Region` of the full tensor."""
     full = combinations.mixtral().state_dict()
     placed = parallelize(combinations.mixtral(), Mesh(degrees, "cpu"), loss=find_loss, weigh=len)
     regions = {part: Region.from_parameter(parameter) for part, parameter in placed.shards.pairs()}
     named = placed.shards.named_parameters()
-    return [name for name, part in named if not torch.equal(part, select(full[name], regions[part]))]
+    return [name for name, part in named if not torch.equal(part, select_region(full[name], regions[part]))]
 
 
 @pytest.mark.parametrize("degrees", [Degrees(shard=3), Degrees(shard=2, tensor=2), Degrees(shard=4, expert=2)], ids=str)
@@ -48,6 +49,7 @@ def quantize(values: torch.Tensor, *, square: bool) -> torch.Tensor:
 
 
 def random_layout(rng: random.Random) -> list[Region]:
+    """Partition a 37 x 70 matrix into four random regions, two of them with non-contiguous rows."""
     (low, high), column = sorted(rng.sample(range(1, 37), 2)), rng.randrange(1, 70)
     rows, columns = (f"0:{low}+{high}:37", f"{low}:{high}"), (f"0:{column}", f"{column}:70")
     return [Region.parse(f"{first},{second}") for first in rows for second in columns]
@@ -58,10 +60,10 @@ def test_resharding_keeps_every_value_within_two_roundings(seed: int) -> None:
     rng, square = random.Random(seed), bool(seed % 2)
     name = "optim/weight/exp_avg" + "_sq" * square
     full = torch.rand(37, 70, generator=torch.Generator().manual_seed(seed)) - (0.0 if square else 0.5)
-    stored = {region: quantize(select(full, region), square=square) for region in random_layout(rng)}
+    stored = {region: quantize(select_region(full, region), square=square) for region in random_layout(rng)}
     for region in (*random_layout(rng), Region.whole(full.shape)):
         values = decode_state(reshard_state(name, stored, region), math.prod(region.shape), square=square)
-        torch.testing.assert_close(values.view(region.shape), select(full, region), rtol=0, atol=0.07)
+        torch.testing.assert_close(values.view(region.shape), select_region(full, region), rtol=0, atol=0.07)
     assert all(reshard_state(name, stored, Region.parse(str(region))) is code for region, code in stored.items())
     stored.popitem()
     with pytest.raises(CheckpointError, match="lacks shards"):

@@ -11,6 +11,7 @@ from trainingkit.parallel.parallel_model import parallelize
 
 
 def same_batch_twice(context, schedule):
+    """Run a pipeline twice on one batch and seed. Return the losses and BatchNorm's batch counts."""
     torch.manual_seed(0)
     model = MODELS["plain"]()
     for block in model.blocks:

@@ -28,7 +28,7 @@ SHARD, BF16_WEIGHTS = {"parallel.shard": 2}, {"precision.weights": "bf16"}
 SMALL_STATES = {"optimizer.states": "8bit", "run.steps": 3, "snapshot.every": 2}
 
 
-def slow(*values: Any, name: str) -> Any:
+def slow_param(*values: Any, name: str) -> Any:
     return pytest.param(*values, id=name, marks=pytest.mark.slow)
 
 
@@ -39,7 +39,7 @@ def wide() -> nn.Module:
 
 
 def compiled() -> nn.Module:
-    """Return `wide`, and replace Inductor in this worker with a backend that logs each call of a graph."""
+    """Build the `wide` model, and replace Inductor in this worker with a backend that logs each graph call."""
 
     def backend(graph: Any, _inputs: Any) -> Any:
         def run(*inputs: Any) -> Any:
@@ -55,7 +55,7 @@ def compiled() -> nn.Module:
 
 
 def tuned() -> nn.Module:
-    """Return `compiled`, and make this worker's tuner select compiled blocks. Only calls in training are logged."""
+    """Build the `compiled` model, and make the tuner select compiled blocks. Only training calls are logged."""
     choose.MIN_MICRO_BATCHES, compiled_blocks.MIN_TRIAL_RUN_S = 0, 0.0
     tuning.select_fastest = lambda *_: compiled_blocks.COMPILED
     model = compiled()
@@ -70,7 +70,7 @@ def tuned() -> nn.Module:
 
 
 def watched() -> nn.Module:
-    """Return `wide`, which logs the dtype of one gathered matrix."""
+    """Build the `wide` model with a hook that logs the dtype of one all-gathered weight."""
 
     def log(layer: Any, _args: Any) -> None:
         Path("gathered.txt").write_text(str(layer.weight.dtype))
@@ -90,6 +90,7 @@ class Penalized(runs.Drifting):
 
 
 def penalized() -> nn.Module:
+    """Build a model of two blocks that each add an auxiliary loss."""
     torch.manual_seed(1)
     model = runs.DriftingNet()
     model.blocks = nn.Sequential(Penalized(), Penalized())
@@ -97,6 +98,7 @@ def penalized() -> nn.Module:
 
 
 def unpadded() -> tuple[list[Any], list[Any]]:
+    """Return training and validation samples of equal length."""
     samples = [{"input_ids": row, "labels": row} for row in tiny_models.batch("llama", 8)["input_ids"]]
     return samples, samples[:1]
 
@@ -126,9 +128,9 @@ def resume_from_step_two(folder: Path, settings: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("settings", "workers"),
     [
-        slow({"precision.compute": "bf16", "batch.size": 1, "step.accumulate": 2}, 4, name="replicas"),
-        slow({"parallel.pipeline": 2}, 4, name="pipeline"),
-        slow({"parallel.tensor": 2}, 4, name="tensor"),
+        slow_param({"precision.compute": "bf16", "batch.size": 1, "step.accumulate": 2}, 4, name="replicas"),
+        slow_param({"parallel.pipeline": 2}, 4, name="pipeline"),
+        slow_param({"parallel.tensor": 2}, 4, name="tensor"),
     ],
 )
 def test_sharded_bf16_training_stays_close_to_plain_training(tmp_path: Path, settings: Any, workers: int) -> None:
@@ -141,8 +143,8 @@ def test_sharded_bf16_training_stays_close_to_plain_training(tmp_path: Path, set
     ("codec", "workers"),
     [
         pytest.param("none", 2, marks=pytest.mark.long),
-        slow("all|int4(block=64)", 4, name="int4"),
-        slow("every(3)|none", 4, name="local-steps"),
+        slow_param("all|int4(block=64)", 4, name="int4"),
+        slow_param("every(3)|none", 4, name="local-steps"),
     ],
 )
 def test_bf16_shards_with_8_bit_states_resume_exactly(tmp_path: Path, codec: str, workers: int) -> None:
@@ -177,7 +179,7 @@ def test_ample_memory_budget_disables_activation_checkpointing_of_sharded_blocks
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mode", ["full", slow("none", name="none")])
+@pytest.mark.parametrize("mode", ["full", slow_param("none", name="none")])
 def test_a_sharded_block_can_compute_a_loss_from_its_output(tmp_path: Path, mode: str) -> None:
     train(tmp_path, "penalized", SHARD | {"parallel.recompute": mode}, data="identical")
     assert error(tmp_path, build=penalized, data=runs.identical) < 1e-3
@@ -186,9 +188,11 @@ def test_a_sharded_block_can_compute_a_loss_from_its_output(tmp_path: Path, mode
 @pytest.mark.parametrize(
     ("model", "settings", "workers"),
     [
-        slow("compiled", SHARD | BF16_WEIGHTS | {"run.compile": "on", "precision.compute": "bf16"}, 2, name="shard"),
-        slow("compiled", BF16_WEIGHTS | {"run.compile": "on"}, 1, name="upcast-weights"),
-        slow("tuned", SHARD | {"run.tune": True}, 2, name="tuned-shard"),
+        slow_param(
+            "compiled", SHARD | BF16_WEIGHTS | {"run.compile": "on", "precision.compute": "bf16"}, 2, name="shard"
+        ),
+        slow_param("compiled", BF16_WEIGHTS | {"run.compile": "on"}, 1, name="upcast-weights"),
+        slow_param("tuned", SHARD | {"run.tune": True}, 2, name="tuned-shard"),
     ],
 )
 def test_compiled_blocks_stay_close_to_eager_training(
@@ -225,6 +229,7 @@ def test_gpus_run_a_sharded_pipeline_with_a_compressed_boundary(tmp_path: Path) 
 
 
 def skipped_local_steps(context) -> list[int]:
+    """Feed a `SpikeGuard` a loss spike on rank 1 only, and return the steps that this rank skips."""
     guard = SpikeGuard(SpikeDetector(), None, Mesh(Degrees(shard=2), "cpu"))
     losses = [2 + 0.01 * (step % 3) for step in range(100)] + [50.0 if context.rank else 2.0, 2.0]
     attempts = [SimpleNamespace(is_local=True, loss=loss, grad_norm=1.0) for loss in losses]

@@ -39,14 +39,14 @@ from trainingkit.trainer.trainer import Trainer
 def test_partition_minimizes_the_slowest_stage(costs: list[int], speeds: list[float]) -> None:
     speeds = speeds[:4]
 
-    def longest(ends: tuple[int, ...]) -> float:
+    def slowest_stage_time(ends: tuple[int, ...]) -> float:
         parts = itertools.pairwise((0, *ends, len(costs)))
         return max(sum(costs[a:b]) / speed for (a, b), speed in zip(parts, speeds, strict=True))
 
     found = partition_blocks([float(cost) for cost in costs], speeds)
     assert [*itertools.chain.from_iterable(found)] == [*range(len(costs))] and all(found)
     every = itertools.combinations(range(1, len(costs)), 3)
-    assert longest(tuple(part.stop for part in found[:-1])) == min(map(longest, every))
+    assert slowest_stage_time(tuple(part.stop for part in found[:-1])) == min(map(slowest_stage_time, every))
 
 
 @pytest.mark.parametrize(
@@ -99,6 +99,7 @@ EVEN = StagePartition((1.0,) * 12, (6, 6), "1f1b", 4)
 
 
 def run_policy(seconds: list[list[float]], *, cost_s: float = 0.0, left: int | None = None) -> list[Any]:
+    """Feed each step's stage times to a `RepartitionPolicy`, and return the changes that it proposes."""
     follower = RepartitionPolicy(EVEN, [0, 1], cost_s=cost_s)
     return [found for each in seconds if (found := follower.observe(each, left=left)) is not None]
 
@@ -165,7 +166,7 @@ def train(context: Context, folder: str, recipe: str, balance: str, slow_s: floa
         return Trainer(load_recipe(recipe, sets), run=RunFolder(Path(folder))).fit().steps
 
 
-def rows(folder: Path, choice: str) -> list[Any]:
+def read_decisions(folder: Path, choice: str) -> list[Any]:
     lines = [json.loads(line) for line in (folder / "decisions.jsonl").read_text().splitlines()]
     return [row["value"] for row in lines if row["choice"] == choice]
 
@@ -179,22 +180,25 @@ def test_run_repartitions_its_pipeline_and_continues(pool: Pool, tmp_path: Path)
     assert pool.run(train, 2, str(one), str(recipe), "off", 0.0) == [30, 30]
     env = {"XDG_CACHE_HOME": str(tmp_path / "cache")}
     assert pool.run(train, 2, str(other), str(recipe), "auto", 20 * BLOCK_S, env=env) == [30, 30]
-    assert rows(one, "blocks by stage") == [[3, 1]] and rows(other, "blocks by stage") == [[3, 1], [1, 3]]
-    assert rows(other, "speeds")[0][0] < 0.5
+    assert read_decisions(one, "blocks by stage") == [[3, 1]] and read_decisions(other, "blocks by stage") == [
+        [3, 1],
+        [1, 3],
+    ]
+    assert read_decisions(other, "speeds")[0][0] < 0.5
     taken = [*losses(other, attempt=1), *losses(other, attempt=2)]
     assert taken == pytest.approx(losses(one), rel=1e-5)
     recipe.write_text(recipe.read_text().replace("steps = 30", "steps = 31"))
     assert pool.run(train, 2, str(other), str(recipe), "auto", 20 * BLOCK_S, env=env) == [31, 31]
-    assert rows(other, "blocks by stage")[2:] == [[1, 3]]
+    assert read_decisions(other, "blocks by stage")[2:] == [[1, 3]]
     recipe.write_text(recipe.read_text().replace("steps = 31", "steps = 1"))
     assert pool.run(train, 2, str(tmp_path / "next"), str(recipe), "auto", 0.0, env=env) == [1, 1]
-    assert rows(tmp_path / "next", "blocks by stage") == [[1, 3]], "an earlier run on these machines has told"
+    assert read_decisions(tmp_path / "next", "blocks by stage") == [[1, 3]], "an earlier run on these machines has told"
 
 
 def test_explicit_speeds_need_one_value_per_stage(pool: Pool, tmp_path: Path) -> None:
     recipe = write_recipe(tmp_path, steps=1, model=f"{Path(__file__).with_name('mortal.py')}:mortal")
     assert pool.run(train, 2, str(tmp_path / "run"), str(recipe), "[1,30]", 0.0) == [1, 1]
-    assert rows(tmp_path / "run", "blocks by stage") == [[1, 3]]
+    assert read_decisions(tmp_path / "run", "blocks by stage") == [[1, 3]]
     with pytest.raises(Exception, match="3 speeds for a pipeline of 2 ranks") as caught:
         pool.run(train, 2, str(tmp_path / "refused"), str(recipe), "[3,1,1]", 0.0)
     assert ConfigError.__name__ in str(caught.value)

@@ -63,6 +63,7 @@ def save_shards(folder, tensors):
 
 @pytest.fixture
 def weights(tmp_path):
+    """Write a sharded bf16 checkpoint and chats to `tmp_path`, and return the checkpoint's tensors."""
     tensors = load_file(tiny_chat_model(tmp_path / "base", dtype=torch.bfloat16) / "model.safetensors")
     tensors = {name: each + torch.rand_like(each) * (each.dim() == 1) for name, each in tensors.items()}
     save_shards(tmp_path / "base", tensors)
@@ -72,6 +73,7 @@ def weights(tmp_path):
 
 @pytest.fixture
 def hub(monkeypatch, tmp_path, weights):
+    """Serve the sharded checkpoint from a mock Hugging Face Hub."""
     with mock_hub(monkeypatch, tmp_path / "cache") as server:
         server.publish(tmp_path / "base")
         (tmp_path / "host.py").write_text(HOST_SCRIPT)
@@ -79,11 +81,11 @@ def hub(monkeypatch, tmp_path, weights):
         yield server
 
 
-def downloaded(hub):
+def list_downloaded_shards(hub):
     return sorted(file for file in hub.downloads if file in FILES)
 
 
-def build(tmp_path, path=NAME):
+def build_finetune_model(tmp_path, path=NAME):
     recipe = load_recipe("finetune", [f"model.path='{path}'", f"data.path='{tmp_path}/chats.jsonl'", "lora.rank=0"])
     return build_initial_model(recipe, open_data(recipe).info)
 
@@ -92,26 +94,26 @@ def build(tmp_path, path=NAME):
 def test_a_weight_file_is_downloaded_when_it_is_read(hub, tmp_path, weights, serves_ranges):
     hub.serves_ranges = serves_ranges
     with allow_absent_files():
-        model = build(tmp_path).bfloat16()
+        model = build_finetune_model(tmp_path).bfloat16()
     if serves_ranges:
         assert [file.name for file in absent_files(model.model.layers[1].parameters())] == FILES[2:3]
         materialize(model.model.layers[1])
-        assert downloaded(hub) == FILES[2:3]
+        assert list_downloaded_shards(hub) == FILES[2:3]
     materialize(model)
     torch.testing.assert_close(dict(model.state_dict()), weights, rtol=0, atol=0)
 
 
 def test_the_offline_error_names_the_missing_file_and_its_folder(hub, tmp_path, monkeypatch):
     with allow_absent_files():
-        build(tmp_path)
+        build_finetune_model(tmp_path)
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-        build(tmp_path)
+        build_finetune_model(tmp_path)
     with pytest.raises(ModelError, match=f"(?s)lacks a weight file.*HF_HUB_OFFLINE.*{FILES[0]}") as caught:
-        build(tmp_path)
+        build_finetune_model(tmp_path)
     for file in FILES:
         shutil.copy(tmp_path / "base" / file, caught.value.next_step.split()[-1].rstrip("."))
-    materialize(build(tmp_path))
-    assert not downloaded(hub)
+    materialize(build_finetune_model(tmp_path))
+    assert not list_downloaded_shards(hub)
 
 
 def test_a_4_bit_checkpoint_downloads_weight_files_lazily(hub, tmp_path, weights):
@@ -125,12 +127,13 @@ def test_a_4_bit_checkpoint_downloads_weight_files_lazily(hub, tmp_path, weights
     (folder / "config.json").write_text(json.dumps(config))
     hub.publish(folder)
     with allow_absent_files():
-        weight = build(tmp_path).get_parameter(name)
-    assert not downloaded(hub) and [file.name for file in absent_files([weight])] == FILES[2:3]
+        weight = build_finetune_model(tmp_path).get_parameter(name)
+    assert not list_downloaded_shards(hub) and [file.name for file in absent_files([weight])] == FILES[2:3]
     assert torch.equal(weight, functional.dequantize_4bit(packed, state))
 
 
 def cut_verdict(model):
+    """Return the result of `check_cuts` for a stage boundary after the first block, or "refused"."""
     ids = torch.randint(3, 100, (1, 80))
     sample = {"input_ids": ids, "labels": ids.masked_fill(torch.arange(80) < 70, -100), "attention_mask": ids.sign()}
     try:
@@ -156,17 +159,17 @@ def test_pipeline_split_check_gives_the_same_result_without_loading_weights(fami
 
 
 def wait_for_slow_rank(context, fails):
-    """Rank 1 works until rank 0, which has finished, has reported that."""
+    """Hold rank 1 in a `DownloadBarrier` until rank 0 reports waiting. Return the last line or the error type."""
     recipe = SimpleNamespace(model_section=ModelSection.model_construct)
     session, lines = SimpleNamespace(rank=context.rank, snapshot_group=dist.new_group()), []
 
-    def show(line):
+    def record_line_and_release_peer(line):
         lines.append(line)
         if context.rank == 0 and "rank 0" not in line and lines.count(line) == 1:
             dist.barrier(context.group)
 
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in {"POLL_S": 0.01, "REPORT_S": 0.0, "print_line": show}.items():
+        for name, value in {"POLL_S": 0.01, "REPORT_S": 0.0, "print_line": record_line_and_release_peer}.items():
             patch.setattr(stage_weights, name, value)
         try:
             with stage_weights.DownloadBarrier(recipe, session):
@@ -198,11 +201,13 @@ def on_two_hosts(root, first, second=None, **env):
 
 
 def finetune(root, model, **settings):
+    """Return the CLI arguments for one fine-tuning step on two pipeline stages."""
     settings |= {"workers": 2, "parallel.pipeline": 2, "run.folder": "run", "run.steps": 1, "batch.global": 4}
     return ["train", "finetune", "--model", str(model), "--data", str(root / "chats.jsonl"), *overrides(settings)]
 
 
 def succeed(*results):
+    """Check that all commands succeeded, and return the output of the first."""
     assert all(each.code == 0 for each in results), "\n".join(each.stdout + each.stderr for each in results)
     return results[0].stdout + results[0].stderr
 
@@ -210,7 +215,7 @@ def succeed(*results):
 @pytest.mark.long
 def test_each_host_downloads_only_local_stage_weights_and_merging_fetches_the_rest(hub, tmp_path, weights):
     succeed(*on_two_hosts(tmp_path, finetune(tmp_path, NAME)))
-    assert downloaded(hub) == FILES
+    assert list_downloaded_shards(hub) == FILES
     assert sorted(path.name for path in tmp_path.glob("a/cache/*/snapshots/*/*.safetensors")) == FILES[:2]
     stored = read_shared(newest_good(tmp_path / "b/run/snapshots")[0].path)["pretrained"]
     digests = {name.replace(".base_layer", ""): digest for name, digest in stored.items()}
@@ -219,7 +224,7 @@ def test_each_host_downloads_only_local_stage_weights_and_merging_fetches_the_re
     shutil.rmtree(tmp_path / "b/cache")
     hub.downloads.clear()
     succeed(*on_two_hosts(tmp_path, ["resume", "run", "--set", "run.steps=2"]))
-    assert downloaded(hub) == FILES[2:]
+    assert list_downloaded_shards(hub) == FILES[2:]
 
     on_first = partial(run_cli, command=[sys.executable, str(tmp_path / "host.py")], cwd=tmp_path / "a")
     succeed(on_first(["export", "run", "adapter"], env={"OFFLINE": "1"}))
@@ -254,7 +259,7 @@ def test_hosts_with_different_base_weights_are_refused(hub, tmp_path, weights, s
 )
 def test_finetuning_variants_download_only_local_stage_weights(hub, tmp_path, settings, downloads):
     succeed(*on_two_hosts(tmp_path, finetune(tmp_path, NAME, **settings)))
-    assert len(downloaded(hub)) == downloads
+    assert len(list_downloaded_shards(hub)) == downloads
 
 
 @pytest.mark.slow
@@ -298,13 +303,13 @@ def test_invited_hosts_download_only_local_stage_weights_with_auto_layout(hub, t
     with contextlib.ExitStack() as stack:
         hosts = Hosts(tmp_path, stack)
 
-        def start(host, *words):
+        def start_host(host, *words):
             env = {"HF_ENDPOINT": constants.ENDPOINT, "HF_HUB_OFFLINE": "0", "HF_HOME": str(tmp_path / f"home{host}")}
             env |= {"CUDA_VISIBLE_DEVICES": "0", "SIMULATED_CUDA_MEMORY": "30000000"}
             hosts.start(host, *words, env=env | {"HF_HUB_CACHE": str(tmp_path / f"cache{host}")}, fresh=True)
 
-        start(0, *train, "--hosts", "2", "--invite", "--listen", "127.0.0.1:0")
-        start(1, "join", hosts.expect(0, r"trainingkit join (\S+)\s")[1])
+        start_host(0, *train, "--hosts", "2", "--invite", "--listen", "127.0.0.1:0")
+        start_host(1, "join", hosts.expect(0, r"trainingkit join (\S+)\s")[1])
         hosts.finish(0, 0, 1)
         hosts.expect(0, "Layout: a pipeline")
     fetched = [file for file in hub.downloads if file.endswith(".safetensors")]

@@ -18,27 +18,27 @@ from trainingkit.parallel.parallel_model import parallelize
 from trainingkit.parallel.tied_rows import can_lend_rows
 
 
-def split(model, sample, ranks=2, **options):
+def build_tied_pipeline(model, sample, ranks=2, **options):
     options |= {"loss": find_loss, "weigh": lambda batch: len(batch["labels"]), "micro_batches": ranks}
     return parallelize(model, Mesh(Degrees(pipeline=ranks), "cpu"), sample=sample, tied_rows=True, **options)
 
 
-def tokens(rows):
+def make_token_batch(rows):
     ids = torch.randint(0, 40, (rows, 12))
     ids[:, 3] = 0  # the padding token, whose lookups have no gradient
     return {"input_ids": ids, "labels": ids}
 
 
 def compare_with_one_process(_context, family, ranks, schedule):
-    """Train for two steps of two batches, and return whether this rank holds the embedding."""
+    """Check a tied pipeline's gradients against the unsplit model. Return whether this rank has the embedding."""
     torch.manual_seed(0)
     config = tiny_config(family)
     config.update({"tie_word_embeddings": True, "use_cache": False})
     config.update({"num_hidden_layers": 4} if family == "llama" else {})
     config.update({key: 0.0 for key in config.to_dict() if key.endswith(("dropout", "pdrop"))})
     whole = transformers.AutoModelForCausalLM.from_config(config)
-    batches = [tokens(ranks) for _ in range(5)]
-    placed = split(copy.deepcopy(whole), batches[0], ranks, schedule=schedule)
+    batches = [make_token_batch(ranks) for _ in range(5)]
+    placed = build_tied_pipeline(copy.deepcopy(whole), batches[0], ranks, schedule=schedule)
     optimizer = torch.optim.SGD([*whole.parameters(), *placed.shards.parameters()], lr=0.01)
     for step in (batches[:2], batches[2:4]):
         optimizer.zero_grad()
@@ -70,9 +70,10 @@ def test_gradients_and_evaluation_match_one_process(pool, family, ranks, schedul
 
 
 def step_bytes(_context, vocab_size):
+    """Return the bytes that this pipeline stage sends in one forward and backward pass."""
     torch.manual_seed(0)
-    batch = tokens(2)
-    placed = split(tiny_models.llama(tie_word_embeddings=True, vocab_size=vocab_size), batch)
+    batch = make_token_batch(2)
+    placed = build_tied_pipeline(tiny_models.llama(tie_word_embeddings=True, vocab_size=vocab_size), batch)
     placed.module(**batch).backward()
     assert not placed.tied_groups
     return placed.module.link.take_sent_bytes()

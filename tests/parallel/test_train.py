@@ -29,6 +29,7 @@ def recipe(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def alone(recipe: Path) -> Path:
+    """Train the recipe in one process as the reference, and return the run folder."""
     folder, run = train(recipe, "alone", 1, {})
     assert run.code == 0, run.stderr
     return folder

@@ -27,7 +27,7 @@ def plain() -> nn.Module:
 
 
 class Adapted(nn.Module):
-    """A frozen matrix and a trained one of low rank beside it (LoRA)."""
+    """Adds a trainable rank-2 LoRA adapter to a frozen linear layer."""
 
     def __init__(self, base: nn.Linear) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Adapted(nn.Module):
 
 
 def adapters() -> nn.Module:
-    """Embedding and head are frozen, too."""
+    """Return a `Plain` model in which only the blocks' LoRA adapters are trainable."""
     model: Any = Plain().requires_grad_(False)
     for block in model.blocks:
         block[0] = Adapted(block[0])
@@ -60,7 +60,7 @@ class OneElement(Plain):
 
 
 def frozen_start() -> nn.Module:
-    """Only the head learns: the first stages of a pipeline have no gradients at all."""
+    """Return a model in which only the head is trainable, so the first pipeline stages have no gradients."""
     model: Any = Plain().requires_grad_(False)
     model.head.requires_grad_(True)
     return model
@@ -125,6 +125,7 @@ def resnet() -> nn.Module:
 
 
 def _decoder() -> dict[str, Any]:
+    """Return the config sizes that the tiny text models share."""
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 4, "num_attention_heads": 4}
     return {"vocab_size": 50, "max_position_embeddings": 32, **sizes}
 

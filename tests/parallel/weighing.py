@@ -25,7 +25,7 @@ MICRO_BATCHES = 2
 
 
 def samples() -> dict[str, torch.Tensor]:
-    """Of 16 rows the first ten have a label; the rest have none."""
+    """Return a batch of 16 rows, of which only the first ten have a label."""
     found = batch("plain", ROWS)
     found["labels"][10:] = IGNORED
     return found
@@ -43,7 +43,7 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
     """Compute the gradient on the mesh, and gather this rank's shards into full tensors."""
     torch.manual_seed(0)
     mesh = Mesh(Degrees(**degrees), "cpu")
-    placed = parallelize(MODELS["plain"](), mesh, loss=find_loss, weigh=_labels, sample=samples())
+    placed = parallelize(MODELS["plain"](), mesh, loss=find_loss, weigh=_count_labels, sample=samples())
     group = mesh.group("replicate")
     copies: Any = SingleProcess(placed.shards)
     if mesh.degrees.replicate > 1:
@@ -58,22 +58,22 @@ def gradient(context: Context, degrees: dict[str, int], codec: str) -> dict[str,
             last = number == MICRO_BATCHES - 1
             with sync.micro_batch(last=last):
                 loss = placed.module(**piece)
-                weights.add(_labels(piece))
+                weights.add(_count_labels(piece))
                 sync.weight = weights.total
-                weights.scale_loss(loss, _labels(piece), last=last).backward()
+                weights.scale_loss(loss, _count_labels(piece), last=last).backward()
         sync.commit()
         found = {}
         for name, part, spread in placed.shards.named_shards():
             assert part.grad is not None
-            found[name] = part.grad if spread is None else _joined(part.grad, mesh)
+            found[name] = part.grad if spread is None else _gather_shards(part.grad, mesh)
         return found
 
 
-def _labels(piece: Any) -> float:
+def _count_labels(piece: Any) -> float:
     return float((piece["labels"] != IGNORED).sum())
 
 
-def _joined(part: torch.Tensor, mesh: Mesh) -> torch.Tensor:
+def _gather_shards(part: torch.Tensor, mesh: Mesh) -> torch.Tensor:
     parts: list[Any] = [None] * mesh.degrees.shard
     torch.distributed.all_gather_object(parts, part, group=mesh.group("shard"))
     return torch.cat(parts)
