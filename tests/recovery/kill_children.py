@@ -20,13 +20,13 @@ from trainingkit.recovery import Snapshots, load_new, newest_good
 CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "open"}
 
 
-def content(step, version):
+def make_snapshot_tensors(step, version):
     return {"w": torch.full((5_000,), float(step)), "version": torch.tensor(version), "step": torch.tensor(step)}
 
 
 def save(folder, step, version=0):
     with Snapshots(folder, keep=2) as snapshots:
-        snapshots.save(step, content(step, version), {"step": step, "version": version}, wait=True)
+        snapshots.save(step, make_snapshot_tensors(step, version), {"step": step, "version": version}, wait=True)
 
 
 def check(folder, *, at_least):
@@ -34,14 +34,14 @@ def check(folder, *, at_least):
     found, _ = newest_good(folder)
     assert found is not None and found.step >= at_least, (found, at_least)
     tensors, state = load_new(found.path)
-    expected = content(found.step, state["version"])
+    expected = make_snapshot_tensors(found.step, state["version"])
     assert state["step"] == found.step
     assert all(tensors[name].equal(tensor) for name, tensor in expected.items())
     return found.step, state["version"]
 
 
 def in_child(task):
-    """Fork; the child runs `task` and ends without clean-up."""
+    """Run `task` in a forked child that exits without cleanup, and return the child's pid."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -54,6 +54,7 @@ def in_child(task):
 
 
 def ended_by_kill(pid):
+    """Wait for a child, and return True if SIGKILL ended it or False if it succeeded."""
     status = os.waitpid(pid, 0)[1]
     if os.WIFSIGNALED(status):
         assert os.WTERMSIG(status) == signal.SIGKILL, status
@@ -63,6 +64,7 @@ def ended_by_kill(pid):
 
 
 def die_before_change(folder, number):
+    """Make this process kill itself just before its `number`-th file operation in `folder`."""
     seen = 0
 
     def hook(event, args):
@@ -91,6 +93,7 @@ def kill_at_each_change(folder, mode):
         shutil.copytree(pristine, folder)
 
         def task(number=deaths + 1):
+            """Save a snapshot, but die before its `number`-th file operation."""
             die_before_change(folder, number)
             save(folder, step, version=1)
 
@@ -106,15 +109,17 @@ def kill_at_each_change(folder, mode):
 
 
 def kill_at_random(folder, rounds, seed):
+    """Kill a saving child at random times, and check that the last acknowledged step is never lost."""
     rng = random.Random(seed)
     durable = 0
     for _ in range(rounds):
         read_end, write_end = os.pipe()
 
         def task(start=durable, write_end=write_end):
+            """Save consecutive steps, and acknowledge each through the pipe."""
             with Snapshots(folder, keep=2) as snapshots:
                 for step in range(start + 1, start + 1000):
-                    snapshots.save(step, content(step, 0), {"step": step, "version": 0}, wait=True)
+                    snapshots.save(step, make_snapshot_tensors(step, 0), {"step": step, "version": 0}, wait=True)
                     os.write(write_end, b".")
 
         pid = in_child(task)

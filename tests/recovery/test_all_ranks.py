@@ -11,6 +11,7 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 
 
 def value_of(rank: int) -> object:
+    """Return a rank-specific value with types that plain JSON does not preserve."""
     return {
         rank: (0.1, float("inf"), b"\0"),
         "found": [SnapshotStatus(rank, Path("a/b"), None)],
@@ -19,6 +20,8 @@ def value_of(rank: int) -> object:
 
 
 def exchange(context: Context) -> None:
+    """Check that `on_all_ranks` gathers values and errors intact, and rejects what it cannot serialize."""
+
     def gather(value: object) -> list:
         return on_all_ranks(context.group, lambda: value, doing="testing")
 

@@ -15,6 +15,7 @@ TENSORS = {"w": torch.arange(3000.0), "b": torch.arange(3000.0) + 1}
 
 @pytest.fixture(scope="module")
 def pristine(tmp_path_factory):
+    """Write intact snapshots of steps 1 and 2, and return their folder."""
     folder = tmp_path_factory.mktemp("run") / "snapshots"
     with Snapshots(folder, keep=5) as snapshots:
         for step in (1, 2):
@@ -24,10 +25,12 @@ def pristine(tmp_path_factory):
 
 @pytest.fixture
 def folder(pristine, tmp_path):
+    """Return a copy of the intact snapshots for a test to damage."""
     return shutil.copytree(pristine, tmp_path / "snapshots")
 
 
 def flip(path, rng):
+    """Flip one random bit of the file."""
     raw = bytearray(path.read_bytes())
     position = rng.randrange(len(raw) * 8)
     raw[position // 8] ^= 1 << position % 8
@@ -35,6 +38,7 @@ def flip(path, rng):
 
 
 def swap(path, rng):
+    """Swap the file's contents with those of a random file in the same folder."""
     other = rng.choice(sorted(p for p in path.parent.iterdir() if p != path))
     first, second = path.read_bytes(), other.read_bytes()
     path.write_bytes(second)
@@ -42,10 +46,12 @@ def swap(path, rng):
 
 
 def from_other_step(path, rng):
+    """Overwrite the file with its counterpart from the snapshot of step 1."""
     shutil.copy(path.parent.parent / "step-00000001" / path.name, path)
 
 
 def as_link(path, rng):
+    """Move the file out of the snapshot, and leave a symlink to it."""
     moved = path.parent.parent / "elsewhere"
     path.rename(moved)
     path.symlink_to(moved)

@@ -11,6 +11,7 @@ PROGRAM = Path(__file__).with_name("kill_children.py")
 
 
 def count_kills(how, folder, *rest):
+    """Run `kill_children.py` in the mode `how`, and return the kill counts that it prints."""
     words = [how, str(folder), *map(str, rest)]
     done = run_cli(words, cwd=folder.parent, deadline_s=90, command=(sys.executable, str(PROGRAM)))
     assert (done.code, done.stderr) == (0, ""), done.stderr

@@ -23,7 +23,7 @@ def open_snapshots(context: Context, folder: str) -> tuple[Snapshots, dist.Proce
     return snapshots, group
 
 
-def tensors_of(rank: int, step: int) -> dict[str, torch.Tensor]:
+def make_rank_tensors(rank: int, step: int) -> dict[str, torch.Tensor]:
     shared = {f"model/{i}": torch.full((1000 + i,), float(step * 10 + i)).bfloat16() for i in range(5)}
     return {
         **shared,
@@ -32,21 +32,21 @@ def tensors_of(rank: int, step: int) -> dict[str, torch.Tensor]:
     }
 
 
-def round_trip(context: Context, folder: str) -> None:
+def check_save_and_load(context: Context, folder: str) -> None:
     snapshots, group = open_snapshots(context, folder)
     rank = context.rank
     for step in (1, 2, 3):
-        snapshots.save(step, tensors_of(rank, step), {"rank": rank, "step": step}, shared={"step": step})
+        snapshots.save(step, make_rank_tensors(rank, step), {"rank": rank, "step": step}, shared={"step": step})
         dist.all_reduce(torch.ones(10_000), group=context.group)
     snapshots.close()
     dist.barrier(group=group)
     found, passed_over = newest_good(Path(folder))
     assert found is not None
     assert (found.step, found.world_size, passed_over) == (3, context.world_size, [])
-    target = {name: torch.zeros_like(tensor) for name, tensor in tensors_of(rank, 3).items()}
+    target = {name: torch.zeros_like(tensor) for name, tensor in make_rank_tensors(rank, 3).items()}
     at = {"rank": rank, "world_size": context.world_size, "group": group}
     assert load(found.path, target, **at) == {"rank": rank, "step": 3}
-    assert all(target[name].equal(tensor) for name, tensor in tensors_of(rank, 3).items())
+    assert all(target[name].equal(tensor) for name, tensor in make_rank_tensors(rank, 3).items())
     new, _ = load_new(found.path, **at)
     assert set(new) == set(target)
     assert all(new[name].equal(tensor) for name, tensor in target.items())
@@ -54,10 +54,10 @@ def round_trip(context: Context, folder: str) -> None:
 
 @pytest.mark.parametrize("world_size", [2, 3])
 def test_each_rank_restores_its_own_state(pool: Pool, tmp_path, world_size):
-    pool.run(round_trip, world_size, str(tmp_path))
+    pool.run(check_save_and_load, world_size, str(tmp_path))
     assert [found.step for found in find(tmp_path)] == [3, 2]
     newest = tmp_path / "step-00000003"
-    payload = sum(t.nbytes for name, t in tensors_of(0, 3).items() if name.startswith("model/"))
+    payload = sum(t.nbytes for name, t in make_rank_tensors(0, 3).items() if name.startswith("model/"))
     stored = sum(path.stat().st_size for path in newest.glob("*.safetensors"))
     assert payload < stored < payload + 10_000, "replicated tensors are stored once"
     assert len(list(newest.glob("*.safetensors"))) == 1 + world_size, "the model, and each rank's own tensors"
@@ -65,7 +65,7 @@ def test_each_rank_restores_its_own_state(pool: Pool, tmp_path, world_size):
 
 
 def test_another_world_size_loads_the_available_state(pool: Pool, tmp_path, caplog):
-    pool.run(round_trip, 2, str(tmp_path))
+    pool.run(check_save_and_load, 2, str(tmp_path))
     newest = tmp_path / "step-00000003"
     tensors, state = load_new(newest, rank=1)
     assert state == {"rank": 1, "step": 3}
@@ -75,29 +75,30 @@ def test_another_world_size_loads_the_available_state(pool: Pool, tmp_path, capl
     assert "the state of ranks 1 to 1 is not used" in caplog.text
     tensors, state = load_new(newest, rank=2)
     assert state == {}
-    assert set(tensors) == {name for name in tensors_of(0, 3) if name.startswith("model/")}
+    assert set(tensors) == {name for name in make_rank_tensors(0, 3) if name.startswith("model/")}
     assert "rank 2 starts without state" in caplog.text
 
 
-def error_of(call) -> str:
+def catch_checkpoint_error(call) -> str:
     with pytest.raises(CheckpointError) as caught:
         call()
     return str(caught.value)
 
 
 def failing_on_one(context: Context, folder: str) -> list[str]:
+    """Make saves and loads fail in six ways that start on single ranks, and return this rank's error messages."""
     snapshots, group = open_snapshots(context, folder)
     rank = context.rank
-    own = tensors_of(rank, 1)
+    own = make_rank_tensors(rank, 1)
     snapshots.save(1, own, {}, wait=True)
-    texts = [error_of(lambda: snapshots.save(2 + rank, own, {}, wait=True))]
+    texts = [catch_checkpoint_error(lambda: snapshots.save(2 + rank, own, {}, wait=True))]
     unsupported = torch.zeros(4).to_sparse() if rank == 1 else torch.zeros(4)
-    texts.append(error_of(lambda: snapshots.save(4, {f"rank-{rank}/x": unsupported}, {}, wait=True)))
+    texts.append(catch_checkpoint_error(lambda: snapshots.save(4, {f"rank-{rank}/x": unsupported}, {}, wait=True)))
     alien = {"sampler": object()} if rank == 2 else {}
-    texts.append(error_of(lambda: snapshots.save(4, own, alien, wait=True)))
+    texts.append(catch_checkpoint_error(lambda: snapshots.save(4, own, alien, wait=True)))
     if rank == 0:
         (Path(folder) / ".step-00000005.partial").write_text("in the way")
-    texts.append(error_of(lambda: snapshots.save(5, own, {}, wait=True)))
+    texts.append(catch_checkpoint_error(lambda: snapshots.save(5, own, {}, wait=True)))
     if rank == 0:
         (Path(folder) / ".step-00000005.partial").unlink()
     snapshots.save(6, own, {}, wait=True)
@@ -106,13 +107,13 @@ def failing_on_one(context: Context, folder: str) -> list[str]:
     if rank == 1:
         del target["model/0"]
     at = {"rank": rank, "world_size": context.world_size, "group": group}
-    texts.append(error_of(lambda: load(path, target, **at)))
+    texts.append(catch_checkpoint_error(lambda: load(path, target, **at)))
     dist.barrier(group=group)
     if rank == 0:
         file = max(path.glob("*.safetensors"))
         file.write_bytes(file.read_bytes()[:-1] + b"\xff")
     dist.barrier(group=group)
-    texts.append(error_of(lambda: load(path, target, **at)))
+    texts.append(catch_checkpoint_error(lambda: load(path, target, **at)))
     return texts
 
 
@@ -130,20 +131,21 @@ def test_failure_on_one_rank_raises_on_all(pool: Pool, tmp_path):
 
 
 def lose_a_peer(context: Context, folder: str) -> tuple[str, float]:
+    """Kill rank 1 during a save. Each survivor writes its waiting time and error to a file, then raises."""
     snapshots, _ = open_snapshots(context, folder)
-    snapshots.save(1, tensors_of(context.rank, 1), {}, wait=True)
+    snapshots.save(1, make_rank_tensors(context.rank, 1), {}, wait=True)
     dist.barrier(group=context.group)
     if context.rank == 1:
         write = store.write
 
-        def die_in_the_middle(*args, **kwargs):
+        def write_then_die(*args, **kwargs):
             write(*args, **kwargs)
             os.kill(os.getpid(), signal.SIGKILL)
 
-        store.write = die_in_the_middle
+        store.write = write_then_die
     start = time.monotonic()
-    snapshots.save(2, tensors_of(context.rank, 2), {})
-    text = error_of(lambda: snapshots.save(3, tensors_of(context.rank, 3), {}))
+    snapshots.save(2, make_rank_tensors(context.rank, 2), {})
+    text = catch_checkpoint_error(lambda: snapshots.save(3, make_rank_tensors(context.rank, 3), {}))
     Path(f"{folder}-said-{context.rank}").write_text(f"{time.monotonic() - start}\n{text}")
     raise RuntimeError("seen")
 

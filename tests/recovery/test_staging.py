@@ -31,6 +31,7 @@ def state(device: str = "cpu") -> dict[str, torch.Tensor]:
 
 @pytest.fixture(autouse=True)
 def small_units(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shrink the file, block and chunk sizes, so that a small state spans several of each."""
     monkeypatch.setattr(store, "FILE_BYTES", TENSOR_BYTES)
     monkeypatch.setattr(staging, "BLOCK_BYTES", 1 << 14)
     monkeypatch.setattr(store, "CHUNK_BYTES", 25_000)
@@ -73,6 +74,7 @@ def test_save_blocks_only_for_files_beyond_the_staging_limit(tmp_path: Path, kin
 
 
 def staged_tensors(context: Context, folder: Path) -> list[int]:
+    """Save four times with various staging options, and return each peak allocation in units of `TENSOR_BYTES`."""
     group, tensors = dist.new_group(backend="gloo"), state()
     with (
         mock.patch.object(store, "FILE_BYTES", TENSOR_BYTES),

@@ -22,7 +22,7 @@ def write(folder: Path, tensors: dict[str, torch.Tensor], dtype: torch.dtype | N
     store.write(folder / FILE, {name: TensorStream.from_tensor(tensor, dtype) for name, tensor in tensors.items()})
 
 
-def contents(path: Path) -> tuple[dict, set[str]]:
+def read_tensors_and_metadata_keys(path: Path) -> tuple[dict, set[str]]:
     with safetensors.safe_open(path, framework="pt") as file:
         return dict(safetensors.deserialize(path.read_bytes())), set(file.metadata())
 
@@ -36,7 +36,9 @@ def test_files_are_interchangeable_with_those_of_dcp(tmp_path: Path, monkeypatch
     writer = dcp.HuggingFaceStorageWriter(str(tmp_path / "dcp"), save_distributed=True)
     dcp.save(dense, storage_writer=writer, no_dist=True)
     write(tmp_path, tensors)
-    assert contents(tmp_path / FILE) == contents(next((tmp_path / "dcp").glob("*.safetensors")))
+    assert read_tensors_and_metadata_keys(tmp_path / FILE) == read_tensors_and_metadata_keys(
+        next((tmp_path / "dcp").glob("*.safetensors"))
+    )
     by_dcp, by_us = ({name: torch.zeros_like(tensor) for name, tensor in dense.items()} for _ in range(2))
     dcp.load(by_dcp, storage_reader=dcp.HuggingFaceStorageReader(str(tmp_path)), no_dist=True)
     store.Reader(tmp_path / "dcp").read(by_us)

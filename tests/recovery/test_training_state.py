@@ -11,7 +11,7 @@ from trainingkit.recovery import Snapshots, load_new, newest_good, restore_train
 
 
 class Net(nn.Module):
-    """Tied weights, a frozen parameter, buffers of both kinds, channels-last convolution, extra state."""
+    """Has tied, frozen, unused and channels-last weights, persistent and other buffers, and extra state."""
 
     def __init__(self, seed):
         super().__init__()
@@ -42,7 +42,7 @@ def matrices(net):
     return [p for p in net.parameters() if p.ndim == 2]
 
 
-def two_groups(net):
+def group_by_weight_decay(net):
     return [
         {"params": [p for p in net.parameters() if p.ndim == 1], "weight_decay": 0.0},
         {"params": [p for p in net.parameters() if p.ndim > 1], "weight_decay": 0.1},
@@ -50,14 +50,14 @@ def two_groups(net):
 
 
 OPTIMIZERS = {
-    "adamw": lambda net: torch.optim.AdamW(two_groups(net), lr=1e-2),
-    "adamw fused": lambda net: torch.optim.AdamW(two_groups(net), lr=1e-2, fused=True),
+    "adamw": lambda net: torch.optim.AdamW(group_by_weight_decay(net), lr=1e-2),
+    "adamw fused": lambda net: torch.optim.AdamW(group_by_weight_decay(net), lr=1e-2, fused=True),
     "adamw amsgrad": lambda net: torch.optim.AdamW(net.parameters(), lr=1e-2, amsgrad=True, foreach=True),
     "tensor rate": lambda net: torch.optim.AdamW(net.parameters(), lr=torch.tensor(1e-2), capturable=False),
     "sgd": lambda net: torch.optim.SGD(net.parameters(), lr=1e-2, momentum=0.9, nesterov=True),
     "plain sgd": lambda net: torch.optim.SGD(net.parameters(), lr=1e-2),
     "muon": lambda net: torch.optim.Muon(matrices(net), lr=1e-2),
-    "adafactor": lambda net: torch.optim.Adafactor(two_groups(net), lr=1e-2),
+    "adafactor": lambda net: torch.optim.Adafactor(group_by_weight_decay(net), lr=1e-2),
 }
 
 
@@ -73,6 +73,7 @@ def train(net, optimizer, steps):
 
 
 def bits(tensors):
+    """Convert each tensor to its dtype and bytes, for bitwise comparison."""
     return {n: (t.dtype, t.detach().contiguous().reshape(-1).view(torch.uint8).tolist()) for n, t in tensors.items()}
 
 
@@ -155,6 +156,7 @@ def test_compiled_models_have_plain_names():
 
 
 def restore_error(model, optimizer, tensors, rest):
+    """Check that a restore fails without changing any state, and return the error message."""
     before = full_state(model, optimizer)
     with pytest.raises(CheckpointError) as caught:
         restore_training(model, optimizer, tensors, rest)
@@ -163,22 +165,26 @@ def restore_error(model, optimizer, tensors, rest):
 
 
 def test_mismatched_snapshot_is_refused_without_changes():
-    def small():
+    def make_model_and_optimizer():
         net = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 2))
         return net, torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
 
-    source, optimizer = small()
+    source, optimizer = make_model_and_optimizer()
     source(torch.ones(1, 2)).sum().backward()
     optimizer.step()
     tensors, rest = training_tensors(source, optimizer)
     missing = {name: tensor for name, tensor in tensors.items() if name != "model/1.bias"}
-    assert "missing: model/1.bias" in restore_error(*small(), missing, rest)
-    assert "extra: model/2.bias" in restore_error(*small(), {**tensors, "model/2.bias": torch.zeros(1)}, rest)
-    other_shape = restore_error(*small(), {**tensors, "model/0.bias": torch.zeros(4)}, rest)
+    assert "missing: model/1.bias" in restore_error(*make_model_and_optimizer(), missing, rest)
+    assert "extra: model/2.bias" in restore_error(
+        *make_model_and_optimizer(), {**tensors, "model/2.bias": torch.zeros(1)}, rest
+    )
+    other_shape = restore_error(*make_model_and_optimizer(), {**tensors, "model/0.bias": torch.zeros(4)}, rest)
     assert "model/0.bias" in other_shape
     assert "[4] float32" in other_shape
-    assert "extra: 9.x" in restore_error(*small(), {**tensors, "optim/9.x/momentum_buffer": torch.zeros(1)}, rest)
-    net, _ = small()
+    assert "extra: 9.x" in restore_error(
+        *make_model_and_optimizer(), {**tensors, "optim/9.x/momentum_buffer": torch.zeros(1)}, rest
+    )
+    net, _ = make_model_and_optimizer()
     split = torch.optim.SGD([{"params": net[0].parameters()}, {"params": net[1].parameters()}], lr=0.1)
     assert "1 groups of [4] parameters" in restore_error(net, split, tensors, rest)
     part = torch.optim.SGD(net[0].parameters(), lr=0.1)
@@ -201,6 +207,7 @@ def test_unknown_hyperparameters_are_reported(caplog):
 
 
 def names_under_ddp(context: Context) -> list[str]:
+    """Return the snapshot's tensor names for a DDP-wrapped layer."""
     layer = nn.Linear(2, 2)
     wrapped = DistributedDataParallel(layer, process_group=context.group)
     return sorted(training_tensors(wrapped, torch.optim.SGD(wrapped.parameters(), lr=0.1))[0])

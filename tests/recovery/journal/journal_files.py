@@ -15,13 +15,13 @@ BASE = Base(run="r", attempt=1, step=10, world_size=RANKS)
 
 
 def origin(rank: int, **other: Any) -> Origin:
-    """A segment that follows `BASE`."""
+    """Return the `Origin` of a journal segment that follows the snapshot `BASE`, with `other` as overrides."""
     mine = Origin(run="r", attempt=1, rank=rank, world_size=RANKS, base_step=10, base_attempt=1)
     return dataclasses.replace(mine, **other)
 
 
 def message(step: int, bucket: int, row: int) -> bytes:
-    """Return a distinct message for the owner of a row."""
+    """Return a fake gradient message that is unique to this step, bucket and row."""
     return bytes([step, bucket, row]) * 5
 
 
@@ -44,7 +44,7 @@ def head_of(step: int, *, first: bool, **numbers: Any) -> dict[str, Any]:
 def write(
     journal: Path, rank: int, steps: Iterable[int], *, numbers: Mapping[int, dict[str, Any]] | None = None, **other: Any
 ) -> None:
-    """One segment of a rank, with these steps; some may have `numbers` of their own."""
+    """Write one journal segment for a rank. `numbers` overrides header values, by step."""
     writer = JournalWriter(journal, fsync_s=60.0, queue_bytes=1 << 20)
     begun = origin(rank, **other)
     writer.begin(begun, oldest_step=0)
@@ -56,5 +56,5 @@ def write(
 
 
 def scans(journal: Path) -> list[Scan]:
-    """Scan all segments."""
+    """Scan all segment files of a journal."""
     return [scan(slot) for slot in slots(journal)]

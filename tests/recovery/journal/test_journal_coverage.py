@@ -17,16 +17,18 @@ from trainingkit.recovery.journal.coverage import LAG_STEPS
 
 @pytest.fixture
 def journal(tmp_path: Path) -> Path:
+    """Write steps 11 to 30 for every rank, and return the journal folder."""
     for rank in range(RANKS):
         write(tmp_path, rank, range(11, 31))
     return tmp_path
 
 
 def covered(journal: Path, base: Base = BASE) -> Coverage:
+    """Scan the journal, and return the `Coverage` of the steps that can be replayed after `base`."""
     return cover(base, scans(journal))
 
 
-def path_of(journal: Path, rank: int) -> Path:
+def find_segment_path(journal: Path, rank: int) -> Path:
     return next(slot.path for slot in slots(journal) if slot.rank == rank)
 
 
@@ -38,7 +40,7 @@ def offset_of(journal: Path, rank: int, step: int) -> int:
     return whole.rindex(b"TKJR", 0, min(start for start, _ in entry.blobs.values()))
 
 
-def all_messages(found: Coverage) -> bool:
+def has_all_messages(found: Coverage) -> bool:
     return all(
         step.blob(row_name(bucket, row)) == message(step.step, bucket, row)
         for step in found.steps
@@ -50,7 +52,7 @@ def all_messages(found: Coverage) -> bool:
 def test_intact_journal_covers_every_step(journal: Path) -> None:
     found = covered(journal)
     assert (found.end, found.why, found.lost, found.attempt) == (30, None, (), 1)
-    assert all_messages(found)
+    assert has_all_messages(found)
     assert found.steps[-1].own == {rank: {"at": 30} for rank in range(RANKS)}
 
 
@@ -59,7 +61,7 @@ def test_journal_tolerates_losing_the_files_of_one_rank(journal: Path, rank: int
     shutil.rmtree(journal / f"rank-{rank}")
     found = covered(journal)
     assert (found.end, found.lost) == (30, (rank,))
-    assert all_messages(found)
+    assert has_all_messages(found)
 
 
 def test_losing_the_files_of_two_ranks_prevents_replay(journal: Path) -> None:
@@ -71,7 +73,7 @@ def test_losing_the_files_of_two_ranks_prevents_replay(journal: Path) -> None:
 
 @pytest.mark.parametrize("behind", [1, 3])
 def test_coverage_ends_with_the_rank_that_was_killed_first(journal: Path, behind: int) -> None:
-    path, cut = path_of(journal, 1), offset_of(journal, 1, 31 - behind)
+    path, cut = find_segment_path(journal, 1), offset_of(journal, 1, 31 - behind)
     path.write_bytes(path.read_bytes()[: cut + 20])
     found = covered(journal)
     more = f"other ranks' files hold {behind} step{'s' if behind > 1 else ''} more"
@@ -85,15 +87,15 @@ def test_journal_file_lagging_beyond_the_writer_queue_counts_as_lost(
     """A kill explains a lag of up to the writer's queue length. A larger lag means that records were lost."""
     for rank in range(RANKS):
         write(tmp_path, rank, range(11, 96 + (0 if lost else behind)))
-    path, cut = path_of(tmp_path, 1), offset_of(tmp_path, 1, 96 - behind if lost else 96)
+    path, cut = find_segment_path(tmp_path, 1), offset_of(tmp_path, 1, 96 - behind if lost else 96)
     path.write_bytes(path.read_bytes()[: cut + 20])
     found = covered(tmp_path)
-    assert (found.end, found.lost) == (end, lost) and all_messages(found)
+    assert (found.end, found.lost) == (end, lost) and has_all_messages(found)
 
 
 @pytest.fixture
 def rotated(tmp_path: Path) -> Path:
-    """Steps 11 to 30 in two segments, the second from 21 on."""
+    """Write a journal with two segments per rank, for steps 11 to 20 and 21 to 30."""
     for rank in range(RANKS):
         write(tmp_path, rank, range(11, 21))
         write(tmp_path, rank, range(21, 31), base_step=20)
@@ -116,15 +118,15 @@ def test_journal_tolerates_losing_the_newest_segment_of_one_rank(rotated: Path, 
     """Another rank's records show that the segment existed, so the rank does not count as killed earlier."""
     damage_file([slot.path for slot in slots(rotated) if slot.rank == rank][-1], how)
     found = covered(rotated, Base("r", 1, base, RANKS))
-    assert (found.end, found.lost, found.why) == (30, (rank,), None) and all_messages(found)
+    assert (found.end, found.lost, found.why) == (30, (rank,), None) and has_all_messages(found)
     assert len(found.steps) == 30 - base
 
 
 @pytest.mark.parametrize("how", ["gone", "cut", "flipped"])
 def test_losing_an_older_segment_keeps_coverage(rotated: Path, how: str) -> None:
-    damage_file(path_of(rotated, 1), how)
+    damage_file(find_segment_path(rotated, 1), how)
     found = covered(rotated)
-    assert (found.end, found.lost, found.why) == (30, (), None) and all_messages(found)
+    assert (found.end, found.lost, found.why) == (30, (), None) and has_all_messages(found)
 
 
 @pytest.mark.parametrize("at", [20, 21, 28])
@@ -145,10 +147,10 @@ def test_short_segment_before_a_newer_one_counts_as_lost(rotated: Path) -> None:
         if slot.first_step == 21:
             whole = slot.path.read_bytes()
             slot.path.write_bytes(whole[: whole.index(b"TKJR", 12)])
-    path, cut = path_of(rotated, 1), offset_of(rotated, 1, 18)
+    path, cut = find_segment_path(rotated, 1), offset_of(rotated, 1, 18)
     path.write_bytes(path.read_bytes()[:cut])
     found = covered(rotated)
-    assert (found.end, found.lost) == (20, (1,)) and all_messages(found)
+    assert (found.end, found.lost) == (20, (1,)) and has_all_messages(found)
 
 
 def test_losing_two_newest_segments_ends_coverage_at_the_missing_message(rotated: Path) -> None:
@@ -166,27 +168,27 @@ def test_records_after_a_full_disk_count_as_lost(tmp_path: Path, monkeypatch: py
         write(tmp_path, rank, range(11, 31))
     resting = segments.write_record
 
-    def full(handle: Any, parts: Any) -> int:
+    def write_until_disk_full(handle: Any, parts: Any) -> int:
         if len(scans(tmp_path)[1].entries) < 14:
             return resting(handle, parts)
         handle.write(parts[0][:40])
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(segments, "write_record", full)
+    monkeypatch.setattr(segments, "write_record", write_until_disk_full)
     with pytest.raises(AssertionError):  # `write` expects no problem
         write(tmp_path, 1, range(11, 31))
     found = covered(tmp_path)
-    assert (found.end, found.lost, found.why) == (30, (1,), None) and all_messages(found)
+    assert (found.end, found.lost, found.why) == (30, (1,), None) and has_all_messages(found)
     assert found.steps[13].entries.keys() == {0, 1, 2}, "what was whole counts"
 
 
 @pytest.mark.parametrize("step", [27, 30])
 def test_corrupt_tail_on_one_rank_does_not_limit_coverage(journal: Path, step: int) -> None:
-    path, at = path_of(journal, 1), offset_of(journal, 1, step)
+    path, at = find_segment_path(journal, 1), offset_of(journal, 1, step)
     whole = path.read_bytes()
     path.write_bytes(whole[: at + 30] + b"?" + whole[at + 31 :])
     found = covered(journal)
-    assert (found.end, found.lost) == (30, (1,)) and all_messages(found)
+    assert (found.end, found.lost) == (30, (1,)) and has_all_messages(found)
 
 
 def test_coverage_chains_across_attempts(journal: Path) -> None:
@@ -196,7 +198,7 @@ def test_coverage_chains_across_attempts(journal: Path) -> None:
         write(journal, rank, range(34, 37), attempt=3, base_step=33, base_attempt=2)
         write(journal, rank, (), attempt=4, base_step=36, base_attempt=3)
     found = covered(journal)
-    assert (found.end, found.attempt, found.why) == (36, 3, None) and all_messages(found)
+    assert (found.end, found.attempt, found.why) == (36, 3, None) and has_all_messages(found)
     assert [step.step for step in found.steps] == list(range(11, 37))
     assert [step.attempt for step in found.steps] == [1] * 15 + [2] * 8 + [3] * 3
     later = covered(journal, Base("r", 2, 30, RANKS))
@@ -209,19 +211,19 @@ def test_gap_between_attempts_ends_coverage(journal: Path) -> None:
     for rank in range(RANKS):
         write(journal, rank, range(26, 41), attempt=2, base_step=25)
     for rank in (0, 1):
-        path, cut = path_of(journal, rank), offset_of(journal, rank, 20)
+        path, cut = find_segment_path(journal, rank), offset_of(journal, rank, 20)
         path.write_bytes(path.read_bytes()[:cut])
     found = covered(journal)
-    assert (found.end, found.attempt) == (19, 1) and all_messages(found)
+    assert (found.end, found.attempt) == (19, 1) and has_all_messages(found)
 
 
 def test_two_corrupt_files_end_coverage_at_the_missing_message(journal: Path) -> None:
     for rank, step in ((1, 20), (2, 17)):
-        path, cut = path_of(journal, rank), offset_of(journal, rank, step)
+        path, cut = find_segment_path(journal, rank), offset_of(journal, rank, step)
         whole = path.read_bytes()
         path.write_bytes(whole[: cut + 30] + b"?" + whole[cut + 31 :])
     found = covered(journal)
-    assert found.end == 19 and all_messages(found)
+    assert found.end == 19 and has_all_messages(found)
     assert found.why is not None and found.why.startswith(
         "the message of rank 1 for step 20 is in no file; rank 1's seg"
     )

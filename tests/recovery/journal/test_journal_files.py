@@ -26,6 +26,7 @@ STATES = st.dictionaries(NAMES, VALUES, max_size=4)
 
 @pytest.fixture
 def journal(tmp_path: Path) -> Path:
+    """Write steps 11 to 15 for rank 0, and return the journal folder."""
     write(tmp_path, 0, range(11, 16))
     return tmp_path
 
@@ -174,6 +175,7 @@ def test_begin_blocks_until_the_segment_is_on_disk(tmp_path: Path, monkeypatch: 
     seen: list[Scan] = []
 
     def begin() -> None:
+        """Begin a new segment, then record the segments that are on disk."""
         writer.begin(origin(0, base_step=base), oldest_step=0)
         seen.extend(scans(tmp_path))
 

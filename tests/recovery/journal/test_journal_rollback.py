@@ -18,14 +18,14 @@ from trainingkit.recovery.journal import MARK, roll_back, slots, survey
 
 
 def snapshot(run: RunFolder, step: int, attempt: int) -> None:
-    """Write a complete snapshot from one process, labeled as three ranks of run "r"."""
+    """Write a single-process snapshot that is marked as this attempt of run "r"."""
     with Snapshots(run.snapshots, keep=9) as snapshots:
         snapshots.save(step, {"model/a": torch.zeros(2)}, {MARK: {"run": "r", "attempt": attempt}}, wait=True)
 
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunFolder:
-    """Snapshots of steps 10 and 20, one of 30 by a second attempt; the journal from 11 to 35."""
+    """Create a run with snapshots of steps 10, 20 and 30 (attempt 2), and a journal of steps 11-28 and 31-35."""
     run = RunFolder(tmp_path / "run")
     run.create()
     for step, attempt in ((10, 1), (20, 1), (30, 2)):
@@ -111,13 +111,13 @@ def test_rollback_on_a_full_disk_changes_nothing(run: RunFolder, monkeypatch: py
         before = {path: path.read_bytes() if path.is_file() else b"" for path in run.root.rglob("*")}
         copied: list[Path] = []
 
-        def full(source: Path, target: Path) -> None:
+        def copy_until_disk_full(source: Path, target: Path) -> None:
             if len(copied) == copies:
                 raise OSError(errno.ENOSPC, "No space left on device", str(target))
             copied.append(target)
             target.write_bytes(source.read_bytes())
 
-        monkeypatch.setattr(shutil, "copy2", full)
+        monkeypatch.setattr(shutil, "copy2", copy_until_disk_full)
         with pytest.raises(CheckpointError) as told:
             roll_back(run, 33, ready=lambda: pytest.fail("something moves"))
         assert str(told.value).startswith(
