@@ -34,7 +34,7 @@ class Words:
 
 
 class Sentences:
-    """Samples of 2 to 12 words. Some have no label at all."""
+    """Provides 100 samples of 2 to 12 tokens, some of them without labels."""
 
     def __len__(self) -> int:
         return 100
@@ -45,6 +45,7 @@ class Sentences:
         return {"input_ids": words, "labels": np.where(np.arange(tokens) < labels, words[::-1], -100)}
 
     def sample_size(self, index: int) -> tuple[int, int]:
+        """Return the sample's numbers of tokens and of labels."""
         return 2 + index % 11, min(2 + index % 11, index % 9)
 
 
@@ -73,12 +74,12 @@ def little_memory() -> Iterator[None]:
 def allocating_loss(model: Any, batch: dict[str, torch.Tensor], *, backward: bool) -> torch.Tensor:
     """Compute the loss, and allocate `SAMPLE_BYTES` per sample during forward or backward."""
 
-    def take(_gradient: torch.Tensor | None = None) -> None:
+    def allocate_batch_memory(_gradient: torch.Tensor | None = None) -> None:
         torch.empty(len(batch["labels"]) * SAMPLE_BYTES, dtype=torch.uint8)
 
     inner = model.module if hasattr(model, "module") else model
     words = inner[0](batch["input_ids"])
-    words.register_hook(take) if backward else take()
+    words.register_hook(allocate_batch_memory) if backward else allocate_batch_memory()
     return cross_entropy(inner[1](words).flatten(0, 1), batch["labels"].flatten())
 
 

@@ -20,6 +20,7 @@ CONTROL = re.compile(r"<[|\uff5c][^<>\s]+>|<\w+\|>|<\w+_of_\w+>|</?assistant>|\[
 
 
 def tokenizer_for(name: str):
+    """Build a tiny tokenizer with the named chat template and its control tokens."""
     source = with_fixed_date((FOLDER / f"{name}.jinja").read_text(encoding="utf-8"))
     special = ["<BOS>", "<EOS>", *sorted(set(CONTROL.findall(source)))]
     return tiny_tokenizer(special, bos_token="<BOS>", eos_token="<EOS>", chat_template=source)

@@ -22,7 +22,7 @@ FEATURES = 48
 
 
 def net(seed: int = 1) -> nn.Module:
-    """Four matrices that are compressed, norms, biases and a head that are not."""
+    """Build an MLP with four matrices that a codec compresses, and a norm, biases and a head that it exempts."""
     torch.manual_seed(seed)
     return nn.Sequential(
         nn.Linear(FEATURES, 96),
@@ -39,7 +39,7 @@ def net(seed: int = 1) -> nn.Module:
 
 
 def wrapped(model: nn.Module, **options: Any) -> DistributedDataParallel:
-    """DDP with several buckets, which keep their layout."""
+    """Wrap the model in DDP with several small buckets that are never rebuilt."""
     return DistributedDataParallel(model, **{"bucket_cap_mb": SMALL_MB, "find_unused_parameters": True, **options})
 
 
@@ -60,12 +60,12 @@ def batch(step: int, rank: int, size: int = 4) -> torch.Tensor:
 
 
 def loss_of(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
-    """A loss with gradients everywhere."""
+    """Compute a squared error that gives every parameter a gradient."""
     return (model(x) - x[:, :5]).square().mean()
 
 
 def digest(tensors: Any) -> str:
-    """A hash of the bits of tensors (in order), or of a dict's in sorted order."""
+    """Hash the bytes of a sequence of tensors, or of a dict's tensors in key order."""
     if isinstance(tensors, dict):
         tensors = [tensors[key] for key in sorted(tensors)]
     found = hashlib.sha256()

@@ -20,6 +20,7 @@ def exact_gradients(model: nn.Module, step: int, rank: int) -> dict[str, torch.T
 
 
 def pending_and_lost(ended: list[dict[str, Any]]) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
+    """Return each parameter's pending error feedback, and the gradient that is neither delivered nor pending."""
     owed = sum_pending_error([one["state"] for one in ended])
     ranks = len(ended)
     lost = {}

@@ -39,11 +39,13 @@ WIDTH = 64
 
 
 def slot_of(tokens: Any) -> int:
-    """Return the element of `seen` that counts a sample."""
+    """Hash a sample to its index in `Counting.seen`."""
     return zlib.crc32(np.ascontiguousarray(tokens, dtype="<i8").tobytes()) % SLOTS
 
 
 class Counting(nn.Module):
+    """Predicts bytes, injects the scheduled faults, and tallies the samples it trains on in the parameter `seen`."""
+
     def __init__(self, pause_s: float = 0.0) -> None:
         super().__init__()
         self.table = nn.Embedding(256, WIDTH)
@@ -80,6 +82,7 @@ def keep_pace() -> None:
 
 
 def is_due(where: str) -> signal.Signals | None:
+    """Count a visit to the fault point `where`, and return the signal that `STRIKE` schedules for it, if any."""
     count = next(_COUNTS[where])
     for planned in filter(None, os.environ.get("STRIKE", "").split(",")):
         place, number, name, *slot = planned.split(":")
@@ -90,12 +93,13 @@ def is_due(where: str) -> signal.Signals | None:
 
 
 def strike(where: str) -> None:
+    """Send this process the signal that is scheduled for this visit to the fault point `where`, if any."""
     if (number := is_due(where)) is not None:
         os.kill(os.getpid(), number)
 
 
 def counting(pause_s: float = 0.0) -> nn.Module:
-    """Build the model for a recipe with `[model] kind = "python"`."""
+    """Build a `Counting` model for a recipe, and install the faults in the environment variable `STRIKE`."""
     from trainingkit.trainer.membership import download
 
     download.MIN_DONOR_RATE_SHARE = 0  # On loopback, the measured rates of the donors differ only by chance.
@@ -105,6 +109,7 @@ def counting(pause_s: float = 0.0) -> nn.Module:
 
 
 def _count_synchronizers(*_: Any) -> None:
+    """Append the number of live `CompressedSync` objects to `census.txt`."""
     from trainingkit.sync.gradients.compressed import CompressedSync
 
     with open("census.txt", "a") as file:
@@ -129,11 +134,11 @@ def _install_faults() -> None:
         build.available_formats = lambda *_, **__: options
     copy_differences, weight_and_clip = regroup._copy_differences, StepEngine.weight_and_clip
 
-    def struck_merge(*arguments: Any) -> str:
+    def merge_with_fault(*arguments: Any) -> str:
         strike("merge")
         return copy_differences(*arguments)
 
-    def struck_clip(engine: StepEngine) -> Any:
+    def clip_with_fault(engine: StepEngine) -> Any:
         _ENGINES[:] = [engine]
         if is_due("last_bucket") is not None:
             engine.wait_for_control()
@@ -141,5 +146,5 @@ def _install_faults() -> None:
             raise PeerLost("The last message was lost with its sender.")
         return weight_and_clip(engine)
 
-    regroup._copy_differences, StepEngine.weight_and_clip = struck_merge, struck_clip  # pyright: ignore[reportAttributeAccessIssue]
+    regroup._copy_differences, StepEngine.weight_and_clip = merge_with_fault, clip_with_fault  # pyright: ignore[reportAttributeAccessIssue]
     register_optimizer_step_pre_hook(lambda *_: strike("update"))

@@ -45,7 +45,7 @@ ENDLESS = ("run.steps=100000", "model.args.pause_s=0.05", "snapshot.every=50", "
 
 
 def prepare(folder: Path) -> None:
-    """Write a host's inputs."""
+    """Write the training text, the recipe and the model's module to a host's folder."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "text.txt").write_text("".join(f"{n:05d} {n * n % 9973:04d}\n" for n in range(9000)))
     (folder / "job.toml").write_text(RECIPE)
@@ -53,11 +53,12 @@ def prepare(folder: Path) -> None:
 
 
 def settings(*overrides: str) -> list[str]:
+    """Format overrides as `--set` arguments."""
     return [word for each in overrides for word in ("--set", each)]
 
 
 class Hosts:
-    """Launchers on loopback, each with a working folder of its own."""
+    """Simulates hosts as launcher processes on loopback, each in its own working folder."""
 
     def __init__(self, root: Path, stack: contextlib.ExitStack) -> None:
         self.commands: dict[int, CliRun] = {}
@@ -65,9 +66,11 @@ class Hosts:
         self._stack = stack
 
     def run(self, host: int) -> RunFolder:
+        """Return a host's run folder."""
         return RunFolder(self._root / f"h{host}/runs/job")
 
     def start(self, host: int, *words: str, strike: str = "", **options: Any) -> CliRun:
+        """Start a CLI command on a host. `strike` schedules faults, in the format of `elastic_models`."""
         prepare(self._root / f"h{host}")
         environment = options.pop("env", {}) | ({"STRIKE": strike} if strike else {})
         command = self.commands[host] = start_cli(words, cwd=self._root / f"h{host}", env=environment, **options)
@@ -75,7 +78,7 @@ class Hosts:
         return command
 
     def train(self, span: str, *overrides: str, strikes: Mapping[int, str] = {}, words: Sequence[str] = ()) -> None:
-        """Start MAX hosts, whose ranks follow their numbers."""
+        """Start a run with `--hosts span` on the maximum number of hosts, which join in numerical order."""
         first = (*(words or ("train", "job.toml")), "--hosts", span, "--listen", "127.0.0.1:0", *settings(*overrides))
         self.start(0, *first, strike=strikes.get(0, ""))
         address = self.expect(0, r"trainingkit join (\S+)\n")[1]
@@ -84,10 +87,12 @@ class Hosts:
             self.expect(0, rf"(?s)( is ready\..*){{{host}}}")
 
     def join(self, host: int, *words: str, via: int, strike: str = "") -> CliRun:
+        """Start `trainingkit join` on a host, with the address that the host `via` printed."""
         address = self.expect(via, r"Hosts can join with: trainingkit join (\S+)\n")[1]
         return self.start(host, "join", address, "--allow-code", *words, strike=strike)
 
     def expect(self, host: int, pattern: str) -> re.Match[str]:
+        """Wait until a host's stdout matches `pattern`, and return the match."""
         command = self.commands[host]
         with contextlib.suppress(TimeoutError, AssertionError):
             until(
@@ -100,11 +105,13 @@ class Hosts:
         return match
 
     def signal(self, host: int, number: signal.Signals) -> None:
+        """Send a signal to all processes of a host."""
         for process in orphans(self.commands[host].marker):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.send_signal(number)
 
     def finish(self, code: int, *hosts: int) -> None:
+        """Wait for these hosts to exit, and check that each has this exit code."""
         for host in hosts:
             try:
                 found = self.commands[host].wait(DEADLINE_S).code
@@ -113,6 +120,7 @@ class Hosts:
             assert found == code, self.output()
 
     def output(self) -> str:
+        """Return the end of every host's output and logs, for assertion messages."""
         parts = [f"--- host {n}\n{c.stdout()[-1200:]}{c.stderr()[-2500:]}" for n, c in self.commands.items()]
         return "\n".join(
             parts + [f"--- {log}\n{log.read_text()[-2500:]}" for log in self._root.glob("*/runs/*/logs/*")]
@@ -120,16 +128,18 @@ class Hosts:
 
 
 def records_of(run: RunFolder, kind: type[Any]) -> list[Any]:
+    """Read the metrics records of one type from all ranks, ordered by attempt and time."""
     found = (each for path in run.metrics_folder.glob("rank-*.jsonl") for each in read_records(path)[0])
     return sorted((each for each in found if isinstance(each, kind)), key=lambda each: (each.attempt, each.time_s))
 
 
 def changes(run: RunFolder, *kinds: str) -> list[EventRecord]:
+    """Return the run's events of these kinds, by default its membership changes."""
     return [each for each in records_of(run, EventRecord) if each.event in (kinds or ("leave", "join", "regroup"))]
 
 
 def check_catch_up(hosts: Hosts, host: int) -> None:
-    """Check that the host that joined last reached the members' state by replay, so that they waited for no tensor."""
+    """Check that the last host to join caught up by replay alone, with no tensor copied while the others waited."""
     joined = max(changes(hosts.run(host), "join"), key=lambda each: (each.attempt, each.detail["received_bytes"]))
     assert joined.detail["copied_bytes"] == 0 and joined.detail["received_bytes"] > 0, hosts.output()
 
@@ -162,6 +172,7 @@ def global_batches(run: RunFolder, sizes: Iterable[int]) -> list[torch.Tensor]:
 
 
 def expected_seen(batches: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Compute the value of `Counting.seen` after one SGD step on each batch."""
     seen = torch.zeros(SLOTS)
     for batch in batches:
         for row in batch:
@@ -182,7 +193,7 @@ def plain_training(batches: Iterable[torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 def check_replicas(runs: Sequence[RunFolder]) -> tuple[int, dict[str, torch.Tensor]]:
-    """Check that all disks have the same final model, bit for bit, and that each change left one state."""
+    """Check that all hosts saved the same model and agreed after each membership change. Return step and weights."""
     step, weights = final_weights(runs[0])
     for run in runs:
         other_step, other = final_weights(run)

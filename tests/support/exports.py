@@ -28,6 +28,6 @@ def read_json(path: Path) -> dict:
 
 
 def edit_json(path: Path, *removed: str, **values) -> None:
-    """Change a JSON file, and write it in a style that nothing else would reproduce."""
+    """Remove and set keys of a JSON file. The unusual indent reveals whether the file is later rewritten."""
     kept = {key: value for key, value in read_json(path).items() if key not in removed}
     path.write_text(json.dumps(kept | values, indent=3))

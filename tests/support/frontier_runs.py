@@ -7,6 +7,7 @@ from trainingkit.bench.suite.frontier.tasks import find_task
 
 
 def cached_run(task: str, scheme: str, seed: int, value: float | None, bits: float) -> CachedRun:
+    """Build a fake `CachedRun`. A `value` of None marks it as diverged."""
     return CachedRun(
         task=task,
         scheme=scheme,

@@ -49,6 +49,7 @@ def distance(actual: torch.Tensor, expected: torch.Tensor) -> float:
 
 
 def top_values(values: torch.Tensor) -> torch.Tensor:
+    """Zero all but the `KEPT` largest magnitudes in each row."""
     kept = values.abs().topk(KEPT, dim=1).indices
     return torch.zeros_like(values).scatter(1, kept, values.gather(1, kept))
 
@@ -62,7 +63,7 @@ def follow_rule(
     hides: Callable[[int], bool] = lambda step: True,
     clips_first_trial: bool = True,
 ) -> list[torch.Tensor]:
-    """Return the shared weights after each step. A rank with a NaN batch is left out of that step."""
+    """Simulate hidden steps in one process, and return the shared weights after each. NaN batches are skipped."""
 
     def take_step(model: nn.Module, optimizer: Any, gradients: list[torch.Tensor], step: int, clips: bool) -> None:
         for parameter, gradient in zip(model.parameters(), gradients, strict=True):

@@ -59,6 +59,7 @@ def uneven_batches(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
 
 
 def settings_of(sync: State, **other: Any) -> KitConfig:
+    """Return the config of a journaled int4 run, overridden by `sync` and the other sections."""
     table = {
         "run": {"steps": STEPS},
         "snapshot": {"every": SNAPSHOT_EVERY, "keep": 2},
@@ -153,16 +154,17 @@ def train(
     return states, {**begun, "written": written}
 
 
-def _clamp(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def _clamp_parameters(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.clamp_(-0.05, 0.05)
 
 
-MEDDLING = {"parameters": _clamp, "the optimizer's state": lambda _, optimizer: optimizer.state.clear()}
+MEDDLING = {"parameters": _clamp_parameters, "the optimizer's state": lambda _, optimizer: optimizer.state.clear()}
 
 
 def _without_groups(shared: Any) -> Any:
+    """Wrap a function so that the dict it returns lacks "groups", as in older journals."""
     return lambda *args, **how: {name: value for name, value in shared(*args, **how).items() if name != "groups"}
 
 
@@ -181,7 +183,7 @@ def saved_twice(context: Context, folder: str) -> tuple[list[str], list[int]]:
 
 
 def note(folder: Path, rank: int, step: int, state: State) -> None:
-    """Append a line about a step."""
+    """Append the step and a digest of its state to this rank's log, which `last_digests` reads."""
     with open(folder / f"noted-{rank}.jsonl", "a", encoding="utf-8") as handle:
         handle.write(json.dumps([step, digest(state)]) + "\n")
 
@@ -198,7 +200,7 @@ def resume_error(context: Context, folder: str, codec: str) -> str:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     rate = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.7)
     if context.rank == 1:
-        optimizer.register_step_pre_hook(_fails)
+        optimizer.register_step_pre_hook(_raise_value_error)
     try:
         Kit(open_rank(context, Path(folder)), model, optimizer, settings_of({"codec": codec}), rate=rate)
     except CheckpointError as error:
@@ -206,7 +208,7 @@ def resume_error(context: Context, folder: str, codec: str) -> str:
     return "resumed"
 
 
-def _fails(*_: Any) -> None:
+def _raise_value_error(*_: Any) -> None:
     raise ValueError("this rank's own trouble")
 
 

@@ -39,7 +39,7 @@ def local_steps(
 
 
 def local_step(model: nn.Module, optimizer: torch.optim.Optimizer, step: int, rank: int) -> None:
-    """Forward, backward and update on this rank's batch of the step."""
+    """Run forward, backward and the optimizer on this rank's batch for the step."""
     optimizer.zero_grad()
     loss_of(model, batch(step, rank)).backward()
     optimizer.step()

@@ -33,6 +33,7 @@ def train(folder, base, *settings):
 
 
 def export(folder, *, merge):
+    """Export `folder / "run"` as an adapter or a merged model, and return the output folder."""
     output = folder / ("merged" if merge else "adapter")
     output.mkdir()
     export_model(load_trained(folder / "run", deferred=True), output, merge=merge, dtype="fp32", notify=lambda _: None)

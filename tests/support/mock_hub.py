@@ -61,6 +61,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.do_GET()
 
     def _answer(self, hub):
+        """Return the status, headers and body of the response to the current request."""
         route = _ROUTE.fullmatch(unquote(urlsplit(self.path).path))
         if route is None or route[1] != NAME:
             return 401, {"X-Error-Code": "RepoNotFound"}, b""
@@ -81,6 +82,7 @@ class _Handler(BaseHTTPRequestHandler):
         return 200, {}, json.dumps(tree if action == "tree" else info).encode()
 
     def _send_file(self, name, content, headers):
+        """Return the response for a file or its requested byte range, and record full downloads."""
         if self.server.serves_ranges and (span := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))):
             return 206, headers, content[int(span[1]) : int(span[2]) + 1]
         if self.command == "GET":

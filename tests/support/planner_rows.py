@@ -40,6 +40,7 @@ GPT = {
 
 
 def write(path: Path, *rows: dict[str, Any]) -> Path:
+    """Write the rows as a CSV file with a column for every key."""
     names = list(dict.fromkeys(name for row in rows for name in row))
     with open(path, "w", newline="") as handle:
         writer = csv.DictWriter(handle, names)

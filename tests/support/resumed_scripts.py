@@ -24,7 +24,7 @@ from trainingkit.core.logging import LOG
 
 
 class Script:
-    """The model has buffers, several buckets that DDP rebuilds, and uneven shards."""
+    """Mimics a DDP or FSDP2 script that uses `compress`, with buffers, rebuilt buckets and uneven shards."""
 
     def __init__(self, codec: str, *, shards: int = 0, sgd: bool = False, **options: Any) -> None:
         torch.manual_seed(1)
@@ -42,7 +42,7 @@ class Script:
         self.sync: Any = tk.compress(self.wrapped, codec, optimizer=self.optimizer, **options)
 
     def train(self, steps: range, *, skips: tuple[int, int] | None = None) -> None:
-        """`skips` is a step and the rank that discards its gradients."""
+        """Take these steps. `skips` is a (step, rank) pair at which the optimizer step is skipped."""
         for step in steps:
             self.optimizer.zero_grad()
             loss_of(self.wrapped, batch(step, dist.get_rank())).backward()
@@ -51,11 +51,12 @@ class Script:
                 self.optimizer.zero_grad()
 
     def weights(self) -> torch.Tensor:
+        """Return all parameters as one flat, unsharded tensor."""
         full = (each.full_tensor() if hasattr(each, "full_tensor") else each for each in self.model.parameters())
         return torch.cat([each.detach().flatten() for each in full])
 
     def finish(self) -> tuple[str, str]:
-        """Return digests of the settled weights, and of the buffers before settling."""
+        """Settle and close the synchronizer. Return digests of the final weights and of the buffers before settling."""
         buffers = digest(list(self.model.buffers()))
         self.sync.settle()
         weights = digest([self.weights()])
@@ -72,6 +73,7 @@ class Script:
         dist.barrier()
 
     def load_files(self, folder: Path, *, sync_first: bool = False, rank: int | None = None) -> None:
+        """Load what `save_files` wrote. `rank` selects another rank's synchronizer state."""
         model, optimizer = torch.load(folder / "shared.pt", weights_only=True)
         sync = torch.load(folder / f"sync-{dist.get_rank() if rank is None else rank}.pt", weights_only=True)
         loads = [(self.model, model), (self.optimizer, optimizer), (self.sync, sync)]
@@ -79,6 +81,7 @@ class Script:
             part.load_state_dict(state)
 
     def distributed_state(self) -> dict[str, Any]:
+        """Return the model and optimizer state for `torch.distributed.checkpoint` (DCP)."""
         optimizer = get_optimizer_state_dict(self.model, self.optimizer)
         return {"model": self.model.state_dict(), "optimizer": optimizer}
 
@@ -86,7 +89,7 @@ class Script:
         dcp.save({"sync": self.sync.state_dict(), **self.distributed_state()}, checkpoint_id=folder)
 
     def load_distributed(self, folder: Path, *, sync_first: bool = False) -> None:
-        """With `sync_first`, pass the synchronizer itself, whose `load_state_dict` DCP then calls."""
+        """Load a DCP checkpoint. With `sync_first`, DCP itself calls the synchronizer's `load_state_dict`."""
         state = {"sync": self.sync if sync_first else self.sync.state_dict(), **self.distributed_state()}
         dcp.load(state, checkpoint_id=folder)
         self.model.load_state_dict(state["model"])

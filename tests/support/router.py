@@ -11,7 +11,7 @@ from trainingkit.cluster.network import Address, ThreadedServer, listen
 
 
 class Router:
-    """Forwards to a port. In each direction, all connections share one unbounded queue.
+    """Proxies TCP connections to a loopback port. In each direction, they share one unbounded queue.
 
     Attributes:
         is_up: While it is cleared, nothing is delivered, not even the end of a connection.
@@ -28,6 +28,7 @@ class Router:
         self.address = self._server.address
 
     def reset(self) -> None:
+        """Shut down all current connections, but keep accepting new ones."""
         for connection in list(self._connections):
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
@@ -42,6 +43,7 @@ class Router:
             connection.close()
 
     def _forward(self, accepted: socket.socket, _peer: str) -> None:
+        """Connect an accepted client to the target port, and start a reader thread for each direction."""
         pair = far, near = socket.create_connection(("127.0.0.1", self._port)), accepted.dup()
         self._connections += pair
         for source, sink, pending in zip(pair, (near, far), self._queues, strict=True):

@@ -12,6 +12,7 @@ def same_bits(left, right):
 
 
 def every_kind():
+    """Return tensors with the dtypes, special values, strides and aliasing that a snapshot must handle."""
     generator = torch.Generator().manual_seed(0)
     tied = torch.randn(3, 4, generator=generator)
     nan_with_payload = torch.tensor([0x7FC01234], dtype=torch.int32).view(torch.float32)

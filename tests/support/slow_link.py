@@ -19,18 +19,19 @@ from trainingkit.sync.auto.measurement import Measurement
 
 @contextlib.contextmanager
 def pretend_link(context: Context, rate: float, compute_s: float = 0.5) -> Iterator[list[Measurement]]:
-    """Replace the probe and the timings. `rate` is in bytes per second. Yields the list of the real measurements."""
+    """Mock a network link of `rate` bytes per second, and yield a list that collects the real measurements."""
     measured: list[Measurement] = []
 
-    def probe(_group: object, _control: object, gradient_bytes: int, *_rest: object) -> Network:
+    def fake_probe(_group: object, _control: object, gradient_bytes: int, *_rest: object) -> Network:
         return Network(tuple(range(context.world_size)), ring_bytes(gradient_bytes, context.world_size), Link(rate))
 
     def row(real: Measurement) -> list[float]:
+        """Record the real measurement, and return the mocked timings in its place."""
         measured.append(real)
         return list(astuple(replace(Measurement(compute_s, 0.0, 1.0, 0.0, rate, 0.0, 1.0), committed=real.committed)))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(build, "probe_network", probe)
+        patch.setattr(build, "probe_network", fake_probe)
         patch.setattr(Measurement, "row", row)
         yield measured
 

@@ -36,12 +36,12 @@ def config(**sections: Mapping[str, Any]) -> KitConfig:
 
 
 def open_alone(folder: Path) -> Session:
-    """A session of one process, without a group."""
-    return _session(ALONE, None, folder)
+    """Open a single-process session without a process group."""
+    return _build_session(ALONE, None, folder)
 
 
 def open_rank(context: Context, folder: Path) -> Session:
-    """A session over the pool's own group, with process groups of its own.
+    """Open this rank's session on the pool's process group, with new control and snapshot groups.
 
     A folder named `disks-001` stands for separate disks: ranks 0 and 1 use its sibling `0`, rank 2 uses `1`.
     """
@@ -50,10 +50,10 @@ def open_rank(context: Context, folder: Path) -> Session:
     if context.world_size == 1:
         return open_alone(folder)
     place = Place(context.rank, context.world_size, context.rank, context.world_size, "torchrun")
-    return _session(place, context.group, folder)
+    return _build_session(place, context.group, folder)
 
 
-def _session(place: Place, group: Any, folder: Path) -> Session:
+def _build_session(place: Place, group: Any, folder: Path) -> Session:
     run = RunFolder(folder)
     run.create()
     groups = [dist.new_group(backend="gloo") if group is not None else None for _ in range(2)]
@@ -76,20 +76,20 @@ def _session(place: Place, group: Any, folder: Path) -> Session:
 
 
 def starts(folder: Path, rank: int) -> list[StartRecord]:
-    """The start records that a rank has left."""
+    """Read a rank's start records."""
     records, _ = read_records(RunFolder(folder).metrics(rank))
     return [record for record in records if isinstance(record, StartRecord)]
 
 
 def losses(folder: Path, rank: int = 0) -> dict[int, float | None]:
-    """Loss by step from a rank's records; a step that was run twice counts once, with its later attempt."""
+    """Read a rank's loss by step. For a repeated step, the latest attempt counts."""
     records, bad = read_records(RunFolder(folder).metrics(rank))
     assert bad == 0
     return {record.step: record.loss for record in latest_steps(records)}
 
 
 def events(folder: Path, rank: int = 0) -> list[tuple[int, str, str]]:
-    """(step, event, text) of a rank's event records."""
+    """Read a rank's event records as (step, event, text) tuples."""
     records, _ = read_records(RunFolder(folder).metrics(rank))
     return [(r.step, r.event, r.text) for r in records if hasattr(r, "event")]  # type: ignore[union-attr]
 
@@ -117,7 +117,7 @@ def loss_fn(model: Any, batch: Any) -> torch.Tensor:
 
 
 def samples(count: int = 48, seed: int = 5) -> torch.utils.data.TensorDataset:
-    """Labelled points; the same every time."""
+    """Return a deterministic dataset of points in three classes."""
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(count, FEATURES, generator=generator)
     return torch.utils.data.TensorDataset(x, (x.sum(dim=1) > 0).long() + (x[:, 0] > 1).long())
@@ -134,14 +134,14 @@ def batches(count: int, size: int = 4, *, rank: int = 0) -> list[tuple[torch.Ten
 
 
 def shuffled(rank: int, world_size: int) -> Iterable[Any]:
-    """torch's own loader, shuffling by the global generator; each rank has its own part of the data."""
+    """Return a DataLoader over this rank's share of the data, shuffled by the global generator."""
     data = samples()
     part = torch.utils.data.Subset(data, range(rank, len(data), world_size))
     return torch.utils.data.DataLoader(part, batch_size=4, shuffle=True, drop_last=True)
 
 
 def listed(rank: int, world_size: int) -> Iterable[Any]:
-    """A plain list of seven batches."""
+    """Return a plain list of seven batches to use as a loader."""
     return batches(7, rank=rank)
 
 
@@ -177,22 +177,22 @@ LOADERS: dict[str, Callable[[int, int], Iterable[Any]]] = {
 
 
 def digest(value: Any) -> str:
-    """A hash over every bit of nested dicts, lists, tensors and plain values."""
+    """Hash nested dicts, lists, tensors and plain values, for bitwise comparison."""
     found = hashlib.sha256()
-    _feed(found, value)
+    _update_hash(found, value)
     return found.hexdigest()
 
 
-def _feed(found: Any, value: Any) -> None:
+def _update_hash(found: Any, value: Any) -> None:
     if isinstance(value, torch.Tensor):
         found.update(str(value.dtype).encode() + value.detach().contiguous().numpy().tobytes())
     elif isinstance(value, Mapping):
         for key in sorted(value, key=str):
             found.update(str(key).encode())
-            _feed(found, value[key])
+            _update_hash(found, value[key])
     elif isinstance(value, (list, tuple)) and not {int, float, str}.issuperset(map(type, value)):
         for item in value:
-            _feed(found, item)
+            _update_hash(found, item)
     else:
         found.update(repr(value).encode())
 
@@ -207,7 +207,7 @@ def train(
     dropout: float = 0.3,
     norm: bool = True,
 ) -> dict[str, Any]:
-    """Train Net by AdamW with a schedule of torch's; `stop_rank` sends itself SIGTERM in step `stop_at`.
+    """Train `Net` with AdamW and StepLR. `stop_rank` sends itself SIGTERM in step `stop_at`.
 
     Returns:
         Hashes of the model with its buffers, of the optimizer, of the schedule and of torch's generator; the step.
@@ -233,5 +233,5 @@ def train(
 
 
 def train_rank(context: Context, folder: str, settings: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
-    """`train` on a rank of the pool."""
+    """Open this rank's session, and run `train` in it."""
     return train(open_rank(context, Path(folder)), config(**settings), **options)

@@ -35,6 +35,7 @@ def picture(number: int) -> Image.Image:
 
 
 def write_data(task: str, path: Path, numbers: range) -> Path:
+    """Write the samples with these numbers in the task's dataset format, and return the dataset's path."""
     if task == "image_classification":
         for number in numbers:
             (path / CLASSES[number % 2]).mkdir(parents=True, exist_ok=True)

@@ -14,6 +14,7 @@ OUTCOMES = (pytest.skip.Exception, pytest.fail.Exception)
 
 @pytest.fixture
 def only_chromium(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Set PATH to a folder with only a fake `chromium-browser`, and return that file."""
     program = tmp_path / "chromium-browser"
     program.touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
