@@ -22,7 +22,7 @@ Loss = Callable[[nn.Module, nn.Module, torch.Tensor, int, int], torch.Tensor]
 
 
 class Blocks(nn.Module):
-    """Three checkpointed layers, the last two of which may be one, and two heads."""
+    """Has three layers and two heads. The last two layers are checkpointed, and are one module if `shared`."""
 
     def __init__(self, *, shared: bool = False) -> None:
         super().__init__()
@@ -39,29 +39,34 @@ class Blocks(nn.Module):
 
 
 def plain(wrapped: nn.Module, bare: nn.Module, x: torch.Tensor, rank: int, step: int) -> torch.Tensor:
+    """Compute a squared error with one forward pass of the wrapped model."""
     return (wrapped(x) - 1).square().mean()
 
 
 def by_the_bare_model(wrapped: nn.Module, bare: nn.Module, x: torch.Tensor, rank: int, step: int) -> torch.Tensor:
+    """Compute the loss with the unwrapped model, bypassing DDP's forward."""
     return (bare(x) - 1).square().mean()
 
 
 def two_forwards(wrapped: nn.Module, bare: nn.Module, x: torch.Tensor, rank: int, step: int) -> torch.Tensor:
+    """Compute a loss from two forward passes, one through each head."""
     return (wrapped(x) - wrapped(x.flip(0), 1)).square().mean()
 
 
 def heads_that_take_turns(wrapped: nn.Module, bare: nn.Module, x: torch.Tensor, rank: int, step: int) -> torch.Tensor:
+    """Compute the loss with a head that alternates by rank and step, leaving the other unused."""
     return (wrapped(x, (rank + step) % 2 if step else 0) - 1).square().mean()
 
 
 def no_objects_on_one(wrapped: nn.Module, bare: nn.Module, x: torch.Tensor, rank: int, step: int) -> torch.Tensor:
+    """Compute the loss, but return a constant zero on one rank in steps 0 and 2, as for a batch without targets."""
     if (rank, step) in {(1, 0), (0, 2)}:
         return torch.zeros((), requires_grad=step == 0)
     return plain(wrapped, bare, x, rank, step)
 
 
 def thawing(wrapped: nn.Module, bare: nn.Module, x: torch.Tensor, rank: int, step: int) -> torch.Tensor:
-    """The first layer and the second head are frozen at first, and the second layer for one step in between."""
+    """Compute the plain loss for the case in which `freeze` changes the trainable layers between steps."""
     return plain(wrapped, bare, x, rank, step)
 
 
@@ -72,6 +77,7 @@ LOSSES: dict[str, Loss] = {
 
 
 def freeze(model: Any, name: str, step: int) -> None:
+    """Freeze layer 0 before step 2 and layer 1 during step 1, in the "thawing" case only."""
     if name == "thawing":
         model.layers[0].requires_grad_(step >= 2)
         model.layers[1].requires_grad_(step != 1)
@@ -81,7 +87,7 @@ def batch(rank: int, step: int) -> torch.Tensor:
     return torch.randn(8, WIDTH, generator=torch.Generator().manual_seed(10 * step + rank))
 
 
-def on_ranks(context: Context, folder: str, name: str, codec: str, shared: bool) -> dict[str, torch.Tensor]:
+def train_rank(context: Context, folder: str, name: str, codec: str, shared: bool) -> dict[str, torch.Tensor]:
     model = Blocks(shared=shared)
     freeze(model, name, 0)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.1)
@@ -96,7 +102,7 @@ def on_ranks(context: Context, folder: str, name: str, codec: str, shared: bool)
 
 
 def train_reference(name: str, shared: bool, ranks: int) -> dict[str, torch.Tensor]:
-    """The mean of the ranks' losses in one process."""
+    """Train on the mean of all ranks' losses in one process, and return the weights."""
     model = Blocks(shared=shared)
     freeze(model, name, 0)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0.1)
@@ -116,14 +122,14 @@ def train_reference(name: str, shared: bool, ranks: int) -> dict[str, torch.Tens
 @pytest.mark.long_variants
 def test_any_loss_function_matches_single_process_training(pool: Pool, tmp_path: Path, name: str, codec: str) -> None:
     for shared in (False, True) if name == "plain" else (False,):
-        found = pool.run(on_ranks, 2, str(tmp_path / str(shared)), name, codec, shared)
+        found = pool.run(train_rank, 2, str(tmp_path / str(shared)), name, codec, shared)
         for key, right in train_reference(name, shared, 2).items():
             assert torch.equal(found[0][key], found[1][key]), f"{key} differs between ranks"
             off = float((found[0][key] - right).abs().max())
             assert off < (1e-5 if codec == "none" else 1e-2), f"{key} is off by {off:.1e}"  # biases travel in bf16
 
 
-def without_gradient(context: Context, folder: str, codec: str) -> str:
+def catch_detached_loss_error(context: Context, folder: str, codec: str) -> str:
     model = nn.Linear(4, 1)
     settings = config(run={"steps": 2}, sync={"codec": codec})
     session = open_rank(context, Path(folder))
@@ -139,5 +145,5 @@ def without_gradient(context: Context, folder: str, codec: str) -> str:
 def test_a_loss_without_a_gradient_on_every_rank_is_an_error(
     pool: Pool, tmp_path: Path, ranks: int, codec: str
 ) -> None:
-    for text in pool.run(without_gradient, ranks, str(tmp_path), codec):
+    for text in pool.run(catch_detached_loss_error, ranks, str(tmp_path), codec):
         assert "The loss has no gradient" in text and "torch.no_grad()" in text

@@ -16,6 +16,7 @@ from trainingkit.core.errors import ConfigError
 
 @pytest.fixture(autouse=True)
 def in_a_folder_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Run the test in `tmp_path`, and restore PyTorch's thread count afterwards."""
     monkeypatch.chdir(tmp_path)
     before = torch.get_num_threads()
     yield
@@ -23,7 +24,7 @@ def in_a_folder_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 
 def train(model: Net, optimizer: Any) -> None:
-    """Two steps in the folder `run`."""
+    """Train for two steps with `attach`, in the folder `run`."""
     with tk.attach(model, optimizer, {"run": {"steps": 2, "folder": "run", "threads": 1}}) as kit:
         for batch in kit.batches(batches(2)):
             kit.step(loss_fn, batch)
@@ -54,8 +55,8 @@ def test_parameters_missing_from_the_optimizer_are_reported(tmp_path: Path, caps
 
 
 def plain(*, clip_norm: float | None = None) -> str:
-    """Run the loop of `attached` in plain PyTorch."""
-    model, optimizer, loader = parts()
+    """Train one epoch in plain PyTorch, and return a digest of the model, optimizer and RNG state."""
+    model, optimizer, loader = make_training_objects()
     for x, y in loader:
         optimizer.zero_grad()
         (20 * torch.nn.functional.cross_entropy(model(x), y)).backward()
@@ -66,15 +67,16 @@ def plain(*, clip_norm: float | None = None) -> str:
 
 
 def attached(config: Any) -> str:
-    model, optimizer, loader = parts()
+    """Train one epoch with `attach`, and return a digest of the model, optimizer and RNG state."""
+    model, optimizer, loader = make_training_objects()
     with tk.attach(model, optimizer, config) as kit:
         for batch in kit.batches(loader):
             kit.step(lambda model, xy: 20 * torch.nn.functional.cross_entropy(model(xy[0]), xy[1]), batch)
     return digest([model.state_dict(), optimizer.state_dict(), torch.get_rng_state()])
 
 
-def parts() -> tuple[Net, torch.optim.Optimizer, Any]:
-    """Dropout, batch norm, a shuffling loader, and gradients far above 1."""
+def make_training_objects() -> tuple[Net, torch.optim.Optimizer, Any]:
+    """Return a seeded model with dropout and BatchNorm, its optimizer, and a shuffling loader."""
     torch.manual_seed(3)
     model = Net(0.3)
     loader = torch.utils.data.DataLoader(samples(), batch_size=8, shuffle=True)

@@ -31,14 +31,14 @@ Named = namedtuple("Named", ["ids", "labels"])
 
 
 @dataclass(frozen=True, slots=True)
-class Frozen:
+class FrozenDataclassBatch:
     ids: torch.Tensor
     labels: torch.Tensor
     name: str = "kept"
 
 
 @attrs.frozen
-class Attrs:
+class AttrsBatch:
     ids: torch.Tensor
     labels: torch.Tensor
 
@@ -51,23 +51,25 @@ class CustomBatch:
 
 
 class InPlace(CustomBatch):
+    """Moves its tensors in place in `to`, which returns None."""
+
     def to(self, device: torch.device) -> None:
         self.ids, self.labels = self.ids.to(device), self.labels.to(device)
 
 
-def by_name(kind: Any) -> Any:
+def make_mapping_batch(kind: Any) -> Any:
     return kind({"ids": IDS, "labels": LABELS})
 
 
 KINDS = {
-    "dict": by_name(dict),
-    "OrderedDict": by_name(OrderedDict),
-    "UserDict": by_name(UserDict),
-    "BatchEncoding": by_name(BatchEncoding),
-    "read-only": by_name(MappingProxyType),
+    "dict": make_mapping_batch(dict),
+    "OrderedDict": make_mapping_batch(OrderedDict),
+    "UserDict": make_mapping_batch(UserDict),
+    "BatchEncoding": make_mapping_batch(BatchEncoding),
+    "read-only": make_mapping_batch(MappingProxyType),
     "namedtuple": Named(IDS, LABELS),
-    "dataclass": Frozen(IDS, LABELS),
-    "attrs": Attrs(IDS, LABELS),
+    "dataclass": FrozenDataclassBatch(IDS, LABELS),
+    "attrs": AttrsBatch(IDS, LABELS),
     "namespace": SimpleNamespace(ids=IDS, labels=LABELS),
     "own class": CustomBatch(IDS, LABELS),
     "own .to": InPlace(IDS, LABELS),
@@ -78,6 +80,7 @@ KINDS = {
 
 
 def tensors(batch: Any) -> list[torch.Tensor]:
+    """Collect the tensors of a batch of any container type, recursively."""
     if isinstance(batch, torch.Tensor):
         return [batch]
     held = getattr(batch, "__dict__", None) if not hasattr(batch, "keys") else dict(batch)
@@ -108,7 +111,7 @@ def test_packed_sequences_and_nested_batches_are_supported() -> None:
 
 
 class Words(nn.Module):
-    """Predicts the next or the same word. The script keeps `frozen` in eval mode."""
+    """Predicts the next token if `shifts`, or else the same one. Its unused layer `frozen` starts in eval mode."""
 
     def __init__(self, shifts: bool, ignored: int = -100) -> None:
         super().__init__()
@@ -125,8 +128,8 @@ class Words(nn.Module):
         return {"loss": loss, "logits": logits}
 
 
-def measured(model: nn.Module, sizes: list[int]) -> tuple[dict[str, float], int]:
-    """Ten rows of 1 to 6 words, in batches of these sizes."""
+def evaluate_in_batches(model: nn.Module, sizes: list[int]) -> tuple[dict[str, float], int]:
+    """Evaluate the model on ten rows with 1 to 6 labels, in batches of these sizes."""
     ids = torch.randint(9, (10, 6), generator=torch.Generator().manual_seed(4))
     labels = ids.masked_fill(torch.arange(6) > torch.arange(10).view(-1, 1) % 6, -100)
     parts = zip(ids.split(sizes), labels.split(sizes), strict=True)
@@ -137,10 +140,10 @@ def measured(model: nn.Module, sizes: list[int]) -> tuple[dict[str, float], int]
 @pytest.mark.parametrize("shifts", [True, False])
 def test_evaluation_is_independent_of_batching(shifts: bool) -> None:
     model = Words(shifts)
-    whole, samples = measured(model, [10])
+    whole, samples = evaluate_in_batches(model, [10])
     assert samples == 10
     for sizes in ([1] * 10, [4, 4, 2], [9, 1]):
-        found, samples = measured(model, sizes)
+        found, samples = evaluate_in_batches(model, sizes)
         assert samples == 10 and found["loss"] == pytest.approx(whole["loss"], rel=1e-5)
     assert model.training and not model.frozen.training
 
@@ -156,6 +159,7 @@ def test_evaluation_accepts_other_ignore_indices_and_label_dtypes() -> None:
 
 def test_evaluation_halves_a_batch_after_a_failed_cpu_allocation() -> None:
     def loss(model: nn.Module, batch: Any) -> Any:
+        """Run the model, but run out of memory on batches of more than two rows."""
         torch.empty(1 << 60 if len(batch["ids"]) > 2 else 0, dtype=torch.uint8)
         return model(**batch)
 

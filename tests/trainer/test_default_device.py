@@ -25,8 +25,8 @@ def reset_default_device() -> Iterator[None]:
     torch.set_default_device(None)
 
 
-def trained(session: Session, codec: str, default: str | None) -> str:
-    """Two steps, a stop, two more, and an evaluation. The model, as a digest."""
+def train_attempt(session: Session, codec: str, default: str | None) -> str:
+    """Train to step 2, or to step 4 on a resume, under this default device. Evaluate, and hash the model."""
     model = Net(0.3)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
     data = batches(4, rank=session.rank)
@@ -44,21 +44,21 @@ def trained(session: Session, codec: str, default: str | None) -> str:
     return digest(model.state_dict())
 
 
-def twice(context: Context, folder: str, codec: str, default: str | None) -> str:
+def train_and_resume(context: Context, folder: str, codec: str, default: str | None) -> str:
     torch.manual_seed(5)
-    trained(open_rank(context, Path(folder)), codec, default)
-    return trained(open_rank(context, Path(folder)), codec, default)
+    train_attempt(open_rank(context, Path(folder)), codec, default)
+    return train_attempt(open_rank(context, Path(folder)), codec, default)
 
 
 @pytest.mark.parametrize("codec", ["none", "all|int4(block=64)", "every(2)|all|fp32"])
 @pytest.mark.long_variants
 def test_ranks_train_and_resume_under_another_default_device(pool: Pool, tmp_path: Path, codec: str) -> None:
-    found = [pool.run(twice, 2, str(tmp_path / str(device)), codec, device) for device in (None, "meta")]
+    found = [pool.run(train_and_resume, 2, str(tmp_path / str(device)), codec, device) for device in (None, "meta")]
     assert found[0] == found[1] and found[0][0] == found[0][1]
 
 
-def compressed(context: Context, codec: str, default: str | None) -> str:
-    """A script's own loop after `compress`, four steps. The model, as a digest."""
+def train_with_compress(context: Context, codec: str, default: str | None) -> str:
+    """Take four steps with `compress` under this default device, and return a digest of the model."""
     torch.manual_seed(5)
     model = DistributedDataParallel(Net(0.3, norm=False))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
@@ -81,7 +81,7 @@ def compressed(context: Context, codec: str, default: str | None) -> str:
 
 @pytest.mark.parametrize("codec", ["all|int4(block=64)", "every(2)|all|int4(block=64)"])
 def test_compress_works_under_another_default_device(pool: Pool, codec: str) -> None:
-    found = [pool.run(compressed, 2, codec, device) for device in (None, "meta")]
+    found = [pool.run(train_with_compress, 2, codec, device) for device in (None, "meta")]
     assert found[0] == found[1] and found[0][0] == found[0][1]
 
 
@@ -90,5 +90,5 @@ def test_single_process_trains_under_another_default_device(tmp_path: Path) -> N
     for default in (None, "meta"):
         torch.manual_seed(5)
         for _ in range(2):
-            found.append(trained(open_alone(tmp_path / str(default)), "none", default))
+            found.append(train_attempt(open_alone(tmp_path / str(default)), "none", default))
     assert found[:2] == found[2:]

@@ -16,6 +16,8 @@ LENGTHS = (2, 3, 40, 2, 9, 30)
 
 
 class LossOnly(nn.Module):
+    """Returns a bare loss tensor without logits, with the labels shifted by `shift`."""
+
     def __init__(self, shift: int) -> None:
         super().__init__()
         self.scores, self.shift = nn.Embedding(32, 32), shift

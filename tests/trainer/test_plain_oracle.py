@@ -29,11 +29,12 @@ def one_thread() -> Iterator[None]:
 
 
 def tiny(*overrides: str) -> Recipe:
+    """Load the tiny recipe for one worker with one thread."""
     return load_recipe(str(TINY), ["workers=1", "run.threads=1", *overrides])
 
 
 def plain_training(recipe: Recipe) -> tuple[torch.nn.Module, list[float]]:
-    """AdamW by hand with warm-up, cosine and clipping; nothing of the trainer but its data and its model."""
+    """Train the recipe's model and data in plain PyTorch with AdamW, warmup, cosine decay and clipping."""
     steps, accumulate, warmup = recipe.run.steps or 0, recipe.step.accumulate, recipe.schedule["warmup_steps"]
     corpus = recipe.data_section().open()
     torch.manual_seed(recipe.run.seed)
@@ -76,8 +77,8 @@ def test_single_rank_matches_plain_training(tmp_path: Path, compute: str, accumu
     assert digest(trained.model.state_dict()) == digest(model.state_dict())
 
 
-def mean_of_halves(steps: int, accumulate: int) -> dict[str, str]:
-    """Each rank's gradient by its own backward, then their mean, clipped, into one AdamW."""
+def simulate_two_ranks(steps: int, accumulate: int) -> dict[str, str]:
+    """Train in one process on the clipped mean of two ranks' gradients, and return state digests."""
     torch.manual_seed(1)
     model = Net(0.0, norm=False)
     parameters = list(model.parameters())
@@ -104,6 +105,6 @@ def test_two_ranks_match_the_mean_of_two_half_batches(pool: Pool, tmp_path: Path
     settings = {"run": {"steps": 8}, "step": {"accumulate": accumulate, "clip_norm": 1.0}}
     options = {"loader": "listed", "dropout": 0.0, "norm": False}
     ended = pool.run(train_rank, 2, str(tmp_path), settings, options)
-    expected = mean_of_halves(8, accumulate)
+    expected = simulate_two_ranks(8, accumulate)
     for rank in range(2):
         assert {key: ended[rank][key] for key in expected} == expected

@@ -18,7 +18,7 @@ from trainingkit.trainer.session import session
 
 
 def open_kit(folder: Path, seed: int) -> Any:
-    """A kit over a small model, the same on all ranks."""
+    """Attach a `Kit` to a small model that is the same on all ranks."""
     torch.manual_seed(seed)
     model = nn.Linear(4, 4)
     settings = {"run": {"steps": 2, "threads": 1, "folder": str(folder)}, "sync": {"codec": "none"}}
@@ -26,13 +26,13 @@ def open_kit(folder: Path, seed: int) -> Any:
 
 
 def take_step(kit: Any, rank: int) -> float:
-    """One step on data of this rank's own, and the weights' sum after it."""
+    """Take one step on rank-specific data, and return the sum of the weights."""
     kit.step(lambda module, x: module(x).square().mean(), torch.full((2, 4), 1.0 + rank))
     return sum(float(weights.detach().double().sum()) for weights in kit.model.parameters())
 
 
 def train_in_the_scripts_group(context: Context) -> tuple[list[int], list[float], float]:
-    """Two runs at once and one after them; the script's group works all the time."""
+    """Train two overlapping runs and then a third, and all-reduce on the script's process group afterwards."""
     with open_kit(context.tmp / "one", 0) as one, open_kit(context.tmp / "two", 1) as two:
         place = [one.rank, one.session.place.local_rank, one.session.place.local_world_size]
         sums = [take_step(kit, context.rank) for kit in (one, two, one)]
@@ -55,7 +55,7 @@ def test_attach_uses_an_existing_process_group(pool: Any) -> None:
 
 
 def train_after_a_solo_run(context: Context) -> float:
-    """Rank 0 has opened one more session than rank 1."""
+    """Take one step as if rank 0 had already opened one more session than rank 1."""
     if context.rank == 0:
         next(session._OPENED)
     with open_kit(context.tmp / "run", 0) as kit:
@@ -68,7 +68,7 @@ def test_ranks_may_have_opened_different_numbers_of_sessions(pool: Any) -> None:
 
 
 def train_twice(context: Context) -> list[float]:
-    """Rank 0 serves the store, as under srun. An earlier run has failed, and the script also uses the port itself."""
+    """Train two runs after a failed one, with rank 0 serving the store as under srun. Then reuse its port."""
     with pytest.raises(ZeroDivisionError), open_kit(context.tmp / "failed", 0):
         raise ZeroDivisionError
     if context.rank == 0:

@@ -50,7 +50,7 @@ def test_no_other_split_with_idle_ranks_finishes_earlier(several: list[Speed], m
 
 
 class Machines:
-    """Simulates ranks with given speeds, in samples per second at each step, for the split policy."""
+    """Simulates ranks under a `BatchSplitPolicy`. `speed(rank, step)` is in samples per second."""
 
     def __init__(self, speed: Callable[[int, int], float], *, ranks: int = 4, batch: int = 32, noise: float = 0.02):
         self.counts = (batch // ranks,) * ranks
@@ -63,7 +63,7 @@ class Machines:
     def run(
         self, steps: int, *, overhead: float = 0.5, update_s: float = 0.02, update: float = 0.0, may_idle: bool = False
     ) -> None:
-        """`update` adds the time of so many samples to the update, which then slows down with the machine."""
+        """Simulate steps and apply the policy's splits. An update takes `update_s` plus `update` samples' time."""
         follower = BatchSplitPolicy(len(self.counts), may_idle=range(len(self.counts) if may_idle else 0))
         waiting: list[StepTiming] = []
         for step in range(1, steps + 1):

@@ -75,7 +75,7 @@ def chats(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], list[flo
     return settings, expected, plain_loss(lambda ids: model(ids).logits, held_out, shift=1).item()
 
 
-class Losses(trainingkit.Callback):
+class LossRecorder(trainingkit.Callback):
     def __init__(self) -> None:
         self.seen: list[float] = []
 
@@ -85,7 +85,7 @@ class Losses(trainingkit.Callback):
 
 def finetune(_context: Context, settings: list[str]) -> list[float]:
     """Return the loss of each step, followed by the final validation loss."""
-    result = trainingkit.Trainer("finetune", settings, callbacks=[steps := Losses()]).fit()
+    result = trainingkit.Trainer("finetune", settings, callbacks=[steps := LossRecorder()]).fit()
     return [*steps.seen, result.metrics["loss"]]
 
 
@@ -140,19 +140,19 @@ def train(context: Context, folder: str, steps: int, options: dict[str, Any]) ->
             loss.register_hook(run_out_of_memory) if options.get("in_backward") else run_out_of_memory()
         return loss
 
-    def work(tokens: float) -> None:
+    def advance_clock(tokens: float) -> None:
         is_slow = is_last and kit.step_number < options.get("until", steps)
         offset_s[0] += tokens * SAMPLE_S * (options.get("slowdown", 1) if is_slow else 1)
 
     def timed_loss(module: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
-        work(batch["labels"].numel())  # Timed runs have one sample per micro-batch, and so no padding.
+        advance_clock(batch["labels"].numel())  # Timed runs have one sample per micro-batch, and so no padding.
         seen[kit.step_number] = seen.get(kit.step_number, 0) + batch["labels"].numel()
         return loss_fn(module, batch)
 
     settings = [f"batch.global={SAMPLES}", f"run.steps={steps}", "step.clip_norm=0", "precision.compute=fp32"]
     settings += ["balance=auto", "sync.islands=off", f"sync.codec={options.get('codec', 'none')}"]
     optimizer, info = torch.optim.SGD(model.parameters(), lr=LR), DataInfo("words", "custom", "0", "", 100, 0)
-    optimizer.register_step_pre_hook(lambda *_: work(0.1))
+    optimizer.register_step_pre_hook(lambda *_: advance_clock(0.1))
     limit = MicroBatchLimit(samples=1) if "slowdown" in options else MicroBatchLimit()
     place = {"seed": 0, "rank": context.rank, "world_size": context.world_size}
     loader = GlobalLoader(Sentences(), samples=SAMPLES, cost_model=CostModel(), limit=limit, **place)
@@ -170,6 +170,7 @@ def train(context: Context, folder: str, steps: int, options: dict[str, Any]) ->
 
 
 def assert_plain_weights(results: list[dict[str, Any]], batches: Any) -> None:
+    """Check every rank's weights against plain PyTorch on the global batches with these numbers."""
     model = small_model()
     plain_training(model, model, Sentences(), batches, shift=0)
     for each in results:

@@ -34,15 +34,15 @@ def train(context: Context, folder: str, codec: str, steps: int, data: bool = Tr
     """Train while rank 0 is slow for `RECOVERS` steps. Return the samples of each micro-batch and the weights."""
     model, seen, offset_s = small_model(), [], [0.0]
 
-    def work(samples: float) -> None:
+    def advance_clock(samples: float) -> None:
         offset_s[0] += samples * SAMPLE_S * (SLOWDOWN if kit.rank == 0 and kit.step_number < RECOVERS else 1.0)
 
     def timed_loss(module: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
-        work(len(batch["labels"]))
+        advance_clock(len(batch["labels"]))
         return loss_of(module, batch)
 
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
-    optimizer.register_step_pre_hook(lambda *_: work(0.1))
+    optimizer.register_step_pre_hook(lambda *_: advance_clock(0.1))
     sections = {"run": {"steps": steps}, "step": {"accumulate": ACCUMULATE, "clip_norm": 0}}
     settings = config(sync={"codec": codec, "islands": "off"}, balance="auto", **sections)  # type: ignore[arg-type]
     info = DataInfo("words", "custom", "0", "not stated", 100, 0) if data else None

@@ -49,11 +49,11 @@ def test_cached_batch_limits_require_as_much_free_memory() -> None:
 
 
 def test_speeds_are_not_cached_without_a_home_folder(monkeypatch: pytest.MonkeyPatch) -> None:
-    def nowhere() -> Path:
+    def raise_no_home() -> Path:
         raise RuntimeError("Could not determine home directory.")
 
     monkeypatch.delenv("XDG_CACHE_HOME")
-    monkeypatch.setattr(Path, "home", nowhere)
+    monkeypatch.setattr(Path, "home", raise_no_home)
     record = SpeedCache(WORKERS, "one")
     record.store([FAST, SLOW], [12, 4])
     assert record.path is None and record.load() is None
@@ -84,20 +84,23 @@ def test_corrupt_speed_record_is_ignored(damage: str) -> None:
     assert record.load() is None
 
 
-def first_counts(known: KnownSpeeds) -> tuple[int, ...]:
+def initial_batch_sizes(known: KnownSpeeds) -> tuple[int, ...]:
     loader = Loader(Words(), 8, 3, 0, 2, threads=0)
     LoadBalancer("auto", rank=0, ranks=2, known=known).wrap_loader(loader)
     return loader.counts
 
 
 def test_initial_shares_follow_known_speeds_within_memory_limits() -> None:
-    assert first_counts(KnownSpeeds((FAST, SLOW), "", (16, 4))) == (14, 2)
-    assert first_counts(KnownSpeeds((FAST, SLOW), "", (12, 4))) == (12, 4)
-    assert first_counts(KnownSpeeds((FAST, SLOW), "", (0, 0))) == (8, 8)
-    assert first_counts(KnownSpeeds((FAST, Speed(0.0102, 0.02)), "", (16, 16))) == (8, 8), "that is no difference"
+    assert initial_batch_sizes(KnownSpeeds((FAST, SLOW), "", (16, 4))) == (14, 2)
+    assert initial_batch_sizes(KnownSpeeds((FAST, SLOW), "", (12, 4))) == (12, 4)
+    assert initial_batch_sizes(KnownSpeeds((FAST, SLOW), "", (0, 0))) == (8, 8)
+    assert initial_batch_sizes(KnownSpeeds((FAST, Speed(0.0102, 0.02)), "", (16, 16))) == (8, 8), (
+        "that is no difference"
+    )
 
 
 def host(rank: int, name: str, gflops: float) -> dict[str, Any]:
+    """Return a host's entry for a probe file."""
     return {"rank": rank, "name": name, "gemm_fp32_gflops": gflops}
 
 
@@ -121,8 +124,8 @@ def test_a_cluster_file_gives_speeds_with_their_uncertainty(tmp_path: Path) -> N
     assert probed_speeds(by_products, ["a", "b"]).speeds[1].sample_s == pytest.approx(100 / 65)
 
 
-def trained(context: Context, folder: str, balance: Any, budget: str | None = None) -> tuple[int, ...]:
-    """One step; returns the shares of its batch."""
+def train_one_step(context: Context, folder: str, balance: Any, budget: str | None = None) -> tuple[int, ...]:
+    """Take one step, and return the per-rank batch sizes."""
     model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 16))
     settings = config(run={"steps": 1}, balance=balance, memory={"budget": budget})
     with Kit(open_rank(context, Path(folder)), model, torch.optim.SGD(model.parameters(), lr=0.3), settings) as kit:
@@ -136,13 +139,13 @@ def test_a_run_begins_with_the_shares_of_a_cluster_file(pool: Pool, tmp_path: Pa
     """Both ranks are on this host, and the cluster file lists one as three times as fast."""
     hosts = [host(rank, socket.gethostname(), 1) for rank in range(2)]
     path = write_probe(tmp_path / "cluster.toml", hosts, {0: [3e9, 3e9], 1: [1e9, 1e9]})
-    assert pool.run(trained, 2, str(tmp_path / "run"), str(path)) == [(12, 4)] * 2
+    assert pool.run(train_one_step, 2, str(tmp_path / "run"), str(path)) == [(12, 4)] * 2
     rows = [json.loads(line) for line in (tmp_path / "run" / "decisions.jsonl").read_text().splitlines()]
     (begun,) = [row for row in rows if row["choice"] == "balance"]
     assert begun["step"] == 0 and begun["value"] == [12, 4]
     assert "3.0x slower (± 0 %) by " in begun["reason"] and "cluster.toml" in begun["reason"]
-    assert pool.run(trained, 2, str(tmp_path / "budget"), str(path), "64GiB") == [(8, 8)] * 2, (
+    assert pool.run(train_one_step, 2, str(tmp_path / "budget"), str(path), "64GiB") == [(8, 8)] * 2, (
         "it knows no samples' size"
     )
     with pytest.raises(RankFailed, match="Make it with `trainingkit probe`"):
-        pool.run(trained, 2, str(tmp_path / "other"), str(tmp_path / "missing.toml"))
+        pool.run(train_one_step, 2, str(tmp_path / "other"), str(tmp_path / "missing.toml"))

@@ -26,7 +26,7 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Chats:
-    """Only the sizes matter, so the samples themselves hold just their index."""
+    """Mimics a dataset with log-normal sample lengths. A sample holds only its index."""
 
     def __init__(self, spread: float) -> None:
         self._tokens = np.random.default_rng(0).lognormal(5, spread, 500).astype(int).tolist()
@@ -42,7 +42,7 @@ class Chats:
 
 
 class Hosts:
-    """One dealer and loader per rank. `sample_s(rank, step)` is a rank's true time per mean sample."""
+    """Simulates ranks, each with a `Dealer` and a loader. `sample_s(rank, step)` is the time per mean sample."""
 
     def __init__(self, ranks: int, sample_s: Callable[[int, int], float], samples: int = 16, spread: float = 0.6):
         self.dealers = [Dealer("auto", rank=rank, ranks=ranks, may_idle=range(ranks)) for rank in range(ranks)]
@@ -56,7 +56,7 @@ class Hosts:
             dealer.wrap_loader(loader)
 
     def run(self, steps: int, *, noise: float = 0.0, update: float = 0.05, exchange_s: float | None = None) -> Hosts:
-        """Take steps. With `exchange_s` they are hidden, so a rank waits only for the previous step's exchange."""
+        """Simulate steps. With `exchange_s`, each gradient exchange takes that long and overlaps the next step."""
         for step in range(len(self.ends_s) + 1, len(self.ends_s) + steps + 1):
             batches: list[Any] = [next(loader) for loader in self.loaders]
             dealt = [each for batch in batches for part in batch.micro_batches if part for each in part["index"]]
@@ -106,13 +106,13 @@ def test_batch_shares_adapt_to_a_slowdown_and_to_recovery() -> None:
 def test_overlapped_exchange_balances_fractional_batch_shares_across_steps() -> None:
     """No split of 8 equal samples is faster than 3 + 3 + 2 + 0, but the ranks can take turns."""
 
-    def step_s(exchange_s: float | None) -> float:
+    def mean_step_seconds(exchange_s: float | None) -> float:
         ends_s = Hosts(4, lambda rank, step: 4.0 if rank == 3 else 1.0, 8, 0.0).run(40, exchange_s=exchange_s).ends_s
         return (ends_s[-1] - ends_s[-17]) / 16
 
-    synchronous_s = step_s(None)
-    assert synchronous_s > 3.1 and step_s(0.1) < 0.9 * synchronous_s
-    assert step_s(3.0) < 1.02 * synchronous_s, "an exchange that fills the step leaves no slack"
+    synchronous_s = mean_step_seconds(None)
+    assert synchronous_s > 3.1 and mean_step_seconds(0.1) < 0.9 * synchronous_s
+    assert mean_step_seconds(3.0) < 1.02 * synchronous_s, "an exchange that fills the step leaves no slack"
 
 
 def test_batch_splits_under_overlapped_exchange_are_reproduced_after_resume() -> None:
@@ -132,11 +132,12 @@ def test_rank_with_a_slow_optimizer_step_is_reported_once(update: float, named: 
     assert [(each.rank, each.contributing) for each in hosts.stragglers] == named
 
 
-def record(run: str, slowdown: float, workload: Workload = SMALL) -> RunRecord:
+def make_run_record(run: str, slowdown: float, workload: Workload = SMALL) -> RunRecord:
     return RunRecord(run, workload.flops, 1e-11 * slowdown, 1e-4 * slowdown, 1e-8 * slowdown, 0.01)
 
 
 def predicted(records: list[list[RunRecord]], devices: str) -> list[float] | None:
+    """Predict each rank's slowdown on the `LARGE` workload from its earlier runs."""
     speeds = SpeedHistory("now", records, devices, WorkerFile("a")).predict(LARGE)
     return speeds and [round(each.sample_s / 0.3, 6) for each in speeds]
 
@@ -147,18 +148,22 @@ def test_cached_worker_speed_is_rescaled_for_another_model() -> None:
 
 
 def test_speed_prediction_prefers_a_shared_run_and_falls_back_to_similar_runs() -> None:
-    assert predicted([[record("alone", 9), record("both", 1)], [record("both", 3)]], "aa") == [1, 3]
-    assert predicted([[record("old", 1)], [record("old", 3)], []], "aba") == [1, 3, 1]
-    assert predicted([[record("one", 1)], [record("two", 3)]], "ab") == [1, 3]
-    assert predicted([[record("one", 1)], [record("two", 3)]], "aa") is None, "equal devices differed by chance"
-    assert predicted([[record("one", 1)], [record("two", 3, LARGE)]], "ab") is None
+    assert predicted(
+        [[make_run_record("alone", 9), make_run_record("both", 1)], [make_run_record("both", 3)]], "aa"
+    ) == [1, 3]
+    assert predicted([[make_run_record("old", 1)], [make_run_record("old", 3)], []], "aba") == [1, 3, 1]
+    assert predicted([[make_run_record("one", 1)], [make_run_record("two", 3)]], "ab") == [1, 3]
+    assert predicted([[make_run_record("one", 1)], [make_run_record("two", 3)]], "aa") is None, (
+        "equal devices differed by chance"
+    )
+    assert predicted([[make_run_record("one", 1)], [make_run_record("two", 3, LARGE)]], "ab") is None
     assert predicted([[], []], "ab") is None
 
 
 def test_speed_cache_keeps_recent_runs_and_ignores_a_corrupt_file() -> None:
     file = WorkerFile("a")
     for run in "0123456788":
-        file.store(record(run, 1))
+        file.store(make_run_record(run, 1))
     assert [each.run for each in WorkerFile("a").load()] == list("876543210")[:KEPT_RUNS] and not WorkerFile("b").load()
     assert file.path is not None
     whole = file.path.read_text()

@@ -19,8 +19,8 @@ H, STEPS, SIZE, LR = 3, 6, 4, 0.3
 SHARES = {2: (6, 2), 3: (5, 5, 2)}
 
 
-def trained(context: Context, folder: str, balance: Any, tight: bool = False) -> dict[str, Any]:
-    """With `tight` rank 1 has memory for three samples, not for its four."""
+def train_rank(context: Context, folder: str, balance: Any, tight: bool = False) -> dict[str, Any]:
+    """Train with local steps, and return the final state. With `tight`, rank 1 fits three of its four samples."""
 
     def allocating_loss(model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
         torch.empty(len(batch["labels"]) * 2 * SAMPLE_BYTES, dtype=torch.uint8)
@@ -75,7 +75,7 @@ def train_reference(counts: tuple[int, ...]) -> list[torch.Tensor]:
 @pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=pytest.mark.slow)])
 def test_round_averages_over_the_tokens_of_all_ranks(pool: Pool, tmp_path: Path, ranks: int) -> None:
     counts = SHARES[ranks]
-    ends = pool.run(trained, ranks, str(tmp_path), list(counts))
+    ends = pool.run(train_rank, ranks, str(tmp_path), list(counts))
     assert {(end["step"], end["counts"], end["samples"]) for end in ends} == {(STEPS, counts, STEPS * SIZE * ranks)}
     for found, wanted in zip(ends[0]["model"], train_reference(counts), strict=True):
         assert torch.allclose(torch.tensor(found), wanted, rtol=1e-5, atol=1e-6)
@@ -83,7 +83,7 @@ def test_round_averages_over_the_tokens_of_all_ranks(pool: Pool, tmp_path: Path,
 
 
 def test_out_of_memory_aborts_one_local_step_and_halves_the_batch_share(pool: Pool, tmp_path: Path) -> None:
-    ends = pool.run(trained, 2, str(tmp_path), "auto", True)
+    ends = pool.run(train_rank, 2, str(tmp_path), "auto", True)
     assert {(end["step"], end["counts"]) for end in ends} == {(STEPS, (6, 2))}
     assert ends[0]["model"] == ends[1]["model"]
     told = [text for _, event, text in events(tmp_path, 1) if event == "abort"]

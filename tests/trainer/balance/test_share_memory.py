@@ -29,7 +29,7 @@ ROOM = 14
 
 
 class Items(Words, Dataset[dict[str, Any]]):
-    """A dataset for a DataLoader."""
+    """Exposes `Words` as a map-style PyTorch dataset."""
 
     def __getitem__(self, index: int) -> dict[str, Any]:
         return self.sample(index)
@@ -105,10 +105,10 @@ def limit_hits(folder: Path) -> int:
 
 
 def train_with_memory_limit(context: Context, folder: str) -> dict[str, Any]:
-    """Rank 0 is many times as fast as rank 1, and has memory for fourteen of the sixteen samples."""
+    """Train while rank 0 is much faster than rank 1, but has memory for only 14 of the 16 samples."""
     clock = ManualTime()
 
-    def works(model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+    def timed_allocating_loss(model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
         _held = torch.ones(len(batch["labels"]) * SAMPLE_BYTES, dtype=torch.uint8) if context.rank == 0 else None
         clock.sleep(len(batch["labels"]) * (1 + 60 * context.rank))
         return loss_of(model, batch)
@@ -125,7 +125,7 @@ def train_with_memory_limit(context: Context, folder: str) -> dict[str, Any]:
         loader, seen = Loader(Words(), 2 * SIZE, 3, kit.rank, kit.world_size, threads=0), set[int]()
         for batch in kit.batches(loader):
             seen.add(len(batch["labels"]))
-            kit.step(works, batch)
+            kit.step(timed_allocating_loss, batch)
             if kit.step_number == 16:
                 break
         return {"seen": seen, "refused": limit_hits(limit) if limit is not None else 0}

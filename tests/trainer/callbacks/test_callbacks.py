@@ -29,6 +29,8 @@ LOCAL = f"every(4)|{INT4}"
 
 
 class Trace(tk.Callback):
+    """Records hook calls and step metrics, and keeps a step counter as its saved state."""
+
     def __init__(self, increment: int = 1) -> None:
         self.calls: list[str] = []
         self.metrics: list[StepMetrics] = []
@@ -68,6 +70,7 @@ def make_kit(session: Session, *callbacks: tk.Callback, lr: float = 0.1, **secti
 
 
 def run(kit: Kit) -> None:
+    """Run the training loop on twelve batches whose size depends on the rank."""
     for batch in kit.batches(batches(12, 2 + 4 * kit.rank, rank=kit.rank)):
         kit.step(loss_fn, batch)
 
@@ -101,6 +104,7 @@ def test_two_callbacks_of_one_class_resume_with_their_own_states(tmp_path: Path)
 
 
 def crash_after(context: Context, folder: Path, steps: int) -> list[str]:
+    """Train with a journal up to step `steps`, fail the run, and return the hook calls."""
     trace, sections = Trace(), {"sync": {"codec": INT4}, "journal": {"steps": "squeezed"}, "run": {"steps": steps}}
     kit = make_kit(open_rank(context, folder), trace, lr=0.1, **sections)
     run(kit)
@@ -115,6 +119,8 @@ def test_replay_restores_the_state_without_firing_hooks(pool: Pool, tmp_path: Pa
 
 
 class Requests(tk.Callback):
+    """Requests a snapshot after step 1 and a stop after step 5, on rank 1 only."""
+
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
         if kit.rank == 1 and metrics.step == 1:
             kit.request_save()
@@ -122,7 +128,8 @@ class Requests(tk.Callback):
             kit.request_stop()
 
 
-def requested(context: Context, folder: Path, codec: str) -> tuple[list[str], int]:
+def train_with_requests(context: Context, folder: Path, codec: str) -> tuple[list[str], int]:
+    """Train with `Requests`, and return the hook calls other than start and steps, and the exit code."""
     trace = Trace()
     with make_kit(open_rank(context, folder), Requests(), trace, sync={"codec": codec}, run={"steps": 12}) as kit:
         run(kit)
@@ -131,10 +138,15 @@ def requested(context: Context, folder: Path, codec: str) -> tuple[list[str], in
 
 @pytest.mark.parametrize(("codec", "delay"), [("none", 1), (LOCAL, 2)])
 def test_callback_requests_from_one_rank_apply_to_all_ranks(pool: Pool, tmp_path: Path, codec: str, delay: int) -> None:
-    assert pool.run(requested, 2, tmp_path, codec) == [([f"save {1 + delay}", f"save {5 + delay}", "done"], 0)] * 2
+    assert (
+        pool.run(train_with_requests, 2, tmp_path, codec)
+        == [([f"save {1 + delay}", f"save {5 + delay}", "done"], 0)] * 2
+    )
 
 
-def printed(context: Context, folder: Path, codec: str, hosts: int, every: int) -> tuple[list[StepMetrics], str]:
+def train_and_capture_stdout(
+    context: Context, folder: Path, codec: str, hosts: int, every: int
+) -> tuple[list[StepMetrics], str]:
     session, trace = open_rank(context, folder), Trace()
     if hosts == 2:
         session = dataclasses.replace(session, place=dataclasses.replace(session.place, local_rank=0))
@@ -148,7 +160,7 @@ def printed(context: Context, folder: Path, codec: str, hosts: int, every: int) 
 
 @pytest.mark.parametrize(("codec", "hosts", "every"), [("none", 1, 3), (LOCAL, 2, 3), ("none", 2, 0)])
 def test_each_host_prints_the_mean_loss(pool: Pool, tmp_path: Path, codec: str, hosts: int, every: int) -> None:
-    (first, output), (second, other_output) = pool.run(printed, 2, tmp_path, codec, hosts, every)
+    (first, output), (second, other_output) = pool.run(train_and_capture_stdout, 2, tmp_path, codec, hosts, every)
     for step in (1, 3, 5):
         a, b = first[step - 1], second[step - 1]
         assert a.local_loss != b.local_loss and a.tokens == 8
@@ -178,7 +190,7 @@ def test_early_stopping_replaces_a_first_loss_of_nan(tmp_path: Path) -> None:
 
 
 def test_failing_hook_fails_the_run_and_other_callbacks_still_finish(tmp_path: Path) -> None:
-    class Broken(tk.Callback):
+    class RaisingCallback(tk.Callback):
         def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
             raise ValueError("first")
 
@@ -186,7 +198,7 @@ def test_failing_hook_fails_the_run_and_other_callbacks_still_finish(tmp_path: P
             raise ValueError("second")
 
     trace = Trace()
-    with pytest.raises(ValueError, match="first"), make_kit(open_alone(tmp_path), trace, Broken()) as kit:
+    with pytest.raises(ValueError, match="first"), make_kit(open_alone(tmp_path), trace, RaisingCallback()) as kit:
         run(kit)
     assert trace.calls[-1] == read_outcomes(RunFolder(tmp_path))[0].status == "failed"
 
@@ -205,6 +217,7 @@ def test_bad_arguments_are_refused(tmp_path: Path) -> None:
 
 def test_attach_trains_and_resumes_a_compiled_model(tmp_path: Path) -> None:
     def losses(folder: str, steps: int, *, compiled: bool) -> list[float]:
+        """Train a compiled or eager model up to step `steps`, and return the losses."""
         torch.manual_seed(1)
         model: Any = torch.compile(Net(0.0), backend="eager") if compiled else Net(0.0)
         trace, optimizer = Trace(), torch.optim.SGD(model.parameters(), lr=0.1)
@@ -217,7 +230,7 @@ def test_attach_trains_and_resumes_a_compiled_model(tmp_path: Path) -> None:
     assert losses("a", 2, compiled=True) + losses("a", 4, compiled=True) == losses("b", 4, compiled=False)
 
 
-def pipelined(context: Context, folder: Path) -> list[StepMetrics]:
+def train_pipeline(context: Context, folder: Path) -> list[StepMetrics]:
     trace = Trace()
     overrides = ["workers=4", "parallel.pipeline=2", "parallel.micro_batches=2", "model.layers=2", "run.steps=2"]
     tk.Trainer(Path(__file__).parents[1] / "tiny.toml", overrides, run=RunFolder(folder), callbacks=[trace]).fit()
@@ -226,7 +239,7 @@ def pipelined(context: Context, folder: Path) -> list[StepMetrics]:
 
 @pytest.mark.slow
 def test_replicated_pipelines_report_their_mean_loss(pool: Pool, tmp_path: Path) -> None:
-    last = [metrics[1] for metrics in pool.run(pipelined, 4, tmp_path, deadline_s=120)]
+    last = [metrics[1] for metrics in pool.run(train_pipeline, 4, tmp_path, deadline_s=120)]
     first_replica, second_replica = {each.local_loss for each in last}
     assert [each.loss for each in last] == pytest.approx([(first_replica + second_replica) / 2] * 4)
     assert [each.tokens for each in last] == [2 * 2 * 32] * 4

@@ -13,6 +13,7 @@ from trainingkit.trainer.checkpoint.snapshot_interval import failure_history
 
 
 def attempt(number: int, begin_s: float, end_s: float) -> list[Record]:
+    """Return the start record and a snapshot event of an attempt that spans these times."""
     start = StartRecord(number, begin_s, 0, 2, "h", 1, 1, 0, 100)
     return [start, EventRecord(number, 10, end_s, "snapshot", "x")]
 

@@ -29,7 +29,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     torch.set_num_threads(threads)
 
 
-def script(folder: Path, steps: int, kind: type[torch.optim.Optimizer] = torch.optim.AdamW) -> None:
+def train_with_attach(folder: Path, steps: int, kind: type[torch.optim.Optimizer] = torch.optim.AdamW) -> None:
     torch.manual_seed(1)
     model = Net(0.0)
     settings = {"run": {"steps": steps, "folder": str(folder), "threads": 1}, "snapshot": {"every": 2}}
@@ -39,7 +39,7 @@ def script(folder: Path, steps: int, kind: type[torch.optim.Optimizer] = torch.o
 
 
 def fill(folder: Path, free: int) -> None:
-    """Fill the disk except for this many pages, including the last page of existing files."""
+    """Fill the disk with a ballast file, leaving `free` pages."""
     with open(folder / "ballast", "ab", buffering=0) as handle, contextlib.suppress(OSError):
         while True:
             handle.write(bytes(PAGE))
@@ -52,29 +52,29 @@ def test_full_disk_error_names_the_disk_when_resuming(
     small_disk: Path, free: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = small_disk / "run"
-    script(run, 3)
+    train_with_attach(run, 3)
     fill(small_disk, free)
     with pytest.raises(TrainingKitError) as caught:
-        script(run, 9)
+        train_with_attach(run, 9)
     assert "the disk is full" in caught.value.problem or "No space left" in caught.value.problem
     assert "ree space" in str(caught.value.next_step) or "resume" in str(caught.value.next_step)
     capsys.readouterr()
     (small_disk / "ballast").unlink()
-    script(run, 9)
+    train_with_attach(run, 9)
 
 
 def test_an_outcome_that_cannot_be_written_does_not_hide_the_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     threads = torch.get_num_threads()
-    script(tmp_path, 3)
+    train_with_attach(tmp_path, 3)
 
-    def full(*_: object) -> None:
+    def raise_disk_full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(Outcome, "write", full)
+    monkeypatch.setattr(Outcome, "write", raise_disk_full)
     with pytest.raises(CheckpointError, match="The optimizer class differs"):
-        script(tmp_path, 6, torch.optim.SGD)
+        train_with_attach(tmp_path, 6, torch.optim.SGD)
     assert "the outcome of rank 0 cannot be written: " in caplog.text
     torch.set_num_threads(threads)
 
@@ -84,11 +84,11 @@ def test_log_handler_is_removed_even_if_closing_fails(monkeypatch: pytest.Monkey
     undo = to_file(tmp_path / "log")
     mine = next(handler for handler in logging.getLogger().handlers if handler not in before)
 
-    def full() -> None:
+    def raise_disk_full() -> None:
         raise OSError(28, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(mine, "close", full)
+        patch.setattr(mine, "close", raise_disk_full)
         undo()
     mine.close()
     assert logging.getLogger().handlers == before

@@ -18,8 +18,8 @@ from trainingkit.trainer.checkpoint.optimizer_settings import (
 )
 
 
-def optimizer_of(**settings: Any) -> torch.optim.AdamW:
-    """Two groups, the second with a learning rate of its own."""
+def make_optimizer(**settings: Any) -> torch.optim.AdamW:
+    """Build AdamW with two parameter groups. The second has its own learning rate and `settings`."""
     layers = nn.Linear(2, 2), nn.Linear(2, 2)
     groups: list[dict[str, Any]] = [{"params": list(layer.parameters())} for layer in layers]
     return torch.optim.AdamW([groups[0], {**groups[1], "lr": 1.0, **settings}], lr=0.1)
@@ -31,12 +31,12 @@ def saved_settings(optimizer: torch.optim.Optimizer) -> Any:
 
 
 def test_hyperparameters_are_restored_with_their_types() -> None:
-    optimizer = optimizer_of(scale=torch.tensor(2.0), label="a")
+    optimizer = make_optimizer(scale=torch.tensor(2.0), label="a")
     group = optimizer.param_groups[1]
     group.update(weight_decay=0.5, betas=(0.8, 0.9), label="b")
     group["scale"].fill_(3.0)
     kept = saved_settings(optimizer)
-    other = optimizer_of(scale=torch.tensor(2.0), label="a")
+    other = make_optimizer(scale=torch.tensor(2.0), label="a")
     tensor = other.param_groups[1]["scale"]
     assert set_hyperparameters(other, kept) is None
     assert get_hyperparameters(other) == get_hyperparameters(optimizer)
@@ -52,8 +52,8 @@ VALUES += [np.float32(0.1), np.float32(0.2), np.float64(0.1), np.int64(3), np.bo
 @pytest.mark.parametrize("after", VALUES, ids=repr)
 @pytest.mark.parametrize("before", [0.5, {"a": 1}, (1, 2)], ids=repr)
 def test_restored_values_replace_values_of_any_type(before: Any, after: Any) -> None:
-    optimizer = optimizer_of(extra=before)
-    assert set_hyperparameters(optimizer, saved_settings(optimizer_of(extra=after))) is None
+    optimizer = make_optimizer(extra=before)
+    assert set_hyperparameters(optimizer, saved_settings(make_optimizer(extra=after))) is None
     found = optimizer.param_groups[1]["extra"]
     assert (type(found), repr(found)) == (type(after), repr(after))
     assert find_unencoded_setting(get_hyperparameters(optimizer)) is None
@@ -61,8 +61,8 @@ def test_restored_values_replace_values_of_any_type(before: Any, after: Any) -> 
 
 def test_nested_tensor_is_restored_in_place() -> None:
     tensor = torch.tensor(2.0)
-    optimizer = optimizer_of(extra={"a": [tensor, 1]})
-    assert set_hyperparameters(optimizer, saved_settings(optimizer_of(extra={"a": [torch.tensor(5.0), 2]}))) is None
+    optimizer = make_optimizer(extra={"a": [tensor, 1]})
+    assert set_hyperparameters(optimizer, saved_settings(make_optimizer(extra={"a": [torch.tensor(5.0), 2]}))) is None
     assert optimizer.param_groups[1]["extra"] == {"a": [5.0, 2]}
     assert optimizer.param_groups[1]["extra"]["a"][0] is tensor
 
@@ -84,9 +84,9 @@ def test_nested_tensor_is_restored_in_place() -> None:
     ids=["tensor", "its type", "its shape", "number", "number's type", "builtin", "function", "dtype", "tuple", "dict"],
 )
 def test_unrestorable_setting_is_reported(before: Any, after: Any) -> None:
-    kept = saved_settings(optimizer_of(extra=after))
-    assert set_hyperparameters(optimizer_of(extra=after), kept) is None
-    assert set_hyperparameters(optimizer_of(extra=before), kept) == "extra"
+    kept = saved_settings(make_optimizer(extra=after))
+    assert set_hyperparameters(make_optimizer(extra=after), kept) is None
+    assert set_hyperparameters(make_optimizer(extra=before), kept) == "extra"
 
 
 class Changed:
@@ -105,7 +105,7 @@ class Changed:
     ids=["lambda", "object", "method", "in a dict", "in a list", "keys", "array"],
 )
 def test_unserializable_setting_is_reported_as_changed(value: Any) -> None:
-    optimizer = optimizer_of(extra=value)
+    optimizer = make_optimizer(extra=value)
     kept = saved_settings(optimizer)
     assert find_unencoded_setting(kept) == "extra"
     assert set_hyperparameters(optimizer, kept) == "extra"

@@ -11,10 +11,12 @@ from trainingkit.trainer.checkpoint.replay import find_common_state, reconstruct
 
 
 def feed(batches: int, **other: Any) -> dict[str, Any]:
+    """Return a loader's saved state after this many batches."""
     return {"pass": 0, "batches": batches, "pass_random": {"torch": f"of {other}"}, **other}
 
 
 def state(batches: int, kept: dict[str, Any], **other: Any) -> dict[str, Any]:
+    """Return a rank's saved data position, with `kept` as the state registered through `kit.keep`."""
     return {"epoch": 0, "feed": feed(batches, **other), "kept": kept}
 
 

@@ -21,6 +21,7 @@ NO_SNAPSHOT: State = {"snapshot": {"every": 0}}
 
 
 def run(pool: Pool, folder: Path, text: str, *, ranks: int = 2, kill: Any = None, **options: Any) -> Any:
+    """Run `journal_runs.train` on each rank with the codec string `text`."""
     return pool.run(train, ranks, str(folder), {"codec": text}, kill, options)
 
 
@@ -29,20 +30,21 @@ def run_and_kill(pool: Pool, folder: Path, text: str, kill: tuple[int, float], *
         run(pool, folder, text, kill=kill, **options)
 
 
-def rounds_of(straight: Any) -> list[int]:
-    """The steps of a run in which rounds were applied."""
+def find_sync_round_steps(straight: Any) -> list[int]:
+    """Return the steps in which a sync round changed the global model."""
     agreed = {step: state["agreed"] for step, state in straight[0][0].items()}
     return [step for step in sorted(agreed) if step > 1 and agreed[step] != agreed[step - 1]]
 
 
 def check_same(resumed: Any, straight: Any, step: int) -> None:
+    """Check that every rank resumed at `step` with the state that the uninterrupted run had there."""
     for (_, begun), (states, _) in zip(resumed, straight, strict=True):
         assert begun["step"] == step
         expected = states[step]
         assert {name: begun[name] for name in expected} == expected
 
 
-def told(folder: Path, kind: str) -> list[str]:
+def read_event_texts(folder: Path, kind: str) -> list[str]:
     return [text for _, event, text in events(folder) if event == kind]
 
 
@@ -62,10 +64,10 @@ def test_replay_restores_the_global_model_of_the_last_round(pool: Pool, tmp_path
     run_and_kill(pool, folder, text, (9, 0.0), ranks=ranks, **NO_SNAPSHOT)
     resumed = run(pool, folder, text, ranks=ranks, **NO_SNAPSHOT)
     step = resumed[0][1]["step"]
-    assert step in rounds_of(straight)
+    assert step in find_sync_round_steps(straight)
     assert 9 - 6 <= step <= 10
     check_same(resumed, straight, step)
-    (replayed,) = told(folder, "replay")
+    (replayed,) = read_event_texts(folder, "replay")
     assert "All ranks continue from the global model of the last sync, with the optimizer state of step 0." in replayed
     assert len({states[STEPS]["agreed"] for states, _ in resumed}) == 1
     assert max(resumed[0][0]) == STEPS
@@ -80,7 +82,7 @@ def test_replay_chains_across_two_kills(pool: Pool, tmp_path: Path) -> None:
     before = run(pool, folder, text, only=True, **NO_SNAPSHOT)
     assert before[0][1]["step"] in (8, 9)
     assert len({begun["agreed"] for _, begun in before}) == 1
-    assert told(folder, "replay")[-1].startswith("Snapshot of step 0, then 8 steps replayed")
+    assert read_event_texts(folder, "replay")[-1].startswith("Snapshot of step 0, then 8 steps replayed")
 
 
 def run_unsaved(pool: Pool, folder: Path, text: str) -> Any:
@@ -149,7 +151,7 @@ def test_replay_is_skipped_if_the_snapshot_is_newer_than_the_last_sync_round(poo
     run_and_kill(pool, folder, text, (5, 0.0), waits=True, noted=True)
     resumed = run(pool, folder, text, only=True)
     assert resumed[0][1]["step"] == 4
-    assert told(folder, "replay") == []
+    assert read_event_texts(folder, "replay") == []
 
 
 def test_rollback_targets_only_round_boundaries(pool: Pool, tmp_path: Path) -> None:
@@ -174,5 +176,6 @@ def test_journal_with_other_sync_settings_is_not_replayed(pool: Pool, tmp_path: 
     assert resumed[0][1]["step"] == 0
     what = "model changes" if after else "gradients"
     assert any(
-        f"not replayed: {what} are now compressed or exchanged differently" in text for text in told(folder, "journal")
+        f"not replayed: {what} are now compressed or exchanged differently" in text
+        for text in read_event_texts(folder, "journal")
     )

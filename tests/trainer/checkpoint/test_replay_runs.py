@@ -26,6 +26,7 @@ OLDER = STEPS - SNAPSHOT_EVERY
 
 
 def run(pool: Pool, folder: Path, sync: State, *, ranks: int = RANKS, kill: Kill | None = None, **options: Any) -> Any:
+    """Run `journal_runs.train` on each rank with these sync settings."""
     return pool.run(train, ranks, str(folder), sync, kill, options)
 
 
@@ -35,12 +36,12 @@ def run_and_kill(pool: Pool, folder: Path, sync: State, kill: Kill, **options: A
 
 
 def random_kill(draw: random.Random) -> Kill:
-    """A moment in the middle of any step but the first and the last."""
+    """Draw a step away from both ends of the run, and the seconds after it at which the ranks die."""
     return draw.randint(2, STEPS - 2), draw.uniform(0.0, 0.05)
 
 
 def check_same(resumed: Any, straight: Any, folder: Path) -> int:
-    """Check that every rank resumes with its state after that step, and return the step."""
+    """Check that every rank resumed with the uninterrupted run's state at the same step, and return the step."""
     step = resumed[0][1]["step"]
     for rank, (_, begun) in enumerate(resumed):
         expected = straight[rank][0][step]
@@ -58,21 +59,22 @@ def undisturbed(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Undistu
     """The states of an uninterrupted run, and its folder without the newest snapshot. Tests modify copies."""
     folder = tmp_path_factory.mktemp("undisturbed") / "run"
     states = run(pool, folder, {})
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     return states, folder
 
 
 @pytest.fixture(scope="module")
 def undisturbed_pair(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Like `undisturbed`, with two ranks."""
+    """Return the folder of an uninterrupted two-rank run, with only its oldest snapshot."""
     folder = tmp_path_factory.mktemp("pair") / "run"
     run(pool, folder, {}, ranks=2)
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     return folder
 
 
 @pytest.fixture
 def straight(undisturbed: Undisturbed) -> Any:
+    """Return each rank's states from the uninterrupted run."""
     return undisturbed[0]
 
 
@@ -113,7 +115,7 @@ def test_journal_restores_the_final_step_after_the_newest_snapshots_are_lost(
     folder = tmp_path / "run"
     before = run(pool, folder, sync, ranks=ranks, **options)
     steps = max(before[0][0])
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     again: State = {**options, "run": {"steps": steps}}
     resumed = run(pool, folder, sync, ranks=ranks, only=True, **again)
     assert check_same(resumed, before, folder) == steps == STEPS
@@ -122,7 +124,7 @@ def test_journal_restores_the_final_step_after_the_newest_snapshots_are_lost(
 def test_replay_stops_before_an_unserializable_setting(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     before = run(pool, folder, {}, ranks=2, strange=5, **NO_SNAPSHOT)
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     resumed = run(pool, folder, {}, ranks=2, only=True, **NO_SNAPSHOT)
     assert check_same(resumed, before, folder) == 4
     told = [text for _, event, text in events(folder) if event == "journal"]
@@ -137,7 +139,7 @@ def test_replay_stops_before_an_unserializable_setting(pool: Pool, tmp_path: Pat
 def test_replay_stops_before_an_unrecorded_step(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     before = run(pool, folder, {}, ranks=2, unwritten=5, **NO_SNAPSHOT)
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     resumed = run(pool, folder, {}, ranks=2, only=True, **NO_SNAPSHOT)
     assert check_same(resumed, before, folder) == 4
 
@@ -146,7 +148,7 @@ def test_replay_stops_before_an_unrecorded_step(pool: Pool, tmp_path: Path) -> N
 def test_replay_stops_where_the_script_modified_the_state(pool: Pool, tmp_path: Path, part: str) -> None:
     folder = tmp_path / "run"
     before = run(pool, folder, {}, ranks=2, meddles=(5, part), **NO_SNAPSHOT)
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     resumed = run(pool, folder, {}, ranks=2, only=True, **NO_SNAPSHOT)
     assert check_same(resumed, before, folder) == 5
     (told,) = [text for _, event, text in events(folder) if event == "journal"]
@@ -159,7 +161,7 @@ def test_replay_stops_where_the_script_modified_the_state(pool: Pool, tmp_path: 
 def test_replay_continues_if_the_snapshot_holds_the_script_modification(pool: Pool, tmp_path: Path) -> None:
     folder = tmp_path / "run"
     before = run(pool, folder, {}, ranks=2, meddles=(OLDER, "parameters"))
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     assert check_same(run(pool, folder, {}, ranks=2, only=True), before, folder) == STEPS
 
 
@@ -185,7 +187,7 @@ def test_older_journal_is_not_mistaken_for_an_optimizer_change(pool: Pool, tmp_p
     """Older records lack the settings of the parameter groups."""
     folder = tmp_path / "run"
     run(pool, folder, {}, ranks=2, older=True)
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     assert run(pool, folder, {}, ranks=2, only=True)[0][1]["step"] == OLDER
     text = "an earlier version wrote it without the optimizer's hyperparameters"
     assert (OLDER, "journal", f"{SNAPSHOT_EVERY} steps of the journal were not replayed: {text}.") in events(folder)
@@ -199,7 +201,7 @@ def test_replay_stops_where_auto_switched_to_plain_ddp(pool: Pool, tmp_path: Pat
         write_change(tmp_path / "levels.jsonl", change)
     sync = {"codec": "auto", "replay": str(tmp_path / "levels.jsonl")}
     before = run(pool, folder, sync, ranks=2, **longer, **NO_SNAPSHOT)
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     resumed = run(pool, folder, sync, ranks=2, only=True, **longer)
     step = check_same(resumed, before, folder)
     assert step == 11
@@ -208,7 +210,7 @@ def test_replay_stops_where_auto_switched_to_plain_ddp(pool: Pool, tmp_path: Pat
     assert "step 12 used an exchange that the journal does not record" in told[-1]
 
 
-def lose_newest(folder: Path) -> None:
+def keep_oldest_snapshot(folder: Path) -> None:
     """Delete all snapshots but the oldest."""
     for found in find(RunFolder(folder).snapshots)[:-1]:
         shutil.rmtree(found.path)
@@ -235,7 +237,7 @@ def test_resumed_run_is_journaled_again(pool: Pool, tmp_path: Path) -> None:
     run_and_kill(pool, folder, {}, (5, 0.0), ranks=2)
     before = run(pool, folder, {}, ranks=2, **longer)
     assert max(before[0][0]) == 20
-    lose_newest(folder)
+    keep_oldest_snapshot(folder)
     resumed = run(pool, folder, {}, ranks=2, only=True, **longer)
     assert check_same(resumed, before, folder) == 20
     assert {slot.attempt for slot in slots(RunFolder(folder).journal)} == {2, 3}

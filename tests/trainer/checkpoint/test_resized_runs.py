@@ -34,7 +34,7 @@ class Numbered:
         return {"x": point, "y": np.array(int(point[0] > 0)), "index": np.array(index)}
 
 
-def wide() -> nn.Module:
+def make_model() -> nn.Module:
     torch.manual_seed(1)
     return nn.Sequential(nn.Linear(FEATURES, 96), nn.Tanh(), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 3))
 
@@ -43,7 +43,7 @@ def train(context: Context, folder: str, codec: str, steps: int) -> dict[str, An
     """Train up to step `steps`. Return this rank's sample indices by step, and the final residuals."""
     warmup = {} if codec == "auto" else {"warmup_steps": 1}
     sync = {"codec": codec, **warmup, "bucket_mb": 0.02, "islands": "off"}
-    model = wide()
+    model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     torch.manual_seed(2 + context.rank)
     used: dict[int, list[int]] = {}
@@ -60,6 +60,7 @@ def train(context: Context, folder: str, codec: str, steps: int) -> dict[str, An
 
 
 def pending_error(states: list[dict[str, Any]]) -> dict[str, torch.Tensor]:
+    """Combine the ranks' error-feedback residuals by parameter, and return the nonzero ones."""
     return {
         name: values
         for name, values in sum_pending_error([extract_residuals(state) for state in states]).items()
@@ -104,7 +105,7 @@ def test_world_size_changes_preserve_residuals_and_data_position(pool: Pool, tmp
 
 def oracle(schedule: list[tuple[int, int]]) -> dict[str, torch.Tensor]:
     """Train on the same global batches in plain PyTorch. `schedule` lists consecutive (ranks, steps) phases."""
-    model = wide()
+    model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     order, at, data = SampleOrder(SAMPLES, SEED), 0, Numbered()
     for ranks, steps in schedule:

@@ -27,7 +27,7 @@ COURSE = [
 ]
 
 
-def moves_file(folder: Path) -> str:
+def write_level_changes(folder: Path) -> str:
     path = folder / "changes.jsonl"
     for change in COURSE:
         write_change(path, change)
@@ -58,12 +58,12 @@ def train(context: Context, folder: str, sync: dict[str, Any], steps: int = TOTA
 @pytest.fixture(scope="module")
 def sync(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """Return sync settings that replay the schedule of level changes."""
-    return {"codec": "auto", "replay": moves_file(tmp_path_factory.mktemp("course"))}
+    return {"codec": "auto", "replay": write_level_changes(tmp_path_factory.mktemp("course"))}
 
 
 @pytest.fixture(scope="module")
 def straight(pool: Pool, tmp_path_factory: pytest.TempPathFactory, sync: dict[str, Any]) -> tuple[Any, Path]:
-    """What the ranks of an undisturbed run returned, and its folder."""
+    """Train without interruption, and return the ranks' results and the run folder."""
     folder = tmp_path_factory.mktemp("straight")
     return pool.run(train, 2, str(folder), sync), folder
 

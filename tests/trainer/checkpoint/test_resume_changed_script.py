@@ -29,7 +29,7 @@ def restore_thread_count() -> Iterator[None]:
 
 
 def script(folder: Path, steps: int, *, kind: Any = torch.optim.AdamW, **sections: dict[str, Any]) -> Net:
-    """A script's loop up to `steps`."""
+    """Train or resume with `attach` up to step `steps`, and return the model."""
     torch.manual_seed(1)
     model = Net(0.0)
     table: dict[str, dict[str, Any]] = {"run": {}, "sync": {"codec": INT4}, "snapshot": {"every": 0}, **sections}

@@ -18,15 +18,15 @@ TOTAL = 8
 INT4, TOPK = "all|int4(block=64)", "topk(density=0.05, chunk=4096)|int4"
 
 
-def wide() -> nn.Module:
-    """Return a model with two compressed matrices in separate buckets, and exempt other parameters."""
+def make_model() -> nn.Module:
+    """Build a model with two compressed matrices in separate buckets. Its other parameters are exempt."""
     torch.manual_seed(1)
     return nn.Sequential(
         nn.Linear(FEATURES, 96), nn.Tanh(), nn.Linear(96, 96), nn.Tanh(), nn.Linear(96, 64), nn.Linear(64, 3)
     )
 
 
-def samples(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
+def make_uneven_batches(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
     generator = torch.Generator().manual_seed(100 + rank)
     made = []
     for index in range(5):
@@ -44,10 +44,10 @@ def train_compressed(context: Context, folder: str, codec: str, stop_at: int | N
     steps = TOTAL if stop_at is None else stop_at
     sync = {"codec": codec, "warmup_steps": 3, "bucket_mb": 0.02}
     settings = config(run={"steps": steps}, sync=sync, snapshot={"every": 2})
-    model = wide()
+    model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with Kit(open_rank(context, Path(folder)), model, optimizer, settings) as kit:
-        for batch in kit.batches(samples(context.rank)):
+        for batch in kit.batches(make_uneven_batches(context.rank)):
             kit.step(loss_fn, batch)
         state = kit._runtime.sync.state_dict()
         kit._runtime.sync.close()

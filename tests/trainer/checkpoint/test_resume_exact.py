@@ -19,6 +19,7 @@ STOPS = [(1, 1, 1), (1, 5, 2), (2, 4, 1), (2, 7, 3), (3, 3, 2)]
 
 
 def run(pool: Pool, ranks: int, folder: Path, settings: dict[str, Any], **options: Any) -> list[dict[str, Any]]:
+    """Run `train_rank` on each rank, and return the digests of their final states."""
     return pool.run(train_rank, ranks, str(folder), settings, options)
 
 

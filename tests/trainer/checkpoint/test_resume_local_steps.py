@@ -19,7 +19,7 @@ INT4 = "all|int4(block=64)"
 TOPK = "topk(density=0.05, chunk=4096)|int2"
 
 
-def wide() -> nn.Module:
+def make_model() -> nn.Module:
     torch.manual_seed(1)
     return nn.Sequential(
         nn.Linear(FEATURES, 96), nn.Tanh(), nn.Linear(96, 96), nn.Dropout(0.1), nn.Linear(96, 64), nn.Linear(64, 3)
@@ -44,7 +44,7 @@ def train(context: Context, folder: str, codec: str, steps: int = TOTAL) -> dict
     sync = {"codec": codec, "bucket_mb": 0.02, "islands": "off"}
     settings = config(run={"steps": steps}, sync=sync, snapshot={"every": 4})
     session = open_rank(context, Path(folder))
-    model = wide()
+    model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     rate = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
     torch.manual_seed(2 + context.rank)
@@ -119,7 +119,7 @@ def test_final_exchange_bytes_are_reported(pool: Pool, tmp_path: Path) -> None:
 def exit_mid_round(context: Context, folder: str) -> list[str]:
     """End the loop early, right after a mid-round snapshot, to compare the visible and the saved model."""
     sync = {"codec": f"every(4)|{INT4}", "bucket_mb": 0.02, "islands": "off"}
-    model = wide()
+    model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with Kit(open_rank(context, Path(folder)), model, optimizer, config(run={"steps": TOTAL}, sync=sync)) as kit:
         for batch in kit.batches(samples(context.rank)):
@@ -138,7 +138,7 @@ def test_early_loop_exit_saves_the_synchronized_model(pool: Pool, tmp_path: Path
     good, _ = newest_good(tmp_path / "snapshots")
     assert good is not None and good.step == 6
     found = load_new(good.path, of=0)[0]
-    assert digest({name: found[f"model/{name}"] for name in wide().state_dict()}) == first[2]
+    assert digest({name: found[f"model/{name}"] for name in make_model().state_dict()}) == first[2]
 
 
 def test_snapshots_hold_the_global_model(pool: Pool, tmp_path: Path) -> None:
@@ -198,8 +198,8 @@ def test_resume_accepts_another_sync_interval(pool: Pool, tmp_path: Path) -> Non
 
 
 def train_with_nan(context: Context, folder: str, codec: str, poison: list[int]) -> dict[str, Any]:
-    """The last rank's loss is NaN in the steps `poison`."""
-    model = wide()
+    """Train while the last rank's loss is NaN in the steps listed in `poison`."""
+    model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     rate = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.5)
     settings = config(run={"steps": 9}, sync={"codec": codec, "islands": "off"})
@@ -221,7 +221,7 @@ def test_local_step_is_aborted_on_one_rank_only(pool: Pool, tmp_path: Path, pois
 
 
 def train_and_evaluate(context: Context, folder: str) -> dict[str, Any]:
-    model = wide().eval()
+    model = make_model().eval()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     settings = config(run={"steps": 5}, sync={"codec": "every(4)|none", "islands": "off"})
     held = samples(99)[:2]

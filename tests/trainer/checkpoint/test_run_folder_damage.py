@@ -50,6 +50,7 @@ def content(found: SnapshotStatus) -> str:
 
 @pytest.fixture(scope="module")
 def pristine(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Train for six steps, and return the undamaged run folder."""
     folder = tmp_path_factory.mktemp("pristine") / "run"
     pool.run(train, RANKS, str(folder))
     save_recipe(RunFolder(folder), load_recipe(str(TINY)))
@@ -63,19 +64,20 @@ def whole(pristine: Path) -> dict[int, str]:
     return {int(path.name[5:]): content(SnapshotStatus(int(path.name[5:]), path, None, RANKS)) for path in places}
 
 
-def newest(run: RunFolder) -> Path:
+def newest_snapshot_path(run: RunFolder) -> Path:
     return max(run.snapshots.glob("step-*"))
 
 
-def any_file(run: RunFolder, rng: random.Random) -> Path:
-    return rng.choice(sorted(path for path in newest(run).iterdir()))
+def pick_snapshot_file(run: RunFolder, rng: random.Random) -> Path:
+    return rng.choice(sorted(path for path in newest_snapshot_path(run).iterdir()))
 
 
 def flip(run: RunFolder, rng: random.Random) -> None:
-    flip_in(any_file(run, rng), rng)
+    """Flip one bit in a random file of the newest snapshot."""
+    flip_random_bit(pick_snapshot_file(run, rng), rng)
 
 
-def flip_in(path: Path, rng: random.Random) -> None:
+def flip_random_bit(path: Path, rng: random.Random) -> None:
     raw = bytearray(path.read_bytes())
     position = rng.randrange(8 * len(raw))
     raw[position // 8] ^= 1 << position % 8
@@ -84,7 +86,7 @@ def flip_in(path: Path, rng: random.Random) -> None:
 
 def zeros(run: RunFolder, rng: random.Random) -> None:
     """Zero one block of a file, as if it had never been written."""
-    path = any_file(run, rng)
+    path = pick_snapshot_file(run, rng)
     raw = bytearray(path.read_bytes())
     begin = rng.randrange(len(raw))
     raw[begin : begin + 64] = bytes(len(raw[begin : begin + 64]))
@@ -92,21 +94,24 @@ def zeros(run: RunFolder, rng: random.Random) -> None:
 
 
 def cut(run: RunFolder, rng: random.Random) -> None:
-    path = any_file(run, rng)
+    """Truncate a random file of the newest snapshot."""
+    path = pick_snapshot_file(run, rng)
     os.truncate(path, rng.randrange(path.stat().st_size))
 
 
 def missing(run: RunFolder, rng: random.Random) -> None:
-    any_file(run, rng).unlink()
+    """Delete a random file of the newest snapshot."""
+    pick_snapshot_file(run, rng).unlink()
 
 
 def missing_snapshot(run: RunFolder, rng: random.Random) -> None:
-    shutil.rmtree(newest(run))
+    """Delete the newest snapshot."""
+    shutil.rmtree(newest_snapshot_path(run))
 
 
 def stale_file(run: RunFolder, rng: random.Random) -> None:
     """Replace a file with its counterpart from an older snapshot."""
-    path = any_file(run, rng)
+    path = pick_snapshot_file(run, rng)
     older = rng.choice(sorted(run.snapshots.glob("step-*"))[:-1])
     shutil.copy(older / path.name, path)
 
@@ -114,15 +119,19 @@ def stale_file(run: RunFolder, rng: random.Random) -> None:
 def stale_snapshot(run: RunFolder, rng: random.Random) -> None:
     """Replace the newest snapshot with an older one."""
     older = rng.choice(sorted(run.snapshots.glob("step-*"))[:-1])
-    path = newest(run)
+    path = newest_snapshot_path(run)
     shutil.rmtree(path)
     shutil.copytree(older, path)
 
 
 def swapped_ranks(run: RunFolder, rng: random.Random) -> None:
-    pairs = [("rank-0.json", "rank-1.json"), tuple(sorted(path.name for path in newest(run).glob("shard-*")))]
+    """Swap the two ranks' state files or shard files in the newest snapshot."""
+    pairs = [
+        ("rank-0.json", "rank-1.json"),
+        tuple(sorted(path.name for path in newest_snapshot_path(run).glob("shard-*"))),
+    ]
     first, second = rng.choice([pair for pair in pairs if len(pair) == RANKS])
-    folder = newest(run)
+    folder = newest_snapshot_path(run)
     (folder / first).rename(folder / "aside")
     (folder / second).rename(folder / first)
     (folder / "aside").rename(folder / second)
@@ -130,7 +139,7 @@ def swapped_ranks(run: RunFolder, rng: random.Random) -> None:
 
 def wrong_world_size(run: RunFolder, rng: random.Random) -> None:
     """Write a manifest with a valid checksum, but with another world size or a missing rank."""
-    folder = newest(run)
+    folder = newest_snapshot_path(run)
     listed = manifest.read(folder)
     if rng.random() < 0.5:
         listed = replace(listed, world_size=rng.choice([0, 1, 3, 4]))
@@ -142,10 +151,12 @@ def wrong_world_size(run: RunFolder, rng: random.Random) -> None:
 
 
 def recipe_flip(run: RunFolder, rng: random.Random) -> None:
-    flip_in(run.recipe, rng)
+    """Flip one random bit of the saved recipe."""
+    flip_random_bit(run.recipe, rng)
 
 
 def recipe_cut(run: RunFolder, rng: random.Random) -> None:
+    """Truncate the saved recipe at a random offset."""
     os.truncate(run.recipe, rng.randrange(run.recipe.stat().st_size))
 
 
@@ -159,7 +170,7 @@ def recipe_digit(run: RunFolder, rng: random.Random) -> None:
 def several(run: RunFolder, rng: random.Random) -> None:
     """Damage the two newest snapshots and the recipe at once."""
     flip(run, rng)
-    flip_in(rng.choice(sorted(sorted(run.snapshots.glob("step-*"))[-2].iterdir())), rng)
+    flip_random_bit(rng.choice(sorted(sorted(run.snapshots.glob("step-*"))[-2].iterdir())), rng)
     recipe_flip(run, rng)
 
 
@@ -278,7 +289,7 @@ def damage_journal(run: RunFolder, rng: random.Random) -> tuple[str, Path]:
     path = rng.choice(segments)
     twin = path.parent.parent / f"rank-{1 - int(path.parent.name[5:])}" / path.name
     if kind == "flip":
-        flip_in(path, rng)
+        flip_random_bit(path, rng)
     elif kind == "missing":
         path.unlink()
     elif kind == "stale":

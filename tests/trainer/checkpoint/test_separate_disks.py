@@ -30,7 +30,7 @@ CODECS = [INT4, *(pytest.param(codec, marks=pytest.mark.slow) for codec in ("non
 FROZEN = "body.3.weight"
 
 
-def build(options: dict[str, Any]) -> Wide:
+def build_model(options: dict[str, Any]) -> Wide:
     seed_all(options.get("seed", 1))
     model = Wide()
     model.get_parameter(FROZEN).requires_grad_("frozen" not in options)
@@ -40,7 +40,8 @@ def build(options: dict[str, Any]) -> Wide:
 
 
 def _train(context: Context, folder: str, options: dict[str, Any]) -> str:
-    model = build({**options, "seed": 1 + context.rank} if options.get("unequal") else options)
+    """Train with the faults that `options` schedules, and return a digest of the final state."""
+    model = build_model({**options, "seed": 1 + context.rank} if options.get("unequal") else options)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=0.02)
     seed_all(2 + context.rank)
     snapshot = {"every": 4, "keep": 2, **options.get("snapshot", {})}
@@ -82,6 +83,7 @@ def train(pool: Pool, root: Path, disks: str, **options: Any) -> list[str]:
 
 
 def saved(folder: Path) -> tuple[int, str]:
+    """Return the newest snapshot's step and a digest of its model."""
     found, damaged = newest_good(folder / "snapshots")
     assert found is not None and not damaged
     return found.step, digest(load_new(found.path, only="model/")[0])
@@ -212,7 +214,7 @@ def test_pretrained_weights_are_omitted_and_verified(pool: Pool, tmp_path: Path)
     errors = train(pool, tmp_path, "ab", frozen="pretrained", seed=7, fails=True)
     assert all("pretrained weights differ" in error for error in errors)
     assert train(pool, tmp_path, "ab", frozen="pretrained") == train(pool, tmp_path, "ss", frozen="stored")
-    snapshot, model = layout.published_path(tmp_path / "b/snapshots", STEPS), build({"frozen": "pretrained"})
+    snapshot, model = layout.published_path(tmp_path / "b/snapshots", STEPS), build_model({"frozen": "pretrained"})
     assert f"model/{FROZEN}" not in load_new(snapshot, only="model/")[0]
     load_weights(snapshot, model)
     assert digest({f"model/{name}": t for name, t in model.state_dict().items()}) == saved(tmp_path / "s")[1]
@@ -221,9 +223,9 @@ def test_pretrained_weights_are_omitted_and_verified(pool: Pool, tmp_path: Path)
 def test_pretrained_weights_that_differ_between_hosts_are_stored(pool: Pool, tmp_path: Path) -> None:
     train(pool, tmp_path, "ab", frozen="pretrained", unequal=True, stop=5)
     train(pool, tmp_path, "ab", frozen="pretrained", unequal=True)
-    model = build({"frozen": "pretrained", "seed": 2})
+    model = build_model({"frozen": "pretrained", "seed": 2})
     load_weights(layout.published_path(tmp_path / "b/snapshots", STEPS), model)
-    assert model.get_parameter(FROZEN).equal(build({}).get_parameter(FROZEN))
+    assert model.get_parameter(FROZEN).equal(build_model({}).get_parameter(FROZEN))
 
 
 def test_every_disk_keeps_the_best_snapshot(pool: Pool, tmp_path: Path) -> None:

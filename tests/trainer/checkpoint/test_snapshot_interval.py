@@ -31,7 +31,7 @@ from trainingkit.trainer.kit import Kit
 
 
 class Clock:
-    """A clock that a test moves."""
+    """Returns the time `s`, which the test sets."""
 
     def __init__(self) -> None:
         self.s = 0.0
@@ -61,14 +61,24 @@ def test_interval_is_capped_at_the_time_between_failures() -> None:
 
 
 def test_observed_failures_update_the_failure_rate() -> None:
-    def start(attempt: int, at_s: float) -> StartRecord:
+    def make_start_record(attempt: int, at_s: float) -> StartRecord:
         return StartRecord(attempt, at_s, 0, 2, "h", 1, 1, 0, 100)
 
-    def step(attempt: int, number: int, at_s: float) -> StepRecord:
+    def make_step_record(attempt: int, number: int, at_s: float) -> StepRecord:
         return StepRecord(attempt, number, at_s, 1.0, 1, 1.0, {}, 0, 0.1)
 
-    records: list[Record] = [start(1, 0.0), step(1, 50, 3600.0), start(2, 4000.0), step(2, 60, 5800.0)]
-    records += [EventRecord(2, 60, 5800.0, "preempted", "x"), start(3, 6000.0), step(3, 100, 7800.0), start(4, 8000.0)]
+    records: list[Record] = [
+        make_start_record(1, 0.0),
+        make_step_record(1, 50, 3600.0),
+        make_start_record(2, 4000.0),
+        make_step_record(2, 60, 5800.0),
+    ]
+    records += [
+        EventRecord(2, 60, 5800.0, "preempted", "x"),
+        make_start_record(3, 6000.0),
+        make_step_record(3, 100, 7800.0),
+        make_start_record(4, 8000.0),
+    ]
     assert failure_history(records, attempt=4) == (3600.0 + 1800.0 + 1800.0, 1), "killed, stopped, done"
     assert failure_history(records, attempt=1) == (0.0, 0)
     assert between_failures_s(86400.0, 7200.0, 1) == 46800.0
@@ -126,6 +136,7 @@ def test_interval_adapts_to_the_snapshot_cost() -> None:
 
 
 def train(session: Any, every: int | str, steps: int) -> list[int]:
+    """Train on a simulated clock, and return the steps at which the loop saw a snapshot saved."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(FEATURES, 8), nn.Linear(8, 3))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -30,6 +30,7 @@ def train(context: Context, folder: Path, sections: dict[str, Any], stop: int = 
     peaks = {"save": 0.0, "restore": 0.0}
 
     def measured(name: str) -> Any:
+        """Wrap the named `Checkpointer` method so that it records its peak allocation in `peaks`."""
         method = getattr(Checkpointer, name)
 
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -87,6 +88,7 @@ def test_saving_and_resuming_copy_no_state(
 @pytest.mark.long
 def test_staging_advice_raises_a_cpu_budget_and_ends_the_wait(pool: Pool, tmp_path: Path) -> None:
     def advice(name: str, staging: str, budget: str) -> list[str]:
+        """Train, and return the notices that mention `snapshot.staging`."""
         sections = {"snapshot": {"every": 1, "staging": staging}, "memory": {"budget": budget}}
         pool.run(train, 2, tmp_path / name, sections, 2)
         return [text for *_, text in events(tmp_path / name) if "snapshot.staging" in text]

@@ -12,7 +12,7 @@ from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMET
 
 
 def trained_adamw(seed: int = 0, count: int = 3) -> torch.optim.AdamW:
-    """AdamW after one step."""
+    """Return an AdamW optimizer that has taken one step on random gradients."""
     generator = torch.Generator().manual_seed(seed)
     shapes = [(96, 64), (7,), (0,)] * count
     parameters = [nn.Parameter(torch.randn(shape, generator=generator)) for shape in shapes]
@@ -23,18 +23,18 @@ def trained_adamw(seed: int = 0, count: int = 3) -> torch.optim.AdamW:
     return optimizer
 
 
-def first(optimizer: torch.optim.Optimizer) -> nn.Parameter:
+def first_parameter(optimizer: torch.optim.Optimizer) -> nn.Parameter:
     return optimizer.param_groups[0]["params"][0]
 
 
 CHANGES: list[tuple[str, Callable[[torch.optim.Optimizer], object]]] = [
-    (PARAMETERS, lambda o: first(o).data.clamp_(-1.0, 1.0)),
-    (PARAMETERS, lambda o: setattr(first(o), "data", first(o).data + 1e-6)),
+    (PARAMETERS, lambda o: first_parameter(o).data.clamp_(-1.0, 1.0)),
+    (PARAMETERS, lambda o: setattr(first_parameter(o), "data", first_parameter(o).data + 1e-6)),
     (OPTIMIZER, lambda o: o.state.clear()),
-    (OPTIMIZER, lambda o: o.state[first(o)]["exp_avg"].mul_(0.5)),
-    (OPTIMIZER, lambda o: o.state[first(o)]["step"].add_(1)),
-    (OPTIMIZER, lambda o: o.state[first(o)].pop("exp_avg_sq")),
-    (OPTIMIZER, lambda o: o.state[first(o)].update(count=3)),
+    (OPTIMIZER, lambda o: o.state[first_parameter(o)]["exp_avg"].mul_(0.5)),
+    (OPTIMIZER, lambda o: o.state[first_parameter(o)]["step"].add_(1)),
+    (OPTIMIZER, lambda o: o.state[first_parameter(o)].pop("exp_avg_sq")),
+    (OPTIMIZER, lambda o: o.state[first_parameter(o)].update(count=3)),
 ]
 
 

@@ -37,7 +37,7 @@ class Crash(Exception):
 
 
 class Observer(tk.Callback):
-    """Keeps a history in its state, and draws random numbers or asks to finish, as the events require."""
+    """Records steps and evaluations in its state. `happens` makes hooks draw random numbers or request a stop."""
 
     def __init__(self, happens: set[str]) -> None:
         self.history, self._happens = list[Any](), happens
@@ -67,6 +67,11 @@ class Observer(tk.Callback):
 
 
 def script(context: Context, folder: Path, happens: set[str], way: str, is_interrupted: bool) -> dict[str, Any]:
+    """Train or resume a loop with the features named in `happens`, and return its final state.
+
+    With `is_interrupted`, the run ends at step `AT`. `way` is "stop" for SIGTERM, or names what a resume after a
+    crash starts from: "snapshot" or "journal".
+    """
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(FEATURES, 64), nn.Dropout(0.2), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 3))
     optimizer, average = torch.optim.AdamW(model.parameters(), lr=0.01), AveragedModel(model)
@@ -93,7 +98,7 @@ def script(context: Context, folder: Path, happens: set[str], way: str, is_inter
             kit._runtime.collectives.barrier()
             raise Crash
 
-    def train(batch: Any) -> None:
+    def take_step(batch: Any) -> None:
         crash_if_due()
         step = kit.step_number + 1
         if is_interrupted and way == "stop" and step == AT - bool(happens & {"local steps", "hidden"}):
@@ -116,10 +121,10 @@ def script(context: Context, folder: Path, happens: set[str], way: str, is_inter
             torch.rand(2)
         data = batches(EPOCH, rank=context.rank)
         while "own batches" in happens and kit.step_number < EPOCHS * EPOCH and not kit.finished:
-            train(data[kit.step_number % EPOCH])
+            take_step(data[kit.step_number % EPOCH])
         for _ in () if "own batches" in happens else kit.epochs(EPOCHS):
             for batch in kit.batches(data):
-                train(batch)
+                take_step(batch)
             if "at the end of an epoch" in happens:
                 evaluate()
         crash_if_due()
@@ -191,6 +196,7 @@ def test_run_ended_by_a_finish_request_resumes_on_restart(pool: Pool, tmp_path: 
 def train_to(
     context: Context, folder: Path, steps: int, happens: set[str], has_room: bool = False, journal: str = "off"
 ) -> tuple[int, str]:
+    """Train up to step `steps` unless `happens` ends the run earlier. Return the step and the model's digest."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(FEATURES, 64), nn.Linear(64, 64), nn.Linear(64, 3))
     optimizer, session = torch.optim.SGD(model.parameters(), lr=0.01), open_rank(context, folder)
@@ -232,6 +238,8 @@ def test_enabling_the_journal_on_resume_keeps_the_exchange_algorithm(pool: Pool,
 
 
 class Interrupter(tk.Callback):
+    """Sends SIGTERM before step `AT` if `way` is "stop", or crashes after that step if it is "snapshot"."""
+
     def __init__(self, way: str | None) -> None:
         self._way = way
 
@@ -244,6 +252,7 @@ class Interrupter(tk.Callback):
 
 
 def recipe(context: Context, folder: Path, way: str | None) -> tuple[list[Any], Any]:
+    """Train the tiny recipe with an `Interrupter`. Return the history, the saved improvements and the RNG digest."""
     settings = ["run.steps=6", "run.tune=false", "run.log_every=0", "eval.every=2", "snapshot.keep_best=true"]
     observer, path = Observer({"drawing hooks"}), Path(__file__).parents[1] / "tiny.toml"
     with contextlib.suppress(Crash):

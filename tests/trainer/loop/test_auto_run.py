@@ -37,6 +37,7 @@ def train(context: Context, folder: str, sync: dict[str, Any], steps: int, is_sc
 
 
 def level_decisions(folder: Path) -> list[dict[str, Any]]:
+    """Read the run's logged choices of compression level."""
     return [row for row in decisions.read(folder / "decisions.jsonl") if row["choice"] == "rung"]
 
 

@@ -37,6 +37,7 @@ def next_token_loss(model, ids):
 
 
 def bits_per_parameter(context, codec, embeddings):
+    """Train with `compress`, and return the bits sent per parameter and step over the last two steps."""
     model, shards = language_model(), context.world_size // 2
     if shards > 1:
         fully_shard(model, mesh=init_device_mesh("cpu", (2, shards), mesh_dim_names=("replicate", "shard"))["shard"])
@@ -110,6 +111,7 @@ def test_resume_and_replay_are_exact_and_a_changed_setting_is_not_replayed(pool,
 
 
 def notice(_context, embeddings, trainable):
+    """Return the `unused_codec_notice` for a model that consists mostly of its embedding and head."""
     model = language_model(8000).requires_grad_(trainable)
     model[1].requires_grad_()
     with contextlib.closing(tk.compress(DistributedDataParallel(model), INT4, embeddings=embeddings)) as sync:

@@ -23,6 +23,7 @@ def make_batch(padding: int) -> Batch:
 
 
 def loss_over(targets: torch.Tensor, **options) -> torch.Tensor:
+    """Compute the cross-entropy of the fixed logits `SCORES` for these targets."""
     return cross_entropy(SCORES.expand(targets.numel(), -1), targets.flatten(), **options)
 
 

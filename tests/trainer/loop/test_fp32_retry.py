@@ -85,11 +85,12 @@ def make_batches(rank: int) -> list[tuple[torch.Tensor, torch.Tensor]]:
 
 
 def committed(folder: Path, rank: int = 0) -> list[bool]:
+    """Return whether each recorded step was applied rather than skipped."""
     records = read_records(RunFolder(folder).metrics(rank))[0]
     return [record.committed for record in records if isinstance(record, StepRecord)]
 
 
-def texts(folder: Path, event: str = "precision") -> list[tuple[int, str]]:
+def read_event_texts(folder: Path, event: str = "precision") -> list[tuple[int, str]]:
     return [(step, text) for step, kind, text in events(folder) if kind == event]
 
 
@@ -98,7 +99,7 @@ def test_a_gradient_too_large_for_fp16_loses_no_step(pool: Pool, tmp_path: Path)
     assert ends[0]["model"] == ends[1]["model"] and ends[0]["scales"] == ends[1]["scales"]
     assert committed(tmp_path) == committed(tmp_path, 1) == [True] * 6
     assert ends[0]["scales"][:2] == [2.0**10] * 2 and 1 <= ends[0]["scales"][2] < 2.0**10
-    ((step, text),) = texts(tmp_path)
+    ((step, text),) = read_event_texts(tmp_path)
     assert step == 2 and "Step 3 was recomputed in fp32: a gradient was too large for fp16 in `" in text
 
 
@@ -119,8 +120,8 @@ def test_module_that_overflows_fp16_stays_in_fp32(
     ends = pool.run(train, 2, str(tmp_path), 5, dict.fromkeys((2, 3, 4, 5), trouble), {})
     assert committed(tmp_path) == [True] * 5 and ends[0]["model"] == ends[1]["model"]
     assert ends[0]["scales"] == [2.0**10] * 5
-    assert len(texts(tmp_path)) == len(kept)
-    assert texts(tmp_path)[0][1].startswith("Step 2 was recomputed in fp32: the output of `")
+    assert len(read_event_texts(tmp_path)) == len(kept)
+    assert read_event_texts(tmp_path)[0][1].startswith("Step 2 was recomputed in fp32: the output of `")
     rows = [row["value"] for row in decisions.read(RunFolder(tmp_path).decisions) if row["choice"] == "precision"]
     assert rows == kept
 
@@ -148,5 +149,5 @@ def test_gradient_spike_is_skipped(pool: Pool, tmp_path: Path) -> None:
     ends = pool.run(train, 2, str(tmp_path), 42, {40: "spike"}, options)
     assert ends[0]["model"] == ends[1]["model"]
     assert [index for index, taken in enumerate(committed(tmp_path), 1) if not taken] == [40]
-    ((step, text),) = texts(tmp_path, "abort")
+    ((step, text),) = read_event_texts(tmp_path, "abort")
     assert step == 40 and "Step 40 was aborted: a spike, with a gradient norm of" in text

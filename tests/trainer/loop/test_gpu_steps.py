@@ -57,6 +57,7 @@ def assert_one_wait_per_step(watchers: list[StepWatcher]) -> None:
 
 
 def attach(folder: Path, device: str, sections: dict[str, Any], *extra: nn.Module, **options: Any):
+    """Build a small MLP with the `extra` layers, and return a `Kit` attached to it."""
     torch.manual_seed(1)
     model = nn.Sequential(nn.Linear(FEATURES, 64), *extra, nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 3))
     run = {"folder": str(folder), "steps": STEPS, "device": device, "tune": False, "log_every": 0}
@@ -66,6 +67,7 @@ def attach(folder: Path, device: str, sections: dict[str, Any], *extra: nn.Modul
 
 
 def run_script(context: Context, device: str, sections: dict[str, Any]) -> StepWatcher:
+    """Train with `attach` on partly labeled batches, and return the `StepWatcher`."""
     data, watcher = batches(2 * STEPS, 8, rank=context.rank), StepWatcher()
     for number, (_, labels) in enumerate(data):
         labels[: (number + context.rank) % 5] = -100
@@ -168,7 +170,7 @@ def test_the_command_plans_a_pretrained_model_for_all_gpus(tmp_path: Path) -> No
     assert len(list((tmp_path / "run" / "metrics").iterdir())) == 2
 
 
-def train_until_killed(context: Context, folder: Path) -> None:
+def train_until_peer_lost(context: Context, folder: Path) -> None:
     with pytest.raises(PeerLost), attach(folder, "cuda", SCRIPTS["plain"]) as kit:
         for batch in kit.batches(batches(STEPS, rank=context.rank)):
             context.at_step(kit.step_number)
@@ -177,7 +179,7 @@ def train_until_killed(context: Context, folder: Path) -> None:
 
 def test_surviving_rank_records_the_peer_failure_in_the_outcome_file(pool: Pool, tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(train_until_killed, 2, tmp_path, faults=[Fault(1, 5, "kill")], grace_s=60, deadline_s=120)
+        pool.run(train_until_peer_lost, 2, tmp_path, faults=[Fault(1, 5, "kill")], grace_s=60, deadline_s=120)
     assert list(caught.value.results) == [0]
     assert "Lost " in RunFolder(tmp_path).outcome(0).read_text()
 

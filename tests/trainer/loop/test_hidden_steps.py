@@ -67,6 +67,7 @@ def train(context: Context, folder: Path, options: dict[str, Any]) -> dict[str, 
 
 
 def run(pool: Pool, ranks: int, folder: Path, **options: Any) -> dict[str, Any]:
+    """Train on all ranks, check that their weights are equal, and return rank 0's result."""
     results = pool.run(train, ranks, folder, options, deadline_s=180)
     assert all(torch.equal(each["weights"], results[0]["weights"]) for each in results)
     return results[0]
@@ -141,6 +142,7 @@ def test_resume_with_another_codec_or_world_size_keeps_the_pending_update(pool, 
 
 
 def replay(path: Path, levels: dict[int, Level]) -> dict[str, Any]:
+    """Write a schedule of compression levels by step, and return the options that replay it."""
     for step, level in levels.items():
         write_change(path, LevelChange(step, level, "a test"))
     return {"codec": "auto", "sync": {"replay": str(path), "warmup_steps": None}}
@@ -185,7 +187,7 @@ def test_hidden_codec_strings_are_parsed_and_validated():
 
 
 def held_bytes(context: Context, folder: Path) -> tuple[int, int]:
-    """Return the bytes of the buffers that hiding adds, and of the tensors that a snapshot stores for the exchange."""
+    """Return the bytes of the extra buffers for hidden steps, and of the synchronizer's snapshot tensors."""
     model = runs.make_model()
     settings = config(sync={"codec": "hidden", "embeddings": True}, run={"steps": 3}, balance="off")
     with Kit(open_rank(context, folder), model, OPTIMIZERS["sgd"](model.parameters()), settings) as kit:
@@ -213,7 +215,7 @@ def test_automatic_exchange_overlap_requires_enough_memory():
 
 def test_automatic_exchange_overlap_requires_supported_optimizers_and_buffers():
     class Unknown(torch.optim.SGD):
-        pass
+        """Stands for a user-defined optimizer class."""
 
     model = runs.make_model()
     ddp = mock.Mock(spec=StepDDP, module=model)
@@ -241,7 +243,7 @@ def test_last_overlapped_update_is_applied_when_the_loop_ends(pool, tmp_path):
     assert distance(pool.run(one_pass, 2, tmp_path)[0], follow_rule("sgd", 2)[-1]) < 1e-4
 
 
-def drift_apart(context: Context, folder: Path) -> None:
+def check_diverged_ranks_raise(context: Context, folder: Path) -> None:
     with mock.patch.object(loop_checks, "FIRST_HIDDEN_CHECK", 2):
         one_pass(context, folder / "equal")
         with pytest.raises(StepError, match="ranks hold different models"):
@@ -249,23 +251,23 @@ def drift_apart(context: Context, folder: Path) -> None:
 
 
 def test_replicas_that_drift_apart_are_noticed(pool, tmp_path):
-    pool.run(drift_apart, 2, tmp_path)
+    pool.run(check_diverged_ranks_raise, 2, tmp_path)
 
 
-def receive_nan(context: Context, folder: Path) -> None:
+def check_nan_exchanges_raise(context: Context, folder: Path) -> None:
     wait = HiddenSync.wait
 
-    def wait_and_spoil(sync: Any) -> None:
+    def wait_and_inject_nan(sync: Any) -> None:
         wait(sync)
         for mean in sync._pending.means.values() if sync._pending else ():
             mean.fill_(math.nan)
 
-    with mock.patch.object(HiddenSync, "wait", wait_and_spoil), pytest.raises(StepError, match="3 steps in a row"):
+    with mock.patch.object(HiddenSync, "wait", wait_and_inject_nan), pytest.raises(StepError, match="3 steps in a row"):
         one_pass(context, folder, step={"max_aborts": 3})
 
 
 def test_non_finite_mean_gradients_end_the_run(pool, tmp_path):
-    pool.run(receive_nan, 2, tmp_path)
+    pool.run(check_nan_exchanges_raise, 2, tmp_path)
 
 
 def test_snapshot_missing_the_last_update_warns_on_save_and_resume(tmp_path):

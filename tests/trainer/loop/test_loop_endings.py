@@ -44,7 +44,7 @@ def restore_thread_count() -> Iterator[None]:
 
 
 def loop(folder: Path, action: Any = None, **sections: Any) -> Kit:
-    """Three steps; `action(kit)` before each."""
+    """Train for three steps, calling `action(kit)` before each, and return the closed `Kit`."""
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with Kit(open_alone(folder), model, optimizer, config(run={"steps": 3}, **sections)) as kit:
@@ -85,14 +85,14 @@ def test_gc_is_frozen_during_the_run_and_unfrozen_after(
     monkeypatch.setattr("trainingkit.trainer.loop.loop.STEPS_BEFORE_GC_FREEZE", 2)
     left_out: list[int] = []
 
-    def look(kit: Kit) -> None:
+    def record_gc_freeze_count(kit: Kit) -> None:
         left_out.append(gc.get_freeze_count())
         if ends == "badly" and kit.step_number == 2:
             raise ZeroDivisionError
 
     with default_gc():
         with contextlib.suppress(ZeroDivisionError):
-            loop(tmp_path, look)
+            loop(tmp_path, record_gc_freeze_count)
         assert left_out[:2] == [0, 0] and left_out[2] > 10_000
         assert gc.get_freeze_count() == 0
 
@@ -117,14 +117,14 @@ def test_failed_loop_records_the_error_and_releases_resources(tmp_path: Path) ->
 def test_unwritable_outcome_does_not_mask_the_original_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     handlers = [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)]
 
-    def fail(kit: Kit) -> None:
+    def break_outcomes_folder_and_raise(kit: Kit) -> None:
         outcomes = kit.session.run.outcomes_folder
         outcomes.rmdir()
         outcomes.touch()
         raise ZeroDivisionError("in my own code")
 
     with pytest.raises(ZeroDivisionError, match="in my own code"):
-        loop(tmp_path, fail)
+        loop(tmp_path, break_outcomes_folder_and_raise)
     assert "the outcome of rank 0 cannot be written: " in caplog.text
     assert "the loop failed after step 0" in caplog.text
     assert events(tmp_path)[-1] == (0, "error", "in my own code"), "what comes after it is done, too"
@@ -132,12 +132,12 @@ def test_unwritable_outcome_does_not_mask_the_original_error(tmp_path: Path, cap
 
 
 def test_sys_exit_inside_the_loop_is_no_failure(tmp_path: Path) -> None:
-    def leave(kit: Kit) -> None:
+    def exit_after_step_two(kit: Kit) -> None:
         if kit.step_number == 2:
             raise SystemExit(kit.exit_code)
 
     with pytest.raises(SystemExit):
-        loop(tmp_path, leave)
+        loop(tmp_path, exit_after_step_two)
     outcome = read_outcomes(RunFolder(tmp_path))[0]
     assert (outcome.status, outcome.step) == ("done", 2)
     assert loop(tmp_path).step_number == 3, "the state was saved, and the run went on to its end"
@@ -145,19 +145,19 @@ def test_sys_exit_inside_the_loop_is_no_failure(tmp_path: Path) -> None:
 
 
 def test_failed_final_save_fails_the_run(tmp_path: Path) -> None:
-    def spoil(kit: Kit) -> None:
+    def break_snapshot_folder(kit: Kit) -> None:
         if kit.step_number == 2:
             (tmp_path / "snapshots").rmdir()
             (tmp_path / "snapshots").touch()
 
     with pytest.raises(CheckpointError):
-        loop(tmp_path, spoil)
+        loop(tmp_path, break_snapshot_folder)
     outcome = read_outcomes(RunFolder(tmp_path))[0]
     assert (outcome.status, outcome.exit_code, outcome.step) == ("failed", 1, 3)
 
 
 def test_failed_save_raises_before_the_next_save(tmp_path: Path) -> None:
-    def spoil(kit: Kit) -> None:
+    def inject_snapshot_error(kit: Kit) -> None:
         if kit.step_number == 1:
             kit._runtime.checkpointer._snapshots.wait = lambda: None  # type: ignore[method-assign]
             thread = kit._runtime.checkpointer._snapshots._thread
@@ -167,7 +167,7 @@ def test_failed_save_raises_before_the_next_save(tmp_path: Path) -> None:
             del kit._runtime.checkpointer._snapshots.wait
 
     with pytest.raises(CheckpointError, match="the disk is gone"):
-        loop(tmp_path, spoil, snapshot={"every": 1, "keep": 1}, step={"max_aborts": 1})
+        loop(tmp_path, inject_snapshot_error, snapshot={"every": 1, "keep": 1}, step={"max_aborts": 1})
     assert sorted(losses(tmp_path)) == [1, 2]
 
 
@@ -175,12 +175,12 @@ def test_a_full_disk_drops_records_with_one_warning(tmp_path: Path, capsys: pyte
     """A limit on the file size makes the kernel refuse appends, as a full disk does."""
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
 
-    def fill(kit: Kit) -> None:
+    def block_writes_for_two_steps(kit: Kit) -> None:
         size = RunFolder(tmp_path).metrics(0).stat().st_size
         resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]) if kit.step_number < 2 else limits)
 
     try:
-        loop(tmp_path, fill)
+        loop(tmp_path, block_writes_for_two_steps)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert capsys.readouterr().out.count("File too large. Training continues") == 1
@@ -218,7 +218,7 @@ def test_first_signal_stops_after_the_step_and_second_interrupt_raises_immediate
 
 
 def train_and_evaluate(context: Context, folder: str, resume_at: int | None) -> dict[str, float]:
-    """Train with batch norm, whose statistics differ between ranks until they are aligned; then measure."""
+    """Train a model whose BatchNorm statistics differ between ranks, and return its evaluation metrics."""
     torch.manual_seed(1)
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

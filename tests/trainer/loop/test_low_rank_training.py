@@ -25,7 +25,7 @@ VOCABULARY, WIDTH, USED_TOKENS = 1001, 300, 50
 
 
 def language_model():
-    """An untied embedding, two thin matrices as in LoRA, and a head whose size is no multiple of a block."""
+    """Build a model with an untied embedding, two LoRA-sized matrices, and a head that ends in a partial block."""
     torch.manual_seed(0)
     thin = nn.Linear(WIDTH, 24), nn.Linear(24, WIDTH)
     return nn.Sequential(nn.Embedding(VOCABULARY, WIDTH), *thin, nn.Linear(WIDTH, VOCABULARY))
@@ -71,10 +71,10 @@ def test_every_step_is_compressed_and_gradients_are_conserved(pool, ranks):
 
 @pytest.mark.gpu(2)
 def test_gpu_replicas_agree_and_conserve_gradients(pool):
-    assert len(set(pool.run(check_on_gpu, 2))) == 1
+    assert len(set(pool.run(check_error_feedback_on_gpu, 2))) == 1
 
 
-def check_on_gpu(context):
+def check_error_feedback_on_gpu(context):
     torch.cuda.set_device(context.rank)
     return check_error_feedback(context, f"cuda:{context.rank}")
 
@@ -134,7 +134,7 @@ def test_low_rank_refuses_islands(pool):
     pool.run(check_islands_are_refused, 2)
 
 
-def description(_context, codec):
+def get_enabled_codec_flags(_context, codec):
     model = DistributedDataParallel(language_model())
     with contextlib.closing(tk.compress(model, codec, optimizer=torch.optim.SGD(model.parameters()))) as sync:
         return {flag for flag in ("embeddings", "normalise") if sync.describe().get(flag)}
@@ -145,7 +145,7 @@ def description(_context, codec):
     [("all|int4", set()), ("all|int4 + Normalise", {"normalise"}), ("every(2)|all|int4+embeddings", {"embeddings"})],
 )
 def test_codec_flag_enables_the_matching_setting_in_scripts_and_recipes(pool, codec, flags):
-    assert pool.run(description, 2, codec) == [flags] * 2
+    assert pool.run(get_enabled_codec_flags, 2, codec) == [flags] * 2
     expected = SyncSection(codec=codec.partition("+")[0], **dict.fromkeys(flags, True))
     assert check(SyncSection, {"codec": codec}) == expected
 

@@ -28,7 +28,7 @@ class LogCollector(logging.Handler):
 
 
 def compress_warnings(context: Context, width: int, codec: str, frozen: bool) -> list[str]:
-    """What `compress` writes to the log for a model of two matrices, of which the first may be frozen."""
+    """Return the `NOTHING_COMPRESSED` warnings that `compress` logs for two layers, the first optionally frozen."""
     heard, log = LogCollector(), logging.getLogger("trainingkit")
     log.addHandler(heard)
     model = nn.Sequential(nn.Linear(width, width), nn.Linear(width, 2))
@@ -52,7 +52,7 @@ def test_compress_warns_when_nothing_is_compressible(pool: Pool) -> None:
     assert pool.run(compress_warnings, 1, 8, int4, False) == [[]]
 
 
-def run_small(context: Context, folder: str) -> None:
+def train_small_model_with_int4(context: Context, folder: str) -> None:
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     settings = config(sync={"codec": "all|int4"})
@@ -62,5 +62,5 @@ def run_small(context: Context, folder: str) -> None:
 
 
 def test_run_records_an_event_when_nothing_is_compressible(pool: Pool, tmp_path: Path) -> None:
-    pool.run(run_small, 2, str(tmp_path))
+    pool.run(train_small_model_with_int4, 2, str(tmp_path))
     assert (0, "codec", NOTHING_COMPRESSED) in events(tmp_path)

@@ -25,6 +25,8 @@ STEPS = 9
 
 
 class WorldChanges(Callback):
+    """Records the steps at which `on_world_change` is called."""
+
     def __init__(self) -> None:
         self.steps: list[int] = []
 
@@ -44,6 +46,7 @@ def reconnect(session: Session) -> Session:
 def train(
     context: Context, folder: Path, sections: dict[str, Any], rebuild_at: list[int], crash: bool = False
 ) -> dict[str, Any]:
+    """Train, and rebuild the runtime on new process groups after each step in `rebuild_at`."""
     torch.manual_seed(1)
     model = nn.Sequential(
         nn.Linear(FEATURES, 64), nn.BatchNorm1d(64), nn.Linear(64, 64), nn.Tanh(), nn.Dropout(0.2), nn.Linear(64, 3)

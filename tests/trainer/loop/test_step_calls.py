@@ -19,8 +19,8 @@ MOST_CALLS = 260
 """Of functions in Python and C, outside of the loss function, backward and the optimizer."""
 
 
-class Calls:
-    """Counts calls by name while it is entered, but not what functions of `others` call."""
+class CallCounter:
+    """Counts function calls by name inside its context, except those nested in the functions `others`."""
 
     def __init__(self, *others: Any) -> None:
         self.found: Counter[str] = Counter()
@@ -28,7 +28,7 @@ class Calls:
         self._depth = 0
         self._hidden: int | None = None
 
-    def __enter__(self) -> Calls:
+    def __enter__(self) -> CallCounter:
         sys.setprofile(self._seen)
         return self
 
@@ -36,6 +36,7 @@ class Calls:
         sys.setprofile(None)
 
     def _seen(self, frame: FrameType, event: str, called: Any) -> None:
+        """Handle one `sys.setprofile` event."""
         if event in ("call", "c_call"):
             self._depth += 1
             if self._hidden is None:
@@ -58,7 +59,9 @@ def test_steady_step_makes_few_calls_and_reads_gradients_once(tmp_path: Path) ->
     with Kit(open_alone(tmp_path), model, optimizer, config(run={"steps": 100, "log_every": 0})) as kit:
         for _ in range(12):
             kit.step(loss_fn, batch)
-        steps = [Calls(loss_fn, step_ddp.backward, type(optimizer).step, type(optimizer).zero_grad) for _ in range(5)]
+        steps = [
+            CallCounter(loss_fn, step_ddp.backward, type(optimizer).step, type(optimizer).zero_grad) for _ in range(5)
+        ]
         for counted in steps:
             with counted:
                 kit.step(loss_fn, batch)
@@ -73,12 +76,12 @@ def test_steady_step_makes_few_calls_and_reads_gradients_once(tmp_path: Path) ->
 def test_an_overridden_zero_grad_is_called(tmp_path: Path) -> None:
     calls: list[bool] = []
 
-    class Counting(torch.optim.SGD):
+    class ZeroGradRecorder(torch.optim.SGD):
         def zero_grad(self, set_to_none: bool = True) -> None:
             calls.append(set_to_none)
             super().zero_grad(set_to_none)
 
     model = nn.Linear(4, 4)
-    with Kit(open_alone(tmp_path), model, Counting(model.parameters(), lr=0.1), config()) as kit:
+    with Kit(open_alone(tmp_path), model, ZeroGradRecorder(model.parameters(), lr=0.1), config()) as kit:
         kit.step(loss_fn, torch.ones(2, 4))
     assert calls == [True]

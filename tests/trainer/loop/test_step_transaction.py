@@ -24,7 +24,7 @@ def train_with_nan(context: Context, folder: str, settings: dict[str, Any], pois
     model = Net(0.0)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     rate = torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.5)
-    states = [_state(model, optimizer, rate)]
+    states = [_digest_state(model, optimizer, rate)]
     with Kit(session, model, optimizer, config(**settings), rate=rate) as kit:
         for batch in kit.batches(batches(20, rank=context.rank)):
             step = kit.step_number + 1
@@ -34,11 +34,11 @@ def train_with_nan(context: Context, folder: str, settings: dict[str, Any], pois
                 return found * float("nan") if step in poison and context.rank == context.world_size - 1 else found
 
             kit.step(loss, batch)
-            states.append(_state(model, optimizer, rate))
+            states.append(_digest_state(model, optimizer, rate))
     return states
 
 
-def _state(model: torch.nn.Module, optimizer: torch.optim.Optimizer, rate: Any) -> dict[str, str]:
+def _digest_state(model: torch.nn.Module, optimizer: torch.optim.Optimizer, rate: Any) -> dict[str, str]:
     return {
         "parameters": digest([p.data for p in model.parameters()]),
         "buffers": digest(dict(model.named_buffers())),
@@ -108,6 +108,7 @@ def test_non_scalar_loss_is_explained(tmp_path: Path) -> None:
 
 
 def diverge_in_local_steps(context: Context, folder: Path) -> None:
+    """Check that repeated NaN losses in local steps raise a `StepError` that advises a lower learning rate."""
     model = Net(0.0)
     settings = config(run={"steps": 4}, step={"max_aborts": 2}, sync={"codec": "every(8)|all|int8"})
     kit = Kit(open_rank(context, folder), model, torch.optim.SGD(model.parameters(), lr=0.1), settings)

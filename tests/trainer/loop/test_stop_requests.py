@@ -20,8 +20,8 @@ from trainingkit.trainer.state.train_state import RestartReason
 STEPS = 6
 
 
-def attached(folder: Path, stop_in: int | None = None, how: str = "") -> Kit:
-    """Take six steps as under `attach`, without a report. A signal or the stop file requests a stop in one."""
+def train_with_stop_request(folder: Path, stop_in: int | None = None, how: str = "") -> Kit:
+    """Train as under `attach`, and request a stop in step `stop_in`. `how` is "file" or a signal's name."""
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     session = open_alone(folder)
@@ -42,11 +42,11 @@ def attached(folder: Path, stop_in: int | None = None, how: str = "") -> Kit:
 def test_stop_is_reported_and_the_next_start_resumes(
     tmp_path: Path, how: str, by: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kit = attached(tmp_path, stop_in=3, how=how)
+    kit = train_with_stop_request(tmp_path, stop_in=3, how=how)
     assert (kit.stopped, kit.step_number, kit.exit_code) == (by, 3, 75)
     advice = f"To resume, start the script again with run.folder = {str(tmp_path)!r}."
     assert f"Stopped by {by} after step 3; the state is saved. {advice}" in capsys.readouterr().out
-    again = attached(tmp_path)
+    again = train_with_stop_request(tmp_path)
     assert (again.stopped, again.step_number, again.exit_code) == (None, STEPS, 0)
     assert sorted(losses(tmp_path)) == list(range(1, STEPS + 1))
 
@@ -89,6 +89,7 @@ sys.exit(kit.exit_code)
 
 
 def torchrun(folder: Path, word: str) -> Finished:
+    """Run `script.py` with the argument `word` on two ranks under torchrun."""
     words = ("--standalone", "--nproc-per-node", "2", "--max-restarts", "2", "script.py")
     run = start_cli([word], cwd=folder, command=(sys.executable, "-m", "torch.distributed.run", *words))
     try:

@@ -28,6 +28,7 @@ def add_step(backlog, step):
 
 
 def serve(steps):
+    """Return a backlog of `steps` steps, a `Donor` that serves it, and a function that requests entries."""
     backlog, joiner = Backlog(10**6), donor._Joiner()
     for step in range(1, steps + 1):
         add_step(backlog, step)
@@ -35,6 +36,7 @@ def serve(steps):
     member._joiners.append(joiner)
 
     def request(after, part=(0, 1)):
+        """Request the backlog entries after step `after`, as a joining host does."""
         position = {"cursor": (max(0, after - 1), None), "skip": min(1, after)}
         return member._next_entries(position | {"part": part, "waits": False, "is_cheapest_only": False}, joiner)
 
@@ -59,6 +61,8 @@ def test_training_pauses_only_for_a_responsive_joining_host_that_lags(monkeypatc
     delays = []
 
     class Recording(threading.Condition):
+        """Records whether each `wait_for` would block, and returns at once."""
+
         def wait_for(self, predicate, timeout=None):
             delays.append(not predicate())
 

@@ -17,6 +17,7 @@ SCRIPT = (sys.executable, str(Path(__file__).parents[2] / "support" / "elastic_s
 
 
 def start(hosts, ranks, *words, strikes):
+    """Start the script on one host per rank, with the faults that `strikes` lists by rank."""
     port = reserve_port()
     for rank in range(ranks):
         job = {"RANK": str(rank), "WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}

@@ -61,7 +61,7 @@ sys.exit(kit.exit_code)
 
 
 def invite(hosts, count, *overrides, strikes=None):
-    """Start an invited run. The cache holds each host's invitation."""
+    """Start a run with `--invite` and join the other hosts. Each stores the invitation in its own cache."""
     listen = ("--listen", f"127.0.0.1:{reserve_port()}")  # A hub that returns needs the same port again.
     words = ("train", "job.toml", *settings(*overrides), "--hosts", str(count), "--invite", *listen)
     for host in range(count):

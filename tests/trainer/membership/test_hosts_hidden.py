@@ -9,7 +9,7 @@ from support.elastic_runs import ENDLESS, INT4, LR, check_catch_up, check_replic
 
 
 def check_no_step_is_lost(runs, momentum=0.0):
-    """The gradient of `seen` sums to one in every update, whichever ranks contributed to it."""
+    """Check that every update was applied, given that each gradient of `seen` sums to one. Return the steps."""
     steps, weights = check_replicas(runs)
     expected = -LR * sum((1 - momentum**step) / (1 - momentum) for step in range(1, steps + 1))
     torch.testing.assert_close(float(weights["seen"].sum()), expected, rtol=0, atol=LR / 4)

@@ -30,12 +30,14 @@ from trainingkit.trainer.membership.regroup import resized_hosts
 
 
 def stop(hosts, *running):
+    """Wait for three steps after the last join, stop the run with SIGTERM, and check that the hosts exit with 75."""
     hosts.expect(running[-1], r"(?s)has joined\. (?!.*has joined).*(\nstep \d+/.*){3}")
     hosts.commands[running[0]].signal(signal.SIGTERM)
     hosts.finish(75, *running)
 
 
 def own_join(hosts, host):
+    """Return the details of the host's latest join event, from the rank that received the most bytes."""
     return max(changes(hosts.run(host), "join"), key=lambda each: (each.attempt, each.detail["received_bytes"])).detail
 
 

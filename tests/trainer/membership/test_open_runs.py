@@ -51,7 +51,7 @@ RELAY = 9
 
 
 class OpenRun:
-    """An open run that trains slowly until `finish`. Host 0 is reached through `router`."""
+    """Drives a run that hosts join by invitation. It trains slowly until `finish`. Host 0 is behind `router`."""
 
     def __init__(self, hosts, router, port):
         self.hosts, self.router = hosts, router
@@ -62,6 +62,7 @@ class OpenRun:
         return self.hosts.run(host).root.parents[1]
 
     def pace(self, host, seconds):
+        """Set the delay that a host adds to each training forward pass."""
         self.folder(host).mkdir(exist_ok=True)
         (self.folder(host) / "pace.new").write_text(str(seconds))
         (self.folder(host) / "pace.new").replace(self.folder(host) / "pace")
@@ -73,12 +74,14 @@ class OpenRun:
         self.hosts.start(host, *self._words[host], env={"XDG_CACHE_HOME": str(self.folder(host) / "cache")})
 
     def invite(self, *overrides, grace_s=4):
+        """Start training on host 0 with `--invite`, reusing the invitation if there is one."""
         route = (self.invitation,) if self.invitation else self.route
         overrides = settings(*SETTINGS, f"membership.open_grace_s={grace_s}", *overrides)
         self.start(0, "train", "job.toml", *overrides, "--invite", *route)
         self.invitation = self.invitation or self.hosts.expect(0, INVITATION)[1]
 
     def join(self, host, *words):
+        """Join a host to the run, and wait until it has taken two steps."""
         self.start(host, "join", self.invitation, "--allow-code", *words)
         self.expect(host, f"has joined{TWO_STEPS}")
 
@@ -87,6 +90,7 @@ class OpenRun:
         self._read_up_to[host] = self.hosts.expect(host, rf"(?s)\A.{{{self._read_up_to[host]}}}.*?{pattern}").end()
 
     def step(self, host):
+        """Return the last step that a host printed."""
         return int(re.findall(r"\nstep +(\d+)/", self.hosts.commands[host].stdout())[-1])
 
     def kill(self, host):
@@ -94,6 +98,7 @@ class OpenRun:
         until(lambda: not orphans(self.hosts.commands[host].marker), deadline_s=DEADLINE_S, what="the host's end")
 
     def finish(self, *numbers, is_lossless=True):
+        """Let these hosts finish at full speed, and check their lineage, sample use and (if lossless) weights."""
         for host in numbers:
             self.pace(host, 0)
         self.hosts.finish(0, *numbers)
@@ -246,7 +251,7 @@ def test_long_step_does_not_trigger_the_heartbeat_timeout(open_run):
 
 @pytest.mark.slow
 def test_descriptors_and_threads_do_not_grow_with_the_steps(open_run):
-    def usage_at(step):
+    def count_fds_and_threads_at(step):
         open_run.hosts.expect(0, f"step +{step}/")
         processes = [each for command in open_run.hosts.commands.values() for each in orphans(command.marker)]
         return [sum(map(count, processes)) for count in (psutil.Process.num_fds, psutil.Process.num_threads)]
@@ -255,7 +260,10 @@ def test_descriptors_and_threads_do_not_grow_with_the_steps(open_run):
     open_run.join(1)
     for host in (0, 1):
         open_run.pace(host, 0)
-    assert all(late < early + 10 for early, late in zip(usage_at(210), usage_at(1210), strict=True))
+    assert all(
+        late < early + 10
+        for early, late in zip(count_fds_and_threads_at(210), count_fds_and_threads_at(1210), strict=True)
+    )
 
 
 @pytest.mark.long
@@ -298,13 +306,18 @@ def test_a_host_with_other_settings_is_refused_instead_of_training_alone(open_ru
 
 
 def test_tie_between_network_partitions_makes_exactly_one_side_rejoin():
-    def at(branch, step):
+    def make_host_status(branch, step):
         return HostStatus(branch, State.TRAINING, step, branch=branch)
 
     pairs = ("ab", "ba")
-    assert {choose_action(at(own, 20), [at(other, 19)]).action for own, other in pairs} == {Action.CONTINUE}
-    assert [resolve_tie(at(own, 16), [at(other, 19)]).action for own, other in pairs] == [Action.JOIN, Action.CONTINUE]
-    assert resolve_tie(at("a", 16), [at("b", 3)]).action == Action.CONTINUE
+    assert {choose_action(make_host_status(own, 20), [make_host_status(other, 19)]).action for own, other in pairs} == {
+        Action.CONTINUE
+    }
+    assert [resolve_tie(make_host_status(own, 16), [make_host_status(other, 19)]).action for own, other in pairs] == [
+        Action.JOIN,
+        Action.CONTINUE,
+    ]
+    assert resolve_tie(make_host_status("a", 16), [make_host_status("b", 3)]).action == Action.CONTINUE
 
 
 def test_an_invitation_waits_for_all_hosts_of_a_fixed_mesh(capsys):

@@ -24,7 +24,7 @@ TRAINING = (
 
 
 def train_disturbed(hosts, *overrides):
-    """Return the folders of five hosts, of which the last two finish. The minimum makes the run wait for each join."""
+    """Train while three hosts leave and two join. Return all five run folders, of which the last two finish."""
     strikes = {2: "backward:6:SIGKILL", 1: "forward:17:SIGKILL", 0: "update:33:SIGTERM"}
     hosts.train("2:3", *TRAINING, "membership.on_signal=leave", *overrides, strikes=strikes)
     hosts.finish(1, 2, 1)

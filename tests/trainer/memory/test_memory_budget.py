@@ -34,7 +34,7 @@ WIDTH, BLOCKS, ROWS = 32, 5, 2_000
 
 
 class Wide(nn.Module):
-    """A block with dropout that keeps five times its input."""
+    """Applies a residual block with dropout, whose saved activations are five times the size of its input."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ def loss_fn(model: nn.Module, batch: torch.Tensor) -> torch.Tensor:
 def make_kit(
     folder: Path, steps: int, budget: str | None, kind: type[torch.optim.Optimizer] = torch.optim.SGD
 ) -> tuple[Any, torch.Tensor]:
-    """A kit and its one batch."""
+    """Return a `Kit` with this memory budget, and a batch to train on."""
     model = net()
     optimizer = kind(model.parameters(), lr=0.01)  # pyright: ignore[reportCallIssue]
     settings = {"run": {"folder": str(folder), "steps": steps}, "memory": {"budget": budget}}
@@ -134,7 +134,7 @@ def test_impossible_budget_fails_with_remedies(tmp_path: Path) -> None:
 
 
 def reported_peaks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return a list whose maximum memory budgets read as the peak."""
+    """Mock the peak memory that budgets read as the maximum of a list, and return that list."""
     peaks: list[int] = []
     monkeypatch.setattr("trainingkit.trainer.memory.budget.peak_bytes", lambda _device: max(peaks, default=1))
     monkeypatch.setattr("trainingkit.trainer.memory.budget.reset_peak", lambda _device: peaks.clear())
@@ -142,7 +142,7 @@ def reported_peaks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def exceed_on_last_rank(context: Context, folder: str, phase: str) -> tuple[str, int]:
-    """Return the error and the last step. Only one rank has a budget."""
+    """Exceed the last rank's memory budget during `phase`, and return the error message and the last step."""
 
     def build(budget: str | None) -> Kit:
         model = net()
@@ -150,6 +150,7 @@ def exceed_on_last_rank(context: Context, folder: str, phase: str) -> tuple[str,
         return Kit(open_rank(context, Path(folder)), model, torch.optim.SGD(model.parameters(), lr=0.01), settings)
 
     def greedy(function: Any, when: str) -> Any:
+        """Wrap `function` so that it reports a 2 GB peak if `when` is the phase under test."""
         return lambda *args, **kwargs: (peaks.append(2 * 10**9 * (phase == when)), function(*args, **kwargs))[1]
 
     with pytest.MonkeyPatch.context() as monkeypatch:
@@ -213,18 +214,18 @@ def _train_with_local_steps(context: Context, budget: str | None) -> tuple[list[
     settings += [f"memory.budget='{budget}'"] if budget else []
     launch, live, digests = Fragment.launch, [], []
 
-    def counting(fragment: Fragment) -> bool:
+    def count_gradients_and_launch(fragment: Fragment) -> bool:
         live.append(sum(parameter.grad is not None for parameter in fragment.parameters()))
         return launch(fragment)
 
-    class Weights(tk.Callback):
+    class WeightDigestRecorder(tk.Callback):
         def on_train_end(self, kit: Kit, status: str) -> None:
             digests.append(digest(kit.model.state_dict()))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Fragment, "launch", counting)
+        patch.setattr(Fragment, "launch", count_gradients_and_launch)
         run = RunFolder(context.tmp / "run")
-        tk.Trainer(Path(__file__).parents[1] / "tiny.toml", settings, run=run, callbacks=[Weights()]).fit()
+        tk.Trainer(Path(__file__).parents[1] / "tiny.toml", settings, run=run, callbacks=[WeightDigestRecorder()]).fit()
     return live, digests[0]
 
 
@@ -266,6 +267,8 @@ class Unrepeatable(Wide):
 
 
 class OwnGenerator(Wide):
+    """Scales its output by a random number from a private generator."""
+
     def __init__(self) -> None:
         super().__init__()
         self.generator = torch.Generator().manual_seed(0)

@@ -23,7 +23,7 @@ CHECKPOINTING, STREAMING, SHORT_CHATS_ONLY = 26_000_000, 16_500_000, 6_000_000
 
 
 class Observer(trainingkit.Callback):
-    """Records a run, and resizes the GPU after the steps in `sizes`, as another program would."""
+    """Records losses, notices and forward passes. `sizes` sets the simulated GPU's available bytes, by step."""
 
     def __init__(self, sizes: dict[int, int]) -> None:
         gc.collect()
@@ -32,6 +32,7 @@ class Observer(trainingkit.Callback):
         self.resize(0)
 
     def resize(self, step: int) -> None:
+        """Apply the GPU memory size that is scheduled for this step, if any."""
         if step in self.sizes:
             os.environ["SIMULATED_CUDA_MEMORY"] = str(self.before + self.sizes[step])
 
@@ -52,6 +53,7 @@ class Observer(trainingkit.Callback):
 
 
 def finetune(context: Context, settings: list[str], *sizes: dict[int, int]) -> Observer:
+    """Fine-tune on a simulated GPU with one memory schedule per rank, and return this rank's `Observer`."""
     torch.cuda.set_device(context.rank)
     observer = Observer(sizes[context.rank])
     result = trainingkit.Trainer(
@@ -104,6 +106,7 @@ def test_a_cpu_worker_streams_when_its_process_grows(job, tmp_path, monkeypatch,
     observer = Observer({})
 
     def process_bytes():
+        """Report a resident memory size that rises by `growth` after the last step."""
         return {"RssAnon": fitting.PROCESS_BYTES + growth * (len(observer.losses) >= STEPS)}
 
     monkeypatch.setattr(fitting, "process_bytes", process_bytes)

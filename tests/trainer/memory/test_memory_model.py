@@ -22,6 +22,7 @@ CPU = torch.device("cpu")
 
 
 def load(folder, *settings, layers=2):
+    """Write a checkpoint and chats, and return a bf16 recipe for them, its data info and the prepared model."""
     base = sized_checkpoint(folder / "base", layers=layers)
     recipe = load_recipe("finetune", [*sized_settings(folder, base, [20, 30]), "precision.compute=bf16", *settings])
     info = open_data(recipe).info

@@ -29,24 +29,25 @@ WORDS = ("data.kind=text", "snapshot.every=0")
 
 @pytest.fixture
 def words(tmp_path: Path) -> Path:
+    """Write a small text corpus, and return its path."""
     path = tmp_path / "words.txt"
     path.write_text("".join(f"the number {n} and its square {n * n}\n" for n in range(900)))
     return path
 
 
-def small(words: Path, *more: str) -> Recipe:
+def load_small_recipe(words: Path, *more: str) -> Recipe:
     return load_recipe("default", [*SMALL, *WORDS, f"data.path='{words}'", *more])
 
 
-def estimate(recipe: Recipe, ranks: int = 1) -> Prediction:
+def predict_on_cpu(recipe: Recipe, ranks: int = 1) -> Prediction:
     return predict(recipe, ranks=ranks, device=torch.device("cpu"))
 
 
 def test_parameter_and_state_bytes_match_a_manual_count(words: Path) -> None:
-    recipe = small(words)
+    recipe = load_small_recipe(words)
     count = recipe.model_section().parameter_count(recipe.data_section().open().info)
     assert count is not None
-    plain, tight = estimate(recipe), estimate(small(words, "optimizer.states=8bit"))
+    plain, tight = predict_on_cpu(recipe), predict_on_cpu(load_small_recipe(words, "optimizer.states=8bit"))
     assert plain.how == FAKE_TENSOR_METHOD
     assert 4 * count <= plain.parts[PARAMETERS] <= 4 * count + 4096, "and the table of rotary positions"
     vectors = 5 * 64  # two norms a layer and the last one: too small for 8 bits
@@ -59,19 +60,24 @@ def test_parameter_and_state_bytes_match_a_manual_count(words: Path) -> None:
 
 
 def test_predicted_activation_memory_scales_linearly_with_batch_size(words: Path) -> None:
-    one, two = (estimate(small(words, f"batch.size={size}")).phases["step"][ACTIVATIONS] for size in (8, 16))
+    one, two = (
+        predict_on_cpu(load_small_recipe(words, f"batch.size={size}")).phases["step"][ACTIVATIONS] for size in (8, 16)
+    )
     assert two == pytest.approx(2 * one, rel=0.1)
 
 
 @pytest.mark.long
 def test_compression_adds_residuals_to_the_buckets(words: Path) -> None:
-    plain, int4 = (estimate(small(words, f"sync.codec='{codec}'"), ranks=2) for codec in ("none", "all|int4(block=64)"))
-    assert EXCHANGE not in estimate(small(words)).parts
+    plain, int4 = (
+        predict_on_cpu(load_small_recipe(words, f"sync.codec='{codec}'"), ranks=2)
+        for codec in ("none", "all|int4(block=64)")
+    )
+    assert EXCHANGE not in predict_on_cpu(load_small_recipe(words)).parts
     weights = plain.parts[PARAMETERS]
     assert EXCHANGE not in plain.parts, "the gradients are the buckets"
     assert plain.parts["gradients"] == pytest.approx(weights, rel=0.01)
     assert int4.parts[EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the residual and its pending copy"
-    local = estimate(small(words, "sync.codec='every(4)|all|int4'"), ranks=2)
+    local = predict_on_cpu(load_small_recipe(words, "sync.codec='every(4)|all|int4'"), ranks=2)
     assert local.how == FAKE_TENSOR_METHOD
     assert local.phases["step"][EXCHANGE] == pytest.approx(2 * weights, rel=0.01), "the global model and the residual"
 
@@ -85,9 +91,9 @@ def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path:
         "        if scores.abs().sum().item() < 0:\n            raise ValueError\n"
         "        return nn.functional.cross_entropy(scores.mT, labels)\n"
     )
-    recipe = small(words)
+    recipe = load_small_recipe(words)
     recipe = recipe.model_copy(update={"model": {"kind": "python", "ref": f"{tmp_path / 'looks.py'}:Looks"}})
-    prediction = estimate(recipe)
+    prediction = predict_on_cpu(recipe)
     assert "two and four samples" in prediction.how
     assert prediction.parts[PARAMETERS] == 4 * 256 * 256
     assert prediction.phases["step"][ACTIVATIONS] >= 8 * 64 * 256 * 4
@@ -100,8 +106,8 @@ def test_data_dependent_model_is_measured_on_real_samples(words: Path, tmp_path:
 def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
     words: Path, axis: str, low: float, high: float
 ) -> None:
-    whole = estimate(small(words)).phases["step"]
-    part = estimate(small(words, f"parallel.{axis}=2", "parallel.micro_batches=4"), ranks=2)
+    whole = predict_on_cpu(load_small_recipe(words)).phases["step"]
+    part = predict_on_cpu(load_small_recipe(words, f"parallel.{axis}=2", "parallel.micro_batches=4"), ranks=2)
     assert part.how == FAKE_TENSOR_METHOD
     unsplit = 4 * 256 * 64 if axis == "tensor" else 0  # the embedding
     assert part.parts[PARAMETERS] == pytest.approx((whole[PARAMETERS] + unsplit) / 2, rel=0.01)
@@ -112,8 +118,8 @@ def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
 @pytest.mark.long
 @pytest.mark.parametrize("setting", ["optimizer.kind=muon", "lora.rank=4", "memory.chunked_loss=on"])
 def test_predicted_step_memory_matches_the_measured_peak(words: Path, setting: str) -> None:
-    recipe = small(words, setting)
-    prediction, info = estimate(recipe), recipe.data_section().open().info
+    recipe = load_small_recipe(words, setting)
+    prediction, info = predict_on_cpu(recipe), recipe.data_section().open().info
     with TensorMeter() as meter:
         model, ids = recipe.build_model(info), torch.zeros(8, 64, dtype=torch.int64)
         prepare_local_model(model, recipe, ids.device)
@@ -141,7 +147,7 @@ def test_frozen_base_memory_is_predicted_from_the_storage_dtype(words: Path, tmp
         ("precision.weights=bf16", 2 * (layers + rest)),
         ("model.quantization=nf4", 4.5 / 8 * layers + 4 * rest),
     ):
-        prediction = estimate(
+        prediction = predict_on_cpu(
             load_recipe("default", [*WORDS, f"data.path='{words}'", "precision.compute=fp32", *base, setting])
         )
         assert prediction.how == FAKE_TENSOR_METHOD
@@ -181,7 +187,7 @@ def test_convolution_prediction_includes_temporary_copies() -> None:
 
 def test_memory_advice_prefers_the_cheapest_sufficient_remedy(words: Path) -> None:
     held = {PARAMETERS: 100, "gradients": 100, STATES: 200, ACTIVATIONS: 600}
-    recipe = small(words)
+    recipe = load_small_recipe(words)
     first, *rest = find_remedies(held, recipe, ranks=4, blocks=4)
     assert first.settings == ("batch.size=4", "step.accumulate=2") and first.saves == 300
     assert len(rest) == 2
@@ -195,16 +201,16 @@ def test_memory_advice_prefers_the_cheapest_sufficient_remedy(words: Path) -> No
         next(way.settings[0] for way in find_remedies(few, recipe, ranks=4, blocks=4, missing=200))
         == "parallel.shard=4"
     )
-    tight = small(words, "optimizer.states=8bit")
+    tight = load_small_recipe(words, "optimizer.states=8bit")
     assert any("shard" in str(way) for way in find_remedies(few, tight, ranks=4, blocks=4))
     for way in find_remedies(held, recipe, ranks=4, blocks=4):  # what is advised can be typed
-        small(words, *way.settings)
+        load_small_recipe(words, *way.settings)
 
 
 @pytest.mark.parametrize("axes", [("shard=2",), ("pipeline=2", "replicate=2"), ("tensor=2", "recompute=full")])
 def test_remedies_for_a_parallel_model_are_compatible_with_its_mesh(words: Path, axes: tuple[str, ...]) -> None:
     held = {PARAMETERS: 100, "gradients": 100, STATES: 200, ACTIVATIONS: 600}
-    recipe = small(words, *(f"parallel.{axis}" for axis in axes))
+    recipe = load_small_recipe(words, *(f"parallel.{axis}" for axis in axes))
     ways = find_remedies(held, recipe, ranks=4, blocks=4)
     assert [way.settings[0].split("=")[0] for way in ways] == [
         "batch.size",
@@ -213,17 +219,20 @@ def test_remedies_for_a_parallel_model_are_compatible_with_its_mesh(words: Path,
         *(["optimizer.states"] if "recompute=full" in axes else []),
     ]
     for way in ways:
-        check_compatibility(small(words, *(f"parallel.{axis}" for axis in axes), *way.settings), world_size=4)
+        check_compatibility(
+            load_small_recipe(words, *(f"parallel.{axis}" for axis in axes), *way.settings), world_size=4
+        )
 
 
 def test_a_budget_beyond_free_memory_is_lowered(words: Path) -> None:
-    held, recipe = {ACTIVATIONS: 6 * 10**9}, small(words, "memory.budget=9GB")
+    held, recipe = {ACTIVATIONS: 6 * 10**9}, load_small_recipe(words, "memory.budget=9GB")
     typed = [way.settings for way in find_remedies(held, recipe, ranks=1, blocks=4, limit=3 * 10**9)]
     assert ("memory.budget=3000MB",) in typed
     assert not any("budget" in str(way) for way in find_remedies(held, recipe, ranks=1, blocks=4))
 
 
 def shard_memory(context: Context) -> dict[str, int]:
+    """Take one AdamW step on an FSDP2-sharded layer, and return this rank's accounted bytes by category."""
     forget_meshes()
     model = torch.nn.Linear(64, 64, bias=False)
     fully_shard(model, mesh=init_device_mesh("cpu", (context.world_size,)))
@@ -301,14 +310,14 @@ def test_out_of_memory_error_lists_memory_by_category(tmp_path: Path) -> None:
 
 @pytest.mark.gpu
 def test_a_gpu_prediction_separates_host_memory(words: Path) -> None:
-    def on_gpu(*settings: str) -> Prediction:
-        return predict(small(words, *settings), ranks=2, device=torch.device("cuda"))
+    def predict_on_gpu(*settings: str) -> Prediction:
+        return predict(load_small_recipe(words, *settings), ranks=2, device=torch.device("cuda"))
 
-    plain, compressed = on_gpu("sync.codec=none"), on_gpu("sync.codec=all|int4(block=64)")
+    plain, compressed = predict_on_gpu("sync.codec=none"), predict_on_gpu("sync.codec=all|int4(block=64)")
     weights = plain.parts[PARAMETERS]
     assert EXCHANGE not in plain.parts and EXCHANGE not in compressed.parts
     assert compressed.host_phases["step"][EXCHANGE] == pytest.approx(2 * weights, rel=0.01)
-    staged = on_gpu("sync.codec=none", "snapshot.every=5").host_phases["snapshot"]["copy for snapshots"]
+    staged = predict_on_gpu("sync.codec=none", "snapshot.every=5").host_phases["snapshot"]["copy for snapshots"]
     assert staged == pytest.approx(3 * weights / 2, rel=0.01)  # each rank writes half of the weights and moments
     for codec in ("auto", "all|int4(block=64)", "every(2)|all|int4(block=64)"):
-        assert on_gpu(f"sync.codec={codec}", "sync.residuals=device").parts[EXCHANGE] > 1.99 * weights
+        assert predict_on_gpu(f"sync.codec={codec}", "sync.residuals=device").parts[EXCHANGE] > 1.99 * weights

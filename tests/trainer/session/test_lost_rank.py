@@ -33,7 +33,7 @@ def test_update_is_not_applied_after_a_rank_is_lost(tmp_path: Path, fails: bool)
     peers = PeerWatch(store, 0, address="127.0.0.1", on_lost=lambda _rank: freed.set())
     other = PeerWatch(store, 1, address="127.0.0.1", on_lost=lambda _rank: None)
 
-    def loses_rank_1(model: Any, batch: Any) -> torch.Tensor:
+    def drop_peer_during_loss(model: Any, batch: Any) -> torch.Tensor:
         if kit.step_number == 1:
             other.close(failed=True)
             assert freed.wait(10)
@@ -46,14 +46,14 @@ def test_update_is_not_applied_after_a_rank_is_lost(tmp_path: Path, fails: bool)
     session = dataclasses.replace(open_alone(tmp_path), peers=peers)
     data, before = batches(2), list[torch.Tensor]()
     with pytest.raises(PeerLost, match="Lost rank 1"), Kit(session, model, optimizer, config()) as kit:
-        kit.step(loses_rank_1, data[0])
+        kit.step(drop_peer_during_loss, data[0])
         before += [parameter.detach().clone() for parameter in model.parameters()]
-        kit.step(loses_rank_1, data[1])
+        kit.step(drop_peer_during_loss, data[1])
     assert all(torch.equal(a, b) for a, b in zip(before, model.parameters(), strict=True))
     peers.close()
 
 
-def loses_its_peer(context: Context, folder: str) -> None:
+def train_until_peer_lost(context: Context, folder: str) -> None:
     """Train over NCCL, which alone would wait minutes for a dead peer, and expect `PeerLost`."""
     device = torch.device("cuda", context.rank)
     torch.cuda.set_device(device)
@@ -72,7 +72,8 @@ def loses_its_peer(context: Context, folder: str) -> None:
             kit.step(loss_fn, batch)
 
 
-def aborts_with_three_groups(context: Context) -> int:
+def count_aborted_groups(context: Context) -> int:
+    """Create an NCCL, a mixed and a Gloo group, report a lost rank, and return the number of aborts."""
     for backend in ("nccl", "cpu:gloo,cuda:nccl", "gloo"):
         dist.new_group(backend=backend)
     run = RunFolder(context.tmp)
@@ -84,7 +85,7 @@ def aborts_with_three_groups(context: Context) -> int:
 
 @pytest.mark.gpu(simulated=True)
 def test_every_nccl_group_is_aborted(pool: Pool) -> None:
-    assert pool.run(aborts_with_three_groups, 1) == [2]
+    assert pool.run(count_aborted_groups, 1) == [2]
 
 
 def test_lost_peer_does_not_mask_a_local_failure(tmp_path: Path) -> None:
@@ -95,7 +96,7 @@ def test_lost_peer_does_not_mask_a_local_failure(tmp_path: Path) -> None:
     assert outcome.read(run) == {0: own}
 
 
-def hangs_in_abort(_context: Context, run: RunFolder) -> None:
+def handle_lost_rank_with_hung_abort(_context: Context, run: RunFolder) -> None:
     with mock.patch.object(liveness, "abort_collectives", lambda _device: threading.Event().wait()):
         LostRankHandler(run, 0, torch.device("cpu"), deadline_s=0.01)(1)
 
@@ -104,7 +105,7 @@ def test_a_rank_that_hangs_in_the_abort_exits_and_leaves_its_outcome(pool: Pool,
     run = RunFolder(tmp_path)
     run.create()
     with pytest.raises(RankFailed) as caught:
-        pool.run(hangs_in_abort, 1, run)
+        pool.run(handle_lost_rank_with_hung_abort, 1, run)
     assert caught.value.exited == {0: 1}
     assert "Lost rank 1" in repr(outcome.read(run)[0])
 
@@ -112,6 +113,6 @@ def test_a_rank_that_hangs_in_the_abort_exits_and_leaves_its_outcome(pool: Pool,
 @pytest.mark.gpu(2)
 def test_under_nccl_a_killed_rank_is_named_within_seconds(pool: Pool, tmp_path: Path) -> None:
     with pytest.raises(RankFailed) as caught:
-        pool.run(loses_its_peer, 2, str(tmp_path), faults=[Fault(1, 3, "kill")], grace_s=30, deadline_s=90)
+        pool.run(train_until_peer_lost, 2, str(tmp_path), faults=[Fault(1, 3, "kill")], grace_s=30, deadline_s=90)
     assert caught.value.died == {1: signal.SIGKILL}
     assert list(caught.value.results) == [0]

@@ -17,6 +17,7 @@ TINY = Path(__file__).parents[1] / "tiny.toml"
 
 
 def attach(context, settings, lr):
+    """Attach with `settings` and `lr` on all ranks but 0. Return the run path and disk leadership, or the error."""
     home = context.tmp / f"host-{context.rank}"
     home.mkdir()
     model = torch.nn.Linear(2, 2)
@@ -48,6 +49,7 @@ def test_host_settings_may_differ_and_each_rank_resolves_the_folder_name(pool):
 
 
 def attach_after_unequal_histories(context):
+    """Attach as if each rank had already opened a different number of sessions."""
     session._OPENED = itertools.count(1000 * (1 + context.rank))
     return attach(context, {}, 0.1)
 
@@ -58,6 +60,7 @@ def test_ranks_that_opened_different_numbers_of_sessions_agree_on_a_folder(pool)
 
 
 def train_on_own_text(context):
+    """Check that a different text file on each rank raises `ConfigError`, and return the field that it names."""
     path = context.tmp / f"{context.rank}.txt"
     path.write_text("".join(f"line {number} of host {context.rank}\n" for number in range(500)))
     with pytest.raises(ConfigError, match=r"data\.per_host") as caught:

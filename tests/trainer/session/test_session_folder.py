@@ -50,11 +50,11 @@ def test_rank_0_exit_code_ignores_stale_outcomes(
     for rank, how in enumerate(("done", status, "failed")):
         Outcome(rank, how, 0 if how == "done" else 1, 9).write(run)
 
-    class Ended:
+    class FinishedTrainerStub:
         def __init__(self, *_: object, **__: object) -> None: ...
 
         def fit(self) -> FitResult:
             return FitResult(run, 9, {}, 0)
 
-    monkeypatch.setattr(trainer, "Trainer", Ended)
+    monkeypatch.setattr(trainer, "Trainer", FinishedTrainerStub)
     assert _train_as_rank(load_recipe(str(TINY)), run, Place(0, 2, 0, 2, "torchrun"), conclude) == code

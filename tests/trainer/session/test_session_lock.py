@@ -43,29 +43,29 @@ def no_lock_wait(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     torch.set_num_threads(before)
 
 
-def attached(folder: Path) -> Kit:
+def open_kit(folder: Path) -> Kit:
     model = Net(0.0)
     settings = {"run": {"steps": 3, "folder": str(folder), "threads": 1}, "snapshot": {"every": 1}}
     return tk.attach(model, torch.optim.SGD(model.parameters(), lr=0.1), settings)
 
 
 def test_a_second_script_is_refused_and_touches_nothing(tmp_path: Path) -> None:
-    with attached(tmp_path) as kit:
+    with open_kit(tmp_path) as kit:
         kit.step(loss_fn, batches(1)[0])
         kit._runtime.checkpointer._snapshots.wait()
         before = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
         with pytest.raises(RunFolderError, match="Another job is using this run folder") as caught:
-            attached(tmp_path)
+            open_kit(tmp_path)
         assert caught.value.field == "run.folder" and "then resume" in str(caught.value.next_step)
         now = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*")}
         assert {path.name for path in {*now, *before} if now.get(path) != before.get(path)} <= {tmp_path.name, ".lock"}
         assert outcome.read(RunFolder(tmp_path)) == {}
-    with attached(tmp_path) as again:
+    with open_kit(tmp_path) as again:
         assert again.step_number == 1
 
 
 def test_running_script_cannot_be_rolled_back(tmp_path: Path) -> None:
-    with attached(tmp_path) as kit:
+    with open_kit(tmp_path) as kit:
         for batch in batches(2):
             kit.step(loss_fn, batch)
         kit._runtime.checkpointer._snapshots.wait()
@@ -76,17 +76,17 @@ def test_running_script_cannot_be_rolled_back(tmp_path: Path) -> None:
 
 
 def test_failed_loop_releases_the_lock(tmp_path: Path) -> None:
-    with pytest.raises(ZeroDivisionError), attached(tmp_path):
+    with pytest.raises(ZeroDivisionError), open_kit(tmp_path):
         raise ZeroDivisionError
-    attached(tmp_path).close()
+    open_kit(tmp_path).close()
 
 
 def test_failed_session_setup_releases_the_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fails(*_: object, **__: object) -> None:
+    def raise_error(*_: object, **__: object) -> None:
         raise ZeroDivisionError
 
     with monkeypatch.context() as patch:
-        patch.setattr(session, "choose_compute", fails)
+        patch.setattr(session, "choose_compute", raise_error)
         with pytest.raises(ZeroDivisionError):
             open_session(config(), run=RunFolder(tmp_path))
     open_session(config(), run=RunFolder(tmp_path)).close()

@@ -19,11 +19,11 @@ from trainingkit.core.runfolder import RunFolder
 def never_materialized() -> nn.Module:
     """Return a tied Llama whose head fails if it computes its full logits."""
 
-    def check(_model: nn.Module, _args: Any, output: Any) -> None:
+    def assert_no_full_logits(_model: nn.Module, _args: Any, output: Any) -> None:
         assert output.logits.call.full is None
 
     model = runs.tied()
-    model.register_forward_hook(check)
+    model.register_forward_hook(assert_no_full_logits)
     return model
 
 

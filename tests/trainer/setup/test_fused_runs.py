@@ -28,6 +28,8 @@ from trainingkit.trainer.trained.load import load_trained
 
 
 class Observer(trainingkit.Callback):
+    """Records a run's losses, evaluation metrics and event texts."""
+
     def __init__(self):
         self.losses, self.evaluations, self.events = [], {}, {}
 
@@ -43,6 +45,8 @@ class Observer(trainingkit.Callback):
 
 @pytest.fixture
 def train(tmp_path):
+    """Return a function that fine-tunes a tiny model for three steps and returns its `Observer`."""
+
     def run(name, *overrides, family="llama"):
         model = tmp_path / family if (tmp_path / family).exists() else tiny_checkpoint(tmp_path / family, family)
         settings = [f"model.path={model}", f"data.path={write_chats(tmp_path / 'chats.jsonl', 100)}", "run.steps=3"]
@@ -203,6 +207,7 @@ def test_norms_of_each_width_are_timed_separately():
 @pytest.mark.parametrize("checkpointing", ["none", "full"])
 def test_precision_statistics_match_for_fused_and_unfused_layers(checkpointing):
     def measure(implementation, checkpointing):
+        """Run a LoRA model with these fused kernels, and return the statistics that mixed precision collects."""
         torch.manual_seed(0)
         adapters = LoraConfig(r=8, target_modules=".*(up|down|o)_proj", init_lora_weights=False)
         model, statistics = inject_adapter_in_model(adapters, tiny_model("llama")), []

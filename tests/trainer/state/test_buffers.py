@@ -9,6 +9,8 @@ from trainingkit.trainer.state.buffers import ModelBuffers
 
 
 class Running(nn.Module):
+    """Updates BatchNorm buffers in place, and reassigns two other buffers, one of which starts as None."""
+
     def __init__(self) -> None:
         super().__init__()
         self.norm = nn.BatchNorm1d(3)

@@ -23,12 +23,12 @@ from trainingkit.trainer.state.data_position import ResumableLoader
 
 
 def stream(count: int, rank: int) -> Iterator[Any]:
-    """A loader without a length."""
+    """Yield batches as a loader without `__len__`."""
     yield from batches(count, rank=rank)
 
 
 def one_pass(context: Context, folder: str, counts: list[int], accumulate: int, sized: bool) -> tuple[int, str, str]:
-    """Iterate over uneven data once. Return the step count, the kit's state and the buffers."""
+    """Train one pass over uneven data. Return the step count and digests of the model and the optimizer."""
     torch.manual_seed(1)
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -19,7 +19,7 @@ EPOCHS, LENGTH = 3, 4
 
 
 class Halving:
-    """Halves the rate at an epoch's end; the loop calls it by hand."""
+    """Halves the learning rate each time the training loop calls `epoch_ended`."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.optimizer = optimizer
@@ -37,7 +37,7 @@ class Halving:
 
 
 def train(folder: Path, stop_at: int | None, *, epochs: int = EPOCHS, **sections: Any) -> dict[str, Any]:
-    """`epochs` epochs of four batches; the rate is halved by hand at each end. SIGTERM in step `stop_at`."""
+    """Train epochs of four batches, halving the learning rate after each. Send SIGTERM in step `stop_at`."""
     torch.manual_seed(1)
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -125,7 +125,7 @@ def test_set_epoch_is_called_in_manual_epoch_loops_too(tmp_path: Path) -> None:
 
 
 def train_uneven_epochs(context: Context, folder: str) -> tuple[list[int], int]:
-    """Two epochs of which rank 1 has one batch less, with run.steps set, too."""
+    """Train two epochs with one batch fewer on rank 1. Return the completed epochs and the step count."""
     torch.manual_seed(1)
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

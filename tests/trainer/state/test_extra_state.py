@@ -18,7 +18,7 @@ from trainingkit.trainer.session.session import Session
 
 
 class SimulatedKill(Exception):
-    """The script ends at once, as if it were killed: nothing is saved."""
+    """Ends a script without a final snapshot, as a kill would."""
 
 
 class Average:

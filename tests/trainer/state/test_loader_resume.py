@@ -31,7 +31,7 @@ STOPS = (1, 3, 4, 6, 8, 11)
 DATA: Any = TensorDataset(torch.arange(4 * LENGTH))
 
 
-def seeded(seed: int = 3) -> torch.Generator:
+def make_generator(seed: int = 3) -> torch.Generator:
     return torch.Generator().manual_seed(seed)
 
 
@@ -65,7 +65,7 @@ class StatefulLoader:
     """A stateful loader with a tensor in its state, like torchdata's. The loop must save its generator."""
 
     def __init__(self) -> None:
-        self.generator = seeded()
+        self.generator = make_generator()
         self.order, self.at = torch.empty(0, dtype=torch.int64), 0
 
     def __iter__(self) -> Iterator[Any]:
@@ -89,15 +89,17 @@ def loader(**options: Any) -> DataLoader[Any]:
 
 KINDS: dict[str, Callable[[], Any]] = {
     "global": lambda: loader(shuffle=True),
-    "loader": lambda: loader(shuffle=True, generator=seeded()),
-    "sampler": lambda: loader(sampler=RandomSampler(DATA, replacement=True, num_samples=16, generator=seeded())),
-    "weighted": lambda: loader(sampler=WeightedRandomSampler([1.0, 2.0] * 8, 16, generator=seeded())),
-    "subset": lambda: loader(sampler=SubsetRandomSampler(range(16), generator=seeded())),
+    "loader": lambda: loader(shuffle=True, generator=make_generator()),
+    "sampler": lambda: loader(
+        sampler=RandomSampler(DATA, replacement=True, num_samples=16, generator=make_generator())
+    ),
+    "weighted": lambda: loader(sampler=WeightedRandomSampler([1.0, 2.0] * 8, 16, generator=make_generator())),
+    "subset": lambda: loader(sampler=SubsetRandomSampler(range(16), generator=make_generator())),
     "numpy": lambda: loader(sampler=NumpySampler()),
     "distributed": lambda: loader(sampler=DistributedSampler(DATA, 1, 0, seed=3)),
     "batch sampler": lambda: DataLoader(DATA, batch_sampler=BatchSampler(DistributedSampler(DATA, 1, 0), 4, False)),
     "iterable": lambda: DataLoader(Stream(), batch_size=4),
-    "workers": lambda: loader(shuffle=True, generator=seeded(), num_workers=1),
+    "workers": lambda: loader(shuffle=True, generator=make_generator(), num_workers=1),
     "stateful": StatefulLoader,
 }
 
@@ -151,6 +153,8 @@ def test_resume_supports_a_generator_seeded_per_epoch(how: dict[str, bool]) -> N
 
 
 class Unseeded(Dataset[int]):
+    """Shuffles its samples with an unseeded generator, so that a resume cannot reproduce the order."""
+
     def __init__(self) -> None:
         self.order = np.random.default_rng().permutation(len(DATA)).tolist()
 
@@ -162,11 +166,11 @@ class Unseeded(Dataset[int]):
 
 
 def test_unreproducible_sample_order_is_reported() -> None:
-    def made() -> Any:
+    def make_unseeded_loader() -> Any:
         return DataLoader(Unseeded(), batch_size=4)
 
-    _, saved, _ = iterate(made, 3, None)
-    _, _, said = iterate(made, -1, saved)
+    _, saved, _ = iterate(make_unseeded_loader, 3, None)
+    _, _, said = iterate(make_unseeded_loader, -1, saved)
     assert len(said) == 1 and "may be repeated or skipped: the loader now yields a different batch" in said[0]
     _, saved, _ = iterate(KINDS["loader"], 3, None)
     del saved[0]["loader_random"]  # as an earlier version kept it

@@ -74,6 +74,7 @@ def make_optimizer() -> torch.optim.Optimizer:
 
 
 def plain_rates(make: Maker, length: int, steps: int) -> list[float]:
+    """Return the first `steps` learning rates of an unwrapped scheduler that is built for `length` updates."""
     optimizer = make_optimizer()
     scheduler, rates = make(optimizer, length), []
     for _ in range(steps):
@@ -84,7 +85,7 @@ def plain_rates(make: Maker, length: int, steps: int) -> list[float]:
 
 
 class Script:
-    """A scheduler for `length` updates, in a script that starts on `ranks` ranks with 48 batches in all."""
+    """Mimics a script with a scheduler for `length` updates and 48 batches divided among `ranks` ranks."""
 
     def __init__(self, make: Maker, length: int, ranks: int, resumed: Script | None = None) -> None:
         self.optimizer, self.notices = make_optimizer(), list[str]()
@@ -97,6 +98,7 @@ class Script:
             self.rate.load_state_dict(json.loads(json.dumps(resumed.rate.state_dict())))
 
     def train(self, ranks: int, updates: int, batches: int | None = None) -> list[float]:
+        """Begin a pass over the data on `ranks` ranks, and return the learning rate of each update."""
         self.rate.begin_pass(ranks, 1, 48 // ranks if batches is None else batches)
         rates = []
         for _ in range(updates):
@@ -194,6 +196,7 @@ class Rates(tk.Callback):
 
 
 def run_script(context: Context, folder: Path, stop_at: int | None) -> list[float]:
+    """Train two epochs with a one-cycle scheduler, and return each step's learning rate."""
     model, rates = Net(0.0), Rates(stop_at)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scheduler = ENDING["one cycle"](optimizer, 12)
@@ -212,6 +215,7 @@ def test_a_script_resumes_on_fewer_ranks(pool: Pool, tmp_path: Path) -> None:
 
 
 def run_recipe(context: Context, folder: Path, batch: str, stop_at: int | None) -> list[float]:
+    """Train the tiny recipe for one epoch, and return each step's learning rate relative to the peak."""
     data = f"data={{kind='text', path='{folder / 'text.txt'}', seq_len=16}}"
     settings = [data, batch, "run.epochs=1", "run.tune=false", "run.log_every=0", "schedule.warmup_steps=0"]
     rates, recipe = Rates(stop_at), Path(__file__).parents[1] / "tiny.toml"
@@ -253,6 +257,7 @@ class Tokens(tk.Callback):
 
 
 def run_finetune(context: Context, settings: list[str], stop_at: int | None) -> tuple[list[float], list[int]]:
+    """Fine-tune, and return the learning rates in units of 1e-3 and the tokens that this rank trained on."""
     tk.Trainer("finetune", settings, callbacks=[rates := Rates(stop_at), tokens := Tokens()]).fit()
     return [rate / 1e-3 for rate in rates.seen], tokens.seen
 

@@ -20,7 +20,7 @@ from trainingkit.trainer.state.rng import random_state, seed_all, set_random_sta
 
 
 def next_digests(feed: ResumableLoader, count: int, *, noise: bool) -> list[str]:
-    """Hashes of the next batches; with `noise` the loop draws random numbers between them, as dropout does."""
+    """Hash the next `count` batches. With `noise`, draw random numbers between them, as dropout does."""
     found = []
     stream = iter(feed)
     for _ in range(count):
@@ -34,17 +34,17 @@ def next_digests(feed: ResumableLoader, count: int, *, noise: bool) -> list[str]
 @settings(deadline=None, max_examples=25)
 @given(before=st.integers(1, 30), after=st.integers(1, 20), noise=st.booleans())
 def test_loader_resumes_at_the_next_batch(kind: str, before: int, after: int, noise: bool) -> None:
-    def fresh() -> ResumableLoader:
+    def make_loader() -> ResumableLoader:
         return ResumableLoader(LOADERS[kind](0, 1), passes=None)
 
     seed_all(3)
-    whole = next_digests(fresh(), before + after, noise=noise)
+    whole = next_digests(make_loader(), before + after, noise=noise)
     seed_all(3)
-    feed = fresh()
+    feed = make_loader()
     assert next_digests(feed, before, noise=noise) == whole[:before]
     state, generators = json.loads(json.dumps(feed.state_dict())), random_state()
     seed_all(99)
-    resumed = fresh()
+    resumed = make_loader()
     resumed.load_state_dict(state)
     set_random_state(generators)
     assert next_digests(resumed, after, noise=noise) == whole[before:]

@@ -23,6 +23,8 @@ ROWS, BATCH = 12, 4
 
 
 class Stream(IterableDataset[int]):
+    """Yields row numbers in an order that depends on `set_epoch`."""
+
     def __init__(self) -> None:
         self.epoch = 0
 
@@ -30,14 +32,15 @@ class Stream(IterableDataset[int]):
         self.epoch = epoch
 
     def __iter__(self) -> Iterator[int]:
-        return iter(order_of(self.epoch))
+        return iter(shuffle_rows(self.epoch))
 
 
-def order_of(epoch: int) -> list[int]:
+def shuffle_rows(epoch: int) -> list[int]:
     return random.Random(epoch).sample(range(ROWS), ROWS)
 
 
 def take(batches: Any, count: int) -> list[int]:
+    """Return the samples of the next `count` batches as one flat list."""
     return [number for batch in itertools.islice(batches, count) for number in batch.tolist()]
 
 
@@ -56,16 +59,16 @@ def test_a_stream_is_reshuffled_and_resumes_within_a_later_epoch(kind: str) -> N
     batches = iter(first)
     seen = take(batches, 4)
     second.load_state_dict(json.loads(json.dumps(first.state_dict())))
-    assert seen + take(second, 5) == order_of(0) + order_of(1) + order_of(2)
+    assert seen + take(second, 5) == shuffle_rows(0) + shuffle_rows(1) + shuffle_rows(2)
 
 
 @pytest.mark.long
 def test_a_shuffling_loader_with_persistent_workers_resumes_within_a_later_epoch() -> None:
-    def make() -> Any:
+    def make_loader() -> Any:
         options: dict[str, Any] = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "fork"}
         return ResumableLoader(DataLoader(range(ROWS), BATCH, shuffle=True, **options), passes=None)
 
-    first, second = make(), make()
+    first, second = make_loader(), make_loader()
     batches = iter(first)
     take(batches, 4)
     second.load_state_dict(json.loads(json.dumps(first.state_dict())))
@@ -80,23 +83,23 @@ def test_epoch_from_an_earlier_release_finishes_in_its_original_order() -> None:
     second.load_state_dict(
         {key: value for key, value in first.state_dict().items() if key != "reshuffles"} | {"pass": 1}
     )
-    assert take(second, 5) == order_of(0)[BATCH:] + order_of(2)
+    assert take(second, 5) == shuffle_rows(0)[BATCH:] + shuffle_rows(2)
 
 
 @pytest.mark.long
 def test_hf_iterable_dataset_order_matches_a_manual_set_epoch_loop() -> None:
     datasets = pytest.importorskip("datasets")
 
-    def make() -> Any:
+    def make_loader() -> Any:
         stream = datasets.Dataset.from_dict({"number": list(range(ROWS))}).to_iterable_dataset(num_shards=4)
         return DataLoader(stream.shuffle(seed=1, buffer_size=4), BATCH)
 
-    plain, expected = make(), []
+    plain, expected = make_loader(), []
     for epoch in range(3):
         plain.dataset.set_epoch(epoch)
         expected += [batch["number"].tolist() for batch in plain]
     assert expected[:3] != expected[3:6]
-    assert [batch["number"].tolist() for batch in ResumableLoader(make(), passes=3)] == expected
+    assert [batch["number"].tolist() for batch in ResumableLoader(make_loader(), passes=3)] == expected
 
 
 @pytest.mark.parametrize("offset", [None, 10])
@@ -107,10 +110,10 @@ def test_manual_set_epoch_is_not_overridden(tmp_path: Path, offset: int | None) 
             if offset is not None:
                 loader.dataset.set_epoch(offset + epoch)
             seen.append(take(kit.batches(loader), ROWS))
-    assert seen == [order_of((offset or 0) + epoch) for epoch in range(3)]
+    assert seen == [shuffle_rows((offset or 0) + epoch) for epoch in range(3)]
 
 
-def accelerated(data: Any, ranks: int, rank: int) -> Any:
+def make_accelerate_loader(data: Any, ranks: int, rank: int) -> Any:
     module = pytest.importorskip("accelerate.data_loader")
     return DataLoader(data, batch_sampler=module.BatchSamplerShard(BatchSampler(data, 2, False), ranks, rank))
 
@@ -125,7 +128,7 @@ PADDED: dict[str, Callable[[Any, int, int], Any]] = {
     "batches as samples": lambda data, *place: DataLoader(
         data, None, sampler=BatchSampler(DistributedSampler(data, *place), 3, False)
     ),
-    "accelerate": accelerated,
+    "accelerate": make_accelerate_loader,
 }
 
 
@@ -143,6 +146,7 @@ def test_without_padding_yields_each_sample_once_and_restores_the_loader(kind: s
 
 
 def validate(context: Context, folder: Path) -> tuple[float, float]:
+    """Return the loss that `kit.evaluate` finds with a `DistributedSampler`, and the exact loss over the dataset."""
     torch.manual_seed(1)
     model, data = Net(0.0, norm=False), samples(21)
     with Kit(open_rank(context, folder), model, torch.optim.SGD(model.parameters(), lr=0.1), config()) as kit:

@@ -26,6 +26,7 @@ MAKERS: dict[str, Callable[[Any, int], Any]] = {
 
 
 def rates(folder: Path, make: Callable[[Any, int], Any], length: int, steps: int) -> list[float]:
+    """Train with a scheduler that is built for `length` updates, and return each step's learning rate."""
     model = Net(0.0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     seen = []

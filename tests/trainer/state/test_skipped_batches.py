@@ -24,7 +24,7 @@ from trainingkit.trainer.state.skipped_batches import (
 
 
 class RecordingLoader(Counting):
-    """Notes the number of every batch that it gives out."""
+    """Records the number of every batch that it yields."""
 
     def __init__(self) -> None:
         super().__init__(0)
@@ -37,7 +37,7 @@ class RecordingLoader(Counting):
 
 
 def train(folder: Path, steps: int, accumulate: int = 1) -> list[int]:
-    """Numbers of the batches that were trained on."""
+    """Train up to step `steps`, and return the numbers of the batches used."""
     torch.manual_seed(1)
     model, loader, used = Net(), RecordingLoader(), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -93,7 +93,7 @@ def test_malformed_skip_list_is_refused(tmp_path: Path) -> None:
 
 
 def used_batches(spans: list[Span], steps: int) -> list[int]:
-    """Numbers of the batches that a run's steps take."""
+    """Return the numbers of the batches that `steps` steps use when a `BatchSkipper` skips `spans`."""
     found: list[int] = []
     skipping = BatchSkipper(spans, accumulate=1, notify=lambda *_: None)
     batches = skipping.filter(iter(range(1, 1000)), lambda: len(found) + 1)

@@ -65,6 +65,7 @@ class Device:
         self.events = 0
 
     def spend(self, host_s: int, kernel_s: int) -> None:
+        """Enqueue a kernel of `kernel_s` seconds, and advance the host's clock by `host_s`."""
         self.idle_s = max(self.idle_s, self.now_s) + kernel_s
         self.now_s += host_s
 
@@ -72,12 +73,14 @@ class Device:
         return self.now_s
 
     def mark(self, again: list[float] | None = None) -> list[float]:
+        """Record an event that completes after the queued kernels, reusing the event `again` if given."""
         self.events += again is None
         event = again or [0.0]
         event[0] = max(self.idle_s, self.now_s)
         return event
 
     def read(self, marks: Sequence[list[float]]) -> list[float]:
+        """Return each event's completion time, or infinity if it is still pending."""
         return [event[0] if event[0] <= self.now_s else math.inf for event in marks]
 
 
@@ -179,7 +182,7 @@ def train_with_straggler(context: Context, folder: str, where: str, slow: int, n
     """Hold one rank in its loader or forward until the other is blocked, then advance the clocks of both."""
     delayed = context.tmp / "delayed"
 
-    def at_step(number: int) -> None:
+    def stall_if_due(number: int) -> None:
         if (context.rank, number) == (slow, SLOW_STEP):
             wait_until_blocked(int(context.store.get(f"rank {1 - slow} after step {number - 1}")))
             delayed.touch()
@@ -191,13 +194,13 @@ def train_with_straggler(context: Context, folder: str, where: str, slow: int, n
     def loader() -> Iterator[Any]:
         for number, batch in enumerate(batches(5, rank=context.rank), start=1):
             if where == "input":
-                at_step(number)
+                stall_if_due(number)
             yield batch
 
     def slow_loss(model: Any, batch: Any) -> torch.Tensor:
         found = loss_fn(model, batch)
         if where == "forward":
-            at_step(kit.step_number + 1)
+            stall_if_due(kit.step_number + 1)
         return found
 
     with (

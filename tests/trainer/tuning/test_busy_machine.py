@@ -35,6 +35,7 @@ def two_cores(monkeypatch):
 
 @pytest.fixture
 def default_wait_policy(monkeypatch):
+    """Unset the OpenMP wait policy variables, and skip the test unless PyTorch uses GNU OpenMP."""
     for name in contention.POLICY_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     if "/libgomp" not in Path("/proc/self/maps").read_text():
@@ -58,6 +59,7 @@ def test_omp_num_threads_set_by_torchrun_is_not_a_thread_limit(monkeypatch, laun
 
 def test_run_honors_omp_num_threads_and_suggests_run_threads(monkeypatch, tmp_path, capsys):
     def train(variable, *settings):
+        """Train with `OMP_NUM_THREADS` set to `variable`, and return the stdout."""
         monkeypatch.setenv("OMP_NUM_THREADS", variable)
         Trainer(TINY, [*SHORT_RUN, *settings], run=tmp_path / "run").fit()
         return capsys.readouterr().out
@@ -72,6 +74,7 @@ def test_monitor_backs_off_at_once_and_reports_only_lasting_contention():
     monitor = ContentionMonitor(waits_s.copy)
 
     def poll(wait_s, times):
+        """Poll repeatedly, adding `wait_s` of CPU wait each time. Return the backoff flag and the notices."""
         for _ in range(times):
             waits_s["worker"] += wait_s
             monitor.poll(1.0)
@@ -85,14 +88,14 @@ def test_monitor_backs_off_at_once_and_reports_only_lasting_contention():
 
 
 def test_sleeping_waits_context_manager_starts_and_stops_idle_threads(default_wait_policy, monkeypatch):
-    def tasks():
+    def list_threads():
         return set(Path("/proc/self/task").iterdir())
 
-    before = tasks()
+    before = list_threads()
     with sleeping_waits():
-        team = tasks() - before
+        team = list_threads() - before
         assert len(team) > len(os.sched_getaffinity(0)) and torch.get_num_threads() == 1
-    until(lambda: not team & tasks(), deadline_s=60, what="the idle team to end")
+    until(lambda: not team & list_threads(), deadline_s=60, what="the idle team to end")
     monkeypatch.setenv("OMP_WAIT_POLICY", "active")
     with sleeping_waits():
         assert "tk-idle-team" not in {thread.name for thread in threading.enumerate()}
@@ -105,6 +108,8 @@ def test_contention_is_reported_and_leaves_the_losses_bitwise_equal(default_wait
     assert NOTICE not in capsys.readouterr().out
 
     class AwaitNotice(Callback):
+        """Delays the start of training until the CPU contention monitor has a notice."""
+
         def on_train_start(self, kit):
             until(lambda: bool(kit.session.contention.notices), deadline_s=60, what="the notice")
 

@@ -87,6 +87,7 @@ def test_model_width_selects_the_dtype_without_a_timing(tmp_path: Path, settings
 
 
 def dtype_of_rank(context: Context, speeds: list[float]) -> str:
+    """Return the compute dtype that this rank selects, given each rank's bf16 speed relative to fp32."""
     with cpu_with_bf16(speeds[context.rank], context.tmp / f"cache-{context.rank}"):
         kit, _ = Trainer(recipe(context.tmp / "run")).begin()
         with kit:

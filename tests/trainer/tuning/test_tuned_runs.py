@@ -40,7 +40,7 @@ MEASURING = "Autotuning for this machine"
 
 
 def tuned(folder: Path) -> dict[str, Any]:
-    """What a run chose by timing, by name."""
+    """Read the autotuner's decisions from a run folder, by name."""
     rows = decisions.read(RunFolder(folder).decisions)
     return {row["value"]["choice"]: row["value"] for row in rows if row["choice"].startswith(decisions.TUNED)}
 
@@ -71,6 +71,7 @@ def test_second_run_reuses_tuning_and_the_report_lists_the_choices(tmp_path: Pat
 def test_rank_zero_announces_tuning_while_another_rank_holds_the_compiler_lock(tmp_path, monkeypatch, capsys) -> None:
     @contextlib.contextmanager
     def lose_the_race(markers):
+        """Fill the tuning cache before yielding, as if another process had tuned the codec first."""
         Codec("all|int4(block=64)").warm(Tuner(measuring.users_cache()))
         yield
 
@@ -92,7 +93,7 @@ def test_tune_command_fills_the_cache_for_later_runs(tmp_path: Path) -> None:
 
 
 class OneRankOnly:
-    """A choice that only one rank wants to time or to adopt."""
+    """Mimics a tunable option that only rank 0 considers worth benchmarking or adopting."""
 
     def __init__(self, first: FirstBatch) -> None:
         self.first = first
@@ -116,6 +117,7 @@ class OneRankOnly:
 
 
 def choose_unequally(context: Any, folder: str) -> list[str]:
+    """Tune `OneRankOnly` without and then with a cached winner, and return the variants that this rank adopts."""
     session = open_rank(context, Path(folder) / str(context.rank))
     recipe = load_recipe(str(TINY), ("run.steps=300",))
     corpus = recipe.data_section().open()
@@ -220,7 +222,7 @@ def test_thread_count_is_tuned_and_kept_on_resume(tmp_path: Path, monkeypatch: p
 
 
 class Block(nn.Module):
-    """Counts how often Python runs it."""
+    """Counts its eager forward calls, but not compiled ones."""
 
     def __init__(self) -> None:
         super().__init__()
