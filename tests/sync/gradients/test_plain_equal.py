@@ -29,13 +29,14 @@ def detached(context: Context, options: dict[str, Any], dtype: str = "float32") 
         return _train(ddp, context)
 
 
-def none(context: Context, options: dict[str, Any]) -> list[str]:
-    """Check that the codec "none" registers no DDP hook. Then train a new DDP model, and return its digests."""
+def train_without_codec(context: Context, options: dict[str, Any]) -> list[str]:
+    """Train with the codec "none", check that it registered no DDP hook, and return a digest of each step."""
     ddp = wrapped(net(), **options)
     with compressed(ddp, "none") as sync:
         assert type(sync) is PlainDDP
-        ddp.register_comm_hook(None, _unreachable_hook)  # DDP takes one hook only: none was taken
-        return _train(wrapped(net(), **options), context)
+        digests = _train(ddp, context)
+        ddp.register_comm_hook(None, _unreachable_hook)  # DDP would refuse a second hook.
+        return digests
 
 
 def _unreachable_hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP reads the annotations
@@ -72,7 +73,7 @@ def test_detached_hook_matches_plain_ddp_in_bf16(pool: Pool) -> None:
 
 @pytest.mark.parametrize("ranks", [1, 2, 3])
 def test_codec_none_registers_no_hook(pool: Pool, ranks: int) -> None:
-    assert pool.run(none, ranks, {}) == pool.run(train_plain_ddp, ranks, {})
+    assert pool.run(train_without_codec, ranks, {}) == pool.run(train_plain_ddp, ranks, {})
 
 
 def train_single_rank(context: Context) -> list[list[str]]:

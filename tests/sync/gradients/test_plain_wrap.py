@@ -61,13 +61,13 @@ def compare_with_ddp(context: Context) -> tuple[bool, float]:
     for ddp in (own, ours):
         train(ddp, context, range(1))
     pairs = list(zip(gradients(own), gradients(ours), strict=True))
-    local_steps = max(float((a - b).norm() / a.norm()) for a, b in pairs)
-    return digest(gradients(own)) == digest(gradients(ours)), local_steps
+    largest_error = max(float((a - b).norm() / a.norm()) for a, b in pairs)
+    return digest(gradients(own)) == digest(gradients(ours)), largest_error
 
 
 @pytest.mark.parametrize(("ranks", "same_bits"), [(2, True), (3, False)])
 def test_sums_match_ddp_bitwise_on_two_ranks_and_up_to_rounding_on_three(
     pool: Pool, ranks: int, same_bits: bool
 ) -> None:
-    for same, local_steps in pool.run(compare_with_ddp, ranks):
-        assert same == same_bits and local_steps < 1e-5
+    for same, largest_error in pool.run(compare_with_ddp, ranks):
+        assert same == same_bits and largest_error < 1e-5
