@@ -111,12 +111,14 @@ def test_help_lists_benchmarks_without_importing_them(words: list[str], unwanted
 
 @pytest.fixture
 def has_gpu() -> None:
+    """Skip the test unless there is a GPU."""
     if not find_cuda().count:
         pytest.skip("there is no GPU; `make test-gpu` runs this benchmark on simulated ones")
 
 
 @pytest.fixture
 def has_images() -> None:
+    """Skip the test unless the ResNet task's image data set is available."""
     try:
         debian_folder(resnet.PACKAGE, resnet.FOLDER, cache_folder("frontier"))
     except DataError as error:
@@ -144,17 +146,20 @@ def test_minimal_benchmark_run_writes_json_and_html(name: str, tmp_path: Path, r
 
 @pytest.fixture
 def can_lab_with_nat(can_lab: None) -> None:
+    """Skip the test unless a netlab with NAT can be created."""
     require_program("nft")
 
 
 @pytest.fixture
 def can_limit_cpu() -> None:
+    """Skip the test unless it runs as root, which CPU limits require."""
     if os.geteuid() != 0:
         pytest.skip("CPU limits need root")
 
 
 @pytest.fixture
 def can_lab_with_cpu_limits(can_lab: None, can_limit_cpu: None) -> None:
+    """Skip the test unless a netlab with CPU limits can be created on at least two cores."""
     if len(os.sched_getaffinity(0)) < 2:
         pytest.skip("unequal hosts need two cores")
 
@@ -168,6 +173,7 @@ def tiny_default_model(tmp_path: Path) -> None:
 
 @pytest.fixture
 def tiny_default_model_and_lab(tmp_path: Path, can_lab: None) -> None:
+    """Require a netlab, and put a tiny model in place of the `auto` benchmark's default model."""
     (folder := tmp_path / load_benchmark("auto").settings().model).parent.mkdir()
     tiny_chat_model(tmp_path / "tiny").rename(folder)
 
@@ -187,7 +193,7 @@ def cached_scratch_curve(tmp_path: Path, can_lab: None) -> None:
 
 @pytest.fixture
 def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Iterator[Toy]:
-    """Add one file to the suite, and return a function that runs `trainingkit bench` with some words."""
+    """Add a toy benchmark to the suite, and yield a function that runs `trainingkit bench` with given arguments."""
     (tmp_path / "toy_sum.py").write_text(TOY)
     monkeypatch.setattr(suite, "__path__", [*suite.__path__, str(tmp_path)])
     monkeypatch.setenv("COLUMNS", "200")

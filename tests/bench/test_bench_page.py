@@ -19,7 +19,7 @@ PLOTS = ["bytes", "kept", "loss-steps", "loss-time", "step"]
 NASTY = "</script><img src=x onerror=\"document.title='taken'\">"
 
 
-def network(**more) -> Result:
+def make_network_result(**more) -> Result:
     names = ("none", "none again", "squeezed", "plain")
     costs = {"none": 1.0, "none again": 1.0, "squeezed": 1.02, "plain": 5.0}
     curve = [[0, 5.5], [5, 4.0], [10, 3.2]]
@@ -38,7 +38,7 @@ def network(**more) -> Result:
 
 
 def test_report_shows_results_without_external_resources():
-    page = render_bench(network())
+    page = render_bench(make_network_result())
     for text in ("network bench: 4 hosts, 100mbit, 20 ms delay", "all checks hold", "8.7 MB", "7.5 times as much"):
         assert text in page
     assert "trainingkit bench network --delay 20ms" in page
@@ -59,7 +59,7 @@ def test_a_result_without_contenders_has_checks_and_rows_only():
 
 
 def test_markdown_has_date_command_machine_and_rho():
-    result = network()
+    result = make_network_result()
     text = render_markdown("Network", [result, result])
     assert text.count("## Network bench: 4 hosts, 100mbit, 20 ms delay") == 2
     for part in (result.date, f"`{result.command}`", result.machine["cpu"], "rho: 4.00", "| kept_share | 0.980 |"):
@@ -70,13 +70,13 @@ def test_markdown_has_date_command_machine_and_rho():
 def test_unwritable_report_raises(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="report cannot be written"):
-        write_bench_page(network(), tmp_path / "file" / "page.html")
+        write_bench_page(make_network_result(), tmp_path / "file" / "page.html")
 
 
 @pytest.mark.long
 def test_plots_render_in_a_browser_and_text_is_escaped(tmp_path: Path):
     path = tmp_path / "page.html"
-    write_bench_page(network(label=NASTY), path)
+    write_bench_page(make_network_result(label=NASTY), path)
     with open_browser(tmp_path / "profile") as browser:
         size = {"width": 390, "height": 900, "deviceScaleFactor": 1, "mobile": True}
         browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)

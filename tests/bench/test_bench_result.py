@@ -25,7 +25,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 
 
-def example(**more) -> Result:
+def make_example_result(**more) -> Result:
     checks = [make_check("kept_share", Interval(0.97, 0.955, 0.99), ">= 0.95")]
     rows = [{"contender": "ours", "step_s": 1.25, "error": "", "curve": [[0.0, 5.5]]}]
     return make_result("network", command="trainingkit bench network", checks=checks, rows=rows, **more)
@@ -54,7 +54,9 @@ def test_check_cannot_pass_if_the_confidence_bounds_miss_the_goal():
 
 def test_result_round_trips_through_json(tmp_path):
     path = tmp_path / "results" / "network.json"
-    result = example(aa=describe_aa(Interval(1.001, 0.99, 1.01), 14, "none"), facts={"rho": 3.5}, notes=["mind"])
+    result = make_example_result(
+        aa=describe_aa(Interval(1.001, 0.99, 1.01), 14, "none"), facts={"rho": 3.5}, notes=["mind"]
+    )
     write(result, path)
     assert read(path) == result
     table = json.loads(path.read_text())
@@ -66,7 +68,7 @@ def test_result_round_trips_through_json(tmp_path):
 
 
 def test_noisy_measurements_fail_the_result():
-    result = example(aa=describe_aa(Interval(1.0, 0.95, 1.04), 14, "none"))
+    result = make_example_result(aa=describe_aa(Interval(1.0, 0.95, 1.04), 14, "none"))
     assert result.checks[0].holds
     assert not result.quiet
     assert not result.holds
@@ -76,7 +78,7 @@ def test_unserializable_result_is_refused_and_leaves_no_file(tmp_path):
     path = tmp_path / "x.json"
     for bad in (math.nan, math.inf):
         with pytest.raises(ConfigError, match="result cannot be written"):
-            write(example().model_copy(update={"rows": [{"step_s": bad}]}), path)
+            write(make_example_result().model_copy(update={"rows": [{"step_s": bad}]}), path)
     assert list(tmp_path.iterdir()) == []
 
 

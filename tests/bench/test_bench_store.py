@@ -26,10 +26,12 @@ EMPTY = make_result("toy", checks=[], rows=[])
 
 
 class Seconds(Section):
+    """A minimal measurement to write to the cache."""
+
     value: float
 
 
-def resumed(path):
+def resume_store(path):
     def summarize():
         return EMPTY.model_copy(
             update={"facts": {case: [work, store.cases[case]] for case, work in store.work.items()}}
@@ -42,10 +44,11 @@ def resumed(path):
 
 @pytest.fixture
 def path(tmp_path, monkeypatch):
+    """Write a result file and a cached measurement as of an earlier date and commit. Return the result's path."""
     with monkeypatch.context() as patch:
         patch.setattr(results, "utc_now", lambda: EARLIER)
         patch.setattr(stores, "source_commit", lambda: "abc123")
-        store = resumed(tmp_path / "result.json")
+        store = resume_store(tmp_path / "result.json")
         store.begin("case", {"steps": 1}, "digest")
         store.add("case", "first", 1.0)
         MeasurementStore().write(tmp_path / "cached.json", Seconds(value=1), "digest")
@@ -53,7 +56,7 @@ def path(tmp_path, monkeypatch):
 
 
 def test_resuming_keeps_the_origin_of_each_measurement(path):
-    store = resumed(path)
+    store = resume_store(path)
     store.begin("case", {"steps": 1}, "digest", same_code=True)
     assert store.is_current("case", "first") and not store.is_current("case", "second")
     store.add("case", "second", 2.0)
@@ -65,7 +68,7 @@ def test_resuming_keeps_the_origin_of_each_measurement(path):
 
 @pytest.mark.parametrize("changed", ["steps", "cpu_name", "source_digest"])
 def test_incomparable_measurements_are_replaced_and_backed_up(path, monkeypatch, changed):
-    before, store = read(path), resumed(path)
+    before, store = read(path), resume_store(path)
     if changed != "steps":
         monkeypatch.setattr(stores, changed, lambda: "other")
     store.begin("case", {"steps": 1 + (changed == "steps")}, "digest", same_code=True)

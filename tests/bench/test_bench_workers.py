@@ -18,6 +18,14 @@ from trainingkit.core.errors import ClusterError
 
 
 class Job(Settings):
+    """Settings that the tests send to `work`.
+
+    Attributes:
+        rates: Sample values that must survive serialization.
+        ending: What the worker does after saving a partial result: "return", "crash" or "interrupt".
+        caller: The process id that receives SIGINT if `ending` is "interrupt".
+    """
+
     rates: tuple[float, ...] = (1.0, 2.5)
     ending: str = "return"
     caller: int = 0
@@ -25,6 +33,8 @@ class Job(Settings):
 
 @dataclass
 class Measured:
+    """The result of `work`. Its nested and non-finite fields must survive serialization."""
+
     job: Job
     world_size: int
     turns: Turns = field(default_factory=Turns)
@@ -32,6 +42,7 @@ class Measured:
 
 
 def work(job: Job, worker: Worker) -> Measured:
+    """Report progress, save a partial result, and then end as `job.ending` specifies."""
     measured = Measured(job, worker.world_size)
     worker.report("timing", 0.5, rank=worker.rank)
     worker.save(measured)
@@ -46,6 +57,7 @@ def work(job: Job, worker: Worker) -> Measured:
 
 @pytest.fixture(autouse=True)
 def importable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let worker processes import this test module."""
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
 
 

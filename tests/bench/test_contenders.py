@@ -23,11 +23,12 @@ def make_rank(context, spec=SPEC) -> Rank:
     return Rank(spec, JoinedRanks(context.group, context.store, context.rank), "fp32")
 
 
-def fingerprint(entrant: Replica) -> list[float]:
+def parameter_sums(entrant: Replica) -> list[float]:
     return [float(p.double().sum()) for p in entrant.model.parameters()]
 
 
-def train_all(context, names):
+def train_contenders(context, names):
+    """Return each contender's last trial time and bytes, parameter sums, losses, and whether it communicates."""
     rank = make_rank(context)
     found = {}
     for name in names:
@@ -41,7 +42,7 @@ def train_all(context, names):
         found[name] = (
             last.seconds,
             last.reported_bytes,
-            fingerprint(entrant),
+            parameter_sums(entrant),
             entrant.losses,
             entrant.contender.communicates,
         )
@@ -50,7 +51,7 @@ def train_all(context, names):
 
 def test_every_contender_trains_and_synchronizes_as_declared(pool):
     names = [*CONTENDERS.names(), "none again"]
-    one, other = pool.run(train_all, 2, names, deadline_s=60)
+    one, other = pool.run(train_contenders, 2, names, deadline_s=60)
     for name in names:
         seconds, said, weights, losses, agrees = one[name]
         assert seconds > 0
@@ -71,9 +72,11 @@ def test_every_contender_trains_and_synchronizes_as_declared(pool):
 @pytest.mark.parametrize("option", ["broadcast_buffers", "forward_sync_buffers"])
 def test_ddp_buffer_broadcast_is_disabled_on_old_and_new_pytorch(monkeypatch, option):
     def torch_2_11(module, process_group, init_sync, broadcast_buffers=True):
+        """Imitate the signature of DistributedDataParallel in PyTorch 2.11."""
         return {"broadcast_buffers": broadcast_buffers}
 
     def torch_2_13(module, process_group, init_sync, broadcast_buffers=None, forward_sync_buffers=None):
+        """Imitate the signature of DistributedDataParallel in PyTorch 2.13."""
         assert broadcast_buffers is None, "deprecated"
         return {"forward_sync_buffers": forward_sync_buffers}
 
@@ -88,10 +91,10 @@ def fail_on_one_rank(context):
     sound = rank.build_replica("bf16")
     if context.rank == 1:
 
-        def breaks():
+        def raise_link_error():
             raise RuntimeError("the cable is cut\nand more")
 
-        object.__setattr__(entrant.contender, "finish", breaks)
+        object.__setattr__(entrant.contender, "finish", raise_link_error)
     with pytest.raises(ContenderFailed) as caught:
         rank.time_trial(entrant, 1)
     rank.time_trial(sound, 1)

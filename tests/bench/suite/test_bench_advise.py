@@ -34,8 +34,8 @@ def test_prediction_error_uses_the_bounds_of_the_measured_median():
     assert math.isnan(prediction_error(1.0, [1.0] * 4).high)
 
 
-def comparison(factor: float = 1.0, turns: int = 5) -> Comparison:
-    """Measured steps that are `factor` times those predicted."""
+def make_comparison(factor: float = 1.0, turns: int = 5) -> Comparison:
+    """Return a comparison whose measured step times are `factor` times the predicted ones."""
     facts = estimate_inputs(StatedWorkload(params=1_000_000, step_s=0.5, ranks=4, link=Link(1e6)), TIMED_LEVELS)
     made = Turns()
     for number in range(turns):
@@ -47,17 +47,17 @@ def comparison(factor: float = 1.0, turns: int = 5) -> Comparison:
 
 
 def test_link_check_requires_accurate_levels_and_enough_trials():
-    assert link_check(comparison()).holds and link_check(comparison()).value == pytest.approx(0.0, abs=1e-9)
-    far = link_check(comparison(1.25))
+    assert link_check(make_comparison()).holds and link_check(make_comparison()).value == pytest.approx(0.0, abs=1e-9)
+    far = link_check(make_comparison(1.25))
     assert far.name == "advise_error@8mbit" and far.value == pytest.approx(0.2) and not far.holds
-    assert not link_check(comparison(turns=4)).holds
-    rows = link_rows(comparison(1.25))
+    assert not link_check(make_comparison(turns=4)).holds
+    rows = link_rows(make_comparison(1.25))
     assert [row["rung"] for row in rows] == ["no exchange", *map(level_name, TIMED_LEVELS)]
     assert rows[1]["error"] == pytest.approx(-0.2) and rows[1]["sent_mb"] == rows[1]["said_mb"]
 
 
 def test_error_names_the_compression_level_that_could_not_be_timed():
-    broken = comparison()
+    broken = make_comparison()
     broken.turns.failed["all|bf16"] = "rank 1: Connection reset"
     with pytest.raises(ClusterError, match="could not be timed") as caught:
         summarize(AdviseSettings(), [broken])

@@ -10,16 +10,20 @@ from trainingkit.core.errors import ConfigError
 WORK = {"model": "m", "case": "lora", "data": "d", "steps": 4, "samples_per_step": 16, "tokens": 1}
 
 
-def runs(scale, steps=(2, 3, 4)):
+def make_run_times(scale, steps=(2, 3, 4)):
     step_s = {str(step): scale * step for step in steps}
     return [RunTimes(began_s=0, step_s=step_s, last_exchange_s=0, losses=[], codec="", reason="")] * 2
 
 
 def test_auto_codec_is_compared_with_the_fastest_fixed_codec_on_the_same_steps():
     links = {
-        "10mbit": {"auto": runs(1.0, steps=(3, 4)), "none": runs(2.0), "all|int4": runs(0.9)},
-        "unshaped": {"auto": runs(1.0), "none": runs(0.99)},
-        "2.5mbit": {"auto": runs(1.0, steps=()), "none": runs(9.0)},
+        "10mbit": {
+            "auto": make_run_times(1.0, steps=(3, 4)),
+            "none": make_run_times(2.0),
+            "all|int4": make_run_times(0.9),
+        },
+        "unshaped": {"auto": make_run_times(1.0), "none": make_run_times(0.99)},
+        "2.5mbit": {"auto": make_run_times(1.0, steps=()), "none": make_run_times(9.0)},
     }
     measured = Measurements(
         WORK, {link: LinkRuns(command="c", runs=each) for link, each in links.items()}, TimeLimit(None)

@@ -22,8 +22,8 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.parallel.stage_partition import StagePartition
 
 
-def scenarios(balanced: float) -> list[Scenario]:
-    """Six rounds at 4:4:4:1: the equal split has four samples a second, and the ideal is 13."""
+def make_scenarios(balanced: float) -> list[Scenario]:
+    """Return scenarios with equal and 4:4:4:1 speeds. In the latter, "auto" reaches `balanced` of 13 samples/s."""
     rates = {"off": [4.0] * 6, "auto": [balanced] * 6, "every": [12.4] * 6}
     rates |= {"auto without slowest": [12.0] * 6, "every without slowest": [11.8] * 6}
     idle = {"off": [0.56] * 6, "auto": [0.04] * 6, "every": [0.02] * 6}
@@ -32,12 +32,12 @@ def scenarios(balanced: float) -> list[Scenario]:
     return [even, Scenario([4, 4, 4, 1], [4.0, 4.0, 4.0, 1.0], [4.0, 4.0, 4.0, 0.8], rates, idle, 100, shares)]
 
 
-def result_of(measured: list[Scenario], stages: StageTimes | None = None) -> Result:
+def summarize_scenarios(measured: list[Scenario], stages: StageTimes | None = None) -> Result:
     return summarize(BalanceSettings(), Measurements(TimeLimit(None), measured, stages))
 
 
 def test_measurements_are_summarized_as_checks() -> None:
-    checks = {each.name: each for each in result_of(scenarios(12.6)).checks}
+    checks = {each.name: each for each in summarize_scenarios(make_scenarios(12.6)).checks}
     assert checks["vs_plain@1:1:1:1"].value == 1.0
     assert checks["vs_equal_split@4:4:4:1"].value == pytest.approx(3.15)
     assert checks["vs_dropping_slowest@4:4:4:1"].value == pytest.approx(12.6 / 12.0)
@@ -49,13 +49,13 @@ def test_measurements_are_summarized_as_checks() -> None:
     assert checks["mean_idle@4:4:4:1, every(4)"].value == 0.02
     assert checks["steps_to_balance@4:4:4:1"].value == 9
     assert all(each.holds for each in checks.values())
-    assert not result_of(scenarios(12.0)).holds
+    assert not summarize_scenarios(make_scenarios(12.0)).holds
 
 
 def test_results_are_labeled_with_measured_speeds() -> None:
-    measured = scenarios(12.6)
+    measured = make_scenarios(12.6)
     measured[1].alone = [7.4, 7.2, 7.4, 1.0]
-    result = result_of(measured)
+    result = summarize_scenarios(measured)
     assert result.rows[1]["measured_speeds"] == "7.4:7.2:7.4:1.0" and "7.4:7.2:7.4:1.0" in result.notes[0]
 
 
@@ -90,22 +90,22 @@ def test_codec_variants_differ_only_in_the_codec_setting(name: str, codec: str) 
         hidden = settings.overrides(contender.replace(name, "hidden"))
         assert set(settings.overrides(contender)) - set(hidden) == {f"sync.codec={codec!r}"}
     rates = {name: [12.2] * 6, f"{name} without slowest": [11.5] * 6}
-    checks = result_of([Scenario(speeds, speeds, speeds, rates, rates)]).checks
+    checks = summarize_scenarios([Scenario(speeds, speeds, speeds, rates, rates)]).checks
     assert {each.name: each.value for each in checks}[f"of_ideal@4:4:4:1, {name}"] == pytest.approx(12.2 / 13)
 
 
 def test_pipeline_balancing_result_has_a_check_and_a_table_row() -> None:
     """Six blocks take 1 s on rank 0 and 2 s on rank 1, so the ideal time for 12 blocks is 1.33 s."""
     cuts = [StagePartition((1.0,) * 12, blocks, "1f1b", 8).to_table() for blocks in ((6, 6), (8, 4))]
-    result = result_of(scenarios(12.6), StageTimes(cuts, [2.4] * 6, [1.6] * 6, compute_s=[1.0, 2.0]))
+    result = summarize_scenarios(make_scenarios(12.6), StageTimes(cuts, [2.4] * 6, [1.6] * 6, compute_s=[1.0, 2.0]))
     assert result.checks[-1].name == "vs_equal_cut@2:1 stages" and result.checks[-1].value == pytest.approx(1.5)
     assert result.rows[-1]["ideal_per_s"] == 6.0 and result.rows[-1]["shares"] == "8:4 blocks, equal 6:6"
 
 
 def test_scenarios_round_trip_through_serialization() -> None:
     with prepare_call(time_scenarios, BalanceSettings()) as call:
-        Worker(call.files.path).save(scenarios(12.0))
-        assert call.value() == scenarios(12.0)
+        Worker(call.files.path).save(make_scenarios(12.0))
+        assert call.value() == make_scenarios(12.0)
 
 
 @pytest.mark.parametrize("speeds", ["1", "1:1,1:1:1", "1:0", "1:fast", "1:nan", ""])

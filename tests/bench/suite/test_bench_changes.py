@@ -15,7 +15,8 @@ from trainingkit.core.errors import ConfigError
 SPEC = ChangesSettings(rates=("100mbit", "10mbit"), steps=80)
 
 
-def measurements(*, late: bool = False, behind: float = 1.01, same: bool = True) -> ChangesMeasurements:
+def make_measurements(*, late: bool = False, behind: float = 1.01, same: bool = True) -> ChangesMeasurements:
+    """Return a run that switches codec when its link slows down. With `late`, it switches twice more."""
     calm = Phase("100mbit", 0, 80, "all|int4(block=64)", "all|int4(block=64)", 1.0)
     moves = [(83, "the link went from 100 to 10 Mbit/s")]
     moves += [(step, "again") for step in (120, 130)] if late else []
@@ -24,7 +25,7 @@ def measurements(*, late: bool = False, behind: float = 1.01, same: bool = True)
 
 
 def test_checks_pass_when_compression_follows_the_link() -> None:
-    result = summarize(SPEC, measurements())
+    result = summarize(SPEC, make_measurements())
     values = {check.name: check.value for check in result.checks}
     assert values["steps_to_rung@100mbit"] == 0.0 and values["steps_to_rung@10mbit"] == 3.0
     assert values["moves_per_50_after@10mbit"] == 0.0 and result.holds
@@ -33,9 +34,9 @@ def test_checks_pass_when_compression_follows_the_link() -> None:
 @pytest.mark.parametrize(
     ("given", "fails"),
     [
-        (measurements(late=True), {"steps_to_rung@10mbit", "moves_per_50_after@10mbit"}),
-        (measurements(behind=1.2), {"behind_right@10mbit"}),
-        (measurements(same=False), {"same_decisions", "replay_same_bits"}),
+        (make_measurements(late=True), {"steps_to_rung@10mbit", "moves_per_50_after@10mbit"}),
+        (make_measurements(behind=1.2), {"behind_right@10mbit"}),
+        (make_measurements(same=False), {"same_decisions", "replay_same_bits"}),
     ],
 )
 def test_link_change_checks_fail_on_the_matching_faulty_measurement(
@@ -47,8 +48,8 @@ def test_link_change_checks_fail_on_the_matching_faulty_measurement(
 
 def test_result_round_trips_through_json_and_renders(tmp_path: Path) -> None:
     adapter = TypeAdapter(ChangesMeasurements)
-    again = adapter.validate_json(adapter.dump_json(measurements()))
-    assert again == measurements()
+    again = adapter.validate_json(adapter.dump_json(make_measurements()))
+    assert again == make_measurements()
     result = summarize(SPEC, again)
     write(result, tmp_path / "changes.json")
     assert read(tmp_path / "changes.json") == result

@@ -20,7 +20,9 @@ from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.records import EventRecord, StartRecord, StepRecord
 
 
-def train(history: History, attempt: int, hosts: str, steps: range, first_s: float, step_s: float = 1.0) -> None:
+def record_attempt(
+    history: History, attempt: int, hosts: str, steps: range, first_s: float, step_s: float = 1.0
+) -> None:
     """Record an attempt whose first step ends at `first_s`. Each letter of `hosts` is a host."""
     for rank, host in enumerate(hosts):
         start = StartRecord(attempt, first_s, rank, len(hosts), host, 0, 1, steps[0] - 1, None)
@@ -38,8 +40,8 @@ def record_leave(history: History, attempt: int, step: int, *details: tuple[str,
 @pytest.mark.parametrize(("resumes_at", "lost"), [(11, 0), (6, 5)])
 def test_history_computes_the_pause_and_lost_steps(resumes_at: int, lost: int) -> None:
     history = History()
-    train(history, 1, "abc", range(1, 11), 1.0)
-    train(history, 2, "bc", range(resumes_at, 20), 12.5, step_s=0.5)
+    record_attempt(history, 1, "abc", range(1, 11), 1.0)
+    record_attempt(history, 2, "bc", range(resumes_at, 20), 12.5, step_s=0.5)
     resumed = history.steps("bc")[10]
     assert history.pause(10.4, resumed, "bc") == (2.0, 0.5)
     assert history.steps_lost(10.4, resumed, "bc") == lost
@@ -47,28 +49,28 @@ def test_history_computes_the_pause_and_lost_steps(resumes_at: int, lost: int) -
 
 def test_pause_and_lost_steps_ignore_a_step_completed_only_by_the_killed_host() -> None:
     history = History()
-    train(history, 1, "abc", range(1, 11), 1.0)
+    record_attempt(history, 1, "abc", range(1, 11), 1.0)
     history.add(0, [StepRecord(1, 11, 11.0, 1.0, 1, 1.0, {}, 0, 0.0)])
-    train(history, 2, "bc", range(11, 14), 13.0)
+    record_attempt(history, 2, "bc", range(11, 14), 13.0)
     resumed = history.steps("bc")[10]
     assert history.pause(11.1, resumed, "bc")[0] == 2.0 and history.steps_lost(11.1, resumed, "bc") == 0
 
 
 def test_unequal_replicas_and_miscounted_samples_are_found() -> None:
     history = History()
-    train(history, 1, "abc", range(1, 11), 1.0)
+    record_attempt(history, 1, "abc", range(1, 11), 1.0)
     record_leave(history, 2, 10, ("x", 60), ("x", 60))
-    train(history, 2, "ab", range(11, 16), 12.0)
+    record_attempt(history, 2, "ab", range(11, 16), 12.0)
     record_leave(history, 3, 15, ("y", 80), ("y", 80), ("z", 86))
     assert history.digests_equal() == history.samples_counted(2) == [True, False]
 
 
 def test_history_detects_which_host_became_rank_0() -> None:
     history = History()
-    train(history, 1, "abc", range(1, 11), 1.0)
+    record_attempt(history, 1, "abc", range(1, 11), 1.0)
     history.add(0, [StartRecord(3, 30.0, 0, 1, "c", 0, 1, 10, None)])  # It has regrouped, but taken no step.
     assert not any(history.leads_after(1, host) for host in "abc")
-    train(history, 2, "bc", range(11, 13), 20.0)
+    record_attempt(history, 2, "bc", range(11, 13), 20.0)
     assert [history.leads_after(1, host) for host in "abc"] == [False, True, False]
     for runs, holds in (([0, 1], True), ([0, 0, 2], False)):
         findings = Findings(runs_without_hub=runs, unsaved_without_hub=[0])
@@ -82,10 +84,10 @@ def test_goodput_period_extends_to_include_a_slow_rejoin() -> None:
 
 def test_goodput_counts_pauses_slowed_steps_and_repeated_steps_as_losses() -> None:
     history = History()
-    train(history, 1, "abc", range(1, 11), 1.0)
-    train(history, 2, "ab", range(11, 21), 13.0)  # 2 s of pause
-    train(history, 2, "ab", range(21, 26), 24.0, step_s=2.0)  # 5 s lost to a transfer
-    train(history, 3, "abc", range(25, 62), 34.0)  # 1 s of pause, and one step repeated
+    record_attempt(history, 1, "abc", range(1, 11), 1.0)
+    record_attempt(history, 2, "ab", range(11, 21), 13.0)  # 2 s of pause
+    record_attempt(history, 2, "ab", range(21, 26), 24.0, step_s=2.0)  # 5 s lost to a transfer
+    record_attempt(history, 3, "abc", range(25, 62), 34.0)  # 1 s of pause, and one step repeated
     usual_s = usual_step_s(history.steps(), [(22.0, 34.0)])
     assert usual_s == {3: 1.0, 2: 1.0}
     assert goodput(history.steps(), usual_s, 10.5, 70.5) == pytest.approx((51 / 60, (14 * 2 / 3 + 37) / 60))
@@ -139,12 +141,16 @@ def test_pause_excludes_the_usual_step_time_after_the_fault() -> None:
 
 
 def test_the_step_log_keeps_replaced_records_and_ignores_other_hosts(tmp_path: Path) -> None:
-    def lines(host: str, time_s: int) -> str:
+    def format_records(host: str, time_s: int) -> str:
         start = {"kind": "start", "attempt": 1, "host": host, "time_s": time_s, "world_size": 2}
         return f"{json.dumps(start)}\n{json.dumps(start | {'kind': 'step', 'step': 7})}\n"
 
     log = StepLog(tmp_path, "a")
-    for text in (lines("a", 1), lines("b", 2) + lines("a", 3)[:-9], lines("b", 2) + lines("a", 3)):
+    for text in (
+        format_records("a", 1),
+        format_records("b", 2) + format_records("a", 3)[:-9],
+        format_records("b", 2) + format_records("a", 3),
+    ):
         (tmp_path / "rank-0.jsonl").write_text(text)
         log.read()
     assert log.read() == [Step(0, 7, 1, 2), Step(1, 7, 3, 2)]

@@ -12,13 +12,13 @@ from trainingkit.core.errors import ConfigError
 SPECS = bench.codecs()
 
 
-def run(size, rounds):
+def run_benchmark(size, rounds):
     settings = bench.CodecSettings(size=size, rounds=rounds)
     return bench.summarize(settings, bench.time_on_cpu(settings, kernel="torch"))
 
 
 def test_bench_gives_checks_rows_machine_and_versions(tmp_path):
-    result = run("64KiB", 3)
+    result = run_benchmark("64KiB", 3)
     names = [tuple(check.name.split(" ", 1)) for check in result.checks]
     each = [name for name in bench.GOALS if name != "bits_per_value"]
     assert sorted(names) == sorted([(name, spec) for name in each for spec in SPECS] + [("bits_per_value", SPECS[-1])])
@@ -50,7 +50,7 @@ def test_bootstrap_bounds_contain_the_median_and_widen_with_the_spread():
 def test_bench_restores_the_thread_count():
     torch = pytest.importorskip("torch")
     before = torch.get_num_threads()
-    run("16KiB", 1)
+    run_benchmark("16KiB", 1)
     assert torch.get_num_threads() == before
 
 

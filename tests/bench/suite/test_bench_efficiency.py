@@ -42,10 +42,10 @@ RARELY = 1e6
 BEST_LR = 6.3e-4
 
 
-def formula(
+def simulate_trial(
     trial: Trial, *, codec: str = "hidden|all|int4", muon_speed: float = 2.0, muon_s: float = 0.0, rejoined: bool = True
 ) -> Measurement:
-    """Measure a cluster whose baseline computes for 4 s and sends 40 Mbit, and whose loss falls by 0.05 per step."""
+    """Simulate a cluster whose baseline computes for 4 s and sends 40 Mbit, and whose loss falls by 0.05 per step."""
     if trial.kind == "curve":
         speed = 0.05 / (1 + abs(math.log(trial.lr / BEST_LR))) * (muon_speed if trial.muon_lr else 1.0)
         return Measurement(losses=[[step, 5.0 - speed * step] for step in range(trial.steps + 1)])
@@ -63,22 +63,24 @@ def formula(
     return Measurement(step_s=[step_s] * 3, **(start if trial.method == "none" else {}))
 
 
-def run_formula(
+def simulate_benchmark(
     links: tuple[str, ...] = (HALF, HEADLINE), **options: object
 ) -> tuple[dict[str, Measurement], Progress]:
     context, settings = Context(), EfficiencySettings(failure_minutes=RARELY)
     context.store.begin("finetune", WORKLOADS["finetune"].model_dump(), "digest")
     for link in links:
-        waterfall = open_waterfall(context.store, "finetune", link, settings, lambda trial: formula(trial, **options))
+        waterfall = open_waterfall(
+            context.store, "finetune", link, settings, lambda trial: simulate_trial(trial, **options)
+        )
         assert waterfall.stages and waterfall.rivals
     return context.store.cases["finetune"], Progress(context, TimeLimit(None), {})
 
 
-def summary(progress: Progress, **options: object) -> Result:
+def summarize_progress(progress: Progress, **options: object) -> Result:
     return summarize(EfficiencySettings(cases=("finetune",), failure_minutes=RARELY, **options), progress)
 
 
-def rows_on(result: Result, link: str) -> dict[str, dict]:
+def rows_for_link(result: Result, link: str) -> dict[str, dict]:
     return {row["name"]: row for row in result.rows if row["link"] == link}
 
 
@@ -86,8 +88,8 @@ def rows_on(result: Result, link: str) -> dict[str, dict]:
     ("link", "rate", "step_s"), [(HALF, "10mbit", [8, 6, 2.5, 2, 1]), (HEADLINE, "2.5mbit", [20, 18, 4, 2, 2])]
 )
 def test_speedup_factors_match_the_formulas(link: str, rate: str, step_s: list[float]) -> None:
-    result = summary(run_formula()[1], price_per_hour=3.6, watts=360)
-    rows = rows_on(result, link)
+    result = summarize_progress(simulate_benchmark()[1], price_per_hour=3.6, watts=360)
+    rows = rows_for_link(result, link)
     plain, packed, compressed, hidden, balanced = step_s
     expected = {
         "Packing, fused kernels": plain / packed,
@@ -110,7 +112,7 @@ def test_speedup_factors_match_the_formulas(link: str, rate: str, step_s: list[f
 
 
 def test_rate_search_extends_past_an_edge_with_at_most_five_trials_per_optimizer() -> None:
-    trials = [Trial.model_validate_json(key) for key in run_formula()[0]]
+    trials = [Trial.model_validate_json(key) for key in simulate_benchmark()[0]]
     tuning = [trial for trial in trials if trial.kind == "curve" and trial.target is None]
     assert sorted(trial.lr for trial in tuning if not trial.muon_lr) == [4e-5, 1e-4, 2.5e-4, BEST_LR, 1.6e-3]
     assert [trial.lr for trial in tuning if trial.muon_lr] == [BEST_LR] * 3
@@ -118,8 +120,8 @@ def test_rate_search_extends_past_an_edge_with_at_most_five_trials_per_optimizer
 
 @pytest.mark.parametrize(("muon_speed", "verdict"), [(0.5, "no gain: 0.50x"), (0.1, "misses the target")])
 def test_slower_technique_is_shown_but_not_adopted(muon_speed: float, verdict: str) -> None:
-    result = summary(run_formula(muon_speed=muon_speed)[1])
-    rows = rows_on(result, HALF)
+    result = summarize_progress(simulate_benchmark(muon_speed=muon_speed)[1])
+    rows = rows_for_link(result, HALF)
     assert not rows["Optimizer"]["kept"] and rows["TrainingKit"]["factor"] == pytest.approx(8.0, rel=1e-3)
     texts = [element.text for element in ElementTree.fromstring(pictures([result])["efficiency.svg"]).iter()]
     assert texts.count(verdict) == 2
@@ -127,12 +129,12 @@ def test_slower_technique_is_shown_but_not_adopted(muon_speed: float, verdict: s
 
 
 def test_single_host_baseline_uses_adamw_if_muon_is_faster_only_on_a_slow_link() -> None:
-    rows = rows_on(summary(run_formula(muon_s=5.0)[1]), HEADLINE)
+    rows = rows_for_link(summarize_progress(simulate_benchmark(muon_s=5.0)[1]), HEADLINE)
     assert rows["Optimizer"]["kept"] and (rows["One host"]["note"], rows["One host"]["step_s"]) == ("AdamW", 3.0)
 
 
 def test_local_step_count_is_rounded_up_to_whole_sync_rounds() -> None:
-    rows = rows_on(summary(run_formula(codec="every(8, tau=1)|all|int4")[1]), HALF)
+    rows = rows_for_link(summarize_progress(simulate_benchmark(codec="every(8, tau=1)|all|int4")[1]), HALF)
     assert (rows["Compression"]["note"], rows["Compression"]["steps"]) == ("every(8)|all|int4", 16)
     assert rows["Overlap"]["note"] == "every(8, tau=1)|all|int4"
 
@@ -140,7 +142,7 @@ def test_local_step_count_is_rounded_up_to_whole_sync_rounds() -> None:
 @pytest.mark.parametrize("codec", ["hidden|all|int2(block=256)+normalise", "every(8, tau=1)|all|int4"])
 def test_every_trial_is_a_valid_recipe(codec: str) -> None:
     sources = {"model": WORKLOADS["scratch"].model, "data": {"kind": "stdlib"}}
-    for key in run_formula((HALF,), codec=codec)[0]:
+    for key in simulate_benchmark((HALF,), codec=codec)[0]:
         job = Job(workload=WORKLOADS["scratch"], trial=Trial.model_validate_json(key), sources=sources)
         assert job.recipe().optimizer_section() and job.recipe().schedule_section()
         assert job.trial.kind != "steps" or (job.steps - job.warm_steps) % job.trial.period == 0
@@ -158,29 +160,32 @@ def test_restart_cost_matches_a_simulation() -> None:
 def test_recovery_cost_includes_the_pause_and_the_host_downtime() -> None:
     failure = Measurement(failure_s=90.0, failure_steps=60, rejoined=True)
     assert elastic_slowdown(1.0, 0.0, failure, 600.0) == pytest.approx(600 / 570)
-    back, away = (rows_on(summary(run_formula(rejoined=each)[1]), HALF)["Recovery"] for each in (True, False))
+    back, away = (
+        rows_for_link(summarize_progress(simulate_benchmark(rejoined=each)[1]), HALF)["Recovery"]
+        for each in (True, False)
+    )
     assert back["kept"] and not away["kept"] and "factor" not in away
 
 
 def test_summary_notes_a_missing_whole_run() -> None:
-    trials, progress = run_formula()
+    trials, progress = simulate_benchmark()
     del trials[next(key for key in trials if '"whole"' in key)]
-    result = summary(progress)
+    result = summarize_progress(progress)
     assert result.notes == ["Not measured: the whole run and the recovery of finetune,half."]
-    assert rows_on(result, HALF)["Recovery"]["note"] == "not run" and len(result.checks) == 4
+    assert rows_for_link(result, HALF)["Recovery"]["note"] == "not run" and len(result.checks) == 4
 
 
 def test_stored_result_is_reused_only_for_the_same_workload(tmp_path: Path) -> None:
-    first, path = summary(run_formula((HALF,))[1]), tmp_path / "result.json"
+    first, path = summarize_progress(simulate_benchmark((HALF,))[1]), tmp_path / "result.json"
     assert first.notes == ["Not measured: finetune,2.5mbit."]
     write(first, path)
     options = {"cases": ("finetune",), "failure_minutes": RARELY, "json_": path}
     assert BENCHMARK.run(EfficiencySettings(no_run=True, **options), Context(command="again")).rows == first.rows
     (chats := tmp_path / "chats.jsonl").write_text("{}\n")
     with patch("trainingkit.bench.suite.efficiency.launches.Launcher") as launcher:
-        launcher.return_value.measure = lambda trial: formula(trial, muon_speed=4.0)
+        launcher.return_value.measure = lambda trial: simulate_trial(trial, muon_speed=4.0)
         afresh = BENCHMARK.run(EfficiencySettings(data=chats, links=(HALF,), **options))
-    assert rows_on(afresh, HALF)["Optimizer"]["factor"] == pytest.approx(4.0, rel=1e-3)
+    assert rows_for_link(afresh, HALF)["Optimizer"]["factor"] == pytest.approx(4.0, rel=1e-3)
     with pytest.raises(ConfigError, match="one JSON Lines file"):
         BENCHMARK.run(EfficiencySettings(data=tmp_path, **options))
     path.write_text("[]")

@@ -38,7 +38,7 @@ SETTINGS = ExchangeSettings.from_options(SIZES)
 WORKLOAD = SETTINGS.workload()
 
 
-def trials(flat_s: float, hierarchical_s: float, rounds: int = 8) -> IslandTrials:
+def make_island_trials(flat_s: float, hierarchical_s: float, rounds: int = 8) -> IslandTrials:
     wobble = [1.0 + 0.001 * (number % 3) for number in range(rounds)]
     seconds = {FLAT: flat_s, TWIN: flat_s, HIERARCHICAL: hierarchical_s}
     turns = Turns({n: {i: s * w for i, w in enumerate(wobble)} for n, s in seconds.items()}, rounds=rounds)
@@ -46,14 +46,17 @@ def trials(flat_s: float, hierarchical_s: float, rounds: int = 8) -> IslandTrial
     return IslandTrials(turns, sent_bytes, [[0, 1], [2, 3]], "between the islands 0,1 + 2,3 256 kB take 100 ms", 0.5)
 
 
-def footprints(many_ram: int) -> dict[tuple[str, int], list[Footprint]]:
+def make_footprints(many_ram: int) -> dict[tuple[str, int], list[Footprint]]:
+    """Return synthetic footprints for 4 and 64 ranks. Those for 64 ranks use `many_ram` bytes of RAM."""
     few, many = Footprint(150_000, 1_000_000), Footprint(197_000, many_ram)
     return {(SIMULATED, 4): [few] * 5, (SIMULATED, 64): [many] * 5, (REAL, 4): [few]}
 
 
 @pytest.mark.parametrize(("many_ram", "hierarchical_s", "hold"), [(1_000_000, 0.5, True), (1_200_000, 0.8, False)])
 def test_checks_pass_or_fail_by_their_bounds(tmp_path: Path, many_ram: int, hierarchical_s: float, hold: bool) -> None:
-    result = summarize(SETTINGS, Measurements(TimeLimit(None), footprints(many_ram), trials(1.0, hierarchical_s)))
+    result = summarize(
+        SETTINGS, Measurements(TimeLimit(None), make_footprints(many_ram), make_island_trials(1.0, hierarchical_s))
+    )
     assert [claim.name for claim in result.checks] == ["flatness", "hierarchical_vs_flat"]
     assert [claim.holds for claim in result.checks] == [hold, hold]
     assert any("The flat exchange against itself shows 1.000 (1.000 to 1.000)" in note for note in result.notes)
@@ -65,7 +68,7 @@ def test_checks_pass_or_fail_by_their_bounds(tmp_path: Path, many_ram: int, hier
 
 
 def test_island_check_is_omitted_without_a_lab() -> None:
-    result = summarize(SETTINGS, Measurements(TimeLimit(None), footprints(900_000)))
+    result = summarize(SETTINGS, Measurements(TimeLimit(None), make_footprints(900_000)))
     assert [claim.name for claim in result.checks] == ["flatness"]
 
 

@@ -27,6 +27,7 @@ OURS = Launch("lora", "trainingkit", "command", 10.0, STEP_S, 1.0, 30.0, [2.0] *
 
 
 def rival(name: str, slower: float, **changes: object) -> Launch:
+    """Return a competitor's launch, whose steps take `slower` times as long as TrainingKit's."""
     return replace(OURS, contender=name, step_s=[slower * each for each in STEP_S], **changes)
 
 

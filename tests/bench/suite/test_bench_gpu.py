@@ -47,7 +47,7 @@ def read_checks(folder: Path) -> dict[str, Any]:
     return json.loads((folder / "gpu-report.json").read_text())["checks"]
 
 
-def statuses(folder: Path) -> list[str]:
+def read_statuses(folder: Path) -> list[str]:
     return [check["status"] for check in read_checks(folder).values()]
 
 
@@ -62,7 +62,7 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT], cwd=tmp_path, deadline_s=DEADLINE_S)
     print(done.stdout, done.stderr)
     checks = read_checks(tmp_path)
-    assert statuses(tmp_path) == ["passed"] * (len(CHECKS) - 1) + ["skipped"], json.dumps(checks, indent=1)
+    assert read_statuses(tmp_path) == ["passed"] * (len(CHECKS) - 1) + ["skipped"], json.dumps(checks, indent=1)
     assert done.code == 0
     assert [path.name for path in tmp_path.iterdir()] == ["gpu-report.json"]
     assert "nccl" in checks["steps"]["details"]["backend"]
@@ -74,7 +74,7 @@ def test_all_checks_pass_on_two_gpus(tmp_path: Path) -> None:
 @pytest.mark.gpu(simulated=True)
 def test_gpu_benchmark_passes_on_a_single_gpu(tmp_path: Path) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT, "--only", "steps,resume,sharding"], cwd=tmp_path, deadline_s=DEADLINE_S)
-    assert statuses(tmp_path) == ["passed", "passed", "skipped"], done.stdout
+    assert read_statuses(tmp_path) == ["passed", "passed", "skipped"], done.stdout
     assert done.code == 0
     assert "two ranks share one GPU" in done.stdout
 
@@ -83,7 +83,7 @@ def test_gpu_benchmark_passes_on_a_single_gpu(tmp_path: Path) -> None:
 def test_checks_continue_after_a_crash_and_an_exception(tmp_path: Path) -> None:
     run = start_with_faults(tmp_path, *NO_LIMIT, "--only", "kernels,bandwidth,sharding", SIMULATED_CUDA_MEMORY="1000")
     assert run.wait(DEADLINE_S).code == 1
-    assert statuses(tmp_path) == ["failed", "failed", "skipped"]
+    assert read_statuses(tmp_path) == ["failed", "failed", "skipped"]
     checks = read_checks(tmp_path)
     assert checks["kernels"]["summary"] == "rank 0: killed by SIGKILL"
     assert "OutOfMemoryError" in checks["bandwidth"]["summary"]
@@ -93,7 +93,7 @@ def test_checks_continue_after_a_crash_and_an_exception(tmp_path: Path) -> None:
 @pytest.mark.gpu(simulated=True)
 def test_a_hanging_check_is_killed(tmp_path: Path) -> None:
     done = start_with_faults(tmp_path, "--minutes", "0.02", "--only", "devices,sharding").wait(DEADLINE_S)
-    assert (done.code, statuses(tmp_path)) == (1, ["failed", "skipped"])
+    assert (done.code, read_statuses(tmp_path)) == (1, ["failed", "skipped"])
     assert "did not finish within" in done.stdout
 
 
@@ -103,7 +103,7 @@ def test_ctrl_c_leaves_a_report(tmp_path: Path) -> None:
     until((tmp_path / "hanging").exists, deadline_s=DEADLINE_S, what="the first check")
     run.interrupt()
     assert run.wait(DEADLINE_S).code == 130
-    assert statuses(tmp_path) == ["not run"] * len(CHECKS)
+    assert read_statuses(tmp_path) == ["not run"] * len(CHECKS)
 
 
 @pytest.mark.parametrize(

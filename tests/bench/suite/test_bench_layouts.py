@@ -19,8 +19,8 @@ from trainingkit.bench.suite.layouts.chats import ALONE, PIPELINE, REPLICAS, Cha
 from trainingkit.bench.workers import TimeLimit
 
 
-def checks(step_s: dict[str, float], crashed: str = "") -> dict[str, float]:
-    """Score four hosts on which only the named layouts fit."""
+def compute_checks(step_s: dict[str, float], crashed: str = "") -> dict[str, float]:
+    """Return the benchmark's check values for four hosts on which only the layouts in `step_s` fit in memory."""
     timings = {name: Timing(layout=name, failure=OUT_OF_MEMORY) for name in list_layouts([1.0] * 4)}
     timings |= {name: Timing(layout=name, step_s=[99.0, each, each]) for name, each in step_s.items()}
     timings |= {crashed: Timing(layout=crashed, failure="RuntimeError")} if crashed else {}
@@ -31,17 +31,17 @@ def checks(step_s: dict[str, float], crashed: str = "") -> dict[str, float]:
 
 def test_heuristic_baseline_uses_the_smallest_shard_degree_that_fits() -> None:
     step_s = {AUTO: 2.0, "2 x replicate, 2 x shard": 8.0, "4 x shard": 6.0, "4 x pipeline": 1.0}
-    assert checks(step_s) == {"vs_rule[islands]": 4.0, "of_best[islands]": 0.5}
-    assert checks(step_s | {"4 x replicate": 3.0})["vs_rule[islands]"] == 1.5
+    assert compute_checks(step_s) == {"vs_rule[islands]": 4.0, "of_best[islands]": 0.5}
+    assert compute_checks(step_s | {"4 x replicate": 3.0})["vs_rule[islands]"] == 1.5
 
 
 def test_auto_scores_zero_if_its_layout_does_not_fit() -> None:
-    assert checks({"4 x shard": 6.0}) == {"vs_rule[islands]": 0.0, "of_best[islands]": 0.0}
+    assert compute_checks({"4 x shard": 6.0}) == {"vs_rule[islands]": 0.0, "of_best[islands]": 0.0}
 
 
 def test_speedup_check_is_omitted_if_the_baseline_layout_crashes() -> None:
-    assert checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x replicate") == {}
-    assert checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x tensor") == {"vs_rule[islands]": 3.0}
+    assert compute_checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x replicate") == {}
+    assert compute_checks({AUTO: 2.0, "4 x shard": 6.0}, crashed="4 x tensor") == {"vs_rule[islands]": 3.0}
 
 
 def test_a_speedup_uses_all_steady_steps_of_both_launches() -> None:

@@ -14,8 +14,8 @@ from trainingkit.bench.suite.parallel.meshes import Bubble, Layouts, MeshMeasure
 from trainingkit.core.errors import ConfigError
 
 
-def measured(off: float) -> MeshMeasurements:
-    """Return measurements with everything `off` times as large as it should be."""
+def make_measurements(off: float) -> MeshMeasurements:
+    """Return synthetic measurements that move away from their targets as `off` grows above 1."""
     layouts = Layouts(
         parity={"4 x shard": 1e-6 * off**5, "4 x pipeline": 0.0},
         replica_share=0.14 * off,
@@ -28,7 +28,7 @@ def measured(off: float) -> MeshMeasurements:
 
 @pytest.mark.parametrize(("off", "hold"), [(1.0, True), (1.7, False)])
 def test_checks_pass_or_fail_with_the_measurements(tmp_path: Path, off: float, hold: bool) -> None:
-    result = summarize_meshes(measured(off))
+    result = summarize_meshes(make_measurements(off))
     names = ["parity", "peak_share", "bubble_error", "plan_error", "replica_bytes"]
     assert [claim.name for claim in result.checks] == names
     assert [claim.holds for claim in result.checks] == [hold] * len(names)
@@ -38,7 +38,7 @@ def test_checks_pass_or_fail_with_the_measurements(tmp_path: Path, off: float, h
 
 
 def test_unmeasured_quantities_get_no_check() -> None:
-    result = summarize_meshes(MeshMeasurements(bubble=measured(1.0).bubble))
+    result = summarize_meshes(MeshMeasurements(bubble=make_measurements(1.0).bubble))
     assert [claim.name for claim in result.checks] == ["bubble_error"]
     assert summarize_meshes(MeshMeasurements()).checks == []
 

@@ -22,8 +22,8 @@ from trainingkit.config import sizing
 TOKEN_WORTH = {"gpt": 1.0, "one-host": 3.0, "two-hosts": 2.7, "plain": 3.0, "powersgd": 0.3, "local-sgd": 2.5}
 
 
-def formula(launch: Launch) -> Outcome:
-    """Make a rate of 0.008 and a batch of 8 the best, and compilation a gain of 20%."""
+def simulate_launch(launch: Launch) -> Outcome:
+    """Return a synthetic outcome. The best learning rate is 0.008, the best batch 8, and compiling saves 20%."""
     worth, token_s = TOKEN_WORTH[launch.method], 1e-4 if launch.method in ("gpt", "one-host") else 5e-5
     if launch.method == "gpt":
         worth /= 1 + math.log(launch.lr / 0.008) ** 2 + math.log(launch.batch / 8) ** 2
@@ -36,7 +36,10 @@ def formula(launch: Launch) -> Outcome:
     return Outcome.from_clock(clock_s, loss, 1000, total_s=clock_s[-1], sent_share=sent, times_our_code=is_ours)
 
 
-def run(path: Path | None, outcome: Callable[[Launch], Outcome] = formula, **more: Any) -> tuple[Result, list[Launch]]:
+def run_benchmark(
+    path: Path | None, outcome: Callable[[Launch], Outcome] = simulate_launch, **more: Any
+) -> tuple[Result, list[Launch]]:
+    """Run the benchmark with `outcome` in place of training. Return the result and the requested launches."""
     with patch("trainingkit.bench.suite.efficiency.whole_runs.WholeRuns") as runs:
         runs.return_value.work = {"parameters": 10**6, "data": "digest", "bytes_per_token": 3.0}
         runs.return_value.run.side_effect = outcome
@@ -45,7 +48,7 @@ def run(path: Path | None, outcome: Callable[[Launch], Outcome] = formula, **mor
 
 
 def test_speedups_are_measured_at_the_loss_of_the_tuned_baseline() -> None:
-    result, launches = run(None)
+    result, launches = run_benchmark(None)
     timed = {(each.lr, each.batch, each.compiled) for each in launches if each.method == "gpt" and each.seed > 1}
     assert timed == {(0.008, 8, True)} and not result.notes
     gpt, hosts, powersgd, _ = result.rows
@@ -58,18 +61,18 @@ def test_speedups_are_measured_at_the_loss_of_the_tuned_baseline() -> None:
 
 def test_source_change_invalidates_only_cached_trainingkit_timings(tmp_path: Path) -> None:
     path, options = tmp_path / "result.json", {"parts": ("one-host",), "seeds": 1}
-    assert {each.seed for each in run(path, parts=("tune-gpt",))[1]} == {0}
-    first, _ = run(path, **options)
-    assert run(path, **options)[1] == [] and run(path, no_run=True)[0].rows == first.rows
+    assert {each.seed for each in run_benchmark(path, parts=("tune-gpt",))[1]} == {0}
+    first, _ = run_benchmark(path, **options)
+    assert run_benchmark(path, **options)[1] == [] and run_benchmark(path, no_run=True)[0].rows == first.rows
     with patch("trainingkit.bench.store.source_digest", return_value="edited"):
-        assert {(each.method, each.seed) for each in run(path, **options)[1]} == {("one-host", 1)}
+        assert {(each.method, each.seed) for each in run_benchmark(path, **options)[1]} == {("one-host", 1)}
 
 
 def test_a_diverged_recipe_passes_no_check() -> None:
-    def diverging(launch: Launch) -> Outcome:
-        return formula(launch).model_copy(update={"loss": None} if launch.method == "one-host" else {})
+    def diverge_on_one_host(launch: Launch) -> Outcome:
+        return simulate_launch(launch).model_copy(update={"loss": None} if launch.method == "one-host" else {})
 
-    result, _ = run(None, diverging, seeds=1)
+    result, _ = run_benchmark(None, diverge_on_one_host, seeds=1)
     assert not result.checks and not BENCHMARK.passed(result) and "misses the target" in markdown(result, 0)[0]
 
 

@@ -20,7 +20,7 @@ from trainingkit.bench.suite.recovery import (
 )
 
 
-def measurements(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
+def make_measurements(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasurements:
     """Return seven rounds on two busy cores. A trial takes 6 s, or 12 CPU seconds, plus the given overheads."""
     journal = 12.0 * (1 + journal_share)
     cpu = TrialTimes(plain=(12.0, 12.0), journal=(journal, journal), snapshot=(journal, journal + 2 * snapshot_cpu_s))
@@ -35,7 +35,7 @@ def measurements(journal_share: float, snapshot_cpu_s: float) -> RecoveryMeasure
 
 
 def test_measurements_are_summarized_as_checks() -> None:
-    measured = measurements(0.005, 0.3)
+    measured = make_measurements(0.005, 0.3)
     measured.losses = [
         SeedLosses(0, 2.0, 2.0, 30, "a"),
         SeedLosses(1, 2.2, 2.3, 31, "b"),
@@ -53,13 +53,13 @@ def test_measurements_are_summarized_as_checks() -> None:
     assert result.rows[3] == {
         "seed": 1, "loss": 2.2, "loss_after_recovery": 2.3, "killed_after": 31, "replayed": "b"
     }  # fmt: skip
-    assert not summarize(RecoverySettings(), measurements(0.005, 1.2)).holds
+    assert not summarize(RecoverySettings(), make_measurements(0.005, 1.2)).holds
 
 
 def test_frequent_snapshots_cost_more_despite_noisy_rounds() -> None:
     """The noise in the snapshot's cost and in the journal's cost falls in different rounds."""
-    dear, cheap = measurements(0.08, -3.0).rounds[:1], measurements(0.0, 0.6).rounds[:1]
-    rounds = [*dear * 2, *cheap * 3, *measurements(0.0, 3.0).rounds[:2]]
+    dear, cheap = make_measurements(0.08, -3.0).rounds[:1], make_measurements(0.0, 0.6).rounds[:1]
+    rounds = [*dear * 2, *cheap * 3, *make_measurements(0.0, 3.0).rounds[:2]]
     often, seldom = cpu_overhead(rounds, 10.0), cpu_overhead(rounds, 30.0)
     assert (seldom.value, often.value) == (pytest.approx(0.01), pytest.approx(0.03))
     assert often.high > seldom.high
@@ -67,7 +67,7 @@ def test_frequent_snapshots_cost_more_despite_noisy_rounds() -> None:
 
 def test_measurements_round_trip_through_json() -> None:
     adapter = TypeAdapter(RecoveryMeasurements)
-    assert adapter.validate_json(adapter.dump_json(measurements(0.01, 0.5))) == measurements(0.01, 0.5)
+    assert adapter.validate_json(adapter.dump_json(make_measurements(0.01, 0.5))) == make_measurements(0.01, 0.5)
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ SEEN = 8
 
 
 class SmallTask(Task):
-    """Settings of the small task."""
+    """Settings of a tiny regression task, which `SmallJob` implements."""
 
     title: ClassVar[str] = "a small task"
     metric: ClassVar[Metric] = "loss"
@@ -36,7 +36,7 @@ class SmallTask(Task):
 
 
 class SmallJob:
-    """Inputs are drawn from the batch's number; targets are a fixed function of them."""
+    """An MLP that learns the sum of squares of random inputs, which are seeded by the batch's number."""
 
     facts: ClassVar[dict[str, Any]] = {"name": "random numbers"}
 

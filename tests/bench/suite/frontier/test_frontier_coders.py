@@ -61,13 +61,13 @@ WORKERS, EXCHANGES = 3, 5
 KEY = Key("weight", 0, "workers")
 
 
-def draw(shape: tuple[int, ...], seed: int, magnitude: float) -> torch.Tensor:
+def make_random_gradient(shape: tuple[int, ...], seed: int, magnitude: float) -> torch.Tensor:
     values = torch.randn(shape, generator=torch.Generator().manual_seed(seed))
     return values * magnitude * (values.abs() > 0.3)
 
 
 def owner_residual(coder: object, shape: tuple[int, ...]) -> torch.Tensor:
-    """Return the owner's residual."""
+    """Return the error-feedback residual from re-encoding the mean gradient, or zeros if there is none."""
     two_sided = coder.small if isinstance(coder, PowerSGD) else coder
     assert isinstance(two_sided, TwoSided)
     kept = two_sided.owed.get("weight")
@@ -83,7 +83,7 @@ def test_agreed_means_plus_residuals_equal_true_means(name, shape, seed, magnitu
     residuals = [torch.zeros(shape) for _ in range(WORKERS)]
     put_in, got = torch.zeros(shape), torch.zeros(shape)
     for step in range(EXCHANGES):
-        values = [draw(shape, seed + 31 * step + worker, magnitude) for worker in range(WORKERS)]
+        values = [make_random_gradient(shape, seed + 31 * step + worker, magnitude) for worker in range(WORKERS)]
         ys = [value + residual for value, residual in zip(values, residuals, strict=True)]
         before = [y.clone() for y in ys]
         agreed = coder.exchange(ys, "weight", step)
@@ -98,7 +98,7 @@ def test_agreed_means_plus_residuals_equal_true_means(name, shape, seed, magnitu
 @pytest.mark.parametrize("name", CODERS)
 def test_coders_are_deterministic_and_preserve_shapes(name):
     shape = (65, 64)
-    ys = [draw(shape, worker, 1.0) for worker in range(WORKERS)]
+    ys = [make_random_gradient(shape, worker, 1.0) for worker in range(WORKERS)]
     one, other = (CODERS[name]().exchange(ys, "weight", 3) for _ in range(2))
     assert one.mean.shape == shape
     assert [said.shape for said in one.decoded] == [shape] * WORKERS
@@ -114,7 +114,7 @@ CONTRACTIONS = [name for name in FORMS if name not in {"int2", "int4 stochastic"
 @given(st.integers(1, 9000), st.integers(0, 1000), MAGNITUDES)
 def test_quantization_error_is_smaller_than_the_input(name, n, seed, magnitude):
     """Error feedback needs |y - decoded| < |y|, unless y is zero or random selection misses all nonzero values."""
-    y = draw((2, n), seed, magnitude)
+    y = make_random_gradient((2, n), seed, magnitude)
     said = FORMS[name].decoded(y, KEY)
     left, was = (y - said).double().norm(dim=1), y.double().norm(dim=1)
     assert bool(((left < was) | (said == 0).all(1)).all())
@@ -127,7 +127,7 @@ def test_zeros_decode_to_zeros(name):
 
 
 def test_fp32_is_lossless_and_bf16_matches_torch():
-    y = draw((2, 100), 0, 1.0)
+    y = make_random_gradient((2, 100), 0, 1.0)
     assert torch.equal(Fp32().decoded(y, KEY), y)
     assert torch.equal(Bf16().decoded(y, KEY), y.to(torch.bfloat16).to(torch.float32))
     assert (Fp32().bits(100), Bf16().bits(100)) == (3200, 1600)
@@ -135,7 +135,7 @@ def test_fp32_is_lossless_and_bf16_matches_torch():
 
 @pytest.mark.parametrize("width", [2, 3, 4, 8])
 def test_integer_formats_use_at_most_their_level_count(width):
-    y = draw((1, 64), 1, 1.0)
+    y = make_random_gradient((1, 64), 1, 1.0)
     said = Integers(width).decoded(y, KEY)
     assert len(said.unique()) <= 2**width - 1
     step = said.abs().max() / (2 ** (width - 1) - 1)
@@ -144,14 +144,14 @@ def test_integer_formats_use_at_most_their_level_count(width):
 
 
 def test_stochastic_rounding_is_unbiased():
-    y = draw((1, 64), 2, 1.0).expand(4000, 64).contiguous()
+    y = make_random_gradient((1, 64), 2, 1.0).expand(4000, 64).contiguous()
     mean = Integers(3, 64, stochastic=True).decoded(y, KEY).mean(0)
     spread = float(y.abs().max()) / 3 / 4000**0.5
     assert float((mean - y[0]).abs().max()) < 5 * spread
 
 
 def test_fitted_scale_gives_orthogonal_error_and_adds_no_energy():
-    y = draw((1, 1024), 3, 1.0)
+    y = make_random_gradient((1, 1024), 3, 1.0)
     for levels in (TERNARY, FOUR):
         said = FewLevels(levels, 64).decoded(y, KEY)
         assert float((said * (y - said)).sum()) == pytest.approx(0, abs=0.01 * float(y.square().sum()))
@@ -172,7 +172,7 @@ def test_four_gaussian_levels_reach_the_lloyd_max_error():
 
 
 def test_centroids_are_the_means_of_four_bins():
-    y = draw((2, 5000), 5, 1.0)
+    y = make_random_gradient((2, 5000), 5, 1.0)
     said = Centroids().decoded(y, KEY)
     for row, spoken in zip(y, said, strict=True):
         levels = spoken.unique()
@@ -182,7 +182,7 @@ def test_centroids_are_the_means_of_four_bins():
 
 
 def test_rotation_is_undone_and_evens_out_an_outlier():
-    y = draw((2, 1000), 6, 1.0)
+    y = make_random_gradient((2, 1000), 6, 1.0)
     torch.testing.assert_close(Rotated(Fp32(), 256).decoded(y, KEY), y, rtol=0, atol=1e-5)
     spike = torch.zeros(1, 256)
     spike[0, 17] = 1.0
@@ -194,7 +194,7 @@ def test_normalization_preserves_small_coordinates():
     size = torch.tensor([1.0, 0.05]).repeat(32)
     normalised, plain = Normalised(Integers(3)), TwoSided(Integers(3))
     for step in range(20):
-        ys = [draw((64, 64), 100 * step + worker, 1.0) * size for worker in range(WORKERS)]
+        ys = [make_random_gradient((64, 64), 100 * step + worker, 1.0) * size for worker in range(WORKERS)]
         said, without = (
             normalised.exchange(ys, "weight", step).decoded[0],
             plain.exchange(ys, "weight", step).decoded[0],

@@ -34,7 +34,7 @@ from trainingkit.codec import message_bytes
 KEY = Key("weight", 0, "workers")
 
 
-def randoms(*shape: int, seed: int = 0) -> torch.Tensor:
+def seeded_randn(*shape: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
 
 
@@ -92,7 +92,7 @@ def test_topk_selects_exactly_k_and_breaks_ties_by_lowest_index(data):
 
 @pytest.mark.parametrize("n", [1, 100, 4096, 9000])
 def test_topk_matches_torch_in_each_chunk(n):
-    y = randoms(2, n)
+    y = seeded_randn(2, n)
     said = TopK(0.05, Fp32()).decoded(y, KEY)
     for start in range(0, n, 4096):
         part = y[:, start : start + 4096]
@@ -103,13 +103,13 @@ def test_topk_matches_torch_in_each_chunk(n):
 
 
 def test_simulated_topk_matches_the_real_codec():
-    y = randoms(2, 5 * 4096 + 100)
+    y = seeded_randn(2, 5 * 4096 + 100)
     package = PackageForm("topk(density=0.05, chunk=4096)|fp32|bits").decoded(y, KEY)
     assert torch.equal(TopK(0.05, Fp32()).decoded(y, KEY), package)
 
 
 def test_group_topk_sends_the_groups_with_most_energy():
-    y = randoms(1, 4096)
+    y = seeded_randn(1, 4096)
     said = TopK(0.125, Fp32(), 4096, 16).decoded(y, KEY)
     groups, sent = y.view(256, 16), said.view(256, 16)
     best = groups.square().sum(1).topk(32).indices
@@ -119,7 +119,7 @@ def test_group_topk_sends_the_groups_with_most_energy():
 
 
 def test_random_indices_are_shared_by_workers_and_vary_by_step():
-    y = randoms(3, 1000)
+    y = seeded_randn(3, 1000)
     form = RandomK(0.1, Fp32())
     said, owner = form.decoded(y, KEY), form.decoded(y, Key("weight", 0, "owner"))
     later = form.decoded(y, Key("weight", 1, "workers"))
@@ -157,7 +157,7 @@ def test_bit_counts_match_hand_computed_values(form, n, bits):
 def test_real_codec_bit_count_matches_its_message_size():
     form = PackageForm("all|int4(block=64)")
     assert form.bits(6400) == Integers(4).bits(6400) == 8 * message_bytes("all|int4(block=64)", 6400)
-    said = form.decoded(randoms(2, 6400), KEY)
+    said = form.decoded(seeded_randn(2, 6400), KEY)
     assert torch.unique(said[0, :64]).numel() <= 15
 
 
@@ -169,10 +169,10 @@ def test_real_codec_propagates_non_finite_values():
 
 def test_powersgd_recovers_a_low_rank_matrix():
     """With a warm start, PowerSGD is a power iteration, which converges to the best rank-2 approximation."""
-    exact = randoms(40, 2, seed=1) @ randoms(2, 30, seed=2)
+    exact = seeded_randn(40, 2, seed=1) @ seeded_randn(2, 30, seed=2)
     agreed = PowerSGD(2).exchange([exact, exact], "weight", 0)
     torch.testing.assert_close(agreed.mean, exact, rtol=1e-4, atol=1e-4)
-    coder, full = PowerSGD(2), randoms(40, 30, seed=3)
+    coder, full = PowerSGD(2), seeded_randn(40, 30, seed=3)
     left, singular, right = torch.linalg.svd(full)
     for step in range(300):
         found = coder.exchange([full], "weight", step).mean
@@ -181,7 +181,7 @@ def test_powersgd_recovers_a_low_rank_matrix():
 
 
 def test_powersgd_workers_decode_the_same_low_rank_mean():
-    ys = [randoms(40, 30, seed=seed) for seed in range(3)]
+    ys = [seeded_randn(40, 30, seed=seed) for seed in range(3)]
     agreed = PowerSGD(2).exchange(ys, "weight", 0)
     alone = PowerSGD(2).exchange([torch.stack(ys).mean(0)], "weight", 0)
     torch.testing.assert_close(agreed.mean, alone.mean, rtol=1e-4, atol=1e-4)
@@ -190,7 +190,7 @@ def test_powersgd_workers_decode_the_same_low_rank_mean():
 
 
 def test_acp_sends_one_factor_per_step_and_halves_the_bits():
-    coder, y = AcpSGD(2), randoms(40, 30)
+    coder, y = AcpSGD(2), seeded_randn(40, 30)
     even, odd = (coder.exchange([y, y], "weight", step).mean for step in range(2))
     assert torch.linalg.matrix_rank(even) == torch.linalg.matrix_rank(odd) == 2
     assert float((y - odd).norm()) < float((y - even).norm()) < float(y.norm())
@@ -198,7 +198,7 @@ def test_acp_sends_one_factor_per_step_and_halves_the_bits():
 
 
 def test_small_matrices_bypass_low_rank_and_use_bf16():
-    small = randoms(4, 5)
+    small = seeded_randn(4, 5)
     agreed = PowerSGD(4).exchange([small, small], "weight", 0)
     assert torch.equal(agreed.mean, small.bfloat16().float())
     assert PowerSGD(4).bits((4, 5)) == TwoSided(Bf16()).bits((4, 5)) == 320

@@ -26,7 +26,7 @@ SCHEMES = {scheme.name: scheme for scheme in REFERENCES.values()} | {
 }
 
 
-def decoder_runs() -> list[CachedRun]:
+def make_decoder_runs() -> list[CachedRun]:
     values = {
         "dense": (32.0, [2.0, 2.1, 2.2]),
         "dense-muon": (32.0, [1.8, 1.8, 1.8]),
@@ -42,7 +42,7 @@ def decoder_runs() -> list[CachedRun]:
     ]
 
 
-def resnet_runs() -> list[CachedRun]:
+def make_resnet_runs() -> list[CachedRun]:
     values = {"dense": (32.0, [90.0, 91.0]), "large": (4.1, [89.9, 90.9]), "small": (1.5, [80.0, 81.0])}
     return [
         cached_run("resnet", name, seed, value, bits)
@@ -51,31 +51,31 @@ def resnet_runs() -> list[CachedRun]:
     ]
 
 
-def result(runs: list[CachedRun] | None = None) -> Result:
-    runs = decoder_runs() + resnet_runs() if runs is None else runs
+def make_result(runs: list[CachedRun] | None = None) -> Result:
+    runs = make_decoder_runs() + make_resnet_runs() if runs is None else runs
     return summarize_runs(runs, SCHEMES, {"seeds": 3, "workers": 4})
 
 
-def row(found: Result, task: str, scheme: str) -> dict:
+def find_row(found: Result, task: str, scheme: str) -> dict:
     return next(row for row in found.rows if (row["task"], row["scheme"]) == (task, scheme))
 
 
 def test_gaps_are_paired_by_seed_against_dense_runs_of_the_same_optimizer():
-    found = result()
-    assert row(found, "decoder", "small")["gaps"] == pytest.approx([0.2, 0.6 / 2.1, 0.3 / 2.2], rel=1e-4)
-    assert row(found, "decoder", "mu")["gap"] == pytest.approx(10.0)
-    assert row(found, "resnet", "small")["gaps"] == [10.0, 10.0]
-    assert row(found, "decoder", "large")["ratio"] == pytest.approx(32 / 4.5)
+    found = make_result()
+    assert find_row(found, "decoder", "small")["gaps"] == pytest.approx([0.2, 0.6 / 2.1, 0.3 / 2.2], rel=1e-4)
+    assert find_row(found, "decoder", "mu")["gap"] == pytest.approx(10.0)
+    assert find_row(found, "resnet", "small")["gaps"] == [10.0, 10.0]
+    assert find_row(found, "decoder", "large")["ratio"] == pytest.approx(32 / 4.5)
 
 
 def test_diverged_scheme_is_listed_without_a_gap_and_off_the_frontier():
-    bad = row(result(), "decoder", "bad")
+    bad = find_row(make_result(), "decoder", "bad")
     assert (bad["diverged"], bad["gap"], bad["on_frontier"]) == (1, None, False)
     assert bad["values"] == [None, 2.1, 2.2]
 
 
 def test_pareto_frontier_is_computed_per_task():
-    found = result()
+    found = make_result()
     marked = {(row["task"], row["scheme"]) for row in found.rows if row["on_frontier"]}
     assert marked == {
         ("decoder", "dense"),
@@ -90,20 +90,20 @@ def test_pareto_frontier_is_computed_per_task():
 
 def test_scheme_with_missing_seeds_is_excluded_from_the_frontier():
     """The scheme "large" has the best resnet result, but only one of the two seeds."""
-    runs = [run for run in resnet_runs() if (run.scheme, run.seed) != ("large", 1)]
+    runs = [run for run in make_resnet_runs() if (run.scheme, run.seed) != ("large", 1)]
     lucky = [run.model_copy(update={"value": 99.0}) if run.scheme == "large" else run for run in runs]
-    found = result(lucky)
-    assert row(found, "resnet", "large")["gap"] == -9.0
+    found = make_result(lucky)
+    assert find_row(found, "resnet", "large")["gap"] == -9.0
     assert [line["scheme"] for line in found.rows if line["on_frontier"]] == ["dense", "small"]
     assert any("largest number of seeds" in note for note in found.notes)
 
 
 def test_runs_on_different_data_are_not_compared():
-    runs = [run.model_copy(update={"facts": {"sha256": "a" * 64}}) for run in resnet_runs()]
-    assert result(runs).facts["resnet"]["torch"] == "unknown"
+    runs = [run.model_copy(update={"facts": {"sha256": "a" * 64}}) for run in make_resnet_runs()]
+    assert make_result(runs).facts["resnet"]["torch"] == "unknown"
     runs[-1] = runs[-1].model_copy(update={"facts": {"sha256": "b" * 64}})
     with pytest.raises(ConfigError, match="resnet did not see the same data") as raised:
-        result(runs)
+        make_result(runs)
     text = raised.value.text()
     assert "aaaaaaaaaaaa" in text
     assert "bbbbbbbbbbbb (small, seed 1)" in text
@@ -111,11 +111,11 @@ def test_runs_on_different_data_are_not_compared():
 
 
 def test_checks_use_the_best_scheme_within_the_bit_budget():
-    found = result()
+    found = make_result()
     checks = {check.name: check for check in found.checks}
     assert set(checks) == {"decoder_gap", "resnet_gap", "resnet_kept_at_87"}
-    assert checks["decoder_gap"].value == pytest.approx(row(found, "decoder", "small")["gap"])
-    assert checks["decoder_gap"].holds == (row(found, "decoder", "small")["gap_high"] <= 0.5)
+    assert checks["decoder_gap"].value == pytest.approx(find_row(found, "decoder", "small")["gap"])
+    assert checks["decoder_gap"].holds == (find_row(found, "decoder", "small")["gap_high"] <= 0.5)
     assert checks["resnet_gap"].value == 10.0
     assert not checks["resnet_gap"].holds
     assert checks["resnet_kept_at_87"].value == pytest.approx(100 * (89.9 / 90 + 90.9 / 91) / 2)
@@ -125,26 +125,26 @@ def test_checks_use_the_best_scheme_within_the_bit_budget():
 
 
 def test_check_with_one_seed_fails():
-    found = result([run for run in decoder_runs() if run.seed == 0])
+    found = make_result([run for run in make_decoder_runs() if run.seed == 0])
     assert [check.low for check in found.checks] == [None]
     assert not found.holds
 
 
 def test_checks_prefer_schemes_with_all_seeds():
-    runs = [run for run in decoder_runs() if run.scheme != "mu"]
+    runs = [run for run in make_decoder_runs() if run.scheme != "mu"]
     runs.append(cached_run("decoder", "mu", 0, 1.0, 1.2))
     runs += [cached_run("decoder", "dense-muon", 0, 1.8, 32.0)]
     runs = [run for run in runs if run.scheme != "dense-muon" or run.seed == 0]
-    assert result(runs).facts["best"]["decoder_gap"].startswith(NASTY)
+    assert make_result(runs).facts["best"]["decoder_gap"].startswith(NASTY)
 
 
 def test_result_round_trips_through_json(tmp_path):
-    write(result(), tmp_path / "r.json")
-    assert read(tmp_path / "r.json") == result().model_copy(update={"date": read(tmp_path / "r.json").date})
+    write(make_result(), tmp_path / "r.json")
+    assert read(tmp_path / "r.json") == make_result().model_copy(update={"date": read(tmp_path / "r.json").date})
 
 
 def test_tables_are_grouped_by_task_and_sorted_by_descending_bits():
-    tables = row_tables(result())
+    tables = row_tables(make_result())
     assert [table.title for table in tables] == ["decoder: byte decoder on text", "resnet: ResNet on Fashion-MNIST"]
     cells = {line[0]: line for line in tables[0].rows}
     assert [line[0] for line in tables[1].rows] == ["dense fp32", "large", f"{NASTY} (preset)"]
@@ -153,7 +153,7 @@ def test_tables_are_grouped_by_task_and_sorted_by_descending_bits():
 
 
 def test_report_plots_each_task_and_escapes_names():
-    found = result()
+    found = make_result()
     plots = result_plots(found)
     assert [plot.name for plot in plots] == ["frontier-decoder", "frontier-resnet"]
     marks = [trace for trace in plots[0].data if trace["mode"] == "markers"]
@@ -168,11 +168,11 @@ def test_report_plots_each_task_and_escapes_names():
 
 def test_markdown_links_the_svg_charts_written_beside_it(tmp_path):
     for name in ("a", "b"):
-        write(result(), tmp_path / f"{name}.json")
+        write(make_result(), tmp_path / f"{name}.json")
     bench_page([tmp_path / "a.json", tmp_path / "b.json"], output=tmp_path / "frontier.md", title="Frontier")
     text = (tmp_path / "frontier.md").read_text()
     names = sorted(path.name for path in tmp_path.glob("*.svg"))
-    assert names == sorted(pictures([result(), result()]))
+    assert names == sorted(pictures([make_result(), make_result()]))
     assert len(names) == 4
     for name in names:
         assert f"({name})" in text
@@ -181,11 +181,11 @@ def test_markdown_links_the_svg_charts_written_beside_it(tmp_path):
         assert not [node for node in root.iter() if "script" in node.tag]
     assert "### decoder: byte decoder on text" in text
     assert "name: some data" in text
-    assert render_markdown("T", [result()]).count("| scheme |") == 2
+    assert render_markdown("T", [make_result()]).count("| scheme |") == 2
 
 
 def test_chart_points_stay_inside_the_frame():
-    root = ElementTree.fromstring(pictures([result()])["frontier-decoder.svg"])
+    root = ElementTree.fromstring(pictures([make_result()])["frontier-decoder.svg"])
     dots = [node for node in root.iter() if node.tag.endswith("circle")]
     titled = [node for node in dots if len(node)]
     assert len(titled) == 5

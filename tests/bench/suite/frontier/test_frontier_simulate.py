@@ -29,7 +29,7 @@ CARRIED = {"2.weight"}
 SHAPES = {"2.weight": torch.Size([64, 64]), "2.bias": torch.Size([64])}
 
 
-class Largest:
+class RowMaximumCoder:
     """Sends the largest value of each row exactly, and counts one bit per value."""
 
     def bits(self, shape: tuple[int, ...]) -> float:
@@ -43,13 +43,13 @@ class Largest:
         return Exchanged(mean_of(said), said)
 
 
-def run(scheme: Scheme, *, workers: int = 4, **more) -> Outcome:
+def simulate_small_task(scheme: Scheme, *, workers: int = 4, **more) -> Outcome:
     task = SmallTask(**more)
     return simulate(task, SmallJob(task), scheme, seed=0, workers=workers)
 
 
-def plain_training(task: SmallTask, workers: int) -> nn.Module:
-    """An ordinary loop whose batch is that of all workers."""
+def train_reference(task: SmallTask, workers: int) -> nn.Module:
+    """Train in a plain PyTorch loop on the concatenated batches of all workers."""
     job = SmallJob(task)
     model = job.build(0)
     optimizer = OPTIMIZERS.get("adamw")(lr=task.lr, weight_decay=task.weight_decay, beta2=task.beta2).build(model)
@@ -67,20 +67,20 @@ def plain_training(task: SmallTask, workers: int) -> nn.Module:
 
 def test_one_lossless_worker_matches_plain_training_bitwise():
     task = SmallTask()
-    assert run(DENSE, workers=1).value == SmallJob(task).evaluate(plain_training(task, 1))
+    assert simulate_small_task(DENSE, workers=1).value == SmallJob(task).evaluate(train_reference(task, 1))
 
 
 def test_lossless_workers_match_large_batch_training():
     task = SmallTask(steps=20)
-    expected = SmallJob(task).evaluate(plain_training(task, 4))
-    assert run(DENSE, steps=20).value == pytest.approx(expected, rel=1e-4)
+    expected = SmallJob(task).evaluate(train_reference(task, 4))
+    assert simulate_small_task(DENSE, steps=20).value == pytest.approx(expected, rel=1e-4)
 
 
 def test_lossless_update_exchange_matches_plain_training_up_to_rounding():
     task = SmallTask(steps=20)
     scheme = Scheme("u", "u", "update", Exact, every=4)
-    assert run(scheme, workers=1, steps=20).value == pytest.approx(
-        SmallJob(task).evaluate(plain_training(task, 1)), rel=1e-4
+    assert simulate_small_task(scheme, workers=1, steps=20).value == pytest.approx(
+        SmallJob(task).evaluate(train_reference(task, 1)), rel=1e-4
     )
 
 
@@ -88,9 +88,9 @@ def test_lossless_update_exchange_matches_plain_training_up_to_rounding():
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 @pytest.mark.long_variants
 def test_simulation_is_deterministic_and_reduces_the_loss(side, optimizer):
-    scheme = Scheme("s", "s", side, Largest, optimizer=optimizer)
+    scheme = Scheme("s", "s", side, RowMaximumCoder, optimizer=optimizer)
     rates = {"lr": 2e-2, "muon_lr": 2e-2, "steps": 60}
-    first, again = run(scheme, **rates), run(scheme, **rates)
+    first, again = simulate_small_task(scheme, **rates), simulate_small_task(scheme, **rates)
     assert first == again
     assert sum(first.losses[-5:]) < 0.7 * sum(first.losses[:5])
     other = SmallTask(**rates)
@@ -99,8 +99,8 @@ def test_simulation_is_deterministic_and_reduces_the_loss(side, optimizer):
 
 def test_bit_accounting_covers_dense_compressed_and_exempt_tensors():
     carried, every = 64 * 64, 8 * 64 + 64 + 64 * 64 + 64 + 64 + 1
-    assert run(DENSE).bits == 32.0
-    found = run(Scheme("l", "l", "gradient", Largest))
+    assert simulate_small_task(DENSE).bits == 32.0
+    found = simulate_small_task(Scheme("l", "l", "gradient", RowMaximumCoder))
     assert found.carried_bits == 1.0
     assert (found.carried_parameters, found.parameters) == (carried, every)
     assert found.bits == pytest.approx((carried + 16 * (every - carried)) / every)
@@ -108,21 +108,21 @@ def test_bit_accounting_covers_dense_compressed_and_exempt_tensors():
 
 @pytest.mark.parametrize(("every", "exchanges"), [(1, 7), (2, 4), (5, 2), (100, 1)])
 def test_local_steps_reduce_bits_in_proportion_to_the_interval(every, exchanges):
-    found = run(Scheme("u", "u", "update", Largest, every=every), steps=7)
+    found = simulate_small_task(Scheme("u", "u", "update", RowMaximumCoder, every=every), steps=7)
     assert found.carried_bits == pytest.approx(exchanges / 7)
 
 
 def test_warmup_coder_applies_to_the_configured_fraction_of_steps():
-    found = run(Scheme("w", "w", "gradient", Largest, warmup=((0.25, Exact),)), steps=8)
+    found = simulate_small_task(Scheme("w", "w", "gradient", RowMaximumCoder, warmup=((0.25, Exact),)), steps=8)
     assert found.carried_bits == pytest.approx((2 * 32 + 6 * 1) / 8)
 
 
 def test_diverged_run_records_the_step():
-    found = run(DENSE, poison_at=4 * 3 + 1)
+    found = simulate_small_task(DENSE, poison_at=4 * 3 + 1)
     assert found.value is None
     assert found.diverged_at == 3 + 1
     assert len(found.losses) == 3
-    assert run(DENSE).diverged_at is None
+    assert simulate_small_task(DENSE).diverged_at is None
 
 
 @settings(deadline=None, max_examples=30)
@@ -130,7 +130,9 @@ def test_diverged_run_records_the_step():
 def test_sent_values_plus_residuals_equal_the_inputs(seed, rounds, decay):
     """With decay 1, the means plus the residuals equal the inputs. A lower decay scales the last residual."""
     draw = torch.Generator().manual_seed(seed)
-    wire = SimulatedExchange(SHAPES, CARRIED, Scheme("l", "l", "gradient", Largest, decay=decay), workers=2, steps=9)
+    wire = SimulatedExchange(
+        SHAPES, CARRIED, Scheme("l", "l", "gradient", RowMaximumCoder, decay=decay), workers=2, steps=9
+    )
     came = heard = torch.zeros(64, 64, dtype=torch.float64)
     for step in range(rounds):
         own = [{name: torch.randn(shape, generator=draw) for name, shape in SHAPES.items()} for _ in range(2)]
@@ -144,7 +146,7 @@ def test_sent_values_plus_residuals_equal_the_inputs(seed, rounds, decay):
 def test_momentum_correction_clears_sent_coordinates():
     """Deep Gradient Compression, algorithm 1: u = m u + g; v += u; what is sent is cleared in both."""
     wire = SimulatedExchange(
-        SHAPES, CARRIED, Scheme("d", "d", "gradient", Largest, momentum_correction=0.9), workers=1, steps=9
+        SHAPES, CARRIED, Scheme("d", "d", "gradient", RowMaximumCoder, momentum_correction=0.9), workers=1, steps=9
     )
     ones = {"2.weight": torch.ones(64, 64), "2.bias": torch.ones(64)}
     first = wire.exchange(0, [ones])["2.weight"]
@@ -156,7 +158,7 @@ def test_momentum_correction_clears_sent_coordinates():
 
 
 def test_exempt_tensors_use_bf16_with_error_feedback():
-    wire = SimulatedExchange(SHAPES, CARRIED, Scheme("l", "l", "gradient", Largest), workers=1, steps=99)
+    wire = SimulatedExchange(SHAPES, CARRIED, Scheme("l", "l", "gradient", RowMaximumCoder), workers=1, steps=99)
     value = torch.full((64,), 1.001)
     own = [{"2.weight": torch.zeros(64, 64), "2.bias": value}]
     heard = [wire.exchange(step, own)["2.bias"] for step in range(50)]
@@ -170,6 +172,7 @@ def test_residuals_survive_warmup_coder_changes(kind):
     made = []
 
     def maker(form):
+        """Return a coder factory that also appends each new coder to `made`."""
         return lambda: made.append(kind(form)) or made[-1]
 
     stages = ((0.25, maker(Integers(2))), (0.5, maker(Integers(3))))
@@ -200,7 +203,7 @@ def test_second_moment_carries_over_after_warmup():
 
 
 def test_decay_and_residual_format_apply_only_to_compressed_tensors():
-    scheme = Scheme("l", "l", "gradient", Largest, decay=0.5, residual="int8")
+    scheme = Scheme("l", "l", "gradient", RowMaximumCoder, decay=0.5, residual="int8")
     wire = SimulatedExchange(SHAPES, CARRIED, scheme, workers=1, steps=9)
     own = [{name: torch.linspace(0.1, 1.1, shape.numel()).view(shape) for name, shape in SHAPES.items()}]
     wire.exchange(0, own)
@@ -215,7 +218,7 @@ def test_momentum_correction_keeps_optimizer_momentum_for_uncompressed_parameter
     """Gradients of 1 and -1 almost cancel in Adam's first moment, but not without momentum."""
     task = SmallTask(warmup_steps=0, weight_decay=0.0)
     model = SmallJob(task).build(0)
-    scheme = Scheme("d", "d", "gradient", Largest, optimizer=optimizer, momentum_correction=0.9)
+    scheme = Scheme("d", "d", "gradient", RowMaximumCoder, optimizer=optimizer, momentum_correction=0.9)
     optimizing = ScheduledOptimizers(model, CARRIED, task, scheme)
     moved = {}
     for step, sign in enumerate((1.0, -1.0)):

@@ -51,7 +51,7 @@ class Rounded:
         self.owed: dict[str, object] = {}
 
 
-def keep(cache: Path, task: str, scheme: str, seed: int, value: float | None, bits: float) -> None:
+def write_cached_run(cache: Path, task: str, scheme: str, seed: int, value: float | None, bits: float) -> None:
     write_cached(RunSpec(task, scheme, seed, cache).path, cached_run(task, scheme, seed, value, bits))
 
 
@@ -62,7 +62,7 @@ def test_cache_keys_match_the_released_ones():
 
 
 def test_cache_key_depends_on_exactly_the_relevant_settings(tmp_path):
-    def path(scheme: Scheme = PLAIN, **task) -> Path:
+    def make_cache_path(scheme: Scheme = PLAIN, **task) -> Path:
         steps = task.get("steps")
         return cache_path(tmp_path, "decoder", find_task("decoder", steps), scheme, task.get("seed", 0), 4)
 
@@ -77,11 +77,15 @@ def test_cache_key_depends_on_exactly_the_relevant_settings(tmp_path):
         "momentum_correction": 0.9,
         "revision": 1,
     }
-    others = [path(dataclasses.replace(PLAIN, **{name: value})) for name, value in changed.items()]
-    others += [path(dataclasses.replace(PLAIN, coder=partial(Rounded, 8))), path(steps=5), path(seed=1)]
-    assert len({path(), *others}) == len(others) + 1
+    others = [make_cache_path(dataclasses.replace(PLAIN, **{name: value})) for name, value in changed.items()]
+    others += [
+        make_cache_path(dataclasses.replace(PLAIN, coder=partial(Rounded, 8))),
+        make_cache_path(steps=5),
+        make_cache_path(seed=1),
+    ]
+    assert len({make_cache_path(), *others}) == len(others) + 1
     same = dataclasses.replace(PLAIN, label="other", preset=True, in_package=True, spec="x", tasks=())
-    assert path(same) == path()
+    assert make_cache_path(same) == make_cache_path()
     told = {field.name for field in dataclasses.fields(Scheme)}
     assert told == {*changed, "name", "label", "preset", "in_package", "spec", "tasks"}
 
@@ -129,7 +133,7 @@ def test_cached_run_round_trips_and_a_corrupt_one_is_a_miss(tmp_path):
 def test_a_cache_that_cannot_be_written_is_refused(tmp_path):
     (tmp_path / "runs").touch()
     with pytest.raises(ConfigError, match="cannot be cached") as raised:
-        keep(tmp_path, "decoder", "dense", 0, 2.0, 32.0)
+        write_cached_run(tmp_path, "decoder", "dense", 0, 2.0, 32.0)
     assert "--cache DIR" in raised.value.text()
 
 
@@ -197,10 +201,10 @@ def test_cached_runs_are_reused_and_only_near_frontier_schemes_get_more_seeds(tm
     """Every expected run is cached. Any other run would take minutes and exceed the test's deadline."""
     values = {"dense": (2.0, 32.0), "int4": (2.002, 4.5), "sign": (2.5, 1.5), "int8": (2.2, 8.5), "fp8": (None, 8.5)}
     for name, (value, bits) in values.items():
-        keep(tmp_path, "decoder", name, 0, value, bits)
+        write_cached_run(tmp_path, "decoder", name, 0, value, bits)
         if name in ("dense", "int4", "sign"):
             for seed in (1, 2):
-                keep(tmp_path, "decoder", name, seed, value, bits)
+                write_cached_run(tmp_path, "decoder", name, seed, value, bits)
     told = []
     pairs = [("decoder", name) for name in values if name != "dense"]
     found = sweep(pairs, seeds=3, jobs=1, cache=tmp_path, only_near=True, show=told.append)
@@ -214,8 +218,8 @@ def test_each_optimizer_is_compared_with_its_own_dense_runs(tmp_path):
     muon = [name for name, scheme in CATALOG.items() if scheme.optimizer == "muon" and name != "dense-muon"]
     if not muon:
         pytest.skip("no scheme uses Muon")
-    keep(tmp_path, "decoder", "dense-muon", 0, 1.7, 32.0)
-    keep(tmp_path, "decoder", muon[0], 0, 1.8, 2.0)
+    write_cached_run(tmp_path, "decoder", "dense-muon", 0, 1.7, 32.0)
+    write_cached_run(tmp_path, "decoder", muon[0], 0, 1.8, 2.0)
     found = sweep([("decoder", muon[0])], seeds=1, jobs=1, cache=tmp_path)
     assert [k.scheme for k in found] == ["dense-muon", muon[0]]
     assert find_scheme(muon[0]).optimizer == "muon"

@@ -29,7 +29,7 @@ WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "a", "small", "large", "animal", "t
 LICENCE_LINES = "  1 This software and database is being provided to you\n"
 
 
-def gloss_folder(folder: Path) -> Path:
+def write_wordnet_files(folder: Path) -> Path:
     folder.mkdir()
     nouns = "".join(f'0000{n:04} 05 n 01 w{n} 0 000 | a small animal {n}; "it ran"  \n' for n in range(20))
     nouns += "00009000 03 n 01 x 0 000 | a large animal\n00009001 05 n 01 y 0 000 | a large animal\n"
@@ -41,7 +41,7 @@ def gloss_folder(folder: Path) -> Path:
     return folder
 
 
-def idx_folder(folder: Path) -> Path:
+def write_idx_dataset(folder: Path) -> Path:
     folder.mkdir()
     draw = np.random.default_rng(0)
     for part, count in (("train", 40), ("t10k", 20)):
@@ -56,7 +56,7 @@ def idx_folder(folder: Path) -> Path:
     return folder
 
 
-def model_folder(folder: Path) -> Path:
+def save_tiny_bert(folder: Path) -> Path:
     from tokenizers import Tokenizer
     from tokenizers.models import WordLevel
     from tokenizers.pre_tokenizers import Whitespace
@@ -101,7 +101,7 @@ def test_decoder_task_ties_embeddings_and_starts_at_uniform_loss():
 
 def test_resnet_task_normalizes_images_and_predicts_ten_classes(tmp_path):
     task = ResnetTask(steps=2, batch_size=4, width=8)
-    job = LoadedResnet(task, idx_folder(tmp_path / "images"))
+    job = LoadedResnet(task, write_idx_dataset(tmp_path / "images"))
     check_job(task, job)
     assert job.build(0).train()(torch.zeros(3, 1, 28, 28)).shape == (3, 10)
     pixels = job.batch(0, 0)["pixels"]
@@ -111,13 +111,13 @@ def test_resnet_task_normalizes_images_and_predicts_ten_classes(tmp_path):
 
 def test_resnet_task_learns_synthetic_data(tmp_path):
     task = ResnetTask(steps=40, batch_size=20, width=8, lr=1e-2)
-    job = LoadedResnet(task, idx_folder(tmp_path / "images"))
+    job = LoadedResnet(task, write_idx_dataset(tmp_path / "images"))
     assert simulate(task, job, DENSE, seed=0, workers=2).value > 60
 
 
 def test_bert_task_freezes_embeddings_and_ignores_padding(tmp_path):
     task = BertTask(steps=2, batch_size=3, layers=1, held_out=10)
-    job = LoadedBert(task, model_folder(tmp_path / "model"), gloss_folder(tmp_path / "glosses"))
+    job = LoadedBert(task, save_tiny_bert(tmp_path / "model"), write_wordnet_files(tmp_path / "glosses"))
     check_job(task, job)
     model = job.build(0)
     assert len(model.encoder.encoder.layer) == 1
@@ -135,7 +135,7 @@ def test_all_tasks_are_registered_with_settings_that_work():
 
 
 def test_glosses_are_shuffled_definitions_without_examples(tmp_path):
-    glosses = read_glosses(gloss_folder(tmp_path / "g"))
+    glosses = read_glosses(write_wordnet_files(tmp_path / "g"))
     assert len(glosses) == 40
     assert Gloss("a small animal 7", 5) in glosses
     assert Gloss("to move 0", 38) in glosses
@@ -146,7 +146,7 @@ def test_glosses_are_shuffled_definitions_without_examples(tmp_path):
 
 @pytest.mark.parametrize("line", ["no bar here", "00000001 77 n | out of range", "00000001 xx n | no number"])
 def test_malformed_wordnet_line_is_reported(tmp_path, line):
-    folder = gloss_folder(tmp_path / "g")
+    folder = write_wordnet_files(tmp_path / "g")
     (folder / "data.adj").write_text(LICENCE_LINES + line + "\n")
     with pytest.raises(DataError, match="not a WordNet data file") as raised:
         read_glosses(folder)

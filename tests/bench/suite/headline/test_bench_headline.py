@@ -29,37 +29,39 @@ OURS = DDP.with_settings(method="ours", codec="every(2)|all|int2")
 PLAN = Plan(CASE, [OURS, ALONE, LOCAL, DDP])
 
 
-def made_run(last_loss, step_s=1.0):
-    """With a last loss of 1, the target is crossed at step 15."""
+def make_run(last_loss, step_s=1.0):
+    """Return a synthetic run of 20 steps. With `last_loss=1`, it reaches the target loss at step 15."""
     clock_s = [5 + step_s * step for step in range(21)]
     return Run(losses=[[0, 5], [10, 3], [20, last_loss]], clock_s=clock_s, sent_bytes=100)
 
 
 def clock(cache, trial, link, *runs):
+    """Cache the runs as repeated wall-clock measurements of a trial on a link."""
     for repeat, each in enumerate(runs):
         write_cached(cache.clock_path(Job(case=CASE, trial=trial), link, repeat), each)
 
 
 @pytest.fixture
 def cache(tmp_path):
+    """Return a cache with step times for three trials, and loss curves for all of them except DDP."""
     cache = Cache(tmp_path)
     for trial, last_loss, step_s in ((ALONE, 1, 4.0), (LOCAL, 1, 2.0), (DDP, None, 10.0)):
         job = Job(case=CASE, trial=trial)
         if last_loss is not None:  # DDP shares the curve of one host with twice the batch.
-            write_cached(cache.curve_path(job), made_run(last_loss))
+            write_cached(cache.curve_path(job), make_run(last_loss))
         times = StepTimes(start_s=3, eval_s=0.5, sent_bytes=1, step_s={SLOW: step_s, FAST: step_s / 2}, bounded=[])
         write_cached(cache.times_path(job), times)
     return cache
 
 
-def result_of(cache, plan=PLAN, part=()):
+def run_benchmark(cache, plan=PLAN, part=()):
     settings = HeadlineSettings(part=part, cache=cache.folder).model_copy(update={"cases": ("case",)})
     with patch.dict(PLANS, case=plan):
         return BENCHMARK.run(settings)
 
 
-def checks_of(cache):
-    return {check.name: check for check in result_of(cache).checks}
+def compute_checks(cache):
+    return {check.name: check for check in run_benchmark(cache).checks}
 
 
 def test_sync_interval_is_parsed_from_a_codec_string_with_flags():
@@ -67,42 +69,44 @@ def test_sync_interval_is_parsed_from_a_codec_string_with_flags():
 
 
 def test_estimated_time_includes_startup_evaluations_and_whole_sync_rounds(cache):
-    seconds = {row["method"]: row["seconds"] for row in rows_of(result_of(cache), "time", link=SLOW, source="composed")}
+    seconds = {
+        row["method"]: row["seconds"] for row in rows_of(run_benchmark(cache), "time", link=SLOW, source="composed")
+    }
     assert seconds == {"one-host": 3 + 15 * 4 + 1, "ddp": 3 + 15 * 10 + 1, "local-sgd": 3 + 20 * 2 + 1.5}
 
 
 def test_measured_wall_clock_time_replaces_the_estimate(cache):
-    clock(cache, OURS, SLOW, made_run(1))
-    assert checks_of(cache)["vs_best_stock@case"].value == pytest.approx(44.5 / 21)
-    assert ratio_table(result_of(cache)).rows[0][2] == "2.12 (c)"
-    clock(cache, LOCAL, SLOW, made_run(1, step_s=2.5))
-    assert ratio_table(result_of(cache)).rows[0][2] == f"{55 / 21:.2f}"
+    clock(cache, OURS, SLOW, make_run(1))
+    assert compute_checks(cache)["vs_best_stock@case"].value == pytest.approx(44.5 / 21)
+    assert ratio_table(run_benchmark(cache)).rows[0][2] == "2.12 (c)"
+    clock(cache, LOCAL, SLOW, make_run(1, step_s=2.5))
+    assert ratio_table(run_benchmark(cache)).rows[0][2] == f"{55 / 21:.2f}"
 
 
 def test_timing_check_needs_repeated_runs_to_pass(cache):
-    clock(cache, OURS, SLOW, made_run(1))
-    clock(cache, OURS, FREE, made_run(1))
-    assert not checks_of(cache)["of_free_network@case"].holds
-    clock(cache, OURS, SLOW, made_run(1), made_run(1, step_s=1.125))
-    clock(cache, OURS, FREE, made_run(1), made_run(1))
-    check = checks_of(cache)["of_free_network@case"]
+    clock(cache, OURS, SLOW, make_run(1))
+    clock(cache, OURS, FREE, make_run(1))
+    assert not compute_checks(cache)["of_free_network@case"].holds
+    clock(cache, OURS, SLOW, make_run(1), make_run(1, step_s=1.125))
+    clock(cache, OURS, FREE, make_run(1), make_run(1))
+    check = compute_checks(cache)["of_free_network@case"]
     assert check.holds and (check.low, check.high) == pytest.approx((21 / 23, 1.0))
 
 
 def test_run_that_misses_the_target_loss_gets_no_speedup(cache):
-    clock(cache, OURS, SLOW, made_run(1), made_run(1))
-    clock(cache, PLAN.auto.trial, SLOW, made_run(2.5, step_s=0.1), made_run(2.5, step_s=0.1))
-    clock(cache, LOCAL, SLOW, made_run(2.5, step_s=0.1))
-    checks = checks_of(cache)
+    clock(cache, OURS, SLOW, make_run(1), make_run(1))
+    clock(cache, PLAN.auto.trial, SLOW, make_run(2.5, step_s=0.1), make_run(2.5, step_s=0.1))
+    clock(cache, LOCAL, SLOW, make_run(2.5, step_s=0.1))
+    checks = compute_checks(cache)
     assert not checks["auto_vs_recipe@case,10mbit"].holds
     assert checks["vs_best_stock@case"].value == checks["vs_one_host@case"].value
-    clock(cache, OURS, SLOW, made_run(2.5, step_s=0.1))
-    assert checks_of(cache)["vs_best_stock@case"].value == 0
+    clock(cache, OURS, SLOW, make_run(2.5, step_s=0.1))
+    assert compute_checks(cache)["vs_best_stock@case"].value == 0
 
 
 def test_a_diverged_trial_is_recorded_and_misses_the_target(cache):
-    write_cached(cache.curve_path(Job(case=CASE, trial=LOCAL)), made_run(math.nan))
-    result = result_of(cache)
+    write_cached(cache.curve_path(Job(case=CASE, trial=LOCAL)), make_run(math.nan))
+    result = run_benchmark(cache)
     assert not rows_of(result, "time", method="local-sgd")[0]["reached"]
     assert "diverged" in render_bench(result.model_copy(update={"settings": {"part": ["tune"]}}))
 
@@ -130,15 +134,15 @@ def test_bad_options_are_refused(options, field):
 
 
 def test_the_chart_and_the_report_show_the_times(cache):
-    clock(cache, OURS, SLOW, made_run(1))
-    result = result_of(cache)
+    clock(cache, OURS, SLOW, make_run(1))
+    result = run_benchmark(cache)
     texts = [each.text for each in ElementTree.fromstring(headline_svg(result)) if each.text]
     assert texts[1:6] == ["a <case>", "TrainingKit", "21 s", "Local SGD in bf16", "44 s (c)"]
     assert "154 s (c)" in render_bench(result)
 
 
 def test_report_lists_trials_only_for_a_tuning_run(cache):
-    result = result_of(cache)
+    result = run_benchmark(cache)
     assert rows_of(result, "trial") and "Trials of case" not in render_bench(result)
     assert "Trials of case" in render_bench(result.model_copy(update={"settings": {"part": ["tune"]}}))
 
@@ -151,7 +155,7 @@ def test_the_chat_chart_draws_throughputs_to_scale_and_marks_bounds(cache):
         for name, link, speed in launches
     ]
     facts = {"delay_s": 0.02, "chats": {"chat-full": {"model": "owner/tiny", "hosts": 2}}}
-    result = result_of(cache).model_copy(update={"rows": rows, "facts": facts})
+    result = run_benchmark(cache).model_copy(update={"rows": rows, "facts": facts})
     chart = ElementTree.fromstring(chats_svg(result, ["chat-full"]))
     texts = [each.text for each in chart if each.text]
     assert texts[1:-1] == ["tiny, all weights", "TrainingKit, 2 hosts", "100", "TRL, bf16 DDP, 2 hosts", "< 25"]
@@ -167,12 +171,12 @@ def test_ngram_probabilities_sum_to_one_and_longer_contexts_help():
 
 def test_target_loss_defaults_to_the_single_host_loss(cache, tmp_path):
     plan = Plan(CASE.model_copy(update={"target": None}), PLAN.chosen, tuned=False)
-    write_cached(cache.curve_path(Job(case=CASE, trial=ALONE)), made_run(1.234))
-    result = result_of(cache, plan)
+    write_cached(cache.curve_path(Job(case=CASE, trial=ALONE)), make_run(1.234))
+    result = run_benchmark(cache, plan)
     assert result.facts["cases"]["case"]["target"] == 1.24
     assert "have not been tuned" in result.notes[0]
     with pytest.raises(ConfigError, match="not known yet"):
-        result_of(Cache(tmp_path / "empty"), plan, ("clock",))
+        run_benchmark(Cache(tmp_path / "empty"), plan, ("clock",))
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=list(PLANS))

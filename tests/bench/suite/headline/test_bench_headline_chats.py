@@ -29,7 +29,7 @@ FACTS |= {"cores_per_host": 1.0, "step_tokens": [100, 100, 200, 300], "last_chat
 FACTS["rival_bytes"] = {"ddp": 30 * BYTES_PER_S, "powersgd": 2 * BYTES_PER_S, "local-sgd": 10 * BYTES_PER_S}
 
 
-def launch(contender, step_s, link=SLOW, total_s=100.0):
+def make_launch(contender, step_s, link=SLOW, total_s=100.0):
     numbered = {str(step): seconds for step, seconds in zip(range(5 - len(step_s), 5), step_s, strict=True)}
     times = RunTimes(began_s=0, step_s=numbered, last_exchange_s=None, losses=[2.0] * 4, codec="", reason="")
     names = {"case": CASE, "contender": contender, "link": "unshaped" if contender in ALONE else link, "command": "c"}
@@ -38,23 +38,24 @@ def launch(contender, step_s, link=SLOW, total_s=100.0):
 
 @pytest.fixture
 def results():
+    """Return synthetic results: TrainingKit and TRL on one host, and TrainingKit over the slow link."""
     alone = [
-        launch("trainingkit-one-host", [19, 38, 57], total_s=150),
-        launch("trl-one-host", [30, 60, 90], total_s=250),
+        make_launch("trainingkit-one-host", [19, 38, 57], total_s=150),
+        make_launch("trl-one-host", [30, 60, 90], total_s=250),
     ]
     results = ChatResults(MeasurementStore())
     results.store.begin(CASE, FACTS, "digest")
-    for each in (*alone, launch("trainingkit", [10, 20, 30])):
+    for each in (*alone, make_launch("trainingkit", [10, 20, 30])):
         results.add(each)
     return results
 
 
-def checks_of(results):
+def compute_checks(results):
     return {check.name: (check.value, check.holds) for check in summarize(results).checks}
 
 
 def test_unmeasured_baseline_uses_a_lower_bound_on_step_time(results):
-    assert checks_of(results) == {
+    assert compute_checks(results) == {
         "vs_one_host@chat-lora": (pytest.approx(1.9), True),
         "vs_best_stock@chat-lora": (pytest.approx((90 + 3 * 2) / 60), False),
     }
@@ -65,17 +66,17 @@ def test_unmeasured_baseline_uses_a_lower_bound_on_step_time(results):
 
 
 def test_local_sgd_round_time_is_prorated_over_the_timed_steps(results):
-    results.add(launch("trainingkit", [20, 30]))
-    results.add(launch("powersgd", [25, 50, 75], total_s=180))
-    results.add(launch("local-sgd", [15, 30, 81], total_s=160))
-    assert checks_of(results)["vs_best_stock@chat-lora"] == (pytest.approx(126 / 60), True)
+    results.add(make_launch("trainingkit", [20, 30]))
+    results.add(make_launch("powersgd", [25, 50, 75], total_s=180))
+    results.add(make_launch("local-sgd", [15, 30, 81], total_s=160))
+    assert compute_checks(results)["vs_best_stock@chat-lora"] == (pytest.approx(126 / 60), True)
     (row,) = rows_of(summarize(results), "chat-ratio", name="vs_best_stock")
     assert (row["against"], row["at_least"], row["launch_to_exit"]) == ("local-sgd", False, 1.6)
 
 
 def test_run_without_steady_state_steps_produces_no_checks(results):
-    results.add(launch("trainingkit", []))
-    assert checks_of(results) == {}
+    results.add(make_launch("trainingkit", []))
+    assert compute_checks(results) == {}
     assert "no steady state" in summarize(results).notes[-1]
 
 
@@ -83,7 +84,7 @@ def test_launch_plan_skips_finished_runs_and_provably_slower_baselines(results):
     planned = []
     for names, link in plan_launches(HeadlineSettings(cases=(CASE,), links=(SLOW,)).chat_request, CASE, results):
         planned += names
-        results.add(launch(names[0], [25, 50, 75], link))
+        results.add(make_launch(names[0], [25, 50, 75], link))
     assert planned == ["powersgd", "local-sgd"]
     again = HeadlineSettings(cases=(CASE,), contenders=(*ALONE, "trainingkit"), again=True)
     expected = [(list(ALONE), "unshaped"), (["trainingkit"], SLOW), (["trainingkit"], "100mbit")]

@@ -17,39 +17,41 @@ from trainingkit.bench.suite.headline.render import rows_of
 LR = 0.1
 
 
-def network():
+def build_model():
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(32, 48, bias=False), nn.Tanh(), nn.Linear(48, 32, bias=False))
 
 
-def loss_of(model, rank, step):
+def compute_loss(model, rank, step):
     inputs = torch.randn(4, 32, generator=torch.Generator().manual_seed(10 * step + rank))
     return (model(inputs) - inputs).square().mean()
 
 
-def trained(context, build, settings, steps, zero_output=False):
-    model = network()
+def train_contender(context, build, settings, steps, zero_output=False):
+    """Train one rank, and return the flattened weights and the bytes sent in each step."""
+    model = build_model()
     if zero_output:
         nn.init.zeros_(model[2].weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=LR)
     contender, sent = build(model, BuildContext(context.group, "none", 60.0, optimizer), **settings), []
     for step in range(steps):
         optimizer.zero_grad()
-        loss_of(contender.module, context.rank, step).backward()
+        compute_loss(contender.module, context.rank, step).backward()
         optimizer.step()
         sent.append(contender.finish())
     return parameters_to_vector(model.parameters()).detach(), sent
 
 
-def averaged_by_hand(period, rounds, momentum):
-    model, velocity = network(), 0.0
+def train_local_sgd_reference(period, rounds, momentum):
+    """Simulate local SGD on two replicas with outer Nesterov momentum, and return the flattened weights."""
+    model, velocity = build_model(), 0.0
     for first in range(0, period * rounds, period):
         start, replicas = parameters_to_vector(model.parameters()).detach(), [copy.deepcopy(model) for _ in range(2)]
         for rank, replica in enumerate(replicas):
             optimizer = torch.optim.SGD(replica.parameters(), lr=LR)
             for step in range(first, first + period):
                 optimizer.zero_grad()
-                loss_of(replica, rank, step).backward()
+                compute_loss(replica, rank, step).backward()
                 optimizer.step()
         change = start - sum(parameters_to_vector(replica.parameters()).detach() for replica in replicas) / 2
         velocity = momentum * velocity + change
@@ -57,29 +59,32 @@ def averaged_by_hand(period, rounds, momentum):
     return parameters_to_vector(model.parameters()).detach()
 
 
-def error_share(found, expected):
-    return float((found - expected).norm() / (expected - parameters_to_vector(network().parameters()).detach()).norm())
+def relative_error(found, expected):
+    """Return the error of the weights, relative to their expected change since initialization."""
+    return float(
+        (found - expected).norm() / (expected - parameters_to_vector(build_model().parameters()).detach()).norm()
+    )
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 def test_local_sgd_averages_the_changes_with_nesterov_momentum(pool, momentum):
-    (first, sent), (second, _) = pool.run(trained, 2, local_sgd, {"period": 3, "outer_momentum": momentum}, 6)
+    (first, sent), (second, _) = pool.run(train_contender, 2, local_sgd, {"period": 3, "outer_momentum": momentum}, 6)
     assert torch.equal(first, second)
-    assert error_share(first, averaged_by_hand(3, 2, momentum)) < 0.01
+    assert relative_error(first, train_local_sgd_reference(3, 2, momentum)) < 0.01
     assert sent == [0, 0, 2 * first.numel()] * 2
 
 
 def test_powersgd_compresses_from_the_first_step_and_survives_the_reordered_bucket(pool):
     """The mean gradient of eight samples has rank 8, so this approximation is exact."""
-    (first, sent), (second, _) = pool.run(trained, 2, powersgd, {"from_first_step": True, "rank": 8}, 4)
+    (first, sent), (second, _) = pool.run(train_contender, 2, powersgd, {"from_first_step": True, "rank": 8}, 4)
     assert torch.equal(first, second)
-    assert error_share(first, averaged_by_hand(1, 4, 0.0)) < 0.01
+    assert relative_error(first, train_local_sgd_reference(1, 4, 0.0)) < 0.01
     assert sent == [4 * 2 * 8 * (32 + 48)] * 4
 
 
 def test_powersgd_trains_a_matrix_whose_first_gradient_is_zero_as_in_lora(pool):
-    (weights, _), _ = pool.run(trained, 2, powersgd, {"from_first_step": True, "rank": 1}, 4, True)
-    first_matrix = network()[0].weight.detach().flatten()
+    (weights, _), _ = pool.run(train_contender, 2, powersgd, {"from_first_step": True, "rank": 1}, 4, True)
+    first_matrix = build_model()[0].weight.detach().flatten()
     assert weights.isfinite().all()
     assert not torch.equal(weights[: len(first_matrix)], first_matrix)
 

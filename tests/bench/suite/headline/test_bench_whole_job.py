@@ -23,6 +23,7 @@ TIMES = RunTimes(began_s=0, step_s={}, last_exchange_s=None, losses=[2.0], codec
 
 @pytest.fixture
 def results():
+    """Return an empty result set for two hosts without VNNI."""
     store = MeasurementStore()
     store.begin("whole-job", FACTS | {"vnni": False, "hosts": 2}, "digest")
     return ChatResults(store)

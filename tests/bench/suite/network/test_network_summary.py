@@ -14,7 +14,8 @@ from trainingkit.core.section import choose
 from trainingkit.models import MODELS
 
 
-def measured() -> NetworkMeasurements:
+def make_measurements() -> NetworkMeasurements:
+    """Return six synthetic rounds in which compression keeps 96% of the speed and plain DDP fails."""
     none = {number: 1.0 + number / 10 for number in range(6)}
     return NetworkMeasurements(
         labels={"none": "no communication", "none again": "no communication", "squeezed": "ours", "plain": "plain DDP"},
@@ -33,7 +34,7 @@ def measured() -> NetworkMeasurements:
 
 
 def test_measurements_are_summarized_as_checks_and_rows():
-    result = summarize(NetworkSettings(rounds=6), measured())
+    result = summarize(NetworkSettings(rounds=6), make_measurements())
     kept = result.checks[0]
     assert (kept.name, kept.goal) == ("kept_share", ">= 0.95")
     assert kept.value == pytest.approx(0.96)
@@ -51,7 +52,7 @@ def test_measurements_are_summarized_as_checks_and_rows():
 
 
 def test_losses_are_compared_at_equal_steps_and_equal_time():
-    found = measured()
+    found = make_measurements()
     found.failed = {}
     found.seconds["squeezed"] = dict.fromkeys(range(6), 2.0)
     found.seconds["plain"] = dict.fromkeys(range(6), 8.0)
@@ -72,7 +73,7 @@ def test_loss_curve_is_not_extrapolated():
 
 
 def test_summary_without_completed_trials_raises_with_the_cause():
-    found = measured()
+    found = make_measurements()
     found.seconds.pop("squeezed")
     found.failed["squeezed"] = "rank 0: no such kernel"
     with pytest.raises(ClusterError, match="completed no trial") as caught:
@@ -81,7 +82,7 @@ def test_summary_without_completed_trials_raises_with_the_cause():
 
 
 def test_measurements_round_trip_through_json():
-    assert NetworkMeasurements.model_validate_json(measured().model_dump_json()) == measured()
+    assert NetworkMeasurements.model_validate_json(make_measurements().model_dump_json()) == make_measurements()
 
 
 def test_full_scale_has_the_reference_parameter_count():

@@ -29,22 +29,22 @@ HALVING = {"adamw": 40.0, "muon": 16.0}
 
 
 def cache_of(folder: Path, **options: Any) -> Cache:
-    """The cache of the benchmark with these options."""
+    """Open the benchmark's cache in `folder`, with `options` as its settings."""
     return TimeToLossSettings(cache=folder, **options).open_cache()
 
 
 def workload(**options: Any) -> Workload:
-    """The workload of the benchmark with these options."""
+    """Return the workload that the benchmark uses with `options` as its settings."""
     return cache_of(Path("unused"), **options).workload
 
 
 def result_of(folder: Path, **options: Any) -> Result:
-    """Run the benchmark, by default only to compose what is cached."""
+    """Run the benchmark. By default it only summarizes the cache and measures nothing."""
     return BENCHMARK.run(TimeToLossSettings(cache=folder, **{"no_run": True} | options))
 
 
 def summary_of(spec: Workload, times: dict[str, Times], find: Any, names: Sequence[str] = ()) -> Summary:
-    """The summary of curves and times in memory."""
+    """Summarize loss curves and step times that are in memory instead of in the cache."""
     return Summary(Cache(Path("unused"), spec), Search(spec, find), times, names)
 
 
@@ -62,12 +62,12 @@ def make_curve(spec: CurveSpec) -> Curve:
 
 
 def lookup_in(kept: dict[CurveSpec, Curve]) -> Callable[[CurveSpec], Curve | None]:
-    """Look a curve up in memory."""
+    """Return a function that looks up a curve in `kept` by its settings."""
     return kept.get
 
 
 def measured(step_s: dict[str, float], rounds: int = 5) -> NetworkMeasurements:
-    """Return trials in which the ratios between contenders are the same in every round."""
+    """Return synthetic step times whose ratios between contenders are the same in every round."""
     seconds = {name: {number: s * (1 + 0.1 * number) for number in range(rounds)} for name, s in step_s.items()}
     sent = {name: [1e6 * s] * rounds for name, s in step_s.items()}
     return NetworkMeasurements(

@@ -26,10 +26,10 @@ def test_seed_that_misses_the_target_prevents_a_speedup(tmp_path):
     """Only the winner's last seed misses the target. The result has no speedup, and gives the reason."""
     spec = SPEC
 
-    def make(one):
+    def make_curve_with_one_bad_seed(one):
         return shifted(make_curve(one), 3.0 if one.name == WINNER and one.seed == 2 else 0.0)
 
-    find, kept = run_all(spec, [BASELINE, WINNER, BF16], make)
+    find, kept = run_all(spec, [BASELINE, WINNER, BF16], make_curve_with_one_bad_seed)
     assert {curve.spec.steps for curve in kept.values() if curve.spec.name == WINNER and curve.spec.seed == 0} == {
         steps for steps in spec.lengths(WINNER) if steps >= 48
     }, "the search went on to the longest"
@@ -66,14 +66,14 @@ def test_baseline_is_timed_to_its_first_target_crossing():
     """A baseline seed that never reaches the target is timed to its last step."""
     spec = SPEC
 
-    def make(one):
+    def make_early_crossing_curve(one):
         bent = make_curve(one)
         if (one.name, one.rate, one.steps) == (BASELINE, 3e-3, 160) and one.seed < 2:
             step = 140 if one.seed == 0 else 150
             bent.losses[step // 10 :] = [[float(at), 1.1] for at in range(step, 161, 10)]
         return bent
 
-    find, _ = run_all(spec, [BASELINE, BF16], make)
+    find, _ = run_all(spec, [BASELINE, BF16], make_early_crossing_curve)
     target = Search(spec, find).target
     assert target is not None
     assert 1.1 < target < 1.3

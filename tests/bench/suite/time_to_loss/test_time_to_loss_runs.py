@@ -26,38 +26,39 @@ pytestmark = pytest.mark.long
 NAMES = ["plain+muon(ns_steps=2)", "every(2)|all|int4+muon", "every(3, tau=1)|all|int4+fp32"]
 
 
-def spec_of(name, **more):
+def make_spec(name, **more):
     return CurveSpec(
         **{"name": name, "rate": 1e-2, "steps": 6, "hosts": 2, "scale": "tiny", "eval_every": 4, "compute": "fp32"}
         | more
     )
 
 
-def rank_of(context, settings=None):
+def make_rank(context, settings=None):
     settings = settings or RankSettings(hosts=2, scale="tiny", eval_every=4)
     return Rank(settings, JoinedRanks(context.group, context.store, context.rank), "fp32")
 
 
-def worker_of(context, folder):
+def make_worker(context, folder):
     worker = Worker(folder)
     worker.rank = context.rank
     return worker
 
 
-def curves_on_a_rank(context, folder):
+def train_curves(context, folder):
+    """Return four curves per contender: a full run, its repeat, a shorter run, and one at another learning rate."""
     torch.set_num_threads(1)
     found = {}
     for name in NAMES:
-        rank, worker = rank_of(context), worker_of(context, folder)
-        other = train_on_rank(rank, spec_of(name, rate=2e-2), 1, worker)
-        short, again = (train_on_rank(rank, spec_of(name, proof_steps=4), steps, worker) for steps in (4, 6))
-        whole = train_on_rank(rank, spec_of(name), 6, worker)
+        rank, worker = make_rank(context), make_worker(context, folder)
+        other = train_on_rank(rank, make_spec(name, rate=2e-2), 1, worker)
+        short, again = (train_on_rank(rank, make_spec(name, proof_steps=4), steps, worker) for steps in (4, 6))
+        whole = train_on_rank(rank, make_spec(name), 6, worker)
         found[name] = (whole, again, short, other)
     return found
 
 
 def test_curves_are_reproducible_and_equal_on_all_ranks(pool, tmp_path):
-    one, other = pool.run(curves_on_a_rank, 2, tmp_path, deadline_s=90)
+    one, other = pool.run(train_curves, 2, tmp_path, deadline_s=90)
     for name in NAMES:
         whole, again, short, faster = one[name]
         assert [step for step, _ in whole.losses] == [0.0, 4.0, 6.0], name
@@ -72,8 +73,8 @@ def test_curves_are_reproducible_and_equal_on_all_ranks(pool, tmp_path):
     assert (len(saved["clock_s"]), saved["losses"]) == (7, one[NAMES[-1]][0].losses), "rank 0 saves its progress"
 
 
-def batches_on_a_rank(context):
-    rank = rank_of(context)
+def read_first_batches(context):
+    rank = make_rank(context)
     found = {}
     for name in ("plain", "plain+batch(1)", "plain+batch(3)"):
         entrant = rank.build_replica(name)
@@ -83,22 +84,25 @@ def batches_on_a_rank(context):
 
 
 def test_batch_suffix_sets_the_batch_size_and_keeps_the_sample_order(pool):
-    ranks = pool.run(batches_on_a_rank, 2, deadline_s=60)
+    ranks = pool.run(read_first_batches, 2, deadline_s=60)
     for name, size in (("plain", 2), ("plain+batch(1)", 1), ("plain+batch(3)", 3)):
         assert all(len(batch) == size for rank in ranks for batch in rank[name])
 
-    def read(name, steps):
+    def samples_in_order(name, steps):
         return [row for step in range(steps) for rank in ranks for row in rank[name][step]]
 
-    assert read("plain", 3) == read("plain+batch(1)", 6) == read("plain+batch(3)", 2)
+    assert (
+        samples_in_order("plain", 3) == samples_in_order("plain+batch(1)", 6) == samples_in_order("plain+batch(3)", 2)
+    )
 
 
 def run_trials(context, folder):
+    """Time one trial per local-steps contender, and return its step counts, round counts and weight digests."""
     torch.set_num_threads(1)
     spec = NetworkJob(
         hosts=2, scale="tiny", codec="all|int8", timeout_s=20.0, warm_steps=1, contenders=tuple(NAMES[1:])
     )
-    phases = Phases(spec, rank_of(context, spec), worker_of(context, folder))
+    phases = Phases(spec, make_rank(context, spec), make_worker(context, folder))
     phases.warm_up()
     found = {}
     for name in NAMES[1:]:
@@ -137,22 +141,22 @@ def test_missing_curve_is_computed_once_and_is_bitwise_equal_on_a_shaped_link(tm
     cache, statuses = cache_of(tmp_path, **options), []
     wanted = cache.workload.curve_spec(BASELINE, 3e-3, 8)
 
-    def missing(search):
+    def missing_baseline_runs(search):
         return search.missing_runs([BASELINE])
 
-    while (todo := missing(cache.search()))[0].steps == 4:
+    while (todo := missing_baseline_runs(cache.search()))[0].steps == 4:
         write_cached(cache.curve_path(todo[0]), make_curve(todo[0]))
 
-    cache.train_missing(missing, 0.0, statuses.append)
-    assert missing(cache.search()) == [wanted] and not statuses
-    cache.train_missing(missing, None, statuses.append)
-    assert missing(cache.search()) == []
+    cache.train_missing(missing_baseline_runs, 0.0, statuses.append)
+    assert missing_baseline_runs(cache.search()) == [wanted] and not statuses
+    cache.train_missing(missing_baseline_runs, None, statuses.append)
+    assert missing_baseline_runs(cache.search()) == []
     assert {status.part for status in statuses} == {"curves"}
     curve = cache.search().find(wanted)
     assert curve is not None
     assert [step for step, _ in curve.losses] == [0.0, 5.0, 8.0]
     statuses.clear()
-    cache.train_missing(missing, None, statuses.append)
+    cache.train_missing(missing_baseline_runs, None, statuses.append)
     assert not statuses, "nothing is run twice"
     cache.run_shaped([BASELINE], statuses.append, whole=False)
     assert Summary(cache, cache.search(), {}).same_bits()[BASELINE] is True

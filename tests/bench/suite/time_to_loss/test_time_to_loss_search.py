@@ -200,10 +200,10 @@ def test_run_lengths_are_multiples_of_the_sync_period():
 def test_compressed_run_is_extended_to_reach_the_baseline_loss():
     """The compressed run is slightly worse at the baseline's length, so it needs more steps."""
 
-    def behind(spec: CurveSpec) -> Curve:
+    def make_curve_with_worse_int4(spec: CurveSpec) -> Curve:
         return shifted(make_curve(spec), 0.02) if spec.name == "all|int4" else make_curve(spec)
 
-    find, kept = run_all(SPEC, [BASELINE, "all|int4"], behind)
+    find, kept = run_all(SPEC, [BASELINE, "all|int4"], make_curve_with_worse_int4)
     assert SPEC.lengths("all|int4") == SPEC.lengths("all|int4+fp32") == [160, 176]
     assert {curve.spec.steps for curve in kept.values() if curve.spec.name == "all|int4"} >= {176}
     found = Search(SPEC, find).reach("all|int4", 0)
