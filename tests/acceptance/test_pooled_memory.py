@@ -40,6 +40,7 @@ SIMULATED = pytest.mark.skipif(torch.backends.cuda.is_built(), reason="the simul
 
 @pytest.fixture(scope="module")
 def environment():
+    """Download the model, and return environment variables with which commands find it offline."""
     base = resolve(MODEL, field="model", files=(*METADATA_FILES, *WEIGHT_FILES)).path
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     return inherited | {"HF_HUB_CACHE": str(base.parents[2]), "HF_HUB_OFFLINE": "1"}
@@ -71,6 +72,7 @@ def test_full_finetune_survives_a_kill_and_exports(wheel_bin, environment, large
     logs = {}
 
     def start(host, *words):
+        """Start a trainingkit command on a host, with that host's memory limit."""
         megabytes, log = MEGABYTES[device][host], tmp_path / f"{len(logs)}-{words[0]}.log"
         own = {"SIMULATED_CUDA_MEMORY": str(megabytes * 10**6), "CUDA_VISIBLE_DEVICES": str(host)}
         if device == "cpu" and words[0] in ("train", "join"):
@@ -80,10 +82,10 @@ def test_full_finetune_survives_a_kill_and_exports(wheel_bin, environment, large
         logs[job] = log
         return job
 
-    def output():
+    def read_logs():
         return "\n".join(f"--- {log.name}\n{log.read_text()}" for log in logs.values())
 
-    def expect(job, pattern):
+    def wait_for_output(job, pattern):
         def search():
             return re.search(pattern, logs[job].read_text())
 
@@ -91,7 +93,7 @@ def test_full_finetune_survives_a_kill_and_exports(wheel_bin, environment, large
             return any(each.poll() not in (None, 0, -signal.SIGKILL) for each in logs)
 
         until(lambda: search() or job.poll() is not None or has_failed(), deadline_s=DEADLINE_S, what=pattern)
-        assert search(), output()
+        assert search(), read_logs()
         return search()
 
     mapping = PortMapping(host=0, public=PUBLIC_PORT, private=29400)
@@ -104,24 +106,26 @@ def test_full_finetune_survives_a_kill_and_exports(wheel_bin, environment, large
         invite = f"--hosts 2 --invite --share-data --public {lab.address(0)}:{PUBLIC_PORT}".split()
         own = settings(f"run.device={device}", f"snapshot.every={SAVED_STEP}", "parallel.boundary=none")
         first = start(0, *TRAIN, *invite, *own)
-        invitation = expect(first, r"trainingkit join (\S+)\s")[1]
+        invitation = wait_for_output(first, r"trainingkit join (\S+)\s")[1]
         start(1, "join", invitation)
-        expect(first, rf"(?s)Layout: a pipeline of 2 stages.*step +{SAVED_STEP}/")
+        wait_for_output(first, rf"(?s)Layout: a pipeline of 2 stages.*step +{SAVED_STEP}/")
         (run,) = (lab.disk(0).work / "runs").iterdir()
         copies = [lab.disk(host).work / "runs" / run.name / "snapshots" for host in range(2)]
         until(lambda: all(any(each.glob("step-*")) for each in copies), deadline_s=DEADLINE_S, what="a snapshot")
         lab.signal_host(1, signal.SIGKILL)
-        expect(first, "continues from the snapshot of step")
+        wait_for_output(first, "continues from the snapshot of step")
         second = start(1, "join", invitation)
-        expect(second, "Next: export the model on h0")
-        assert lab.wait([first, second], DEADLINE_S) == [0, 0], output()
+        wait_for_output(second, "Next: export the model on h0")
+        assert lab.wait([first, second], DEADLINE_S) == [0, 0], read_logs()
 
         lab.erase_disk(1)
-        assert start(0, *shlex.split(expect(first, "Next: trainingkit (.*)")[1])).wait(DEADLINE_S) == 0, output()
+        assert start(0, *shlex.split(wait_for_output(first, "Next: trainingkit (.*)")[1])).wait(DEADLINE_S) == 0, (
+            read_logs()
+        )
         question = ("--prompt", "Where can I find spoons?", "--temperature", "0", "--max-new-tokens", "8")
-        expect(start(0, "chat", "my-model", "--device", device, *question), "Ahoy")
+        wait_for_output(start(0, "chat", "my-model", "--device", device, *question), "Ahoy")
         pooled, alone = losses(run), losses(large_host / "run")
-        print(f"{output()}\nLosses: {pooled}\nOn one large host: {alone}")
+        print(f"{read_logs()}\nLosses: {pooled}\nOn one large host: {alone}")
         assert len(pooled) == STEPS and pooled == pytest.approx(alone, rel=1e-3)
-        assert "Traceback" not in output() and not hazards.read_text()
+        assert "Traceback" not in read_logs() and not hazards.read_text()
     shutil.rmtree(tmp_path / "disks")

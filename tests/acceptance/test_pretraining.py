@@ -41,13 +41,14 @@ def start(wheel_bin, tmp_path):
 
 
 def finish(process, log):
+    """Wait for the process, check that it succeeded, and return its output."""
     code, output = process.wait(DEADLINE_S), log.read_text()
     print(output)
     assert code == 0 and "Traceback" not in output
     return output
 
 
-def bits_per_byte(output):
+def parse_last_bits_per_byte(output):
     return float(re.findall(r"bits per byte ([\d.]+)", output)[-1])
 
 
@@ -62,24 +63,24 @@ def test_pretrain_on_two_hosts_extend_export_finetune_and_chat(start, tmp_path):
     (first / "corpus/a.txt").write_text("".join(f"The parcel {pick(99)} is on shelf {pick(9)}.\n" for _ in range(5000)))
     subprocess.run([sys.executable, ROOT / "examples/make_chats.py", second / "chats.jsonl"], check=True)
 
-    def train_on_both(*words):
+    def train_on_both_hosts(*words):
         process, log = start(first, *words, "--listen", f"127.0.0.1:{reserve_port()}")
 
-        def invitations():
+        def find_invitations():
             return re.findall(r"trainingkit join (\S+)\s", log.read_text())
 
-        until(lambda: invitations() or process.poll() is not None, deadline_s=DEADLINE_S, what="the invitation")
-        assert invitations(), log.read_text()
-        assert "bits per byte" in finish(*start(second, *join[:-1], invitations()[0]))
+        until(lambda: find_invitations() or process.poll() is not None, deadline_s=DEADLINE_S, what="the invitation")
+        assert find_invitations(), log.read_text()
+        assert "bits per byte" in finish(*start(second, *join[:-1], find_invitations()[0]))
         return finish(process, log)
 
     # This path leads to each process's own folder, so the second host cannot read the first one's corpus.
     train[train.index("corpus/")] = "/proc/self/cwd/corpus"
-    shorter = train_on_both(*train, "--set", "run.folder=runs/base")
+    shorter = train_on_both_hosts(*train, "--set", "run.folder=runs/base")
     assert list(second.glob("cache/trainingkit/shared-data/**/a.txt"))
-    longer = train_on_both(*extend, "--hosts", "2", "--invite", "--share-data")
+    longer = train_on_both_hosts(*extend, "--hosts", "2", "--invite", "--share-data")
     assert "before its decay phase" in longer and list(second.glob("runs/base/aside/*/snapshots/step-*"))
-    assert bits_per_byte(longer) < bits_per_byte(shorter)
+    assert parse_last_bits_per_byte(longer) < parse_last_bits_per_byte(shorter)
 
     finish(*start(second, *export))
     assert "shelf" in finish(*start(second, "python", "-c", re.findall(r"(?s)```python\n(.*?)```", TUTORIAL)[0]))

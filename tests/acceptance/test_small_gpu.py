@@ -36,7 +36,7 @@ GPU_BYTES = {"large": 8_000_000_000, "small": 400_000_000}
 
 
 def write_chats(path, base):
-    """Write a few chats, in an order in which the short run trains on the file's longest. Return all their tokens."""
+    """Write chats so that the short run trains on the longest one. Return the run's number of labeled tokens."""
     if not (source := os.environ.get("ACCEPTANCE_CHATS")):
         write_default_chats(source := path)
     tokenizer, lines = load_tokenizer(base), Path(source).read_text().strip().split("\n")
@@ -69,7 +69,7 @@ def test_finetune_chat_and_export_on_a_gpu_that_is_too_small(wheel_bin, tmp_path
         "OMP_WAIT_POLICY": "passive",
     }
 
-    def start(host, *words):
+    def start_on_host(host, *words):
         own = {"SIMULATED_CUDA_MEMORY": str(GPU_BYTES[host]), "XDG_CACHE_HOME": str(tmp_path / host / "cache")}
         own["CUDA_VISIBLE_DEVICES"] = str(list(GPU_BYTES).index(host))
         with open(tmp_path / f"{words[0]}.log", "wb") as log:
@@ -78,28 +78,34 @@ def test_finetune_chat_and_export_on_a_gpu_that_is_too_small(wheel_bin, tmp_path
         stack.callback(process.kill)
         return process
 
-    def output(process):
+    def read_log(process):
         return (tmp_path / f"{process.args[1]}.log").read_text()
 
-    def finish(process):
+    def wait_for_success(process):
         code = process.wait(DEADLINE_S)
-        print(f"--- {process.args[1]}\n{output(process)}")
-        assert code == 0 and "Traceback" not in output(process)
-        return output(process)
+        print(f"--- {process.args[1]}\n{read_log(process)}")
+        assert code == 0 and "Traceback" not in read_log(process)
+        return read_log(process)
 
     with contextlib.ExitStack() as stack:
         address = f"127.0.0.1:{reserve_port()}"
         readme = f"train finetune --model {MODEL} --data chats.jsonl --hosts 2 --invite --share-data"
         own = f"--listen {address} --public {address} --set run.steps={STEPS} --set batch.global={BATCH}"
-        first, join_line = start("large", *readme.split(), *own.split()), re.compile(r"trainingkit join (\S+)\s")
-        until(lambda: join_line.search(output(first)) or first.poll(), deadline_s=DEADLINE_S, what="the invitation")
-        assert first.poll() is None, output(first)
-        small, large = finish(start("small", "join", join_line.search(output(first))[1])), finish(first)
+        first, join_line = (
+            start_on_host("large", *readme.split(), *own.split()),
+            re.compile(r"trainingkit join (\S+)\s"),
+        )
+        until(lambda: join_line.search(read_log(first)) or first.poll(), deadline_s=DEADLINE_S, what="the invitation")
+        assert first.poll() is None, read_log(first)
+        small, large = (
+            wait_for_success(start_on_host("small", "join", join_line.search(read_log(first))[1])),
+            wait_for_success(first),
+        )
         (run,) = (tmp_path / "small/runs").iterdir()
         question = ("--prompt", "What is the capital of France?", "--temperature", "0", "--max-new-tokens", "12")
-        chat = start("small", "chat", run, "--device", "cuda", *question)
-        finish(start("small", "export", run, "merged", "--merge"))
-        assert "Paris" in finish(chat)
+        chat = start_on_host("small", "chat", run, "--device", "cuda", *question)
+        wait_for_success(start_on_host("small", "export", run, "merged", "--merge"))
+        assert "Paris" in wait_for_success(chat)
 
     assert "frozen blocks" in small and "frozen blocks" not in large and "skipped" not in small
     for shown in (small, large):

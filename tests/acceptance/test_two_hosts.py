@@ -72,6 +72,7 @@ class Command:
             self.process = lab.run(host, list(map(str, words)), stdout=output, stderr=output, **options)
 
     def expect(self, pattern):
+        """Wait until the output matches `pattern`, and return the match."""
         until(
             lambda: re.search(pattern, self.log.read_text()) or self.process.poll() is not None,
             deadline_s=DEADLINE_S,
@@ -82,6 +83,7 @@ class Command:
         return match
 
     def finish(self, code):
+        """Wait for the command, check that it exits with `code` and no traceback, and return its output."""
         found = self.process.wait(DEADLINE_S)
         output = self.log.read_text()
         print(f"--- {self.log.stem}\n{output}")
@@ -89,7 +91,7 @@ class Command:
         return output
 
 
-def records(run, kind):
+def read_metric_records(run, kind):
     rows = map(json.loads, (run / "metrics/rank-0.jsonl").read_text().splitlines())
     return [row for row in rows if row["kind"] == kind]
 
@@ -110,13 +112,16 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         capture = capturing.enter_context(lab.capture(1))
 
         def trainingkit(host, name, *words):
+            """Start the installed command on a host, with its output in `name`.log."""
             return Command(lab, host, tmp_path / f"{name}.log", installed / "trainingkit", *words)
 
         def start_both(name, hosts, *words):
+            """Start a command on host 0, and let host 1 join with the invitation that it prints."""
             first = trainingkit(0, name, *words, "--hosts", hosts, "--invite", "--share-data")
             return first, trainingkit(1, f"{name}-join", "join", first.expect(r"trainingkit join (\S+)\s")[1])
 
         def link_bytes():
+            """Return the total bytes that both hosts have sent so far."""
             return sum(lab.counters(host).sent_bytes for host in range(2))
 
         # Lab hosts cannot reach the Hub, so each starts with the model in its own cache.
@@ -157,8 +162,8 @@ def test_finetune_stop_resume_kill_rejoin_and_export_from_the_second_host(instal
         question = ("ask.py", "Where can I find spoons?", "my-model")
         answer = Command(lab, 1, tmp_path / "ask.log", installed / "python", *question).finish(0)
 
-        steps = records(work / run, "step")
-        losses = [row["metrics"]["loss"] for row in records(work / run, "eval")]
+        steps = read_metric_records(work / run, "step")
+        losses = [row["metrics"]["loss"] for row in read_metric_records(work / run, "eval")]
         gradient_bytes = 2 * sum(row["wire_bytes"] for row in steps)
         print(
             f"Link: {before_training:,} bytes before step 1, {link_bytes():,} in all, {gradient_bytes:,} of gradients"

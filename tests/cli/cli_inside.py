@@ -19,7 +19,7 @@ class Ended:
 
 
 class Command:
-    """Callable: `command("train", "x.toml")` runs `trainingkit train x.toml`."""
+    """Runs the CLI in this process: `command("train", "x.toml")` runs `trainingkit train x.toml`."""
 
     def __init__(self, capfd: pytest.CaptureFixture[str]) -> None:
         self._capfd = capfd

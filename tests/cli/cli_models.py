@@ -18,7 +18,7 @@ _PAUSE = threading.Event()
 
 
 class Faulty(nn.Module):
-    """A bigram model on bytes, with dropout; each training forward counts as a step.
+    """A byte-level bigram model that triggers injected faults. Each training forward pass counts as a step.
 
     Args:
         pause_s: how long each step takes at least, so that a test can act between two.
@@ -47,14 +47,14 @@ def stop_in_save(moment: int) -> None:
     """Once a complete snapshot exists, allow `moment` fsyncs in unfinished ones and then stop with SIGSTOP."""
     fsync, calls = os.fsync, itertools.count()
 
-    def counted(descriptor: int) -> None:
+    def counting_fsync(descriptor: int) -> None:
         snapshots, _, name = str(Path(f"/proc/self/fd/{descriptor}").readlink()).partition("/snapshots/")
         complete = [path for path in Path(snapshots).glob("snapshots/step-*") if "partial" not in path.name]
         if "partial" in name and complete and next(calls) == moment:
             signal.raise_signal(signal.SIGSTOP)
         fsync(descriptor)
 
-    os.fsync = counted
+    os.fsync = counting_fsync
 
 
 def faulty(pause_s: float = 0.0) -> nn.Module:

@@ -26,7 +26,7 @@ END_S = 10.0
 
 
 def recipe(folder: Path, *, pause_s: float = 0.0, steps: int = 200, every: int = 4, workers: int = 2) -> Path:
-    """Write a recipe over text of its own into `folder`; the run goes to `folder / "run"`."""
+    """Write a recipe and its training text into `folder`, and return the recipe's path. It trains in `folder/run`."""
     text = "".join(f"line {number} of {number * number % 97} words, then another\n" for number in range(400))
     (folder / "text.txt").write_text(text)
     path = folder / "recipe.toml"
@@ -105,7 +105,7 @@ def witness_recipe(folder: Path, *, workers: int, steps: int, codec: str = "none
 
 
 def expected_samples(path: Path, count: int) -> list[int]:
-    """The first samples of the run, in order."""
+    """Return the checksums of the first `count` samples that the recipe should train on, in order."""
     settings = load_recipe(str(path))
     source = settings.data_section().open().train
     order = SampleOrder(len(source), settings.run.seed)

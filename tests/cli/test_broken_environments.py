@@ -33,12 +33,14 @@ def install(site, name, version, code=""):
 
 
 def finetune(folder, env):
+    """Fine-tune a tiny model for one step in a fresh interpreter, with `env` added to its environment."""
     inputs = ["--model", tiny_checkpoint(folder / "model", "qwen3"), "--data", write_chats(folder / "chats.jsonl", 20)]
     words = ["train", "finetune", *map(str, inputs), "--set", "run.steps=1", "--set", "eval.answers=0"]
     return run_cli(words, cwd=folder, env=env, fresh=True)
 
 
 def error_of_importing(name):
+    """Return a `ModelError` whose cause is the exception that importing `name` raises."""
     try:
         importlib.import_module(name)
     except Exception as cause:

@@ -17,6 +17,7 @@ CHATS = ("data.path=chats.jsonl", "data.validation_path=validation.jsonl")
 
 @pytest.fixture
 def train(command, tmp_path, monkeypatch):
+    """Return a function that fine-tunes a tiny model, and returns the output and the saved sample answers."""
     monkeypatch.setattr("trainingkit.trainer.trained.answers.MAX_NEW_TOKENS", TOKENS)
     monkeypatch.setattr("trainingkit.trainer.trained.answers.MIN_SECONDS", 30.0)
     tiny_chat_model(tmp_path / "base", hidden_size=64, intermediate_size=64)

@@ -18,8 +18,8 @@ from trainingkit.core.runfolder import RunFolder
 TINY_ALONE = (TINY, "--workers", "1", "--set", "run.steps=4", "--set", "run.threads=1", "--set", "snapshot.every=2")
 
 
-def explains(ended: Ended, code: int, *parts: str) -> None:
-    """Check that the error was printed once on stderr, with its four fields and no traceback."""
+def assert_error(ended: Ended, code: int, *parts: str) -> None:
+    """Check the exit code, and that stderr holds exactly one error, all of `parts`, and no traceback."""
     assert ended.code == code, ended.stderr
     assert ended.stderr.startswith(("error: ", "[E", "[W")), "only c10d writes there before us"
     assert f"\n{ended.stderr}".count("\nerror: ") == 1, ended.stderr
@@ -66,13 +66,13 @@ SET = [
 @pytest.mark.parametrize(("override", "parts"), SET, ids=[override for override, _ in SET])
 def test_invalid_setting_is_refused(command: Command, override: str, parts: list[str]) -> None:
     Path("runs").mkdir(exist_ok=True)
-    explains(command("train", *TINY_ALONE, "--set", override), 2, *parts)
+    assert_error(command("train", *TINY_ALONE, "--set", override), 2, *parts)
     assert not any(Path("runs").glob("*/snapshots/*"))
 
 
 def test_unreadable_recipe_is_refused(command: Command) -> None:
-    explains(command("train", "none.toml"), 2, "No such file", "field:     recipe", "none.toml", "next step: See `")
-    explains(
+    assert_error(command("train", "none.toml"), 2, "No such file", "field:     recipe", "none.toml", "next step: See `")
+    assert_error(
         command("train", "defualt"),
         2,
         "no recipe called 'defualt'",
@@ -80,20 +80,24 @@ def test_unreadable_recipe_is_refused(command: Command) -> None:
         "Did you mean 'default'?",
     )
     Path("half.toml").write_text("[run\n")
-    explains(command("train", "half.toml"), 2, "not valid TOML", "half.toml")
+    assert_error(command("train", "half.toml"), 2, "not valid TOML", "half.toml")
     Path("short.toml").write_text("[model]\nkind = 'llama'\n")
-    explains(command("train", "short.toml"), 2, "A setting is missing", "field:     data", "--set data=")
+    assert_error(command("train", "short.toml"), 2, "A setting is missing", "field:     data", "--set data=")
     Path("default").mkdir()
     assert command("train", "--dry-run").code == 0, "a folder of that name does not hide the bundled recipe"
 
 
 def test_missing_or_empty_data_is_refused(command: Command, tmp_path: Path) -> None:
     text = (*TINY_ALONE, "--set", "data.kind=text", "--set", "data.seq_len=32")
-    explains(command("train", *text, "--set", "data.path=nowhere"), 2, "nowhere", "field:     data.path", "expected:")
+    assert_error(
+        command("train", *text, "--set", "data.path=nowhere"), 2, "nowhere", "field:     data.path", "expected:"
+    )
     (tmp_path / "empty.txt").touch()
-    explains(command("train", *text, "--set", f"data.path={tmp_path / 'empty.txt'}"), 2, "field:     data", "empty.txt")
+    assert_error(
+        command("train", *text, "--set", f"data.path={tmp_path / 'empty.txt'}"), 2, "field:     data", "empty.txt"
+    )
     (tmp_path / "short.txt").write_text("few")
-    explains(command("train", *text, "--set", f"data.path={tmp_path / 'short.txt'}"), 2, "field:     data")
+    assert_error(command("train", *text, "--set", f"data.path={tmp_path / 'short.txt'}"), 2, "field:     data")
 
 
 def test_model_and_data_mismatch_is_refused(command: Command, tmp_path: Path) -> None:
@@ -108,7 +112,7 @@ def test_model_and_data_mismatch_is_refused(command: Command, tmp_path: Path) ->
         "    return Side(), Side()\n"
     )
     source = ("--set", "data.kind=python", "--set", f'data.ref="{tmp_path / "source.py"}:make"')
-    explains(
+    assert_error(
         command("train", *TINY_ALONE, *source),
         2,
         "The model 'llama' is a language model, but the data are not token sequences.",
@@ -120,7 +124,7 @@ def test_model_and_data_mismatch_is_refused(command: Command, tmp_path: Path) ->
 
 def test_workers_that_exceed_memory_are_refused(command: Command) -> None:
     ended = command("train", TINY, "--workers", "10000")
-    explains(
+    assert_error(
         ended,
         2,
         "do not fit in this machine's memory",
@@ -135,7 +139,7 @@ def test_unwritable_run_folder_is_refused(command: Command, tmp_path: Path) -> N
     (tmp_path / "file").touch()
     for folder in (tmp_path / "file" / "run", Path("/proc/run")):
         ended = command("train", *TINY_ALONE, "--set", f"run.folder={folder}")
-        explains(
+        assert_error(
             ended, 2, "The run folder cannot be written", "field:     run.folder", str(folder), "Set run.folder to"
         )
 
@@ -146,18 +150,20 @@ def test_failed_rendezvous_is_explained(command: Command, monkeypatch: pytest.Mo
         for name, value in (("RANK", 0), ("WORLD_SIZE", 2), ("MASTER_ADDR", "127.0.0.1"), ("MASTER_PORT", port)):
             monkeypatch.setenv(name, str(value))
         ended = command("train", *TINY_ALONE, "--set", "sync.join_s=0.5")
-        explains(ended, 1, "rendezvous port is in use", "field:     MASTER_PORT", f"127.0.0.1:{port}")
+        assert_error(ended, 1, "rendezvous port is in use", "field:     MASTER_PORT", f"127.0.0.1:{port}")
     monkeypatch.setenv("MASTER_PORT", str(reserve_port()))
     ended = command("train", *TINY_ALONE, "--set", "sync.join_s=0.5")
-    explains(ended, 1, "1 of 2 ranks did not appear within 0.5 s", "found:     missing ranks: 1", "raise sync.join_s")
+    assert_error(
+        ended, 1, "1 of 2 ranks did not appear within 0.5 s", "found:     missing ranks: 1", "raise sync.join_s"
+    )
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("MASTER_PORT", str(reserve_port()))
     ended = command("train", *TINY_ALONE, "--set", "sync.join_s=0.5")
-    explains(
+    assert_error(
         ended, 1, "The host of rank 0 does not answer", "field:     MASTER_ADDR", "Check name, route, port and firewall"
     )
     monkeypatch.delenv("MASTER_ADDR")
-    explains(
+    assert_error(
         command("train", *TINY_ALONE), 1, "RANK is set but MASTER_ADDR is not", "Start with torchrun, or unset RANK"
     )
 
@@ -165,14 +171,14 @@ def test_failed_rendezvous_is_explained(command: Command, monkeypatch: pytest.Mo
 def test_folder_without_a_run_is_refused(command: Command, tmp_path: Path) -> None:
     for words in (("resume",), ("eval",), ("export",), ("report",)):
         ended = command(*words, tmp_path)
-        explains(ended, 2, "it holds no recipe.toml", "field:     RUN", "expected:  a folder that", "recipe.toml")
-        explains(command(*words, tmp_path / "none"), 2, "it does not exist", f"found:     {tmp_path / 'none'}")
+        assert_error(ended, 2, "it holds no recipe.toml", "field:     RUN", "expected:  a folder that", "recipe.toml")
+        assert_error(command(*words, tmp_path / "none"), 2, "it does not exist", f"found:     {tmp_path / 'none'}")
     run = RunFolder(tmp_path / "own")
     run.create()
     run.recipe.write_text('name = "own"\n')
     for words in (("resume",), ("eval",)):
         ended = command(*words, run.root)
-        explains(ended, 2, "made by a script of your own", "start that script again with the same run.folder")
+        assert_error(ended, 2, "made by a script of your own", "start that script again with the same run.folder")
 
 
 def test_missing_run_folder_suggests_nearby_runs(command: Command, tmp_path: Path) -> None:
@@ -186,7 +192,9 @@ def test_missing_run_folder_suggests_nearby_runs(command: Command, tmp_path: Pat
     for words in (("resume",), ("eval",), ("export",), ("report",), ("recover",)):
         for missing in (home / "runs" / "nosuch", home / "runs", home):
             ended = command(*words, missing)
-            explains(ended, 2, f"found:     {missing}\n", f"next step: Runs near it, newest first: {near} and 1 more\n")
+            assert_error(
+                ended, 2, f"found:     {missing}\n", f"next step: Runs near it, newest first: {near} and 1 more\n"
+            )
 
 
 def test_extends_accepts_bundled_recipes(command: Command, tmp_path: Path) -> None:
@@ -207,14 +215,14 @@ def test_extends_accepts_bundled_recipes(command: Command, tmp_path: Path) -> No
     (tmp_path / "default").write_text(f'extends = "{TINY}"\nworkers = 3\n')
     assert load_recipe(str(path)).model == load_recipe(str(TINY)).model, "the file beside it comes first"
     (tmp_path / "default").write_text('extends = "mine.toml"\n')
-    explains(command("train", path), 2, "forms a cycle", "field:     extends")
+    assert_error(command("train", path), 2, "forms a cycle", "field:     extends")
 
 
 @pytest.mark.parametrize("name", ["default.toml", "defualt"])
 def test_unknown_extends_lists_available_recipes(command: Command, tmp_path: Path, name: str) -> None:
     path = tmp_path / "mine.toml"
     path.write_text(f'extends = "{name}"\n')
-    explains(
+    assert_error(
         command("train", path),
         2,
         f"There is no recipe '{name}' that mine.toml could extend",
@@ -226,7 +234,7 @@ def test_unknown_extends_lists_available_recipes(command: Command, tmp_path: Pat
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run of one process that was trained for four steps, with snapshots of step 2 and 4."""
+    """Return the folder of a single-process run of four steps, with snapshots of steps 2 and 4."""
     from trainingkit.config.recipe import load_recipe, resolved_text
     from trainingkit.trainer.trainer import Trainer
 
@@ -249,7 +257,7 @@ def damage(snapshot: Path) -> None:
 
 def test_existing_run_folder_is_refused_with_resume_advice(command: Command, trained: Path) -> None:
     ended = command("train", trained.parent / "recipe.toml")
-    explains(ended, 2, "already holds snapshots of a run", "field:     run.folder", "expected:  a new folder")
+    assert_error(ended, 2, "already holds snapshots of a run", "field:     run.folder", "expected:  a new folder")
     assert f"Continue it with `trainingkit resume {trained}`" in ended.stderr
 
 
@@ -262,12 +270,12 @@ def test_damaged_snapshots_are_skipped_and_reported(command: Command, trained: P
     damage(newest)
     evaluated = command("eval", run)
     assert evaluated.code == 0 and evaluated.stdout.startswith("step 2  loss ")
-    explains(
+    assert_error(
         command("eval", run, "--step", 4), 1, "no intact snapshot of step 4", "field:     --step", "expected:  one of 2"
     )
     for words in (("eval", run), ("export", run)):
         missing = command(*words, "--step", 3)
-        explains(
+        assert_error(
             missing, 2, "no intact snapshot of step 3", "found:     none", "expected:  one of 2", "next step: Choose"
         )
     resumed = command("resume", run)
@@ -279,18 +287,22 @@ def test_damaged_snapshots_are_skipped_and_reported(command: Command, trained: P
     again = f"next step: Train again: trainingkit train {run}/recipe.toml --set run.folder=NEW, or restore the folder"
     for words in ("resume", "eval", "export"):
         ended = command(words, run)
-        explains(ended, 1, "No snapshot of this run is intact", "field:     snapshots", "passes its manifest", again)
+        assert_error(
+            ended, 1, "No snapshot of this run is intact", "field:     snapshots", "passes its manifest", again
+        )
         assert ended.stderr.count("next step:") == 1 and "trainingkit resume" not in ended.stderr
     taken = command("train", run / "recipe.toml")
-    explains(
+    assert_error(
         taken, 2, "already holds snapshots of a run", "none of them whole", "next step: Choose another run.folder."
     )
     shutil.rmtree(run / "snapshots")
     (run / "snapshots" / ".step-00000002.partial").mkdir(parents=True)
     for words in (["resume", run], ["eval", run]):
         ended = command(*words)
-        explains(ended, 1, "snapshot", f"next step: Train again: trainingkit train {run}/recipe.toml.")
-    explains(command("eval", run, "--step", 2), 2, "no intact snapshot of step 2", "none was", "Train the run first")
+        assert_error(ended, 1, "snapshot", f"next step: Train again: trainingkit train {run}/recipe.toml.")
+    assert_error(
+        command("eval", run, "--step", 2), 2, "no intact snapshot of step 2", "none was", "Train the run first"
+    )
     afresh = command("train", run / "recipe.toml")
     assert afresh.code == 0, "what was never finished does not keep a run from beginning"
     assert "Snapshot of step 2 was not finished and is not used" in afresh.stdout
@@ -298,7 +310,7 @@ def test_damaged_snapshots_are_skipped_and_reported(command: Command, trained: P
 
 def test_export_requires_a_transformers_model(command: Command, trained: Path) -> None:
     ended = command("export", trained, "out")
-    explains(
+    assert_error(
         ended,
         2,
         "Only models from transformers can be exported",

@@ -24,6 +24,7 @@ QUESTIONS = ["Where is parcel 3?", "Is it late?"]
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
+    """Return a folder with a base model, a LoRA run, and the run's merged and adapter exports."""
     folder = tmp_path_factory.mktemp("chat")
     run = finetune(tiny_chat_model(folder / "base"), folder)
     export(run, folder / "merged", merge=True)
@@ -31,8 +32,8 @@ def folder(tmp_path_factory):
     return folder
 
 
-def reference(folder, questions, system=None):
-    """Return what is printed for each answer of one conversation."""
+def expected_answers(folder, questions, system=None):
+    """Generate a conversation's answers greedily with transformers, formatted as `chat` prints them."""
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     messages, answers = [{"role": "system", "content": system}] if system else [], []
@@ -45,16 +46,16 @@ def reference(folder, questions, system=None):
     return answers
 
 
-def pipe(monkeypatch, text, encoding="utf-8"):
+def pipe_to_stdin(monkeypatch, text, encoding="utf-8"):
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(text.encode(encoding)))))
 
 
 @pytest.mark.parametrize("name", ["run", "merged", "adapter"])
 def test_conversation_is_compared_with_the_base_model(command, folder, monkeypatch, name):
-    pipe(monkeypatch, "\n".join(QUESTIONS))
+    pipe_to_stdin(monkeypatch, "\n".join(QUESTIONS))
     base = ["--base", folder / "base"] if name == "merged" else ["--compare"]
     ended = command("chat", folder / name, *base, "--system", "Be brief.", *GREEDY)
-    tuned, untuned = (reference(folder / each, QUESTIONS, "Be brief.") for each in ("merged", "base"))
+    tuned, untuned = (expected_answers(folder / each, QUESTIONS, "Be brief.") for each in ("merged", "base"))
     assert tuned != untuned
     assert ended.stdout == "".join(f"[tuned]\n{a}[base]\n{b}" for a, b in zip(tuned, untuned, strict=True)), (
         ended.stderr
@@ -63,25 +64,25 @@ def test_conversation_is_compared_with_the_base_model(command, folder, monkeypat
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_chat_handles_clear_exit_and_windows_input_files(command, folder, monkeypatch, encoding):
-    pipe(monkeypatch, "\r\n".join([QUESTIONS[0], "", "/clear", QUESTIONS[1], "/exit", "More"]), encoding)
-    expected = [reference(folder / "merged", [question])[0] for question in QUESTIONS]
+    pipe_to_stdin(monkeypatch, "\r\n".join([QUESTIONS[0], "", "/clear", QUESTIONS[1], "/exit", "More"]), encoding)
+    expected = [expected_answers(folder / "merged", [question])[0] for question in QUESTIONS]
     assert command("chat", folder / "merged", *GREEDY).stdout == "".join(expected)
 
 
 def test_single_prompt_works_and_sampling_is_reproducible(command, folder):
-    def sample(seed):
+    def sample_answer(seed):
         return command(
             "chat", folder / "merged", "Hi", "--temperature", 2, "--max-new-tokens", 8, "--seed", seed
         ).stdout
 
-    assert command("chat", folder / "run", "Hi", *GREEDY).stdout == reference(folder / "merged", ["Hi"])[0]
-    assert sample(1) == sample(1) != sample(2)
+    assert command("chat", folder / "run", "Hi", *GREEDY).stdout == expected_answers(folder / "merged", ["Hi"])[0]
+    assert sample_answer(1) == sample_answer(1) != sample_answer(2)
 
 
 def test_chat_drops_the_oldest_turns_when_the_context_is_full(command, folder, monkeypatch):
-    pipe(monkeypatch, "a" * 150 + "\n" + "b" * 150 + "\n" + "c" * 300)
+    pipe_to_stdin(monkeypatch, "a" * 150 + "\n" + "b" * 150 + "\n" + "c" * 300)
     ended = command("chat", folder / "merged", *GREEDY)
-    assert ended.stdout == "".join(reference(folder / "merged", [letter * 150])[0] for letter in "ab")
+    assert ended.stdout == "".join(expected_answers(folder / "merged", [letter * 150])[0] for letter in "ab")
     assert ended.code == 2 and "start is forgotten" in ended.stderr and "fills the context of 256" in ended.stderr
 
 

@@ -40,6 +40,7 @@ MEMORIZE = ("run.steps=60", "batch.global=2", "eval.answers=1")
 
 
 def report_row(run):
+    """Generate the report's sample answers for a run, and return the first row."""
     return generate_answers(RunFolder(run), parameters=1, training_s=3600).rows[0]
 
 
@@ -104,6 +105,7 @@ def test_plain_text_adapter_export_includes_added_token_embeddings(command, tmp_
 @pytest.mark.long
 def test_export_keeps_updates_that_bf16_would_erase_without_needing_the_dataset(command, tmp_path, monkeypatch):
     def export(name, *options):
+        """Export the merged model, and return the command's output and the reloaded model."""
         printed = command("export", run, name, "--merge", *options).stdout
         return printed, transformers.AutoModelForCausalLM.from_pretrained(tmp_path / name)
 

@@ -22,7 +22,7 @@ SIZE = "4m"
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of a few MB."""
+    """Yield a folder on a file system of only a few MB."""
     with small_file_system(tmp_path / "disk", SIZE) as folder:
         yield folder
 

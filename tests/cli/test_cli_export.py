@@ -37,7 +37,7 @@ BASE_CARD = "---\nlicense: mit\n---\nThe base."
 
 
 def published_model(folder):
-    """Save a model in the spelling of transformers 4, with the other files of a Hub repository."""
+    """Save a model in the config format of transformers 4, with the other files of a Hub repository."""
     tiny_chat_model(folder, dtype=torch.bfloat16)
     edit_json(folder / "config.json", "rope_parameters", "dtype", rope_theta=5e5, torch_dtype="bfloat16", own_key=1)
     (folder / "chat_template.jinja").unlink()
@@ -53,16 +53,17 @@ def published_model(folder):
     return folder
 
 
-def files_in(folder):
+def read_files(folder):
     return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def changed_files(base, out):
-    before, after = files_in(base), files_in(out)
+    before, after = read_files(base), read_files(out)
     return {name for name in before.keys() & after.keys() if before[name] != after[name]}
 
 
 def export(command, run, out, *options):
+    """Run `trainingkit export`, check that it succeeds, and return its output."""
     ended = command("export", run, out, *options)
     assert ended.code == 0, ended.stderr
     return ended.stdout
@@ -77,7 +78,7 @@ def assert_same_logits(run, out, loader=transformers.AutoModelForCausalLM):
 
 @pytest.fixture(scope="module")
 def lora(tmp_path_factory):
-    """A base and a LoRA run, whose data lies in the base's folder under a name that Markdown would interpret."""
+    """Return a base model and a LoRA run. The data file is in the base's folder, and has Markdown in its name."""
     folder = tmp_path_factory.mktemp("lora")
     base = published_model(folder / "base")
     data = base / "<b>`x` | y.json"
@@ -90,8 +91,8 @@ def test_export_changes_only_trained_tensors_and_the_model_card(command, lora, t
     base, run = lora if rank else (published_model(tmp_path / "base"), None)
     export(command, run or finetune(base, tmp_path, "lora.rank=0"), out := tmp_path / "out", "--merge")
     assert changed_files(base, out) == {"model.safetensors", "README.md"}
-    expected = {name for name in files_in(base) if name not in LEFT_OUT and "`" not in name}
-    assert set(files_in(out)) == expected | {"README.base.md"}
+    expected = {name for name in read_files(base) if name not in LEFT_OUT and "`" not in name}
+    assert set(read_files(out)) == expected | {"README.base.md"}
     before, after = tensors_in(base), tensors_in(out)
     assert {name: each.dtype for name, each in after.items()} == {name: each.dtype for name, each in before.items()}
     trained = {name for name in before if not torch.equal(before[name], after[name])}
@@ -109,8 +110,8 @@ def test_an_adapter_has_the_tokenizer_and_license_of_the_base(command, lora, tmp
     base, run = lora
     export(command, run, out := tmp_path / "out")
     assert changed_files(base, out) == {"README.md"}
-    assert {"tokenizer.json", "tokenizer_config.json", "generation_config.json", "LICENSE"} < set(files_in(out))
-    assert [name for name, text in files_in(out).items() if bytes(base.parent) in text] == ["adapter_config.json"]
+    assert {"tokenizer.json", "tokenizer_config.json", "generation_config.json", "LICENSE"} < set(read_files(out))
+    assert [name for name, text in read_files(out).items() if bytes(base.parent) in text] == ["adapter_config.json"]
 
 
 def test_model_card_lists_run_settings_without_local_paths_or_training_data(command, lora, tmp_path):
@@ -151,7 +152,10 @@ def test_vision_language_export_keeps_the_vision_weights(command, tmp_path, fami
         (base / name).write_text("{ }")
     run = finetune(base, tmp_path, *settings)
     export(command, run, out := tmp_path / "out", "--merge")
-    assert changed_files(base, out) == {"model.safetensors"} and set(files_in(out)) == {*files_in(base), "README.md"}
+    assert changed_files(base, out) == {"model.safetensors"} and set(read_files(out)) == {
+        *read_files(base),
+        "README.md",
+    }
     before, after = tensors_in(base), tensors_in(out)
     vision = [name for name in before if "vis" in name]
     assert before.keys() == after.keys() and vision and all(torch.equal(before[name], after[name]) for name in vision)
@@ -256,10 +260,11 @@ def test_new_model_exports_old_and_new_config_keys_and_generates_text(command, t
 
 @pytest.fixture
 def hub(monkeypatch, tmp_path):
-    """The mock Hub, which also takes uploads to `me/tuned`. Its `uploaded` holds the files."""
+    """Yield a mock Hub that also accepts uploads to `me/tuned`, and stores them in its `uploaded` attribute."""
     answer_download = mock._Handler._answer
 
     def answer(handler, hub):
+        """Serve the Hub's upload API, and pass other requests to the download handler."""
         body = handler.rfile.read(int(handler.headers.get("Content-Length", 0)))
         path, reply = handler.path.partition("?")[0], {}
         handler.command = handler.command.replace("POST", "GET")  # The mock sends a body only for GET.
@@ -302,7 +307,7 @@ def test_an_upload_is_private_and_replaces_the_previous_one(command, lora, hub, 
     assert "Private repository: http://127.0.0.1" in export(command, run, "adapter", "--push-to-hub", "tuned")
     assert hub.private and not any(bytes(base.parent) in content for content in hub.uploaded.values())
     export(command, run, "merged", "--merge", "--push-to-hub", "me/tuned")
-    assert hub.uploaded == files_in(tmp_path / "merged")
+    assert hub.uploaded == read_files(tmp_path / "merged")
 
 
 def test_private_files_beside_a_local_base_are_not_uploaded(command, hub, tmp_path):
@@ -310,7 +315,7 @@ def test_private_files_beside_a_local_base_are_not_uploaded(command, hub, tmp_pa
     (base / "token[1].txt").write_text("secret")
     output = export(command, finetune(base, tmp_path), "merged", "--merge", "--push-to-hub", "tuned")
     assert "are not uploaded: ['token[1].txt']" in output
-    assert files_in(tmp_path / "merged").keys() - hub.uploaded.keys() == {"token[1].txt"}
+    assert read_files(tmp_path / "merged").keys() - hub.uploaded.keys() == {"token[1].txt"}
 
 
 def test_the_retry_command_of_a_failed_upload_withholds_private_files(hub, tmp_path):
@@ -353,14 +358,14 @@ def test_unusable_options_are_refused_before_the_export(command, lora, hub, tmp_
 
 def test_export_fetches_remaining_base_files_online_and_also_works_offline(command, hub, tmp_path, monkeypatch):
     base = published_model(tmp_path / "base")
-    commit = hub.publish(files_in(base))
+    commit = hub.publish(read_files(base))
     run = finetune(mock.NAME, tmp_path)
     with monkeypatch.context() as offline:
         offline.setattr(constants, "HF_HUB_OFFLINE", True)
         assert "Could not check the Hub" in export(command, run, "offline", "--merge")
     assert changed_files(base, tmp_path / "offline") <= {"model.safetensors", "README.md"}
     export(command, run, out := tmp_path / "out", "--merge")
-    assert set(files_in(out)) == set(files_in(base)) - set(LEFT_OUT) | {"README.base.md"}
+    assert set(read_files(out)) == set(read_files(base)) - set(LEFT_OUT) | {"README.base.md"}
     metadata = yaml.safe_load((out / "README.md").read_text().split("---\n")[1])
     assert (metadata["base_model"], metadata["base_model_revision"]) == (mock.NAME, commit)
 
@@ -385,7 +390,7 @@ def test_gguf_merges_and_calls_the_converter(command, lora, tmp_path):
     assert parameters == ['PARAMETER stop "<|im_end|>"', "PARAMETER temperature 0.6", "PARAMETER repeat_penalty 1.0"]
     failed = command("export", lora[1], "kept", "--llama-cpp", "llama.cpp", "--gguf", "f32")
     assert failed.code == 1 and "Model is not supported" in failed.stderr
-    assert files_in(tmp_path / "kept").keys() == files_in(out).keys() - {"model-q8_0.gguf", "Modelfile"}
+    assert read_files(tmp_path / "kept").keys() == read_files(out).keys() - {"model-q8_0.gguf", "Modelfile"}
 
 
 def test_template_text_is_escaped_for_ollama():

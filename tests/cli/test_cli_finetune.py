@@ -25,6 +25,7 @@ QUANTIZABLE = {"hidden_size": 64, "intermediate_size": 64}
 
 @pytest.fixture
 def base(tmp_path):
+    """Save a tiny bf16 chat model and training and validation chats. Return the model's folder."""
     folder = tiny_chat_model(tmp_path / "base", dtype=torch.bfloat16, tie_word_embeddings=True)
     (folder / "generation_config.json").write_text(json.dumps(GENERATION))
     write_chats(tmp_path / "chats.jsonl", 24)
@@ -32,7 +33,7 @@ def base(tmp_path):
     return folder
 
 
-def succeed(command, *words):
+def run_checked(command, *words):
     ended = command(*words)
     assert ended.code == 0, ended.stderr
     return ended.stdout
@@ -42,11 +43,11 @@ def train(command, model, *overrides):
     settings = ["run.folder=run", "data.validation_path=validation.jsonl", "precision.compute=fp32"]
     settings += ["eval.answers=0", *overrides]
     options = [word for setting in settings for word in ("--set", setting)]
-    return succeed(command, "train", "finetune", "--model", model, "--data", "chats.jsonl", *options)
+    return run_checked(command, "train", "finetune", "--model", model, "--data", "chats.jsonl", *options)
 
 
-def evaluated(command, *options):
-    return json.loads(succeed(command, "eval", "run", "--json", *options))
+def evaluate_run(command, *options):
+    return json.loads(run_checked(command, "eval", "run", "--json", *options))
 
 
 def answer_loss(folder, **options):
@@ -59,17 +60,17 @@ def answer_loss(folder, **options):
     return model(torch.tensor([prompt + answer]), labels=torch.tensor([[-100] * len(prompt) + answer])).loss.item()
 
 
-def records(tmp_path, key):
+def read_records_with_key(tmp_path, key):
     rows = map(json.loads, (tmp_path / "run/metrics/rank-0.jsonl").read_text().splitlines())
     return [row for row in rows if key in row]
 
 
 def test_exports_are_complete_and_need_no_data(command, base, tmp_path):
     train(command, base, "run.steps=3", "optimizer.lr=0.01")
-    loss = evaluated(command)["metrics"]["loss"]
+    loss = evaluate_run(command)["metrics"]["loss"]
     assert loss < answer_loss(base) - 0.1
 
-    printed = succeed(command, "export", "run", "rounded", "--merge")
+    printed = run_checked(command, "export", "run", "rounded", "--merge")
     exact, rounded = map(float, re.search(r"([\d.]+) exact, ([\d.]+) rounded", printed).groups())
     assert (exact, rounded) == pytest.approx((loss, answer_loss("rounded")), abs=1e-4)
     assert {tensor.dtype for tensor in load_file("rounded/model.safetensors").values()} == {torch.bfloat16}
@@ -79,9 +80,9 @@ def test_exports_are_complete_and_need_no_data(command, base, tmp_path):
 
     for path in tmp_path.glob("*.jsonl"):
         path.unlink()
-    assert "was not measured" in succeed(command, "export", "run", "unmeasured", "--merge")
-    succeed(command, "export", "run", "exact", "--merge", "--dtype", "fp32")
-    succeed(command, "export", "run", "adapter")
+    assert "was not measured" in run_checked(command, "export", "run", "unmeasured", "--merge")
+    run_checked(command, "export", "run", "exact", "--merge", "--dtype", "fp32")
+    run_checked(command, "export", "run", "adapter")
     for folder in ("exact", "adapter"):
         assert answer_loss(folder) == pytest.approx(loss, abs=1e-5)
         assert AutoTokenizer.from_pretrained(folder).chat_template == CHATML
@@ -91,15 +92,16 @@ def test_exports_are_complete_and_need_no_data(command, base, tmp_path):
 @pytest.mark.long_variants
 def test_a_run_with_bf16_weights_evaluates_and_exports(command, base, rank):
     train(command, base, "run.steps=2", f"lora.rank={rank}", "precision.weights=bf16", "precision.compute=bf16")
-    succeed(command, "export", "run", "out", "--merge")
-    assert answer_loss("out") == pytest.approx(evaluated(command)["metrics"]["loss"], rel=0.02)
+    run_checked(command, "export", "run", "out", "--merge")
+    assert answer_loss("out") == pytest.approx(evaluate_run(command)["metrics"]["loss"], rel=0.02)
 
 
 @pytest.mark.parametrize("settings", ["lora.rank=4", "lora.rank=0", "model.quantization=fp4 precision.weights=bf16"])
 @pytest.mark.long_variants
 def test_a_streamed_export_matches_an_in_memory_export(command, base, tmp_path, monkeypatch, request, settings):
     def export(name, *options):
-        printed = succeed(command, "export", "run", name, *options)
+        """Export the run and check the file modes. Return the exported tensors and the printed losses."""
+        printed = run_checked(command, "export", "run", name, *options)
         assert {path.stat().st_mode & 0o777 for path in (tmp_path / name).iterdir()} == {0o640}
         files = (tmp_path / name).glob("*.safetensors")
         losses = [float(loss) for loss in re.findall(r"([\d.]+) (?:exact|rounded)", printed)]
@@ -125,7 +127,7 @@ def test_a_streamed_export_matches_an_in_memory_export(command, base, tmp_path, 
     ],
 )
 def test_a_4bit_base_matches_transformers_through_resume_and_export(command, base, tmp_path, layout):
-    def launch(*words):
+    def run_in_subprocess(*words):
         return run_cli([str(word) for word in words], cwd=tmp_path, deadline_s=120)
 
     def loss_in_4bit(folder):
@@ -133,18 +135,18 @@ def test_a_4bit_base_matches_transformers_through_resume_and_export(command, bas
         return answer_loss(folder, quantization_config=config, device_map="cpu")
 
     tiny_chat_model(base, dtype=torch.bfloat16, tie_word_embeddings=True, **QUANTIZABLE)
-    start = command if layout == "workers=1" else launch
+    start = command if layout == "workers=1" else run_in_subprocess
     settings = ["model.quantization=nf4", "run.steps=2", "optimizer.lr=0.01", "eval.first_step=0"]
     printed = train(start, base, *settings, *layout.split())
     assert "Storing 57,344 of" in printed
-    printed += succeed(start, "resume", "run", "--set", "run.steps=3", "--set", "model.attn_implementation=eager")
+    printed += run_checked(start, "resume", "run", "--set", "run.steps=3", "--set", "model.attn_implementation=eager")
     first, *_, last = map(float, re.findall(r"validation loss ([\d.]+)", printed))
     assert first == pytest.approx(loss_in_4bit(base), abs=2e-4) and abs(first - answer_loss(base)) > 2e-3
     assert last < first - 0.1
     assert not any("base_layer" in key for path in tmp_path.glob("run/**/*.safetensors") for key in load_file(path))
-    succeed(command, "export", "run", "merged", "--merge", "--dtype", "fp32")
-    succeed(command, "export", "run", "adapter")
-    reloaded = [evaluated(command)["metrics"]["loss"], answer_loss("merged"), loss_in_4bit("adapter")]
+    run_checked(command, "export", "run", "merged", "--merge", "--dtype", "fp32")
+    run_checked(command, "export", "run", "adapter")
+    reloaded = [evaluate_run(command)["metrics"]["loss"], answer_loss("merged"), loss_in_4bit("adapter")]
     assert reloaded == pytest.approx([last] * 3, abs=2e-4)
 
 
@@ -166,13 +168,13 @@ def test_unusable_loading_options_are_refused(command, base, settings, message):
 @pytest.mark.slow
 @pytest.mark.parametrize("axis", ["replicate", "shard", "pipeline"])
 def test_lora_on_two_workers_resumes_and_exports(command, base, tmp_path, axis):
-    def launch(*words):
+    def run_in_subprocess(*words):
         return run_cli([str(word) for word in words], cwd=tmp_path, deadline_s=120)
 
-    train(launch, base, "workers=2", f"parallel.{axis}=2", "run.epochs=0.5", "optimizer.lr=0.01")
-    printed = succeed(launch, "resume", "run", "--set", "run.epochs=1")
+    train(run_in_subprocess, base, "workers=2", f"parallel.{axis}=2", "run.epochs=0.5", "optimizer.lr=0.01")
+    printed = run_checked(run_in_subprocess, "resume", "run", "--set", "run.epochs=1")
     loss = float(re.findall(r"validation loss ([\d.]+)", printed)[-1])
-    succeed(command, "export", "run", "adapter")
+    run_checked(command, "export", "run", "adapter")
     assert answer_loss("adapter") == pytest.approx(loss, abs=1e-4)
     assert loss < answer_loss(base) - 0.1
 
@@ -181,8 +183,8 @@ def test_lora_on_two_workers_resumes_and_exports(command, base, tmp_path, axis):
 def test_resume_and_export_use_the_pinned_hub_commit(command, base, tmp_path, monkeypatch):
     with mock_hub(monkeypatch, tmp_path / "cache") as hub:
         commit = hub.publish(base)
-        succeed(command, "plan", "--model", NAME, "--cluster", "h100:1x2", "--seq", 64, "--global-batch", 4)
-        succeed(command, "memory", "finetune", "--model", NAME, "--data", "chats.jsonl")
+        run_checked(command, "plan", "--model", NAME, "--cluster", "h100:1x2", "--seq", 64, "--global-batch", 4)
+        run_checked(command, "memory", "finetune", "--model", NAME, "--data", "chats.jsonl")
         assert not any("safetensors" in request for request in hub.requests)
         train(command, NAME, "run.steps=1")
         saved = tomllib.loads((tmp_path / "run/recipe.toml").read_text())["model"]
@@ -192,9 +194,9 @@ def test_resume_and_export_use_the_pinned_hub_commit(command, base, tmp_path, mo
         refused = command("train", "finetune", "--model", NAME, "--data", "chats.jsonl")
         assert refused.code == 2 and "no safetensors weights" in refused.stderr
         shutil.rmtree(tmp_path / "cache")
-        succeed(command, "resume", "run", "--set", "run.steps=2")
+        run_checked(command, "resume", "run", "--set", "run.steps=2")
         hub.requests.clear()
-        succeed(command, "export", "run", "adapter")
+        run_checked(command, "export", "run", "adapter")
         assert hub.requests == []
     config = json.loads((tmp_path / "adapter/adapter_config.json").read_text())
     assert (config["base_model_name_or_path"], config["revision"]) == (NAME, commit)
@@ -203,27 +205,29 @@ def test_resume_and_export_use_the_pinned_hub_commit(command, base, tmp_path, mo
 @pytest.mark.long
 def test_epochs_and_warmup_apply_and_resume_accepts_a_new_learning_rate(command, base, tmp_path):
     train(command, base, "run.epochs=1", "batch.size=6", "schedule.kind=constant", "schedule.warmup_share=0.5")
-    succeed(command, "resume", "run", "--set", "run.epochs=1.5", "--set", "optimizer.lr=1e-5")
-    assert [row["lr"] for row in records(tmp_path, "lr")] == pytest.approx([1e-4, 2e-4, 2e-4, 2e-4, 1e-5, 1e-5])
+    run_checked(command, "resume", "run", "--set", "run.epochs=1.5", "--set", "optimizer.lr=1e-5")
+    assert [row["lr"] for row in read_records_with_key(tmp_path, "lr")] == pytest.approx(
+        [1e-4, 2e-4, 2e-4, 2e-4, 1e-5, 1e-5]
+    )
 
 
 @pytest.mark.long
 def test_epochs_count_samples_when_the_batch_size_changes(command, base, tmp_path):
     train(command, base, "run.epochs=0.5", "batch.size=3")
-    succeed(command, "resume", "run", "--set", "run.epochs=1", "--set", "batch.size=12")
-    assert len(records(tmp_path, "lr")) == 4 + 1
-    succeed(command, "resume", "run", "--set", "run.epochs=2")
-    assert len(records(tmp_path, "lr")) == 4 + 1 + 2
+    run_checked(command, "resume", "run", "--set", "run.epochs=1", "--set", "batch.size=12")
+    assert len(read_records_with_key(tmp_path, "lr")) == 4 + 1
+    run_checked(command, "resume", "run", "--set", "run.epochs=2")
+    assert len(read_records_with_key(tmp_path, "lr")) == 4 + 1 + 2
 
 
 @pytest.mark.long
 def test_the_best_snapshot_survives_a_diverging_run(command, base):
     train(command, base, "run.steps=2", "optimizer.lr=0.01", "eval.every=1", "snapshot.every=1", "snapshot.keep=1")
-    good = evaluated(command)
-    succeed(command, "resume", "run", "--set", "run.steps=5", "--set", "optimizer.lr=50")
-    assert evaluated(command)["metrics"]["loss"] > good["metrics"]["loss"]
-    assert evaluated(command, "--best") == good
-    succeed(command, "export", "run", "best", "--best")
+    good = evaluate_run(command)
+    run_checked(command, "resume", "run", "--set", "run.steps=5", "--set", "optimizer.lr=50")
+    assert evaluate_run(command)["metrics"]["loss"] > good["metrics"]["loss"]
+    assert evaluate_run(command, "--best") == good
+    run_checked(command, "export", "run", "best", "--best")
     assert answer_loss("best") == pytest.approx(good["metrics"]["loss"], abs=1e-5)
     assert command("export", "run", "--best", "--step", 2).code == 2
 

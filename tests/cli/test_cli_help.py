@@ -53,11 +53,11 @@ print(count_calls(show_help)[1], *sys.modules, file=sys.stderr)
 """
 
 
-def names(words: list[str]) -> str:
+def format_test_id(words: list[str]) -> str:
     return " ".join(words) or "root"
 
 
-@pytest.mark.parametrize("words", COMMANDS, ids=names)
+@pytest.mark.parametrize("words", COMMANDS, ids=format_test_id)
 def test_help_has_an_example(command: Command, words: list[str]) -> None:
     shown = command(*words, "--help").stdout
     assert f"trainingkit {' '.join(words)}".strip() in shown
@@ -67,14 +67,14 @@ def test_help_has_an_example(command: Command, words: list[str]) -> None:
 
 
 @pytest.mark.parametrize("width", [60, 100, 160])
-@pytest.mark.parametrize("words", [["train"], ["bench", "network"]], ids=names)
+@pytest.mark.parametrize("words", [["train"], ["bench", "network"]], ids=format_test_id)
 def test_help_reflows_prose_and_keeps_each_example_on_one_line(words: list[str], width: int) -> None:
-    def paragraphs(columns: int) -> list[str]:
+    def render_help_paragraphs(columns: int) -> list[str]:
         output = io.StringIO()
         make_app().help_print(words, console=Console(file=output, width=columns, color_system=None))
         return output.getvalue().partition("╭")[0].strip().split("\n\n")
 
-    for shown, whole in zip(paragraphs(width), paragraphs(2000), strict=True):
+    for shown, whole in zip(render_help_paragraphs(width), render_help_paragraphs(2000), strict=True):
         is_example = whole.startswith("Example")
         expected = whole.splitlines() if is_example else textwrap.wrap(whole, width, break_on_hyphens=False)
         assert [line.rstrip() for line in shown.splitlines()] == expected
@@ -89,7 +89,7 @@ def test_help_names_the_values_of_options(command: Command) -> None:
 @pytest.mark.parametrize(
     "words",
     [pytest.param(words, marks=[] if words in ([], ["train"]) else pytest.mark.slow) for words in COMMANDS],
-    ids=names,
+    ids=format_test_id,
 )
 def test_help_stays_within_a_call_budget_and_avoids_heavy_imports(words: list[str]) -> None:
     argv = [sys.executable, "-c", COUNTED, *words, "--help"]

@@ -30,7 +30,7 @@ TRAIN = ("train", "job.toml")
 
 
 class Machines:
-    """Two project folders, and the commands running in them."""
+    """Simulates two hosts, each with its own project folder, and starts commands on them."""
 
     def __init__(self, root, stack):
         self.folders = [root / "first", root / "second"]
@@ -50,6 +50,7 @@ class Machines:
         return self._stack.enter_context(running(list(words), self.folders[host], faults))
 
     def coordinate(self, host, *words, hosts=2):
+        """Start the coordinating command on a host, and wait until it prints the address to join."""
         run = self.start(host, *words, "--hosts", str(hosts), "--listen", "127.0.0.1:0")
         until(lambda: "Waiting for" in run.stdout() or run.process.poll() is not None, deadline_s=START_S, what="lobby")
         match = re.search(r"trainingkit join (\S+)", run.stdout())
@@ -68,6 +69,7 @@ def machines(tmp_path):
 
 
 def finish(code, *runs):
+    """Check that all commands exit with `code` and leave no process. Return their results."""
     ends = []
     for run in reversed(runs):  # the first host would wait forever for a host that failed to join
         ends.insert(0, run.wait(START_S))

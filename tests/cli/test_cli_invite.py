@@ -36,6 +36,8 @@ print("weights", model.weight.tolist())
 
 
 class InvitedHosts(Hosts):
+    """Hosts that join by invitation, each with its own cache folder."""
+
     def start(self, host, *words, **options):
         environment = {"XDG_CACHE_HOME": str(self._root / f"cache{host}"), **options.pop("env", {})}
         return super().start(host, *words, env=environment, **options)
@@ -47,6 +49,7 @@ class InvitedHosts(Hosts):
         return int(re.findall(r"step +(\d+)/", self.commands[host].stdout())[-1])
 
     def expect_steps(self, host, more=3):
+        """Wait until the host has trained `more` further steps."""
         self.expect(host, r"step +\d+/")
         self.expect(host, rf"step +{self.last_step(host) + more}/")
 
@@ -75,14 +78,14 @@ def check_processes(hosts, text, *, port):
     assert [tuple(each) for each in listeners if not each.ip.startswith("127.")] == [("0.0.0.0", port)]
 
 
-def check_screens(hosts, text):
+def check_printed_output(hosts, text):
     """Check that the secret was printed at most once, and the tunnel's addresses never."""
     shown = "".join(command.stdout() + command.stderr() for command in hosts.commands.values())
     assert shown.count(text.rpartition("/")[2]) <= 1
     assert not re.search(r"127\.(?!0\.0\.1\b)\d+\.\d+\.\d+", shown), shown
 
 
-def answer_to(connection, request):
+def send_and_read_reply(connection, request):
     answer = b""
     with connection, contextlib.suppress(ConnectionError, ssl.SSLError):
         connection.sendall(request)
@@ -92,15 +95,16 @@ def answer_to(connection, request):
 
 
 def visit_as_strangers(hosts, text, stack):
+    """Check that clients without a valid invitation get no data from the run."""
     address = Invitation.parse(text, field="INVITE").address
     idle = [stack.enter_context(socket.create_connection(address, timeout=100)) for _ in range(500)]
     hello = b'["hello", ["stranger", "0.1.0"]]\n'
     for request in (b"GET / HTTP/1.1\r\n\r\n", hello, b"\0" + random.Random(0).randbytes(5000)):
-        answer = answer_to(socket.create_connection(address, timeout=100), request)
+        answer = send_and_read_reply(socket.create_connection(address, timeout=100), request)
         assert len(answer) <= 7, "at most a TLS alert"
     anonymous = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
-    assert answer_to(anonymous.wrap_socket(socket.create_connection(address, timeout=100)), hello) == b""
+    assert send_and_read_reply(anonymous.wrap_socket(socket.create_connection(address, timeout=100)), hello) == b""
     for host, wrong in ((8, Invitation(address, bytes(32)).reveal()), (9, text[:-3])):
         hosts.start(host, "join", wrong)
         hosts.finish(2, host)
@@ -131,7 +135,7 @@ def test_invited_host_without_data_trains_resumes_and_exports_and_uninvited_clie
     hosts.finish(75, 0, 1)
     hosts.finish(0, 2)
     assert f"after step {saved_step(hosts.run(1).root)}; the state is saved." in hosts.commands[2].stdout()
-    check_screens(hosts, text)
+    check_printed_output(hosts, text)
     assert "trainingkit resume runs/job --hosts 2 --invite --share-data\n" in hosts.commands[0].stdout()
     assert not re.search("join|connect", hosts.commands[0].stdout().partition("step")[2].partition("Stopped")[0])
     kept = files_with(text, tmp_path)
@@ -174,7 +178,7 @@ def test_killed_inviting_host_resumes_and_the_surviving_host_rejoins(hosts, span
     hosts.commands[0].signal(signal.SIGUSR1)
     hosts.finish(75, 0, 1)
     assert saved_step(hosts.run(0).root) == saved_step(hosts.run(1).root) > reached
-    check_screens(hosts, text)
+    check_printed_output(hosts, text)
 
 
 @pytest.mark.slow
@@ -266,7 +270,7 @@ def test_relayed_run_survives_first_host_and_relay_failures_without_leaking_the_
     assert set(check_each_sample_once([hosts.run(1), hosts.run(0)])) == {1, 2}
     hosts.commands[5].signal(signal.SIGTERM)
     hosts.finish(0, 5)
-    check_screens(hosts, text)
+    check_printed_output(hosts, text)
     assert list(tmp_path.glob("h1/runs/job/wandb/*/*.wandb")) and (tmp_path / "h1/mlflow.db").exists()
     assert {path.parent.name for path in files_with(text, tmp_path)} == {"invitations"}
 
@@ -291,6 +295,7 @@ def test_non_elastic_run_reconnects_when_its_relay_returns(hosts, tmp_path, numb
 
 
 def launch_script(hosts, tmp_path, span, steps):
+    """Launch a user script on two hosts, and return the arguments with which the second one joined."""
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     words = (str(script), "--steps", str(steps))
@@ -306,7 +311,7 @@ def test_invitation_is_not_exposed_to_the_launched_script(hosts, tmp_path):
     hosts.finish(0, 0, 1)
     first, second = (hosts.expect(host, r"(?s)2 ranks.*weights (.*?)\n")[1] for host in (0, 1))
     assert first == second and files_with(join[2], tmp_path) == []
-    check_screens(hosts, join[2])
+    check_printed_output(hosts, join[2])
 
 
 @pytest.mark.slow
@@ -332,4 +337,4 @@ def test_doctor_checks_the_hosts_through_the_tunnel(hosts):
     hosts.start(1, "doctor", text)
     hosts.finish(0, 0, 1)
     assert all("2 of 2 connections" in command.stdout() for command in hosts.commands.values())
-    check_screens(hosts, text)
+    check_printed_output(hosts, text)

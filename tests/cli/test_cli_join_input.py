@@ -18,6 +18,7 @@ RECIPE = {"run": {"steps": 1}, "model": {"kind": "llama"}, "data": {"kind": "tex
 
 
 def offer_line(*, version=VERSION, name="job", **tables):
+    """Return the JSON message in which a coordinator offers its run to a joining host."""
     body = {"recipe": RECIPE | tables, "run_name": name, "launch_id": "1", "resuming": False}
     return json.dumps(["offer", ["first", version, body]])
 
@@ -44,13 +45,13 @@ def in_empty_folder(tmp_path, monkeypatch):
 def test_join_refuses_an_invalid_run_offer_before_writing_files(command, case):
     line, code, message = CASES[case]
 
-    def serve():
+    def send_offer():
         with server.accept()[0] as connection, connection.makefile("rb") as replies:
             connection.sendall(line.encode() + b"\n")
             replies.read()
 
     with socket.create_server(("127.0.0.1", 0)) as server:
-        thread = threading.Thread(target=serve, daemon=True)
+        thread = threading.Thread(target=send_offer, daemon=True)
         thread.start()
         ended = command("join", f"127.0.0.1:{server.getsockname()[1]}")
         thread.join()

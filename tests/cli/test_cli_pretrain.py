@@ -22,13 +22,14 @@ TRAIN = ("train", "pretrain", "--data", "corpus.txt")
 
 @pytest.fixture(autouse=True)
 def corpus(tmp_path, monkeypatch):
+    """Change to a temporary folder that holds `corpus.txt`, and use an empty cache."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     pick = random.Random(0).randrange
     Path("corpus.txt").write_text("".join(f"Parcel {pick(999)} is on  shelf {pick(9)}.\n" for _ in range(1500)))
 
 
-def settings(*values):
+def make_set_options(*values):
     return [word for value in values for word in ("--set", value)]
 
 
@@ -83,7 +84,7 @@ def test_model_config_file_works_with_a_tokenizer_file_or_token_folder(command):
         ((*TRAIN, "--size", "30"), "out of range"),
         ((*TRAIN, "--size", "large"), "not a valid quantity"),
         ((*TRAIN, "--size", "1M", "--model", "x"), "cannot be combined"),
-        ((*TRAIN, "--tokens", "1M", *settings("run.steps=5")), "cannot be combined"),
+        ((*TRAIN, "--tokens", "1M", *make_set_options("run.steps=5")), "cannot be combined"),
         (("train", "default", "--size", "1M"), "pretrain recipe"),
     ],
 )
@@ -94,11 +95,19 @@ def test_bad_input_is_refused(command, words, message):
 
 @pytest.mark.long
 def test_extended_run_equals_a_longer_run_and_transformers_reproduces_its_tokens(command):
-    fixed = settings("batch.global=4", "data.seq_len=25", "run.fused_kernels=off", "run.deterministic=true")
-    start = (*TRAIN, "--size", "150k", "--no-tune", *fixed, *settings("snapshot.keep=1", "run.folder=run"), "--resume")
+    fixed = make_set_options("batch.global=4", "data.seq_len=25", "run.fused_kernels=off", "run.deterministic=true")
+    start = (
+        *TRAIN,
+        "--size",
+        "150k",
+        "--no-tune",
+        *fixed,
+        *make_set_options("snapshot.keep=1", "run.folder=run"),
+        "--resume",
+    )
     short = command(*start, "--tokens", "2k")
     assert short.code == 0 and "bits per byte" in short.stdout, short.stderr
-    assert command("train", "run/recipe.toml", *settings("run.steps=40", "run.folder=long")).code == 0
+    assert command("train", "run/recipe.toml", *make_set_options("run.steps=40", "run.folder=long")).code == 0
     assert command("resume", "run", "--tokens", "1k").code == 2
     shutil.copytree("run", "python")
     with pytest.raises(ConfigError, match="cannot change"):

@@ -19,7 +19,7 @@ from trainingkit.trainer.state.skipped_batches import read_skips, write_skips
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunFolder:
-    """A snapshot of step 10 and one of step 20, of one process, and its journal to step 23."""
+    """Return a single-process run folder with snapshots of steps 10 and 20, and a journal up to step 23."""
     run = RunFolder(tmp_path / "run")
     run.create()
     run.recipe.write_text("")
@@ -70,11 +70,11 @@ def test_interrupted_rollback_keeps_the_skip_list(
     """The skip list is written before any file moves, and includes the earlier ranges."""
     write_skips(run, [(30, 31)])
 
-    def killed(*_: object) -> None:
+    def raise_interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr("trainingkit.recovery.journal.rollback._discard_segment", killed)
+        patch.setattr("trainingkit.recovery.journal.rollback._discard_segment", raise_interrupt)
         with pytest.raises(KeyboardInterrupt):
             recover(run.root, to_step=15, skip_batches=["16..17"])
     assert read_skips(run) == [(16, 17), (30, 31)]

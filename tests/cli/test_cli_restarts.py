@@ -72,8 +72,8 @@ def test_worker_exception_does_not_trigger_a_restart(tmp_path: Path) -> None:
     assert "Restart" not in finished.stdout and nobody_left(finished.marker)
 
 
-def outcomes(*statuses: str) -> dict[int, Outcome]:
-    """Write one outcome per rank. "" writes none, and "peer" is a failure caused by another rank."""
+def make_outcomes(*statuses: str) -> dict[int, Outcome]:
+    """Return the outcomes by rank. "" gives none, "own" a rank's own failure, and "peer" one caused by another."""
     return {
         rank: Outcome(rank, "failed" if status in ("peer", "own") else status, 1, 7, secondary=status == "peer")
         for rank, status in enumerate(statuses)
@@ -82,12 +82,12 @@ def outcomes(*statuses: str) -> dict[int, Outcome]:
 
 
 def test_only_crashes_and_lost_peers_trigger_a_restart() -> None:
-    killed = judge_launch(outcomes("peer", "", "peer"), 3, {1: "killed by SIGKILL"})
+    killed = judge_launch(make_outcomes("peer", "", "peer"), 3, {1: "killed by SIGKILL"})
     assert killed.should_restart and killed.lost_ranks == (1,) and killed.step == 7
     assert killed.verdict.message == "Rank 1 died: killed by SIGKILL."
-    cut = judge_launch(outcomes("peer", "peer"), 2, {})
+    cut = judge_launch(make_outcomes("peer", "peer"), 2, {})
     assert cut.should_restart and cut.lost_ranks == ()
-    assert not judge_launch(outcomes("peer", "own"), 2, {}).should_restart
-    assert not judge_launch(outcomes("own", ""), 2, {1: "exit code 1"}).should_restart
-    assert not judge_launch(outcomes("done", "done"), 2, {0: "killed by SIGTERM"}).should_restart
-    assert not judge_launch(outcomes("preempted", "preempted"), 2, {}).should_restart
+    assert not judge_launch(make_outcomes("peer", "own"), 2, {}).should_restart
+    assert not judge_launch(make_outcomes("own", ""), 2, {1: "exit code 1"}).should_restart
+    assert not judge_launch(make_outcomes("done", "done"), 2, {0: "killed by SIGTERM"}).should_restart
+    assert not judge_launch(make_outcomes("preempted", "preempted"), 2, {}).should_restart

@@ -18,7 +18,7 @@ from trainingkit.core.runfolder import RunFolder
 
 @pytest.fixture
 def run(command: Command, tmp_path: Path) -> RunFolder:
-    """Trained for four steps."""
+    """Train for four steps, and return the run folder."""
     ended = command("train", recipe(tmp_path, steps=4, every=2, workers=1))
     assert ended.code == 0, ended.stderr
     return RunFolder(tmp_path / "run")
@@ -56,10 +56,10 @@ def test_workers_option_overrides_the_setting(
 def test_ctrl_c_without_saving_prints_the_resume_command(
     command: Command, run: RunFolder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(*_: object, **__: object) -> int:
+    def raise_interrupt(*_: object, **__: object) -> int:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("trainingkit.launch.start.run_recipe", interrupted)
+    monkeypatch.setattr("trainingkit.launch.start.run_recipe", raise_interrupt)
     monkeypatch.chdir(run.root.parent)
     ended = command("resume", run.root)
     assert ended.code == 130

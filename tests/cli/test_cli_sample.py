@@ -19,6 +19,7 @@ eval = { every = 0, samples = 2, prompt = "ab" }
 
 @pytest.fixture
 def train(command, tmp_path):
+    """Return a function that trains on a repetitive text and returns the command's output."""
     (tmp_path / "text.txt").write_text("abcd\n" * 400)
     (tmp_path / "job.toml").write_text(RECIPE)
 

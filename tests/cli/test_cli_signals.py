@@ -18,7 +18,7 @@ ENDLESS = 100_000
 
 
 def worker_pids(run: CliRun) -> dict[int, int]:
-    """Process id of each rank."""
+    """Return the process id of each rank."""
     found = {}
     for process in orphans(run.marker):
         name, _, rank = process.name().rpartition("-")

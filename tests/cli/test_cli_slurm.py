@@ -61,7 +61,7 @@ pytestmark = [
 
 
 class Cluster:
-    """munged, a controller and two nodes, with their key, configuration and state in `folder`."""
+    """A SLURM cluster of munged, a controller and two nodes, which keeps its files in `folder`."""
 
     def __init__(self, lab: Lab, folder: Path) -> None:
         self._lab, self._folder = lab, folder
@@ -90,6 +90,7 @@ class Cluster:
             return process.stdout.read().decode()
 
     def wait_for(self, text: str, *argv: str) -> None:
+        """Repeat a SLURM command until its output contains `text`."""
         until(lambda: text in self.call(*argv), deadline_s=DEADLINE_S, what=f"{text!r} from {argv[0]}", every_s=0.5)
 
 
@@ -108,17 +109,17 @@ def test_a_requeued_slurm_job_resumes_exactly_and_stops_on_a_signal(cluster: Clu
     (tmp_path / "job.sh").write_text(SCRIPT.format(folder=tmp_path, python=sys.executable))
     run, log = RunFolder(tmp_path / "run"), tmp_path / "job.log"
 
-    def records(kind: type, rank: int, attempt: int) -> list:
+    def read_attempt_records(kind: type, rank: int, attempt: int) -> list:
         return [
             each for each in read_records(run.metrics(rank))[0] if isinstance(each, kind) and each.attempt == attempt
         ]
 
     def wait_for_steps(attempt: int) -> None:
-        def trained() -> bool:
+        def has_three_steps() -> bool:
             assert "JobState=FAILED" not in cluster.call("scontrol", "show", "job", job), log.read_text()
-            return len(records(StepRecord, 1, attempt)) >= 3
+            return len(read_attempt_records(StepRecord, 1, attempt)) >= 3
 
-        until(trained, deadline_s=DEADLINE_S, what=f"three steps of attempt {attempt}", every_s=0.5)
+        until(has_three_steps, deadline_s=DEADLINE_S, what=f"three steps of attempt {attempt}", every_s=0.5)
 
     job = cluster.call("sbatch", "--parsable", "job.sh", cwd=tmp_path).strip()
     assert job.isdecimal(), job
@@ -130,11 +131,11 @@ def test_a_requeued_slurm_job_resumes_exactly_and_stops_on_a_signal(cluster: Clu
 
     assert {"Restarts=1", "ExitCode=75:0"} <= set(cluster.call("scontrol", "show", "job", job).split()), log.read_text()
     assert "Traceback" not in log.read_text()
-    starts = [records(StartRecord, rank, 2)[0] for rank in (0, 1)]
+    starts = [read_attempt_records(StartRecord, rank, 2)[0] for rank in (0, 1)]
     assert [(start.host, start.world_size) for start in starts] == [("h0", 2), ("h1", 2)]
-    assert starts[0].start_step == records(StepRecord, 0, 1)[-1].step, "the requeue lost no step"
+    assert starts[0].start_step == read_attempt_records(StepRecord, 0, 1)[-1].step, "the requeue lost no step"
     last = saved_step(run.root)
-    assert last == records(StepRecord, 0, 2)[-1].step
+    assert last == read_attempt_records(StepRecord, 0, 2)[-1].step
 
     words = ["train", "recipe.toml", "--set", "balance=off", "--set", f"run.folder={tmp_path / 'whole'}"]
     with running(words, tmp_path) as whole:

@@ -9,6 +9,7 @@ from trainingkit.core.runfolder import RunFolder
 
 @pytest.fixture
 def run(tmp_path):
+    """Return a run folder that holds only an empty recipe."""
     (tmp_path / "recipe.toml").touch()
     return RunFolder(tmp_path)
 

@@ -20,13 +20,13 @@ QUESTION = ("--prompt", "Where is parcel 3?", "--temperature", "0", "--max-new-t
 
 @pytest.mark.gpu(1, simulated=True)
 def test_every_command_works_on_a_gpu_that_is_smaller_than_the_weights(command, tmp_path, monkeypatch):
-    def run(*words):
+    def run_checked(*words):
         gc.collect()
         ended = command(*words)
         assert ended.code == 0, ended.stdout + ended.stderr
         return ended.stdout
 
-    def losses(name):
+    def read_losses(name):
         return [each.loss for each in records_of(RunFolder(tmp_path / name), StepRecord)]
 
     tiny_chat_model(tmp_path / "base", **SIZES)
@@ -34,21 +34,23 @@ def test_every_command_works_on_a_gpu_that_is_smaller_than_the_weights(command, 
     train = ["train", "finetune", "--model", "base", "--data", "chats.jsonl", "--workers", "1"]
     train += settings("batch.global=2", "lora.rank=1", "precision.compute=fp32", "data.added_tokens=['<new>']")
     train += settings("schedule.kind=constant", "schedule.warmup_share=0", "optimizer.lr=0.003", "eval.answers=0")
-    run(*train, *settings("run.folder=ample", "run.steps=3", "run.device=cpu"))
-    answers = run("chat", "ample", "--compare", "--device", "cpu", *QUESTION)
+    run_checked(*train, *settings("run.folder=ample", "run.steps=3", "run.device=cpu"))
+    answers = run_checked("chat", "ample", "--compare", "--device", "cpu", *QUESTION)
 
     monkeypatch.setenv("SIMULATED_CUDA_MEMORY", str(torch.cuda.memory_allocated() + GPU_BYTES))
     monkeypatch.setattr("trainingkit.trainer.trained.answers.MAX_NEW_TOKENS", 2)
-    shown = run(*train, *settings("run.folder=small", "run.steps=2", "eval.answers=1"))
+    shown = run_checked(*train, *settings("run.folder=small", "run.steps=2", "eval.answers=1"))
     assert "are streamed from" in shown and "Samples are packed" in shown and "skipped" not in shown
-    run("resume", "small", *settings("run.steps=3"))
-    assert losses("small") == pytest.approx(losses("ample"), rel=1e-4)
-    small, ample = (json.loads(run("eval", *each, "--json")) for each in (["small", "--device", "cuda"], ["ample"]))
+    run_checked("resume", "small", *settings("run.steps=3"))
+    assert read_losses("small") == pytest.approx(read_losses("ample"), rel=1e-4)
+    small, ample = (
+        json.loads(run_checked("eval", *each, "--json")) for each in (["small", "--device", "cuda"], ["ample"])
+    )
     assert small["metrics"] == pytest.approx(ample["metrics"], rel=1e-4)
-    run("export", "small", "merged", "--merge")
-    run("export", "small", "adapter")
+    run_checked("export", "small", "merged", "--merge")
+    run_checked("export", "small", "adapter")
     for model in ("small", "merged", "adapter"):
-        assert run("chat", model, "--base", "base", "--device", "cuda", *QUESTION) == answers
+        assert run_checked("chat", model, "--base", "base", "--device", "cuda", *QUESTION) == answers
 
 
 @pytest.mark.gpu(1, simulated=True)

@@ -36,6 +36,7 @@ main()
 
 @pytest.fixture
 def stack(tmp_path, monkeypatch):
+    """Use an empty cache, and yield an `ExitStack` that closes after the test."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     with contextlib.ExitStack() as stack:
         yield stack
@@ -59,6 +60,8 @@ class Screen:
         self.options = {"env": environment, "command": (sys.executable, "-c", REDIRECTED)}
 
     def expect(self, run, pattern):
+        """Read until the output matches `pattern`, and return the match. Fail if the command exits."""
+
         def search():
             self.text += (self._file.read() or b"").decode(errors="replace")
             assert run.process.poll() is None, self.text + run.stderr()
@@ -67,18 +70,19 @@ class Screen:
         return until(search, deadline_s=START_S, what=pattern)
 
     def close(self, run):
+        """Close the reading end. For a terminal, also send SIGHUP to the command's process group."""
         self._file.close()
         if self.kind != "pipe":  # A shell passes the hangup on to its jobs.
             os.killpg(run.process.pid, signal.SIGHUP)
 
 
-def start(stack, cwd, *words, **options):
+def start_command(stack, cwd, *words, **options):
     run = start_cli([str(word) for word in words], cwd=cwd, **options)
     stack.callback(run.kill)
     return run
 
 
-def statuses(command, *words):
+def query_statuses(command, *words):
     ended = command("status", "--json", *words)
     assert ended.code == 0, ended.stderr
     return json.loads(ended.stdout)
@@ -86,7 +90,7 @@ def statuses(command, *words):
 
 def wait_for_status(command, folder, accept):
     def find():
-        return next((each for each in statuses(command) if each["folder"] == folder and accept(each)), None)
+        return next((each for each in query_statuses(command) if each["folder"] == folder and accept(each)), None)
 
     return until(find, deadline_s=START_S, what="the status", every_s=0.2)
 
@@ -101,7 +105,7 @@ def wait_for_more_steps(folder):
 def test_run_continues_and_writes_the_log_after_stdout_closes(stack, tmp_path, kind, workers):
     screen, folder = Screen(kind, tmp_path / "pipe", stack), RunFolder(tmp_path / "run")
     path = recipe(tmp_path, pause_s=0.02, steps=100_000, workers=workers)
-    run = start(stack, tmp_path, "train", path, "--set", "eval.every=2", **screen.options)
+    run = start_command(stack, tmp_path, "train", path, "--set", "eval.every=2", **screen.options)
     screen.expect(run, "tokens/s")
     assert ("\x1b[" in screen.text) == (kind != "pipe"), "a terminal keeps its progress bar"
     screen.close(run)
@@ -125,10 +129,10 @@ def test_invited_hosts_keep_training_after_the_terminals_close(stack, command, t
     for host, screen in enumerate(screens):
         screen.close(hosts.commands[host])
     wait_for_more_steps(hosts.run(0).root)
-    assert [each["hosts"] for each in statuses(command)] == [2, 2]
+    assert [each["hosts"] for each in query_statuses(command)] == [2, 2]
     hosts.run(0).stop.touch()
     hosts.finish(75, 0, 1)
-    assert [each["state"] for each in statuses(command)] == ["stopped", "stopped"]
+    assert [each["state"] for each in query_statuses(command)] == ["stopped", "stopped"]
     for host in (0, 1):
         log = hosts.run(host).output.read_text()
         assert "Stopped on request" in log and invitation.rpartition("/")[2] not in log
@@ -152,7 +156,7 @@ def test_launch_under_nohup_outlives_its_terminal(stack, tmp_path):
 def test_detached_run_is_listed_stopped_resumed_and_killed(stack, command, tmp_path):
     (project := tmp_path / "my project").mkdir()
     folder = project / "run"
-    first = start(stack, tmp_path, "train", recipe(project, pause_s=0.02, steps=100_000, workers=1), "--detach")
+    first = start_command(stack, tmp_path, "train", recipe(project, pause_s=0.02, steps=100_000, workers=1), "--detach")
     ended = first.wait(START_S)
     assert ended.code == 0 and "tokens/s" not in ended.stdout
     status = wait_for_status(command, str(folder), lambda each: each["state"] == "training")
@@ -163,13 +167,13 @@ def test_detached_run_is_listed_stopped_resumed_and_killed(stack, command, tmp_p
     shown = command(*shlex.split(re.search(r"trainingkit (status .*)", ended.stdout)[1])).stdout
     assert re.search(rf"my project/run +stopped +{saved_step(folder)}/100000", shown)
 
-    second = start(stack, tmp_path, *shlex.split(re.search(r"trainingkit (resume .*)", shown)[1]), "--detach")
+    second = start_command(stack, tmp_path, *shlex.split(re.search(r"trainingkit (resume .*)", shown)[1]), "--detach")
     assert second.wait(START_S).code == 0
     psutil.Process(wait_for_status(command, str(folder), lambda each: each["state"] == "training")["pid"]).kill()
     wait_for_status(command, str(folder), lambda each: each["state"] == "interrupted")
     assert nobody_left(second.marker)
     shutil.rmtree(folder)
-    assert statuses(command) == [] and "No runs" in command("status").stdout
+    assert query_statuses(command) == [] and "No runs" in command("status").stdout
 
 
 @pytest.mark.long
@@ -184,29 +188,31 @@ def test_detach_prints_the_invitation_and_status_shows_waiting_for_hosts(stack, 
     hosts.start(1, "join", invitation, "--allow-code", "--detach")
     hosts.finish(0, 1)
     until(lambda: not any(orphans(each.marker) for each in hosts.commands.values()), deadline_s=150, what="the end")
-    assert {each["folder"]: each["state"] for each in statuses(command)} == dict.fromkeys(folders, "finished")
+    assert {each["folder"]: each["state"] for each in query_statuses(command)} == dict.fromkeys(folders, "finished")
 
 
 @pytest.mark.long
 def test_status_names_a_killed_worker(stack, command, tmp_path):
-    run = start(stack, tmp_path, "train", recipe(tmp_path), faults=[Fault(rank=1, step=2, kind="kill")])
+    run = start_command(stack, tmp_path, "train", recipe(tmp_path), faults=[Fault(rank=1, step=2, kind="kill")])
     assert run.wait(START_S).code == 1
     assert re.search(r"run +failed .*\n  Rank 1 died: killed by SIGKILL", command("status").stdout)
 
 
 def test_detach_reports_bad_input_with_its_exit_code(stack, command, tmp_path):
-    ended = start(stack, tmp_path, "train", recipe(tmp_path), "--data", "./missing.txt", "--detach").wait(START_S)
+    ended = start_command(stack, tmp_path, "train", recipe(tmp_path), "--data", "./missing.txt", "--detach").wait(
+        START_S
+    )
     assert ended.code == 2 and "missing.txt" in ended.stderr
-    assert nobody_left(ended.marker) and statuses(command) == []
+    assert nobody_left(ended.marker) and query_statuses(command) == []
     assert command("status", "nowhere").code == 2
 
 
 def test_pending_detached_join_appears_in_status_and_can_be_interrupted(stack, command, tmp_path):
-    run = start(stack, tmp_path, "join", f"127.0.0.1:{reserve_port()}", "--detach")
+    run = start_command(stack, tmp_path, "join", f"127.0.0.1:{reserve_port()}", "--detach")
     wait_for_status(command, None, lambda each: "Waiting for" in each["message"])
     run.interrupt()
     assert run.wait(START_S).code == 130
-    assert nobody_left(run.marker) and statuses(command) == []
+    assert nobody_left(run.marker) and query_statuses(command) == []
 
 
 @pytest.mark.parametrize(("every", "interval", "saves"), [(50, "1ms", True), (50, "off", False), (0, "1ms", False)])

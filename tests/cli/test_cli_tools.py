@@ -20,7 +20,7 @@ ALONE = ("--workers", "1", "--set", "run.threads=1", "--set", "precision.compute
 
 @pytest.fixture
 def run(command: Command, tmp_path: Path) -> RunFolder:
-    """Trained for six steps."""
+    """Train for six steps, and return the run folder."""
     folder = RunFolder(tmp_path / "run")
     ended = command("train", TINY, *ALONE, "--set", "run.steps=6", "--set", f"run.folder={folder.root}", *SMALL)
     assert ended.code == 0, ended.stderr
@@ -34,6 +34,7 @@ SMALL = ("--set", "data.kind=text", "--set", "data.path=words.txt", "--set", "da
 
 @pytest.fixture(autouse=True)
 def words(tmp_path: Path) -> None:
+    """Write the training text to `words.txt`."""
     (tmp_path / "words.txt").write_text("".join(f"the number {n} and its square {n * n}\n" for n in range(300)))
 
 
@@ -70,7 +71,7 @@ def test_eval_export_and_report_agree_with_training(command: Command, run: RunFo
 
 
 def exported_loss(folder: Path, run: RunFolder) -> float:
-    """Mean loss of the exported model over all validation windows, weighted by their tokens."""
+    """Return the exported model's mean loss per token over all validation windows."""
     from transformers import AutoModelForCausalLM
 
     from trainingkit.config.recipe import load_run_recipe

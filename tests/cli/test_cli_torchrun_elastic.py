@@ -23,14 +23,14 @@ TESTS = Path(__file__).parents[1]
 
 
 def process_tree(agent: subprocess.Popen[bytes]) -> list[psutil.Process]:
-    """An agent and its workers."""
+    """Return the processes of a torchrun agent and its workers."""
     top = psutil.Process(agent.pid)
     return [top, *top.children(recursive=True)]
 
 
 @contextmanager
-def hosts(recipe: Path, count: int) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """One agent for each host, all of which may leave but the first, that serves the rendezvous."""
+def start_agents(recipe: Path, count: int) -> Iterator[list[subprocess.Popen[bytes]]]:
+    """Start one torchrun agent per host. The first serves the rendezvous, so only the others may leave."""
     port = reserve_port()
     words = ["--nnodes", f"1:{count}", "--nproc-per-node", "1", "--max-restarts", "3"]
     words += ["--rdzv-backend", "c10d", "--rdzv-id", "job"]
@@ -60,7 +60,7 @@ def test_surviving_torchrun_host_continues(tmp_path: Path) -> None:
     path = witness_recipe(tmp_path, workers=2, steps=60, codec="all|int4(block=64)")
     path.write_text(path.read_text().replace("args = { folder", "args = { pause_s = 0.1, folder"))
     run = RunFolder(tmp_path / "run")
-    with hosts(path, 2) as (first, second):
+    with start_agents(path, 2) as (first, second):
         until(lambda: max(losses(run.root), default=0) >= 6, deadline_s=START_S, what="six steps of two hosts")
         for process in process_tree(second):
             process.send_signal(signal.SIGKILL)

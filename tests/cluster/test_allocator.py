@@ -29,8 +29,8 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
-def faults(mode: str) -> int:
-    """Page faults of ten rounds of twenty blocks of 2 MB each, in a process of its own.
+def count_page_faults(mode: str) -> int:
+    """Count the page faults of a subprocess that allocates twenty 2 MB blocks, ten times over.
 
     Blocks come from the kernel at first: the threshold is given, so that what imports freed does not move it.
     """
@@ -44,5 +44,5 @@ def faults(mode: str) -> int:
 def test_retaining_freed_memory_reduces_page_faults() -> None:
     if not keep_freed_memory():
         pytest.skip("the C library is not glibc")
-    kept, given_back = faults("kept"), faults("given back")
+    kept, given_back = count_page_faults("kept"), count_page_faults("given back")
     assert given_back > 5_000 and given_back > 10 * kept

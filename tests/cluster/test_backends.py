@@ -29,6 +29,7 @@ INT4 = "all|int4(block=64)"
 
 
 def choose(hosts: list[HostSoftware], codec: str, link: LinkSpeed | None = None, *, invited: bool = False) -> Backends:
+    """Choose the backends for these hosts. Without `link`, fail if a link is measured."""
     links = ((host, link or pytest.fail("nothing should be measured")) for host in hosts)
     return choose_backends(hosts, codec, is_invited=invited, links=links)
 
@@ -107,7 +108,7 @@ class Observer(trainingkit.Callback):
 
 
 def train(context: Context, hosts: str, settings: list[str], min_bps: float) -> Observer:
-    """Train, evaluate and save on hosts that each have one letter."""
+    """Train, evaluate and save. `hosts` has one letter per rank, which names that rank's host."""
     observer, tiny = Observer(), Path(__file__).parents[1] / "trainer" / "tiny.toml"
     common = [f"run.folder={context.tmp / 'run'}", "run.steps=3", "run.tune=false", "run.log_every=0", "balance=off"]
     common += ["precision.compute=fp32", "run.device=cuda", "eval.every=2", "snapshot.every=2", "run.fused_kernels=off"]
@@ -139,6 +140,7 @@ def test_nccl_stays_inside_hosts_and_the_losses_do_not_change(
 
 
 def train_invited(context: Context, hosts: str, settings: list[str]) -> Observer:
+    """Train as if the hosts had joined by invitation, through the tunnel."""
     with mock.patch.object(backends, "active_agent", object), mock.patch.dict("os.environ"):
         return train(context, hosts, settings, 0.0)
 

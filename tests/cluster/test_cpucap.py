@@ -17,7 +17,7 @@ from trainingkit.core.errors import ClusterError, ConfigError
 SPINS = "while True: pass"
 
 
-def used_share(spinning: subprocess.Popen[bytes], seconds: float) -> float:
+def measure_cpu_share(spinning: subprocess.Popen[bytes], seconds: float) -> float:
     """Measure the process's CPU time as a fraction of wall time."""
     begin_s, before = time.perf_counter(), psutil.Process(spinning.pid).cpu_times()
     with pytest.raises(subprocess.TimeoutExpired):
@@ -31,9 +31,9 @@ def test_cgroup_enforces_the_cpu_share() -> None:
     with subprocess.Popen([sys.executable, "-c", SPINS]) as spinning:
         try:
             with capped(spinning.pid, 0.2) as cap:
-                assert used_share(spinning, 1.5) < 0.27
+                assert measure_cpu_share(spinning, 1.5) < 0.27
                 cap.change(0.1)
-                assert used_share(spinning, 1.5) < 0.16
+                assert measure_cpu_share(spinning, 1.5) < 0.16
                 folder = cap._folder
             assert not folder.exists() and spinning.poll() is None
         except ClusterError as error:

@@ -33,7 +33,7 @@ torch.cuda.is_available = lambda: True
 
 
 @contextlib.contextmanager
-def machine(cards: str, *, usable: bool = True, computes: bool = True) -> Iterator[None]:
+def fake_gpus(cards: str, *, usable: bool = True, computes: bool = True) -> Iterator[None]:
     """Make PyTorch report one GPU per letter of `cards`."""
 
     def properties(index: int) -> SimpleNamespace:
@@ -49,12 +49,12 @@ def machine(cards: str, *, usable: bool = True, computes: bool = True) -> Iterat
         yield
 
 
-def choose(context: Context, cards: list[str], wanted: str, launcher: str, broken: str) -> str:
+def choose_device(context: Context, cards: list[str], wanted: str, launcher: str, broken: str) -> str:
     """Return the device that a rank chooses with its entry of `cards`, or the error message."""
     place = Place(context.rank, context.world_size, context.rank, context.world_size, launcher)
     found_ranks = find_ranks(place, join_s=20.0)
     own = cards[context.rank]
-    with machine(own, usable=broken != "driver", computes=own != broken):
+    with fake_gpus(own, usable=broken != "driver", computes=own != broken):
         try:
             chosen = devices.agree_device(wanted, found_ranks)
         except ConfigError as error:
@@ -83,20 +83,20 @@ OWN, OTHERS = "trainingkit", "torchrun"
 def test_all_ranks_choose_the_same_device_type(
     pool: Any, cards: list[str], wanted: str, launcher: str, broken: str, expected: list[str]
 ) -> None:
-    found = pool.run(choose, 2, cards, wanted, launcher, broken)
+    found = pool.run(choose_device, 2, cards, wanted, launcher, broken)
     assert [each[: len(start)] for each, start in zip(found, expected, strict=True)] == expected
 
 
-def choose_on_own_host(context: Context, cards: list[str], broken: str) -> str:
+def choose_device_on_own_host(context: Context, cards: list[str], broken: str) -> str:
     with mock.patch.object(devices, "host_key", lambda: f"host{context.rank} boot"):
-        return choose(context, cards, "auto", OWN, broken)
+        return choose_device(context, cards, "auto", OWN, broken)
 
 
 @pytest.mark.parametrize(("cards", "broken"), [(["a", ""], "none"), (["a", "b"], "b")])
 def test_host_without_a_gpu_is_reported_instead_of_moving_all_ranks_to_cpus(
     pool: Any, cards: list[str], broken: str
 ) -> None:
-    for refusal in pool.run(choose_on_own_host, 2, cards, broken):
+    for refusal in pool.run(choose_device_on_own_host, 2, cards, broken):
         assert refusal.startswith("Not every worker has a usable CUDA device. 'auto'; rank 1 of 2 on host1: ")
 
 
@@ -107,7 +107,7 @@ def test_host_without_a_gpu_is_reported_instead_of_moving_all_ranks_to_cpus(
 def test_default_workers_are_limited_to_the_gpu_count(
     cards: str, asked: list[str], workers: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with machine(cards):
+    with fake_gpus(cards):
         assert fit_workers_to_devices(load_recipe("default", asked), asked).workers == workers
     said = capsys.readouterr().out
     assert said == ("1 CUDA device here: training with 1 worker, not 2.\n" if workers == 1 else "")
@@ -134,7 +134,7 @@ def test_all_gpus_are_used_unless_the_user_chose_otherwise(
     Path("silent.toml").write_text('extends = "default"')
     Path("three.toml").write_text('extends = "default"\nworkers = 3')
     Path("derived.toml").write_text('extends = "three.toml"')
-    with machine("abcdefgh"):
+    with fake_gpus("abcdefgh"):
         assert load_for_host(name, asked, None).workers == workers
 
 
@@ -168,7 +168,7 @@ def test_host_memory_check_counts_only_tensors_on_the_host(
 
 
 def test_idle_gpus_are_reported_unless_the_user_chose_the_workers(capsys: pytest.CaptureFixture[str]) -> None:
-    with machine("abc"):
+    with fake_gpus("abc"):
         for asked in ([], ["workers=2"], ["run.device=cpu"]):
             note_idle_devices(load_recipe("default", asked), asked)
     assert capsys.readouterr().out == "Note: Training on 2 of 3 GPUs. Add --workers 3 to use all.\n"
@@ -176,13 +176,13 @@ def test_idle_gpus_are_reported_unless_the_user_chose_the_workers(capsys: pytest
 
 @pytest.mark.parametrize(("mesh", "workers"), [("shard=1", 4), ("shard=2", 2), ("replicate=1", 1), ("replicate=4", 4)])
 def test_all_gpus_get_workers_unless_the_recipe_sets_a_mesh(mesh: str, workers: int) -> None:
-    with machine("abcd"):
+    with fake_gpus("abcd"):
         assert load_for_devices("default", [f"parallel.{mesh}"]).workers == workers
 
 
 def test_more_workers_than_gpus_are_refused_when_cuda_is_required() -> None:
     asked = ["workers=4", "run.device=cuda"]
-    with machine("ab"), pytest.raises(ConfigError, match="fewer CUDA devices than workers") as caught:
+    with fake_gpus("ab"), pytest.raises(ConfigError, match="fewer CUDA devices than workers") as caught:
         fit_workers_to_devices(load_recipe("default", asked), asked)
     assert caught.value.next_step == "Use --workers 2, or --set run.device=cpu."
 

@@ -13,6 +13,7 @@ from trainingkit.core.errors import PeerLost
 
 
 def connect_together(context):
+    """All-reduce in two batch-connected groups and a plain one. Return the sums, exchange count and new key count."""
     exchanges, store, own = itertools.count(), context.store, context.rank
 
     def all_gather(text):  # The process keeps its latest batch, which must not keep this job's process group.

@@ -31,7 +31,7 @@ def make_exchange(kind, group):
         ddp.backward(ddp(torch.randn(4, 64)).square().sum())
         return model.weight.grad
 
-    def last_exchange():
+    def exchange_and_close():
         with contextlib.closing(sync):
             return exchange()
 
@@ -39,10 +39,11 @@ def make_exchange(kind, group):
         exchange()
         sync.commit()
         model.zero_grad()
-    return last_exchange
+    return exchange_and_close
 
 
 def abandon_exchange(context, kind):
+    """Interrupt an exchange on rank 0 and destroy its group, before the other rank starts the same exchange."""
     group = dist.new_group(backend="gloo")  # its sockets are not recorded, so Gloo does not notice the cut
     GROUP_SOCKETS.reset()
     try:

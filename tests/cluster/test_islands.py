@@ -24,7 +24,9 @@ from trainingkit.core.errors import ConfigError
 SIZES = st.lists(st.integers(1, 5), min_size=1, max_size=4).filter(lambda sizes: sum(sizes) >= 2)
 
 
-def costs_of(sizes: list[int], near: float, far: float, noise: float, seed: int) -> tuple[list[list[float]], Islands]:
+def make_link_costs(
+    sizes: list[int], near: float, far: float, noise: float, seed: int
+) -> tuple[list[list[float]], Islands]:
     """Return noisy link costs between shuffled ranks, and the true islands."""
     chance = random.Random(seed)
     ranks = list(range(sum(sizes)))
@@ -42,7 +44,7 @@ def costs_of(sizes: list[int], near: float, far: float, noise: float, seed: int)
 @settings(deadline=None, max_examples=150)
 @given(sizes=SIZES, ratio=st.floats(9.0, 1000.0), seed=st.integers(0, 1000))
 def test_islands_are_detected_despite_noise(sizes: list[int], ratio: float, seed: int) -> None:
-    table, islands = costs_of(sizes, 1e-3, ratio * 1e-3, 1.9, seed)
+    table, islands = make_link_costs(sizes, 1e-3, ratio * 1e-3, 1.9, seed)
     alike = len(sizes) == 1 or max(sizes) == 1
     assert find_islands(table).islands == (Islands.flat(sum(sizes)) if alike else islands)
 
@@ -50,7 +52,7 @@ def test_islands_are_detected_despite_noise(sizes: list[int], ratio: float, seed
 @settings(deadline=None, max_examples=100)
 @given(sizes=SIZES, seed=st.integers(0, 1000))
 def test_similar_link_costs_give_no_islands(sizes: list[int], seed: int) -> None:
-    table, _ = costs_of(sizes, 1e-3, 2e-3, 1.9, seed)
+    table, _ = make_link_costs(sizes, 1e-3, 2e-3, 1.9, seed)
     found = find_islands(table)
     assert found.islands == Islands.flat(sum(sizes))
     assert "no step from one to the next is 4 times" in found.reason or sum(sizes) == 1
@@ -116,7 +118,8 @@ def test_round_robin_schedule_has_every_rank_pair_once(ranks: int) -> None:
         assert len(flat) == len(set(flat))
 
 
-def probed(context: Context) -> tuple[str, str, list[list[float]], bool]:
+def probe_links(context: Context) -> tuple[str, str, list[list[float]], bool]:
+    """Return the detected islands, the reason, the cost matrix, and whether a probe without time gives up."""
     found = probe_islands(context.group)
     links = measure_quickly(context.group, budget_s=60.0)
     assert links is not None
@@ -125,7 +128,7 @@ def probed(context: Context) -> tuple[str, str, list[list[float]], bool]:
 
 
 def test_ranks_agree_on_the_measured_islands(pool: Pool) -> None:
-    ended = pool.run(probed, 4)
+    ended = pool.run(probe_links, 4)
     assert all(one == ended[0] for one in ended)
     islands, reason, table, no_time = ended[0]
     assert (islands, reason) == ("0,1,2,3", "all ranks run on one host")

@@ -11,7 +11,7 @@ from trainingkit.core.errors import ClusterError
 VALUES = [None, {"text": "ü\ud800 " * 999, "numbers": [0.1 + 0.2, math.inf, 2**70]}, [True]]
 
 
-def exchange(context):
+def gather_and_broadcast(context):
     own = VALUES[context.rank]
     pair = dist.new_group([1, 2])
     in_pair = broadcast_json(own, pair, src=1) if context.rank else VALUES[2]
@@ -19,7 +19,7 @@ def exchange(context):
 
 
 def test_values_of_unequal_size_arrive_unchanged(pool):
-    assert pool.run(exchange, 3) == [(VALUES, VALUES[2], b"")] * 3
+    assert pool.run(gather_and_broadcast, 3) == [(VALUES, VALUES[2], b"")] * 3
 
 
 def exceed_limit(context):

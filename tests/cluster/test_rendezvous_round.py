@@ -21,7 +21,7 @@ class MissingRanks(Exception):
     """Carries the missing ranks."""
 
 
-def round_of(store: Store, size: int, *, absent: int | None = None, deadline_s: float = 20.0) -> list[str | list[int]]:
+def run_round(store: Store, size: int, *, absent: int | None = None, deadline_s: float = 20.0) -> list[str | list[int]]:
     """Run a rendezvous. Return, for each rank, the round's name or the list of missing ranks."""
     found: list[str | list[int]] = [""] * size
 
@@ -39,38 +39,38 @@ def round_of(store: Store, size: int, *, absent: int | None = None, deadline_s: 
     return found
 
 
-def round_without(store: Store, size: int, absent: int) -> list[str | list[int]]:
+def run_round_without(store: Store, size: int, absent: int) -> list[str | list[int]]:
     """Run a round that times out. Its clock advances only while all ranks that are present sleep."""
     clock = ManualTime()
     asleep = threading.Barrier(size - 1, action=lambda: clock.sleep(0.05))
     lockstep = SimpleNamespace(monotonic=clock.monotonic, sleep=lambda _seconds: asleep.wait(60))
     with mock.patch("trainingkit.cluster.rendezvous.time", lockstep):
-        return round_of(store, size, absent=absent, deadline_s=0.3)
+        return run_round(store, size, absent=absent, deadline_s=0.3)
 
 
 def test_rounds_in_a_persistent_store_get_unique_names() -> None:
     store = HashStore()
-    names = [round_of(store, size) for size in (4, 2, 3, 3, 1, 4)]
+    names = [run_round(store, size) for size in (4, 2, 3, 3, 1, 4)]
     assert all(len(set(map(str, each))) == 1 for each in names)
     assert len({str(each[0]) for each in names}) == len(names)
 
 
 def test_missing_ranks_are_named() -> None:
-    assert round_without(HashStore(), 3, absent=1)[::2] == [[1], [1]]
-    assert round_without(HashStore(), 2, absent=0)[1] == [0]
+    assert run_round_without(HashStore(), 3, absent=1)[::2] == [[1], [1]]
+    assert run_round_without(HashStore(), 2, absent=0)[1] == [0]
 
 
 def test_stale_keys_of_a_dead_rank_are_ignored() -> None:
     """The store has rank 2's keys from the previous round, and the new rank 2 never arrives."""
     store = HashStore()
-    assert len(set(map(str, round_of(store, 3)))) == 1
-    assert round_without(store, 3, absent=2)[:2] == [[2], [2]]
+    assert len(set(map(str, run_round(store, 3)))) == 1
+    assert run_round_without(store, 3, absent=2)[:2] == [[2], [2]]
 
 
 def test_a_rank_that_comes_late_is_waited_for() -> None:
     """Rank 0 starts the round with the dead rank's token before its replacement writes a new one."""
     store = HashStore()
-    round_of(store, 2)
+    run_round(store, 2)
     old = store.get("roll")
     names: dict[int, str] = {}
 

@@ -7,7 +7,7 @@ from trainingkit.cluster import transfer
 from trainingkit.cluster.transfer import send_bytes, send_tensors, tensor_digest
 
 
-def tensors_of(rank):
+def make_mixed_tensors(rank):
     torch.manual_seed(rank)
     return [
         torch.nn.Parameter(torch.randn(300, 401)),
@@ -21,7 +21,7 @@ def tensors_of(rank):
 
 
 def send_from_rank_1(context, receivers):
-    tensors = tensors_of(context.rank)
+    tensors = make_mixed_tensors(context.rank)
     send_tensors(tensors, context.group, source=1, receivers=receivers)
     data = bytes(range(251)) * 999 if context.rank == 1 else None
     assert send_bytes(b"", context.group) == b""
@@ -31,12 +31,12 @@ def send_from_rank_1(context, receivers):
 @pytest.mark.parametrize(("receivers", "origins"), [(None, [1, 1, 1]), ([2], [0, 1, 1]), ([], [0, 1, 2])])
 def test_only_receivers_get_the_data(pool, receivers, origins):
     for (tensors, data), origin in zip(pool.run(send_from_rank_1, 3, receivers), origins, strict=True):
-        torch.testing.assert_close(tensors, tensors_of(origin), rtol=0, atol=0)
+        torch.testing.assert_close(tensors, make_mixed_tensors(origin), rtol=0, atol=0)
         assert data == (bytes(range(251)) * 999 if origin == 1 else b"")
 
 
 def test_digest_depends_on_bits_shape_and_dtype_but_not_on_strides():
-    for tensor in tensors_of(0):
+    for tensor in make_mixed_tensors(0):
         assert tensor_digest(tensor) == tensor_digest(tensor.clone(memory_format=torch.contiguous_format))
     zeros = torch.zeros(6)
     variants = [zeros, zeros.view(2, 3), zeros.int(), -zeros, *(torch.eye(6) * 1e-30)]

@@ -24,19 +24,20 @@ run_and_exit(main)
 """
 
 
-def ended(code: str) -> subprocess.CompletedProcess[str]:
+def run_python(code: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
 
 
 def test_worker_exits_cleanly_with_a_thread_in_native_code() -> None:
-    done = ended(BUSY)
+    done = run_python(BUSY)
     assert (done.returncode, done.stdout, done.stderr) == (0, "done", "")
 
 
 def test_worker_exits_cleanly_with_stdout_closed() -> None:
     body = "def main():\n    import sys\n    sys.stdout.close()\n"
     assert (
-        ended(f"from trainingkit.cluster.worker_exit import run_and_exit\n{body}run_and_exit(main)\n").returncode == 0
+        run_python(f"from trainingkit.cluster.worker_exit import run_and_exit\n{body}run_and_exit(main)\n").returncode
+        == 0
     )
 
 
@@ -51,7 +52,7 @@ def test_worker_exits_cleanly_with_stdout_closed() -> None:
     ],
 )
 def test_worker_failure_sets_the_exit_code_and_message(line: str, code: int, text: str) -> None:
-    done = ended(
+    done = run_python(
         f"from trainingkit.cluster.worker_exit import run_and_exit\ndef main():\n    {line}\nrun_and_exit(main)\n"
     )
     assert done.returncode == code

@@ -30,16 +30,18 @@ TIMES = itertools.count(1)
 
 @pytest.fixture(autouse=True)
 def project(tmp_path, monkeypatch):
+    """Change to a temporary project folder, and disable the wait for a run folder's release."""
     prepare(tmp_path)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(continuation, "RELEASE_WAIT_S", 0)
 
 
 def origin(*overrides):
+    """Return the description by which a repeated command recognizes its earlier run."""
     return describe_origin(load_recipe("job.toml", overrides))
 
 
-def unfinished(name, **record):
+def make_unfinished_run(name, **record):
     run = RunFolder(Path("runs", name).absolute())
     run.create()
     (run.snapshots / "step-00000004").mkdir()
@@ -51,9 +53,9 @@ def unfinished(name, **record):
 
 
 def test_repeated_command_selects_the_newest_matching_run_unless_finished(capsys):
-    unfinished("replaced", origin=origin())
-    run = unfinished("newer", origin=origin())
-    unfinished("other", origin=origin("run.seed=5"))
+    make_unfinished_run("replaced", origin=origin())
+    run = make_unfinished_run("newer", origin=origin())
+    make_unfinished_run("other", origin=origin("run.seed=5"))
     Path("text.txt").touch()
     assert started_run(origin("workers=3"), None) == run
     assert "Continuing the unfinished run runs/newer." in capsys.readouterr().out
@@ -63,7 +65,7 @@ def test_repeated_command_selects_the_newest_matching_run_unless_finished(capsys
 
 @pytest.mark.parametrize("change", ["optimizer.lr=0.5", "run.steps=13", "run.seed=1", "data.path", "model.ref"])
 def test_changed_settings_or_inputs_start_a_new_run_and_are_reported(change, capsys):
-    run, (key, _, value) = unfinished("job", origin=origin()), change.partition("=")
+    run, (key, _, value) = make_unfinished_run("job", origin=origin()), change.partition("=")
     if not value:
         file = Path("text.txt" if key == "data.path" else "elastic_models.py")
         file.write_text(file.read_text().replace("64", "46"))
@@ -76,26 +78,26 @@ def test_changed_settings_or_inputs_start_a_new_run_and_are_reported(change, cap
 
 @pytest.mark.parametrize(("change", "continues"), [("run.log_every=7", True), ("optimizer.lr=0.5", False)])
 def test_auto_resume_skips_a_run_resumed_with_changed_training_settings(change, continues):
-    run = unfinished("job", origin=origin())
+    run = make_unfinished_run("job", origin=origin())
     report_changes(run, resumed_recipe(run, [change])[1], record=False)
     assert (started_run(origin(), None) == run) == continues
 
 
 def test_auto_resume_refuses_an_active_run():
-    with unfinished("first", origin=origin()).locked(shared=True):
+    with make_unfinished_run("first", origin=origin()).locked(shared=True):
         with pytest.raises(RunFolderError, match="already running"):
             started_run(origin(), None)
         assert joined_run(INVITATION, None) is None
-    with unfinished("joined").locked(shared=True), pytest.raises(RunFolderError, match="already running"):
+    with make_unfinished_run("joined").locked(shared=True), pytest.raises(RunFolderError, match="already running"):
         joined_run(INVITATION, None)
 
 
 def test_join_reuses_the_newest_run_folder_unless_the_new_flag_is_given():
-    offer, run = Offer({}, "job", "1", resuming=True), unfinished("job")
+    offer, run = Offer({}, "job", "1", resuming=True), make_unfinished_run("job")
     assert joining_folder(offer, InviteOptions(INVITATION), None) == run
     fresh = joining_folder(offer, InviteOptions(INVITATION, new=True), None)
     assert not fresh.root.exists()
-    assert unfinished(fresh.root.name) == joining_folder(offer, InviteOptions(INVITATION), None)
+    assert make_unfinished_run(fresh.root.name) == joining_folder(offer, InviteOptions(INVITATION), None)
     assert joined_run(Invitation(INVITATION.address, b"1" * 32), None) is None
     assert joined_run(INVITATION, None, name="next-run-of-the-relay") is None
     with pytest.raises(RunFolderError, match="--folder"):
@@ -103,7 +105,7 @@ def test_join_reuses_the_newest_run_folder_unless_the_new_flag_is_given():
 
 
 def test_resume_command_of_a_joined_host_is_join():
-    first, joined = unfinished("first", listen=":29400", origin=origin()), unfinished("joined")
+    first, joined = make_unfinished_run("first", listen=":29400", origin=origin()), make_unfinished_run("joined")
     assert resume_command(first) == "trainingkit resume runs/first --invite"
     _, command, invitation, _, folder = shlex.split(resume_command(joined))
     assert command == "join" and joined_run(read_saved(Path(invitation)), Path(folder)).root.resolve() == joined.root

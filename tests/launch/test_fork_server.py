@@ -55,7 +55,7 @@ if "launcher dies" in sys.argv:
 
 
 def launch_three_times(folder: Path, *options: str, **env: str) -> list[dict[str, Any]]:
-    """Return what the workers saw, after checking what holds however they were started."""
+    """Launch workers that finish, are killed and raise. Check how each launch ends, and return their reports."""
     (folder / "some_worker.py").write_text(WORKER)
     done = run_cli(options, cwd=folder, env=env, command=(sys.executable, "-c", LAUNCHER))
     assert done.stdout, done.stderr

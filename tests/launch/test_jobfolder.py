@@ -36,12 +36,12 @@ def test_final_reports_are_delivered() -> None:
 def test_request_blocks_until_it_is_handled(tmp_path: Path) -> None:
     folder, asked = JobFolder(tmp_path), list[str]()
 
-    def answer(request: str, rate: str) -> None:
+    def fulfill_request(request: str, rate: str) -> None:
         asked.append(rate)
         folder.fulfill(request)
 
     over = threading.Event()
-    thread = threading.Thread(target=folder.follow, args=(answer, over.is_set))
+    thread = threading.Thread(target=folder.follow, args=(fulfill_request, over.is_set))
     thread.start()
     folder.request_rate("25mbit", timeout_s=10.0)
     over.set()

@@ -22,6 +22,7 @@ from trainingkit.models.model_folder import model_folder
 
 @pytest.fixture
 def clock(monkeypatch):
+    """Replace the retry module's `time` with a manual clock."""
     monkeypatch.setattr(retry, "time", clock := ManualTime())
     return clock
 

@@ -25,6 +25,7 @@ WIDE = {"hidden_size": 8192, "intermediate_size": 32768, "head_dim": 2048}
 
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
+    """Yield a mock Hub with a tiny checkpoint whose config describes a much larger model."""
     base = sized_checkpoint(tmp_path / "base", hidden=16)
     (base / "config.json").write_text(json.dumps(json.loads((base / "config.json").read_text()) | WIDE))
     with mock_hub(monkeypatch, tmp_path / "hub") as server:
@@ -34,21 +35,24 @@ def hub(tmp_path, monkeypatch):
 
 @pytest.fixture
 def settings(hub, tmp_path):
+    """Return overrides that fine-tune the mock Hub's model on three short chats and a long one."""
     return sized_settings(tmp_path, NAME, [20, 20, 30, 1000])
 
 
 @pytest.fixture
 def machine(monkeypatch):
-    def describe(*gpus_gb, ram_gb=64):
+    """Return a function that fakes this machine's GPU and RAM sizes, in GB."""
+
+    def fake_memory_sizes(*gpus_gb, ram_gb=64):
         monkeypatch.setattr(check, "available_memory", lambda: ram_gb * GB)
         monkeypatch.setattr(check, "find_cuda", lambda: SimpleNamespace(count=len(gpus_gb)))
         monkeypatch.setattr(check, "gpu_memory", lambda index: int(gpus_gb[index] * GB))
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _device: (8, 6))
 
-    return describe
+    return fake_memory_sizes
 
 
-def requested_weights(hub):
+def were_weights_requested(hub):
     return any(path.endswith(".safetensors") for path in hub.requests)
 
 
@@ -69,7 +73,7 @@ def test_a_dry_run_says_how_the_model_fits_without_downloading(hub, settings, ma
     assert expected in shown
     assert ("model.quantization=nf4" in shown) == ("streamed" in expected)
     assert f"Download: {format_bytes(len(hub.commits[hub.main]['model.safetensors']))}" in shown
-    assert not requested_weights(hub)
+    assert not were_weights_requested(hub)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +96,7 @@ def test_settings_suggested_by_the_memory_error_make_the_model_fit(
     assert first in " ".join(advice[0]), caught.value
     for line in advice:
         check_launch(tmp_path, [*settings, *given, *line])
-    assert not requested_weights(hub)
+    assert not were_weights_requested(hub)
 
 
 def test_samples_too_long_for_one_gpu_only_warn_with_multiple_workers(settings, machine, tmp_path):
@@ -107,10 +111,10 @@ def test_a_joining_host_downloads_only_a_model_that_fits(hub, settings, machine,
     machine(0.3)
     with pytest.raises(ConfigError, match=r"the largest frozen block or head 2.0\d GB"):
         checks.check_host(recipe, run, resuming=False)
-    assert not requested_weights(hub)
+    assert not were_weights_requested(hub)
     machine(6)
     checks.check_host(recipe, run, resuming=False)
-    assert "will be streamed" in capsys.readouterr().out and requested_weights(hub)
+    assert "will be streamed" in capsys.readouterr().out and were_weights_requested(hub)
 
 
 def test_disk_space_check_ignores_cached_weights(hub, settings, machine, tmp_path, monkeypatch):
@@ -118,7 +122,7 @@ def test_disk_space_check_ignores_cached_weights(hub, settings, machine, tmp_pat
     monkeypatch.setattr("trainingkit.recovery.diskspace.free_bytes", lambda _folder: 1000)
     with pytest.raises(ConfigError, match="do not fit on the disk"):
         check_launch(tmp_path, settings)
-    assert not requested_weights(hub)
+    assert not were_weights_requested(hub)
     load_recipe("finetune", settings).model_section().download()
     hub.publish(hub.commits[hub.main] | {"README.md": b"A new commit with the same weights."})
     assert "Download" not in str(check_launch(tmp_path, settings).overview)

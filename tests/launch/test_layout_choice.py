@@ -23,7 +23,7 @@ NF4, FULL = "model.quantization=nf4", "lora.rank=0"
 
 
 def compare(folder, size, *more):
-    """Describe a Llama of real size, without its weights, on 16 chats of 200 tokens per step."""
+    """Return the layout comparison for a full-size Llama config, with 16 chats of about 200 tokens per step."""
     base, (hidden, wide, layers) = sized_checkpoint(folder / "base", hidden=16), SHAPES[size]
     sizes = {"hidden_size": hidden, "intermediate_size": wide, "num_hidden_layers": layers, "vocab_size": 128256}
     sizes |= {"head_dim": 128, "num_attention_heads": hidden // 128, "num_key_value_heads": 8}
@@ -32,7 +32,7 @@ def compare(folder, size, *more):
     return LayoutComparison(recipe, open_data(recipe), on_gpu=True)
 
 
-def cuts(run):
+def read_stage_splits(run):
     return [row["value"] for row in decisions.read(run.decisions) if row["choice"] == "blocks by stage"]
 
 
@@ -43,11 +43,12 @@ def small_finetune(folder, *more, lengths=(20, 24, 20, 60) * 2):
 
 
 def gpu(megabytes, host=0):
-    """Hosts on one machine need different views of the devices, or they would count as sharing one GPU."""
+    """Return the environment of a simulated GPU. Each host gets its own index, so that none appear to share one."""
     return {"CUDA_VISIBLE_DEVICES": str(host), "SIMULATED_CUDA_MEMORY": str(int(megabytes * 1e6))}
 
 
 def train_invited(hosts, words, *megabytes, code=0):
+    """Train on one invited host per GPU size in `megabytes`, and check that all exit with `code`."""
     hosts.start(0, *words, "--invite", "--listen", "127.0.0.1:0", "--set=run.device=cuda", env=gpu(megabytes[0]))
     invitation = hosts.expect(0, r"trainingkit join (\S+)\s")[1]
     for host, size in enumerate(megabytes[1:], 1):
@@ -74,13 +75,17 @@ def test_full_finetuning_needs_enough_hosts_and_is_never_sharded_across_them(tmp
 def test_a_pipeline_replaces_streaming_only_if_it_fits_and_the_model_can_be_cut(tmp_path, monkeypatch):
     comparison, link = compare(tmp_path, "14B"), Link(100e6 / 8, 0.02)
 
-    def names(capacity, *, can_cut=True):
+    def ranked_layout_names(capacity, *, can_cut=True):
         monkeypatch.setattr(comparison, "_can_cut", lambda: can_cut)
         return [each.name for each in comparison.rank([[Device(capacity, RTX_4090.flops)]] * 2, link)]
 
-    assert names(RTX_4090.capacity) == ["a pipeline of 2 stages", "streaming replicas"]
-    assert names(RTX_4090.capacity, can_cut=False) == names(12 * 10**9) == ["streaming replicas"]
-    assert names(80 * 10**9)[0] == "replicas"
+    assert ranked_layout_names(RTX_4090.capacity) == ["a pipeline of 2 stages", "streaming replicas"]
+    assert (
+        ranked_layout_names(RTX_4090.capacity, can_cut=False)
+        == ranked_layout_names(12 * 10**9)
+        == ["streaming replicas"]
+    )
+    assert ranked_layout_names(80 * 10**9)[0] == "replicas"
 
 
 def test_layout_measurements_are_skipped_if_the_model_fits(tmp_path, monkeypatch):
@@ -96,7 +101,7 @@ def test_unequal_invited_gpus_pool_their_memory(tmp_path, hosts):
     for host in (0, 1):
         hosts.expect(host, "Layout: a pipeline of 2 stages, about .* Runner-up: none")
         assert load_run_recipe(hosts.run(host)).parallel.pipeline == 2
-    assert cuts(hosts.run(0))[0][0] < 4
+    assert read_stage_splits(hosts.run(0))[0][0] < 4
 
 
 @pytest.mark.gpu(1, simulated=True)
@@ -108,7 +113,7 @@ def test_open_run_suggests_a_host_count_and_resume_keeps_the_stage_partition(tmp
     train += ["--hosts", str(count)]
     train_invited(hosts, train, *[28] * count)
     train_invited(hosts, [*train, "--resume", *settings("run.steps=3")], *[500] * count)
-    first, resumed = cuts(hosts.run(0))
+    first, resumed = read_stage_splits(hosts.run(0))
     assert first == resumed and len(losses(hosts.run(0).root)) == 3
 
 

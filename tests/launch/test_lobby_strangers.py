@@ -24,7 +24,7 @@ NOT_A_HELLO = [
 ]
 
 
-def answer_to(address, request):
+def send_and_read_reply(address, request):
     with socket.create_connection(address, timeout=60) as connection, contextlib.suppress(ConnectionError):
         connection.sendall(request)
         with connection.makefile("rb") as file:
@@ -33,8 +33,9 @@ def answer_to(address, request):
 
 
 def check_strangers(address):
-    assert [answer_to(address, request) for request in NOT_A_HELLO] == [b""] * len(NOT_A_HELLO)
-    answer = answer_to(address, b'["hello", ["old\\nhost\\u001b[2J", "0.0"]]\n')
+    """Check that the lobby ignores invalid greetings, and offers no run to a host of another version."""
+    assert [send_and_read_reply(address, request) for request in NOT_A_HELLO] == [b""] * len(NOT_A_HELLO)
+    answer = send_and_read_reply(address, b'["hello", ["old\\nhost\\u001b[2J", "0.0"]]\n')
     assert json.loads(answer) == ["offer", [socket.gethostname(), VERSION, None]]
 
 
@@ -61,7 +62,7 @@ def test_join_server_neither_serves_nor_announces_invalid_clients():
     with contextlib.closing(JoinServer(LOCAL, lambda ip: OFFER | {"seen_as": ip}, announced.append)) as server:
         check_strangers(server.address)
         assert announced == []
-        answer = answer_to(server.address, json.dumps(["hello", ["h1", VERSION]]).encode() + b"\n")
+        answer = send_and_read_reply(server.address, json.dumps(["hello", ["h1", VERSION]]).encode() + b"\n")
     assert json.loads(answer)[1][2] == OFFER | {"seen_as": "127.0.0.1"} and announced == ["127.0.0.1"]
 
 
@@ -71,7 +72,7 @@ def test_join_server_evicts_oldest_idle_connections_and_rejects_version_0_2_0():
             stack.enter_context(socket.create_connection(server.address, 60)) for _ in range(MAX_SERVED_CONNECTIONS + 2)
         ]
         assert [connection.recv(1) for connection in idle[:2]] == [b"", b""]
-        _, version, offer = json.loads(answer_to(server.address, b'["hello", ["h1", "0.2.0"]]\n'))[1]
+        _, version, offer = json.loads(send_and_read_reply(server.address, b'["hello", ["h1", "0.2.0"]]\n'))[1]
         assert version != "0.2.0" and offer is None
         idle[-1].sendall(json.dumps(["hello", ["h1", VERSION]]).encode() + b"\n")
         assert b"the secret recipe" in idle[-1].recv(1000), "the oldest must have been displaced before any timeout"

@@ -41,7 +41,7 @@ main()
 
 
 class Pipeline(Hosts):
-    """Invited hosts on loopback with one stage each."""
+    """Runs a pipeline-parallel job on loopback, with one stage per invited host."""
 
     def begin(self, *more, stages=2, **join_options):
         """Start the run, and return once a snapshot is complete."""
@@ -57,14 +57,17 @@ class Pipeline(Hosts):
         self.expect(0, r"step +5/")
 
     def accept(self, host, *words, **options):
+        """Let a host join with the run's invitation."""
         return self.start(host, "join", self.invitation, *words, **options)
 
     def command(self, host, *words):
+        """Run a command in a host's folder, check that it succeeds, and return its output."""
         ended = run_cli(words, cwd=self._root / f"h{host}")
         assert ended.code == 0, ended.stdout + ended.stderr + self.output()
         return ended.stdout
 
     def state(self, host):
+        """Return the run's state as `trainingkit status` reports it on a host."""
         return json.loads(self.command(host, "status", "runs/job", "--json"))[0]["state"]
 
     def follow(self, host, label, *more):
@@ -72,7 +75,7 @@ class Pipeline(Hosts):
         return self.command(host, *shlex.split(self.expect(host, f"{label}: trainingkit (.*)")[1]), *more)
 
     def check_result(self, host, monkeypatch):
-        """Compare with one uninterrupted process, also while the model streams for lack of memory."""
+        """Check the losses against an uninterrupted process, and that streamed weights generate the same text."""
         alone, run = self._root / "alone", self.run(host)
         Trainer("finetune", [*self.given, f"run.folder={alone}"]).fit()
         assert records_of(run, StartRecord)[-1].start_step > 0

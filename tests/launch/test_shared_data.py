@@ -28,12 +28,14 @@ KEY = "data.path"
 
 @pytest.fixture(autouse=True)
 def cache(tmp_path, monkeypatch):
+    """Use an empty cache, and return the folder in which downloaded data is stored."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return tmp_path / "cache/trainingkit/shared-data"
 
 
 @pytest.fixture
 def data(tmp_path):
+    """Return a data folder with three JSONL files and one hidden file."""
     folder = tmp_path / "first/chats"
     for name in ("a.jsonl", "more/b.jsonl", "held.jsonl", ".env"):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -41,7 +43,7 @@ def data(tmp_path):
     return folder
 
 
-def contents(folder):
+def read_files(folder):
     return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
@@ -49,7 +51,7 @@ def fetch(address, keys=(KEY,), max_bytes=10**7, show=ignore_status):
     return fetch_data(address, keys, max_bytes=max_bytes, show=show)
 
 
-def fetch_from(inputs, **options):
+def serve_and_fetch(inputs, **options):
     with contextlib.closing(DataServer("127.0.0.1", inputs)) as server:
         return fetch(server.shared.address, list(inputs), **options)
 
@@ -75,8 +77,8 @@ def fake_server(body, *, name="0/a.bin", path="0/a.bin", announced=None, content
 
 def test_shared_folder_omits_hidden_files_and_keeps_the_validation_split(data, cache):
     shown = []
-    paths = fetch_from({KEY: data, "data.validation_path": data / "held.jsonl"}, show=shown.append)
-    assert contents(paths[KEY]) == {name: text for name, text in contents(data).items() if name != ".env"}
+    paths = serve_and_fetch({KEY: data, "data.validation_path": data / "held.jsonl"}, show=shown.append)
+    assert read_files(paths[KEY]) == {name: text for name, text in read_files(data).items() if name != ".env"}
     assert all(path.resolve().is_relative_to(cache) and is_downloaded(path) for path in paths.values())
     ours = find_dataset_files(str(paths[KEY]), str(paths["data.validation_path"]))
     theirs = find_dataset_files(str(data), str(data / "held.jsonl"))
@@ -87,36 +89,36 @@ def test_shared_folder_omits_hidden_files_and_keeps_the_validation_split(data, c
 
 
 def test_data_sharing_sends_only_files_selected_by_the_glob_or_subset(data):
-    assert set(contents(fetch_from({KEY: data / "*.jsonl"})[KEY])) == {"a.jsonl", "held.jsonl"}
+    assert set(read_files(serve_and_fetch({KEY: data / "*.jsonl"})[KEY])) == {"a.jsonl", "held.jsonl"}
     with contextlib.closing(DataServer("127.0.0.1", {KEY: data}, subset="more")) as server:
-        assert set(contents(fetch(server.shared.address)[KEY])) == {"more/b.jsonl"}
+        assert set(read_files(fetch(server.shared.address)[KEY])) == {"more/b.jsonl"}
         with pytest.raises(ClusterError, match="interrupted"):
             fetch(server.shared.address, ["model.path"])
 
 
 def test_data_sharing_warns_about_unused_files_and_external_symlinks(data, tmp_path):
-    def warnings():
+    def server_warnings():
         with contextlib.closing(DataServer("127.0.0.1", {KEY: data})) as server:
             return server.warnings()
 
-    assert warnings() == []
+    assert server_warnings() == []
     (data / "keys.txt").write_text("k")
     (tmp_path / "private.jsonl").write_text("{}\n")
     (data / "c.jsonl").symlink_to(tmp_path / "private.jsonl")
-    skipped, linked = warnings()
+    skipped, linked = server_warnings()
     assert "not read: 'keys.txt'." in skipped and "outside the data folder: 'c.jsonl'." in linked
 
 
 def test_a_listing_past_the_limit_is_refused(data, monkeypatch):
     monkeypatch.setattr("trainingkit.launch.shared_data.MAX_LISTING_CHARS", 100)
     with pytest.raises(ClusterError, match="more than 100 characters"):
-        fetch_from({KEY: data})
+        serve_and_fetch({KEY: data})
 
 
 def test_a_damaged_copy_is_downloaded_again(data):
-    path = fetch_from({KEY: data})[KEY]
+    path = serve_and_fetch({KEY: data})[KEY]
     (path / "held.jsonl").write_bytes(b"x" * (data / "held.jsonl").stat().st_size)
-    assert fetch_from({KEY: data})[KEY] == path
+    assert serve_and_fetch({KEY: data})[KEY] == path
     assert (path / "held.jsonl").read_bytes() == (data / "held.jsonl").read_bytes()
 
 
@@ -138,7 +140,7 @@ def test_download_refuses_checksum_mismatches_and_oversized_data(cache):
         fetch(address, max_bytes=len(CONTENT) - 1)
     with fake_server(CONTENT, announced=5) as (address, requests), pytest.raises(ClusterError, match="announced total"):
         fetch(address, max_bytes=5)
-    assert requests == [] and not any(contents(cache).values())
+    assert requests == [] and not any(read_files(cache).values())
 
 
 NAMES = st.lists(st.sampled_from(["..", ".", "", "a", "b\0", "~", "x" * 300]), min_size=1, max_size=5).map("/".join)
@@ -187,11 +189,11 @@ def test_a_model_and_an_adapter_arrive_without_code_pickles_or_unrelated_files(d
             (tmp_path / folder / name).write_bytes(content)
     table = {"model": {"path": str(tmp_path / "base/config.json")}, "lora": {"adapter": str(tmp_path / "lora")}}
     inputs = model_inputs(table)
-    paths = fetch_from(inputs)
-    assert {path.name: contents(path) for path in paths.values()} == sent
-    assert fetch_from({KEY: data, **inputs}).items() > paths.items(), "other data reuses the cached model"
+    paths = serve_and_fetch(inputs)
+    assert {path.name: read_files(path) for path in paths.values()} == sent
+    assert serve_and_fetch({KEY: data, **inputs}).items() > paths.items(), "other data reuses the cached model"
     with pytest.raises(DataError, match="shared model exceeds `--max-data`"):
-        fetch_from(inputs, max_bytes=10)
+        serve_and_fetch(inputs, max_bytes=10)
 
 
 @pytest.mark.parametrize("name", ["modeling.py", "pytorch_model.bin", "tokenizer.model"])
@@ -200,7 +202,7 @@ def test_code_and_pickles_in_a_received_model_are_refused(cache, name):
     served = fake_server(body, content=body, name=f"0/base/{name}", path="0/base", key="model.path")
     with served as (address, _), pytest.raises(ClusterError, match="pickle"):
         fetch(address, ["model.path"])
-    assert not any(contents(cache).values())
+    assert not any(read_files(cache).values())
 
 
 @pytest.mark.parametrize("table", [{"model": {"path": "/elsewhere/base"}}, {"lora": {"adapter": "/elsewhere/lora"}}])

@@ -16,6 +16,7 @@ STEPS = 24
 
 
 def main() -> None:
+    """Train with automatic compression on GPUs, and write each step's compression level to the given JSON file."""
     torch.set_num_threads(1)
     torch.cuda.set_device(int(os.environ["RANK"]))
     dist.init_process_group("nccl")

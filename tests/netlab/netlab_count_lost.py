@@ -13,7 +13,7 @@ SAY_TIMES = 50
 
 
 def count() -> int:
-    """Answer greetings, and count distinct numbers until the end marker arrives."""
+    """Count the distinct numbered UDP datagrams that arrive before the end marker, and echo each "hello"."""
     seen = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
         own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)
@@ -41,7 +41,7 @@ def greet(own: socket.socket, hello: bytes) -> None:
 
 
 def send(address: str, n: int) -> None:
-    """Send the numbers and then the end. Waiting for an answer after each window keeps queues from overflowing."""
+    """Send `n` numbered datagrams and an end marker. Wait for an echo per window, so that no queue overflows."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as own:
         own.settimeout(PATIENCE_S)
         own.connect((address, PORT))
@@ -57,7 +57,7 @@ def send(address: str, n: int) -> None:
 
 
 def take() -> int:
-    """Count the bytes of one TCP connection."""
+    """Accept one TCP connection, and return the number of bytes received."""
     with socket.create_server(("", PORT)) as server:
         sys.stdout.write("ready\n")
         sys.stdout.flush()
@@ -70,7 +70,7 @@ def take() -> int:
 
 
 def give(address: str, n: int) -> int:
-    """Send the bytes, and count the segments that this host retransmits until all have arrived."""
+    """Send `n` bytes over TCP, and return the number of segments that this host retransmitted."""
     before = retransmissions()
     with socket.create_connection((address, PORT)) as connection:
         connection.sendall(bytes(n))
@@ -80,7 +80,7 @@ def give(address: str, n: int) -> int:
 
 
 def retransmissions() -> int:
-    """TCP segments that this host has retransmitted since it began."""
+    """Return the total number of TCP segments that this host has retransmitted."""
     names, values = (line.split() for line in Path("/proc/net/snmp").read_text().splitlines() if line[:4] == "Tcp:")
     return int(values[names.index("RetransSegs")])
 

@@ -10,7 +10,12 @@ from trainingkit.netlab import Lab, LabSpec
 
 
 def main(how: str) -> None:
-    """`how`: "wait", "raise", "end", or "fork": wait, with a child that holds copies of all our files."""
+    """Create a lab with processes on each host, print "up", and continue as `how` specifies.
+
+    Args:
+        how: "end" returns, "raise" raises an error, and "wait" sleeps until killed. "fork" is like "wait", but first
+            forks a child that inherits all open file descriptors.
+    """
     with Lab(LabSpec(hosts=3, islands=(2, 1), link="100mbit", between="50mbit", delay_s=0.001)) as lab:
         for host in lab.hosts:
             lab.run(host, ["sh", "-c", "setsid sleep 300 & sleep 300"])

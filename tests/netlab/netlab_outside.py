@@ -26,7 +26,7 @@ def find_lab(token: str) -> LabResources:
     wanted = f"{TOKEN}={token}".encode()
     pids: set[int] = set()
     spaces: set[str] = set()
-    for folder in _processes():
+    for folder in _proc_folders():
         with contextlib.suppress(OSError):
             if wanted in (folder / "environ").read_bytes().split(b"\0"):
                 pids.add(int(folder.name))
@@ -47,23 +47,23 @@ def pinned(seen: LabResources) -> Iterator[frozenset[str]]:
 
 
 def own_namespace() -> str:
-    """The network namespace of this process."""
+    """Return the network namespace of this process."""
     return str(Path("/proc/self/ns/net").readlink())
 
 
 def holders_of(namespaces: frozenset[str]) -> set[int]:
-    """Other processes that are in one of the namespaces, or hold one open."""
+    """Return the ids of other processes that are in one of the namespaces or hold one open."""
     found: set[int] = set()
-    for folder in _processes():
+    for folder in _proc_folders():
         with contextlib.suppress(OSError):
             links = [folder / "ns/net", *(folder / "fd").iterdir()]
-            if any(_target(link) in namespaces for link in links):
+            if any(_try_readlink(link) in namespaces for link in links):
                 found.add(int(folder.name))
     return found - {os.getpid()}
 
 
 def machine_state() -> tuple[list[str], str, str, str]:
-    """What a lab must not change: interfaces, named namespaces, mounts, /etc/hosts."""
+    """Return what a lab must not change: the interfaces, named namespaces, mounts and /etc/hosts."""
     interfaces = sorted(os.listdir("/sys/class/net"))  # noqa: PTH208 - names only
     named = subprocess.run(["ip", "netns", "list"], capture_output=True, check=True, text=True).stdout
     # Concurrent tests mount small disks in their own temporary folders.
@@ -71,11 +71,11 @@ def machine_state() -> tuple[list[str], str, str, str]:
     return interfaces, named, mounts, Path("/etc/hosts").read_text()
 
 
-def _target(link: Path) -> str | None:
+def _try_readlink(link: Path) -> str | None:
     with contextlib.suppress(OSError):
         return str(link.readlink())
     return None
 
 
-def _processes() -> Iterator[Path]:
+def _proc_folders() -> Iterator[Path]:
     return (folder for folder in Path("/proc").iterdir() if folder.name.isdecimal())

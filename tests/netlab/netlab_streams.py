@@ -11,12 +11,12 @@ DEADLINE_S = 20.0
 
 
 def start_stream(lab: Lab, source: int, target: int) -> tuple[HostProcess, HostProcess]:
-    """Send from source to target as fast as TCP goes, until both are killed."""
+    """Start a TCP stream at full speed from `source` to `target`, and return its two processes."""
     return measure.start_stream(lab, source, target, warm_s=0, seconds=60, pings=0)
 
 
 def end_stream(stream: tuple[HostProcess, HostProcess]) -> None:
-    """Kill both sides."""
+    """Kill the stream's sender and receiver."""
     for process in stream:
         process.kill()
         process.wait(DEADLINE_S)
@@ -24,10 +24,11 @@ def end_stream(stream: tuple[HostProcess, HostProcess]) -> None:
 
 
 def received_bps(lab: Lab, hosts: Sequence[int], n_bytes: int) -> float:
-    """Bits per second that reach the hosts together, over the next `n_bytes`; by the interfaces' own counters."""
+    """Measure the hosts' combined receive rate in bit/s over the next `n_bytes`, from their interface counters."""
     begin_bytes, begin_s = _received(lab, hosts)
 
     def rate() -> float:
+        """Return the rate in bit/s, or 0 until `n_bytes` have arrived."""
         now_bytes, now_s = _received(lab, hosts)
         enough = now_bytes - begin_bytes >= n_bytes
         return 8 * (now_bytes - begin_bytes) / (now_s - begin_s) if enough else 0.0
@@ -42,5 +43,6 @@ def wait_for_bytes(lab: Lab, host: int, n_bytes: int) -> None:
 
 
 def _received(lab: Lab, hosts: Sequence[int]) -> tuple[int, float]:
+    """Return the total bytes that the hosts have received, and the mean time of the readings."""
     counters = [lab.counters(host) for host in hosts]
     return sum(each.received_bytes for each in counters), sum(each.at_s for each in counters) / len(counters)

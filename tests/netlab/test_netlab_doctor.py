@@ -17,6 +17,7 @@ FIREWALL = "table ip t { chain c { type filter hook input priority 0; tcp flags 
 
 @pytest.fixture
 def nft():
+    """Skip the test unless nftables is installed."""
     require_program("nft")
 
 
@@ -38,6 +39,7 @@ def run_both(lab, first, second, **second_environment):
 
 
 def diagnose(lab, code, *options, **environment):
+    """Run `doctor` on both hosts and check that they agree. Return the report, and its problems by kind."""
     command = ["doctor", "--json", "out.json", *options]
     codes, outputs = run_both(lab, [*command, "--hosts", "2"], command, **environment)
     assert codes == [code, code], outputs
@@ -46,7 +48,7 @@ def diagnose(lab, code, *options, **environment):
     return first, {finding["kind"]: finding["problem"] for finding in first["findings"]}
 
 
-def configure(lab, *command):
+def run_on_second_host(lab, *command):
     assert lab.run(1, list(command)).wait(60) == 0
 
 
@@ -64,7 +66,7 @@ def test_doctor_reports_a_wrong_interface(lab):
 
 @pytest.mark.usefixtures("nft")
 def test_doctor_reports_a_blocked_port(lab):
-    configure(lab, "nft", FIREWALL.replace("drop", "reject"))
+    run_on_second_host(lab, "nft", FIREWALL.replace("drop", "reject"))
     _, problems = diagnose(lab, 1, "--quick")
     assert re.search(rf"connect to h1 .* at {lab.address(1)}:\d+", problems["blocked"])
 
@@ -72,17 +74,17 @@ def test_doctor_reports_a_blocked_port(lab):
 @pytest.mark.usefixtures("nft")
 def test_doctor_reports_nat(lab):
     private = "192.168.77.2"
-    configure(lab, "ip", "address", "add", f"{private}/32", "dev", "eth0")
-    configure(lab, "ip", "route", "add", lab.address(0), "dev", "eth0", "src", private)
+    run_on_second_host(lab, "ip", "address", "add", f"{private}/32", "dev", "eth0")
+    run_on_second_host(lab, "ip", "route", "add", lab.address(0), "dev", "eth0", "src", private)
     chain = f"type nat hook postrouting priority 100; snat to {lab.address(1)};"
-    configure(lab, "nft", f"table ip t {{ chain c {{ {chain} }}; }}")
+    run_on_second_host(lab, "nft", f"table ip t {{ chain c {{ {chain} }}; }}")
     _, problems = diagnose(lab, 1, "--quick")
     assert f"at {private}:" in problems["nat"] and f"arrive from {lab.address(1)}" in problems["nat"]
 
 
 @pytest.mark.usefixtures("nft")
 def test_a_launch_behind_a_firewall_fails_with_one_error_per_host(lab):
-    configure(lab, "nft", FIREWALL)
+    run_on_second_host(lab, "nft", FIREWALL)
     recipe = Path(__file__).parents[1] / "trainer" / "tiny.toml"
     codes, outputs = run_both(lab, ["train", str(recipe), "--hosts", "2"], ["join"])
     assert codes == [1, 1], outputs

@@ -18,6 +18,7 @@ FUSED_KERNELS = {"SIMULATED_CUDA_TRITON": "numba"}
 
 
 def levels_on(spec: LabSpec, folder: Path) -> list[str]:
+    """Run the training script in a lab, and return the compression level of each step."""
     with Lab(spec) as lab:
         lab.launch([sys.executable, str(SCRIPT), str(folder / "levels.json")], env=FUSED_KERNELS, deadline_s=200)
     return json.loads((folder / "levels.json").read_text())

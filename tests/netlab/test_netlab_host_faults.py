@@ -20,7 +20,7 @@ except OSError as error:
 """
 
 
-def output(lab: Lab, host: int, *argv: str) -> str:
+def run_on_host(lab: Lab, host: int, *argv: str) -> str:
     process = lab.run(host, argv, stdout=subprocess.PIPE)
     assert process.stdout is not None
     with process.stdout:
@@ -42,6 +42,6 @@ def test_signal_host_reaches_all_processes_of_only_the_target_host() -> None:
 def test_disconnected_link_drops_packets_until_restored() -> None:
     with Lab(LabSpec(hosts=2)) as lab:
         lab.set_connected(1, False)
-        assert output(lab, 0, sys.executable, "-c", CONNECT, lab.address(1), "0.2") == "TimeoutError"
+        assert run_on_host(lab, 0, sys.executable, "-c", CONNECT, lab.address(1), "0.2") == "TimeoutError"
         lab.set_connected(1, True)
-        assert output(lab, 1, sys.executable, "-c", CONNECT, lab.address(0), "60") == "ConnectionRefusedError"
+        assert run_on_host(lab, 1, sys.executable, "-c", CONNECT, lab.address(0), "60") == "ConnectionRefusedError"

@@ -21,18 +21,18 @@ TRAIN = "train finetune --model ./base --data chats.jsonl --hosts 2 --set run.ep
 def test_hosts_bind_one_address_stop_together_and_export_without_peers(tmp_path):
     logs = [tmp_path / "0.log", tmp_path / "1.log"]
 
-    def start(host, words):
+    def start_on_host(host, words):
         with logs[host].open("a") as log:
             return lab.run(host, [sys.executable, "-m", "trainingkit", *words.split()], stdout=log, stderr=log)
 
-    def output():
+    def read_logs():
         return "\n".join(log.read_text() for log in logs)
 
     with Lab(LabSpec(hosts=2, link="10mbit", disks=tmp_path / "disks")) as lab:
         tiny_chat_model(lab.disk(0).work / "base")
         write_chats(lab.disk(0).work / "chats.jsonl")
         shutil.copytree(lab.disk(0).work, lab.disk(1).work, dirs_exist_ok=True)
-        hosts = [start(1, f"join {lab.address(0)}"), start(0, TRAIN)]
+        hosts = [start_on_host(1, f"join {lab.address(0)}"), start_on_host(0, TRAIN)]
         until(
             lambda: "step 2/" in logs[1].read_text() or any(each.poll() for each in hosts),
             deadline_s=240,
@@ -40,13 +40,13 @@ def test_hosts_bind_one_address_stop_together_and_export_without_peers(tmp_path)
         )
         for host, end in enumerate(lab.launch(["ss", "-Hltn"]).ends):
             addresses = {line.split()[3].rpartition(":")[0] for line in end.stdout.splitlines()}
-            assert addresses == {"127.0.0.1", lab.address(host)}, output()
+            assert addresses == {"127.0.0.1", lab.address(host)}, read_logs()
         hosts[0].send_signal(signal.SIGTERM)
-        assert lab.wait(hosts, 120) == [75, 75], output()
-        assert f"trainingkit join {lab.address(0)}:29400" in output() and "[c10d]" not in output()
+        assert lab.wait(hosts, 120) == [75, 75], read_logs()
+        assert f"trainingkit join {lab.address(0)}:29400" in read_logs() and "[c10d]" not in read_logs()
         lab.erase_disk(0)
         (run,) = lab.disk(1).work.glob("runs/*")
-        assert start(1, f"export runs/{run.name} merged --merge").wait(120) == 0, output()
+        assert start_on_host(1, f"export runs/{run.name} merged --merge").wait(120) == 0, read_logs()
         assert (lab.disk(1).work / "merged/model.safetensors").exists()
 
 

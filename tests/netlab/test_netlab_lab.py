@@ -33,6 +33,7 @@ def stdout_of(process: HostProcess) -> str:
 
 
 def refusal(lab: Lab) -> ClusterError | None:
+    """Try to run a command in the lab, and return the `ClusterError`, or None if there is none."""
     try:
         lab.run(0, ["true"]).wait(END_S)
     except ClusterError as error:
@@ -40,7 +41,7 @@ def refusal(lab: Lab) -> ClusterError | None:
     return None
 
 
-def shell(lab: Lab, host: int, line: str) -> str:
+def run_shell(lab: Lab, host: int, line: str) -> str:
     return stdout_of(lab.run(host, ["sh", "-c", line], stdout=subprocess.PIPE, stderr=subprocess.STDOUT))
 
 
@@ -49,11 +50,11 @@ def test_waiting_for_a_program_works_with_over_1024_open_files(plain_lab: Lab):
     with contextlib.ExitStack() as stack:
         for _ in range(1024):
             stack.enter_context(open(os.devnull))
-        assert shell(plain_lab, 0, "echo done") == "done\n"
+        assert run_shell(plain_lab, 0, "echo done") == "done\n"
 
 
 def test_hosts_have_names_that_the_others_can_look_up(plain_lab: Lab):
-    assert [shell(plain_lab, host, "hostname").strip() for host in plain_lab.hosts] == ["h0", "h1"]
+    assert [run_shell(plain_lab, host, "hostname").strip() for host in plain_lab.hosts] == ["h0", "h1"]
     looked_up = "import socket; print(socket.gethostbyname('h1'))"
     process = plain_lab.run(0, [sys.executable, "-I", "-c", looked_up], stdout=subprocess.PIPE)
     assert stdout_of(process).strip() == plain_lab.address(1)
@@ -62,10 +63,10 @@ def test_hosts_have_names_that_the_others_can_look_up(plain_lab: Lab):
 
 
 def test_a_host_has_one_interface_and_sees_only_the_lab(plain_lab: Lab):
-    names = {line.split(":")[0].strip() for line in shell(plain_lab, 0, "cat /proc/net/dev").splitlines()[2:]}
+    names = {line.split(":")[0].strip() for line in run_shell(plain_lab, 0, "cat /proc/net/dev").splitlines()[2:]}
     assert names == {"lo", "eth0"}
-    assert "default" not in shell(plain_lab, 0, "ip route")
-    processes = [int(name) for name in shell(plain_lab, 0, "ls /proc").split() if name.isdecimal()]
+    assert "default" not in run_shell(plain_lab, 0, "ip route")
+    processes = [int(name) for name in run_shell(plain_lab, 0, "ls /proc").split() if name.isdecimal()]
     assert len(processes) < 10
 
 
@@ -143,7 +144,7 @@ def test_lab_raises_if_the_delay_relay_process_dies():
     with Lab(LabSpec(delay_s=0.001)) as lab:
         if lab.netem:
             pytest.skip("this kernel has netem, so there is no relay")
-        shell(lab, 0, KILL_FIRST_RELAY)
+        run_shell(lab, 0, KILL_FIRST_RELAY)
         error = until(lambda: refusal(lab), deadline_s=END_S, what="the end of the relay to be seen")
         assert "A relay, which adds delay and loss to a link, has died" in str(error)
         assert "link h0" in str(error)

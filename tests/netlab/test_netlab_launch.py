@@ -19,12 +19,12 @@ END_S = 30.0
 TELL = "import json, os; print(json.dumps(dict(os.environ)))"
 
 
-def python(code: str) -> list[str]:
+def python_command(code: str) -> list[str]:
     return [sys.executable, "-I", "-S", "-c", code]
 
 
 def test_each_rank_gets_its_launcher_environment(plain_lab: Lab):
-    result = plain_lab.launch(python(TELL), env={"EXTRA": "yes"}, deadline_s=END_S)
+    result = plain_lab.launch(python_command(TELL), env={"EXTRA": "yes"}, deadline_s=END_S)
     environments = [json.loads(end.stdout) for end in result.ends]
     assert [env["RANK"] for env in environments] == ["0", "1"]
     for env in environments:
@@ -35,7 +35,7 @@ def test_each_rank_gets_its_launcher_environment(plain_lab: Lab):
         assert int(env["OMP_NUM_THREADS"]) >= 1
         assert env["EXTRA"] == "yes"
     assert environments[0]["MASTER_PORT"] == environments[1]["MASTER_PORT"]
-    again = plain_lab.launch(python(TELL), world_size=1, deadline_s=END_S)
+    again = plain_lab.launch(python_command(TELL), world_size=1, deadline_s=END_S)
     assert len(again.ends) == 1
     assert json.loads(again.ends[0].stdout)["MASTER_PORT"] != environments[0]["MASTER_PORT"]
 
@@ -43,7 +43,7 @@ def test_each_rank_gets_its_launcher_environment(plain_lab: Lab):
 def test_output_lines_are_streamed(plain_lab: Lab):
     lines: list[tuple[int, str, str]] = []
     code = "import sys; print('out'); print('err', file=sys.stderr); sys.stdout.write('no end')"
-    plain_lab.launch(python(code), deadline_s=END_S, on_line=lambda *line: lines.append(line))
+    plain_lab.launch(python_command(code), deadline_s=END_S, on_line=lambda *line: lines.append(line))
     each = [("stderr", "err"), ("stdout", "no end"), ("stdout", "out")]
     assert sorted(lines) == [(rank, *line) for rank in (0, 1) for line in each]
 
@@ -52,7 +52,7 @@ def test_the_rank_that_failed_first_is_named_with_its_stderr(plain_lab: Lab):
     code = "import os, sys, time\nif os.environ['RANK'] == '1': raise SystemExit('the disk is full')\ntime.sleep(60)"
     start = time.monotonic()
     with pytest.raises(ClusterError) as caught:
-        plain_lab.launch(python(code), deadline_s=END_S)
+        plain_lab.launch(python_command(code), deadline_s=END_S)
     assert time.monotonic() - start < 10
     message = str(caught.value)
     assert "Rank 1 on h1 failed first" in message
@@ -79,7 +79,7 @@ time.sleep(60)
 
 
 def test_killed_rank_is_reported_and_a_peer_that_ignores_sigterm_is_killed(plain_lab: Lab):
-    result = plain_lab.launch(python(STUBBORN), deadline_s=END_S, grace_s=0.2, check=False)
+    result = plain_lab.launch(python_command(STUBBORN), deadline_s=END_S, grace_s=0.2, check=False)
     assert result.first_failed is not None
     assert result.first_failed.rank == 0
     assert [end.code for end in result.ends] == [-signal.SIGKILL, -signal.SIGKILL]
@@ -90,14 +90,14 @@ def test_killed_rank_is_reported_and_a_peer_that_ignores_sigterm_is_killed(plain
 def test_deadline_stops_all_ranks_and_names_those_still_running(plain_lab: Lab, monkeypatch: pytest.MonkeyPatch):
     clock, end = ManualTime(), job._JobMonitor._on_exit
 
-    def tick(*_line: object) -> None:
+    def advance_clock(*_line: object) -> None:
         clock.sleep(END_S / 3)  # The deadline passes after three events: two lines and the exit of rank 0.
 
     monkeypatch.setattr(job, "time", clock)
-    monkeypatch.setattr(job._JobMonitor, "_on_exit", lambda watch, rank: (end(watch, rank), tick()))
+    monkeypatch.setattr(job._JobMonitor, "_on_exit", lambda watch, rank: (end(watch, rank), advance_clock()))
     code = "import os, time; print('I am', os.environ['RANK'], flush=True); time.sleep(60 * int(os.environ['RANK']))"
     with pytest.raises(ClusterError) as caught:
-        plain_lab.launch(python(code), deadline_s=END_S, on_line=tick)
+        plain_lab.launch(python_command(code), deadline_s=END_S, on_line=advance_clock)
     message = str(caught.value)
     assert "did not end before its deadline" in message
     assert "still running: rank 1" in message
@@ -108,15 +108,15 @@ def test_deadline_stops_all_ranks_and_names_those_still_running(plain_lab: Lab, 
 def test_child_processes_end_with_their_rank(plain_lab: Lab):
     code = "import subprocess; print(subprocess.Popen(['sleep', '60']).pid)"
     start = time.monotonic()
-    result = plain_lab.launch(python(code), deadline_s=END_S)
+    result = plain_lab.launch(python_command(code), deadline_s=END_S)
     assert time.monotonic() - start < 10
     left = " ".join(end.stdout.strip() for end in result.ends)
     look = ["sh", "-c", f"for pid in {left}; do kill -0 $pid && exit 1; done; exit 0"]
 
-    def gone() -> bool:
+    def is_child_gone() -> bool:
         return plain_lab.run(0, look, stderr=subprocess.DEVNULL).wait(END_S) == 0
 
-    until(gone, deadline_s=END_S, what="the end of what the ranks have started")
+    until(is_child_gone, deadline_s=END_S, what="the end of what the ranks have started")
 
 
 def test_more_ranks_than_hosts_are_refused(plain_lab: Lab):

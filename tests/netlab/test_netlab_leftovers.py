@@ -58,6 +58,7 @@ def kill_at(moment: int) -> bool:
     """SIGKILL the creator once `moment` processes and namespaces exist. Return whether a namespace was among them."""
 
     def reached() -> LabResources | None:
+        """Return the lab's processes and namespaces once there are `moment` of them, and None before."""
         seen = find_lab(token)
         return seen if len(seen.pids) + len(seen.namespaces) >= moment else None
 
@@ -71,8 +72,8 @@ def kill_at(moment: int) -> bool:
     return bool(namespaces)
 
 
-def moments(n: int, seed: int) -> list[int]:
-    """Draw one moment from each n-th of a lab's startup, measured in the processes and namespaces that exist."""
+def draw_kill_points(n: int, seed: int) -> list[int]:
+    """Draw `n` points spread over a lab's startup, each given as a count of existing processes and namespaces."""
     parts = 1 + HOLDERS + HOSTS * PROGRAMS + HOSTS + PARENT
     draw = random.Random(seed)
     return [1 + int((part + draw.random()) / n * parts) for part in range(n)]
@@ -80,13 +81,13 @@ def moments(n: int, seed: int) -> list[int]:
 
 @pytest.mark.long
 def test_nothing_remains_after_sigkill_at_random_moments():
-    found = [kill_at(moment) for moment in moments(6, seed=1)]
+    found = [kill_at(moment) for moment in draw_kill_points(6, seed=1)]
     assert any(found)
 
 
 @pytest.mark.slow
 def test_nothing_remains_after_sigkill_at_twenty_random_moments():
-    found = [kill_at(moment) for moment in moments(20, seed=2)]
+    found = [kill_at(moment) for moment in draw_kill_points(20, seed=2)]
     assert any(found)
 
 
@@ -122,10 +123,10 @@ def test_lab_is_removed_after_an_exception_and_after_a_normal_exit(how: str, cod
 def test_lab_is_removed_when_its_namespace_process_is_killed(place: str):
     with creator("wait") as (process, token):
         wait_until_up(process)
-        holders = sorted(pid for pid in find_lab(token).pids if is_holder(pid))
+        holders = sorted(pid for pid in find_lab(token).pids if is_namespace_holder(pid))
         os.kill(holders[0 if place == "outer" else 1], 9)
         until(lambda: find_lab(token).pids == {process.pid}, deadline_s=GONE_S, what="the end of all but the creator")
 
 
-def is_holder(pid: int) -> bool:
+def is_namespace_holder(pid: int) -> bool:
     return b"trainingkit.netlab.holder" in Path(f"/proc/{pid}/cmdline").read_bytes()

@@ -16,6 +16,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixture
 
 
 class Job:
+    """Trains on all hosts of a lab. `span` is the value of `--hosts`; if it is empty, hosts join by invitation."""
+
     def __init__(self, lab, folder, span, *overrides):
         self.lab = lab
         self.logs = [folder / f"{host}.log" for host in lab.hosts]
@@ -36,14 +38,21 @@ class Job:
                 self.launchers.append(lab.run(host, command, stdout=log, stderr=log))
 
     def output(self):
+        """Return the end of each host's log."""
         return "\n".join(log.read_text()[-3000:] for log in self.logs)
 
     def expect(self, host, pattern):
-        def found():
+        """Wait until a host's log matches `pattern`. Fail if any launcher exits first."""
+
+        def search_log():
             return re.search(pattern, self.logs[host].read_text(), re.DOTALL)
 
-        until(lambda: found() or any(each.poll() is not None for each in self.launchers), deadline_s=200, what=pattern)
-        assert found(), self.output()
+        until(
+            lambda: search_log() or any(each.poll() is not None for each in self.launchers),
+            deadline_s=200,
+            what=pattern,
+        )
+        assert search_log(), self.output()
 
     def route(self, host, verb):
         """Add or delete routes that discard everything that a host sends to the others."""
@@ -52,6 +61,7 @@ class Job:
             assert self.lab.run(host, command).wait(60) == 0
 
     def stop(self):
+        """Send SIGTERM to the first launcher, and check that all launchers exit with code 75."""
         self.launchers[0].send_signal(signal.SIGTERM)
         assert self.lab.wait(self.launchers, 120) == [75] * len(self.launchers), self.output()
 

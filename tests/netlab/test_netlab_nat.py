@@ -43,7 +43,7 @@ except OSError as error:
 
 @pytest.fixture(scope="module", params=[0.0, 0.001], ids=["direct", "delayed"])
 def lab(can_lab: None, request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """Three hosts that listen on port 7000. Hosts 0 and 1 are behind NAT, and host 0 has a mapped port."""
+    """Yield a lab of three hosts that listen on port 7000. Hosts 0 and 1 are behind NAT; host 0 has a mapped port."""
     require_program("nft")
     uploads, ports = ("50mbit", "20mbit", "unshaped"), (PortMapping(0, 40123, 7000),)
     with Lab(LabSpec(3, "100mbit", uploads=uploads, delay_s=request.param, nat=(0, 1), ports=ports)) as lab:
@@ -55,7 +55,7 @@ def lab(can_lab: None, request: pytest.FixtureRequest) -> Iterator[Lab]:
         yield lab
 
 
-def output(lab: Lab, host: int, *argv: object, **options) -> str:
+def run_on_host(lab: Lab, host: int, *argv: object, **options) -> str:
     process = lab.run(host, list(map(str, argv)), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **options)
     process.wait(END_S)
     assert process.stdout is not None
@@ -64,21 +64,22 @@ def output(lab: Lab, host: int, *argv: object, **options) -> str:
 
 
 def send(lab: Lab, host: int, address: str, port: int, size: int = 0, timeout_s: float = END_S) -> str:
-    return output(lab, host, sys.executable, "-IS", "-c", CLIENT, address, port, size, timeout_s)
+    """Send `size` bytes from a host to an address, and return the client's output."""
+    return run_on_host(lab, host, sys.executable, "-IS", "-c", CLIENT, address, port, size, timeout_s)
 
 
 def test_nat_allows_outbound_connections_and_inbound_only_on_the_mapped_port(lab: Lab):
     assert lab.private_address(1) != lab.address(1)
-    assert f"inet {lab.private_address(1)}/" in output(lab, 1, "ip", "address")
+    assert f"inet {lab.private_address(1)}/" in run_on_host(lab, 1, "ip", "address")
     assert send(lab, 1, lab.address(2), 7000) == f"{lab.address(1)} 0"
     assert send(lab, 1, lab.address(0), 40123) == f"{lab.address(1)} 0"
     assert send(lab, 2, lab.address(0), 7000, timeout_s=0.1) == "TimeoutError"
     assert send(lab, 2, lab.address(1), 40123, timeout_s=0.1) == "TimeoutError"
-    assert output(lab, 0, "nft", "list", "ruleset") == ""
+    assert run_on_host(lab, 0, "nft", "list", "ruleset") == ""
 
 
 def test_lab_hosts_have_no_dns_server_configured(lab: Lab):
-    assert "nameserver" not in output(lab, 1, "cat", "/etc/resolv.conf")
+    assert "nameserver" not in run_on_host(lab, 1, "cat", "/etc/resolv.conf")
 
 
 def test_disconnected_link_behind_nat_drops_packets_until_restored(lab: Lab):
@@ -89,10 +90,10 @@ def test_disconnected_link_behind_nat_drops_packets_until_restored(lab: Lab):
 
 
 def test_the_upload_rate_limits_only_outgoing_traffic(lab: Lab):
-    assert "rate 20Mbit" in output(lab, 1, "tc", "qdisc")
-    assert "tbf" not in output(lab, 2, "tc", "qdisc")
+    assert "rate 20Mbit" in run_on_host(lab, 1, "tc", "qdisc")
+    assert "tbf" not in run_on_host(lab, 2, "tc", "qdisc")
     lab.set_rate(0, "100mbit", upload="100kbit")
-    assert "rate 100Kbit" in output(lab, 0, "tc", "qdisc")
+    assert "rate 100Kbit" in run_on_host(lab, 0, "tc", "qdisc")
     assert send(lab, 2, lab.address(0), 40123, 1_000_000) == f"{lab.address(2)} 1000000"  # 80 s at the upload rate
     lab.set_rate(0, "100mbit", upload="50mbit")
 
@@ -126,14 +127,16 @@ def test_unprivileged_user_owns_the_host_disk_and_sees_only_allowed_paths(tmp_pa
         (tmp_path / name / "file").write_text(name)
     with Lab(LabSpec(hosts=1, disks=tmp_path / "disks")) as lab:
 
-        def shell(line: str) -> str:
-            return output(lab, 0, "sh", "-c", line, user="nobody", visible=[tmp_path / "given"])
+        def run_as_nobody(line: str) -> str:
+            return run_on_host(lab, 0, "sh", "-c", line, user="nobody", visible=[tmp_path / "given"])
 
-        assert shell(f"{sys.executable} -IS -c 'import os; print(os.geteuid())'") == str(pwd.getpwnam("nobody").pw_uid)
-        assert shell('touch "$PWD/made" ~/made /dev/shm/made && ls') == "made"
+        assert run_as_nobody(f"{sys.executable} -IS -c 'import os; print(os.geteuid())'") == str(
+            pwd.getpwnam("nobody").pw_uid
+        )
+        assert run_as_nobody('touch "$PWD/made" ~/made /dev/shm/made && ls') == "made"
         assert (lab.disk(0).work / "made").owner() == "nobody"
-        assert shell(f"cat {tmp_path}/*/file") == "given"
-        assert "not permitted" in shell("ip link set eth0 down")
+        assert run_as_nobody(f"cat {tmp_path}/*/file") == "given"
+        assert "not permitted" in run_as_nobody("ip link set eth0 down")
         with pytest.raises(ConfigError, match="There is no such user"):
             lab.run(0, ["true"], user="no-such-user")
     assert tmp_path.stat().st_mode & 0o777 == 0o700

@@ -19,7 +19,7 @@ MOST_NAME_BYTES = 15
 
 
 @st.composite
-def specs(draw: st.DrawFn) -> LabSpec:
+def lab_specs(draw: st.DrawFn) -> LabSpec:
     sizes = draw(st.lists(st.integers(1, 5), min_size=2, max_size=6))
     islands = tuple(sizes) if draw(st.booleans()) else ()
     hosts = sum(sizes)
@@ -38,7 +38,7 @@ def specs(draw: st.DrawFn) -> LabSpec:
 
 
 @settings(deadline=None, max_examples=60)
-@given(specs())
+@given(lab_specs())
 def test_every_host_has_one_link_and_every_island_one_uplink(spec: LabSpec):
     links = plan_links(spec)
     assert [link.host for link in links if link.host is not None] == list(range(spec.hosts))
@@ -51,7 +51,7 @@ def test_every_host_has_one_link_and_every_island_one_uplink(spec: LabSpec):
 
 
 @settings(deadline=None, max_examples=60)
-@given(specs())
+@given(lab_specs())
 def test_spec_round_trips_through_json(spec: LabSpec):
     assert spec_from_json(json.loads(json.dumps(dataclasses.asdict(spec)))) == spec
 
@@ -120,12 +120,12 @@ def test_tc_commands_use_netem_when_available():
 def test_smaller_burst_replaces_the_token_bucket():
     """A queued segment that exceeds the new burst size would block the link forever."""
 
-    def handle(rate_bps: int) -> str:
+    def qdisc_handle(rate_bps: int) -> str:
         (line,) = network.shape_commands("eth0", rate_bps, round_trip_s=0, frames=100)
         return line.split(" handle ")[1].split()[0]
 
-    assert handle(10_000_000) == handle(100_000_000)
-    handles = [handle(rate * 100_000_000) for rate in range(3, 1000)]
+    assert qdisc_handle(10_000_000) == qdisc_handle(100_000_000)
+    handles = [qdisc_handle(rate * 100_000_000) for rate in range(3, 1000)]
     assert len(set(handles)) == len(handles)
     assert {"1:", "2:", "3:"}.isdisjoint(handles)
 

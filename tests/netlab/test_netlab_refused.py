@@ -30,6 +30,7 @@ exec setpriv --bounding-set -all --inh-caps -all "$0" "$@"
 
 
 def run_lab_under(*wrapper: str) -> str:
+    """Run the lab script through a wrapper command, and return its output."""
     done = subprocess.run([*wrapper, sys.executable, "-c", LAB], capture_output=True, check=True, text=True, timeout=60)
     assert done.stderr == ""
     return done.stdout

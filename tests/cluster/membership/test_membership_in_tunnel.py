@@ -21,7 +21,8 @@ from trainingkit.cluster.tunnel.tunnel import Tunnel
 DEADLINE_S = 90.0
 
 
-def outlast_the_relay(context, port: int) -> tuple[list[str], int]:
+def survive_relay_restart(context, port: int) -> tuple[list[str], int]:
+    """Kill the relay, and restart it once both ranks pause. Return the notices and the new number of members."""
     invitation, store, notices = Invitation(Address("127.0.0.1", port), bytes(32), is_relay=True), context.store, []
     with contextlib.ExitStack() as stack:
         relays: list[Tunnel] = []
@@ -57,7 +58,7 @@ def outlast_the_relay(context, port: int) -> tuple[list[str], int]:
 @pytest.mark.long
 def test_both_hosts_pause_without_the_relay_and_continue_together_when_it_returns(pool) -> None:
     """Without a tunnel, the first of two hosts would continue alone."""
-    for notices, members in pool.run(outlast_the_relay, 2, reserve_port(), deadline_s=2 * DEADLINE_S):
+    for notices, members in pool.run(survive_relay_restart, 2, reserve_port(), deadline_s=2 * DEADLINE_S):
         assert members == 2
         assert any("relay does not answer" in each and "trainingkit resume" in each for each in notices)
     pool.close()  # its workers now have Gloo's constructor wrapped

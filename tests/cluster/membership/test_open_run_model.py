@@ -43,11 +43,21 @@ STEPS, SNAPSHOT_EVERY, CONNECT_TURNS = 30, 4, 12
 
 
 def has_room(*_):
+    """Admit every joining host, as if the run had no size limit."""
     return True
 
 
 @dataclass(eq=False)
 class Host:
+    """The simulated launcher, worker and snapshots of one host.
+
+    Attributes:
+        side: The network partition that the host is in.
+        state: None while the host is down.
+        view: The last status received from each other worker.
+        applied: The (batch, branch) of each applied step, which stands in for the weights.
+    """
+
     name: str
     side: int = 0
     state: State | None = None
@@ -65,6 +75,7 @@ class Host:
 
     @property
     def saved(self):
+        """Return the steps in the newest snapshot."""
         return max(self.snapshots, key=len, default=())
 
     def status(self):
@@ -73,6 +84,7 @@ class Host:
         return HostStatus(self.name, self.state, step, 0, self.lineage[-1].id if self.lineage else "", members)
 
     def enter(self, state):
+        """Change to `state`, and check that the transition is allowed."""
         assert state == self.state or state in WORKER_TRANSITIONS[self.state]
         self.state = state
 
@@ -81,24 +93,30 @@ class Host:
         self.published = state and self.status()
 
     def switch_to(self, lineage, applied):
+        """Adopt another lineage, and drop the snapshots after the last common step."""
         common = last_common_step(self.lineage, lineage, len(applied))
         self.snapshots, self.lineage = [each for each in self.snapshots if len(each) <= common], lineage
         assert all(each == applied[: len(each)] for each in self.snapshots), "a folder mixes two branches"
 
 
 class Model:
+    """A seeded simulation of an open run, in which two to five hosts act in random order."""
+
     def __init__(self, seed):
         self.random, self.ports, self.events = random.Random(seed), itertools.count(), Counter()
         self.hosts = [Host(str(number)) for number in range(2 + seed % 4)]
         self.hosts[0].state, self.last_step, self.total_steps = State.SEARCHING, STEPS, STEPS
 
     def alive(self):
+        """Return the hosts that are running."""
         return [host for host in self.hosts if host.state]
 
     def neighbors(self, host):
+        """Return the other running hosts in the same network partition."""
         return [each for each in self.hosts if each.state and each.side == host.side and each is not host]
 
     def mishap(self):
+        """Inject a random event: partition or heal the network, kill a host, or start stopped hosts."""
         kind, host = self.random.choice(["partition", "heal", "kill", "start", "start"]), self.random.choice(self.hosts)
         if kind == "kill" and self.alive() != [host]:
             host.end_worker(None)
@@ -109,6 +127,7 @@ class Model:
                 each.state = State.SEARCHING
 
     def turn(self):
+        """Let the launcher or the worker of one random host act once."""
         host = self.random.choice(self.alive())
         if host.worker is None or self.random.random() < 0.2:
             self.poll(host)
@@ -124,7 +143,7 @@ class Model:
         raise AssertionError(f"never {what}: {[host.status() for host in self.alive()]}")
 
     def race_until_united(self):
-        """Let all branches take one step between any two polls, so that no host sees a level branch as level."""
+        """Run until the branches merge. All take a step between polls, so tied branches never appear tied."""
         for _ in range(20 * TIE_POLLS):
             if self.is_each_side_united(State.TRAINING):
                 return
@@ -141,11 +160,13 @@ class Model:
         raise AssertionError(f"level branches never united: {[host.status() for host in self.alive()]}")
 
     def poll(self, host, *, answers=0.9):
+        """Let a launcher act on its neighbors' statuses, each of which arrives with probability `answers`."""
         others = [each.published for each in self.neighbors(host) if each.published and self.random.random() < answers]
         self.run_launcher(host, others)
         host.published = host.status()
 
     def run_launcher(self, host, others):
+        """Choose and apply the launcher's next action, given the statuses of the other hosts."""
         own = host.status()
         host.polled_steps.append(own.step)
         if host.worker is None:
@@ -193,6 +214,7 @@ class Model:
         return bool(host.watched & workers.keys() - host.view.keys())
 
     def run_worker(self, host):
+        """Advance a host's worker by one move of the membership protocol."""
         if host.state == State.STARTING:
             roster = host.roster = Roster(1, (host.worker.member,))
             host.worker, host.applied = Status(host.worker.member, Phase.TRAINING, 1, roster), host.saved
@@ -213,6 +235,7 @@ class Model:
             host.worker = next_status(own, heard, (), has_room, Policy.ANY_SIDE)
 
     def group_of(self, host, roster):
+        """Return the hosts in this host's partition that are training with `roster`."""
         return [
             each
             for each in (host, *self.neighbors(host))
@@ -220,6 +243,7 @@ class Model:
         ]
 
     def run_collective(self, host, roster):
+        """Let a training worker's group regroup, merge, finish, pause for joiners or take a step."""
         peers = [host.view.get(key) for key in roster.ids if key != host.worker.member.id]
         group = self.group_of(host, roster)
         host.waited += bool(host.worker.pending)
@@ -239,12 +263,14 @@ class Model:
             self.step(group, roster)
 
     def interrupt(self, group, phase):
+        """Move the group's workers from training to `phase`."""
         for each in group:
             each.worker = replace(each.worker, phase=phase)
             if each.state == State.TRAINING:
                 each.enter(State.REGROUPING)
 
     def step(self, group, roster, *, failures=0.05):
+        """Apply a training step. With probability `failures`, only one host applies it and the group regroups."""
         assert len({each.applied for each in group}) == 1, "the replicas of one branch differ"
         is_cut_short = self.random.random() < failures
         for each in group[:1] if is_cut_short else group:
@@ -255,6 +281,7 @@ class Model:
             self.interrupt(group, Phase.REGROUPING)
 
     def merge(self, group, roster):
+        """Confirm the roster, and copy the state of the most advanced member to the whole group."""
         leader = max((each for each in group if each.state.is_member), key=lambda each: len(each.applied), default=None)
         if leader is None:
             for each in group:
@@ -276,6 +303,7 @@ class Model:
         )
 
     def is_each_side_united(self, *allowed):
+        """Return whether all running hosts are in an `allowed` state, with one branch per partition."""
         return all(
             host.state in allowed and all(each.lineage[-1:] == host.lineage[-1:] for each in self.neighbors(host))
             for host in self.alive()
@@ -283,6 +311,7 @@ class Model:
 
 
 def run_schedule(seed):
+    """Simulate a run with random faults to its end, and return the event counts."""
     model = Model(seed)
     for _ in range(model.random.randint(3, 10)):
         model.mishap()
@@ -295,7 +324,7 @@ def run_schedule(seed):
 
 
 def run_race(seed):
-    """Separate hosts that train together, and reconnect them while their branches are about level."""
+    """Partition hosts that train together, and reconnect them while their branches are at about the same step."""
     model = Model(seed)
     model.last_step, model.total_steps = model.random.randrange(4), math.inf
     for host in model.hosts:
@@ -313,6 +342,7 @@ def run_race(seed):
 
 
 def finish(model, steps):
+    """Simulate to the end, check that each host's snapshot has every batch once, and return the event counts."""
     model.last_step = model.total_steps = steps
     model.run_until(lambda: model.is_each_side_united(State.FINISHED), "finished")
     for host in model.alive():

@@ -34,9 +34,11 @@ class Simulation:
         self.formed = [roster]
 
     def partition(self, sides):
+        """Assign each worker to one of `sides` network partitions at random."""
         self.side = {key: self.random.randrange(sides) for key in self.side}
 
     def crash(self):
+        """Remove a random worker. Only peers in its partition can learn that it exited."""
         victim = self.random.choice(sorted(self.workers))
         for key in self.workers:
             if victim in self.views[key] and self.side[key] == self.side[victim]:
@@ -45,6 +47,7 @@ class Simulation:
         del self.workers[victim]
 
     def advance(self):
+        """Update a random worker's view of one peer, and apply one move of the membership protocol."""
         key, other = self.random.choice(sorted(self.workers)), self.random.choice(sorted(self.side))
         view, own = self.views[key], self.workers[key]
         if other != key and other in self.workers and self.side[other] == self.side[key]:

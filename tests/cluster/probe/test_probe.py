@@ -21,7 +21,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.netlab import Lab, LabSpec
 
 
-def host(rank: int, **more) -> HostRates:
+def make_host_rates(rank: int, **more) -> HostRates:
     rates = {"gemm_fp32_gflops": 20.0, "gemm_bf16_gflops": 80.0, "copy_gb_per_s": 8.0}
     return HostRates(
         **{"rank": rank, "name": f"h{rank}", "cpu": "x", "cores": 2, "threads": 1, "ram_bytes": 1} | rates | more
@@ -29,6 +29,8 @@ def host(rank: int, **more) -> HostRates:
 
 
 def links(ranks: int, slow: dict[int, float], **more) -> list[PairLink]:
+    """Return links between all pairs of ranks. `slow` maps a rank to the rate that limits its links."""
+
     def rate(one: int, other: int) -> float:
         return min(slow.get(one, 100e6), slow.get(other, 100e6))
 
@@ -37,7 +39,7 @@ def links(ranks: int, slow: dict[int, float], **more) -> list[PairLink]:
 
 
 def test_probe_attributes_a_slow_link_only_to_the_affected_host():
-    found = describe_outliers([host(rank) for rank in range(4)], links(4, {2: 20e6}))
+    found = describe_outliers([make_host_rates(rank) for rank in range(4)], links(4, {2: 20e6}))
     assert len(found) == 1
     assert found[0].startswith("rank 2 (h2) has a slow link: 20 Mbit/s, where the median is 100.")
     assert "Check its cable" in found[0]
@@ -47,7 +49,7 @@ def test_probe_attributes_a_slow_link_only_to_the_affected_host():
 def test_probe_reports_a_link_that_is_slow_in_one_direction():
     every = links(4, {})
     every[0] = PairLink(0, 1, 1e-4, 10e6)
-    found = describe_outliers([host(rank) for rank in range(4)], every)
+    found = describe_outliers([make_host_rates(rank) for rank in range(4)], every)
     assert [text[:50] for text in found] == ["The link from rank 0 (h0) to rank 1 (h1) is slow: "]
 
 
@@ -56,15 +58,15 @@ def test_high_latency_and_slow_compute_are_named():
         PairLink(link.source, link.target, 0.02 if 3 in (link.source, link.target) else 1e-4, link.bandwidth_bps)
         for link in links(4, {})
     ]
-    hosts = [host(0), host(1), host(2, gemm_fp32_gflops=9.0), host(3)]
+    hosts = [make_host_rates(0), make_host_rates(1), make_host_rates(2, gemm_fp32_gflops=9.0), make_host_rates(3)]
     found = describe_outliers(hosts, far)
     assert found[0].startswith("rank 3 (h3) is far away: 20 ms one way, where the median is 100 us.")
     assert found[1].startswith("Host h2 computes slowly: 9 GFLOP/s for fp32 products, where the median is 20.")
 
 
 def test_outliers_require_more_than_two_hosts():
-    assert describe_outliers([host(0), host(1, copy_gb_per_s=1.0)], links(2, {1: 1e6})) == []
-    assert describe_outliers([host(rank, name="one") for rank in range(4)], links(4, {2: 20e6})) == []
+    assert describe_outliers([make_host_rates(0), make_host_rates(1, copy_gb_per_s=1.0)], links(2, {1: 1e6})) == []
+    assert describe_outliers([make_host_rates(rank, name="one") for rank in range(4)], links(4, {2: 20e6})) == []
     assert outliers({0: 1.0, 1: 1.0, 2: 1.4}, lower_is_worse=False) == []
 
 

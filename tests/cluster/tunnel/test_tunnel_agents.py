@@ -41,13 +41,16 @@ class Hosts(contextlib.ExitStack):
     """Starts agents and servers, and closes them."""
 
     def hub(self, listen: Address = ANY_PORT, **options) -> Tunnel:
+        """Start a tunnel's hub, which other hosts can join."""
         return self.enter_context(contextlib.closing(Tunnel.host(listen, **options)))
 
     def join(self, hub: Tunnel, *, through: Address | None = None, **options) -> Tunnel:
+        """Start an agent that joins `hub`, directly or `through` another address."""
         invitation = replace(hub.invitation, address=through or hub.invitation.address)
         return self.enter_context(contextlib.closing(Tunnel.join(invitation, timeout_s=DEADLINE_S, **options)))
 
     def serve(self, ip: str, answer: Callable[[socket.socket, str], None]) -> Address:
+        """Start a TCP server that calls `answer` for each connection, and return its address."""
         server = ThreadedServer(network.listen(Address(ip, 0)), answer, name="test-server")
         self.callback(server.close)
         return server.address
@@ -61,7 +64,7 @@ def hosts() -> Iterator[Hosts]:
 
 @pytest.fixture(scope="module")
 def run() -> Iterator[list[Tunnel]]:
-    """A hub and two hosts that only dial out."""
+    """Yield the tunnels of a hub and of two hosts that make only outgoing connections."""
     with Hosts() as stack:
         hub = stack.hub()
         yield [hub, stack.join(hub), stack.join(hub)]
@@ -76,7 +79,8 @@ def connect(source: Tunnel, address: Address) -> socket.socket:
     return LocalAgent(source.ip).connect(*address, timeout_s=DEADLINE_S)
 
 
-def outcome(source: Tunnel, address: Address) -> str:
+def try_connect(source: Tunnel, address: Address) -> str:
+    """Connect through the tunnel, and return "ok", "refused", or "silence" if the host is unreachable."""
     try:
         connect(source, address).close()
     except OSError as error:
@@ -116,6 +120,7 @@ def test_tunnel_link_is_reported_busy_only_during_bulk_transfers(hosts) -> None:
     with connect(host, hosts.serve(hub.ip, echo)) as connection, connection.makefile("rb") as file:
 
         def busy_after(size: int) -> list[str]:
+            """Echo `size` bytes, and return the links that either end then reports as busy."""
             connection.sendall(bytes(size))
             assert file.read(size) == bytes(size)
             return [*hub.state().busy, *host.state().busy]
@@ -127,13 +132,13 @@ def test_tunnel_link_is_reported_busy_only_during_bulk_transfers(hosts) -> None:
 def test_connections_beyond_the_pool_size_are_served(run, hosts) -> None:
     address = hosts.serve(run[2].ip, lambda connection, _: connection.sendall(connection.recv(1)))
 
-    def ask(number: int) -> bytes:
+    def send_and_read_reply(number: int) -> bytes:
         with connect(run[1], address) as connection:
             connection.sendall(bytes([number]))
             return read_all(connection)
 
     with ThreadPoolExecutor(4 * POOL_SIZE) as pool:
-        assert b"".join(pool.map(ask, range(4 * POOL_SIZE))) == bytes(range(4 * POOL_SIZE))
+        assert b"".join(pool.map(send_and_read_reply, range(4 * POOL_SIZE))) == bytes(range(4 * POOL_SIZE))
 
 
 def test_the_network_module_uses_the_active_tunnel(run, hosts, monkeypatch) -> None:
@@ -157,7 +162,7 @@ def test_the_network_module_uses_the_active_tunnel(run, hosts, monkeypatch) -> N
 def test_tunnel_does_not_forward_to_services_bound_to_the_wildcard_address(run) -> None:
     with socket.create_server(("0.0.0.0", 0)) as service:
         port = service.getsockname()[1]
-        assert [outcome(run[1], Address(target.ip, port)) for target in (run[0], run[2])] == ["refused"] * 2
+        assert [try_connect(run[1], Address(target.ip, port)) for target in (run[0], run[2])] == ["refused"] * 2
         with pytest.raises(OSError, match="in use"):
             LocalAgent(run[1].ip).mirror(run[2].ip, port)
         service.setblocking(False)
@@ -187,7 +192,7 @@ def test_unauthenticated_clients_get_no_data_and_do_not_disturb_a_transfer(run, 
         with transfer.makefile("rb") as file:
             assert file.read(len(data)) == data
 
-    def ask(payload: bytes, context: ssl.SSLContext | None = None, limit: int = 0) -> bytes:
+    def send_to_hub(payload: bytes, context: ssl.SSLContext | None = None, limit: int = 0) -> bytes:
         with contextlib.ExitStack() as stack, contextlib.suppress(ConnectionError, ssl.SSLError):
             connection = stack.enter_context(socket.create_connection(hub.address, DEADLINE_S))
             connection = stack.enter_context(context.wrap_socket(connection)) if context else connection
@@ -200,14 +205,14 @@ def test_unauthenticated_clients_get_no_data_and_do_not_disturb_a_transfer(run, 
     wrong.verify_mode = anonymous.verify_mode = ssl.CERT_NONE
     garbage = random.Random(0).randbytes(100_000)
     for attempt in [(request, wrong), (request, anonymous), (b"GET / HTTP/1.1\r\n\r\n",), (garbage,), (request,)]:
-        assert ask(*attempt) == b""
+        assert send_to_hub(*attempt) == b""
         check_transfer()
     idle = [hosts.enter_context(socket.create_connection(hub.address, DEADLINE_S)) for _ in range(500)]
     assert [read_all(each) for each in idle[: 500 - MAX_HANDSHAKES]] == [b""] * (500 - MAX_HANDSHAKES)
-    assert outcome(hosts.join(hub), hosts.serve(run[1].ip, echo)) == "ok"
+    assert try_connect(hosts.join(hub), hosts.serve(run[1].ip, echo)) == "ok"
     check_transfer()
     assert callers == []
-    assert ask(request, tls_context(hub.invitation.secret, is_server=False), limit=13) == b'["result","ok'
+    assert send_to_hub(request, tls_context(hub.invitation.secret, is_server=False), limit=13) == b'["result","ok'
 
 
 def test_joining_host_rejects_a_server_without_the_shared_secret(run, hosts) -> None:
@@ -223,7 +228,7 @@ def test_tunnel_hub_rejects_another_protocol_version_and_keeps_serving(run) -> N
     with context.wrap_socket(socket.create_connection(run[0].address, DEADLINE_S)) as connection:
         connection.sendall(encode("register", 999, "127.64.0.1"))
         assert b'"rejected"' in read_all(connection)
-    assert outcome(run[1], Address(run[0].ip, reserve_port())) == "refused"
+    assert try_connect(run[1], Address(run[0].ip, reserve_port())) == "refused"
 
 
 def test_a_port_in_use_and_a_missing_hub_are_explained(run) -> None:
@@ -266,8 +271,8 @@ def test_relay_refuses_connections_to_a_killed_host_and_lists_only_live_hosts(ho
         assert worker.stdout.readline() == b"\n"
         kill(first)
         assert worker.wait(DEADLINE_S) == 1 and b"was killed" in worker.stderr.read()
-    assert outcome(first, Address(second.ip, 1002)) == "silence", "a dead agent says nothing about other hosts"
-    wait_for(lambda: outcome(second, Address(first.ip, 1001)) == "refused", "the refusal")
+    assert try_connect(first, Address(second.ip, 1002)) == "silence", "a dead agent says nothing about other hosts"
+    wait_for(lambda: try_connect(second, Address(first.ip, 1001)) == "refused", "the refusal")
     assert hosts.join(relay).lobbies() == [(second.ip, 1002)]
 
 
@@ -279,14 +284,14 @@ def test_killed_hub_appears_unresponsive_and_hosts_reconnect_on_return(hosts) ->
     other.announce(server.port)
     kill(hub)
     wait_for(lambda: events, "the loss")
-    assert (outcome(one, server), outcome(one, on_hub), one.is_connected()) == ("silence", "silence", False)
+    assert (try_connect(one, server), try_connect(one, on_hub), one.is_connected()) == ("silence", "silence", False)
     returned = hosts.hub(hub.address, secret=hub.invitation.secret)
     wait_for(lambda: returned.lobbies() == [server] and len(events) > 1, "the reconnection")
-    assert (outcome(one, server), outcome(one, on_hub), one.state().ended_hubs) == ("ok", "refused", [hub.ip])
+    assert (try_connect(one, server), try_connect(one, on_hub), one.state().ended_hubs) == ("ok", "refused", [hub.ip])
     returned.close()
     wait_for(lambda: len(events) > 2, "the goodbye")
     assert [event.kind for event in events] == ["hub_lost", "hub_back", "hub_ended"]
-    assert (outcome(one, server), outcome(one, Address(returned.ip, on_hub.port))) == ("silence", "refused")
+    assert (try_connect(one, server), try_connect(one, Address(returned.ip, on_hub.port))) == ("silence", "refused")
 
 
 def test_host_with_a_listening_port_connects_to_peers_without_the_tunnel_hub(hosts) -> None:
@@ -294,7 +299,7 @@ def test_host_with_a_listening_port_connects_to_peers_without_the_tunnel_hub(hos
     pair = hosts.join(hub, listen=ANY_PORT), hosts.join(hub)
     wait_for(lambda: all(len(set(each.state().direct) - {hub.ip}) == 1 for each in pair), "the direct link")
     kill(hub)
-    assert [outcome(source, hosts.serve(target.ip, echo)) for source, target in (pair, pair[::-1])] == ["ok", "ok"]
+    assert [try_connect(source, hosts.serve(target.ip, echo)) for source, target in (pair, pair[::-1])] == ["ok", "ok"]
 
 
 def test_direct_link_is_dropped_when_another_host_takes_over_the_port(hosts) -> None:
@@ -306,10 +311,10 @@ def test_direct_link_is_dropped_when_another_host_takes_over_the_port(hosts) -> 
     stale = hosts.join(hub, listen=ANY_PORT, public=port)
     wait_for(lambda: stale.ip in dialer.hosts(), "the stale address")
     server = hosts.serve(owner.ip, echo)
-    wait_for(lambda: outcome(dialer, server) == "ok" and owner.ip in dialer.state().direct, "the link's return")
+    wait_for(lambda: try_connect(dialer, server) == "ok" and owner.ip in dialer.state().direct, "the link's return")
     kill(hub)
     wait_for(lambda: "hub_lost" in [event.kind for event in events], "the loss")
-    wait_for(lambda: all(outcome(dialer, server) == "ok" for _ in range(20)), "a stable link")
+    wait_for(lambda: all(try_connect(dialer, server) == "ok" for _ in range(20)), "a stable link")
     assert stale.ip not in dialer.state().direct
 
 
@@ -363,6 +368,7 @@ class Proxy:
         self.address = hosts.serve("127.0.0.1", self._forward)
 
     def fail(self) -> None:
+        """Cut all connections, and stop forwarding new ones."""
         self.is_up = False
         for connection in self._connections:
             with contextlib.suppress(OSError):
@@ -386,6 +392,7 @@ class Proxy:
 
 def test_host_with_an_idle_connection_is_not_reported_as_killed() -> None:
     async def close(spares: int, still_open: int) -> bool:
+        """Close a link and all but `still_open` of its spare connections. Return whether the host appears killed."""
         link, pairs = Downlink(Stream()), [socket.socketpair() for _ in range(spares)]
         streams = [(await asyncio.get_running_loop().connect_accepted_socket(Stream, near))[1] for near, _ in pairs]
         for stream in streams:
@@ -414,8 +421,8 @@ def test_tunnel_encrypts_traffic_and_notifies_a_host_wrongly_reported_as_dead(ho
     wire = b"".join(proxy.seen)
     assert len(wire) > 13_000 and not any(each in wire for each in (b"private", b"register", hub.invitation.secret))
     proxy.fail()
-    wait_for(lambda: outcome(hub, server) == "refused", "the mistaken refusal")
+    wait_for(lambda: try_connect(hub, server) == "refused", "the mistaken refusal")
     assert not joiner.is_connected()
     proxy.is_up = True
     wait_for(joiner.is_connected, "the reconnection")
-    assert (joiner.state().times_reported_ended, outcome(hub, server)) == (1, "ok")
+    assert (joiner.state().times_reported_ended, try_connect(hub, server)) == (1, "ok")

@@ -33,6 +33,7 @@ def uploaded_bytes() -> int:
 
 
 def run_collectives(rank: int, hub_ip: str) -> dict[str, object]:
+    """Run collectives in each kind of process group, and report their results, upload sizes and public ports."""
     store = network.connect_store(Address(hub_ip, STORE_PORT), timeout_s=DEADLINE_S, serve=rank == 0)
     assert master_address(store) == hub_ip
     world = groups.open_default(store, rank, 3, DEADLINE_S, backend="gloo")
@@ -72,6 +73,7 @@ def run_collectives(rank: int, hub_ip: str) -> dict[str, object]:
 
 
 def main(rank: int, hub: str, result: Path) -> None:
+    """Host the tunnel on rank 0 or join it, run the collectives, and write their report to `result`."""
     invitation = Invitation(Address(hub, PORT), bytes(32))
     with Tunnel.join(invitation) if rank else Tunnel.host(Address("", PORT), secret=invitation.secret) as tunnel:
         result.write_text(json.dumps(run_collectives(rank, tunnel.state().hub_ip)))

@@ -31,8 +31,8 @@ JSON = st.recursive(
 )
 
 
-def refusal(text: str) -> str:
-    """Return everything that a traceback would show of the error for this text."""
+def format_parse_error(text: str) -> str:
+    """Parse an invalid invitation, and return the error's full traceback."""
     with pytest.raises(ConfigError) as caught:
         Invitation.parse(text)
     return "".join(traceback.format_exception(caught.value))
@@ -48,7 +48,7 @@ def test_an_invitation_survives_printing_and_a_line_break(invitation: Invitation
 def test_truncated_invitation_error_does_not_quote_the_secret() -> None:
     text = EXAMPLE.reveal()
     for length in range(1, len(text)):
-        message = refusal(text[:length])
+        message = format_parse_error(text[:length])
         assert "The invitation is truncated." in message
         assert text[-CODE_CHARS:][:6] not in message
 
@@ -65,7 +65,7 @@ def test_invitation_secret_is_absent_from_repr_str_and_errors() -> None:
     text = EXAMPLE.reveal()
     code = text[-CODE_CHARS:]
     damaged = [text[3:], code, f"'{text}'", f"tk1://{code}:99999/{code}", text + "x" * MAX_INVITATION_CHARS]
-    shown = repr(EXAMPLE) + str(EXAMPLE) + "".join(map(refusal, damaged))
+    shown = repr(EXAMPLE) + str(EXAMPLE) + "".join(map(format_parse_error, damaged))
     assert not any(form in shown for form in (code[:8], EXAMPLE.secret.hex(), EXAMPLE.secret[:8].decode()))
     assert all(map(is_invitation, damaged))
     assert not any(map(is_invitation, ["192.168.1.10:29400", "tk1:29400", "gpu-1", "invite.txt"]))
