@@ -43,7 +43,7 @@ _TESTS = str(Path(__file__).parents[1])
 
 @dataclass(frozen=True)
 class Finished:
-    """A command that ended.
+    """The exit code and output of a finished command.
 
     Args:
         code: exit code; negative is a signal.
@@ -60,7 +60,7 @@ class Finished:
 
 @dataclass(eq=False)
 class CliRun:
-    """A command that is running."""
+    """A running command. `marker` identifies its processes, and `out` and `err` are its output file descriptors."""
 
     process: subprocess.Popen[bytes] | Child
     marker: str
@@ -69,19 +69,19 @@ class CliRun:
     started_s: float = field(default_factory=time.monotonic)
 
     def stdout(self) -> str:
-        """What it has written to stdout so far."""
-        return _content(self.out)
+        """Return what the command has written to stdout so far."""
+        return _read_output(self.out)
 
     def stderr(self) -> str:
-        """What it has written to stderr so far."""
-        return _content(self.err)
+        """Return what the command has written to stderr so far."""
+        return _read_output(self.err)
 
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the command itself, as `kill PID` does."""
         self.process.send_signal(number)
 
     def interrupt(self) -> None:
-        """What Ctrl-C in a terminal does: SIGINT to the whole foreground process group."""
+        """Send SIGINT to the command's process group, as Ctrl-C in a terminal does."""
         os.killpg(self.process.pid, signal.SIGINT)
 
     def wait(self, deadline_s: float) -> Finished:
@@ -100,13 +100,14 @@ class CliRun:
         return Finished(code, self.stdout(), self.stderr(), time.monotonic() - self.started_s, self.marker)
 
     def kill(self) -> None:
-        """SIGKILL to every process of the run."""
+        """Send SIGKILL to every process of the run."""
         for process in orphans(self.marker):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         self.process.wait()
 
     def _abort(self) -> None:
+        """Make every process dump its stacks with SIGABRT, and then kill those that remain."""
         processes = orphans(self.marker)
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -152,6 +153,7 @@ def start_cli(
 def _start(
     words: Sequence[str], folder: str, environment: dict[str, str], out: int, err: int, fresh: bool
 ) -> subprocess.Popen[bytes] | Child:
+    """Fork the command from the fork server, or spawn it if `fresh` is set or the server cannot run it."""
     found = None if fresh else parse_command(words, folder, environment)
     with open(os.devnull, "rb") as nothing:
         if found is not None:
@@ -203,5 +205,5 @@ def _wait_if_exiting(pid: int) -> None:
             os.close(descriptor)
 
 
-def _content(descriptor: int) -> str:
+def _read_output(descriptor: int) -> str:
     return os.pread(descriptor, os.fstat(descriptor).st_size, 0).decode(errors="replace")

@@ -32,7 +32,7 @@ _KINDS = ("-m", "-c")
 
 @dataclass(frozen=True)
 class Command:
-    """`python WORDS` in a folder and an environment.
+    """A Python command line, with its working directory and environment.
 
     Args:
         words: what follows the interpreter: `-m MODULE`, `-c CODE` or `SCRIPT`, then its arguments.
@@ -91,6 +91,7 @@ def run_and_exit(command: Command) -> NoReturn:
 
 
 def _run(command: Command) -> None:
+    """Run the command in this forked process, with the environment and `sys.path` of a new interpreter."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     before = len(os.environ.get("PYTHONPATH", "").split(os.pathsep))
@@ -129,5 +130,6 @@ def _show(words: Sequence[str], environment: Mapping[str, str]) -> None:
 
 
 def _write(start: int, end: int, items: Sequence[str]) -> None:
+    """Overwrite the memory from address `start` to `end` with NUL-terminated strings."""
     text = b"".join(os.fsencode(item) + b"\0" for item in items)[: end - start - 1]
     ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)

@@ -16,6 +16,7 @@ _compile = Dispatcher.compile
 
 
 def _compile_in_turn(function: Dispatcher, signature: object) -> object:
+    """Compile a Numba function under a file lock, so that other processes wait and then load it from the cache."""
     folder = function.stats.cache_path
     if folder is None:
         return _compile(function, signature)

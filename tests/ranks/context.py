@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Context:
-    """First argument of every function that `Pool.run` calls.
+    """A rank's process group, store and shared folder. `Pool.run` passes it as the function's first argument.
 
     Args:
         rank, world_size: this rank's place.

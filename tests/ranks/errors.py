@@ -32,7 +32,7 @@ class RankOutcomes:
 
 
 class RankTestError(AssertionError):
-    """Base: a multi-process run did not end with a result from each rank."""
+    """Base class for errors of a multi-process run in which some rank returned no result."""
 
     def __init__(self, headline: str, ending: RankOutcomes) -> None:
         self.ending = ending
@@ -43,7 +43,7 @@ class RankTestError(AssertionError):
 
 
 class RankFailed(RankTestError):
-    """A rank raised or died. The first one is shown, not its peers' connection errors.
+    """Raised when a rank raises or dies. It shows the first failure instead of the peers' connection errors.
 
     Attributes:
         rank: the rank that failed first.
@@ -64,6 +64,7 @@ class RankFailed(RankTestError):
 
     @staticmethod
     def _lines(function: str, rank: int, ending: RankOutcomes) -> list[str]:
+        """Format the error message, starting with the rank that failed first."""
         if rank in ending.failures:
             lines = [f"rank {rank} failed first in {function}:", ending.failures[rank].rstrip()]
         elif rank in ending.died:
@@ -74,12 +75,14 @@ class RankFailed(RankTestError):
         if others:
             lines.append(f"after that, ranks {others} failed too")
         return (
-            lines + _sections("did not come back, and had to be ended", ending.stuck) + _sections("said", ending.output)
+            lines
+            + _format_by_rank("did not come back, and had to be ended", ending.stuck)
+            + _format_by_rank("said", ending.output)
         )
 
 
 class DeadlineExpired(RankTestError):
-    """Not all ranks came back in time; the stacks of those that did not are shown.
+    """Raised when some ranks do not return in time. It shows their stacks.
 
     Attributes:
         stuck: {rank: stacks}.
@@ -91,9 +94,9 @@ class DeadlineExpired(RankTestError):
         lines = [f"{function}: ranks {sorted(ending.stuck)} did not come back within {deadline_s:g} s"]
         if ending.stopped:
             lines.append(f"ranks {ending.stopped} were stopped (SIGSTOP)")
-        lines += _sections("was here", ending.stuck) + _sections("said", ending.output)
+        lines += _format_by_rank("was here", ending.stuck) + _format_by_rank("said", ending.output)
         super().__init__("\n".join(lines), ending)
 
 
-def _sections(title: str, texts: Mapping[int, str]) -> list[str]:
+def _format_by_rank(title: str, texts: Mapping[int, str]) -> list[str]:
     return [f"--- rank {rank} {title}:\n{text.rstrip()}" for rank, text in sorted(texts.items()) if text.strip()]

@@ -17,12 +17,12 @@ VARIABLE = "RANKS_FAULTS"
 
 
 class InjectedFault(RuntimeError):
-    """What a fault of kind `raise` raises."""
+    """The error that a fault of kind `raise` throws."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """One planned fault.
+    """A fault to inject on one rank at one step.
 
     Args:
         rank, step: where and when it strikes.
@@ -48,12 +48,12 @@ def trigger(faults: Iterable[Fault], rank: int, step: int) -> None:
 
 
 def to_text(faults: Iterable[Fault]) -> str:
-    """`rank:step:kind:seconds` items joined by commas."""
+    """Serialize faults as comma-separated `rank:step:kind:seconds` items."""
     return ",".join(f"{fault.rank}:{fault.step}:{fault.kind}:{fault.seconds}" for fault in faults)
 
 
 def from_text(text: str) -> list[Fault]:
-    """The inverse of `to_text`; seconds may be left out."""
+    """Parse the format of `to_text`, in which the seconds are optional."""
     faults = []
     for item in filter(None, text.split(",")):
         rank, step, kind, *seconds = item.split(":")
@@ -62,7 +62,7 @@ def from_text(text: str) -> list[Fault]:
 
 
 def from_environment(environment: Mapping[str, str] = os.environ) -> list[Fault]:
-    """The faults of `RANKS_FAULTS`; none when it is not set."""
+    """Return the faults in `RANKS_FAULTS`, or an empty list if it is not set."""
     return from_text(environment.get(VARIABLE, ""))
 
 
@@ -70,7 +70,7 @@ def _raise(fault: Fault) -> NoReturn:
     raise InjectedFault(f"injected fault on rank {fault.rank} at step {fault.step}")
 
 
-def _slow(fault: Fault) -> None:
+def _sleep(fault: Fault) -> None:
     time.sleep(fault.seconds)
 
 
@@ -84,5 +84,5 @@ _ACTIONS = {
     "term": lambda fault: _signal_self(signal.SIGTERM),
     "int": lambda fault: _signal_self(signal.SIGINT),
     "stop": lambda fault: _signal_self(signal.SIGSTOP),
-    "slow": _slow,
+    "slow": _sleep,
 }

@@ -41,7 +41,7 @@ class Child:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """The exit code, once it has ended."""
+        """Wait for the process to exit, and return its exit code."""
         if self.poll() is None:
             watch = os.pidfd_open(self.pid)
             try:
@@ -55,7 +55,7 @@ class Child:
         return code
 
     def send_signal(self, number: int) -> None:
-        """Send a signal, unless it has ended."""
+        """Send a signal to the process, unless it has exited."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
@@ -110,6 +110,7 @@ def start_fork_server(command: Command) -> Command | None:
     def start(
         args: Sequence[str], *, env: dict[str, str], stdout: IO[Any] | None, stderr: IO[Any] | None, **_: Any
     ) -> Any:
+        """Stand in for `Popen`: fork Python commands from the server, and spawn all others."""
         found = parse_command(args, os.getcwd(), env)  # noqa: PTH109
         if found is None:
             return start_afresh(args, env=env, stdout=stdout, stderr=stderr, start_new_session=True)

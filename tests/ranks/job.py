@@ -14,7 +14,16 @@ STACKS = signal.SIGUSR1
 
 @dataclass(frozen=True)
 class Job:
-    """One rank's part of a run; `call` is (module, qualified name), `args` a pickled tuple."""
+    """A function call that the pool sends to one rank's worker.
+
+    Attributes:
+        call: The function's module and qualified name.
+        args: The pickled tuple of arguments.
+        folder: Holds the run's FileStore and shared temporary folder.
+        stacks: The file to which the worker dumps its stacks on request.
+        path: The worker's `sys.path`.
+        timeout_s: The timeout of the default process group.
+    """
 
     call: tuple[str, str]
     args: bytes

@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 def until(condition: Callable[[], T], *, deadline_s: float, what: str, every_s: float = 0.01) -> T:
-    """The first truthy value of `condition()`.
+    """Poll `condition` until it returns a truthy value, and return that value.
 
     Raises:
         TimeoutError: it stayed falsy for `deadline_s`; the message says `what` was awaited.

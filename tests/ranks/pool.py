@@ -52,7 +52,7 @@ class Pool:
         env: Mapping[str, str] | None = None,
         backend: str = "gloo",
     ) -> list[Any]:
-        """Call `function(context, *args)` on each of `world_size` ranks; the results by rank.
+        """Call `function(context, *args)` on each of `world_size` ranks, and return the results by rank.
 
         Args:
             function: defined at module level; each worker imports it by module and name.
@@ -101,7 +101,7 @@ class Pool:
 
     def close(self) -> None:
         """End every worker and remove every file of the pool. A later run starts afresh."""
-        _end_together(self._idle)
+        _kill_and_reap(self._idle)
         self._idle = []
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
@@ -109,10 +109,11 @@ class Pool:
             atexit.unregister(self.close)
 
     def pids(self) -> list[int]:
-        """Process ids of the idle workers, in the order in which the next run takes them."""
+        """Return the process ids of the idle workers, in the order in which the next run takes them."""
         return [worker.pid for worker in reversed(self._idle)]
 
     def _worker(self) -> Worker:
+        """Take a healthy idle worker, or fork a new one."""
         while self._idle:
             worker = self._idle.pop()
             if worker.finished_teardown() and not worker.has_ended():
@@ -130,7 +131,7 @@ class Pool:
         return folder
 
 
-def _end_together(workers: list[Worker]) -> None:
+def _kill_and_reap(workers: list[Worker]) -> None:
     for worker in workers:
         worker.kill()
     for worker in workers:
@@ -138,7 +139,7 @@ def _end_together(workers: list[Worker]) -> None:
 
 
 class _Run:
-    """One run in progress: gathers answers until all ranks came back, one failed, or time is up."""
+    """Collects the results of one `Pool.run` call until all ranks return, one fails, or the deadline passes."""
 
     def __init__(self, name: str, workers: list[Worker], stacks: list[Path], deadline_s: float, grace_s: float) -> None:
         self.name = name
@@ -152,7 +153,7 @@ class _Run:
         self._gone: set[int] = set()
 
     def collect(self, jobs: list[Job]) -> list[Any]:
-        """Send the jobs, wait, release the ranks; results by rank, or an error that tells the cause."""
+        """Send the jobs and wait. Return the results by rank, or raise `RankFailed` or `DeadlineExpired`."""
         end = time.monotonic() + self.deadline_s
         for rank, (worker, job) in enumerate(zip(self.workers, jobs, strict=True)):
             worker.begin(job)
@@ -171,10 +172,11 @@ class _Run:
 
     def end_all(self) -> None:
         """Kill and reap every worker of the run that is still there."""
-        _end_together([worker for rank, worker in enumerate(self.workers) if rank not in self._gone])
+        _kill_and_reap([worker for rank, worker in enumerate(self.workers) if rank not in self._gone])
         self._gone = set(range(len(self.workers)))
 
     def _hear(self, rank: int) -> None:
+        """Receive and record a rank's result, exception or death."""
         connection = self.workers[rank].connection
         del self._open[connection]
         try:
@@ -190,6 +192,7 @@ class _Run:
         self._failed.append((secondary, time_s, rank))
 
     def _note_death(self, rank: int) -> None:
+        """Reap a worker that died, and record its output and its signal or exit code."""
         self._failed.append((False, time.monotonic(), rank))
         self._keep_output(rank)
         status = self.workers[rank].end(LEAVE_S)
@@ -200,6 +203,7 @@ class _Run:
             self.ending.exited[rank] = os.waitstatus_to_exitcode(status)
 
     def _give_up(self) -> None:
+        """Record the stacks of the ranks that have not answered, and which of them are stopped."""
         for rank in self._open.values():
             if self.workers[rank].stopped():
                 self.ending.stopped.append(rank)
@@ -207,6 +211,7 @@ class _Run:
             self.ending.stuck[rank] = self.workers[rank].stacks(self.stacks[rank], STACKS)
 
     def _conclude(self) -> list[Any]:
+        """Release the workers and return their results, or raise the error that explains the failure."""
         if not self._failed and not self.ending.stuck:
             for worker in self.workers:
                 worker.connection.send("release")

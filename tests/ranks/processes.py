@@ -42,7 +42,7 @@ PRELOAD = (
 
 
 class Zygote(Forker):
-    """Starts `ranks.zygote` and asks it for workers and commands.
+    """Starts the fork server `ranks.zygote`, and asks it to fork workers and commands.
 
     Args:
         preload: modules that they find imported.
@@ -68,14 +68,14 @@ class Zygote(Forker):
         self._ready = False
 
     def ask(self, request: object, descriptors: Sequence[int] = ()) -> int:
-        """See `Forker.ask`; the first request waits until everything is imported."""
+        """Send a request and return the reply. The first request waits for the server to finish its imports."""
         if not self._ready and self.requests.recv(64) != b"ready":
             raise RuntimeError(f"the workers' parent process did not start (exit code {self._process.wait()})")
         self._ready = True
         return super().ask(request, descriptors)
 
     def fork(self) -> Worker:
-        """A new worker, ready for a job."""
+        """Fork a new worker that is ready for a job."""
         connection, theirs = Pipe()
         log = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the worker
         try:
@@ -85,7 +85,7 @@ class Zygote(Forker):
         return Worker(pid, connection, log, self.status)
 
     def status(self, pid: int) -> int:
-        """The wait status of a worker that has ended, which is then reaped."""
+        """Reap a worker that has exited, and return its wait status."""
         return self.ask(("status", pid))
 
     def close(self) -> None:
@@ -130,28 +130,28 @@ class Worker:
             return False
 
     def said(self) -> str:
-        """The last lines written to stdout and stderr since the job began."""
+        """Return the last lines that the worker wrote to stdout and stderr during this job."""
         size = os.fstat(self._log.fileno()).st_size - self._log_start
         text = os.pread(self._log.fileno(), size, self._log_start).decode(errors="replace")
         return "\n".join(text.splitlines()[-LOG_TAIL:])
 
     def stopped(self) -> bool:
-        """Whether the process is stopped by a signal."""
+        """Return whether the process is stopped by a signal."""
         stat = Path(f"/proc/{self.pid}/stat").read_text()
         return stat.rpartition(")")[2].split()[0] == "T"
 
     def stacks(self, path: Path, number: signal.Signals) -> str:
-        """Ask for the stacks of all threads (the worker writes them to `path`), continuing it if it is stopped."""
+        """Resume the worker, signal it to dump all thread stacks to `path`, and return them."""
         self.signal(signal.SIGCONT)
         self.signal(number)
         seen: list[int] = []
 
-        def settled() -> bool:
+        def is_dump_complete() -> bool:
             seen.append(path.stat().st_size if path.exists() else 0)
             return len(seen) > 2 and seen[-1] > 0 and seen[-1] == seen[-3]
 
         with contextlib.suppress(TimeoutError):
-            until(settled, deadline_s=10.0, what="the stacks")
+            until(is_dump_complete, deadline_s=10.0, what="the stacks")
         return path.read_text(errors="replace") if path.exists() else ""
 
     def signal(self, number: signal.Signals) -> None:
@@ -160,7 +160,7 @@ class Worker:
             signal.pidfd_send_signal(self._pidfd, number)
 
     def has_ended(self) -> bool:
-        """Whether the process is gone (and waits to be reaped)."""
+        """Return whether the process has exited, without reaping it."""
         return bool(wait([self._pidfd], 0.0))
 
     def end(self, patience_s: float = 0.0) -> int:
@@ -170,7 +170,7 @@ class Worker:
         return self._reap()
 
     def kill(self) -> None:
-        """SIGKILL to the worker and to its session."""
+        """Send SIGKILL to the worker and its process group."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         self.signal(signal.SIGKILL)

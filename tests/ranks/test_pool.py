@@ -23,6 +23,7 @@ MARKER = "RANKS_POOL_TEST"
 
 
 def total(context: Context, factor: float) -> float:
+    """Trigger the faults of step 0, and return the sum of `factor * (rank + 1)` over all ranks."""
     import torch
     import torch.distributed as dist
 
@@ -33,6 +34,7 @@ def total(context: Context, factor: float) -> float:
 
 
 def own_state(context: Context) -> tuple[int, str | None, bool, float, int]:
+    """Leave state behind. Return the pid, $GIVEN, whether a stale file existed, a random value and thread count."""
     import torch
 
     os.chdir(context.tmp)
@@ -42,7 +44,7 @@ def own_state(context: Context) -> tuple[int, str | None, bool, float, int]:
     return os.getpid(), os.environ.get("GIVEN"), left, float(torch.rand(())), torch.get_num_threads()
 
 
-def environment(context: Context) -> tuple[str | None, str | None]:
+def read_environment(context: Context) -> tuple[str | None, str | None]:
     return os.environ.get("LEFT_BEHIND"), os.environ.get("GIVEN")
 
 
@@ -52,6 +54,7 @@ def talk_over_store(context: Context) -> bytes:
 
 
 def fail_quietly(context: Context) -> None:
+    """Print a line, and raise on rank 1 while the other ranks wait in an all-reduce."""
     print("a word before the end")
     if context.rank == 1:
         raise ValueError("the real cause")
@@ -59,6 +62,7 @@ def fail_quietly(context: Context) -> None:
 
 
 def outlive_a_peer(context: Context) -> str:
+    """Trigger the faults of step 3, and report whether an all-reduce then finds a peer missing."""
     import torch
     import torch.distributed as dist
 
@@ -75,12 +79,12 @@ def hang_on_rank_0(context: Context) -> None:
         signal.pause()
 
 
-def leave(context: Context) -> None:
+def exit_on_rank_1(context: Context) -> None:
     if context.rank == 1:
         os._exit(7)
 
 
-def not_picklable(context: Context) -> object:
+def return_unpicklable(context: Context) -> object:
     return lambda: None
 
 
@@ -146,7 +150,7 @@ def test_pool_runs_are_isolated(pool: Pool) -> None:
     assert not first[2] and not second[2]
     assert first[3] == second[3]
     assert first[4] == second[4] == 1
-    assert pool.run(environment, 1) == [(None, None)]
+    assert pool.run(read_environment, 1) == [(None, None)]
 
 
 def test_ranks_share_a_store(pool: Pool) -> None:
@@ -184,7 +188,7 @@ def test_results_of_surviving_ranks_are_kept(pool: Pool) -> None:
 
 def test_exit_code_is_reported(pool: Pool) -> None:
     with pytest.raises(RankFailed, match="rank 1 left with exit code 7") as caught:
-        pool.run(leave, 2, grace_s=0.2)
+        pool.run(exit_on_rank_1, 2, grace_s=0.2)
     assert caught.value.exited == {1: 7}
 
 
@@ -251,7 +255,7 @@ def test_invalid_pool_calls_are_refused(pool: Pool) -> None:
     with pytest.raises(ValueError, match="the pool has 1 to 8 ranks"):
         pool.run(total, 9, 1.0)
     with pytest.raises(RankFailed, match="pickle"):
-        pool.run(not_picklable, 1)
+        pool.run(return_unpicklable, 1)
 
 
 INNER = """
@@ -281,7 +285,7 @@ INNER = """
 """
 
 
-def _inner_session(folder: Path, test: str) -> subprocess.Popen[bytes]:
+def _start_inner_pytest(folder: Path, test: str) -> subprocess.Popen[bytes]:
     (folder / "test_inner.py").write_text(textwrap.dedent(INNER))
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--rootdir={folder}", "-k", test]
     path = os.pathsep.join([str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])])
@@ -290,7 +294,7 @@ def _inner_session(folder: Path, test: str) -> subprocess.Popen[bytes]:
         return subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output)
 
 
-def _left(folder: Path) -> list[int]:
+def _find_leftover_pids(folder: Path) -> list[int]:
     left = []
     for process in psutil.process_iter():
         try:
@@ -301,17 +305,17 @@ def _left(folder: Path) -> list[int]:
     return left
 
 
-def _workers(folder: Path) -> list[int]:
+def _read_worker_pids(folder: Path) -> list[int]:
     return [int(path.name) for path in folder.iterdir() if path.name.isdigit()]
 
 
 @pytest.mark.parametrize("end", [None, signal.SIGINT, signal.SIGKILL])
 @pytest.mark.long
 def test_no_pool_process_outlives_the_pytest_session(tmp_path: Path, end: signal.Signals | None) -> None:
-    session = _inner_session(tmp_path, "test_runs" if end is None else "test_waits")
+    session = _start_inner_pytest(tmp_path, "test_runs" if end is None else "test_waits")
     try:
         if end is not None:
-            until(lambda: len(_workers(tmp_path)) == 2, deadline_s=40, what="the inner workers")
+            until(lambda: len(_read_worker_pids(tmp_path)) == 2, deadline_s=40, what="the inner workers")
             session.send_signal(end)
         code = session.wait(40)
     finally:
@@ -319,5 +323,5 @@ def test_no_pool_process_outlives_the_pytest_session(tmp_path: Path, end: signal
         session.wait()
     expected = {None: 0, signal.SIGINT: 2, signal.SIGKILL: -signal.SIGKILL}[end]
     assert code == expected, (tmp_path / "output").read_text()
-    assert len(_workers(tmp_path)) == (3 if end is None else 2)
-    until(lambda: not _left(tmp_path), deadline_s=5, what="the end of all children")
+    assert len(_read_worker_pids(tmp_path)) == (3 if end is None else 2)
+    until(lambda: not _find_leftover_pids(tmp_path), deadline_s=5, what="the end of all children")

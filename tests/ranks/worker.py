@@ -62,7 +62,7 @@ def serve(connection_fd: int, log_fd: int) -> None:
         except EOFError:
             return
         try:
-            _perform(job, connection)
+            _run_job(job, connection)
             if _count_threads() > RETIRE_THREADS:
                 connection.send("retired")
                 return
@@ -74,7 +74,8 @@ def serve(connection_fd: int, log_fd: int) -> None:
             return
 
 
-def _perform(job: Job, connection: Connection) -> None:
+def _run_job(job: Job, connection: Connection) -> None:
+    """Call the job's function, send its result, and keep the process group open until the pool releases it."""
     sys.path[:] = job.path
     with _isolate_job(job), _default_group(job) as context:
         module, name = job.call
@@ -119,6 +120,7 @@ def _isolate_job(job: Job) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _default_group(job: Job) -> Iterator[Context]:
+    """Initialize the job's default process group and yield its `Context`. Destroy the group after success."""
     path = job.folder / "store"
     store = FileStore(str(path), job.world_size)
     timeout = datetime.timedelta(seconds=job.timeout_s)

@@ -31,9 +31,9 @@ PACKET = 1 << 17
 
 
 def main() -> Command | None:
-    """Serve until the parent exits. In a child forked to run a command, return that command."""
+    """Preload modules and serve fork requests until the parent exits. In a forked child, return its command."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, _leave)
+    signal.signal(signal.SIGTERM, _exit_on_signal)
     die_with_parent(int(sys.argv[1]), signal.SIGTERM)
     requests = socket.socket(fileno=int(sys.argv[2]))
     del os.environ[commands.ROOM]
@@ -46,7 +46,7 @@ def main() -> Command | None:
 
 
 def serve(requests: socket.socket) -> Command | None:
-    """Answer requests until the socket closes; see `main`."""
+    """Fork and reap processes on request until the socket closes. In a forked child, return its command."""
     workers: set[int] = set()
     try:
         while True:
@@ -74,10 +74,11 @@ def serve(requests: socket.socket) -> Command | None:
                 os.close(descriptor)
             requests.send(str(answer).encode())
     finally:
-        _reap(workers)
+        _kill_and_reap(workers)
 
 
 def _import(name: str) -> None:
+    """Import a module. A name that ends in `.*` also imports its submodules."""
     package = importlib.import_module(name.removesuffix(".*"))
     if name.endswith(".*"):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
@@ -86,7 +87,7 @@ def _import(name: str) -> None:
                     importlib.import_module(module.name)
 
 
-def _leave(number: int, frame: object) -> NoReturn:
+def _exit_on_signal(number: int, frame: object) -> NoReturn:
     raise SystemExit(0)
 
 
@@ -131,7 +132,7 @@ def _fork_worker(requests: socket.socket, connection: int, log: int) -> int:
         os._exit(code)
 
 
-def _reap(workers: set[int]) -> None:
+def _kill_and_reap(workers: set[int]) -> None:
     for pid in workers:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)

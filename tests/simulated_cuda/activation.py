@@ -21,7 +21,7 @@ def activate_on_import() -> None:
 
 
 def activate() -> None:
-    """Complete the device after the library and torch have been loaded, in that order."""
+    """Patch PyTorch to use the simulated device. The native library must have been loaded before torch."""
     from simulated_cuda import cuda_module, operators, process_groups, threads
 
     start_listening()
@@ -36,6 +36,8 @@ def activate() -> None:
 
 
 class _TorchLoader(SourceFileLoader):
+    """Loads the native library before torch, and activates the simulated device after it."""
+
     def exec_module(self, module: ModuleType) -> None:
         native()
         super().exec_module(module)
@@ -43,6 +45,8 @@ class _TorchLoader(SourceFileLoader):
 
 
 class _BitsandbytesLoader(SourceFileLoader):
+    """Imports bitsandbytes without CUDA, and registers its 4-bit kernels for the simulated device."""
+
     def exec_module(self, module: ModuleType) -> None:
         """Hide the device during the import, which would otherwise load the real CUDA runtime."""
         from unittest import mock
@@ -60,6 +64,8 @@ _LOADERS = {"torch": _TorchLoader, "bitsandbytes": _BitsandbytesLoader}
 
 
 class _TorchFinder:
+    """An import hook that installs the custom loaders for torch and bitsandbytes."""
+
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name) if name in _LOADERS else None

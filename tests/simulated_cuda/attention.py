@@ -35,6 +35,7 @@ def _attention(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> Tensor:
+    """Run the CPU's flash attention for inputs that have a fused kernel, and the math fallback otherwise."""
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = torch.full_like(attn_mask, -math.inf, dtype=query.dtype).masked_fill(attn_mask, 0.0)
     dense = all(x.dim() == 4 and x.stride(-1) == 1 and x.size(-1) == query.size(-1) for x in (query, key, value))
@@ -68,6 +69,7 @@ def _varlen_weights(query: Tensor, key: Tensor, offsets: tuple[Tensor, Tensor], 
 
 
 def _varlen_forward(query, key, value, query_offsets, key_offsets, max_q, max_k, _dropout, causal, *_, **options):
+    """Implement `_flash_attention_forward` for packed sequences. All results but the first are placeholders."""
     has_window = causal or options.get("window_size_left") not in (None, -1) or options.get("window_size_right") == 0
     if not has_window and max_q > 128 and torch.cuda.get_device_capability()[0] in (9, 10):
         raise RuntimeError("PyTorch 2.14 would run this call with cuDNN, even if that is disabled.")
@@ -80,6 +82,7 @@ def _varlen_forward(query, key, value, query_offsets, key_offsets, max_q, max_k,
 
 
 def _varlen_backward(gradient, query, key, value, _output, _lse, *rest, **options):
+    """Implement `_flash_attention_backward` for packed sequences."""
     scale = options.get("scale") or query.shape[-1] ** -0.5
     weights = _varlen_weights(query, key, rest[:2], rest[5], scale)
     grad_weights = torch.einsum("qhd,khd->hqk", gradient.float(), value.float())

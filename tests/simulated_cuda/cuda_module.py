@@ -32,7 +32,7 @@ class Event(torch.Event):
 
 
 def patch_cuda_module() -> None:
-    """Replace the functions. Each is a distinct object, which Dynamo's tables require."""
+    """Replace the functions of `torch.cuda`. Each replacement is a distinct object, as Dynamo's tables require."""
     vars(torch.cuda).update(
         _initialized=True,
         _lazy_init=lambda: None,
@@ -83,15 +83,18 @@ def _device_count() -> int:
 
 
 def _index(device: Device) -> int:
+    """Return the index of `device`, or that of the current device if it has none."""
     index = device if device is None or isinstance(device, int) else torch.device(device).index
     return accelerator.current_device_index() if index is None else index
 
 
 def _exchange_device(index: int) -> int:
+    """Select a device, and return the previous device's index. A negative index does nothing and returns -1."""
     return torch._C._accelerator_exchangeDevice(index) if index >= 0 else -1
 
 
 def _properties(device: Device = None) -> SimpleNamespace:
+    """Imitate `torch.cuda.get_device_properties`, with the name and capability from the environment."""
     major, minor = map(int, os.environ.get("SIMULATED_CUDA_CAPABILITY", "8.0").split("."))
     index = _index(device)
     return SimpleNamespace(

@@ -15,7 +15,7 @@ SHOWN_FRAMES = 14
 
 
 def log_hazard(record: Record) -> None:
-    """Append a hazard to the log."""
+    """Append a hazard, such as a race between streams, to the log that fails the current test."""
     text = "\n    ".join(
         [f"{record.name}, in thread {record.thread} at {record.location}", *record.stack[:SHOWN_FRAMES]]
     )

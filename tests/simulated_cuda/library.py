@@ -22,7 +22,7 @@ def is_active() -> bool:
 
 @functools.cache
 def native() -> ctypes.PyDLL:
-    """Return the library. Its functions do not block, so they keep the GIL."""
+    """Load the simulated device's C++ library. Its functions do not block, so they keep the GIL."""
     library = ctypes.PyDLL(os.environ[LIBRARY_VARIABLE])
     library.send_signal.argtypes = library.receive_signal.argtypes = [ctypes.c_int64]
     library.launch_idle_kernel.argtypes = [ctypes.c_char_p, ctypes.c_double]

@@ -57,6 +57,7 @@ def register_4bit_kernels() -> None:
 
 
 def _kernel_kind(name: str) -> str | None:
+    """Return which kind of simulated kernel an operator needs, or None if it needs none."""
     namespace, _, overload = name.partition("::")
     if namespace != "aten" or _has_kernel(name, "CUDA"):
         return None
@@ -68,6 +69,7 @@ def _kernel_kind(name: str) -> str | None:
 
 
 def _check_host_read(tensor: torch.Tensor, method: str) -> None:
+    """Report a hazard if the host reads a CPU tensor that the device may still be writing."""
     if type(tensor) is torch.Tensor and tensor.is_cpu:
         torch.ops.simulated_cuda.check_host_read(tensor, f"Tensor.{method}")
 
@@ -95,11 +97,11 @@ def _histc(values: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
 def _nondeterministic_with_indices(reduce: Callable[..., Any]) -> Callable[..., Any]:
     """Refuse a reduction along a dimension in deterministic mode, as CUDA does for medians."""
 
-    def checked(values: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+    def checked_reduce(values: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         if values.is_cuda and (args or "dim" in kwargs) and torch.get_deterministic_debug_mode() == 2:
             raise RuntimeError(
                 f"{reduce.__name__} CUDA with indices output does not have a deterministic implementation"
             )
         return reduce(values, *args, **kwargs)
 
-    return checked
+    return checked_reduce

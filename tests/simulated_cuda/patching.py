@@ -10,11 +10,11 @@ Hook = Callable[[Any], object]
 
 
 def hook_method(owner: type, name: str, *, before: Hook | None = None, after: Hook | None = None) -> None:
-    """Call the hooks with the instance around every call of the method."""
+    """Patch a method so that `before(self)` and `after(self)` run around every call."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
-    def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def hooked_method(self: Any, *args: Any, **kwargs: Any) -> Any:
         if before:
             before(self)
         result = original(self, *args, **kwargs)
@@ -22,4 +22,4 @@ def hook_method(owner: type, name: str, *, before: Hook | None = None, after: Ho
             after(self)
         return result
 
-    setattr(owner, name, method)
+    setattr(owner, name, hooked_method)

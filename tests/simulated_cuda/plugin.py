@@ -70,13 +70,14 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     """Fail the phase of a test in which any process logged a hazard, and enforce `--require-gpu`."""
     report = yield
     if is_active() and (hazards := take_hazards()):
-        _fail(report, "\n".join([f"Hazards on the simulated device: {len(hazards)}", *hazards[:SHOWN_HAZARDS]]))
+        _mark_failed(report, "\n".join([f"Hazards on the simulated device: {len(hazards)}", *hazards[:SHOWN_HAZARDS]]))
     elif report.skipped and not hasattr(report, "wasxfail") and _must_run(item):
-        _fail(report, f"--require-gpu forbids skipping this test. {report.longrepr[2]}")
+        _mark_failed(report, f"--require-gpu forbids skipping this test. {report.longrepr[2]}")
     return report
 
 
 def _must_run(item: pytest.Item) -> bool:
+    """Return whether `--require-gpu` forbids skipping this test."""
     if not (item.config.getoption("--require-gpu") and item.get_closest_marker("gpu")):
         return False
     import torch
@@ -84,7 +85,7 @@ def _must_run(item: pytest.Item) -> bool:
     return is_active() or not torch.cuda.is_available()
 
 
-def _fail(report: pytest.TestReport, text: str) -> None:
+def _mark_failed(report: pytest.TestReport, text: str) -> None:
     report.longrepr = f"{report.longrepr}\n\n{text}" if report.failed else text
     report.outcome = "failed"
     vars(report).pop("wasxfail", None)

@@ -21,6 +21,7 @@ def patch_process_groups() -> None:
 
 
 def _new_group(size: int, rank: int, ranks: list[int], backend: str, *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+    """Create a process group with Gloo in place of NCCL, which still reports the requested backend."""
     config = c10d.BackendConfig(backend)
     name = config.get_device_backend_map().get("cuda")
     substitute = str(config).replace("nccl", "gloo") if name == "nccl" else backend

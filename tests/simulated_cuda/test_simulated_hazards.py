@@ -40,15 +40,18 @@ def read_on_side_stream(tensor: torch.Tensor, wait: bool = True) -> torch.Stream
 
 
 def start_download() -> torch.Tensor:
+    """Start an asynchronous device-to-host copy, and return its pinned buffer."""
     return torch.empty(8, pin_memory=True).copy_(ones(), non_blocking=True)
 
 
 def read_after_write(correct: bool) -> None:
+    """Read a new tensor on a side stream, which waits for the write only if `correct`."""
     tensor = ones()
     read_on_side_stream(tensor, wait=correct).synchronize()
 
 
 def write_after_read(correct: bool) -> None:
+    """Write to a slice while a side stream reads another. The slices overlap unless `correct`."""
     tensor = ones()
     side = read_on_side_stream(tensor[:4])
     tensor[4 if correct else 3 :].zero_()
@@ -56,6 +59,7 @@ def write_after_read(correct: bool) -> None:
 
 
 def event_recorded_too_early(correct: bool) -> None:
+    """Wait for an event before reading a tensor. The event follows the write only if `correct`."""
     event = torch.cuda.current_stream().record_event()
     tensor = ones()
     if correct:
@@ -74,6 +78,7 @@ def free_without_record_stream(correct: bool) -> None:
 
 
 def reuse_before_joining(correct: bool) -> None:
+    """Reuse freed memory that a side stream still reads, waiting for that stream only if `correct`."""
     side = read_on_side_stream(ones())
     if correct:
         torch.cuda.current_stream().wait_stream(side)
@@ -81,6 +86,7 @@ def reuse_before_joining(correct: bool) -> None:
 
 
 def read_during_download(correct: bool) -> None:
+    """Read the target of a device-to-host copy, waiting for the copy only if `correct`."""
     buffer = start_download()
     event = torch.cuda.current_stream().record_event()
     while not event.query() and correct:
@@ -89,11 +95,13 @@ def read_during_download(correct: bool) -> None:
 
 
 def numpy_during_download(correct: bool) -> None:
+    """Call `numpy()` on the target of a device-to-host copy, which blocks only if `correct`."""
     buffer = ones().to("cpu", non_blocking=not correct)
     buffer.numpy()
 
 
 def write_during_upload(correct: bool) -> None:
+    """Overwrite the source of a host-to-device copy, waiting for the copy only if `correct`."""
     buffer = torch.ones(8).pin_memory()
     buffer.to("cuda", non_blocking=True)
     buffer.sum()
@@ -103,7 +111,7 @@ def write_during_upload(correct: bool) -> None:
 
 
 def wait_on_another_thread(correct: bool) -> None:
-    """The other thread always waits first, but only the queue tells this thread so."""
+    """Read a tensor after another thread synchronizes. Only if `correct` does a queue order the two threads."""
     tensor, messages = ones(), queue.Queue()
     started, waited = threading.Lock(), threading.Lock()
 
@@ -126,6 +134,7 @@ def wait_on_another_thread(correct: bool) -> None:
 
 
 def hand_over_to_an_executor(correct: bool) -> None:
+    """Read the target of a device-to-host copy in a thread pool, waiting for the copy only if `correct`."""
     with ThreadPoolExecutor(1) as executor:
         executor.submit(int).result()
         buffer = start_download()
@@ -157,6 +166,7 @@ def test_hazard_detector_reports_only_the_injected_fault(program: Callable[[bool
 
 
 def use_collectives(context: Context, correct: bool) -> tuple[float, float]:
+    """Read an asynchronous all-reduce's result, and all-reduce a pending copy. Wait for each only if `correct`."""
     torch.cuda.set_device(context.rank)
     tensor = ones()
     work = dist.all_reduce(tensor, group=dist.new_group(backend="nccl"), async_op=True)
@@ -189,6 +199,7 @@ def test_hazards_of_child_processes_are_collected(tmp_path: Path, fresh: bool) -
 
 
 def train_with_torch(context: Context, layout: str, device: str) -> list[float]:
+    """Train three steps with PyTorch's own HSDP or DDP, and return the losses."""
     from torch.distributed.fsdp import fully_shard
 
     torch.cuda.set_device(context.rank)

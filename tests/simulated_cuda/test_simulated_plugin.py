@@ -22,7 +22,7 @@ def test_download(non_blocking):
 """
 
 
-def run_session(folder: Path, *options: str, **variables: str) -> str:
+def run_inner_pytest(folder: Path, *options: str, **variables: str) -> str:
     (folder / "test_inner.py").write_text(INNER_TESTS)
     (folder / "pytest.ini").write_text("[pytest]\nmarkers = gpu\n")
     env = {name: value for name, value in os.environ.items() if not name.startswith(("SIMULATED_CUDA", "PYTEST"))}
@@ -33,7 +33,7 @@ def run_session(folder: Path, *options: str, **variables: str) -> str:
 
 @pytest.mark.gpu(simulated=True)
 def test_cuda_hazard_fails_only_the_offending_test(tmp_path: Path) -> None:
-    output = run_session(tmp_path, XDG_CACHE_HOME=str(Path(os.environ[LIBRARY_VARIABLE]).parents[1]))
+    output = run_inner_pytest(tmp_path, XDG_CACHE_HOME=str(Path(os.environ[LIBRARY_VARIABLE]).parents[1]))
     assert "1 failed, 1 passed" in output
     assert "pinned buffer in flight" in output
 
@@ -41,7 +41,7 @@ def test_cuda_hazard_fails_only_the_offending_test(tmp_path: Path) -> None:
 @pytest.mark.gpu(simulated=True)
 @pytest.mark.parametrize(("options", "outcome"), [((), "2 skipped"), (("--require-gpu",), "2 errors")])
 def test_a_missing_compiler_skips_unless_required(tmp_path: Path, options: tuple[str, ...], outcome: str) -> None:
-    output = run_session(tmp_path, *options, CXX="no-such-compiler", XDG_CACHE_HOME=str(tmp_path / "cache"))
+    output = run_inner_pytest(tmp_path, *options, CXX="no-such-compiler", XDG_CACHE_HOME=str(tmp_path / "cache"))
     assert outcome in output
     assert "no-such-compiler is not installed" in output
 

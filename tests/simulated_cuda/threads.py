@@ -16,7 +16,7 @@ from simulated_cuda.patching import hook_method
 
 
 def follow_signals() -> None:
-    """Patch the standard library's threads and conditions, and PyTorch's futures."""
+    """Patch threads, conditions, events and futures, so that the race detector sees how threads synchronize."""
     hook_method(threading.Thread, "start", before=_send)
     hook_method(threading.Thread, "_bootstrap_inner", before=_begin_thread)
     hook_method(threading.Thread, "_delete", before=_send)
@@ -34,18 +34,22 @@ def follow_signals() -> None:
 
 
 def _begin_thread(thread: threading.Thread) -> None:
+    """Register a new thread with the race detector, ordered after the call that started it."""
     native().begin_python_thread()
     _receive(thread)
 
 
 def _send(carrier: object) -> None:
+    """Publish, through a synchronization object, which device work this thread has waited for."""
     native().send_signal(_channel(carrier))
 
 
 def _receive(carrier: object) -> None:
+    """Let this thread inherit the waits that others have published through a synchronization object."""
     native().receive_signal(_channel(carrier))
 
 
 def _channel(carrier: object) -> int:
+    """Return the id of a synchronization object. Conditions that share a lock have the same id."""
     # The conditions of one queue share a lock.
     return id(carrier._lock if isinstance(carrier, threading.Condition) else carrier)

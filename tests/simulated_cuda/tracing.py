@@ -23,7 +23,7 @@ _INTERNAL = re.compile(r"torch/|simulated_cuda/(?!test_)")
 
 
 class Kind(enum.IntEnum):
-    """Mirrors `Kind` in native/reporting.h."""
+    """The type of an event that the device reports. It mirrors `Kind` in native/reporting.h."""
 
     HAZARD = 0
     OPERATION = 1
@@ -68,7 +68,7 @@ class Trace:
     host_to_device_bytes: int = 0
 
     def add(self, kind: Kind, record: Record, size: int) -> None:
-        """Add one report of the device."""
+        """Record one event that the device reported."""
         match kind:
             case Kind.OPERATION:
                 self.operations.append(record)
@@ -114,6 +114,7 @@ def start_listening() -> None:
 
 @ctypes.CFUNCTYPE(None, c_int, c_char_p, c_bool, c_int64, POINTER(c_int64), c_int64, c_int64)
 def _receive(kind: int, name: bytes, training: bool, stream: int, clock: Sequence[int], length: int, size: int) -> None:
+    """Add an event from the native library to all open traces, with its Python stack, and log it if it is a hazard."""
     frames = list(traceback.walk_stack(sys._getframe()))[1:]
     stack = tuple(f"{_short_path(frame.f_code.co_filename)}:{line} {frame.f_code.co_name}" for frame, line in frames)
     location = next((entry.rpartition(" ")[0] for entry in stack if not _INTERNAL.match(entry)), "torch")

@@ -20,6 +20,7 @@ def install(replace: Callable[[type, str, Any], None] = setattr) -> None:
     from trainingkit.kernels.moments import NumbaMoments, TritonMoments
 
     def follow_async(mean: torch.Tensor, square: torch.Tensor, share: float) -> torch.Tensor:
+        """Run `NumbaMoments.follow` on device tensors, and return its result as a device scalar."""
         return mean.new_full((), _on_device(NumbaMoments.follow, "follow", writes={0})(mean, square, share))
 
     for kernel, name, method in (
@@ -37,9 +38,9 @@ def install(replace: Callable[[type, str, Any], None] = setattr) -> None:
 def _on_device(function: Callable[..., Any], name: str, *, writes: set[int]) -> Callable[..., Any]:
     """Adapt a CPU kernel to device tensors. `writes` holds the positions of the arguments that it modifies."""
 
-    def convert(value: Any, write: bool) -> Any:
+    def to_host(value: Any, write: bool) -> Any:
         if isinstance(value, tuple):
-            return tuple(convert(each, write) for each in value)
+            return tuple(to_host(each, write) for each in value)
         return kernel_argument(value, write, f"triton::{name}") if isinstance(value, torch.Tensor) else value
 
-    return lambda *arguments: function(*(convert(value, index in writes) for index, value in enumerate(arguments)))
+    return lambda *arguments: function(*(to_host(value, index in writes) for index, value in enumerate(arguments)))
