@@ -19,20 +19,20 @@ BASES = ("origin/main", "origin/HEAD", "main")
 
 
 def changed() -> set[Path]:
-    """Files that differ from where this branch left the main one, the untracked ones included."""
+    """Return the files that changed since this branch left the main one, including untracked files."""
     start = next((found for name in BASES if (found := _git("merge-base", "HEAD", name))), "HEAD")
     names = _git("diff", "--name-only", start) + _git("ls-files", "--others", "--exclude-standard")
     return {ROOT / name for name in names.splitlines()}
 
 
 def affected(changes: Iterable[Path]) -> list[Path]:
-    """The test files that the changes touch, the nearest first."""
+    """Return the test files that depend on the changed files, those with the shortest import chain first."""
     changes = list(changes)
     modules = {name: path for folder in ("src", "tests") for name, path in _modules(ROOT / folder)}
-    imports = {path: _imports(path, modules) for path in modules.values()}
+    imports = {path: _find_imported_files(path, modules) for path in modules.values()}
     reached = {path for path in changes if path.suffix == ".py"}
     others = [path.name for path in changes if path.suffix != ".py"]
-    reached |= {path for path in imports if path.name.startswith("test_") and _names(path, others)}
+    reached |= {path for path in imports if path.name.startswith("test_") and _mentions_any(path, others)}
     nearest, grown = [], reached & set(imports)
     while grown:
         nearest += sorted(path for path in grown if path.name.startswith("test_"))
@@ -42,7 +42,7 @@ def affected(changes: Iterable[Path]) -> list[Path]:
 
 
 def _modules(folder: Path) -> Iterable[tuple[str, Path]]:
-    """Modules by the name that they are imported under; pytest also puts the folder of each test on the path."""
+    """Yield each module's import name and path. Modules in `tests` are also importable by their bare name."""
     for path in folder.rglob("*.py"):
         parts = path.relative_to(folder).with_suffix("").parts
         yield ".".join(parts[:-1] if parts[-1] == "__init__" else parts), path
@@ -50,14 +50,14 @@ def _modules(folder: Path) -> Iterable[tuple[str, Path]]:
             yield path.stem, path
 
 
-def _imports(path: Path, modules: dict[str, Path]) -> set[Path]:
+def _find_imported_files(path: Path, modules: dict[str, Path]) -> set[Path]:
     names = set()
     for source, taken in IMPORT.findall(path.read_text(encoding="utf-8")):
         names |= {source, *(f"{source}.{name}" for name in re.findall(r"\w+", taken))}
     return {modules[name] for name in names if name in modules}
 
 
-def _names(path: Path, others: list[str]) -> bool:
+def _mentions_any(path: Path, others: list[str]) -> bool:
     text = path.read_text(encoding="utf-8")
     return any(name in text for name in others)
 

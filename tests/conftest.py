@@ -49,7 +49,7 @@ def can_lab() -> None:
 
 @pytest.fixture(scope="session")
 def pool() -> Iterator[Pool]:
-    """The one pool of Gloo workers; see `ranks.pool`."""
+    """Yield the session's pool of Gloo workers. See `ranks.pool`."""
     pool = Pool()
     yield pool
     pool.close()

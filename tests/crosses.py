@@ -10,7 +10,7 @@ import pytest
 
 
 def crossed(*values: Iterable[Any], quick: Collection[tuple[Any, ...]]) -> list[Any]:
-    """Every combination for `parametrize`. Those that are not in `quick` are marked `slow`.
+    """Return the Cartesian product for `parametrize`. Combinations that are not in `quick` are marked `slow`.
 
     crossed([1, 2, 3], ["a", "b"], quick=[(1, "a"), (2, "b"), (3, "a")])
     """

@@ -49,7 +49,7 @@ eval = {{ samples = 4 }}
 
 
 def train(source: Path, name: str) -> list[tuple]:
-    """Train a recipe with the package in `source`, and return the numbers of each step and evaluation."""
+    """Train and resume a recipe with the package in `source`. Return its losses, gradient norms and metrics."""
     workers, pretrained, settings = RECIPES[name]
     if pretrained:
         recipe = ["finetune", "--model", str(INPUTS / pretrained[0]), "--data", str(INPUTS / f"{pretrained[1]}.jsonl")]
@@ -72,6 +72,7 @@ def train(source: Path, name: str) -> list[tuple]:
 
 
 def main() -> int:
+    """Train each recipe with both source trees, and return 1 if any results differ."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("before", type=Path, help="a folder that holds the package trainingkit")
     parser.add_argument("after", type=Path)

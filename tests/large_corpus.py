@@ -28,6 +28,7 @@ def write_corpus(path: Path, n_bytes: int) -> None:
 
 
 def main() -> None:
+    """Generate a corpus, and print the time and peak memory of each phase of tokenizing it."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("size")
     parser.add_argument("--format", choices=("txt", "jsonl"), default="jsonl")

@@ -110,6 +110,7 @@ def run_case(name: str, base: Path, data: Path, folder: Path) -> None:
 
 
 def main() -> None:
+    """Write a large checkpoint, and train, resume and export it under each case's memory limit."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--size", choices=SHAPES, default="1.1B")
     parser.add_argument("--only", choices=CASES, help="run one case")

@@ -47,7 +47,7 @@ class CpuTimeReporter:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> Iterator[None]:
-        """Called at the end of each phase."""
+        """Attach the CPU time of the finished phase to its report."""
         report: Any = yield
         now_s = spent_s()
         report.user_properties = [*report.user_properties, (f"{NAME} {call.when}", now_s - self.before_s)]
@@ -55,7 +55,7 @@ class CpuTimeReporter:
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        """Called for each phase, on the controller too."""
+        """Add a phase's CPU time to its test's total. This also runs on the xdist controller."""
         self.by_test[report.nodeid] += dict(report.user_properties).get(f"{NAME} {report.when}", 0.0)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:

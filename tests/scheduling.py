@@ -68,7 +68,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep the order of `DEAREST` where files go to several workers; xdist's own is by number of tests."""
+    """Stop xdist from reordering files by their number of tests, and start each worker's fork server early."""
     if hasattr(config.option, "loadscopereorder"):
         config.option.loadscopereorder = False
     if hasattr(config, "workerinput") and config.option.markexpr != "hub":
@@ -101,26 +101,28 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Run one test with its fixtures. Time spent waiting does not count toward its timeout."""
-    with _alone() if item.get_closest_marker("alone") else _beside_others():
+    with _exclusive_test_lock() if item.get_closest_marker("alone") else _shared_test_lock():
         return (yield)
 
 
 @contextlib.contextmanager
-def _beside_others() -> Iterator[None]:
-    with _locked(_WAITING, fcntl.LOCK_SH):  # behind a test that waits to be alone
+def _shared_test_lock() -> Iterator[None]:
+    """Run alongside other tests, but let a waiting `alone` test go first."""
+    with _hold_file_lock(_WAITING, fcntl.LOCK_SH):  # behind a test that waits to be alone
         pass
-    with _locked(_RUNNING, fcntl.LOCK_SH):
+    with _hold_file_lock(_RUNNING, fcntl.LOCK_SH):
         yield
 
 
 @contextlib.contextmanager
-def _alone() -> Iterator[None]:
-    with _locked(_WAITING, fcntl.LOCK_EX), _locked(_RUNNING, fcntl.LOCK_EX):
+def _exclusive_test_lock() -> Iterator[None]:
+    """Block new tests from starting, and wait for the running ones to finish."""
+    with _hold_file_lock(_WAITING, fcntl.LOCK_EX), _hold_file_lock(_RUNNING, fcntl.LOCK_EX):
         yield
 
 
 @contextlib.contextmanager
-def _locked(path: Path, kind: int) -> Iterator[None]:
+def _hold_file_lock(path: Path, kind: int) -> Iterator[None]:
     with open(path, "rb") as handle:
         fcntl.flock(handle, kind)
         yield

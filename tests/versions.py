@@ -35,6 +35,7 @@ def pin_to_floor(requirement: str) -> str:
 
 
 def main() -> int:
+    """Install the project with its oldest or newest dependencies in a virtual environment."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("versions", choices=["oldest", "newest"])
     parser.add_argument("folder", type=Path, help="the environment; an existing one is updated")

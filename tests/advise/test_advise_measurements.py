@@ -18,7 +18,7 @@ SIZES = {"first": 70_000, "norm": 300, "second": 9_000}
 SHAPE = BucketShape(tuple(SIZES), SIZES)
 
 
-class Counting(Loopback):
+class CountingLoopback(Loopback):
     """Counts what a real communicator would send."""
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor):
@@ -34,13 +34,13 @@ class Counting(Loopback):
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("level", LEVELS[1:], ids=str)
 def test_predicted_bytes_match_real_exchange_rounds(monkeypatch, level: Level, ranks: int):
-    communicators: list[Counting] = []
+    communicators: list[CountingLoopback] = []
 
-    def communicator(ranks: int) -> Counting:
-        communicators.append(Counting(ranks))
+    def make_communicator(ranks: int) -> CountingLoopback:
+        communicators.append(CountingLoopback(ranks))
         return communicators[-1]
 
-    monkeypatch.setattr("trainingkit.advise.codec_time.Loopback", communicator)
+    monkeypatch.setattr("trainingkit.advise.codec_time.Loopback", make_communicator)
     bench = CodecBenchmark.from_levels(LEVELS, {"first", "second"}, ranks)
     gradient = torch.randn(sum(SIZES.values()), generator=torch.Generator().manual_seed(0))
     before = gradient.clone()

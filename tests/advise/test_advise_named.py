@@ -19,7 +19,7 @@ LADDER = all_levels()
 RANKS = 4
 
 
-def named(codec: str, *, normalise: bool = False) -> RecipeCodec:
+def load_recipe_codec(codec: str, *, normalise: bool = False) -> RecipeCodec:
     found = read_recipe_codec(load_kit_config({"sync": {"codec": codec, "normalise": normalise}}).sync)
     assert found is not None
     return found
@@ -36,7 +36,7 @@ def named(codec: str, *, normalise: bool = False) -> RecipeCodec:
     ],
 )
 def test_recipe_codec_is_matched_to_an_auto_level(codec: str, normalise: bool, level: Level) -> None:
-    own = named(codec, normalise=normalise).index_in(LADDER)
+    own = load_recipe_codec(codec, normalise=normalise).index_in(LADDER)
     assert (LADDER[own.index], own.added) == (level, False)
 
 
@@ -50,15 +50,15 @@ def test_recipe_codec_is_matched_to_an_auto_level(codec: str, normalise: bool, l
     ],
 )
 def test_unmatched_codec_is_appended_to_the_levels(codec: str, level: Level) -> None:
-    found = named(codec)
+    found = load_recipe_codec(codec)
     own = found.index_in(LADDER)
     assert found.level == level and own.added and own.index == len(LADDER)
 
 
 def test_embeddings_setting_distinguishes_levels() -> None:
-    own = named("all|int4").index_in(LADDER, compress_more=True)
+    own = load_recipe_codec("all|int4").index_in(LADDER, compress_more=True)
     assert own.added and own.text == f"{START_CODEC}, embeddings in bf16"
-    assert not named("none").index_in(LADDER, compress_more=True).added
+    assert not load_recipe_codec("none").index_in(LADDER, compress_more=True).added
 
 
 def test_read_recipe_codec_returns_none_for_auto_and_every_1() -> None:
@@ -71,23 +71,25 @@ def test_byte_estimate_follows_the_recipe_codec() -> None:
     sizes = {name: p.numel() for name, p in model.named_parameters()}
     shape = BucketShape(tuple(sizes), sizes)
 
-    def sent(codec: str) -> float:
-        return named(codec).bench(model, RANKS).loads([shape])[0].sent_bytes
+    def estimate_sent_bytes(codec: str) -> float:
+        return load_recipe_codec(codec).bench(model, RANKS).loads([shape])[0].sent_bytes
 
     embedding, _, head = sizes.values()
     elements = sum(sizes.values())
     ring = 2 * (RANKS - 1) / RANKS
-    assert sent("local-sgd") == pytest.approx(ring * 4 * elements, rel=0.01)
-    assert sent("every(4)|all|int4") == pytest.approx(ring * (2 * (embedding + head) + 0.53 * head), rel=0.02)
-    assert sent("every(4, embeddings=true)|all|int4") == pytest.approx(ring * 0.53 * elements, rel=0.05)
-    gathered = sent("every(4, embeddings=true, exchange=gather)|all|int4")
+    assert estimate_sent_bytes("local-sgd") == pytest.approx(ring * 4 * elements, rel=0.01)
+    assert estimate_sent_bytes("every(4)|all|int4") == pytest.approx(
+        ring * (2 * (embedding + head) + 0.53 * head), rel=0.02
+    )
+    assert estimate_sent_bytes("every(4, embeddings=true)|all|int4") == pytest.approx(ring * 0.53 * elements, rel=0.05)
+    gathered = estimate_sent_bytes("every(4, embeddings=true, exchange=gather)|all|int4")
     assert gathered == pytest.approx((RANKS - 1) * 0.53 * elements, rel=0.05)
 
 
 def test_recipe_codec_is_listed_and_kept_if_faster() -> None:
     facts = estimate_inputs(StatedWorkload(params=10_000_000, step_s=1.0, ranks=RANKS, link=Link(1e5)), LADDER)
     before = advise(facts.situation)
-    own = named("every(8, tau=8)|all|int2").index_in(LADDER)
+    own = load_recipe_codec("every(8, tau=8)|all|int2").index_in(LADDER)
     levels = (*LADDER, Level("all|int2(block=256)", every=8, tau=8))
     quickest = replace(facts.situation.loads[-1], bucket_bytes=(1.0,), every=8, lag=8)
     loads = (*facts.situation.loads, quickest)

@@ -19,7 +19,7 @@ DEADLINE_S = 240
 
 @pytest.fixture
 def program(tmp_path):
-    """Start a user's program. Nothing that it starts survives the test."""
+    """Yield a function that runs Python code in a subprocess. All its processes are killed after the test."""
 
     def start(code):
         source = f"import pytest, trainingkit\n{textwrap.dedent(code)}"
@@ -32,7 +32,7 @@ def program(tmp_path):
         yield start
 
 
-def finish(run):
+def wait_for_success(run):
     ended = run.wait(DEADLINE_S)
     assert ended.code == 0, ended.stdout + ended.stderr
     return ended.stdout
@@ -52,7 +52,7 @@ def test_function_and_command_give_equal_losses(program, tmp_path, workers):
     given = {"run.steps": 3, "run.threads": 1, "run.fused_kernels": "off", "precision.compute": "fp32"}
     given |= {"balance": "off", "sync.codec": "none", "eval.answers": 0}
     options = {"model": "./base", "data": rows, "settings": given, "workers": workers, "folder": "function"}
-    assert "step 3/3" in finish(program(f"trainingkit.train('finetune', **{options})"))
+    assert "step 3/3" in wait_for_success(program(f"trainingkit.train('finetune', **{options})"))
     words = settings(*(f"{key}={value}" for key, value in given.items()), "run.folder=command", f"workers={workers}")
     ended = run_cli(["train", "finetune", "--model", "./base", "--data", "chats.jsonl", *words], cwd=tmp_path)
     assert ended.code == 0, ended.stderr
@@ -74,7 +74,7 @@ def test_interrupt_saves_and_the_run_resumes_with_its_stored_rows(program, tmp_p
     """)
     until(lambda: "step 2/" in run.stdout() or run.process.poll() is not None, deadline_s=DEADLINE_S, what="step 2")
     run.interrupt()
-    assert "trainingkit.open_run('runs/job')" in finish(run)
+    assert "trainingkit.open_run('runs/job')" in wait_for_success(run)
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ def test_join_trains_with_a_detached_run(program):
         assert second.status.hosts == 2 and first.wait().status.state == "finished"
         assert first.metrics[-1]["validation_loss"] == second.metrics[-1]["validation_loss"]
     """
-    finish(program(code))
+    wait_for_success(program(code))
 
 
 @pytest.mark.long
@@ -94,7 +94,7 @@ def test_trainer_starts_the_requested_workers(program, tmp_path):
         result = trainingkit.Trainer("job.toml", {"workers": 2, "run.steps": 3}, run="runs/a").fit()
         assert (result.steps, result.exit_code) == (3, 0) and "loss" in result.metrics and result.run.report.is_file()
     """
-    finish(program(code))
+    wait_for_success(program(code))
     assert [len(each) for each in losses_by_rank(tmp_path / "runs/a")] == [3, 3]
 
 
@@ -110,7 +110,7 @@ def test_trainer_with_callbacks_reports_that_it_uses_one_worker_and_saves_on_sig
         result = trainingkit.Trainer("job.toml", {"workers": 2}, run='<b>"a', callbacks=[HangUp()]).fit()
         assert result.exit_code == 75 and result.run.report.is_file()
     """
-    assert "one worker instead of 2" in finish(program(code))
+    assert "one worker instead of 2" in wait_for_success(program(code))
     run = trainingkit.open_run(tmp_path / '<b>"a')
     assert run.status.state == "stopped" and run.report == run.folder / "report.html"
     assert [row["loss"] for row in run.metrics if "loss" in row] == pytest.approx(losses_by_rank(run.folder)[0])
@@ -125,7 +125,7 @@ def test_failure_during_training_is_raised(program, tmp_path):
             trainingkit.train("job.toml", settings={"model.ref": "broken.py:build"})
         assert trainingkit.open_run("runs/job").status.state == "failed"
     """
-    finish(program(code))
+    wait_for_success(program(code))
 
 
 def test_bad_input_raises_cli_errors_as_python_exceptions(tmp_path, monkeypatch, capsys):

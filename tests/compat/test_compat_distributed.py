@@ -21,7 +21,7 @@ from trainingkit.core.errors import PeerLost
 
 @dataclasses.dataclass
 class LaunchConfig211:
-    """As PyTorch 2.11 has it: no `shutdown_timeout`."""
+    """Imitates the `LaunchConfig` of PyTorch 2.11, which has no `shutdown_timeout`."""
 
     min_nodes: int
 

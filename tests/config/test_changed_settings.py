@@ -28,18 +28,18 @@ from trainingkit.trainer.resume_advice import describe_how_to_resume, restart_ad
 TINY = Path(__file__).parents[1] / "trainer" / "tiny.toml"
 
 
-def settings_of(section: type[BaseModel], prefix: str = "") -> list[str]:
-    """Dotted names of all settings; a table that a registry resolves counts as one."""
+def list_settings(section: type[BaseModel], prefix: str = "") -> list[str]:
+    """Return the dotted names of all settings. A table that a registry resolves counts as one setting."""
     names: list[str] = []
     for name, info in section.model_fields.items():
         kind: Any = info.annotation
         nested = isinstance(kind, type) and issubclass(kind, BaseModel)
-        names += settings_of(kind, f"{prefix}{name}.") if nested else [prefix + name]
+        names += list_settings(kind, f"{prefix}{name}.") if nested else [prefix + name]
     return names
 
 
 def test_resume_rules_cover_exactly_the_recipe_settings() -> None:
-    names = settings_of(Recipe)
+    names = list_settings(Recipe)
     assert {name: find_resume_rule(name) for name in names if find_resume_rule(name) is None} == {}
     rules = [*NEUTRAL, *REPORTED, *LOCKED]
     assert len(rules) == len(set(rules))
@@ -58,6 +58,7 @@ def test_resume_rules_cover_exactly_the_recipe_settings() -> None:
 
 @pytest.fixture
 def run(tmp_path: Path) -> RunFolder:
+    """Return a run folder that holds only the resolved tiny recipe."""
     folder = RunFolder(tmp_path / "run")
     folder.create()
     folder.recipe.write_text(resolved_text(load_recipe(str(TINY))))

@@ -131,6 +131,7 @@ def test_hosts_selected_for_a_restart_cover_every_shard(lost: set[int], fewest: 
 
 def test_the_planner_offers_no_refused_layout(tmp_path: Path) -> None:
     def splits_weights(*settings: str) -> bool:
+        """Return whether the planner offers a sharded or tensor-parallel layout."""
         plans = plan_recipe(load_recipe(str(write_recipe(tmp_path, steps=1)), settings), "h100:1x2").plans
         return any(plan.layout.shard_over > 1 or plan.layout.tp > 1 for plan in plans)
 

@@ -18,20 +18,20 @@ from trainingkit.optim import OPTIMIZERS, SCHEDULES
 SIZES = st.floats(6, 11).map(lambda exponent: round(10**exponent))
 
 
-def config_of(size: int) -> dict[str, Any]:
+def config_for_size(size: int) -> dict[str, Any]:
     return sizing.model_config(size, sizing.vocab_size_for(size))
 
 
 @pytest.mark.parametrize("size", [10**6, 30 * 10**6, 3 * 10**9])
 def test_parameter_count_matches_transformers(size: int) -> None:
     with torch.device("meta"):
-        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config_of(size)))
-    assert sizing.parameter_count(config_of(size)) == sum(each.numel() for each in model.parameters())
+        model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config_for_size(size)))
+    assert sizing.parameter_count(config_for_size(size)) == sum(each.numel() for each in model.parameters())
 
 
 @given(SIZES)
 def test_model_has_the_requested_size_and_usual_proportions(size: int) -> None:
-    config = config_of(size)
+    config = config_for_size(size)
     width = config["hidden_size"]
     assert sizing.parameter_count(config) == pytest.approx(size, rel=0.03)
     assert config["num_attention_heads"] * config["head_dim"] == width
@@ -48,7 +48,7 @@ def test_small_corpus_limits_the_vocabulary_and_the_budget() -> None:
 
 @given(SIZES, st.floats(3, 14))
 def test_plan_is_valid_and_within_one_step_of_its_budget(size: int, exponent: float) -> None:
-    plan = sizing.plan_training(config_of(size), size, tokens := round(10**exponent))
+    plan = sizing.plan_training(config_for_size(size), size, tokens := round(10**exponent))
     assert abs(plan.tokens - tokens) < plan.global_batch * plan.seq_len and plan.global_batch % 8 == 0
     assert plan.global_batch <= 1 << 20
     choose(OPTIMIZERS, plan.tables()["optimizer"], field="optimizer")
@@ -56,14 +56,14 @@ def test_plan_is_valid_and_within_one_step_of_its_budget(size: int, exponent: fl
 
 
 def test_larger_runs_have_larger_batches_and_lower_rates() -> None:
-    plans = [sizing.plan_training(config_of(10**power), 10**power, 20 * 10**power) for power in range(6, 11)]
+    plans = [sizing.plan_training(config_for_size(10**power), 10**power, 20 * 10**power) for power in range(6, 11)]
     for small, large in itertools.pairwise(plans):
         assert small.tokens / small.steps < large.tokens / large.steps
         assert all(small.tables()["optimizer"][key] > large.tables()["optimizer"][key] for key in ("lr", "muon_lr"))
 
 
 def test_extending_a_run_keeps_the_rates_before_its_decay() -> None:
-    plan = sizing.plan_training(config_of(10**6), 10**6, 10**6)
+    plan = sizing.plan_training(config_for_size(10**6), 10**6, 10**6)
     schedule = choose(SCHEDULES, plan.tables()["schedule"], field="schedule")
     for step in range(plan.steps // 2):
         assert schedule.factor(step, plan.steps) == schedule.factor(step, 3 * plan.steps)

@@ -26,8 +26,8 @@ with hold(Path(sys.argv[1]), shared=sys.argv[2] == "shared", joins=sys.argv[2] =
 
 
 @contextmanager
-def holder(path: Path, how: str) -> Iterator[subprocess.Popen[str]]:
-    """A process that holds the lock until it is killed."""
+def start_lock_holder(path: Path, how: str) -> Iterator[subprocess.Popen[str]]:
+    """Yield a subprocess that holds the lock until it is killed."""
     command = [sys.executable, "-c", HOLDER, str(path), how]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -38,6 +38,7 @@ def holder(path: Path, how: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def is_refused(path: Path, *, shared: bool = False, joins: bool = False) -> bool:
+    """Try to take the lock, and return whether it is refused because the folder is in use."""
     try:
         with hold(path, shared=shared, joins=joins):
             return False
@@ -48,7 +49,7 @@ def is_refused(path: Path, *, shared: bool = False, joins: bool = False) -> bool
 
 def test_worker_keeps_the_lock_after_its_launcher_is_killed(tmp_path: Path) -> None:
     path = tmp_path / ".lock"
-    with holder(path, "shared") as launcher, holder(path, "joins") as worker:
+    with start_lock_holder(path, "shared") as launcher, start_lock_holder(path, "joins") as worker:
         assert is_refused(path) and is_refused(path, shared=True)
         launcher.send_signal(signal.SIGKILL)
         launcher.wait()
@@ -60,19 +61,19 @@ def test_worker_keeps_the_lock_after_its_launcher_is_killed(tmp_path: Path) -> N
 
 def test_exclusive_lock_cannot_be_joined(tmp_path: Path) -> None:
     path = tmp_path / ".lock"
-    with holder(path, "alone"):
+    with start_lock_holder(path, "alone"):
         assert is_refused(path) and is_refused(path, joins=True)
 
 
 def test_lock_waits_for_an_exiting_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / ".lock"
-    with holder(path, "alone") as other:
+    with start_lock_holder(path, "alone") as other:
 
-        def end(_: float) -> None:
+        def kill_holder(_: float) -> None:
             other.kill()
             other.wait()
 
-        monkeypatch.setattr(folderlock.time, "sleep", end)
+        monkeypatch.setattr(folderlock.time, "sleep", kill_holder)
         with hold(path, wait_s=60.0):
             assert other.returncode is not None
         assert not is_refused(path)
@@ -81,10 +82,10 @@ def test_lock_waits_for_an_exiting_job(tmp_path: Path, monkeypatch: pytest.Monke
 def test_file_system_without_locks_logs_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def cannot(*_: object) -> None:
+    def raise_unsupported(*_: object) -> None:
         raise OSError(38, "Function not implemented")
 
-    monkeypatch.setattr(folderlock.fcntl, "flock", cannot)
+    monkeypatch.setattr(folderlock.fcntl, "flock", raise_unsupported)
     with hold(tmp_path / ".lock"):
         assert "a second job in this folder would go undetected" in caplog.text
 

@@ -16,6 +16,7 @@ UNUSED = {"pytorch_model.bin": b"p", "onnx/model.onnx": b"o", "modeling.py": b"c
 
 @pytest.fixture
 def server(monkeypatch, tmp_path):
+    """Yield a mock Hub that serves one sharded model."""
     monkeypatch.chdir(tmp_path)
     with mock_hub(monkeypatch, tmp_path / "cache") as running:
         running.publish(METADATA | SHARDS | UNUSED)
@@ -26,13 +27,13 @@ def resolve(name=NAME, **options):
     return hub.resolve(name, field="model.path", **options)
 
 
-def contents(resolved):
+def read_files(resolved):
     return {path.name: path.read_bytes() for path in resolved.path.iterdir()}
 
 
 def test_only_the_requested_files_are_downloaded(server):
-    assert contents(resolve()) == METADATA
-    assert contents(resolve(files=hub.WEIGHT_FILES)) == METADATA | SHARDS
+    assert read_files(resolve()) == METADATA
+    assert read_files(resolve(files=hub.WEIGHT_FILES)) == METADATA | SHARDS
 
 
 def test_branch_resolves_to_the_latest_commit_and_cached_commit_needs_no_request(server):
@@ -40,13 +41,13 @@ def test_branch_resolves_to_the_latest_commit_and_cached_commit_needs_no_request
     second = server.publish(METADATA | {"config.json": b"new"})
     assert resolve().commit == second != first
     server.requests.clear()
-    assert contents(resolve(revision=first)) == METADATA
+    assert read_files(resolve(revision=first)) == METADATA
     assert server.requests == []
 
 
 def test_an_interrupted_download_is_completed(server):
     (resolve(files=hub.WEIGHT_FILES).path / "model-00002-of-00002.safetensors").unlink()
-    assert contents(resolve(files=hub.WEIGHT_FILES, revision=server.main)) == SHARDS
+    assert read_files(resolve(files=hub.WEIGHT_FILES, revision=server.main)) == SHARDS
 
 
 def test_a_local_folder_takes_precedence_unless_a_revision_is_given(server, tmp_path):
@@ -89,7 +90,7 @@ def test_files_that_another_program_did_not_cache_are_fetched(server, pinned):
     commit = server.publish(files)
     for name in METADATA:
         hf_hub_download(NAME, name)
-    assert contents(resolve(revision=commit if pinned else None)) == files
+    assert read_files(resolve(revision=commit if pinned else None)) == files
 
 
 def test_hub_timeout_is_not_repeated_for_a_partly_cached_commit(server, monkeypatch):
@@ -98,7 +99,7 @@ def test_hub_timeout_is_not_repeated_for_a_partly_cached_commit(server, monkeypa
     server.responding.clear()
     first = resolve(revision=server.main)
     server.responding.set()
-    assert contents(resolve(revision=server.main)) == contents(first) == {"config.json": b"{}"}
+    assert read_files(resolve(revision=server.main)) == read_files(first) == {"config.json": b"{}"}
 
 
 @pytest.mark.parametrize("shard", ["model.safetensors", "pytorch_model-1-of-1.safetensors", "parts/a[0].safetensors"])

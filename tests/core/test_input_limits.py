@@ -11,11 +11,13 @@ from trainingkit.core.units import listen_for_readings
 
 
 class Run(Section):
+    """A minimal config section with one integer and one float."""
+
     steps: int = 1
     lr: float = 1.0
 
 
-def load(folder: Path, text: str) -> Run:
+def load_section(folder: Path, text: str) -> Run:
     (folder / "a.toml").write_text(text)
     return check(Run, toml.load(folder / "a.toml"))
 
@@ -40,7 +42,7 @@ def test_oversized_input_is_refused_with_a_short_message(
     tmp_path: Path, start: str, repeated: str, count: int, end: str, cause: str
 ) -> None:
     with pytest.raises(ConfigError, match=cause) as caught:
-        load(tmp_path, start + repeated * count + end)
+        load_section(tmp_path, start + repeated * count + end)
     assert len(str(caught.value)) < 2500
 
 
@@ -57,5 +59,5 @@ def test_messages_escape_terminal_controls() -> None:
 def test_a_count_with_a_thousands_dot_is_reported(tmp_path: Path) -> None:
     said: list[str] = []
     with listen_for_readings(said.append):
-        assert load(tmp_path, "steps = 10.000\nlr = 1.000").steps == 10
+        assert load_section(tmp_path, "steps = 10.000\nlr = 1.000").steps == 10
     assert said == ["steps 10.000: 10 (the dot is a decimal point)"]

@@ -13,6 +13,7 @@ ENTRY = "from toy_registry import TOYS\nTOYS.register({name!r})({name!r})\n"
 
 @pytest.fixture
 def toys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Registry[str]]:
+    """Yield a temporary registry that finds its entries in a package named `toys`."""
     (tmp_path / "toy_registry.py").write_text(
         f"from {Registry.__module__} import Registry\nTOYS = Registry('toy', 'toys')"
     )

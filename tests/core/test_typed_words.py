@@ -18,6 +18,8 @@ from trainingkit.core.units import listen_for_readings, parse_number
 
 
 class PythonText(Section):
+    """A config section with a path, a reference to a Python object, and free-form arguments."""
+
     path: str
     ref: str
     args: dict[str, Any]

@@ -9,6 +9,8 @@ from trainingkit.data.batch import eval_batches
 
 
 class Numbers:
+    """A source of `n` samples, each of which holds its own index."""
+
     def __init__(self, n: int) -> None:
         self.n = n
 
@@ -51,9 +53,9 @@ def test_evaluation_subset_is_independent_of_world_size(world_size: int) -> None
 
 
 def test_a_token_limit_divides_only_batches_with_long_samples() -> None:
-    class Rows(Numbers):
+    class UnevenRows(Numbers):
         def sample(self, index: int) -> dict[str, np.ndarray]:
             return {"input_ids": np.full({5: 50, 9: 300}.get(index, 10), index)}
 
-    batches = [batch["input_ids"][:, 0].tolist() for batch in eval_batches(Rows(11), 4, max_tokens=100)]
+    batches = [batch["input_ids"][:, 0].tolist() for batch in eval_batches(UnevenRows(11), 4, max_tokens=100)]
     assert batches == [[0, 1, 2, 3], [4, 5], [6, 7], [8], [9], [10]]

@@ -7,21 +7,23 @@ from trainingkit.data.loader import HostLoader, Loader
 
 
 class Numbers(list):
+    """A source with one sample per number in the list."""
+
     def sample(self, index):
         return {"value": np.array(self[index])}
 
 
-def take(loader, batches):
+def take_batches(loader, batches):
     return [next(loader)["value"].tolist() for _ in range(batches)]
 
 
 @pytest.mark.parametrize("local_rank", [0, 1])
 def test_host_loader_reads_all_local_data_and_loads_the_state_of_another_host(local_rank):
     data, options = Numbers(range(23)), {"batch_size": 3, "seed": 5, "threads": 0}
-    expected = take(Loader(data, rank=local_rank, world_size=2, **options), 9)
+    expected = take_batches(Loader(data, rank=local_rank, world_size=2, **options), 9)
     loader = HostLoader(data, local_rank=local_rank, local_world_size=2, rank=1 + local_rank, world_size=3, **options)
-    assert take(loader, 9) == expected
+    assert take_batches(loader, 9) == expected
     other = HostLoader(Numbers(range(7)), local_rank=0, local_world_size=1, rank=0, world_size=3, **options)
-    take(other, 4)
+    take_batches(other, 4)
     loader.load_state_dict(other.state_dict())
-    assert take(loader, 5) == expected[4:]
+    assert take_batches(loader, 5) == expected[4:]

@@ -22,7 +22,7 @@ torch.set_num_threads(1)
 
 
 class Numbers:
-    """Sample i is {"x": i}; `broken` raises."""
+    """A source whose sample i is {"x": i}. It counts reads, and raises an error at index `broken`."""
 
     def __init__(self, n: int, broken: int | None = None) -> None:
         self.n, self.broken = n, broken
@@ -38,28 +38,28 @@ class Numbers:
         return {"x": np.array(index)}
 
 
-def take(loader: Loader, count: int) -> list[list[int]]:
+def take_batches(loader: Loader, count: int) -> list[list[int]]:
     return [next(loader)["x"].tolist() for _ in range(count)]
 
 
-def until(condition, seconds: float = 10) -> bool:
+def wait_until(condition, seconds: float = 10) -> bool:
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         threading.Event().wait(0.002)
     return condition()
 
 
-def readers() -> list[threading.Thread]:
+def reader_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name.startswith("data-")]
 
 
 @pytest.fixture(autouse=True)
 def no_thread_is_left() -> Iterator[None]:
-    earlier = set(readers())
+    earlier = set(reader_threads())
     yield
-    if not earlier.issuperset(readers()):
+    if not earlier.issuperset(reader_threads()):
         gc.collect()
-    assert until(lambda: earlier.issuperset(readers()))
+    assert wait_until(lambda: earlier.issuperset(reader_threads()))
 
 
 @settings(deadline=None, max_examples=40)
@@ -76,7 +76,12 @@ def test_ranks_together_follow_the_sample_order_with_any_thread_count(n, batch_s
         Loader(Numbers(n), batch_size, seed, rank, world_size, threads=threads, depth=depth)
         for rank in range(world_size)
     ]
-    union = [index for batches in zip(*(take(each, 6) for each in ranks), strict=True) for b in batches for index in b]
+    union = [
+        index
+        for batches in zip(*(take_batches(each, 6) for each in ranks), strict=True)
+        for b in batches
+        for index in b
+    ]
     for each in ranks:
         each.close()
     assert union == SampleOrder(n, seed).indices(0, 6 * batch_size * world_size).tolist()
@@ -86,26 +91,28 @@ def test_ranks_together_follow_the_sample_order_with_any_thread_count(n, batch_s
 @given(before=st.integers(0, 9), threads=st.integers(0, 3), depth=st.integers(1, 6), n=st.integers(1, 50))
 def test_resume_at_any_position_gives_the_same_batches(before: int, threads: int, depth: int, n: int) -> None:
     whole = Loader(Numbers(n), 3, seed=4, threads=0)
-    expected = take(whole, before + 8)
+    expected = take_batches(whole, before + 8)
     first = Loader(Numbers(n), 3, seed=4, threads=threads, depth=depth)
-    assert take(first, before) == expected[:before]
+    assert take_batches(first, before) == expected[:before]
     state = json.loads(json.dumps(first.state_dict()))
     first.close()
     second = Loader(Numbers(n), 3, seed=4, threads=threads, depth=depth)
     second.load_state_dict(state)
-    assert take(second, 8) == expected[before:]
+    assert take_batches(second, 8) == expected[before:]
     second.close()
 
 
 def test_sample_order_is_preserved_across_world_size_and_batch_size_changes() -> None:
     loaders = [Loader(Numbers(50), 2, 9, rank, 4, threads=2) for rank in range(4)]
     for each in loaders:
-        take(each, 5)
+        take_batches(each, 5)
     assert len({json.dumps(each.state_dict()) for each in loaders}) == 1
     narrower = [Loader(Numbers(50), 5, 9, rank, 2) for rank in range(2)]
     for each in narrower:
         each.load_state_dict(loaders[0].state_dict())
-    got = [index for pair in zip(*(take(each, 7) for each in narrower), strict=True) for b in pair for index in b]
+    got = [
+        index for pair in zip(*(take_batches(each, 7) for each in narrower), strict=True) for b in pair for index in b
+    ]
     assert got == SampleOrder(50, 9).indices(40, 70).tolist()
     for each in (*loaders, *narrower):
         each.close()
@@ -114,23 +121,23 @@ def test_sample_order_is_preserved_across_world_size_and_batch_size_changes() ->
 def test_loading_a_state_discards_prefetched_batches() -> None:
     loader = Loader(Numbers(40), 4, seed=1, depth=6)
     start = loader.state_dict()
-    first = take(loader, 3)
+    first = take_batches(loader, 3)
     loader.load_state_dict(start)
-    assert take(loader, 3) == first
+    assert take_batches(loader, 3) == first
     loader.close()
 
 
 def test_closing_keeps_the_position() -> None:
     loader = Loader(Numbers(40), 4, seed=1)
-    expected = take(Loader(Numbers(40), 4, seed=1, threads=0), 4)
-    assert take(loader, 2) == expected[:2]
+    expected = take_batches(Loader(Numbers(40), 4, seed=1, threads=0), 4)
+    assert take_batches(loader, 2) == expected[:2]
     loader.close()
-    assert take(loader, 2) == expected[2:]
+    assert take_batches(loader, 2) == expected[2:]
     loader.close()
 
 
 def test_unshuffled_loader_reads_sequentially() -> None:
-    assert take(Loader(Numbers(5), 3, seed=1, threads=0, shuffle=False), 4) == [
+    assert take_batches(Loader(Numbers(5), 3, seed=1, threads=0, shuffle=False), 4) == [
         [0, 1, 2],
         [3, 4, 0],
         [1, 2, 3],
@@ -142,8 +149,8 @@ def test_no_more_than_depth_batches_are_read_ahead() -> None:
     source = Numbers(1000)
     loader = Loader(source, 2, seed=1, threads=3, depth=3)
     next(loader)
-    assert until(lambda: source.read == 8)
-    assert not until(lambda: source.read > 8, seconds=0.05)
+    assert wait_until(lambda: source.read == 8)
+    assert not wait_until(lambda: source.read > 8, seconds=0.05)
     loader.close()
 
 
@@ -151,7 +158,7 @@ def test_prefetch_error_is_raised_at_the_failing_batch_without_advancing_the_loa
     order = SampleOrder(40, 1).indices(0, 40).tolist()
     for threads in (0, 2):
         loader = Loader(Numbers(40, broken=order[9]), 2, seed=1, threads=threads, depth=8)
-        assert take(loader, 4) == [order[i : i + 2] for i in range(0, 8, 2)]
+        assert take_batches(loader, 4) == [order[i : i + 2] for i in range(0, 8, 2)]
         for _ in range(2):
             with pytest.raises(DataError, match="bad sector") as caught:
                 next(loader)
@@ -165,16 +172,16 @@ def test_prefetch_error_is_raised_at_the_failing_batch_without_advancing_the_loa
 def test_data_wait_time_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = ManualTime()
 
-    class SlowStart(Numbers):
+    class SlowFirstSample(Numbers):
         def sample(self, index: int) -> dict[str, np.ndarray]:
             clock.sleep(0.0 if self.read else 0.4)
             return super().sample(index)
 
     monkeypatch.setattr("trainingkit.data.loader.time", clock)
-    loader = Loader(SlowStart(40), 2, seed=1, threads=1)
+    loader = Loader(SlowFirstSample(40), 2, seed=1, threads=1)
     next(loader)
     assert loader.waited_s == 0.4
-    assert until(lambda: loader._prefetcher is not None and len(loader._prefetcher._shared.ready) == 4)
+    assert wait_until(lambda: loader._prefetcher is not None and len(loader._prefetcher._shared.ready) == 4)
     next(loader)
     assert loader.waited_s == 0.0
     loader.close()
@@ -189,7 +196,7 @@ def test_unreferenced_loader_is_collected_and_stops_its_threads() -> None:
     del loader
     gc.collect()
     assert gone() is None
-    assert until(lambda: not any(thread.is_alive() for thread in threads))
+    assert wait_until(lambda: not any(thread.is_alive() for thread in threads))
 
 
 @pytest.mark.parametrize(
@@ -221,22 +228,22 @@ def test_invalid_loader_arguments_are_refused(numbers: dict) -> None:
 
 
 def test_samples_that_do_not_stack_are_explained() -> None:
-    class Ragged(Numbers):
+    class RaggedSource(Numbers):
         def sample(self, index: int) -> dict[str, np.ndarray]:
             return {"x": np.zeros(index + 1, np.float32)}
 
     with pytest.raises(DataError, match="differ in layout") as caught:
-        next(Loader(Ragged(3), 3, seed=1, threads=0))
+        next(Loader(RaggedSource(3), 3, seed=1, threads=0))
     assert "x: float32[" in caught.value.found and "x: float32[" in str(caught.value.expected)
 
 
 def test_text_values_are_explained() -> None:
-    class Texts(Numbers):
+    class StringSource(Numbers):
         def sample(self, index: int) -> dict[str, np.ndarray]:
             return {"x": np.array("no number")}
 
     with pytest.raises(DataError, match="'x' cannot be converted to a tensor"):
-        next(Loader(Texts(3), 3, seed=1, threads=0))
+        next(Loader(StringSource(3), 3, seed=1, threads=0))
 
 
 @settings(deadline=None, max_examples=30)
@@ -250,7 +257,7 @@ def test_uneven_shares_give_the_same_global_batches(counts: list[int], threads: 
     for shares in ([size] * ranks, counts, counts[::-1]):
         for each in loaders:
             each.deal(shares)
-        parts = [take(each, 2) for each in loaders]
+        parts = [take_batches(each, 2) for each in loaders]
         assert [len(batches[0]) for batches in parts] == shares
         union += [index for batches in zip(*parts, strict=True) for batch in batches for index in batch]
     for each in loaders:

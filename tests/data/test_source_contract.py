@@ -16,7 +16,7 @@ MOST = 40
 
 @pytest.fixture(params=SOURCES.names(), scope="module")
 def table(request, tmp_path_factory) -> dict:
-    """The recipe's [data] table of the source's own example."""
+    """Return the example [data] table of each registered source."""
     return {"kind": request.param, **SOURCES.get(request.param).example(tmp_path_factory.mktemp(request.param))}
 
 
@@ -25,11 +25,11 @@ def corpus(table: dict) -> Corpus:
     return choose(SOURCES, table, field="data").open()
 
 
-def samples(side: Source) -> list[dict[str, np.ndarray]]:
+def first_samples(side: Source) -> list[dict[str, np.ndarray]]:
     return [side.sample(index) for index in range(min(len(side), MOST))]
 
 
-def content(sample: dict[str, np.ndarray]) -> bytes:
+def sample_bytes(sample: dict[str, np.ndarray]) -> bytes:
     return b"".join(name.encode() + values.tobytes() for name, values in sorted(sample.items()))
 
 
@@ -37,7 +37,7 @@ def test_samples_share_one_layout_and_match_the_data_info(corpus: Corpus) -> Non
     info = corpus.info
     assert isinstance(corpus.train, Source) and isinstance(corpus.validation, Source)
     assert (len(corpus.train), len(corpus.validation)) == (info.train_samples, info.validation_samples)
-    both = samples(corpus.train) + samples(corpus.validation)
+    both = first_samples(corpus.train) + first_samples(corpus.validation)
     layouts = {tuple((name, values.dtype, values.shape) for name, values in sorted(each.items())) for each in both}
     assert len(layouts) == 1
     for each in both:
@@ -50,8 +50,8 @@ def test_samples_share_one_layout_and_match_the_data_info(corpus: Corpus) -> Non
 
 
 def test_train_and_validation_splits_are_disjoint(corpus: Corpus) -> None:
-    learned = {content(each) for each in samples(corpus.train)}
-    measured = {content(each) for each in samples(corpus.validation)}
+    learned = {sample_bytes(each) for each in first_samples(corpus.train)}
+    measured = {sample_bytes(each) for each in first_samples(corpus.validation)}
     assert learned and measured and not learned & measured
 
 
@@ -63,4 +63,4 @@ def test_reopened_source_gives_the_same_samples_across_threads(table: dict, corp
     order = [*range(min(len(corpus.train), MOST))] * 2
     with ThreadPoolExecutor(4) as threads:
         read = list(threads.map(again.train.sample, order))
-    assert [content(each) for each in read] == [content(corpus.train.sample(index)) for index in order]
+    assert [sample_bytes(each) for each in read] == [sample_bytes(corpus.train.sample(index)) for index in order]

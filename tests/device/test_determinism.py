@@ -14,7 +14,7 @@ from trainingkit.trainer.session.session import open_session
 
 
 def test_a_nondeterministic_operation_is_refused_during_the_run(tmp_path: Path) -> None:
-    def put() -> torch.Tensor:
+    def nondeterministic_put() -> torch.Tensor:
         return torch.zeros(1).put_(torch.tensor([0, 0]), torch.ones(2))
 
     with mock.patch.dict(os.environ):
@@ -22,7 +22,7 @@ def test_a_nondeterministic_operation_is_refused_during_the_run(tmp_path: Path) 
         try:
             assert "CUBLAS_WORKSPACE_CONFIG" in os.environ
             with pytest.raises(RuntimeError, match="deterministic"):
-                put()
+                nondeterministic_put()
         finally:
             session.close()
-    assert put() == 1
+    assert nondeterministic_put() == 1

@@ -26,6 +26,7 @@ def empty_folder(tmp_path, monkeypatch):
 
 @pytest.fixture
 def host(tmp_path):
+    """Describe this machine as a host with ample disk space and no GPU."""
     return replace(inspect_host(tmp_path), name="a", gpus=[], gpu_error="", free_disk_bytes=10**12, is_wsl=False)
 
 
@@ -36,6 +37,7 @@ def lobby():
 
 
 def doctor(*words):
+    """Run `trainingkit doctor` in this process, and return its exit code."""
     with pytest.raises(SystemExit) as ended:
         main(["doctor", *words])
     return ended.value.code
@@ -78,19 +80,19 @@ def test_doctor_timeout_error_names_the_address(lobby, capsys):
 def test_all_hosts_get_the_same_result_and_shared_folders_are_found(lobby, host, tmp_path):
     (tmp_path / "other").mkdir()
 
-    def coordinate():
+    def diagnose_as_coordinator():
         return diagnose_group(lobby.wait_for_hosts(3, DOCTOR, timeout_s=100), host, quick=True, notify=print)
 
-    def join(folder):
+    def diagnose_as_joiner(folder):
         with contextlib.closing(LobbyClient(lobby.address, print, command=DOCTOR, timeout_s=100)) as client:
             client.receive_offer()
             return diagnose_group(client.wait_for_start(), replace(host, folder=str(folder)), quick=False, notify=print)
 
     with ThreadPoolExecutor(3) as pool:
-        first = pool.submit(coordinate)
+        first = pool.submit(diagnose_as_coordinator)
         with contextlib.closing(LobbyClient(lobby.address, print)) as trainer, pytest.raises(ConfigError) as refused:
             trainer.receive_offer()
-        others = list(pool.map(join, [tmp_path / "other"] * 2))
+        others = list(pool.map(diagnose_as_joiner, [tmp_path / "other"] * 2))
     result = first.result()
     assert f"trainingkit doctor {lobby.address}" in str(refused.value)
     assert others == [result, result] and result.disks == [0, 1, 1]

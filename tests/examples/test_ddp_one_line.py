@@ -14,6 +14,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "ddp_one_line.py"
 
 
 def torchrun(folder: Path, *options: str) -> tuple[list[float], int, int]:
+    """Run the example on two ranks. Return its losses, its bytes per step, and those of plain DDP."""
     command = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(EXAMPLE))
     run = start_cli(options, cwd=folder, command=command, env={"OMP_NUM_THREADS": "1"})
     try:

@@ -36,7 +36,7 @@ def run_example(folder: Path, command: tuple[str, ...], run_name: str = "run") -
         run.kill()
 
 
-def losses(run: RunFolder, rank: int) -> list[float | None]:
+def read_losses(run: RunFolder, rank: int) -> list[float | None]:
     return [record.loss for record in latest_steps(read_records(run.metrics(rank))[0])]
 
 
@@ -49,12 +49,12 @@ def test_single_process_example_stops_and_resumes(tmp_path: Path) -> None:
     run = RunFolder(tmp_path / "run")
     stopped = run_example(tmp_path, (sys.executable, "-c", SIGTERM_IN_STEP_10))
     assert stopped.code == 75, stopped.stderr
-    before = len(losses(run, 0))
+    before = len(read_losses(run, 0))
     assert before == 10
     ended = run_example(tmp_path, ALONE)
     assert ended.code == 0, ended.stderr
     assert f"Continuing after step {before}." in ended.stdout
-    assert len(losses(run, 0)) == STEPS and loss_decreases(losses(run, 0))
+    assert len(read_losses(run, 0)) == STEPS and loss_decreases(read_losses(run, 0))
     assert run.report.exists()
     assert "steps" in run.recipe.read_text()
     assert read_outcomes(run)[0].status == "done"
@@ -66,8 +66,8 @@ def test_example_trains_on_two_ranks_under_torchrun(tmp_path: Path) -> None:
     assert ended.code == 0, ended.stderr
     run = RunFolder(tmp_path / "run")
     for rank in range(2):
-        assert len(losses(run, rank)) == STEPS and loss_decreases(losses(run, rank))
-    assert losses(run, 0) != losses(run, 1)
+        assert len(read_losses(run, rank)) == STEPS and loss_decreases(read_losses(run, rank))
+    assert read_losses(run, 0) != read_losses(run, 1)
     assert {rank: one.status for rank, one in read_outcomes(run).items()} == {0: "done", 1: "done"}
     starts = [r for r in read_records(run.metrics(1))[0] if isinstance(r, StartRecord)]
     assert [(one.rank, one.world_size) for one in starts] == [(1, 2)]
@@ -91,7 +91,7 @@ def test_two_ranks_continue_under_torchrun(tmp_path: Path) -> None:
     whole = RunFolder(tmp_path / "whole")
     assert run_example(tmp_path, TWO, "whole").code == 0
     for rank in range(2):
-        assert losses(run, rank) == losses(whole, rank)
+        assert read_losses(run, rank) == read_losses(whole, rank)
 
 
 FAILING = """

@@ -16,6 +16,7 @@ WORDS = {word: index for index, word in enumerate(["<pad>", "<unk>", "<eos>", "a
 
 
 def preference_for_yes(model):
+    """Return the logit of "yes" minus that of "no" after the token "answer"."""
     logits = model(torch.tensor([[WORDS["answer"]]])).logits[0, -1]
     return (logits[WORDS["yes"]] - logits[WORDS["no"]]).item()
 

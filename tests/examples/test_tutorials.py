@@ -25,17 +25,17 @@ PROGRAMS = {"python": (sys.executable,), "torchrun": (sys.executable, "-m", "tor
 DEADLINE_S = 280
 
 
-def blocks(page, language):
+def read_code_blocks(page, language):
     return re.findall(rf"(?ms)^```{language}\n(.*?)^```", (ROOT / page).read_text(encoding="utf-8"))
 
 
-def commands(page):
-    lines = "".join(blocks(page, "bash")).replace("\\\n", " ").splitlines()
+def read_commands(page):
+    lines = "".join(read_code_blocks(page, "bash")).replace("\\\n", " ").splitlines()
     return [words for line in lines if (words := shlex.split(line, comments=True))]
 
 
 @contextlib.contextmanager
-def started(words, folder):
+def start_command(words, folder):
     program = {} if words[0] == "trainingkit" else {"command": PROGRAMS[words[0]]}
     process = start_cli(words[1:], cwd=folder, env={"OMP_NUM_THREADS": "1"}, **program)
     try:
@@ -44,18 +44,18 @@ def started(words, folder):
         process.kill()
 
 
-def output(process):
+def wait_for_success(process):
     end = process.wait(DEADLINE_S)
     assert end.code == 0, end.stdout + end.stderr
     return end.stdout
 
 
 def run(words, folder):
-    with started(words, folder) as process:
-        return output(process)
+    with start_command(words, folder) as process:
+        return wait_for_success(process)
 
 
-def printed(process, pattern):
+def wait_for_output(process, pattern):
     """Wait until a running command prints the pattern, and return its group."""
     until(
         lambda: re.search(pattern, process.stdout()) or process.process.poll() is not None,
@@ -67,16 +67,21 @@ def printed(process, pattern):
     return match[1]
 
 
-def fill(words, **placeholders):
+def fill_placeholders(words, **placeholders):
     return [placeholders.get(word, word) for word in words]
 
 
 def train_together_and_stop(first, join, machines):
-    """Return the joiner's run folder. The run is endless, because a tiny one would finish before the joiner arrives."""
-    with started([*first, "--listen", "127.0.0.1:0", "--set", "run.steps=100000"], machines[0]) as process:
-        with started(fill(join, INVITE=printed(process, r"trainingkit join (\S+)\s")), machines[1]) as joiner:
-            folder = printed(joiner, r"trainingkit watch (\S+)\s")
-            printed(joiner, r"step (\d+)/")
+    """Train on two hosts, stop the run, and return the joiner's run folder.
+
+    The run has very many steps, because a short one would finish before the joiner arrives.
+    """
+    with start_command([*first, "--listen", "127.0.0.1:0", "--set", "run.steps=100000"], machines[0]) as process:
+        with start_command(
+            fill_placeholders(join, INVITE=wait_for_output(process, r"trainingkit join (\S+)\s")), machines[1]
+        ) as joiner:
+            folder = wait_for_output(joiner, r"trainingkit watch (\S+)\s")
+            wait_for_output(joiner, r"step (\d+)/")
             run(["trainingkit", "stop", folder], machines[1])
             assert [each.wait(DEADLINE_S).code for each in (process, joiner)] == [75, 75]
         return folder
@@ -84,7 +89,7 @@ def train_together_and_stop(first, join, machines):
 
 @pytest.fixture
 def machines(tmp_path):
-    """Two clones. A folder with the Hub model's name takes precedence over the Hub."""
+    """Return two project folders. Each has a tiny model under the Hub model's name, which prevents a download."""
     folders = [tmp_path / "first", tmp_path / "second"]
     for folder in folders:
         tiny_chat_model(folder / MODEL)
@@ -106,7 +111,7 @@ def test_make_train_passes_its_arguments_unchanged(arguments):
 
 
 def test_the_quick_start_ends_with_a_sample_the_savings_and_a_next_command(tmp_path):
-    assert ["make", "train"] in commands("README.md")
+    assert ["make", "train"] in read_commands("README.md")
     shown = run([*make_train(), "--set", "run.steps=2", "--set", "eval.samples=2"], tmp_path)
     ending = re.search(r"trained model:\n(?:  \| .*\n)+Compression saved (.+?): .*\nNext: (.+)\n", shown)
     assert ending, shown
@@ -118,21 +123,21 @@ def test_the_quick_start_ends_with_a_sample_the_savings_and_a_next_command(tmp_p
 
 @pytest.mark.long
 def test_readme_fine_tuning_commands_work(machines):
-    typed = {words[1]: words for words in commands("README.md") if words[0] == "trainingkit"}
+    typed = {words[1]: words for words in read_commands("README.md") if words[0] == "trainingkit"}
     write_chats(machines[0] / "chats.jsonl", 9)
     folder = train_together_and_stop(typed["train"], typed["join"], machines)
     assert re.search(rf"(?m)^{folder} +stopped ", run(typed["status"], machines[1]))
-    with started([*fill(typed["watch"], RUN=folder), "--port", "0"], machines[1]) as watch:
+    with start_command([*fill_placeholders(typed["watch"], RUN=folder), "--port", "0"], machines[1]) as watch:
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(printed(watch, r"(http://127\.0\.0\.1:\S+) "), timeout=DEADLINE_S) as page:
+        with direct.open(wait_for_output(watch, r"(http://127\.0\.0\.1:\S+) "), timeout=DEADLINE_S) as page:
             assert Path(folder).name in page.read().decode()
-    run(fill(typed["export"], RUN=folder), machines[1])
+    run(fill_placeholders(typed["export"], RUN=folder), machines[1])
     assert json.loads((machines[1] / "my-model/config.json").read_text())["model_type"] == "llama"
 
 
 @pytest.mark.slow
 def test_two_machine_tutorial_runs_as_written(machines):
-    make_data, dry_run, train, join, resume, export, ask = commands("docs/tutorials/two-machines.md")
+    make_data, dry_run, train, join, resume, export, ask = read_commands("docs/tutorials/two-machines.md")
     run(make_data, machines[0])
     assert re.search(r"sample: .*\[\[Ahoy!", run(dry_run, machines[0]))
     folder = train_together_and_stop(train, join, machines)
@@ -146,8 +151,8 @@ def test_two_machine_tutorial_runs_as_written(machines):
 @pytest.mark.long
 def test_script_tutorial_runs_as_written(tmp_path):
     page = "docs/tutorials/script.md"
-    (tmp_path / "train.py").write_text(blocks(page, "python")[0])
-    ends = [re.search(r"loss (\S+), sent (\d+) bytes", run(words, tmp_path)) for words in commands(page)]
+    (tmp_path / "train.py").write_text(read_code_blocks(page, "python")[0])
+    ends = [re.search(r"loss (\S+), sent (\d+) bytes", run(words, tmp_path)) for words in read_commands(page)]
     bf16, int4, local_steps = (int(end[2]) for end in ends)
     assert bf16 > 2 * int4 > 4 * local_steps > 0
     assert all(float(end[1]) < 0.5 for end in ends)
@@ -156,10 +161,10 @@ def test_script_tutorial_runs_as_written(tmp_path):
 @pytest.mark.long
 def test_extension_guide_runs_as_written(tmp_path):
     page = "docs/guides/extending.md"
-    model, schedule = blocks(page, "python")
+    model, schedule = read_code_blocks(page, "python")
     (tmp_path / "regression.py").write_text(model)
-    (tmp_path / "regression.toml").write_text(blocks(page, "toml")[0])
-    trained, _ = (run(words, tmp_path) for words in commands(page))
+    (tmp_path / "regression.toml").write_text(read_code_blocks(page, "toml")[0])
+    trained, _ = (run(words, tmp_path) for words in read_commands(page))
     first, *_, last = map(float, re.findall(r"validation loss (\S+)", trained))
     assert last < first / 5
     use = "print([SCHEDULES.get('polynomial')(warmup_steps=2).factor(update, 4) for update in range(4)])"

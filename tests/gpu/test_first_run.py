@@ -40,21 +40,22 @@ GPU = torch.device("cuda", 0)
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
+    """Return the folder of a tiny bf16 Qwen3 model with grouped-query attention."""
     return tiny_checkpoint(tmp_path_factory.mktemp("base"), "qwen3", dtype=torch.bfloat16, num_key_value_heads=1)
 
 
-def fit(folder, base, *settings, callbacks=()):
+def finetune_on_gpu(folder, base, *settings, callbacks=()):
     defaults = ("precision.compute=auto", "run.device=cuda", "eval.answers=0")
     return Trainer("finetune", run_settings(folder, base, *defaults, *settings), callbacks=callbacks).fit()
 
 
-def live_bytes():
+def allocated_gpu_bytes():
     gc.collect()
     return torch.cuda.memory_allocated()
 
 
 def limit_free_memory(nbytes):
-    return mock.patch.dict(os.environ, SIMULATED_CUDA_MEMORY=str(live_bytes() + nbytes))
+    return mock.patch.dict(os.environ, SIMULATED_CUDA_MEMORY=str(allocated_gpu_bytes() + nbytes))
 
 
 def lora_model():
@@ -62,7 +63,7 @@ def lora_model():
 
 
 def test_deterministic_mode_works_with_auto_precision(tmp_path, base):
-    assert fit(tmp_path, base, "run.deterministic=true", "run.steps=2").steps == 2
+    assert finetune_on_gpu(tmp_path, base, "run.deterministic=true", "run.steps=2").steps == 2
 
 
 @pytest.mark.parametrize(
@@ -71,15 +72,15 @@ def test_deterministic_mode_works_with_auto_precision(tmp_path, base):
 def test_grouped_query_attention_avoids_the_sdpa_math_kernel(tmp_path, base, monkeypatch, capability, setting):
     kernels, attend = set(), torch.nn.functional.scaled_dot_product_attention
 
-    def recording(*args, **options):
+    def record_attention_kernel(*args, **options):
         output = attend(*args, **options)
         if output.is_cuda and output.requires_grad and output.dim() == 4:
             kernels.add(output.grad_fn.name())
         return output
 
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", capability)
-    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", recording)
-    fit(tmp_path, base, setting, *(["batch.size=1"] if "packing" in setting else []))
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", record_attention_kernel)
+    finetune_on_gpu(tmp_path, base, setting, *(["batch.size=1"] if "packing" in setting else []))
     assert kernels and all("Flash" in name for name in kernels)
 
 
@@ -94,17 +95,25 @@ def test_long_bidirectional_attention_avoids_the_cudnn_backend(monkeypatch):
 def test_an_fp16_base_takes_as_little_memory_as_a_bf16_base(tmp_path):
     peaks = []
 
-    class Peak(Callback):
+    class PeakMemoryRecorder(Callback):
         def on_step_end(self, _kit, _metrics):
             peaks[-1] = torch.cuda.max_memory_allocated() - before
             torch.cuda.reset_peak_memory_stats()
 
     for dtype in (torch.bfloat16, torch.float16):
-        folder, before = tmp_path / str(dtype), live_bytes()
+        folder, before = tmp_path / str(dtype), allocated_gpu_bytes()
         sizes = {"hidden_size": 256, "intermediate_size": 256, "num_hidden_layers": 6}
         model = tiny_checkpoint(folder / "base", "llama", dtype=dtype, **sizes)
         peaks.append(0)
-        fit(folder, model, "run.steps=2", "batch.size=1", "lora.rank=1", "lora.dropout=0.1", callbacks=[Peak()])
+        finetune_on_gpu(
+            folder,
+            model,
+            "run.steps=2",
+            "batch.size=1",
+            "lora.rank=1",
+            "lora.dropout=0.1",
+            callbacks=[PeakMemoryRecorder()],
+        )
     assert peaks[1] < 1.05 * peaks[0]
 
 
@@ -158,7 +167,7 @@ def test_packing_self_check_works_when_fp32_weights_do_not_fit(family):
 
 def test_wsl_runs_out_of_memory_instead_of_spilling(monkeypatch):
     monkeypatch.setattr(gpus, "_CAPS", {})
-    total = 2 * live_bytes() + 1_000_000
+    total = 2 * allocated_gpu_bytes() + 1_000_000
     with wsl_driver(total):
         torch.empty(total, device=GPU)
         assert agree_device("auto", None).note.startswith("WSL2: using at most")
@@ -173,7 +182,7 @@ def fit_with_broken_peer_to_peer(_context, folder, base, hangs):
         if hangs and is_broken:
             stack.enter_context(mock.patch.multiple(backends, NCCL_CHECK_S=0.1, NCCL_CHECK_SHARE=0.0))
         try:
-            return fit(folder, base, "sync.codec=none").steps
+            return finetune_on_gpu(folder, base, "sync.codec=none").steps
         except ClusterError as error:
             return str(error)
 

@@ -23,6 +23,7 @@ def run_with_repeated_heads(context, job):
 
 
 def cpu_losses(pool: Pool, case: Case, folder: Path) -> list[float]:
+    """Train the case on CPUs with a GPU's rounding, and return the losses as a reference."""
     pretrained = workloads.save_pretrained(case, folder / "pretrained")
     targets = workloads.wide_layers(workloads.load(case, pretrained))
     job = Job(case, pretrained, targets, folder / "run", rounds_like_a_gpu=True)

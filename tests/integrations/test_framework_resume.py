@@ -28,6 +28,8 @@ Train = Callable[[str, Path, Path | None], tuple[nn.Module, Path]]
 
 
 class Regression(nn.Module):
+    """A small regression model that records a digest of its weights at each evaluation."""
+
     def __init__(self) -> None:
         super().__init__()
         self.net = nn.Sequential(nn.BatchNorm1d(FEATURES), net())
@@ -40,6 +42,7 @@ class Regression(nn.Module):
 
 
 def with_trainer(codec: str, folder: Path, checkpoint: Path | None) -> tuple[nn.Module, Path]:
+    """Train with the transformers Trainer, and return the model and the path of a mid-run checkpoint."""
     from transformers import Trainer, TrainingArguments
 
     from trainingkit.integrations.transformers import Compress
@@ -69,6 +72,7 @@ def with_trainer(codec: str, folder: Path, checkpoint: Path | None) -> tuple[nn.
 def with_lightning(
     codec: str, folder: Path, checkpoint: Path | None, validated: Path | None = None
 ) -> tuple[nn.Module, Path]:
+    """Train with Lightning, and return the model and the path of a mid-run checkpoint."""
     import lightning
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -103,6 +107,7 @@ def with_lightning(
 
 
 def with_accelerate(codec: str, folder: Path, checkpoint: Path | None) -> tuple[nn.Module, Path]:
+    """Train with Accelerate, and return the model and the path of a mid-run checkpoint."""
     from accelerate import Accelerator
 
     from trainingkit.integrations.accelerate import compress
@@ -123,7 +128,7 @@ def with_accelerate(codec: str, folder: Path, checkpoint: Path | None) -> tuple[
     return model, folder
 
 
-def as_under_torchrun(context: Context) -> None:
+def set_torchrun_environment(context: Context) -> None:
     warnings.simplefilter("ignore")
     place = {"RANK": context.rank, "LOCAL_RANK": context.rank, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": 1}
     sizes = dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), context.world_size)
@@ -131,8 +136,9 @@ def as_under_torchrun(context: Context) -> None:
         os.environ.update({name: str(value) for name, value in (place | sizes).items()})
 
 
-def resumes(context: Context, train: Train, folder: Path) -> list[Any]:
-    as_under_torchrun(context)
+def check_exact_resume(context: Context, train: Train, folder: Path) -> list[Any]:
+    """Check that resuming matches an uninterrupted run for each codec. Return digests of the evaluated weights."""
+    set_torchrun_environment(context)
     evaluated = []
     for number, codec in enumerate(CODECS):
         whole, checkpoint = train(codec, folder / f"whole-{number}", None)
@@ -144,8 +150,8 @@ def resumes(context: Context, train: Train, folder: Path) -> list[Any]:
     return evaluated
 
 
-def resumes_inexactly(context: Context, checkpoint: Path, codec: str = DILOCO) -> str:
-    as_under_torchrun(context)
+def collect_resume_warnings(context: Context, checkpoint: Path, codec: str = DILOCO) -> str:
+    set_torchrun_environment(context)
     with logged_warnings() as messages:
         with_trainer(codec, context.tmp, checkpoint)
     return " ".join(messages)
@@ -161,21 +167,22 @@ def resumes_inexactly(context: Context, checkpoint: Path, codec: str = DILOCO) -
 )
 def test_third_party_trainers_resume_exactly(pool: Pool, tmp_path: Path, train: Train):
     try:
-        first, second = pool.run(resumes, 2, train, tmp_path, deadline_s=180)
+        first, second = pool.run(check_exact_resume, 2, train, tmp_path, deadline_s=180)
         assert first == second and all(first)
         if train is not with_trainer:
             return
         checkpoint = tmp_path / "whole-0" / "checkpoint-4"
         (checkpoint / "trainingkit" / "rank-1-of-2.safetensors").write_bytes(b"cut short")
-        assert "rank-1-of-2 loaded the state of rank-0-of-2" in pool.run(resumes_inexactly, 2, checkpoint)[1]
+        assert "rank-1-of-2 loaded the state of rank-0-of-2" in pool.run(collect_resume_warnings, 2, checkpoint)[1]
         shutil.rmtree(checkpoint / "trainingkit")
-        assert "ranks [0, 1] found no state" in pool.run(resumes_inexactly, 2, checkpoint)[0]
+        assert "ranks [0, 1] found no state" in pool.run(collect_resume_warnings, 2, checkpoint)[0]
     finally:
         pool.close()  # the frameworks keep global state
 
 
-def fits_after_validating(context: Context) -> list[str]:
-    as_under_torchrun(context)
+def validate_then_fit(context: Context) -> list[str]:
+    """Validate a Lightning checkpoint, fit without resuming, and return the logged warnings."""
+    set_torchrun_environment(context)
     _, checkpoint = with_lightning(INT4, context.tmp / "first", None)
     with logged_warnings() as messages:
         with_lightning(INT4, context.tmp / "second", None, validated=checkpoint)
@@ -185,7 +192,7 @@ def fits_after_validating(context: Context) -> list[str]:
 @pytest.mark.slow
 def test_lightning_does_not_resume_from_a_checkpoint_that_it_has_only_validated(pool: Pool):
     try:
-        assert pool.run(fits_after_validating, 2, deadline_s=180) == [[], []]
+        assert pool.run(validate_then_fit, 2, deadline_s=180) == [[], []]
     finally:
         pool.close()
 
@@ -193,9 +200,9 @@ def test_lightning_does_not_resume_from_a_checkpoint_that_it_has_only_validated(
 @pytest.mark.slow
 def test_hf_trainer_resumes_a_two_rank_checkpoint_in_one_process(pool: Pool, tmp_path: Path):
     try:
-        pool.run(resumes, 2, with_trainer, tmp_path, deadline_s=180)
+        pool.run(check_exact_resume, 2, with_trainer, tmp_path, deadline_s=180)
         pool.close()
-        (message,) = pool.run(resumes_inexactly, 1, tmp_path / "whole-1" / "checkpoint-4", INT4, deadline_s=180)
+        (message,) = pool.run(collect_resume_warnings, 1, tmp_path / "whole-1" / "checkpoint-4", INT4, deadline_s=180)
         assert "saved by 2 ranks, and 1 continue" in message
     finally:
         pool.close()

@@ -33,33 +33,34 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(autouse=True)
 def narrow_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Minimize the chunk size, so that even a tiny model's loss takes several chunks."""
     monkeypatch.setattr(chunked_loss, "CPU_CHUNK", 1)
     monkeypatch.setattr(chunked_loss, "GPU_CHUNK", 1)
 
 
-def build(family: str = "LlamaForCausalLM", vocabulary: int = VOCABULARY) -> Any:
+def build_model(family: str = "LlamaForCausalLM", vocabulary: int = VOCABULARY) -> Any:
     kind = getattr(transformers, family)
     sizes = {**SIZES, "vocab_size": vocabulary, "num_key_value_heads": 2, "initializer_range": 0.3}
     return kind(kind.config_class(**sizes, **FAMILIES[family])).eval()
 
 
-def chunked(model: nn.Module, mode: str = "on") -> Any:
+def chunked_copy(model: nn.Module, mode: str = "on") -> Any:
     other = copy.deepcopy(model)
     assert chunk_loss(other, mode) is None
     return other
 
 
-def batch(rows: int = 3, length: int = 12) -> dict[str, torch.Tensor]:
+def make_batch(rows: int = 3, length: int = 12) -> dict[str, torch.Tensor]:
     ids, labels = torch.randint(VOCABULARY, (2, rows, length))
     labels[0, 1:8] = torch.tensor([0, 255, 256, VOCABULARY - 1, -100, -100, -100])
     return {"input_ids": ids, "labels": labels}
 
 
 def compare(model: nn.Module, *, compute: str = "fp32", weights: str | None = None, tolerance: float = 1e-5) -> Any:
-    """Check the loss, its denominator and the scaled gradients, and return the chunked model's logits."""
+    """Check that chunking keeps the loss, its denominator and the gradients. Return the chunked model's logits."""
     device = next(model.parameters()).device
-    inputs, results, logits = {name: value.to(device) for name, value in batch().items()}, [], None
-    for each in (model, chunked(model)):
+    inputs, results, logits = {name: value.to(device) for name, value in make_batch().items()}, [], None
+    for each in (model, chunked_copy(model)):
         precision = ComputePrecision(compute, device, each, weights=weights)
         with precision.weights():
             with precision.forward():
@@ -76,12 +77,12 @@ def compare(model: nn.Module, *, compute: str = "fp32", weights: str | None = No
 
 @pytest.mark.parametrize("family", FAMILIES)
 def test_loss_and_gradients_match_transformers(family: str) -> None:
-    assert compare(build(family)).call.full is None
+    assert compare(build_model(family)).call.full is None
 
 
 @pytest.mark.parametrize(("compute", "weights"), [("bf16", None), ("fp16", None), ("fp32", "bf16"), ("bf16", "bf16")])
 def test_mixed_precision_differs_by_rounding_only(compute: str, weights: str | None) -> None:
-    model = build()
+    model = build_model()
     cast_weights(model, weights)
     tolerance = 4 * torch.finfo(torch.float16 if compute == "fp16" else torch.bfloat16).eps
     assert compare(model, compute=compute, weights=weights, tolerance=tolerance).call.full is None
@@ -89,11 +90,11 @@ def test_mixed_precision_differs_by_rounding_only(compute: str, weights: str | N
 
 @pytest.mark.gpu
 def test_chunked_loss_matches_the_full_loss_on_gpu() -> None:
-    assert compare(build().cuda()).call.full is None
+    assert compare(build_model().cuda()).call.full is None
 
 
 def test_chunked_loss_supports_lora_except_on_the_lm_head() -> None:
-    model, adapted_head = build(), build("GraniteForCausalLM")
+    model, adapted_head = build_model(), build_model("GraniteForCausalLM")
     add_adapters(model, LoraSection(rank=2))
     add_adapters(adapted_head, LoraSection(rank=2, targets=["lm_head"]))
     assert compare(model).call.full is None
@@ -106,37 +107,39 @@ def z_loss(logits: Any, labels: torch.Tensor, **_: Any) -> torch.Tensor:
     return nn.functional.cross_entropy(logits.view(-1, VOCABULARY), labels.view(-1)) + logits.logsumexp(-1).mean()
 
 
-def smoothed(logits: Any, labels: torch.Tensor, **_: Any) -> torch.Tensor:
+def label_smoothed_loss(logits: Any, labels: torch.Tensor, **_: Any) -> torch.Tensor:
     return nn.functional.cross_entropy(logits.view(-1, VOCABULARY), labels.view(-1), label_smoothing=0.2)
 
 
-def masked(logits: Any, labels: torch.Tensor, **_: Any) -> torch.Tensor:
+def masked_logits_loss(logits: Any, labels: torch.Tensor, **_: Any) -> torch.Tensor:
     logits = logits * 2
     logits[..., :100] = -3.0
     return nn.functional.cross_entropy(logits.view(-1, VOCABULARY), labels.view(-1))
 
 
-@pytest.mark.parametrize(("loss", "name"), [(z_loss, "logsumexp"), (smoothed, "cross_entropy"), (masked, "setitem")])
+@pytest.mark.parametrize(
+    ("loss", "name"), [(z_loss, "logsumexp"), (label_smoothed_loss, "cross_entropy"), (masked_logits_loss, "setitem")]
+)
 def test_custom_loss_falls_back_to_full_logits_with_one_notice(loss: Any, name: str) -> None:
-    model = build()
+    model = build_model()
     model.loss_function = loss
     compare(model)
-    model = chunked(model)
-    model(**batch())
+    model = chunked_copy(model)
+    model(**make_batch())
     (head,) = chunked_heads(model)
     assert f"`{name}`" in str(head.take_notice())
-    assert isinstance(model(**batch()).logits, torch.Tensor) and head.take_notice() is None
+    assert isinstance(model(**make_batch()).logits, torch.Tensor) and head.take_notice() is None
 
 
 def test_callers_can_still_read_the_logits() -> None:
-    model, inputs = build("Gemma2ForCausalLM"), batch()
-    expected, model = model(**inputs).logits, chunked(model)
+    model, inputs = build_model("Gemma2ForCausalLM"), make_batch()
+    expected, model = model(**inputs).logits, chunked_copy(model)
     torch.testing.assert_close(model(**inputs).logits[:, -1], expected[:, -1])
     torch.testing.assert_close(model(inputs["input_ids"]).logits, expected)
 
 
 def test_invalid_labels_fail_and_ignored_labels_give_no_gradient() -> None:
-    model, ids = chunked(build()), batch()["input_ids"]
+    model, ids = chunked_copy(build_model()), make_batch()["input_ids"]
     with pytest.raises(IndexError, match=f"{VOCABULARY} is out of bounds"):
         model(ids, labels=torch.full_like(ids, VOCABULARY))
     model(ids, labels=torch.full_like(ids, -100)).loss.backward()
@@ -145,20 +148,20 @@ def test_invalid_labels_fail_and_ignored_labels_give_no_gradient() -> None:
 
 @pytest.mark.parametrize("family", ["LlamaForCausalLM", "BertForMaskedLM"])
 def test_evaluation_weighs_batches_as_with_full_logits(family: str) -> None:
-    model, batches = build(family), [batch(1, 8), batch(3, 12)]
+    model, batches = build_model(family), [make_batch(1, 8), make_batch(3, 12)]
     expected, found = (
         evaluate(each, batches, info=None, group=None, compute=ComputePrecision("fp32", CPU), device=CPU)[0]
-        for each in (model, chunked(model))
+        for each in (model, chunked_copy(model))
     )
     assert found == pytest.approx(expected, rel=1e-5)
 
 
 def test_auto_chunks_only_large_logits_of_large_vocabularies() -> None:
-    assert not chunked_heads(chunked(build(), "auto"))
-    model = chunked(build(vocabulary=1 << 14), "auto")
-    assert isinstance(model(**batch()).logits, torch.Tensor)
+    assert not chunked_heads(chunked_copy(build_model(), "auto"))
+    model = chunked_copy(build_model(vocabulary=1 << 14), "auto")
+    assert isinstance(model(**make_batch()).logits, torch.Tensor)
     with TensorMeter() as meter:
-        output = model(**batch(32, 32))
+        output = model(**make_batch(32, 32))
         output.loss.backward()
     assert isinstance(output.logits, LazyLogits)
     assert meter.peak_bytes() < 4 * output.logits.shape.numel() / 4

@@ -30,18 +30,18 @@ mixtral = partial(
 )
 
 
-def build(folder, *overrides, deferred, **info):
+def build_model(folder, *overrides, deferred, **info):
     torch.manual_seed(0)
     recipe = load_recipe("default", [*source_overrides("default", model=str(folder)), *overrides])
     return recipe.build_model(DataInfo("test", "language", "", "", 8, 8, **info), deferred=deferred)
 
 
-def tensors_of(model):
+def named_tensors(model):
     return {name: each.detach() for name, each in (*model.named_parameters(), *model.named_buffers())}
 
 
-def assert_same(model, expected):
-    torch.testing.assert_close(tensors_of(model), tensors_of(expected), rtol=0, atol=0)
+def assert_same_model(model, expected):
+    torch.testing.assert_close(named_tensors(model), named_tensors(expected), rtol=0, atol=0)
     assert [(type(p), p.requires_grad) for p in model.parameters()] == [
         (type(p), p.requires_grad) for p in expected.parameters()
     ]
@@ -59,9 +59,9 @@ def assert_same(model, expected):
 )
 def test_weights_buffers_and_random_state_equal_ordinary_loading(tmp_path, make, dtype, weights, head):
     info = {"classes": 3, "model_class": f"AutoModelFor{head}Classification"} if head else {}
-    expected = build(make(tmp_path, dtype=dtype), "lora.rank=2", deferred=False, **info)
+    expected = build_model(make(tmp_path, dtype=dtype), "lora.rank=2", deferred=False, **info)
     random_state = torch.get_rng_state()
-    model = build(tmp_path, "lora.rank=2", deferred=True, **info)
+    model = build_model(tmp_path, "lora.rank=2", deferred=True, **info)
     assert torch.equal(torch.get_rng_state(), random_state)
     assert model.config.to_dict() == expected.config.to_dict()
     cast_weights(model, weights)
@@ -69,7 +69,7 @@ def test_weights_buffers_and_random_state_equal_ordinary_loading(tmp_path, make,
     model = copy.deepcopy(model)
     assert all(isinstance(p, DeferredTensor) for p in model.parameters() if p.dim() > 1 and not p.requires_grad)
     materialize(model)
-    assert_same(model, expected)
+    assert_same_model(model, expected)
 
 
 def test_deferred_loading_supports_models_that_modify_weights_during_loading(tmp_path, monkeypatch):
@@ -77,11 +77,11 @@ def test_deferred_loading_supports_models_that_modify_weights_during_loading(tmp
     monkeypatch.setattr(
         transformers.LlamaForCausalLM, "tie_weights", lambda self, **_: self.lm_head.weight.data.mul_(2)
     )
-    assert_same(build(tmp_path, deferred=True), build(tmp_path, deferred=False))
+    assert_same_model(build_model(tmp_path, deferred=True), build_model(tmp_path, deferred=False))
 
 
 def test_a_file_that_disappears_is_reported(tmp_path):
-    model = build(tiny_chat_model(tmp_path), deferred=True)
+    model = build_model(tiny_chat_model(tmp_path), deferred=True)
     (tmp_path / "model.safetensors").unlink()
     with pytest.raises(ModelError, match="weights cannot be read"):
         materialize(model)
@@ -91,15 +91,15 @@ def load_part(_context, folder, degrees):
     """Return the peak bytes of loading this rank's part, as a fraction of the whole model in fp32."""
     mesh, parts = Mesh(Degrees(**degrees), "cpu"), []
 
-    def load(model):
+    def load_shards(model):
         parts.append(parallelize(model, mesh, loss=find_loss, weigh=len, sample=SAMPLE, micro_batches=2).shards)
 
-    model = build(folder, deferred=True)
+    model = build_model(folder, deferred=True)
     assert isinstance(model.lm_head.weight, DeferredTensor)
     whole = 4 * model.num_parameters()
-    peak = allocator_peak(partial(load, model))
-    load(build(folder, deferred=False))
-    assert_same(*parts)
+    peak = allocator_peak(partial(load_shards, model))
+    load_shards(build_model(folder, deferred=False))
+    assert_same_model(*parts)
     return peak / whole
 
 
@@ -126,14 +126,14 @@ def test_sharded_export_does_not_load_the_whole_model_into_memory(tmp_path, monk
     monkeypatch.setattr(export_shards, "SHARD_BYTES", 1)
     base, out = make(tmp_path / "base", dtype=torch.bfloat16, num_hidden_layers=6), tmp_path / "out"
     out.mkdir()
-    model = build(base, deferred=True)
+    model = build_model(base, deferred=True)
     assert allocator_peak(lambda: export_shards.save_model(model, out, print)) < 0.5 * 4 * model.num_parameters()
     assert len(list(out.glob("model-*-of-00007.safetensors"))) == 7
-    expected = build(base, deferred=False)
-    assert_same(transformers.AutoModelForCausalLM.from_pretrained(out), expected)
-    reloaded = build(out, deferred=True)
+    expected = build_model(base, deferred=False)
+    assert_same_model(transformers.AutoModelForCausalLM.from_pretrained(out), expected)
+    reloaded = build_model(out, deferred=True)
     materialize(reloaded)
-    assert_same(reloaded, expected)
+    assert_same_model(reloaded, expected)
 
 
 @pytest.mark.parametrize("bias", [False, True])
@@ -143,11 +143,11 @@ def test_frozen_bf16_weights_compute_in_fp32_without_a_copy_of_the_model(bias):
     x = torch.randn(2, 3, 512, requires_grad=True)
     (expected,) = torch.autograd.grad(copy.deepcopy(model).float()(x).square().sum(), x)
 
-    def step():
+    def forward_backward():
         with weights_in_fp32(model):
             model(x).square().sum().backward()
 
-    assert allocator_peak(step) < 2.5 * 4 * 512**2
+    assert allocator_peak(forward_backward) < 2.5 * 4 * 512**2
     assert torch.equal(x.grad, expected)
 
 
@@ -164,7 +164,7 @@ def test_user_code_can_copy_and_inspect_upcast_weights():
 
 @pytest.mark.parametrize("name", ["eager", "sdpa"])
 def test_the_attention_implementation_takes_effect(tmp_path, name):
-    model = build(tiny_chat_model(tmp_path), f"model.attn_implementation={name}", deferred=True)
+    model = build_model(tiny_chat_model(tmp_path), f"model.attn_implementation={name}", deferred=True)
     with torch.autograd.profiler.profile() as profile:
         model(IDS)
     assert any("scaled_dot_product" in event.name() for event in profile.kineto_results.events()) == (name == "sdpa")

@@ -16,12 +16,13 @@ from trainingkit.models.export_shards import match_checkpoint, save_weights
 QUICK = ("mixtral", "gemma3", "qwen3_5")
 
 
-def edit(folder, change):
+def edit_checkpoint(folder, change):
     tensors = {name: tensor.clone() for name, tensor in tensors_in(folder).items()}
     save_file(change(tensors), folder / "model.safetensors", metadata={"format": "pt"})
 
 
-def saved(model, base, out):
+def export_tensors(model, base, out):
+    """Save the model's weights in the layout of the `base` checkpoint, and return the saved tensors."""
     out.mkdir()
     layout = match_checkpoint(model, base, json.loads((base / "config.json").read_text()))
     save_weights(model, out, layout, len)
@@ -29,12 +30,12 @@ def saved(model, base, out):
 
 
 def assert_round_trip(loader, base, tmp_path):
-    """Check the model of a LoRA run, which is loaded, and that of a full run, which is built from the configuration."""
+    """Check that exporting reproduces `base`, for a loaded model (LoRA) and one built from its config (full run)."""
     loaded = loader.from_pretrained(base)
     built = loader.from_config(transformers.AutoConfig.from_pretrained(base))
     built.load_state_dict(loaded.state_dict())
     for name, model in (("loaded", loaded), ("built", built)):
-        torch.testing.assert_close(saved(model, base, tmp_path / name), tensors_in(base), rtol=0, atol=0)
+        torch.testing.assert_close(export_tensors(model, base, tmp_path / name), tensors_in(base), rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,9 @@ def assert_round_trip(loader, base, tmp_path):
 def test_export_preserves_checkpoint_tensors_for_every_model_family(tmp_path, monkeypatch, family):
     monkeypatch.setattr(export_shards, "SHARD_BYTES", 20_000)
     base = tiny_checkpoint(tmp_path / "base", family)
-    edit(base, lambda tensors: tensors | {"mtp.fc.weight": torch.rand(3, 4).half(), "mtp.ids": torch.arange(3)})
+    edit_checkpoint(
+        base, lambda tensors: tensors | {"mtp.fc.weight": torch.rand(3, 4).half(), "mtp.ids": torch.arange(3)}
+    )
     assert_round_trip(auto_class(family), base, tmp_path)
 
 
@@ -55,21 +58,25 @@ def test_export_of_a_text_only_model_class_keeps_the_vision_tower(tmp_path):
 
 def test_export_preserves_tensor_names_without_the_base_model_prefix(tmp_path):
     base = tiny_checkpoint(tmp_path / "base", "gpt2")
-    edit(base, lambda tensors: {name.removeprefix("transformer."): tensor for name, tensor in tensors.items()})
+    edit_checkpoint(
+        base, lambda tensors: {name.removeprefix("transformer."): tensor for name, tensor in tensors.items()}
+    )
     assert_round_trip(transformers.AutoModelForCausalLM, base, tmp_path)
 
 
 def test_tied_weights_that_are_stored_twice_are_kept(tmp_path):
     base = tiny_checkpoint(tmp_path / "base", "qwen3", tie_word_embeddings=True)
-    edit(base, lambda tensors: tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()})
+    edit_checkpoint(base, lambda tensors: tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()})
     assert_round_trip(transformers.AutoModelForCausalLM, base, tmp_path)
 
 
 def test_export_preserves_legacy_tensor_names_and_replaces_the_task_head(tmp_path):
     base = tiny_encoder(tmp_path / "base")
-    edit(base, lambda tensors: {name.replace("Norm.weight", "Norm.gamma"): tensor for name, tensor in tensors.items()})
+    edit_checkpoint(
+        base, lambda tensors: {name.replace("Norm.weight", "Norm.gamma"): tensor for name, tensor in tensors.items()}
+    )
     assert_round_trip(transformers.AutoModelForMaskedLM, base, tmp_path)
     classifier = transformers.AutoModelForSequenceClassification.from_pretrained(base)
-    names = set(saved(classifier, base, tmp_path / "classifier"))
+    names = set(export_tensors(classifier, base, tmp_path / "classifier"))
     head = {f"{layer}.{kind}" for layer in ("classifier", "bert.pooler.dense") for kind in ("weight", "bias")}
     assert names == head | {name for name in tensors_in(base) if name.startswith("bert.")}

@@ -12,12 +12,14 @@ QUICK = ("mamba", "deepseek_v3", "qwen3_5")
 LONG = ("gpt2", "gpt_oss", "falcon_h1", "nemotron_h", "qwen2_moe", "gemma3", "gemma4", "mistral3", "qwen3_vl")
 
 
-def marks(family):
+def marks_for_family(family):
     return () if family in QUICK else pytest.mark.long if family in LONG else pytest.mark.slow
 
 
 @pytest.mark.long_variants
-@pytest.mark.parametrize("family", [pytest.param(name, marks=marks(name)) for name in (*FAMILIES, *VISION_FAMILIES)])
+@pytest.mark.parametrize(
+    "family", [pytest.param(name, marks=marks_for_family(name)) for name in (*FAMILIES, *VISION_FAMILIES)]
+)
 def test_default_lora_trains_and_both_exports_reproduce_it(tmp_path, family):
     base, auto = tiny_checkpoint(tmp_path / "base", family, dtype=torch.bfloat16), auto_class(family)
     model, adapter, merged = train_and_export(tmp_path, base, "precision.compute=bf16")

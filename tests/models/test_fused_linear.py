@@ -34,23 +34,24 @@ def fused_copy(model, version=2):
     return model
 
 
-def loss_of(model):
+def compute_loss(model):
     torch.manual_seed(1)
     return model(input_ids=IDS.to(model.device), labels=IDS.to(model.device), use_cache=False).loss
 
 
-def gradients(model):
-    loss = loss_of(model)
+def loss_and_gradients(model):
+    loss = compute_loss(model)
     return [loss, *torch.autograd.grad(loss, [each for each in model.parameters() if each.requires_grad])]
 
 
 def assert_same_gradients(model, reference, tolerance=1e-4):
-    for actual, expected in zip(gradients(model), gradients(reference), strict=True):
+    for actual, expected in zip(loss_and_gradients(model), loss_and_gradients(reference), strict=True):
         assert (actual - expected).norm() <= tolerance * expected.norm()
 
 
 def fused_nodes(model):
-    seen, pending = set(), [loss_of(model).grad_fn]
+    """Return the number of fused linear nodes in the autograd graph, per transformer block."""
+    seen, pending = set(), [compute_loss(model).grad_fn]
     while pending:
         if (node := pending.pop()) is not None and node not in seen:
             seen.add(node)
@@ -71,10 +72,10 @@ def fused_nodes(model):
     ids=["dropout", "nf4", "nf4-dropout", "some-targets", "unequal-adapters"],
 )
 def test_fused_lora_matches_peft_in_four_nodes_per_block(options, checkpointing, monkeypatch):
-    def with_same_mask(layer, x):
+    def dropout_with_fused_mask(layer, x):
         return x * apply_dropout(x, layer.p)[1] / (1 - layer.p) if layer.training else x
 
-    monkeypatch.setattr(torch.nn.Dropout, "forward", with_same_mask)
+    monkeypatch.setattr(torch.nn.Dropout, "forward", dropout_with_fused_mask)
     reference = lora_model(**options)
     model = fused_copy(reference)
     checkpoint_blocks(model, model.model.layers, checkpointing)
@@ -122,22 +123,24 @@ def test_fused_projections_are_restored_after_a_forward_exception():
     attention = model.model.layers[0].self_attn
     attention.q_norm.register_forward_hook(lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
-        loss_of(model)
+        compute_loss(model)
     assert isinstance(attention.k_proj, torch.nn.Module)
 
 
 def test_fusion_dispatches_fewer_operators_than_peft():
-    class Counter(TorchDispatchMode):
+    class OperatorCounter(TorchDispatchMode):
         calls = 0
 
         def __torch_dispatch__(self, operator, _types, args=(), kwargs=None):
             self.calls += not operator.is_view
             return operator(*args, **(kwargs or {}))
 
-    def count(model):
-        with Counter() as counter:
-            gradients(model)
+    def count_operators(model):
+        with OperatorCounter() as counter:
+            loss_and_gradients(model)
         return counter.calls
 
     reference = lora_model()
-    assert count(fused_copy(reference)) < count(fused_copy(reference, 1)) < count(reference)
+    assert (
+        count_operators(fused_copy(reference)) < count_operators(fused_copy(reference, 1)) < count_operators(reference)
+    )

@@ -27,12 +27,12 @@ def tiny_gpt2(folder):
     return folder
 
 
-def build(folder, *overrides, **info):
+def build_model(folder, *overrides, **info):
     recipe = load_recipe("default", [*source_overrides("default", model=str(folder)), *overrides])
     return recipe.build_model(DataInfo("test", "language", "", "", 8, 8, **info))
 
 
-def trainable(model):
+def trainable_names(model):
     return {name for name, parameter in model.named_parameters() if parameter.requires_grad}
 
 
@@ -54,14 +54,14 @@ def test_the_adapter_and_the_merged_model_reproduce_the_trained_logits(tmp_path,
     base, auto = make(tmp_path / "base"), getattr(transformers, f"AutoModelFor{head}")
     classifies = "classification" in objective
     labels = {"classes": 3, "label_names": ("a", "b", "c"), "pad_token_id": 0} if classifies else {}
-    model = build(base, "lora.rank=2", objective=objective, model_class=auto.__name__, **labels)
-    assert any("lora_" not in name for name in trainable(model)) == classifies
+    model = build_model(base, "lora.rank=2", objective=objective, model_class=auto.__name__, **labels)
+    assert any("lora_" not in name for name in trainable_names(model)) == classifies
     ids = torch.randint(4, 60, (3, 6))
     batch = {"pixel_values": torch.randn(3, 3, 16, 16)} if "image" in objective else {"input_ids": ids}
     batch["labels"] = torch.arange(3) if classifies else ids
     initial = model.eval()(**batch).logits
     model.train()(**batch).loss.backward()
-    assert all(model.get_parameter(name).grad is not None for name in trainable(model))
+    assert all(model.get_parameter(name).grad is not None for name in trainable_names(model))
     torch.optim.Adam([p for p in model.parameters() if p.requires_grad], lr=0.05).step()
     expected = model.eval()(**batch).logits
     assert not torch.allclose(initial, expected, atol=1e-2)
@@ -83,21 +83,24 @@ def test_the_adapter_and_the_merged_model_reproduce_the_trained_logits(tmp_path,
 
 @pytest.fixture(scope="module")
 def llama(tmp_path_factory):
+    """Return the folder of a tiny Llama with 11 layers and tied embeddings."""
     return tiny_chat_model(tmp_path_factory.mktemp("llama"), num_hidden_layers=11, tie_word_embeddings=True)
 
 
 def test_rank_alpha_targets_and_freeze_combine(llama):
-    model = build(llama, "lora.rank=3", "lora.alpha=12", "lora.targets=[q_proj,v_proj]", "model.freeze=layers.[0-9]")
+    model = build_model(
+        llama, "lora.rank=3", "lora.alpha=12", "lora.targets=[q_proj,v_proj]", "model.freeze=layers.[0-9]"
+    )
     names = {f"model.layers.10.self_attn.{p}_proj.lora_{side}.default.weight" for p in "qv" for side in "AB"}
-    assert trainable(model) == names
+    assert trainable_names(model) == names
     layer = model.model.layers[10].self_attn.q_proj
     assert (layer.r["default"], layer.scaling["default"]) == (3, 4)
 
 
 def test_freezing_matches_whole_name_components_and_tied_names(llama):
-    model = build(llama, 'model.freeze=["layers.1", "lm_head"]')
+    model = build_model(llama, 'model.freeze=["layers.1", "lm_head"]')
     frozen = ("model.layers.1.", "model.embed_tokens.")
-    assert trainable(model) == {name for name, _ in model.named_parameters() if not name.startswith(frozen)}
+    assert trainable_names(model) == {name for name, _ in model.named_parameters() if not name.startswith(frozen)}
 
 
 @pytest.mark.parametrize(
@@ -111,4 +114,4 @@ def test_freezing_matches_whole_name_components_and_tied_names(llama):
 )
 def test_patterns_that_cannot_take_effect_are_refused(llama, override, message):
     with pytest.raises(ModelError, match=message):
-        build(llama, override)
+        build_model(llama, override)

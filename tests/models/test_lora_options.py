@@ -42,6 +42,7 @@ def assert_same_logits(model, *others, ids=IDS, tolerance=1e-3):
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
+    """Return the folder of a tiny bf16 chat model."""
     return tiny_chat_model(tmp_path_factory.mktemp("base"), dtype=torch.bfloat16, **WIDE)
 
 

@@ -12,7 +12,7 @@ from trainingkit.models.masking import IGNORED, MaskInputs, masks_inputs
 SMALL = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 16}
 
 
-def text(vocab_size, bytes_per_token=1.0):
+def make_text_info(vocab_size, bytes_per_token=1.0):
     return DataInfo("t", "language", "", "", 9, 9, vocab_size=vocab_size, seq_len=40, bytes_per_token=bytes_per_token)
 
 
@@ -52,19 +52,19 @@ def test_existing_mask_labels_are_kept():
 @pytest.mark.parametrize("architecture", [None, "BertForMaskedLM"])
 def test_bert_folders_are_masked_models(tmp_path, architecture):
     BertForMaskedLM(BertConfig(vocab_size=300, **SMALL)).save_pretrained(tmp_path)
-    model = HfSection(path=tmp_path, architecture=architecture).build(text(256))
+    model = HfSection(path=tmp_path, architecture=architecture).build(make_text_info(256))
     assert type(model) is BertForMaskedLM and masks_inputs(model)
     ids = torch.randint(256, (2, 40))
     seen = []
     model.bert.embeddings.register_forward_pre_hook(lambda m, a, k: seen.append(k["input_ids"]), with_kwargs=True)
     assert model(input_ids=ids, labels=ids).loss.isfinite() and (seen[0] == 256).sum() > 0
     with pytest.raises(ModelError, match="needs a mask token"):
-        HfSection(path=tmp_path).build(text(300))
+        HfSection(path=tmp_path).build(make_text_info(300))
 
 
 def test_mask_token_comes_from_the_model_tokenizer(tmp_path):
     BertForMaskedLM(BertConfig(vocab_size=30, **SMALL)).save_pretrained(tmp_path)
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcdefghijklmnopqrstuvwxy"]
     BertTokenizerFast(vocab={word: i for i, word in enumerate(words)}).save_pretrained(tmp_path)
-    model = HfSection(path=tmp_path).build(text(30, bytes_per_token=4.0))
+    model = HfSection(path=tmp_path).build(make_text_info(30, bytes_per_token=4.0))
     assert [hook.mask_id for hook in model._forward_pre_hooks.values()] == [4]

@@ -17,7 +17,7 @@ TEXT = DataInfo("text", "language", "", "", 10, 10, vocab_size=64, seq_len=16, b
 IMAGES = DataInfo("images", "images", "", "", 10, 10, classes=3, image_shape=(1, 8, 8))
 
 
-def batch_of(info: DataInfo) -> dict[str, torch.Tensor]:
+def make_batch(info: DataInfo) -> dict[str, torch.Tensor]:
     generator = torch.Generator().manual_seed(1)
     if info.task == "language":
         tokens = torch.randint(0, 64, (4, 16), generator=generator)
@@ -28,12 +28,13 @@ def batch_of(info: DataInfo) -> dict[str, torch.Tensor]:
 
 @pytest.fixture(params=MODELS.names(), scope="module")
 def table(request, tmp_path_factory) -> dict[str, Any]:
-    """The recipe's [model] table of the kind's own example."""
+    """Return the example [model] table of each registered model kind."""
     return {"kind": request.param, **MODELS.get(request.param).example(tmp_path_factory.mktemp(request.param))}
 
 
 @pytest.fixture(scope="module")
 def section(table: dict[str, Any]) -> ModelSection:
+    """Return the example table parsed into its config section."""
     return choose(MODELS, table, field="model")
 
 
@@ -53,7 +54,7 @@ def info(section: ModelSection) -> DataInfo:
 def test_every_model_kind_reduces_its_loss(section: ModelSection, info: DataInfo) -> None:
     """Every parameter is in fp32 and has a gradient, and the loss of one batch falls."""
     torch.manual_seed(0)
-    model, batch = section.build(info), batch_of(info)
+    model, batch = section.build(info), make_batch(info)
     assert {p.dtype for p in model.parameters()} == {torch.float32}
     optimizer, losses = torch.optim.AdamW(model.parameters(), lr=0.01), []
     for _ in range(8):

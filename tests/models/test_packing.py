@@ -39,7 +39,7 @@ def chat_batch(lengths=LENGTHS, seed=0):
     return {"input_ids": tokens * (positions < ends), "attention_mask": (positions < ends).long(), "labels": labels}
 
 
-def with_adapters(model):
+def add_lora_adapters(model):
     names = [name for name, layer in model.named_modules() if type(layer).__name__ in ("Linear", "Conv1D")]
     names = [name for name in names if ".0." in name and not name.endswith(("out_proj", "router", ".gate"))]
     transposed = type(model.get_submodule(names[0])).__name__ == "Conv1D"
@@ -51,7 +51,7 @@ def with_adapters(model):
 
 
 def speed_up(model, batch, **options):
-    """Apply everything that a recipe applies by default, and return the result of the packing check."""
+    """Apply chunked loss, padding removal and fusions. Return the result of the packing check."""
     model.config.use_cache = False
     chunk_loss(model, "on", fused=True)
     result = remove_padding(model, batch, **options)
@@ -96,7 +96,7 @@ def test_packing_preserves_loss_gradients_and_sample_isolation_for_every_family(
 
 @pytest.mark.parametrize("family", ["llama", "qwen2", "gemma2", "gpt2", "gpt_oss", "deepseek_v3", "lfm2"])
 def test_packed_lora_gradients_match_peft(family):
-    reference, batch = with_adapters(tiny_model(family)), chat_batch()
+    reference, batch = add_lora_adapters(tiny_model(family)), chat_batch()
     model = copy.deepcopy(reference)
     speed_up(model, batch)
     assert "LoRA" in [fusion.name for fusion in find_fusions(model)]
@@ -124,6 +124,8 @@ def test_rotary_embeddings_are_fused_when_their_function_has_become_a_module(fam
     func = undecorated_function(modeling.apply_rotary_pos_emb)
 
     class Func(nn.Module):
+        """Wraps the rotary embedding function in a module."""
+
         def forward(self, *args, **kwargs):
             return func(*args, **kwargs)
 

@@ -18,6 +18,7 @@ TEXT = DataInfo("text", "language", "", "", 10, 10, vocab_size=32, seq_len=8)
 
 @pytest.fixture
 def folder(tmp_path):
+    """Return a folder that holds a tiny Llama checkpoint."""
     LlamaSection(layers=1, hidden=8, feed_forward=8, heads=1, kv_heads=1).build(TEXT).save_pretrained(tmp_path)
     return tmp_path
 
@@ -40,6 +41,7 @@ def test_missing_weights_are_reported(folder, caplog):
 
 
 def rename(name):
+    """Return a function that renames a checkpoint's weights file to `name`."""
     return lambda folder: (folder / "model.safetensors").rename(folder / name)
 
 

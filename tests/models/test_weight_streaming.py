@@ -40,6 +40,7 @@ class Replica:
         self.stream = weight_stream(self.model)
 
     def gradients(self, ids=IDS):
+        """Run a forward and a backward pass, and return all gradients as one CPU vector."""
         self.model.zero_grad()
         torch.manual_seed(0)
         with self.compute.weights():
@@ -55,6 +56,7 @@ def assert_equal(actual, expected):
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
+    """Return the folder of a tiny bf16 Llama with tied embeddings."""
     folder = tmp_path_factory.mktemp("base")
     return tiny_checkpoint(folder, "llama", dtype=torch.bfloat16, tie_word_embeddings=True, **WIDE)
 
@@ -130,6 +132,7 @@ def test_an_unwritable_cache_is_reported_and_the_advice_works(tmp_path, base, mo
 
 
 def gradients_after_alignment(context, bases):
+    """Load each rank's own base, synchronize the weights across ranks, and return the gradients with streaming."""
     replica = Replica(context.tmp / str(context.rank), bases[context.rank])
     replica.stream.release(1)
     align_model(replica.model, context.group, buffers=False)
@@ -169,17 +172,17 @@ def test_releasing_weights_frees_the_reported_amount_of_gpu_memory(
     replica = Replica(tmp_path, base, "precision.compute=bf16", *settings, device=GPU)
     expected = replica.gradients()
 
-    def peak():
+    def measure_peak_bytes():
         del replica.loss
         gc.collect()
         torch.cuda.reset_peak_memory_stats()
         assert_equal(replica.gradients(), expected)
         return torch.cuda.max_memory_allocated()
 
-    limit = peak()
+    limit = measure_peak_bytes()
     for nbytes in (1, EVERYTHING):
         limit -= replica.stream.release(nbytes)
-        assert peak() <= limit
+        assert measure_peak_bytes() <= limit
     assert f"streamed from {source}" in replica.stream.describe()
 
 

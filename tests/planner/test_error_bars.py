@@ -23,7 +23,7 @@ from trainingkit.planner.search.ranking import timed_plan
 
 
 def draw_sources(seed: int, kind: str, spread: float, count: int) -> list[Residuals]:
-    """Draw sources whose runs share most of their error."""
+    """Draw prediction errors for `count` sources of runs. The runs of one source share most of their error."""
     rng = random.Random(seed)
     centers = [rng.gauss(0.05, spread) for _ in range(count)]
     ratios = [tuple(rng.lognormvariate(center, 0.02) for _ in range(rng.randint(1, 20))) for center in centers]

@@ -22,11 +22,11 @@ BITS = 32 * 124_439_808
 def observed(wire_s: float, device: str = "NVIDIA GeForce RTX 4090") -> ObservedRun:
     """Return a run whose hosts compute for 3 s and 1 s, with one step that a snapshot has disturbed."""
 
-    def host(name: str, compute_s: float) -> ObservedHost:
+    def make_host(name: str, compute_s: float) -> ObservedHost:
         step = ObservedStep(8, 3.2 + wire_s, compute_s, 0.1, wait_s=3 - compute_s + wire_s, other_s=0.1)
         return ObservedHost(name, device, 24e9, ((*[step] * 7, replace(step, step_s=900, wait_s=890)),))
 
-    return ObservedRun(JOB, LAYOUT, (host("slow", 3.0), host("fast", 1.0)))
+    return ObservedRun(JOB, LAYOUT, (make_host("slow", 3.0), make_host("fast", 1.0)))
 
 
 @pytest.mark.parametrize("device", ["cpu", "NVIDIA GeForce RTX 4090"])

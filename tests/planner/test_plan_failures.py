@@ -74,12 +74,12 @@ def test_extreme_rates_give_numbers_or_a_clear_error() -> None:
 
 
 def test_plan_labels_failure_estimates_as_modeled_rather_than_measured(capsys: pytest.CaptureFixture[str]) -> None:
-    def output(*more: str) -> str:
+    def run_plan(*more: str) -> str:
         with pytest.raises(SystemExit) as ended:
             cli.main(["plan", "--model", "gpt2", "--cluster", "h100:2x1", "--mtbf", "7d", *more])
         assert not ended.value.code
         return capsys.readouterr().out
 
-    text, table = output(), json.loads(output("--json"))["failure_model"]
+    text, table = run_plan(), json.loads(run_plan("--json"))["failure_model"]
     assert "This is a model, not a measurement" in text and table["note"] in text and "10,000" in text
     assert table["mtbf_s"] == 7 * DAY_S and table["estimates"][0]["between_failures_s"] == pytest.approx(3.5 * DAY_S)

@@ -24,6 +24,7 @@ FASTER_AND_SLOWER = [
 
 
 def predicted_s(folder: Path, *rows: dict[str, Any], stack: Stack | None = None) -> list[float]:
+    """Write the rows to a CSV file of runs, and return the planner's predicted seconds for each."""
     return [run.predicted_s for run in score_file(write(folder / "runs.csv", *rows), stack=stack).predictions]
 
 

@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(3600)]
 
 @torch.no_grad()
 def answer_loss(path, tokenizer, chats):
+    """Compute the mean loss per token of each chat's last answer, in fp32 with transformers."""
     model, total, count = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32), 0.0, 0
     for chat in chats:
         if tokenizer.chat_template:
@@ -61,6 +62,7 @@ def test_auto_int8_keeps_99_percent_of_the_loss_improvement(name, tmp_path):
 
 
 def train_stages(context, settings):
+    """Fine-tune as if the link between the pipeline stages were slow."""
     with pretend_stage_link(context, is_slow=True):
         Trainer("finetune", settings).fit()
 

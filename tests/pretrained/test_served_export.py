@@ -43,11 +43,13 @@ def output_of(*command, **environment):
 
 
 def generate(folder, **environment):
+    """Generate an answer from the model in `folder` in a subprocess, and return its JSON report."""
     return json.loads(output_of(sys.executable, "-c", GENERATE, folder, **environment))
 
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
+    """Fine-tune SmolLM2 to give one fixed answer, and return the run folder."""
     folder = tmp_path_factory.mktemp("served")
     rows = write_rows(
         folder / "rows.jsonl", ({"prompt": QUESTION + " " * number, "completion": ANSWER} for number in range(10))
@@ -58,6 +60,7 @@ def run(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def in_version_5(run):
+    """Export the run, and return what the installed transformers 5 generates from it."""
     export(run, run / "export", merge=True)
     found = generate(run / "export")
     print("transformers", found["version"], repr(found["text"]))

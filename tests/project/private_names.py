@@ -52,7 +52,7 @@ def _library_imports(tree: ast.AST) -> Iterator[tuple[int, str, list[str]]]:
 
 
 def _named_by_string(node: ast.AST) -> list[object]:
-    """Return the attributes that `getattr` and its kin, a `__dict__` lookup or a dotted path name in a string."""
+    """Return the attribute names given as strings in a `getattr`-like call, a `__dict__` lookup or a dotted path."""
     if isinstance(node, ast.Call) and len(node.args) > 1 and ast.unparse(node.func).endswith(BY_STRING):
         return [getattr(node.args[1], "value", None)]
     if isinstance(node, ast.Subscript) and re.search(r"^vars\(|__dict__$", ast.unparse(node.value)):
@@ -63,7 +63,7 @@ def _named_by_string(node: ast.AST) -> list[object]:
 
 
 def foreign_names(tree: ast.AST, ours: set[str]) -> Iterator[tuple[int, str]]:
-    """Yield the line and name of each foreign private name, given the private names that the whole source defines."""
+    """Yield the line and name of each use of a library's private name. `ours` holds the project's private names."""
     local, imported = defined_names(tree), set()
     used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     for line, bound, path in _library_imports(tree):

@@ -12,6 +12,7 @@ ALLOWED = ("device", "kernels")
 
 
 def _names(node: ast.AST) -> list[str]:
+    """Return the dotted names that an import statement or a `.cuda` attribute refers to."""
     if isinstance(node, ast.Import):
         return [alias.name for alias in node.names]
     if isinstance(node, ast.ImportFrom):

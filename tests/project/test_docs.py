@@ -27,12 +27,12 @@ _HEADING = re.compile(r"^#+ +(.*)$", re.MULTILINE)
 _WORD = re.compile(r"[a-z][a-z-]*")
 
 
-def _name(path: Path) -> str:
+def _relative_path(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
 def _shell_lines(page: Path) -> Iterator[list[str]]:
-    """The commands of a page's shell blocks, as words. In a `console` block only lines after `$` are commands."""
+    """Yield the words of each command in a page's shell blocks. In `console` blocks, commands start with `$`."""
     for language, block in _FENCE.findall(page.read_text(encoding="utf-8")):
         for line in block.replace("\\\n", " ").splitlines():
             if language in ("bash", "sh") or (language == "console" and line.startswith("$ ")):
@@ -45,17 +45,17 @@ def _invocations(tool: str) -> list[tuple[str, list[str]]]:
     for page in PAGES:
         for words in _shell_lines(page):
             places = [place for place, word in enumerate(words) if word.rpartition("/")[2] == tool]
-            found += [(_name(page), words[place + 1 :]) for place in places]
+            found += [(_relative_path(page), words[place + 1 :]) for place in places]
     return found
 
 
 def _slugs(page: Path) -> set[str]:
-    """The anchors of a page's headings, as repository hosts make them."""
+    """Return the anchors that a site such as GitHub generates for a page's headings."""
     headings = _HEADING.findall(_FENCE.sub("", page.read_text(encoding="utf-8")))
     return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", PAGES, ids=_name)
+@pytest.mark.parametrize("page", PAGES, ids=_relative_path)
 def test_relative_links_resolve(page: Path) -> None:
     text = _FENCE.sub("", page.read_text(encoding="utf-8"))
     broken = []
@@ -70,7 +70,7 @@ def test_relative_links_resolve(page: Path) -> None:
 
 
 def _subcommand(words: list[str]) -> tuple[str, ...]:
-    """The leading plain words: the command, and its sub-command or first argument."""
+    """Return up to two leading plain words: the command, and its subcommand or first argument."""
     count = next((i for i, word in enumerate(words) if not _WORD.fullmatch(word)), len(words))
     return tuple(words[: min(count, 2)])
 
@@ -106,19 +106,23 @@ def test_source_and_test_files_named_on_pages_and_in_docstrings_exist() -> None:
         for path, top in re.findall(r"\b(?<![/.])((\w+)/[\w/]*\w\.py)\b", file.read_text(encoding="utf-8")):
             roots = [ROOT] if top in ("src", "tests") else [package, *file.parents[:2]] if top in packages else []
             if roots and not any((root / path).exists() for root in roots):
-                missing.append(f"{_name(file)}: {path}")
+                missing.append(f"{_relative_path(file)}: {path}")
     assert missing == []
 
 
 def test_pages_named_in_messages_and_docstrings_exist() -> None:
     texts = {file: file.read_text(encoding="utf-8") for file in [*SOURCES, *ROOT.glob("recipes/*.toml")]}
-    named = {(_name(file), path) for file, text in texts.items() for path in re.findall(r"docs/[\w/-]+\.md", text)}
+    named = {
+        (_relative_path(file), path) for file, text in texts.items() for path in re.findall(r"docs/[\w/-]+\.md", text)
+    }
     assert named and [(file, path) for file, path in named if not (ROOT / path).exists()] == []
 
 
 def test_docs_and_messages_never_suggest_pip_install_trainingkit() -> None:
     by_name = re.compile(r"""pip install (?:-\S+ )*['"]?trainingkit(?![\w./-]| @)""")
-    assert [_name(file) for file in [*PAGES, *SOURCES] if by_name.search(file.read_text(encoding="utf-8"))] == []
+    assert [
+        _relative_path(file) for file in [*PAGES, *SOURCES] if by_name.search(file.read_text(encoding="utf-8"))
+    ] == []
 
 
 def test_the_package_and_the_changelog_have_the_same_version() -> None:

@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 LINT = Path(sys.executable).with_name("lint-imports")
 
 
-def _lint(root: Path) -> tuple[int, str]:
+def _run_import_linter(root: Path) -> tuple[int, str]:
     environment = os.environ | {"PYTHONPATH": str(root / "src"), "COLUMNS": "200"}
     command = [str(LINT), "--no-cache"]
     done = subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True, check=False)
@@ -24,7 +24,7 @@ def _lint(root: Path) -> tuple[int, str]:
 @pytest.mark.slow
 def test_packages_import_only_lower_layers() -> None:
     """`make test` and `make lint` run the tool itself."""
-    code, output = _lint(ROOT)
+    code, output = _run_import_linter(ROOT)
     assert code == 0, output
 
 
@@ -33,6 +33,6 @@ def test_an_upward_import_is_caught(tmp_path: Path) -> None:
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     with open(tmp_path / "src" / "trainingkit" / "core" / "units.py", "a") as units:
         units.write("\n\ndef planted() -> None:\n    import trainingkit.report\n")
-    code, output = _lint(tmp_path)
+    code, output = _run_import_linter(tmp_path)
     assert code == 1
     assert "trainingkit.core is not allowed to import trainingkit.report" in output

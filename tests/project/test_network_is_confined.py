@@ -41,7 +41,7 @@ def _foreign_names(tree: ast.AST) -> dict[str, str]:
     return names
 
 
-def _creations(code: str) -> list[str]:
+def _find_connection_calls(code: str) -> list[str]:
     """Return the calls and base classes that create a connection. Wrapping an open socket creates none."""
     tree = ast.parse(code)
     foreign, used = _foreign_names(tree), []
@@ -57,7 +57,7 @@ def _creations(code: str) -> list[str]:
 def test_sockets_are_created_only_in_the_network_module_and_exempt_packages() -> None:
     sources = {path.relative_to(SOURCE).as_posix(): path.read_text(encoding="utf-8") for path in SOURCE.rglob("*.py")}
     candidates = {path: code for path, code in sources.items() if any(name in code for name in CREATORS)}
-    creators = {path: calls for path, code in candidates.items() if (calls := _creations(code))}
+    creators = {path: calls for path, code in candidates.items() if (calls := _find_connection_calls(code))}
     assert creators.pop(NETWORK)
     assert {path: calls for path, calls in creators.items() if not path.startswith(tuple(EXEMPT))} == {}
     assert [prefix for prefix in EXEMPT if not any(path.startswith(prefix) for path in creators)] == [], "unused"
@@ -77,7 +77,7 @@ def test_sockets_are_created_only_in_the_network_module_and_exempt_packages() ->
     ],
 )
 def test_checker_finds_each_form_of_socket_creation(code: str) -> None:
-    assert _creations(code)
+    assert _find_connection_calls(code)
 
 
 @pytest.mark.parametrize(
@@ -89,4 +89,4 @@ def test_checker_finds_each_form_of_socket_creation(code: str) -> None:
     ],
 )
 def test_using_an_existing_connection_is_allowed(code: str) -> None:
-    assert not _creations(code)
+    assert not _find_connection_calls(code)

@@ -11,7 +11,7 @@ def test_private_third_party_names_are_used_only_in_compat():
     assert uses_outside_compat() == []
 
 
-def names_in(code):
+def find_foreign_names(code):
     tree = ast.parse(code)
     return [name for _, name in foreign_names(tree, defined_names(tree))]
 
@@ -33,9 +33,9 @@ def names_in(code):
     ],
 )
 def test_checker_finds_each_form_of_private_name_use(code):
-    assert names_in(code) == ["_secret"]
+    assert find_foreign_names(code) == ["_secret"]
 
 
 def test_checker_allows_project_private_names_and_documented_underscore_apis():
     code = "class A:\n  def __init__(self): self._own = os._exit\n  def same(self, other): return other._own.__name__"
-    assert names_in(code) == []
+    assert find_foreign_names(code) == []

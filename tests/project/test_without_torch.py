@@ -18,6 +18,7 @@ for name in sys.argv[1:]:
 
 
 def torch_free_modules() -> list[str]:
+    """Return the modules whose docstring says that they do not import torch."""
     texts = {path: ast.get_docstring(ast.parse(path.read_text())) or "" for path in sorted(SOURCE.rglob("*.py"))}
     found = [path.relative_to(SOURCE) for path, text in texts.items() if SAYS_SO.search(" ".join(text.split()))]
     return [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in found]

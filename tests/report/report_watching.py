@@ -9,7 +9,7 @@ from ranks.cli import start_cli
 
 @contextlib.contextmanager
 def watching(folder, *options):
-    """Yield the URL that the command prints, then stop it with Ctrl-C."""
+    """Start `trainingkit watch`, yield the URL that it prints, and then stop it with Ctrl-C."""
     run = start_cli(["watch", str(folder), "--port", "0", *options], cwd=folder.parent)
     try:
         yield until(lambda: re.search(r"(http://\S+) ", run.stdout()), deadline_s=90, what="the URL")[1]

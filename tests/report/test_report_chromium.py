@@ -38,40 +38,41 @@ def browser(tmp_path_factory) -> Iterator[webdriver.Chrome]:
         yield driver
 
 
-def show(browser: webdriver.Chrome, page: Path, width: int) -> None:
+def open_page(browser: webdriver.Chrome, page: Path, width: int) -> None:
     size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 600}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
     browser.get(page.as_uri())
     WebDriverWait(browser, 30).until(lambda driver: driver.execute_script(SETTLED))
 
 
-def overflow(browser: webdriver.Chrome) -> int:
+def horizontal_overflow(browser: webdriver.Chrome) -> int:
     return browser.execute_script("const d = document.documentElement; return d.scrollWidth - d.clientWidth;")
 
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory) -> Path:
+    """Write the HTML report of a typical run, and return its path."""
     return write(runs.realistic(tmp_path_factory.mktemp("runs") / "stdlib-20261130-120000", hidden=True))
 
 
 @pytest.mark.parametrize("width", [390, 1280])
 @pytest.mark.long_variants
 def test_report_renders_all_plots_without_network_requests_or_overflow(browser, page, width):
-    show(browser, page, width)
+    open_page(browser, page, width)
     shapes = browser.execute_script(SHAPES)
     assert sorted(shapes) == sorted(PLOTS)
     for name, (drawn, paths) in shapes.items():
         assert drawn == "true" and paths > 0, name
     assert browser.execute_script("return performance.getEntriesByType('resource').map(e => e.name)") == []
     assert browser.get_log("browser") == []
-    assert overflow(browser) == 0
+    assert horizontal_overflow(browser) == 0
     widths = browser.execute_script("return [...document.querySelectorAll('.plot svg')].map(s => s.clientWidth)")
     assert max(widths) <= width
 
 
 @pytest.mark.long
 def test_summary_fits_in_two_phone_screens(browser, page):
-    show(browser, page, 390)
+    open_page(browser, page, 390)
     bottom = browser.execute_script("return document.querySelector('.cards').getBoundingClientRect().bottom")
     assert bottom < 2 * 900
 
@@ -84,11 +85,11 @@ def test_user_supplied_names_are_escaped_in_the_browser(browser, tmp_path):
         start = runs.start(rank, 2, host=nasty, model={"name": nasty}, data={"name": nasty})
         steps: list[Record] = [runs.step(n, phases={"forward": 0.2 + 0.2 * rank, nasty: 0.1}) for n in (1, 2)]
         rows[rank] = [start, *steps, runs.event(1, nasty, nasty)]
-    show(browser, write(runs.make_run(tmp_path / "run", rows)), 390)
+    open_page(browser, write(runs.make_run(tmp_path / "run", rows)), 390)
     assert browser.title == "run - TrainingKit run"
     assert browser.execute_script("return document.querySelectorAll('img, a[href]').length") == 0
     assert all(drawn == "true" for drawn, _ in browser.execute_script(SHAPES).values())
-    assert browser.get_log("browser") == [] and overflow(browser) == 0
+    assert browser.get_log("browser") == [] and horizontal_overflow(browser) == 0
 
 
 @pytest.mark.long
@@ -97,7 +98,7 @@ def test_axis_ticks_omit_si_prefixes_for_small_values(browser, tmp_path):
     quick = [runs.step(n, step_s=2e-5, phases={"forward": 2e-5}) for n in (1, 2, 3)]
     for name, steps in (("slow", slow), ("quick", quick)):
         rows: dict[int, list[Record]] = {rank: [runs.start(rank, 2), *steps] for rank in range(2)}
-        show(browser, write(runs.make_run(tmp_path / name, rows)), 1280)
+        open_page(browser, write(runs.make_run(tmp_path / name, rows)), 1280)
         ticks = browser.execute_script(
             "return [...document.querySelectorAll('.xtick, .ytick')].map(t => t.textContent)"
         )
@@ -109,7 +110,7 @@ def test_failed_plot_shows_an_inline_error(browser, page, tmp_path):
     broken = tmp_path / "broken.html"
     text = page.read_text(encoding="utf-8")
     broken.write_text(text.replace('"use strict";\n(function', "Plotly.newPlot = null;\n(function"), encoding="utf-8")
-    show(browser, broken, 1280)
+    open_page(browser, broken, 1280)
     boxes = browser.execute_script(
         "return [...document.querySelectorAll('.plot')].map(p => [p.dataset.drawn, p.textContent])"
     )
@@ -119,7 +120,7 @@ def test_failed_plot_shows_an_inline_error(browser, page, tmp_path):
 
 @pytest.mark.long
 def test_dark_mode_redraws_readable_plots(browser, page):
-    show(browser, page, 1280)
+    open_page(browser, page, 1280)
     colour = "return getComputedStyle(document.querySelector('#loss-step .xtick text')).fill"
     light = browser.execute_script(colour)
     browser.execute_cdp_cmd(

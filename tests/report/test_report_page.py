@@ -22,21 +22,21 @@ from trainingkit.report.speedup import estimate_speedup
 NASTY = "</script><script>alert(1)</script><b>ü\u2028{{ 7*7 }}"
 
 
-def figures_in(page: str) -> dict[str, dict]:
+def parse_figures(page: str) -> dict[str, dict]:
     found = re.search(r'<script type="application/json" id="figures">(.*?)</script>', page, re.DOTALL)
     assert found is not None
     return {figure["name"]: figure for figure in json.loads(found[1])}
 
 
-def outside_scripts(page: str) -> str:
+def strip_scripts_and_styles(page: str) -> str:
     return re.sub(r"<(script|style)[^>]*>.*?</\1>", "", page, flags=re.DOTALL)
 
 
 def test_typical_report_has_all_plots_tables_and_summaries(tmp_path):
     page = write(runs.realistic(tmp_path / "a-run", hidden=True)).read_text(encoding="utf-8")
-    assert list(figures_in(page)) == ["loss-step", "loss-time", "throughput", "bytes", "phases", "ranks"]
+    assert list(parse_figures(page)) == ["loss-step", "loss-time", "throughput", "bytes", "phases", "ranks"]
     assert len(page) < 6_000_000
-    text = outside_scripts(page)
+    text = strip_scripts_and_styles(page)
     for words in (
         "a-run", "Validation bits per byte fell from 7.98", "Rank 1 on host-b was slowest", "llama, 6.3 M parameters",
         "It finished at step 160.", "kind = &#34;adamw&#34;", "AMD EPYC 9B14", "25.8 GB", "PSF-2.0", "3f3f3f",
@@ -48,16 +48,19 @@ def test_typical_report_has_all_plots_tables_and_summaries(tmp_path):
 
 def test_single_process_report_omits_network_and_rank_comparison(tmp_path):
     page = render(read_run(runs.realistic(tmp_path / "run", ranks=1)))
-    assert list(figures_in(page)) == ["loss-step", "loss-time", "throughput", "phases"]
+    assert list(parse_figures(page)) == ["loss-step", "loss-time", "throughput", "phases"]
     for words in ("Speed and network", "a rank sent", "Which rank", "Exchange between", "fastest host"):
-        assert words not in outside_scripts(page)
+        assert words not in strip_scripts_and_styles(page)
 
 
 def test_loss_plot_marks_training_events_and_omits_setup_events(tmp_path):
     rows: list[Record] = [runs.event(0, "packing", "Samples are packed."), runs.step(1), runs.event(1, "rung")]
     page = render(read_run(runs.make_run(tmp_path / "run", {0: rows})))
-    assert [trace["name"] for trace in figures_in(page)["loss-step"]["data"]] == ["training", "compression level (1)"]
-    assert "Samples are packed." in outside_scripts(page)
+    assert [trace["name"] for trace in parse_figures(page)["loss-step"]["data"]] == [
+        "training",
+        "compression level (1)",
+    ]
+    assert "Samples are packed." in strip_scripts_and_styles(page)
 
 
 def test_answers_are_escaped_and_bounded(tmp_path):
@@ -66,7 +69,7 @@ def test_answers_are_escaped_and_bounded(tmp_path):
         run.answers
     )
     page = render(read_run(run))
-    text = outside_scripts(page)
+    text = strip_scripts_and_styles(page)
     assert "alert(1)</script>" not in page and text.count("&lt;/script&gt;&lt;script&gt;alert(1)") == 31
     assert text.count("After step 7") == 10 and len(re.findall(r"start x{200,300} … x{200,300} end", text)) == 10
 
@@ -79,7 +82,11 @@ def test_corrupt_answers_file_gives_a_report_warning(tmp_path, content):
 
 
 def hosts_run(folder, workers, *, step_s, later=(), **start):
-    """Each worker is (host name, local rank, tokens per second), and computes for 1 s per step, after a slow first."""
+    """Write a run on several hosts and read it back.
+
+    Each worker is (host name, local rank, tokens per second), and computes for 1 s per step after a slow first step.
+    `later` lists the workers of a second attempt.
+    """
     rows: dict[int, list[Record]] = {}
     for attempt, members in enumerate((workers, later), 1):
         for rank, (host, local_rank, speed) in enumerate(members):
@@ -110,7 +117,7 @@ def test_the_speedup_compares_with_the_fastest_host(tmp_path, workers, later, ho
 
 def test_the_speedup_is_marked_as_an_estimate_and_needs_replicas_on_several_hosts(tmp_path):
     two = [("a", 0, 100), ("b", 0, 100)]
-    text = outside_scripts(render(hosts_run(tmp_path / "slow", two, step_s=4.2)))
+    text = strip_scripts_and_styles(render(hosts_run(tmp_path / "slow", two, step_s=4.2)))
     assert "0.50x <small>the speed of the fastest host alone (estimate)" in text and "slowed it down" in text
     assert estimate_speedup(hosts_run(tmp_path / "mesh", two, step_s=2, sync={"mesh": "2 x shard"})) is None
     assert estimate_speedup(hosts_run(tmp_path / "one", [("a", 0, 100), ("a", 1, 100)], step_s=2)) is None
@@ -118,10 +125,10 @@ def test_the_speedup_is_marked_as_an_estimate_and_needs_replicas_on_several_host
 
 def test_report_lists_number_formats_with_reasons(tmp_path):
     run = runs.realistic(tmp_path / "run")
-    assert "Number formats" not in outside_scripts(write(run).read_text(encoding="utf-8"))
+    assert "Number formats" not in strip_scripts_and_styles(write(run).read_text(encoding="utf-8"))
     for at, value, reason in ((2, "fp8", "it was good enough"), (64, "bf16", "signal to noise of 3.0 dB")):
         decisions.record(run.decisions, step=at, choice=decisions.LAYER_FORMAT + "up_proj", value=value, reason=reason)
-    text = outside_scripts(write(run).read_text(encoding="utf-8"))
+    text = strip_scripts_and_styles(write(run).read_text(encoding="utf-8"))
     assert "Number formats" in text and "signal to noise of 3.0 dB" in text and "everything else" in text
     assert "it was good enough" not in text and text.count("up_proj") == 1
 
@@ -131,11 +138,11 @@ def test_one_step_of_all_ranks_is_drawn_and_can_be_saved_as_a_trace(tmp_path):
     runs.add_timelines(run, 2)
     run.timeline(2).write_text('{"traceEvents": [')
     page = write(run).read_text(encoding="utf-8")
-    bars = {trace["name"]: trace for trace in figures_in(page)["timeline"]["data"]}
+    bars = {trace["name"]: trace for trace in parse_figures(page)["timeline"]["data"]}
     assert bars["forward"]["y"] == ["rank 0", "rank 0", "rank 1", "rank 1"]
     assert bars["forward"]["base"] == pytest.approx([100, 200, 200, 300])
     assert bars["wire"]["x"] == pytest.approx([150, 150]) and "backward" not in bars
-    assert "timeline/rank-2.json could not be read" in page and "<td>4 MB</td>" in outside_scripts(page)
+    assert "timeline/rank-2.json could not be read" in page and "<td>4 MB</td>" in strip_scripts_and_styles(page)
     link = re.search(r'href="data:application/json;base64,([^"]+)"', page)
     assert link is not None
     trace = json.loads(base64.b64decode(link[1]))
@@ -144,7 +151,7 @@ def test_one_step_of_all_ranks_is_drawn_and_can_be_saved_as_a_trace(tmp_path):
 
 def test_report_references_no_external_resources(tmp_path):
     page = write(runs.realistic(tmp_path / "run")).read_text(encoding="utf-8")
-    assert not re.findall(r'(?:src|href|srcset|action)="(?!data:|#)', outside_scripts(page))
+    assert not re.findall(r'(?:src|href|srcset|action)="(?!data:|#)', strip_scripts_and_styles(page))
     assert "@import" not in page.split("<script", 1)[0] and "url(" not in page.split("<script", 1)[0]
 
 
@@ -154,8 +161,8 @@ def test_names_are_html_escaped(tmp_path):
     run = runs.make_run(tmp_path / "a & <i>b", {0: rows}, recipe=NASTY)
     page = render(read_run(run))
     assert "alert(1)</script>" not in page and "<b>ü" not in page and "<i>b" not in page
-    assert "{{ 7*7 }}" in outside_scripts(page)
-    traces = figures_in(page)["loss-step"]["data"]
+    assert "{{ 7*7 }}" in strip_scripts_and_styles(page)
+    traces = parse_figures(page)["loss-step"]["data"]
     assert any("&lt;/script&gt;" in trace["name"] for trace in traces)
 
 
@@ -170,7 +177,7 @@ NOTHING_TO_DRAW = {"no files": 4, "empty file": 4, "start only": 4, "all NaN": 2
 NOTHING_TO_DRAW |= {"evaluated before any step": 2}
 
 
-def odd_runs() -> dict[str, dict[int, list[Record]]]:
+def edge_case_runs() -> dict[str, dict[int, list[Record]]]:
     nothing: list[Record] = [runs.start(), *[runs.step(n, None) for n in range(1, 4)], runs.evaluation(3, None)]
     return {
         "no files": {},
@@ -188,15 +195,15 @@ def odd_runs() -> dict[str, dict[int, list[Record]]]:
     }
 
 
-@pytest.mark.parametrize("name", odd_runs())
+@pytest.mark.parametrize("name", edge_case_runs())
 def test_incomplete_runs_get_a_report_that_names_what_is_missing(tmp_path, name):
-    records = odd_runs()[name]
+    records = edge_case_runs()[name]
     page = render(read_run(runs.make_run(tmp_path / "run", records, recipe=None)))
     empty = page.count('class="nothing"')
-    assert len(figures_in(page)) + empty == (6 if name == "64 ranks" else 4)
+    assert len(parse_figures(page)) + empty == (6 if name == "64 ranks" else 4)
     assert empty == NOTHING_TO_DRAW.get(name, 0)
     assert "There is no recipe.toml" in page and "recipe.toml is missing" in page
-    assert "NaN" not in json.dumps(figures_in(page)) and "None" not in outside_scripts(page)
+    assert "NaN" not in json.dumps(parse_figures(page)) and "None" not in strip_scripts_and_styles(page)
 
 
 @pytest.mark.long
@@ -208,7 +215,7 @@ def test_a_hundred_thousand_steps_are_drawn_with_few_points(tmp_path):
     page, calls = count_calls(lambda: render(read_run(run)))
     assert calls < 20_000_000, "more work than the reference machine does in 10 s"
     assert len(page) < 12_000_000
-    figures = figures_in(page)
+    figures = parse_figures(page)
     assert max(len(trace["x"]) for figure in figures.values() for trace in figure["data"]) <= 2000
     assert len(figures["phases"]["data"][0]["x"]) <= 120
     assert "100 000 steps" in page

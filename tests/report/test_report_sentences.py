@@ -16,7 +16,7 @@ from trainingkit.report import read_run, sentences, steptable, summary
 from trainingkit.report.cards import headline_cards
 
 
-def loss_text(run) -> str:
+def describe_loss(run) -> str:
     data = read_run(run)
     table = steptable.build(data.ranks)
     total_s = float(table.elapsed_s[-1]) if len(table) else 0.0
@@ -24,9 +24,10 @@ def loss_text(run) -> str:
 
 
 def with_evals(folder: Path, first: float | None, last: float | None, *middle: float) -> str:
+    """Return the report's loss sentence for a run with these evaluation losses."""
     losses = [first, *middle, last]
     evals: list[Record] = [runs.evaluation(n, loss) for n, loss in enumerate(losses)]
-    return loss_text(runs.make_run(folder, {0: [runs.start(), *[runs.step(n) for n in range(1, 11)], *evals]}))
+    return describe_loss(runs.make_run(folder, {0: [runs.start(), *[runs.step(n) for n in range(1, 11)], *evals]}))
 
 
 def test_improved_validation_is_reported_with_values_steps_and_time(tmp_path):
@@ -50,7 +51,7 @@ def test_nan_loss_is_reported_as_divergence(tmp_path):
 
 def test_summary_falls_back_to_training_loss_without_evaluations(tmp_path):
     falling: list[Record] = [runs.step(n, 4.0 - n / 20) for n in range(1, 41)]
-    text = loss_text(runs.make_run(tmp_path, {0: [runs.start(), *falling]}))
+    text = describe_loss(runs.make_run(tmp_path, {0: [runs.start(), *falling]}))
     assert text.startswith("Training loss fell from 3.92 to 2.02 in 40 steps (24 s).")
     assert text.endswith("No evaluation on held-out data is recorded.")
 
@@ -58,18 +59,18 @@ def test_summary_falls_back_to_training_loss_without_evaluations(tmp_path):
 def test_loss_summary_ignores_a_single_aborted_final_step(tmp_path):
     rows: list[Record] = [runs.step(n, 4.0 - n / 20) for n in range(1, 41)]
     rows[-1] = runs.step(40, None, committed=False)
-    assert loss_text(runs.make_run(tmp_path / "a", {0: rows})).startswith("Training loss fell from 3.92 to 2.05")
+    assert describe_loss(runs.make_run(tmp_path / "a", {0: rows})).startswith("Training loss fell from 3.92 to 2.05")
     rows[-3:] = [runs.step(n, None) for n in (38, 39, 40)]
-    assert loss_text(runs.make_run(tmp_path / "b", {0: rows})).startswith("Training loss is NaN or Inf at the end")
+    assert describe_loss(runs.make_run(tmp_path / "b", {0: rows})).startswith("Training loss is NaN or Inf at the end")
 
 
 def test_summary_reports_no_trend_after_a_single_evaluation(tmp_path):
     rows: list[Record] = [runs.start(), runs.step(1, 3.0), runs.step(2, 1.0), runs.evaluation(2, 1.0)]
-    assert loss_text(runs.make_run(tmp_path, {0: rows})).endswith("was evaluated only once, so it shows no change.")
+    assert describe_loss(runs.make_run(tmp_path, {0: rows})).endswith("was evaluated only once, so it shows no change.")
 
 
 def test_run_without_steps_reports_no_loss(tmp_path):
-    assert loss_text(runs.make_run(tmp_path, {})) == "No step was recorded, so there is no loss."
+    assert describe_loss(runs.make_run(tmp_path, {})) == "No step was recorded, so there is no loss."
 
 
 def test_phase_shares_sum_to_the_step_time(tmp_path):
@@ -84,14 +85,17 @@ def test_phase_shares_sum_to_the_step_time(tmp_path):
 def test_time_between_steps_counts_only_evaluations_in_that_interval(tmp_path):
     ends: list[Record] = [runs.evaluation(0, 3.0), runs.evaluation(2, 1.0, seconds=5.0)]
     rows: list[Record] = [runs.step(1), runs.step(2, time_s=runs.T0 + 2.6), *ends]
-    assert between_steps_text(tmp_path / "a", rows) == "Between steps: 1.4 s (54 % of 2.6 s)."
+    assert describe_time_between_steps(tmp_path / "a", rows) == "Between steps: 1.4 s (54 % of 2.6 s)."
     rows.append(runs.evaluation(1, 2.0))
-    assert between_steps_text(tmp_path / "b", rows) == "Between steps: 1.4 s (54 % of 2.6 s), 500 ms of it evaluation."
+    assert (
+        describe_time_between_steps(tmp_path / "b", rows)
+        == "Between steps: 1.4 s (54 % of 2.6 s), 500 ms of it evaluation."
+    )
     rows[1] = runs.step(2, attempt=2, time_s=runs.T0 + 2.6)
-    assert between_steps_text(tmp_path / "c", rows) == "", "the time between attempts is no training"
+    assert describe_time_between_steps(tmp_path / "c", rows) == "", "the time between attempts is no training"
 
 
-def between_steps_text(folder: Path, rows: list[Record]) -> str:
+def describe_time_between_steps(folder: Path, rows: list[Record]) -> str:
     data = read_run(runs.make_run(folder, {0: rows}))
     shares = summary.time_shares(data, steptable.build(data.ranks))
     assert shares is not None
@@ -114,6 +118,7 @@ def test_unattributed_time_is_reported_as_other(tmp_path):
 
 
 def compare_ranks(folder: Path, *own_s: float, step_s: float = 1.0) -> summary.Comparison:
+    """Return the report's comparison of ranks that compute for `own_s` seconds and stall for the rest of a step."""
     rows: dict[int, list[Record]] = {}
     for rank, own in enumerate(own_s):
         phases = {"forward": own, "stall": step_s - own}
@@ -155,7 +160,7 @@ def test_rank_from_an_earlier_attempt_is_excluded_and_named(tmp_path):
     assert [r.rank for r in comparison.ranks] == [0] and comparison.left_out == (1,)
 
 
-def ending_text(run) -> str:
+def describe_ending(run) -> str:
     data = read_run(run)
     return sentences.ending_sentence(summary.ending(data), data.attempts, 160)
 
@@ -163,29 +168,29 @@ def ending_text(run) -> str:
 def test_ending_sentence_matches_the_outcome(tmp_path):
     rows: dict[int, list[Record]] = {r: [runs.start(r, 2), runs.step(1)] for r in range(2)}
     run = runs.make_run(tmp_path, rows)
-    assert ending_text(run) == "No rank recorded an outcome: the run is still active, or was killed after step 160."
+    assert describe_ending(run) == "No rank recorded an outcome: the run is still active, or was killed after step 160."
     runs.end(run, 2)
-    assert ending_text(run) == "It finished at step 160."
+    assert describe_ending(run) == "It finished at step 160."
     runs.end(run, 2, "preempted", 80)
-    assert ending_text(run) == "Stopped on request after step 80; the state is saved."
+    assert describe_ending(run) == "Stopped on request after step 80; the state is saved."
     runs.end(run, 1, "failed", 81, host="host-a", message="The disk is full.\n  field: x")
     assert summary.ending(read_run(run)).message.endswith("The disk is full.\n  field: x")
-    assert ending_text(run) == "Rank 0 on host-a failed at step 81."
+    assert describe_ending(run) == "Rank 0 on host-a failed at step 81."
 
 
 def test_process_liveness_distinguishes_running_from_killed(tmp_path):
     here = runs.start(host=socket.gethostname(), pid=os.getpid(), time_s=time.time())
     run = runs.make_run(tmp_path / "alive", {0: [here, runs.step(1)]})
-    assert ending_text(run).startswith("It is still running; step 160")
+    assert describe_ending(run).startswith("It is still running; step 160")
     gone = dataclasses.replace(here, pid=runs.DEAD_PID)
     run = runs.make_run(tmp_path / "gone", {0: [gone, runs.step(1)]})
-    assert ending_text(run).startswith("Rank 0 died: it recorded no outcome, so it was killed")
+    assert describe_ending(run).startswith("Rank 0 died: it recorded no outcome, so it was killed")
 
 
 def test_killed_rank_is_blamed_instead_of_its_peer(tmp_path):
     run = runs.make_run(tmp_path, {r: [runs.start(r, 2), runs.step(1)] for r in range(2)})
     runs.end(run, 1, "failed", 1, message="Lost rank 1.", secondary=True)
-    assert ending_text(run).startswith("Rank 1 died: it recorded no outcome")
+    assert describe_ending(run).startswith("Rank 1 died: it recorded no outcome")
 
 
 def test_summary_reports_early_stop_attempts_and_planned_steps():

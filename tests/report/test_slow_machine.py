@@ -12,7 +12,7 @@ from trainingkit.report.rundata import RankData
 from trainingkit.report.slow_machine import slow_machine, slow_stage
 
 
-def ranks(speeds: Sequence[float], samples: Sequence[int], *, steps: int = 20) -> list[RankData]:
+def make_ranks(speeds: Sequence[float], samples: Sequence[int], *, steps: int = 20) -> list[RankData]:
     """Describe ranks with the given samples per second, which wait for the slowest."""
     own = [count / speed for count, speed in zip(samples, speeds, strict=True)]
     found = []
@@ -25,7 +25,7 @@ def ranks(speeds: Sequence[float], samples: Sequence[int], *, steps: int = 20) -
 
 def test_slow_machine_is_identified_under_equal_batches() -> None:
     """32 samples take 0.8 s if split equally, 32 / 130 s if split by speed, and 32 / 160 s on four fast machines."""
-    found = slow_machine(ranks([40, 40, 40, 10], [8, 8, 8, 8]))
+    found = slow_machine(make_ranks([40, 40, 40, 10], [8, 8, 8, 8]))
     assert found is not None and (found.rank, found.host, found.phase) == (3, "host-d", "backward")
     times = (found.times, found.step_s, found.balanced_s, found.better_s)
     assert times == pytest.approx((4.0, 0.8, 32 / 130, 32 / 160))
@@ -38,14 +38,14 @@ def test_slow_machine_is_identified_under_equal_batches() -> None:
 
 
 def test_slow_machine_is_identified_under_balanced_batches() -> None:
-    found = slow_machine(ranks([40, 40, 40, 10], [10, 10, 10, 2]))
+    found = slow_machine(make_ranks([40, 40, 40, 10], [10, 10, 10, 2]))
     assert found is not None and found.rank == 3 and "balance =" not in found.text
 
 
 def test_no_machine_is_named_with_equal_speeds_or_little_data() -> None:
-    assert slow_machine(ranks([40, 41], [8, 8])) is None
-    assert slow_machine(ranks([40, 10], [8, 8], steps=3)) is None
-    assert slow_machine(ranks([40], [8])) is None
+    assert slow_machine(make_ranks([40, 41], [8, 8])) is None
+    assert slow_machine(make_ranks([40, 10], [8, 8], steps=3)) is None
+    assert slow_machine(make_ranks([40], [8])) is None
     assert slow_machine([]) is None
 
 
@@ -55,10 +55,10 @@ def test_report_identifies_the_slow_pipeline_stage_and_suggests_a_partition() ->
     starts = [
         StartRecord(1, 0.0, rank, 2, "", 1, 1, 0, 20, stages={**cut.to_table(), "place": rank}) for rank in (0, 1)
     ]
-    found = slow_stage(starts, ranks([2.0, 1.0], [6, 6]))
+    found = slow_stage(starts, make_ranks([2.0, 1.0], [6, 6]))
     assert found is not None and (found.rank, found.times) == (1, pytest.approx(2.0))
     assert found.better_s < found.balanced_s < found.step_s
     assert "for the same blocks it needs 2.0x the time of the others" in found.text
     assert 'With 8:4 blocks per stage instead of 6:6 (balance = "auto")' in found.text
-    assert slow_stage(starts, ranks([2.0, 2.0], [6, 6])) is None
-    assert slow_stage([], ranks([2.0, 1.0], [6, 6])) is None
+    assert slow_stage(starts, make_ranks([2.0, 2.0], [6, 6])) is None
+    assert slow_stage([], make_ranks([2.0, 1.0], [6, 6])) is None

@@ -16,7 +16,7 @@ from trainingkit.report.cards import cost_card, state_card
 from trainingkit.report.page import collect_warnings
 
 
-def get(port, path, **headers):
+def http_get(port, path, **headers):
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
@@ -27,12 +27,12 @@ def test_only_the_report_is_served_and_only_on_loopback(tmp_path):
     run = runs.realistic(tmp_path / "run")
     with watching(run.root, "--price-per-hour", "2") as url:
         port = urlsplit(url).port
-        status, html = get(port, "/")
+        status, html = http_get(port, "/")
         assert status == 200 and "per million tokens" in html
-        assert get(port, "/", Host="localhost:9000") == (status, html)
-        assert get(port, "/", Host="localhost.example")[0] == 403
+        assert http_get(port, "/", Host="localhost:9000") == (status, html)
+        assert http_get(port, "/", Host="localhost.example")[0] == 403
         for path in ("/recipe.toml", "/metrics/", "/../run/recipe.toml", str(run.recipe)):
-            assert get(port, path)[0] == 404
+            assert http_get(port, path)[0] == 404
         listening = {each.laddr for each in psutil.net_connections("tcp") if each.status == "LISTEN"}
         assert {address.ip for address in listening if address.port == port} == {"127.0.0.1"}
         with pytest.raises(ConfigError, match="already in use"):

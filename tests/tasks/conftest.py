@@ -11,12 +11,13 @@ from trainingkit.tasks import open_corpus
 
 @pytest.fixture(autouse=True)
 def own_cache(tmp_path, monkeypatch) -> None:
+    """Point `XDG_CACHE_HOME` at a temporary folder."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / ".cache"))
 
 
 @pytest.fixture(scope="session")
 def models(tmp_path_factory) -> dict[str, Path]:
-    """One tiny pretrained model per family."""
+    """Return the folder of one tiny pretrained model per family."""
     builders = {
         "decoder": pretrained.tiny_chat_model,
         "encoder": pretrained.tiny_encoder,
@@ -28,12 +29,12 @@ def models(tmp_path_factory) -> dict[str, Path]:
 
 @pytest.fixture
 def prepare(models):
-    """Open data for a model, given as a family or a folder. Keyword arguments are [data] settings."""
+    """Return a function that opens data for a model family or folder, with [data] settings as keyword arguments."""
 
-    def open_for(path, model="decoder", *, fixed_length=False, **settings):
+    def open_for_model(path, model="decoder", *, fixed_length=False, **settings):
         table = {"kind": "auto", "path": path, **settings}
         table = {key: str(value) if isinstance(value, Path) else value for key, value in table.items() if value}
         section = choose(MODELS, {"kind": "hf", "path": str(models.get(model, model))}, field="model")
         return open_corpus(choose(SOURCES, table, field="data"), section, fixed_length=fixed_length)
 
-    return open_for
+    return open_for_model

@@ -26,14 +26,17 @@ TEMPLATE = (
 
 
 def say(role, content, key="content", **more) -> dict:
+    """Return a chat message with its content under `key`."""
     return {"role": role, key: content, **more}
 
 
 def schema(outer="object", inner="string") -> dict:
+    """Return the JSON schema of a tool with one parameter, using the given type names."""
     return {"type": outer, "properties": {"item": {"type": inner}}, "required": ["item"]}
 
 
 def typed(kind: str, **fields) -> dict:
+    """Return a dict of `fields` whose "type" is `kind`."""
     return {"type": kind, **fields}
 
 
@@ -154,23 +157,25 @@ def read(prepare, tmp_path):
     return open_rows
 
 
-def tokens(corpus, key="input_ids") -> list[list[int]]:
+def read_tokens(corpus, key="input_ids") -> list[list[int]]:
     return [corpus.train.sample(n)[key].tolist() for n in range(len(corpus.train))]
 
 
 @pytest.mark.parametrize("vendor", VENDORS)
 def test_vendor_layouts_match_openai_tokens_and_labels(vendor, read) -> None:
     expected = read([{"messages": OPENAI, "tools": TOOLS}] * 2)
-    assert tokens(expected)[0] == expected.preprocessor.apply_chat_template(OPENAI, tools=TOOLS)["input_ids"]
+    assert read_tokens(expected)[0] == expected.preprocessor.apply_chat_template(OPENAI, tools=TOOLS)["input_ids"]
     for kind in ("jsonl", "csv", "parquet")[: 2 if vendor == "Cohere v2" else 3]:  # Parquet cannot mix types.
         corpus = read([VENDORS[vendor]] * 2, kind)
-        assert corpus.preprocessor.decode(tokens(corpus)) == expected.preprocessor.decode(tokens(expected)), kind
-        assert tokens(corpus, "labels") == tokens(expected, "labels") and not corpus.info.warnings, kind
+        assert corpus.preprocessor.decode(read_tokens(corpus)) == expected.preprocessor.decode(read_tokens(expected)), (
+            kind
+        )
+        assert read_tokens(corpus, "labels") == read_tokens(expected, "labels") and not corpus.info.warnings, kind
 
 
 def test_question_answer_formats_give_the_same_tokens_and_text(read, tmp_path) -> None:
     corpus = read(PAIRS)
-    assert tokens(corpus) == [corpus.preprocessor.apply_chat_template(PAIR)["input_ids"]] * len(PAIRS)
+    assert read_tokens(corpus) == [corpus.preprocessor.apply_chat_template(PAIR)["input_ids"]] * len(PAIRS)
     assert not corpus.info.warnings
     (file,), _, _ = text_files(str(tmp_path / "rows.jsonl"), None, field="INPUT", column_field="--text-column")
     assert file.path.read_text().split("\0") == [f"user: {ASK}\nassistant: {REPLY}"] * len(PAIRS)
@@ -180,16 +185,16 @@ def random_trees(count: int) -> tuple[list[dict], list[dict], list[list[dict]]]:
     """Return trees, the same messages as shuffled rows, and the chat of each leaf."""
     draw, flat, chats = random.Random(0), [], []
 
-    def grow(parent, path) -> dict:
+    def grow_subtree(parent, path) -> dict:
         role = ("prompter", "assistant")[len(path) % 2]
         flat.append(node := say(role, f"#{len(flat)}#", "text", message_id=len(flat), parent_id=parent, lang="en"))
         path = [*path, say(role.replace("prompter", "user"), node["text"])]
         width = draw.randint(role == "prompter", 2) if len(path) < 4 else 0
         chats.extend([] if width else [path])
         node |= {"review_result": True, "emojis": {"_skip_reply": 1}}
-        return node | {"replies": [grow(node["message_id"], path) for _ in range(width)]}
+        return node | {"replies": [grow_subtree(node["message_id"], path) for _ in range(width)]}
 
-    return [grow(None, []) for _ in range(count)], draw.sample(flat, len(flat)), chats
+    return [grow_subtree(None, []) for _ in range(count)], draw.sample(flat, len(flat)), chats
 
 
 @pytest.mark.parametrize("layout", ["nested", "wrapped", "flat", "flat csv"])
@@ -198,8 +203,8 @@ def test_conversation_tree_gives_one_chat_per_branch_and_labels_each_answer_once
     rows = {"nested": trees, "wrapped": [{"tree_state": "ready", "prompt": each} for each in trees]}.get(layout, flat)
     corpus = read(rows, "csv" if "csv" in layout else "jsonl")
     tokenizer = corpus.preprocessor
-    assert sorted(tokens(corpus)) == sorted(tokenizer.apply_chat_template(chats)["input_ids"])
-    taught = tokenizer.decode([id_ for labels in tokens(corpus, "labels") for id_ in labels if id_ >= 0])
+    assert sorted(read_tokens(corpus)) == sorted(tokenizer.apply_chat_template(chats)["input_ids"])
+    taught = tokenizer.decode([id_ for labels in read_tokens(corpus, "labels") for id_ in labels if id_ >= 0])
     assert sorted(taught.split("<|im_end|>")[:-1]) == sorted(m["text"] for m in flat if m["role"] == "assistant")
     assert "6 for training" in corpus.info.overview[2] and not corpus.info.warnings
 
@@ -223,9 +228,9 @@ def test_message_rows_are_grouped_by_their_id_or_with_a_warning(read) -> None:
     rows = [PAIR[turn % 2] | {"conversation_id": chat, "turn": turn} for turn in (3, 0, 1, 2) for chat in "ab"]
     corpus = read(rows, "csv")
     render = corpus.preprocessor.apply_chat_template
-    assert tokens(corpus) == [render(PAIR * 2)["input_ids"]] * 2 and not corpus.info.warnings
+    assert read_tokens(corpus) == [render(PAIR * 2)["input_ids"]] * 2 and not corpus.info.warnings
     corpus = read([OPENAI[0], *PAIR, say("", ""), *PAIR * 2])
-    assert tokens(corpus) == [render([OPENAI[0], *PAIR])["input_ids"]] * 3
+    assert read_tokens(corpus) == [render([OPENAI[0], *PAIR])["input_ids"]] * 3
     assert "'conversation_id'" in corpus.info.warnings[0]
     assert read([{"text": REPLY, "author": who} for who in ("human", "ai")]).info.objective == "causal_lm"
 
@@ -264,6 +269,7 @@ def test_damaged_rows_raise_only_value_errors() -> None:
     draw, originals = random.Random(0), [*VENDORS.values(), *VENDORS.values(), *PAIRS, *random_trees(3)[0]]
 
     def places(value):
+        """Yield the (container, key) of every value in nested dicts and lists."""
         for key in value if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ():
             yield value, key
             yield from places(value[key])

@@ -126,11 +126,11 @@ def test_oversized_row_error_gives_its_line_number(size, prepare, tmp_path, monk
 def test_only_the_start_of_a_very_long_chat_is_rendered(prepare, tmp_path, monkeypatch) -> None:
     sizes, render = [], ChatTemplate.render
 
-    def counted(self, conversation, messages, **options):
+    def render_and_record_size(self, conversation, messages, **options):
         sizes.append(len(messages))
         return render(self, conversation, messages, **options)
 
-    monkeypatch.setattr(ChatTemplate, "render", counted)
+    monkeypatch.setattr(ChatTemplate, "render", render_and_record_size)
     long_answer = [chat(1)[0], {"role": "assistant", "content": "It is very late. " * 10_000}]
     path = write_rows(tmp_path / "a.jsonl", [{"messages": chat(1) * 2000}, {"messages": long_answer}])
     corpus = prepare(path, validation_path=path, seq_len=64)

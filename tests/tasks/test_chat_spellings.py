@@ -27,18 +27,21 @@ TEMPLATE = (
 
 
 def say(role, content, **more) -> dict:
+    """Return a chat message."""
     return {"role": role, "content": content, **more}
 
 
-def share(*turns) -> list[dict]:
+def sharegpt_turns(*turns) -> list[dict]:
     return [{"from": who, "value": text} for who, text in turns]
 
 
 def function(name: str, parameter: str) -> dict:
+    """Return the schema of a tool that takes one string parameter."""
     return {"name": name, "parameters": {"type": "object", "properties": {parameter: {"type": "string"}}}}
 
 
 def tool_row(name: str, arguments: dict, answer="Three.") -> dict:
+    """Return a chat in OpenAI's format in which the assistant calls one tool and then answers."""
     call = {"id": "call_1", "type": "function", "function": {"name": name, "arguments": arguments}}
     messages = [Q, say("assistant", None, tool_calls=[call]), say("tool", '{"n": 3}'), say("assistant", answer)]
     return {"messages": messages, "tools": [{"type": "function", "function": function(name, *arguments)}]}
@@ -64,7 +67,7 @@ SPELLINGS = {
             "functions": [STOCK],
         },
         {
-            "conversations": share(
+            "conversations": sharegpt_turns(
                 ("human", "Saws?"), ("function_call", json.dumps(CALL)), ("observation", '{"n": 3}'), ("gpt", "Three.")
             ),
             "tools": json.dumps([STOCK]),
@@ -104,7 +107,7 @@ SPELLINGS = {
 
 @pytest.fixture
 def shown(prepare, tmp_path):
-    """Decode all training samples of a file, with double brackets around the loss."""
+    """Return a function that decodes a file's training samples, with [[ ]] around the tokens that have labels."""
     (tmp_path / "t.jinja").write_text(TEMPLATE)
     held = write_rows(tmp_path / "held.jsonl", [{"messages": [Q, YES]}])
 
@@ -192,7 +195,7 @@ def test_a_malformed_row_never_crashes_the_encoder() -> None:
 
     @settings(max_examples=150)
     @given(st.lists(FIELDS, min_size=4, max_size=4), st.dictionaries(COLUMNS, VALUES, max_size=3))
-    def check(changes, columns) -> None:
+    def check_mutated_row(changes, columns) -> None:
         messages = [each | change for each, change in zip(tool_row("f", {"a": 1})["messages"], changes, strict=True)]
         try:
             (result,) = encode([Row({"messages": messages} | columns, Path("rows.jsonl"), 1)])
@@ -200,7 +203,7 @@ def test_a_malformed_row_never_crashes_the_encoder() -> None:
             return
         assert isinstance(result, DroppedRow) or (result.sequences["labels"] != -100).any()
 
-    check()
+    check_mutated_row()
 
 
 @pytest.mark.parametrize(

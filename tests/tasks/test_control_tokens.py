@@ -20,21 +20,24 @@ MESSAGES = {"messages": [QUESTION, {"role": "assistant", "content": CALL}]}
 
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
+    """Return the folder of a tiny model with reserved tokens."""
     return reserved_token_model(tmp_path_factory.mktemp("base"))
 
 
 def prepare(folder, base, rows, *settings):
+    """Write the rows as training data, and return the fine-tuning recipe and its corpus."""
     write_rows(folder / "chats.jsonl", rows * 4)
     recipe = load_recipe("finetune", run_settings(folder, base, *settings))
     return recipe, open_data(recipe)
 
 
 def trained_tokens(recipe, corpus):
+    """Return the tokens whose `lm_head` rows the LoRA model trains."""
     rows = build_initial_model(recipe, corpus.info).peft_config["default"].trainable_token_indices
     return corpus.preprocessor.convert_ids_to_tokens(rows["lm_head"])
 
 
-def prompt_of(corpus, *messages):
+def render_prompt(corpus, *messages):
     return corpus.preprocessor.apply_chat_template(list(messages), add_generation_prompt=True, tokenize=False)
 
 
@@ -52,7 +55,7 @@ def test_all_data_formats_give_the_same_trainable_tokens_prompt_and_stop_token(t
     }[layout]
     recipe, corpus = prepare(tmp_path, base, [row], *settings)
     assert trained_tokens(recipe, corpus) == ["<|im_end|>", "<call>", "</call>"]
-    assert corpus.info.is_chat and corpus.info.end_of_turn_id == ids[-1] and prompt_of(corpus, QUESTION) == PROMPT
+    assert corpus.info.is_chat and corpus.info.end_of_turn_id == ids[-1] and render_prompt(corpus, QUESTION) == PROMPT
 
 
 @pytest.mark.parametrize(("version", "more"), [(2, []), (3, ["<call>", "</call>", "<spare0>"])])
@@ -88,11 +91,11 @@ def test_chat_template_is_inferred_from_preformatted_text(tmp_path, base, start,
     tokenizer, ids = corpus.preprocessor, corpus.train.sample(0)["input_ids"].tolist()
     assert tokenizer.decode(corpus.info.end_of_turn_id) == stop and ids.count(corpus.info.end_of_turn_id) >= 2
     for messages in ([QUESTION], [QUESTION, {"role": "assistant", "content": "It is"}, QUESTION]):
-        prompt = tokenizer.encode(prompt_of(corpus, *messages))
+        prompt = tokenizer.encode(render_prompt(corpus, *messages))
         assert ids[: len(prompt)] == prompt and tokenizer.decode(ids[len(prompt) :]).lstrip().startswith("It is")
     assert any("set data.chat_template = 'none'" in warning for warning in corpus.info.warnings)
     _, plain = prepare(tmp_path, base, [{"text": start + turn}], "data.chat_template='none'")
-    assert not plain.info.is_chat and prompt_of(plain, QUESTION) == PROMPT
+    assert not plain.info.is_chat and render_prompt(plain, QUESTION) == PROMPT
 
 
 @pytest.mark.parametrize(("second", "shared"), [("Be brief.", "Be brief."), ("Be kind.", None)])
@@ -109,5 +112,5 @@ def test_generation_prompt_defaults_to_the_thinking_mode_of_the_training_data(tm
     answer = {"role": "assistant", "content": "It is", "reasoning_content": "Odd."}
     _, corpus = prepare(tmp_path, base, [{"messages": [QUESTION, answer]}])
     assert corpus.preprocessor.decode(corpus.train.sample(0)["input_ids"]).startswith(
-        f"{prompt_of(corpus, QUESTION)}Odd."
+        f"{render_prompt(corpus, QUESTION)}Odd."
     )

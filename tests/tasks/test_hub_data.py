@@ -14,19 +14,22 @@ from trainingkit.trainer.setup.open_data import open_data
 
 @pytest.fixture
 def server(monkeypatch, tmp_path):
+    """Yield an empty mock Hub."""
     monkeypatch.chdir(tmp_path)
     with mock_hub(monkeypatch, tmp_path / "hub") as running:
         yield running
 
 
-def chats(count: int) -> bytes:
+def chats_as_jsonl(count: int) -> bytes:
     return write_chats(Path("chats.jsonl"), count).read_bytes()
 
 
 def test_a_recipe_keeps_the_commit_of_its_dataset(server, models) -> None:
-    commit = server.publish({"README.md": b"card", "data/train.jsonl": chats(5), "data/test.jsonl": chats(2)})
+    commit = server.publish(
+        {"README.md": b"card", "data/train.jsonl": chats_as_jsonl(5), "data/test.jsonl": chats_as_jsonl(2)}
+    )
     recipe = load_recipe("finetune", [f"model.path={models['decoder']}", f"data.path={NAME}"])
-    server.publish({"train.jsonl": chats(9)})
+    server.publish({"train.jsonl": chats_as_jsonl(9)})
     server.requests.clear()
     info = open_data(recipe).info
     assert (recipe.data["revision"], info.name, info.train_samples, info.validation_samples) == (commit, NAME, 5, 2)
@@ -34,8 +37,8 @@ def test_a_recipe_keeps_the_commit_of_its_dataset(server, models) -> None:
 
 
 def test_validation_data_loads_by_hub_name(server, models) -> None:
-    server.publish({"train.jsonl": chats(5), "validation.jsonl": chats(2)})
-    chats(7)
+    server.publish({"train.jsonl": chats_as_jsonl(5), "validation.jsonl": chats_as_jsonl(2)})
+    chats_as_jsonl(7)
     settings = [f"model.path={models['decoder']}", "data.path=chats.jsonl", f"data.validation_path={NAME}"]
     Path("stored.toml").write_text(resolved_text(load_recipe("finetune", settings)))
     server.publish({"validation.jsonl": b"changed"})
@@ -44,14 +47,14 @@ def test_validation_data_loads_by_hub_name(server, models) -> None:
 
 
 def test_dataset_with_multiple_configs_requires_a_subset(server, prepare) -> None:
-    server.publish({"en/train.jsonl": chats(5), "de/train.jsonl": chats(3)})
+    server.publish({"en/train.jsonl": chats_as_jsonl(5), "de/train.jsonl": chats_as_jsonl(3)})
     assert prepare(NAME, subset="de").info.train_samples == 2
     with pytest.raises(DataError, match="several subsets"):
         prepare(NAME)
 
 
 def test_missing_and_gated_datasets_are_explained(server, prepare) -> None:
-    server.publish({"train.jsonl": chats(3)})
+    server.publish({"train.jsonl": chats_as_jsonl(3)})
     with pytest.raises(DataError, match="nothing at this path"):
         prepare("data/chats.jsonl")
     assert not server.requests
@@ -62,7 +65,7 @@ def test_missing_and_gated_datasets_are_explained(server, prepare) -> None:
 
 def test_tokenizers_by_name_record_their_commit(server, models) -> None:
     commit = server.publish(models["decoder"])
-    chats(40)
+    chats_as_jsonl(40)
     manifest = build_tokens("chats.jsonl", Path("tokens"), BuildOptions(tokenizer=Path(NAME)), lambda *_: None)
     assert any(commit in note for note in manifest.notes)
     recipe = load_recipe(

@@ -23,7 +23,7 @@ FORMATS = {
 
 @pytest.fixture
 def rows(prepare, tmp_path):
-    """Open rows as the training split, in order."""
+    """Return a function that opens the given rows, in order, as the training split."""
 
     def open_rows(values, model="decoder", template=None, **settings):
         path = write_rows(tmp_path / "chats.jsonl", values)
@@ -36,6 +36,7 @@ def rows(prepare, tmp_path):
 
 
 def answers(corpus, index=0) -> list[str]:
+    """Decode each span of labeled tokens in one training sample."""
     spans = groupby(corpus.train.sample(index)["labels"].tolist(), lambda label: label != -100)
     return [corpus.preprocessor.decode(list(span)) for counted, span in spans if counted]
 

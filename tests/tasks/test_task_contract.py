@@ -37,14 +37,16 @@ def test_the_loss_does_not_depend_on_batch_size_or_padding(name, family, prepare
     corpus, fixed = (prepare(path, family, fixed_length=fixed, **settings) for fixed in (False, True))
     model = MODELS.get("hf")(path=models[family]).build(corpus.info)
 
-    def loss(source, size):
+    def evaluate_in_batches(source, size):
         batches = eval_batches(source, size)
         return evaluate(
             model, batches, info=corpus.info, group=None, compute=ComputePrecision("fp32", CPU), device=CPU
         )[0]
 
-    expected = pytest.approx(loss(corpus.validation, 1), rel=1e-5)
-    assert loss(corpus.validation, 4) == expected and loss(fixed.validation, 2) == expected
+    expected = pytest.approx(evaluate_in_batches(corpus.validation, 1), rel=1e-5)
+    assert (
+        evaluate_in_batches(corpus.validation, 4) == expected and evaluate_in_batches(fixed.validation, 2) == expected
+    )
     assert len({tuple(value.shape for value in batch.values()) for batch in eval_batches(fixed.train, 1)}) == 1
 
 

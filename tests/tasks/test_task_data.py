@@ -19,6 +19,7 @@ TEXT = "".join(f"{sentence(number)}\n" for number in range(200))
 
 @pytest.fixture
 def book(tmp_path):
+    """Write a plain text file, and return its path."""
     (tmp_path / "book.txt").write_text(TEXT)
     return tmp_path / "book.txt"
 

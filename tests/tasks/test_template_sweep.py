@@ -28,10 +28,11 @@ DIFFERENCES = {
 
 
 def say(role: str, content: str, **more) -> dict:
+    """Return a chat message."""
     return {"role": role, "content": content, **more}
 
 
-def calling(item: str, **more) -> list[dict]:
+def tool_call_and_result(item: str, **more) -> list[dict]:
     call = {"id": f"call{item}", "type": "function", "function": {"name": "stock", "arguments": {"item": item}}}
     result = say("tool", f"RESULT {item}", name="stock", tool_call_id=call["id"])
     return [say("assistant", "", tool_calls=[call], **more), result]
@@ -48,12 +49,18 @@ CHATS = {
     "reasoning": [Q1, R1],
     "multi-turn reasoning": [Q1, R1, Q2, R2],
     "inline reasoning": [Q1, say("assistant", "<think>\nWhy 1\n</think>\n\nAns 1"), Q2, A2],
-    "tools": [Q1, *calling("Saw01"), A1, Q2, A2],
-    "tools with reasoning": [Q1, *calling("Saw01", reasoning_content="Why 0"), *calling("Axe02"), R1],
+    "tools": [Q1, *tool_call_and_result("Saw01"), A1, Q2, A2],
+    "tools with reasoning": [
+        Q1,
+        *tool_call_and_result("Saw01", reasoning_content="Why 0"),
+        *tool_call_and_result("Axe02"),
+        R1,
+    ],
 }
 
 
-def runs(tokenizer, ids, mask) -> list[tuple[bool, str]]:
+def decode_spans(tokenizer, ids, mask) -> list[tuple[bool, str]]:
+    """Split the tokens wherever the loss mask changes, and return each span's mask value and text."""
     groups = groupby(zip(ids, mask, strict=True), lambda pair: bool(pair[1]))
     return [(taught, tokenizer.decode([id_ for id_, _ in group])) for taught, group in groups]
 
@@ -65,19 +72,21 @@ def encode(tokenizer, messages, tools):
     assert isinstance(row, EncodedRow) and not row.truncated
     answers = []
     for sample in (row.sequences, *row.more):
-        parts = runs(tokenizer, sample["input_ids"].tolist(), sample["labels"] != -100)
+        parts = decode_spans(tokenizer, sample["input_ids"].tolist(), sample["labels"] != -100)
         answers += [("".join(text for _, text in parts[:n]), text) for n, (taught, text) in enumerate(parts) if taught]
     return answers, " ".join(row.notes), encoder.template.end_of_turn
 
 
 def render(tokenizer, messages, tools, **options) -> str | None:
+    """Apply the chat template, or return None if it rejects the chat."""
     try:
         return tokenizer.apply_chat_template(messages, tools=tools, tokenize=False, **options)
     except Exception:
         return None
 
 
-def check(tokenizer, messages, tools) -> None:
+def check_loss_mask(tokenizer, messages, tools) -> None:
+    """Check that only answers have labels, that prompts match the template, and that dropped text is reported."""
     try:
         answers, notes, _ = encode(tokenizer, messages, tools)
     except ValueError:
@@ -116,7 +125,7 @@ def test_only_answers_are_in_the_loss_and_nothing_is_lost_silently(name) -> None
     tokenizer = tokenizer_for(name)
     for kind, messages in CHATS.items():
         try:
-            check(tokenizer, messages, TOOLS if "tools" in kind else None)
+            check_loss_mask(tokenizer, messages, TOOLS if "tools" in kind else None)
         except AssertionError as error:
             error.add_note(f"with the {kind} chat")
             raise
@@ -130,7 +139,9 @@ def trl_answers(tokenizer, name: str, messages, tools) -> list[str] | None:
     encoded = tokenizer.apply_chat_template(
         messages, tools=tools, chat_template=path.read_text(encoding="utf-8"), return_assistant_tokens_mask=True
     )
-    return [text for taught, text in runs(tokenizer, encoded["input_ids"], encoded["assistant_masks"]) if taught]
+    return [
+        text for taught, text in decode_spans(tokenizer, encoded["input_ids"], encoded["assistant_masks"]) if taught
+    ]
 
 
 @pytest.mark.parametrize("name", NAMES)

@@ -72,31 +72,36 @@ def read(prepare, tmp_path):
 
 
 def marked_row(seed: int, number: int, markers: dict[str, tuple[str, ...]]) -> dict:
-    """Build a row whose shape depends on `seed`, and record the keys that lead to each marker."""
+    """Build a random row with a unique marker in each text, and record each marker's key path in `markers`."""
     draw = random.Random(seed)
 
     def text(*keys: str) -> str:
+        """Return a sentence with a new marker, and record `keys` as its path."""
         markers[marker := f"<{len(markers)}>"] = keys
         return f"It is {marker} late."
 
-    def extras(*keys: str, most: int = 1) -> dict:
-        return {name: value(*keys, name) for name in draw.sample(NAMES, draw.randint(0, most))}
+    def random_fields(*keys: str, most: int = 1) -> dict:
+        return {name: random_value(*keys, name) for name in draw.sample(NAMES, draw.randint(0, most))}
 
-    def value(*keys: str):
+    def random_value(*keys: str):
         shape, name = draw.random(), draw.choice(NAMES)
-        return text(*keys) if shape < 0.8 else [value(*keys)] if shape < 0.9 else {name: value(*keys, name)}
+        return (
+            text(*keys) if shape < 0.8 else [random_value(*keys)] if shape < 0.9 else {name: random_value(*keys, name)}
+        )
 
-    def message(role: str, column: str, key: str) -> dict:
-        built = {"role": role} | extras(column)
-        return built | {key: [extras(column) | {"text": text(column, "text")}] if key == "parts" else text(column, key)}
+    def random_message(role: str, column: str, key: str) -> dict:
+        built = {"role": role} | random_fields(column)
+        return built | {
+            key: [random_fields(column) | {"text": text(column, "text")}] if key == "parts" else text(column, key)
+        }
 
     row = {name: text(name) for name in draw.choice(LAYOUTS)}
     if not row:
         column, key = draw.choice([("messages", "content"), ("contents", "parts"), ("prompt", "text")])
-        question, answer = (message(role, column, key) for role in ("user", "assistant"))
+        question, answer = (random_message(role, column, key) for role in ("user", "assistant"))
         row[column] = question | {"replies": [answer]} if column == "prompt" else [question, answer]
-    row = extras(most=3) | row | ({"label": "ab"[number % 2]} if draw.random() < 0.4 else {})
-    return (extras() if number == 3 else {}) | row
+    row = random_fields(most=3) | row | ({"label": "ab"[number % 2]} if draw.random() < 0.4 else {})
+    return (random_fields() if number == 3 else {}) | row
 
 
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 400), marks=pytest.mark.slow)])
@@ -124,7 +129,7 @@ def test_every_field_reaches_a_sample_or_is_reported_as_unused(reader, seeds, re
 def test_identifiers_and_categories_get_no_warning(reader, read) -> None:
     draw = random.Random(0)
 
-    def extras(n: int) -> dict:
+    def make_metadata(n: int) -> dict:
         ids = {"id": n, "questionId": f"q{n}", "ref": f"{draw.getrandbits(128):032x}", "created": f"2024-05-{n + 1:02}"}
         categories = {"category": draw.choice(["open qa", "travel"]), "shop": draw.choice(["north", "south east"])}
         return ids | categories | {"meta": {"tags": ["a", "b"], "quality": draw.random(), "prompt_tokens": 7}}
@@ -133,7 +138,7 @@ def test_identifiers_and_categories_get_no_warning(reader, read) -> None:
     bodies += [{"question": "Where?", "answer": "Here."}] * ("decoder" in reader)
     for body in bodies + [{"messages": chat(1)}] * (reader == "decoder"):
         for kind in ("jsonl", "csv"):
-            assert read([body | extras(n) for n in range(12)], reader, kind)[1] == ()
+            assert read([body | make_metadata(n) for n in range(12)], reader, kind)[1] == ()
 
 
 @pytest.mark.parametrize(

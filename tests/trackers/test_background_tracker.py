@@ -7,6 +7,8 @@ from trainingkit.trackers import BackgroundTracker, Point
 
 
 class Sink:
+    """A fake tracker whose first `failures` writes raise. If `blocked`, writes wait until `released` is set."""
+
     def __init__(self, failures=0, *, blocked=False):
         self.failures, self.steps, self.failed = failures, [], None
         self.entered, self.released, self.wrote = threading.Event(), threading.Event(), threading.Event()
@@ -27,6 +29,7 @@ class Sink:
 
 
 def start(open_tracker, steps, *, key=None, **options):
+    """Start a background tracker, and submit one empty point per step."""
     tracker = BackgroundTracker(open_tracker, key=key or uuid.uuid4().hex, interval_s=0.001, **options)
     for step in steps:
         tracker.submit(Point(step, 0.0, {}))
@@ -59,10 +62,10 @@ def test_failed_writes_are_retried_in_order_and_reported_once():
 
 
 def test_a_tracker_that_cannot_open_is_reported():
-    def refuse():
+    def fail_to_open():
         raise PermissionError("not logged in")
 
-    tracker = start(refuse, range(2))
+    tracker = start(fail_to_open, range(2))
     tracker.close()
     tracker.join(60)
     assert tracker.take_problems() == ["failed (PermissionError: not logged in)", "did not receive 2 of 2 records"]
@@ -72,6 +75,7 @@ def test_a_restarted_run_opens_its_tracker_after_the_previous_one_has_closed():
     first, closed_before = Sink(blocked=True), []
 
     def reopen():
+        """Record whether the previous tracker has been closed, and return it."""
         closed_before.append(first.failed is not None)
         return first
 

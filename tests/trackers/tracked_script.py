@@ -15,6 +15,7 @@ import trainingkit as tk
 
 
 def read_tensorboard():
+    """Return TensorBoard's log folders and the logged (name, step, value) rows."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     events = EventAccumulator("run/tensorboard").Reload()
@@ -23,6 +24,7 @@ def read_tensorboard():
 
 
 def read_mlflow():
+    """Return MLflow's run ids and the logged (name, step, value) rows."""
     from mlflow import MlflowClient
 
     client = MlflowClient()
@@ -33,6 +35,7 @@ def read_mlflow():
 
 
 def read_wandb():
+    """Return the offline W&B run ids and the logged (name, step, value) rows."""
     from wandb.proto.wandb_internal_pb2 import Record
 
     ids, rows = set(), []
@@ -64,7 +67,7 @@ def loss_fn(model, batch):
 
 
 def train(kind, steps):
-    """Return the (name, step, value) that the script itself saw."""
+    """Train with a tracker of this kind, and return the (name, step, value) rows that it should have logged."""
     torch.manual_seed(0)
     model, batches, seen = torch.nn.Linear(4, 1), list(torch.randn(8, 2, 4)), []
     config = {"run": {"folder": "run", "steps": steps}, "trackers": [{"kind": kind}]}

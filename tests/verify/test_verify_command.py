@@ -42,13 +42,14 @@ slow = pytest.mark.slow
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
+    """Return a project folder with a recipe, an entry script and an empty `tmp` folder."""
     (tmp_path / "my.toml").write_text(RECIPE)
     (tmp_path / "main.py").write_text(MAIN)
     (tmp_path / "tmp").mkdir()
     return tmp_path
 
 
-def leftovers(folder: Path) -> set[str]:
+def find_leftover_files(folder: Path) -> set[str]:
     names = {path.name for path in (*folder.iterdir(), *(folder / "tmp").iterdir())}
     return {name for name in names if not name.startswith("torchinductor")} - {
         "my.toml",
@@ -59,10 +60,11 @@ def leftovers(folder: Path) -> set[str]:
 
 
 def verify(folder: Path, *settings: str, code: int, steps: int = 3) -> tuple[dict, str]:
+    """Run `trainingkit verify`, check its exit code and cleanup, and return its JSON result and output."""
     arguments = ["verify", "my.toml", "--json=result.json", f"--steps={steps}", *(f"--set={each}" for each in settings)]
     done = run_cli(arguments, cwd=folder, command=(sys.executable, str(folder / "main.py")))
     assert done.code == code and (folder / "result.json").exists(), done.stdout + done.stderr
-    assert not leftovers(folder)
+    assert not find_leftover_files(folder)
     return json.loads((folder / "result.json").read_text()), done.stdout
 
 
@@ -171,10 +173,10 @@ def test_terminated_verify_cleans_up_after_itself(folder: Path) -> None:
     run = start_cli(arguments, cwd=folder, command=(sys.executable, str(folder / "main.py")))
     try:
         until(lambda: "hanging" in run.stdout(), deadline_s=100, what="the first forward pass")
-        assert leftovers(folder)
+        assert find_leftover_files(folder)
         run.signal(signal.SIGTERM)
         assert run.wait(100).code == 130
-        assert not leftovers(folder)
+        assert not find_leftover_files(folder)
         until(lambda: not orphans(run.marker), deadline_s=60, what="the end of the workers")
     finally:
         run.kill()

@@ -11,6 +11,8 @@ from torch.nn import functional
 
 
 class Classifier(nn.Module):
+    """A small classifier. `trait` selects a behavior for `verify` to handle, such as batch norm or a crash."""
+
     def __init__(self, trait: str = "", width: int = 8) -> None:
         super().__init__()
         self.trait = trait
@@ -44,6 +46,8 @@ class Classifier(nn.Module):
 
 
 class Points(torch.utils.data.Dataset):
+    """A data set of 64 random points in three classes. With `augment`, a point differs at every read."""
+
     def __init__(self, augment: bool) -> None:
         self.augment = augment
 
@@ -56,10 +60,12 @@ class Points(torch.utils.data.Dataset):
 
 
 def points(augment: bool = False) -> tuple[Points, Points]:
+    """Return the training and validation sets for `Classifier`."""
     return Points(augment), Points(False)
 
 
 def decoder(experts: bool = False) -> nn.Module:
+    """Build a tiny Llama, or with `experts` a tiny Mixtral that has an auxiliary router loss."""
     from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig, MixtralForCausalLM
 
     sizes = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2}
@@ -71,7 +77,7 @@ def decoder(experts: bool = False) -> nn.Module:
 
 
 def tokens() -> tuple[list, list]:
-    """Return rows with unequal numbers of labels."""
+    """Return training and validation samples of random tokens, with unequal numbers of labels."""
     rows = torch.randint(32, (64, 8), generator=torch.Generator().manual_seed(0))
     samples = [
         {"input_ids": row, "labels": row.masked_fill(torch.arange(8) < index % 6, -100)}

@@ -29,7 +29,7 @@ def write(path: Path, content: str | bytes) -> Path:
 
 
 def read(path: Path, column: str | None = None) -> tuple[list[str], str]:
-    """Return the documents of a corpus and everything that is said about it."""
+    """Return the documents of a corpus, and its notes and warnings as one string."""
     files, notes, warnings = text_files(str(path), column, field="INPUT", column_field="--text-column")
     return [text for file in files for text in file.path.read_bytes().decode().split("\0")], "\n".join(notes + warnings)
 

@@ -20,6 +20,7 @@ END = "<|endoftext|>"
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
+    """Return an empty corpus folder, and make tokenization use small chunks and an empty cache."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(token_cache, "CHUNK_BYTES", 500)
     monkeypatch.setattr(token_cache, "CHUNKS_PER_SAVE", 4)
@@ -27,11 +28,12 @@ def folder(tmp_path, monkeypatch):
     return tmp_path / "corpus"
 
 
-def prose(words, seed=0):
+def random_text(words, seed=0):
     return " ".join(random.Random(seed).choices(["the", "größe", "日本語", "parcel", "7", "shelf.\n", "🙂"], k=words))
 
 
-def decoded(path, **settings):
+def decode_splits(path, **settings):
+    """Tokenize a corpus, and return the decoded text of its training and validation splits."""
     source = CorpusData(path=str(path), vocab_size=280, seq_len=2, **settings)
     corpus = source.open()
     tokenizer = Tokenizer.from_file(str(source.tokenizer_path() / "tokenizer.json"))
@@ -40,48 +42,48 @@ def decoded(path, **settings):
 
 
 def test_tokens_decode_to_the_documents_with_one_separator_after_each(folder, tmp_path):
-    one_line, rows = prose(900).replace("\n", ""), [prose(1 + 7 * seed, seed) for seed in range(30)]
+    one_line, rows = random_text(900).replace("\n", ""), [random_text(1 + 7 * seed, seed) for seed in range(30)]
     (folder / "a.txt").write_bytes(one_line.encode())
-    (folder / "b.txt").write_bytes(prose(700).encode("utf-16"))
+    (folder / "b.txt").write_bytes(random_text(700).encode("utf-16"))
     (folder / "c.jsonl.gz").write_bytes(gzip.compress("\n".join(json.dumps({"text": row}) for row in rows).encode()))
-    (tmp_path / "held.txt").write_bytes(prose(50).encode("utf-8-sig"))
-    train, validation = decoded(folder, validation_path=str(tmp_path / "held.txt"))
-    assert train.split(END) == [one_line, prose(700), *rows, ""]
-    assert validation == prose(50) + END
+    (tmp_path / "held.txt").write_bytes(random_text(50).encode("utf-8-sig"))
+    train, validation = decode_splits(folder, validation_path=str(tmp_path / "held.txt"))
+    assert train.split(END) == [one_line, random_text(700), *rows, ""]
+    assert validation == random_text(50) + END
 
 
 @pytest.mark.parametrize("pattern", ["{}.txt", "{}/part.txt", "wiki.{}.raw"])
 def test_named_splits_are_kept_apart(folder, pattern):
     for name, words in (("train", 900), ("valid", 50), ("test", 60)):
         (path := folder / pattern.format(name)).parent.mkdir(exist_ok=True)
-        path.write_bytes(prose(words).encode())
-    assert decoded(folder) == [prose(900) + END, prose(50) + END]
+        path.write_bytes(random_text(words).encode())
+    assert decode_splits(folder) == [random_text(900) + END, random_text(50) + END]
 
 
 def test_a_linked_validation_table_is_excluded_from_training(folder, tmp_path):
     """`--share-data` gives a joining host such a link."""
     for name, words in (("a", 900), ("b", 50)):
-        (folder / f"{name}.jsonl").write_text(json.dumps({"text": prose(words)}) + "\n")
+        (folder / f"{name}.jsonl").write_text(json.dumps({"text": random_text(words)}) + "\n")
     (link := tmp_path / "b.jsonl").symlink_to(folder / "b.jsonl")
-    assert decoded(folder, validation_path=str(link)) == [prose(900) + END, prose(50) + END]
+    assert decode_splits(folder, validation_path=str(link)) == [random_text(900) + END, random_text(50) + END]
 
 
 def test_validation_fraction_is_respected_with_skewed_file_sizes(folder):
     for number in range(30):
-        (folder / f"{number}.txt").write_bytes(prose(1 if number else 5000).encode())
-    train, validation = decoded(folder)
+        (folder / f"{number}.txt").write_bytes(random_text(1 if number else 5000).encode())
+    train, validation = decode_splits(folder)
     assert 0.03 < len(validation) / len(train) < 0.08
 
 
 def test_long_last_line_is_cut_for_validation(folder):
-    text = prose(3000).replace("\n", "") + "\n\n"
+    text = random_text(3000).replace("\n", "") + "\n\n"
     (folder / "a.txt").write_bytes(text.encode())
-    train, validation = decoded(folder)
+    train, validation = decode_splits(folder)
     assert (train + validation).replace(END, "") == text and len(validation) > 0.03 * len(text)
 
 
 def test_tokenizer_training_is_reproducible_across_hosts_and_mismatch_raises(folder, tmp_path):
-    (folder / "a.txt").write_bytes(prose(3000).encode())
+    (folder / "a.txt").write_bytes(random_text(3000).encode())
     first = CorpusData(path=str(folder), vocab_size=280, seq_len=8).open().info
     copy = (folder / "a.txt").rename(tmp_path / "copy.txt")
     joiner = CorpusData(path=str(copy), vocab_size=280, seq_len=8, vocab_digest=first.tokenizer_sha256)
@@ -94,8 +96,8 @@ def test_tokenizer_training_is_reproducible_across_hosts_and_mismatch_raises(fol
 
 
 def test_interrupted_tokenization_continues_within_a_file(folder, tmp_path, monkeypatch):
-    (folder / "a.txt").write_bytes(prose(3000).encode())
-    expected, read, starts = decoded(folder), token_cache.read_pieces, []
+    (folder / "a.txt").write_bytes(random_text(3000).encode())
+    expected, read, starts = decode_splits(folder), token_cache.read_pieces, []
     for path in tmp_path.glob("cache/trainingkit/corpora/*.bin"):
         path.unlink()
 
@@ -106,9 +108,9 @@ def test_interrupted_tokenization_continues_within_a_file(folder, tmp_path, monk
 
     monkeypatch.setattr(token_cache, "read_pieces", interrupt)
     with pytest.raises(KeyboardInterrupt):
-        decoded(folder)
+        decode_splits(folder)
     monkeypatch.setattr(token_cache, "read_pieces", lambda spans: starts.append(spans[0].start) or read(spans))
-    assert decoded(folder) == expected
+    assert decode_splits(folder) == expected
     assert 6000 < min(starts) < 9000
 
 

@@ -18,12 +18,13 @@ def open_data(path: Path, **table) -> Corpus:
     return choose(SOURCES, {"kind": "hf", "path": str(path)} | table, field="data").open()
 
 
-def stream(side: Source) -> list[int]:
+def read_tokens(side: Source) -> list[int]:
     return [token for i in range(len(side)) for token in side.sample(i)["input_ids"].tolist()]
 
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory) -> Path:
+    """Return a folder with a saved `Dataset` in `one` and a saved `DatasetDict` in `both`."""
     root = tmp_path_factory.mktemp("hub")
     datasets.disable_progress_bars()
     ids = [[7 * i % 90 + j for j in range(i % 5)] for i in range(len(TEXTS))]
@@ -37,16 +38,16 @@ def saved(tmp_path_factory) -> Path:
 def test_text_rows_become_bytes(saved: Path) -> None:
     corpus = open_data(saved / "both", text_column="text", seq_len=8)
     expected = b"".join((text or "").encode() + b"\0" for text in TEXTS)
-    assert bytes(stream(corpus.train)) == expected[: len(expected) // 8 * 8]
+    assert bytes(read_tokens(corpus.train)) == expected[: len(expected) // 8 * 8]
     held = b"".join(text.encode() + b"\0" for text in TEXTS[10:20] if text)
-    assert bytes(stream(corpus.validation)) == held[: len(held) // 8 * 8]
+    assert bytes(read_tokens(corpus.validation)) == held[: len(held) // 8 * 8]
     assert corpus.info.vocab_size == 256 and corpus.info.bytes_per_token == 1.0
     assert "2 rows are empty." in corpus.info.notes and "Splits that were not read: more." in corpus.info.notes
 
 
 def test_without_a_validation_split_rows_are_held_out(saved: Path) -> None:
     corpus = open_data(saved / "one", text_column="text", seq_len=2, validation_share=0.3)
-    sides = [bytes(stream(side)).split(b"\0") for side in (corpus.train, corpus.validation)]
+    sides = [bytes(read_tokens(side)).split(b"\0") for side in (corpus.train, corpus.validation)]
     rows = [{text.split(b" ")[1] for text in side[:-1] if text.startswith(b"row ")} for side in sides]
     assert not rows[0] & rows[1] and len(rows[0] | rows[1]) >= 58
     assert "random share" in corpus.info.notes[0]
@@ -55,7 +56,7 @@ def test_without_a_validation_split_rows_are_held_out(saved: Path) -> None:
 def test_token_ids_are_packed(saved: Path) -> None:
     corpus = open_data(saved / "both", input_ids_column="ids", seq_len=4)
     expected = [7 * i % 90 + j for i in range(len(TEXTS)) for j in range(i % 5)]
-    assert stream(corpus.train) == expected[: len(expected) // 4 * 4]
+    assert read_tokens(corpus.train) == expected[: len(expected) // 4 * 4]
     assert corpus.info.vocab_size == max(expected) + 1 and corpus.info.bytes_per_token is None
 
 
@@ -104,12 +105,12 @@ def test_non_dataset_folders_are_refused(tmp_path: Path) -> None:
 def test_missing_datasets_package_gives_an_install_hint(saved: Path, monkeypatch) -> None:
     real = builtins.__import__
 
-    def without_datasets(name: str, *args, **kwargs):
+    def import_without_datasets(name: str, *args, **kwargs):
         if name == "datasets":
             raise ImportError("No module named 'datasets'")
         return real(name, *args, **kwargs)
 
-    monkeypatch.setattr(builtins, "__import__", without_datasets)
+    monkeypatch.setattr(builtins, "__import__", import_without_datasets)
     with pytest.raises(DataError, match="pip install datasets"):
         open_data(saved / "one", text_column="text")
 
@@ -129,9 +130,9 @@ def test_hub_folder_layout_is_read(tmp_path: Path) -> None:
         table = datasets.Dataset.from_dict({"text": [f"{name} {i}" for i in range(count)]})
         table.to_parquet(tmp_path / "data" / f"{name}-00000-of-00001.parquet")
     corpus = open_data(tmp_path, text_column="text", seq_len=2)
-    assert bytes(stream(corpus.train)).startswith(b"Train 0\0") and bytes(stream(corpus.validation)).startswith(
-        b"dev 0"
-    )
+    assert bytes(read_tokens(corpus.train)).startswith(b"Train 0\0") and bytes(
+        read_tokens(corpus.validation)
+    ).startswith(b"dev 0")
 
 
 def test_unlabeled_rows_are_refused(tmp_path: Path) -> None:

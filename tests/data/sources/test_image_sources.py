@@ -20,6 +20,7 @@ def open_data(**table) -> Corpus:
 
 
 def idx(values: np.ndarray) -> bytes:
+    """Encode a uint8 array in the IDX format of MNIST."""
     return bytes([0, 0, 8, values.ndim]) + struct.pack(f">{values.ndim}I", *values.shape) + values.tobytes()
 
 
@@ -56,7 +57,7 @@ def test_idx_dataset_without_test_files_holds_out_training_images(tmp_path: Path
     assert len({values.tobytes() for values in sides}) == len(images)
 
 
-def write_folders(root: Path, sizes=((6, 4),), mode: str = "RGB") -> None:
+def write_class_folders(root: Path, sizes=((6, 4),), mode: str = "RGB") -> None:
     for number, name in enumerate(("cat", "dog", "emu")):
         (root / name).mkdir(parents=True)
         for i in range(12):
@@ -67,7 +68,7 @@ def write_folders(root: Path, sizes=((6, 4),), mode: str = "RGB") -> None:
 
 
 def test_class_folders_give_images(tmp_path: Path) -> None:
-    write_folders(tmp_path)
+    write_class_folders(tmp_path)
     (tmp_path / "README.txt").write_text("no image")
     corpus = open_data(path=str(tmp_path), validation_share=0.2, mean=[0.0], std=[1.0])
     assert corpus.info.image_shape == (3, 4, 6) and corpus.info.classes == 3
@@ -80,15 +81,15 @@ def test_class_folders_give_images(tmp_path: Path) -> None:
 
 
 def test_images_in_the_val_folder_become_the_validation_split(tmp_path: Path) -> None:
-    write_folders(tmp_path / "train", mode="L")
-    write_folders(tmp_path / "val", mode="L")
+    write_class_folders(tmp_path / "train", mode="L")
+    write_class_folders(tmp_path / "val", mode="L")
     corpus = open_data(path=str(tmp_path))
     assert (len(corpus.train), len(corpus.validation)) == (36, 36) and corpus.info.image_shape == (1, 4, 6)
     assert [int(corpus.validation.sample(i)["labels"]) for i in (0, 12, 24)] == [0, 1, 2]
 
 
 def test_images_of_other_sizes_are_resized_with_a_note(tmp_path: Path) -> None:
-    write_folders(tmp_path, sizes=((6, 4), (6, 4), (8, 8)))
+    write_class_folders(tmp_path, sizes=((6, 4), (6, 4), (8, 8)))
     corpus = open_data(path=str(tmp_path))
     assert corpus.info.image_shape == (3, 4, 6) and "12 of 36 are resized" in " ".join(corpus.info.notes)
     assert {corpus.train.sample(i)["pixel_values"].shape for i in range(len(corpus.train))} == {(3, 4, 6)}
@@ -97,31 +98,31 @@ def test_images_of_other_sizes_are_resized_with_a_note(tmp_path: Path) -> None:
     assert {resized.train.sample(i)["pixel_values"].shape for i in range(len(resized.train))} == {(1, 10, 10)}
 
 
-def cut(path: Path) -> None:
+def truncate_file(path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-30])
 
 
-def overwrite(path: Path) -> None:
+def corrupt_png_data(path: Path) -> None:
     content = path.read_bytes()
     start = content.index(b"IDAT") + 4
     path.write_bytes(content[:start] + bytes(8) + content[start + 8 :])
 
 
-def sixteen_bits(path: Path) -> None:
+def write_16bit_image(path: Path) -> None:
     Image.fromarray(np.arange(24, dtype=np.uint16).reshape(4, 6) * 2000).save(path)
 
 
 @pytest.mark.parametrize(
     ("damage", "said"),
     [
-        (cut, "damaged"),
-        (overwrite, "damaged"),
-        (sixteen_bits, "scale it to 8 bits"),
+        (truncate_file, "damaged"),
+        (corrupt_png_data, "damaged"),
+        (write_16bit_image, "scale it to 8 bits"),
         (lambda path: path.write_text("<html>"), "not an image"),
     ],
 )
 def test_images_that_cannot_be_used_are_found_at_the_start(tmp_path: Path, damage, said: str) -> None:
-    write_folders(tmp_path)
+    write_class_folders(tmp_path)
     damage(tmp_path / "dog" / "3.png")
     corpus = open_data(path=str(tmp_path))
     assert corpus.info.train_samples + corpus.info.validation_samples == 35
@@ -135,8 +136,8 @@ def test_images_that_cannot_be_used_are_found_at_the_start(tmp_path: Path, damag
 
 def test_truncated_image_is_detected_without_full_decoding(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(pixels, "FULL_DECODE_MAX_BYTES", 0)
-    write_folders(tmp_path)
-    cut(tmp_path / "cat" / "0.png")
+    write_class_folders(tmp_path)
+    truncate_file(tmp_path / "cat" / "0.png")
     assert any("damaged" in note and "cat/0.png" in note for note in open_data(path=str(tmp_path)).info.notes)
 
 
@@ -151,15 +152,15 @@ def test_truncated_image_is_detected_without_full_decoding(tmp_path: Path, monke
     ],
 )
 def test_split_folders_are_recognized_under_common_names(tmp_path: Path, train: str, held: str) -> None:
-    write_folders(tmp_path / train)
-    write_folders(tmp_path / held)
+    write_class_folders(tmp_path / train)
+    write_class_folders(tmp_path / held)
     (tmp_path / held / "cat" / "0.png").unlink()
     info = open_data(path=str(tmp_path)).info
     assert (info.train_samples, info.validation_samples, info.classes) == (36, 35, 3)
 
 
 def test_top_level_folder_names_the_class(tmp_path: Path) -> None:
-    write_folders(tmp_path)
+    write_class_folders(tmp_path)
     for name, below in (("cat", "more"), ("dog", "old/2019")):
         (tmp_path / name / below).mkdir(parents=True)
         Image.new("RGB", (6, 4)).save(tmp_path / name / below / "x.png")
@@ -168,15 +169,15 @@ def test_top_level_folder_names_the_class(tmp_path: Path) -> None:
 
 
 def test_ambiguous_nested_class_folders_are_refused(tmp_path: Path) -> None:
-    write_folders(tmp_path / "part1")
-    write_folders(tmp_path / "part2")
+    write_class_folders(tmp_path / "part1")
+    write_class_folders(tmp_path / "part2")
     with pytest.raises(DataError, match="not clear which folders name the classes"):
         open_data(path=str(tmp_path))
 
 
 @pytest.mark.parametrize("kind", ["exif", "xmp"])
 def test_mixed_images_become_rgb_and_follow_their_orientation_tag(tmp_path: Path, kind: str) -> None:
-    write_folders(tmp_path, mode="L")
+    write_class_folders(tmp_path, mode="L")
     exif = Image.Exif()
     exif[0x0112] = 6
     sideways = Image.new("RGB", (4, 6), (255, 0, 0))
@@ -190,36 +191,36 @@ def test_mixed_images_become_rgb_and_follow_their_orientation_tag(tmp_path: Path
     assert photo[2, :, 5].min() > 0.6 and photo[2, :, 0].max() < 0.4  # what was on top is on the right
 
 
-def break_magic(folder: Path) -> None:
+def corrupt_magic_number(folder: Path) -> None:
     path = folder / "train-images-idx3-ubyte"
     path.write_bytes(b"\1" + path.read_bytes()[1:])
 
 
-def cut_images(folder: Path) -> None:
+def truncate_images(folder: Path) -> None:
     path = folder / "train-images-idx3-ubyte"
     path.write_bytes(path.read_bytes()[:-1])
 
 
-def fewer_labels(folder: Path) -> None:
+def write_too_few_labels(folder: Path) -> None:
     (folder / "train-labels-idx1-ubyte").write_bytes(idx(np.zeros(3, np.uint8)))
 
 
-def no_labels(folder: Path) -> None:
+def delete_labels(folder: Path) -> None:
     (folder / "train-labels-idx1-ubyte").unlink()
 
 
-def empty_file(folder: Path) -> None:
+def empty_image_file(folder: Path) -> None:
     (folder / "train-images-idx3-ubyte").write_bytes(b"")
 
 
 @pytest.mark.parametrize(
     ("damage", "problem"),
     [
-        (break_magic, "IDX file is invalid or truncated"),
-        (cut_images, "IDX file is invalid or truncated"),
-        (empty_file, "IDX file is invalid or truncated"),
-        (fewer_labels, "do not match"),
-        (no_labels, "IDX file is missing"),
+        (corrupt_magic_number, "IDX file is invalid or truncated"),
+        (truncate_images, "IDX file is invalid or truncated"),
+        (empty_image_file, "IDX file is invalid or truncated"),
+        (write_too_few_labels, "do not match"),
+        (delete_labels, "IDX file is missing"),
     ],
 )
 def test_damaged_idx_files_are_explained(tmp_path: Path, damage, problem: str) -> None:
@@ -243,7 +244,7 @@ def test_a_damaged_gz_is_explained(tmp_path: Path) -> None:
 def test_bad_settings_are_explained(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="nothing at this path"):
         open_data(path=str(tmp_path / "none"))
-    write_folders(tmp_path)
+    write_class_folders(tmp_path)
     with pytest.raises(ConfigError, match="normalization values are invalid") as caught:
         open_data(path=str(tmp_path), mean=[0.1, 0.2])
     assert caught.value.field == "data.mean" and caught.value.expected == "1 or 3 numbers"
@@ -252,15 +253,15 @@ def test_bad_settings_are_explained(tmp_path: Path) -> None:
 
 
 def test_missing_pillow_gives_an_install_hint(tmp_path: Path, monkeypatch) -> None:
-    write_folders(tmp_path)
+    write_class_folders(tmp_path)
     real = builtins.__import__
 
-    def without_pillow(name: str, *args, **kwargs):
+    def import_without_pillow(name: str, *args, **kwargs):
         if name == "PIL":
             raise ImportError("No module named 'PIL'")
         return real(name, *args, **kwargs)
 
-    monkeypatch.setattr(builtins, "__import__", without_pillow)
+    monkeypatch.setattr(builtins, "__import__", import_without_pillow)
     with pytest.raises(DataError, match="pip install pillow"):
         open_data(path=str(tmp_path))
 

@@ -45,6 +45,7 @@ number = 3
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory) -> str:
+    """Write a user's module of data sources, and return its path."""
     path = tmp_path_factory.mktemp("mine") / "my_own_data_source.py"
     path.write_text(PROGRAM)
     return str(path)

@@ -33,6 +33,8 @@ def has_all_fields(error: DataError) -> bool:
 
 @pytest.fixture
 def make(tmp_path: Path):
+    """Return a function that writes files, given by name and content, and returns their folder."""
+
     def write(files: dict[str, bytes]) -> Path:
         for name, content in files.items():
             path = tmp_path / "corpus" / name
@@ -89,6 +91,8 @@ def test_mapped_files_read_as_one_stream(tmp_path_factory, sizes, data, separato
 @given(n=st.integers(2, 300), share=st.floats(0.001, 0.999), seq_len=st.integers(2, 40))
 def test_windows_never_cross_the_split_boundary(n: int, share: float, seq_len: int) -> None:
     class Positions:
+        """A token stream in which each token equals its position."""
+
         def __len__(self) -> int:
             return n
 

@@ -24,12 +24,13 @@ def open_text(path: Path, **more) -> Corpus:
     return choose(SOURCES, {"kind": "text", "path": str(path), "seq_len": 8} | more, field="data").open()
 
 
-def content(corpus: Corpus) -> bytes:
+def read_corpus_bytes(corpus: Corpus) -> bytes:
     sides = (corpus.train, corpus.validation)
     return b"".join(bytes(s.sample(i)["input_ids"].astype(np.uint8)) for s in sides for i in range(len(s)))
 
 
 def parquet(path: Path, columns: dict) -> None:
+    """Write the columns to a Parquet file, or skip the test if pyarrow is missing."""
     pyarrow = pytest.importorskip("pyarrow")
     pytest.importorskip("pyarrow.parquet").write_table(pyarrow.table(columns), path)
 
@@ -49,7 +50,7 @@ def parquet(path: Path, columns: dict) -> None:
 )
 def test_converted_text_matches_the_plain_file(tmp_path: Path, name: str, write) -> None:
     (tmp_path / name).write_bytes(write(TEXT))
-    whole = content(open_text(tmp_path))
+    whole = read_corpus_bytes(open_text(tmp_path))
     assert TEXT.encode().startswith(whole[:2000]) and len(whole) > len(TEXT.encode()) - 16
 
 
@@ -67,7 +68,7 @@ def test_converted_text_matches_the_plain_file(tmp_path: Path, name: str, write)
 )
 def test_tables_give_one_document_per_row(tmp_path: Path, name: str, write) -> None:
     write(tmp_path / name)
-    rows = content(open_text(tmp_path, seq_len=2)).decode(errors="replace").split("\0")
+    rows = read_corpus_bytes(open_text(tmp_path, seq_len=2)).decode(errors="replace").split("\0")
     assert rows[:100] == ROWS[:100]
     made = build_tokens(str(tmp_path), tmp_path / "out", BuildOptions(train_bpe=260), lambda *_: None)
     assert made.train.documents + made.validation.documents == 120 and made.validation.documents >= 4
@@ -106,7 +107,7 @@ def test_unreadable_input_is_explained(tmp_path: Path, name: str, data: bytes | 
         open_text(tmp_path)
     assert said in str(caught.value) and caught.value.next_step
     if name == "a.csv":
-        assert b"this is fine\0" in content(open_text(tmp_path, text_column="review"))
+        assert b"this is fine\0" in read_corpus_bytes(open_text(tmp_path, text_column="review"))
 
 
 def test_high_unknown_token_rate_is_reported(tmp_path: Path) -> None:

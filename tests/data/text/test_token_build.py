@@ -25,31 +25,35 @@ from trainingkit.data.text.token_folder import ShardWriter, read_manifest
 WORDS = ["the", "quick", "brown", "fox", "jumps", "over", "lazy", "dogs", "über", "naïve", "東京", "def", "return"]
 
 
-def quiet(stage: str, done: int, total: int) -> None:
+def ignore_progress(stage: str, done: int, total: int) -> None:
     pass
 
 
-def text_of(seed: int, words: int = 400) -> str:
+def random_text(seed: int, words: int = 400) -> str:
     draw = random.Random(seed)
     return "".join(draw.choice(WORDS) + draw.choice("   \n") for _ in range(words))
 
 
 @pytest.fixture(scope="module")
 def texts(tmp_path_factory) -> Path:
+    """Return a folder of 30 random text files."""
     folder = tmp_path_factory.mktemp("texts")
     for i in range(30):
-        (folder / f"{i:02d}.txt").write_text(text_of(i), encoding="utf-8")
+        (folder / f"{i:02d}.txt").write_text(random_text(i), encoding="utf-8")
     return folder
 
 
 @pytest.fixture(scope="module")
 def built(texts: Path, tmp_path_factory) -> Path:
+    """Train a BPE tokenizer on `texts`, and return the folder of token shards."""
     folder = tmp_path_factory.mktemp("built") / "tokens"
-    build_tokens(str(texts), folder, BuildOptions(train_bpe=300, shard_bytes=5000, validation_share=0.2), quiet)
+    build_tokens(
+        str(texts), folder, BuildOptions(train_bpe=300, shard_bytes=5000, validation_share=0.2), ignore_progress
+    )
     return folder
 
 
-def side_ids(folder: Path, side: str) -> np.ndarray:
+def read_split_ids(folder: Path, side: str) -> np.ndarray:
     manifest = read_manifest(folder)
     return np.concatenate([np.fromfile(folder / s.file, manifest.numpy_dtype) for s in getattr(manifest, side).shards])
 
@@ -61,19 +65,19 @@ def test_documents_round_trip_and_splits_are_disjoint(texts: Path, built: Path) 
     assert all(shard.n_bytes <= 5000 for shard in manifest.train.shards)
     decoded: dict[str, list[str]] = {}
     for side in ("train", "validation"):
-        ids = side_ids(built, side)
+        ids = read_split_ids(built, side)
         ends = np.flatnonzero(ids == manifest.separator_id)
         decoded[side] = [tokenizer.decode(part.tolist()) for part in np.split(ids, ends + 1)[:-1]]
         decoded[side] = [text.removesuffix("<|endoftext|>") for text in decoded[side]]
         assert getattr(manifest, side).documents == len(decoded[side]) > 0
         assert getattr(manifest, side).text_bytes == sum(len(text.encode()) for text in decoded[side])
         assert getattr(manifest, side).tokens == len(ids)
-    assert sorted(decoded["train"] + decoded["validation"]) == sorted(text_of(i) for i in range(30))
+    assert sorted(decoded["train"] + decoded["validation"]) == sorted(random_text(i) for i in range(30))
 
 
 def test_token_source_reads_the_built_folder(built: Path) -> None:
     corpus = choose(SOURCES, {"kind": "tokens", "path": str(built), "seq_len": 16}, field="data").open()
-    ids = side_ids(built, "train").astype(np.int64)
+    ids = read_split_ids(built, "train").astype(np.int64)
     got = [corpus.train.sample(i)["input_ids"] for i in range(len(corpus.train))]
     assert np.array_equal(np.concatenate(got), ids[: len(ids) // 16 * 16])
     assert corpus.info.vocab_size == 300 and 1 < corpus.info.bytes_per_token < 8
@@ -81,7 +85,7 @@ def test_token_source_reads_the_built_folder(built: Path) -> None:
 
 def test_the_same_build_gives_the_same_bytes(texts: Path, built: Path, tmp_path: Path) -> None:
     options = BuildOptions(train_bpe=300, shard_bytes=5000, validation_share=0.2)
-    build_tokens(str(texts), tmp_path / "again", options, quiet)
+    build_tokens(str(texts), tmp_path / "again", options, ignore_progress)
     for path in sorted(built.rglob("*")):
         if path.is_file():
             assert (tmp_path / "again" / path.relative_to(built)).read_bytes() == path.read_bytes(), path.name
@@ -98,7 +102,7 @@ def test_transformers_loads_the_tokenizer_and_it_can_be_used_for_another_build(t
     options = BuildOptions(tokenizer=built / "tokenizer", validation_share=0.2)
     seen: list[tuple[str, int, int]] = []
     build_tokens(str(texts), tmp_path / "again", options, lambda *call: seen.append(call))
-    assert np.array_equal(side_ids(tmp_path / "again", "train"), side_ids(built, "train"))
+    assert np.array_equal(read_split_ids(tmp_path / "again", "train"), read_split_ids(built, "train"))
     assert seen[-1] == ("tokenize", seen[-1][2], seen[-1][2])
 
 
@@ -154,21 +158,21 @@ def test_token_shards_round_trip(tmp_path_factory, parts, shard_bytes: int) -> N
 
 def test_invalid_utf8_bytes_are_counted(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes("göod line\n".encode() * 50 + b"\xff\xfe bad\n" + b"good line\n" * 50)
-    made = build_tokens(str(tmp_path / "a.txt"), tmp_path / "out", BuildOptions(train_bpe=260), quiet)
+    made = build_tokens(str(tmp_path / "a.txt"), tmp_path / "out", BuildOptions(train_bpe=260), ignore_progress)
     assert made.notes == ("2 bytes of invalid UTF-8 became U+FFFD.",)
 
 
-def damage_flip(path: Path) -> None:
+def flip_one_bit(path: Path) -> None:
     content = bytearray(path.read_bytes())
     content[len(content) // 2] ^= 4
     path.write_bytes(content)
 
 
-def damage_cut(path: Path) -> None:
+def drop_last_byte(path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-1])
 
 
-@pytest.mark.parametrize("damage", [damage_flip, damage_cut, Path.unlink])
+@pytest.mark.parametrize("damage", [flip_one_bit, drop_last_byte, Path.unlink])
 @pytest.mark.parametrize("name", ["train-00001.bin", "validation-00000.bin", "tokenizer/tokenizer.json"])
 def test_corrupt_token_folder_is_detected(built: Path, tmp_path: Path, damage, name: str) -> None:
     folder = tmp_path / "copy"
@@ -185,15 +189,15 @@ def test_corrupt_token_folder_is_detected(built: Path, tmp_path: Path, damage, n
 
 def test_size_verification_skips_the_crc(built: Path, tmp_path: Path) -> None:
     folder = tmp_path / "copy"
-    build_like(built, folder)
-    damage_flip(folder / "train-00000.bin")
+    copy_token_folder(built, folder)
+    flip_one_bit(folder / "train-00000.bin")
     table = {"kind": "tokens", "path": str(folder), "seq_len": 16}
     assert len(choose(SOURCES, table | {"verify": "size"}, field="data").open().train)
     with pytest.raises(DataError):
         choose(SOURCES, table | {"verify": "full"}, field="data").open()
 
 
-def build_like(origin: Path, folder: Path) -> None:
+def copy_token_folder(origin: Path, folder: Path) -> None:
     (folder / "tokenizer").mkdir(parents=True)
     for path in origin.rglob("*"):
         if path.is_file():

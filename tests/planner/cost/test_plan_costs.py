@@ -21,7 +21,7 @@ GPT3 = TrainingJob(find_model("gpt3-175b"), 2048, 1536)
 CLASSIC = Software(flash=False, overlap=False, tp_overlap=0.0, blocking_p2p=True, fp32_grads=False)
 
 
-def cluster(nodes: int, **more: object) -> Cluster:
+def a100_cluster(nodes: int, **more: object) -> Cluster:
     return cluster_of({"gpu": "a100-80g", "nodes": nodes, "per_node": 8, **more})
 
 
@@ -48,7 +48,7 @@ def test_unaligned_dimensions_slow_down_matmuls() -> None:
 
 
 def test_collective_times_match_ring_formulas() -> None:
-    where = cluster(4)
+    where = a100_cluster(4)
     group = axis_group(where, 8, 1)
     assert group == Group(8, 8)
     big = 1e12
@@ -64,7 +64,7 @@ def test_collective_times_match_ring_formulas() -> None:
 def test_a_faster_network_is_never_slower(gbit: float, tp: int, shard: int) -> None:
     layout = Layout(tp=tp, pp=4, dp=128 // (tp * 4), recompute="full", shard=shard)
     job = replace(GPT3, global_batch=512)
-    slow, fast = (predict(job, cluster(16, node_gbit=rate), layout).step_s for rate in (gbit, 2 * gbit))
+    slow, fast = (predict(job, a100_cluster(16, node_gbit=rate), layout).step_s for rate in (gbit, 2 * gbit))
     assert fast <= slow
 
 
@@ -84,7 +84,7 @@ def test_all_layers_are_assigned_evenly_to_stages() -> None:
 
 
 def test_time_components_sum_to_the_step_time() -> None:
-    time = predict(GPT3, cluster(128), Layout(tp=8, pp=8, dp=16, recompute="full"))
+    time = predict(GPT3, a100_cluster(128), Layout(tp=8, pp=8, dp=16, recompute="full"))
     parts = (time.busy_s, time.bubble_s, time.exchange_s, time.update_s, time.straggle_s)
     assert time.step_s == pytest.approx(sum(parts))
     assert all(part >= 0 for part in parts)
@@ -95,14 +95,14 @@ def test_predictions_match_published_megatron_runs() -> None:
     job = replace(GPT3, precision="fp16", software=CLASSIC)
     for dp, measured in ((4, 76.78), (8, 39.42), (16, 20.83)):
         layout = Layout(tp=8, pp=12, dp=dp, recompute="full")
-        assert predict(job, cluster(12 * dp), layout).step_s == pytest.approx(measured, rel=0.08)
+        assert predict(job, a100_cluster(12 * dp), layout).step_s == pytest.approx(measured, rel=0.08)
 
 
 def test_compression_shortens_the_exchange() -> None:
     job = replace(
         GPT3, model=find_model("gpt2"), seq=1024, global_batch=128, software=CLASSIC, compress_embeddings=True
     )
-    slow = cluster(4, node_gbit=10)
+    slow = a100_cluster(4, node_gbit=10)
     plain, squeezed = (
         predict(job, slow, Layout(dp=32, micro_batch=4, codec=c)) for c in ("none", "all|int4(block=64)")
     )
@@ -129,12 +129,14 @@ def test_a_slower_link_never_gives_a_faster_step(gpu, nodes, per_node, kind, gbi
         "pipeline": Layout(pp=devices),
     }[kind]
     job = replace(GPT3, global_batch=32)
-    clusters = (cluster(nodes, gpu=gpu, per_node=per_node, node_gbit=rate) for rate in (0.001, gbit, gbit * factor))
+    clusters = (
+        a100_cluster(nodes, gpu=gpu, per_node=per_node, node_gbit=rate) for rate in (0.001, gbit, gbit * factor)
+    )
     slowest, slow, fast = (predict(job, each, layout).step_s for each in clusters)
     assert slow >= fast * (1 - 1e-9)
     assert slowest > 2 * fast, "the network is ignored"
 
 
 def test_nvlink_domain_is_one_host_except_on_rack_scale_systems() -> None:
-    assert cluster(8, gpu="h100", per_node=1).island == 1
-    assert cluster(16, gpu="gb200", per_node=4).island == 64
+    assert a100_cluster(8, gpu="h100", per_node=1).island == 1
+    assert a100_cluster(16, gpu="gb200", per_node=4).island == 64

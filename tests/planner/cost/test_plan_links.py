@@ -142,15 +142,15 @@ def test_alternatives_use_the_speed_memory_and_link_of_the_remaining_hosts() -> 
 def test_batch_shares_follow_host_speed_within_memory_limits() -> None:
     job, layout = TrainingJob(find_model("gpt2"), 1024, 32), Layout(dp=2, micro_batch=16)
 
-    def cluster(**fast: float):
+    def make_uneven_cluster(**fast: float):
         return cluster_of({"gpu": "h100", "node_gbit": 400, "hosts": [fast, {"speed": 1 / 3}]})
 
-    assert batch_shares(job, cluster(), layout)[0] in ([24, 8], [25, 7])
+    assert batch_shares(job, make_uneven_cluster(), layout)[0] in ([24, 8], [25, 7])
     equal = replace(job, trainer=TrainerSettings(balanced=False))
-    balanced_s, equal_s = (timed_plan(each, cluster(), layout).time.busy_s for each in (job, equal))
+    balanced_s, equal_s = (timed_plan(each, make_uneven_cluster(), layout).time.busy_s for each in (job, equal))
     assert balanced_s / equal_s == pytest.approx(0.5, abs=0.06)
-    room = peak_memory(job, cluster(), replace(layout, micro_batch=19)).high / 2**30
-    assert batch_shares(job, cluster(memory_gib=room + 0.01), layout)[0] == [19, 13]
+    room = peak_memory(job, make_uneven_cluster(), replace(layout, micro_batch=19)).high / 2**30
+    assert batch_shares(job, make_uneven_cluster(memory_gib=room + 0.01), layout)[0] == [19, 13]
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ AUTO = (
 )
 
 
-def counted(model: torch.nn.Module) -> int:
+def count_parameters(model: torch.nn.Module) -> int:
     return sum(p.numel() for p in model.parameters())
 
 
@@ -86,7 +86,7 @@ def test_parameter_counts_match_transformers(kind: str, tmp_path: Path) -> None:
         with torch.device("meta"):
             model = auto.from_config(config)
         config.save_pretrained(tmp_path / str(number))
-        assert find_model(tmp_path / str(number)).params() == find_model(model).params() == counted(model)
+        assert find_model(tmp_path / str(number)).params() == find_model(model).params() == count_parameters(model)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_head_is_chosen_from_the_architectures_field(name: str, tmp_path: Path) 
         model = kind(config)
     config.architectures = [name]
     config.save_pretrained(tmp_path)
-    assert find_model(tmp_path).params() == counted(model)
+    assert find_model(tmp_path).params() == count_parameters(model)
 
 
 PUBLISHED_B = {

@@ -13,11 +13,12 @@ from trainingkit.planner.schedule.registry import PipeShape
 from trainingkit.planner.search.ranking import pipe_bound_s
 
 
-def equal(p: int, v: int, forward: float, backward: float, weight: float = 0.0) -> PipeCosts:
+def uniform_costs(p: int, v: int, forward: float, backward: float, weight: float = 0.0) -> PipeCosts:
+    """Return equal costs for `p` pipeline ranks, split evenly over `v` virtual stages each."""
     return PipeCosts(*(((seconds / v,) * v,) * p for seconds in (forward, backward, weight)))
 
 
-def end_s(schedule: str, costs: PipeCosts, micros: int) -> float:
+def simulate_step_s(schedule: str, costs: PipeCosts, micros: int) -> float:
     return max(event.end_s for event in simulate(schedule, costs, micros))
 
 
@@ -25,17 +26,19 @@ def end_s(schedule: str, costs: PipeCosts, micros: int) -> float:
 @pytest.mark.parametrize("m", [1, 3, 8, 16])
 def test_1f1b_and_gpipe_have_the_textbook_bubble(p: int, m: int) -> None:
     for schedule in ("1f1b", "gpipe"):
-        assert end_s(schedule, equal(p, 1, 1.0, 2.0), m) == pytest.approx((m + p - 1) * 3.0)
+        assert simulate_step_s(schedule, uniform_costs(p, 1, 1.0, 2.0), m) == pytest.approx((m + p - 1) * 3.0)
 
 
 @pytest.mark.parametrize(("p", "m", "v"), [(2, 4, 2), (4, 8, 3), (4, 4, 2), (8, 16, 4)])
 def test_interleaving_divides_the_bubble(p: int, m: int, v: int) -> None:
-    assert end_s("interleaved", equal(p, v, 1.0, 2.0), m) == pytest.approx(3.0 * m + 3.0 * (p - 1) / v)
+    assert simulate_step_s("interleaved", uniform_costs(p, v, 1.0, 2.0), m) == pytest.approx(
+        3.0 * m + 3.0 * (p - 1) / v
+    )
 
 
 @pytest.mark.parametrize(("p", "m"), [(2, 4), (4, 8), (8, 16)])
 def test_zero_bubble_schedule_has_a_third_of_the_bubble(p: int, m: int) -> None:
-    assert end_s("zb-h1", equal(p, 1, 1.0, 1.0, 1.0), m) == pytest.approx(3.0 * m + (p - 1))
+    assert simulate_step_s("zb-h1", uniform_costs(p, 1, 1.0, 1.0, 1.0), m) == pytest.approx(3.0 * m + (p - 1))
 
 
 @given(
@@ -54,7 +57,7 @@ def test_makespan_matches_the_simulator_and_respects_its_lower_bound(
     weight = 0.5 if SCHEDULES.get(schedule).splits else 0.0
     rows = [tuple(tuple(x * k for _ in range(v)) for x in seconds[:p]) for k in (1.0, 2.0, weight)]
     costs = PipeCosts(rows[0], rows[1], rows[2], send)
-    exact = end_s(schedule, costs, m)
+    exact = simulate_step_s(schedule, costs, m)
     assert makespan(schedule, costs, m) == pytest.approx(exact, rel=0.03)
     assert pipe_bound_s(schedule, costs, m) <= exact * (1 + 1e-9)
 
@@ -69,7 +72,7 @@ def test_makespan_matches_the_simulator_and_respects_its_lower_bound(
 def test_shared_core_makespan_stays_within_its_bounds(schedule: str, p: int, m: int, alone: float) -> None:
     v = 2 if SCHEDULES.get(schedule).needs_chunks else 1
     m = m * p if schedule == "interleaved" else m
-    costs = equal(p, v, 1.0, 2.0, 0.5 if SCHEDULES.get(schedule).splits else 0.0)
+    costs = uniform_costs(p, v, 1.0, 2.0, 0.5 if SCHEDULES.get(schedule).splits else 0.0)
     apart = makespan(schedule, costs, m)
     assert shared_makespan(schedule, costs, m, 1.0) == pytest.approx(apart, rel=0.03)
     shared = shared_makespan(schedule, costs, m, alone)
@@ -82,7 +85,7 @@ def test_every_schedule_does_all_work_once_and_never_overlaps(name: str) -> None
     v = 2 if entry.needs_chunks else 1
     shape = PipeShape(4, 8, v)
     assert entry.legal(shape)
-    costs = equal(4, v, 1.0, 1.5, 0.5 if entry.splits else 0.0)
+    costs = uniform_costs(4, v, 1.0, 1.5, 0.5 if entry.splits else 0.0)
     events = simulate(name, costs, 8)
     kinds = "FBW" if entry.splits else "FB"
     for stage in range(4):
@@ -95,8 +98,8 @@ def test_every_schedule_does_all_work_once_and_never_overlaps(name: str) -> None
 
 @pytest.mark.parametrize(("p", "m"), [(2, 4), (4, 8), (8, 32)])
 def test_zbv_schedule_has_a_smaller_bubble_and_the_memory_of_1f1b(p: int, m: int) -> None:
-    folded = end_s("zb-v", equal(p, 2, 1.0, 1.0, 1.0), m)
-    assert 3.0 * m < folded <= end_s("zb-h1", equal(p, 1, 1.0, 1.0, 1.0), m)
+    folded = simulate_step_s("zb-v", uniform_costs(p, 2, 1.0, 1.0, 1.0), m)
+    assert 3.0 * m < folded <= simulate_step_s("zb-h1", uniform_costs(p, 1, 1.0, 1.0, 1.0), m)
     for stage in range(p):
         held = most = 0
         for work in SCHEDULES.get("zb-v").order(PipeShape(p, m, 2), stage):

@@ -8,6 +8,7 @@ from trainingkit.planner.score.software import software_profiles
 
 
 def is_fused(**cells: str) -> bool:
+    """Return whether the planner assumes fused kernels for a run with these CSV cells."""
     return software_profiles(Row({"zero_or_fsdp": "zero2", **cells}), gpu_named("h100"))[0][0].fused
 
 
