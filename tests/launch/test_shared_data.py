@@ -122,7 +122,7 @@ def test_a_damaged_copy_is_downloaded_again(data):
     assert (path / "held.jsonl").read_bytes() == (data / "held.jsonl").read_bytes()
 
 
-def test_an_interrupted_download_is_not_used_and_continues(cache):
+def test_interrupted_download_is_marked_partial_and_resumes(cache):
     with fake_server(CONTENT[:300_000]) as (address, _), pytest.raises(ClusterError, match="interrupted"):
         fetch(address)
     assert {path.suffix for path in cache.iterdir()} == {".partial", ".lock"}

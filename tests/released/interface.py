@@ -155,7 +155,7 @@ def _attach_defaults() -> Any:
 
 
 def _functions() -> Iterator[tuple[str, Any]]:
-    """Public functions, and the methods of what they return."""
+    """Yield the name and object of each top-level export, and of each public method of the API's classes."""
     import trainingkit
     from trainingkit.planner import Answer
     from trainingkit.sync.contract import Sync

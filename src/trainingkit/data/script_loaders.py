@@ -98,6 +98,7 @@ def without_padding(loader: Iterable[Any]) -> Generator[Iterable[Any]]:
 
 
 def _pads_at_the_end(sampler: Any) -> bool:
+    """Return whether `sampler` is known to append repeated indices, so that all ranks get equally many."""
     if not isinstance(sampler, DistributedSampler):
         return False
     return type(sampler).__iter__.__module__.partition(".")[0] in PAD_AT_THE_END

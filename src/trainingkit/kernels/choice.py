@@ -83,6 +83,7 @@ def codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
 
 @functools.cache
 def _codec_check(plan: RowPlan, device: str) -> SelfCheck[type[Kernel]]:
+    """Return the self-check of a codec's kernels on `device`, with the fastest first and the reference last."""
     kernels: dict[str, type[Kernel]] = {}
     for name in sorted(KERNELS.names(), key=lambda name: (name == REFERENCE, -KERNELS.get(name).speed)):
         kernel = KERNELS.get(name)

@@ -244,7 +244,7 @@ class DataServer:
 
 
 def fetch_data(address: Address, keys: Sequence[str], *, max_bytes: int, show: ShowStatus) -> dict[str, Path]:
-    """Download the files of the settings `keys` into the cache, unless they are there, and return each setting's path.
+    """Download any uncached files that the settings in `keys` refer to, and return each setting's local path.
 
     The data and the model are cached separately, so that a run with other data does not download the model again.
 

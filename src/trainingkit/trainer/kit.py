@@ -300,8 +300,8 @@ class Kit:
                 denominator of a cross-entropy, else the number of labels other than -100, else the number of samples.
 
         Returns:
-            This rank's loss for the completed step. It is NaN while gradients are still being accumulated, and if the
-            loss of a worker has interrupted the step in an elastic run.
+            This rank's loss for the completed step. It is NaN while gradients are still being accumulated, or if the
+            step was interrupted because a worker left an elastic run.
 
         Raises:
             StepError: If there is no usable loss, or too many consecutive steps were skipped.

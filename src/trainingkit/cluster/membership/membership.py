@@ -388,11 +388,11 @@ class Membership:
                 raise _not_connected_error()
 
     def agree(self, phase: Phase, *, patience_s: float, check: Callable[[float], None]) -> Roster:
-        """Wait until the workers have agreed on a roster that includes this one, and return it.
+        """Wait until the workers agree on a roster that includes this worker, and return the roster.
 
         Args:
-            phase: `REGROUPING`, `PAUSING` or `READY`.
-            patience_s: How long to wait for a member that has heartbeats but does not stop training.
+            phase: The phase that this worker announces while it waits: `REGROUPING`, `PAUSING` or `READY`.
+            patience_s: How long to wait for a live member to stop training and join the agreement.
             check: Called regularly with the seconds waited so far. It may raise an error to give up.
 
         Raises:

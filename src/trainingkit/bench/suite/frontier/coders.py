@@ -211,7 +211,7 @@ class PowerSGD:
         return torch.randn(columns, self.rank, generator=Key(name, 0, "all").shared("first factor"))
 
     def _mean(self, factors: list[Tensor], name: str, step: int) -> Tensor:
-        """Average the factors, quantizing them in column order in both directions."""
+        """Quantize each worker's factor in column-major order, average the results, and quantize the mean."""
         rows = torch.stack([factor.T.flatten() for factor in factors])
         mean = mean_of(list(self.form.decoded(rows, Key(name, step, "workers"))))
         answer = self.form.decoded(mean.unsqueeze(0), Key(name, step, "owner"))
