@@ -7,6 +7,7 @@ import contextlib
 import errno
 import os
 import random
+import resource
 import signal
 import socket
 import ssl
@@ -26,9 +27,9 @@ from trainingkit.cluster import interface, network
 from trainingkit.cluster.network import Address, ThreadedServer
 from trainingkit.cluster.tunnel.fan_out import FanOut
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
-from trainingkit.cluster.tunnel.links import POOL_SIZE, Downlink
+from trainingkit.cluster.tunnel.links import Downlink
 from trainingkit.cluster.tunnel.local import LocalAgent
-from trainingkit.cluster.tunnel.protocol import encode
+from trainingkit.cluster.tunnel.protocol import MAX_HOSTS, VERSION, encode
 from trainingkit.cluster.tunnel.streams import MAX_HANDSHAKES, Stream, tls_context
 from trainingkit.cluster.tunnel.tunnel import Tunnel, TunnelEvent
 from trainingkit.core.errors import ClusterError, ConfigError
@@ -129,7 +130,7 @@ def test_tunnel_link_is_reported_busy_only_during_bulk_transfers(hosts) -> None:
         wait_for(lambda: busy_after(1 << 15) == [host.ip, hub.ip], "both ends to report the link")
 
 
-def test_connections_beyond_the_pool_size_are_served(run, hosts) -> None:
+def test_many_simultaneous_connections_are_served(run, hosts) -> None:
     address = hosts.serve(run[2].ip, lambda connection, _: connection.sendall(connection.recv(1)))
 
     def send_and_read_reply(number: int) -> bytes:
@@ -137,8 +138,32 @@ def test_connections_beyond_the_pool_size_are_served(run, hosts) -> None:
             connection.sendall(bytes([number]))
             return read_all(connection)
 
-    with ThreadPoolExecutor(4 * POOL_SIZE) as pool:
-        assert b"".join(pool.map(send_and_read_reply, range(4 * POOL_SIZE))) == bytes(range(4 * POOL_SIZE))
+    with ThreadPoolExecutor(64) as pool:
+        assert b"".join(pool.map(send_and_read_reply, range(64))) == bytes(range(64))
+
+
+def test_small_and_large_writes_arrive_in_order(run, hosts) -> None:
+    rng = random.Random(0)
+    pieces = [rng.randbytes(rng.choice((1, 200, 20_000, 300_000))) for _ in range(200)]
+    with connect(run[1], hosts.serve(run[2].ip, echo)) as connection, ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: [connection.sendall(piece) for piece in pieces])
+        with connection.makefile("rb") as file:
+            assert all(file.read(len(piece)) == piece for piece in pieces)
+
+
+def test_stalled_readers_stop_only_their_own_senders(run, hosts) -> None:
+    listener = hosts.enter_context(network.listen(Address(run[2].ip, 0)))
+    stalled = [hosts.enter_context(connect(run[1], network.bound_address(listener))) for _ in range(4)]
+    chunk, sent = bytes(1 << 20), 0
+    for connection in stalled:
+        connection.settimeout(0.2)
+        with contextlib.suppress(TimeoutError):
+            while sent < 1 << 30:
+                sent += connection.send(chunk)
+    assert sent < 300 << 20
+    data = random.Random(0).randbytes(4 << 20)
+    with connect(run[2], hosts.serve(run[1].ip, lambda connection, _: connection.sendall(data))) as connection:
+        assert read_all(connection) == data
 
 
 def test_the_network_module_uses_the_active_tunnel(run, hosts, monkeypatch) -> None:
@@ -184,7 +209,8 @@ def test_tunnel_opens_one_public_port_and_keeps_the_secret_out_of_argv_and_envir
 def test_unauthenticated_clients_get_no_data_and_do_not_disturb_a_transfer(run, hosts) -> None:
     hub, callers = run[0], []
     private = hosts.serve(hub.ip, lambda connection, peer: (callers.append(peer), connection.sendall(b"weights")))
-    request = encode("open", run[1].ip, *private)
+    opening = encode("open", run[1].ip, *private)
+    request = encode("register", VERSION, "127.64.0.1") + opening
     transfer = hosts.enter_context(connect(run[1], hosts.serve(run[2].ip, echo)))
 
     def check_transfer() -> None:
@@ -212,7 +238,7 @@ def test_unauthenticated_clients_get_no_data_and_do_not_disturb_a_transfer(run, 
     assert try_connect(hosts.join(hub), hosts.serve(run[1].ip, echo)) == "ok"
     check_transfer()
     assert callers == []
-    assert send_to_hub(request, tls_context(hub.invitation.secret, is_server=False), limit=13) == b'["result","ok'
+    assert send_to_hub(request, tls_context(hub.invitation.secret, is_server=False), limit=13) == b'["welcome","1'
 
 
 def test_joining_host_rejects_a_server_without_the_shared_secret(run, hosts) -> None:
@@ -226,9 +252,39 @@ def test_joining_host_rejects_a_server_without_the_shared_secret(run, hosts) -> 
 def test_tunnel_hub_rejects_another_protocol_version_and_keeps_serving(run) -> None:
     context = tls_context(run[0].invitation.secret, is_server=False)
     with context.wrap_socket(socket.create_connection(run[0].address, DEADLINE_S)) as connection:
-        connection.sendall(encode("register", 999, "127.64.0.1"))
+        connection.sendall(encode("register", 1, "127.64.0.1"))
         assert b'"rejected"' in read_all(connection)
     assert try_connect(run[1], Address(run[0].ip, reserve_port())) == "refused"
+
+
+@pytest.mark.long
+def test_the_host_limit_is_reported_on_both_sides(hosts) -> None:
+    events: list[TunnelEvent] = []
+    hub = hosts.hub(on_event=events.append)
+    context, controls = tls_context(hub.invitation.secret, is_server=False), []
+    for number in range(1, MAX_HOSTS):
+        controls.append(hosts.enter_context(context.wrap_socket(socket.create_connection(hub.address, DEADLINE_S))))
+        controls[-1].sendall(encode("register", VERSION, f"127.64.0.{number}"))
+        assert controls[-1].recv(10) == b'["welcome"'
+    with pytest.raises(ConfigError, match="has no room for this host"):
+        hosts.join(hub)
+    wait_for(lambda: any(f"limit of {MAX_HOSTS}" in event.text for event in events), "the hub's report")
+    controls[0].sendall(encode("goodbye"))
+    wait_for(lambda: "host_left" in [event.kind for event in events], "the free place")
+    assert hosts.join(hub).is_connected()
+
+
+def test_the_limit_on_open_files_is_reported_on_both_sides(hosts) -> None:
+    at_hub, at_host = list[TunnelEvent](), list[TunnelEvent]()
+    hub = hosts.hub(on_event=at_hub.append)
+    host, server = hosts.join(hub, on_event=at_host.append), hosts.serve(hub.ip, echo)
+    hosts.enter_context(connect(host, server))
+    limits = resource.prlimit(hub.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(hub.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+    assert try_connect(host, server) == "silence"
+    wait_for(lambda: all("too many open files" in repr(each) for each in (at_hub, at_host)), "both reports")
+    resource.prlimit(hub.pid, resource.RLIMIT_NOFILE, limits)
+    assert try_connect(host, server) == "ok"
 
 
 def test_a_port_in_use_and_a_missing_hub_are_explained(run) -> None:
@@ -300,6 +356,19 @@ def test_host_with_a_listening_port_connects_to_peers_without_the_tunnel_hub(hos
     wait_for(lambda: all(len(set(each.state().direct) - {hub.ip}) == 1 for each in pair), "the direct link")
     kill(hub)
     assert [try_connect(source, hosts.serve(target.ip, echo)) for source, target in (pair, pair[::-1])] == ["ok", "ok"]
+
+
+@pytest.mark.long
+def test_direct_links_are_symmetric_and_an_unreachable_port_falls_back_to_the_hub(hosts) -> None:
+    hub = hosts.hub()
+    first, second = hosts.join(hub, listen=ANY_PORT), hosts.join(hub, listen=ANY_PORT)
+    hidden = hosts.join(hub)
+    blocked = hosts.join(hub, listen=ANY_PORT, public=Address("127.0.0.1", reserve_port()))
+    everyone = (hub, first, second, hidden, blocked)
+    relayed = {hidden.ip, blocked.ip}
+    expected = [{b.ip for b in everyone if a is not b and {a.ip, b.ip} != relayed} for a in everyone]
+    wait_for(lambda: [set(each.state().direct) for each in everyone] == expected, "the direct links")
+    assert try_connect(hidden, hosts.serve(blocked.ip, echo)) == "ok"
 
 
 def test_direct_link_is_dropped_when_another_host_takes_over_the_port(hosts) -> None:
@@ -390,25 +459,25 @@ class Proxy:
             sink.shutdown(socket.SHUT_RDWR)
 
 
-def test_host_with_an_idle_connection_is_not_reported_as_killed() -> None:
-    async def close(spares: int, still_open: int) -> bool:
-        """Close a link and all but `still_open` of its spare connections. Return whether the host appears killed."""
-        link, pairs = Downlink(Stream()), [socket.socketpair() for _ in range(spares)]
+def test_host_with_an_open_trunk_is_not_reported_as_killed() -> None:
+    async def close(lanes: int, still_open: int) -> bool:
+        """Close a link and all but `still_open` of its lanes. Return whether the host appears killed."""
+        link, pairs = Downlink(Stream(), lambda *_: asyncio.sleep(0)), [socket.socketpair() for _ in range(lanes)]
         streams = [(await asyncio.get_running_loop().connect_accepted_socket(Stream, near))[1] for near, _ in pairs]
-        for stream in streams:
-            link.add_spare(stream)
+        for is_bulk, stream in enumerate(streams):
+            link.add_lane(stream, 0, bool(is_bulk))
         link.close()
         for stream, (_, far) in list(zip(streams, pairs, strict=True))[still_open:]:
             far.close()
             await stream.closed.wait()
-        looks_killed = link.has_lost_all_spares()
-        link.close_spares()
+        looks_killed = link.has_lost_trunk()
+        link.replace_trunk(None)
         for stream, (_, far) in zip(streams, pairs, strict=True):
             await stream.closed.wait()
             far.close()
         return looks_killed
 
-    assert [asyncio.run(close(*case)) for case in ((3, 0), (3, 1), (0, 0))] == [True, False, False]
+    assert [asyncio.run(close(*case)) for case in ((2, 0), (2, 2), (0, 0))] == [True, False, False]
 
 
 def test_tunnel_encrypts_traffic_and_notifies_a_host_wrongly_reported_as_dead(hosts) -> None:

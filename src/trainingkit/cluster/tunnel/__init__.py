@@ -8,6 +8,7 @@ invitation                 the hub's address and the run's secret
 tunnel                     start and stop this host's agent
 local                      ask that agent for connections, as `cluster.network` does
 agent, links, streams      the agent process, its links to other agents, and its sockets
+channels                   many forwarded connections on the two data connections of a link
 fan_out                    an all-gather in which the hub copies each message
 protocol                   the messages between all of these
 """

@@ -30,9 +30,19 @@ import time
 from typing import Any, NamedTuple
 
 from trainingkit.cluster.tunnel import protocol
+from trainingkit.cluster.tunnel.channels import ACCEPT, RESET, RESULTS, Channel, Endpoint, Trunk
 from trainingkit.cluster.tunnel.fan_out import FanOutServer
 from trainingkit.cluster.tunnel.links import PING_S, SILENCE_S, Downlink, Link, Rejected, Uplink
-from trainingkit.cluster.tunnel.protocol import MAX_HOSTS, OK, PORT_IN_USE, REFUSED, UNREACHABLE, Host, connection_error
+from trainingkit.cluster.tunnel.protocol import (
+    EXHAUSTED,
+    MAX_HOSTS,
+    OK,
+    PORT_IN_USE,
+    REFUSED,
+    UNREACHABLE,
+    Host,
+    connection_error,
+)
 from trainingkit.cluster.tunnel.streams import (
     Stream,
     accept_tls,
@@ -51,13 +61,21 @@ No wait is needed for safety. A host notices a silent hub (`GAP_S`) before its s
 """
 GOODBYE_S = 1.0
 HUB_RETRY_S, DIRECT_RETRY_S = 0.5, 10.0
+DIRECT_HEAD_START_S = 0.5
+"""If two hosts both have a port, the older one waits this long for the newer one's link before it dials too."""
+SETTLE_S = 2.0
+"""How long a new agent waits for its direct links before it reports that it is ready."""
+OPEN_S = 20.0
+POLL_S = 0.02
 REMINDER_S = 60.0
 PICKUP_S = 30.0
 """How long a dialed connection waits for the process that asked for it."""
 MIRROR_S = 300.0
 """How long a mirror listens. Gloo connects all pairs when a group is created, and never again."""
-DRAIN_S = 3.0
-"""How long an agent that is ending waits for forwarded connections to deliver their data."""
+DRAIN_S, MAX_DRAIN_S = 3.0, 10.0
+"""How long an agent that is ending waits for forwarded connections, and how long while its own data still flows."""
+_FULL = f"it has reached its limit of {MAX_HOSTS} connected hosts"
+_FILES_ADVICE = "Raise the hard limit on open files (`ulimit -Hn`) on that machine, and start its command again."
 _OTHER_RUN_ADVICE = "Another run has started there. Resume this run there, or join the new one with its invitation."
 _UNREACHABLE_ADVICE = (
     "If its command is running, check its firewall and port mapping, and that --public there names the outer address. "
@@ -114,17 +132,21 @@ class Agent:
         self._workers: set[Stream] = set()
         self._is_ready = self._is_ending = self._is_hub_down = self._has_wrong_secret = False
         self._warned_at = -math.inf
+        self._limits_reported_at: dict[str, float] = {}
+        self._settling: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         """Serve until the owner and all attached workers have left."""
         loop, settings = asyncio.get_running_loop(), self._settings
+        loop.set_exception_handler(self._on_loop_error)
         await loop.create_unix_server(lambda: Stream(self._serve_process), sock=self._local_listener, backlog=1024)
         if settings.hub_port:
             if not settings.needs_hub:
                 self._report_ready()
-            self._hub = self._start_uplink(
+            self._hub = self._make_uplink(
                 (settings.hub_host, settings.hub_port), HUB_RETRY_S, self._on_hub_message, self._on_hub_failure
             )
+            spawn(self._hub.run())
         else:
             fan_out = FanOutServer()
             server = await loop.create_server(lambda: Stream(fan_out.serve), self._ip, 0)
@@ -133,12 +155,12 @@ class Agent:
             self._report_ready()
         if settings.listener:
             context = tls_context(bytes.fromhex(settings.secret), is_server=True)
-            spawn(accept_tls(socket.socket(fileno=settings.listener), context, self._serve_agent))
+            spawn(accept_tls(socket.socket(fileno=settings.listener), context, self._serve_agent, self._result_of))
         with contextlib.suppress(OSError):
             await self._owner.receive("close")
         while self._workers:
             await self._workers.pop().closed.wait()
-        await _wait_until_closed([each for each in Stream.OPEN if each.carries_data], DRAIN_S)
+        await _drain()
         await self._say_goodbye()
 
     async def _say_goodbye(self) -> None:
@@ -158,54 +180,84 @@ class Agent:
         self._is_ready = True
         self._report("ready", self._ip)
 
-    async def _open(self, source: str, target: str, port: int) -> Stream:
-        stream = await self._route(source, target, port)
-        stream.peer_ip = {source: target, target: source}.get(self._ip, "")
-        return stream
+    def _report_limit(self, text: str) -> None:
+        if time.monotonic() > self._limits_reported_at.get(text, -math.inf) + REMINDER_S:
+            self._limits_reported_at[text] = time.monotonic()
+            self._report("limit", text)
 
-    async def _route(self, source: str, target: str, port: int) -> Stream:
-        if target == self._ip:
-            return await connect_local(source, target, port)
-        if target in self._ended:
-            raise connection_error(REFUSED)
-        if self._hub is None:
-            if target not in self._downlinks:
-                raise connection_error(UNREACHABLE)
-            return await self._downlinks[target].open(source, target, port)
+    def _result_of(self, error: OSError) -> str:
+        """Return the result that stands for a failure to connect, and tell the user if a limit has caused it."""
+        if error.errno in (errno.EMFILE, errno.ENFILE):
+            self._report_limit(f"Connections fail because this host has too many open files. {_FILES_ADVICE}")
+            return EXHAUSTED
+        return REFUSED if isinstance(error, ConnectionRefusedError) else UNREACHABLE
+
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        error = context.get("exception")  # asyncio's own servers report here when they cannot accept
+        if not (isinstance(error, OSError) and self._result_of(error) == EXHAUSTED):
+            loop.default_exception_handler(context)
+
+    async def _open(self, target: str, port: int) -> Endpoint:
+        """Open a channel to another host, over a direct link if that works, and otherwise through the hub."""
         if link := self._direct_link(target):
             try:
-                return await link.open(source, target, port)
+                return await self._open_over(link, target, port)
             except ConnectionRefusedError:
                 raise
             except OSError:
-                pass
-        return await self._hub.open(source, target, port)
+                if self._hub is None:
+                    raise
+        return await self._open_over(self._hub or self._downlinks.get(target), target, port)
+
+    async def _open_over(self, link: Link | None, target: str, port: int) -> Endpoint:
+        try:
+            async with asyncio.timeout(OPEN_S):
+                endpoint = Endpoint((await self._trunk_to(target, link)).open(self._ip, target, port), target)
+                await endpoint.wait_until_accepted()
+        except OSError as error:
+            if error.errno == connection_error(EXHAUSTED).errno:
+                address = self._hosts.get(target, Host(target)).real_address or self._settings.hub_host
+                self._report_limit(f"The host at {address} has too many open files for a connection. {_FILES_ADVICE}")
+            raise
+        return endpoint
+
+    async def _trunk_to(self, target: str, link: Link | None) -> Trunk:
+        if target in self._ended:
+            raise connection_error(REFUSED)
+        if link is None:
+            raise connection_error(UNREACHABLE)
+        return await link.trunk()
 
     def _direct_link(self, target: str) -> Link | None:
         links = (self._uplinks.get(target), self._downlinks.get(target))
-        return next((link for link in links if link is not None and link.steady_s > 0), None)
+        return next((link for link in links if link is not None and link.steady_s > 0 and link.has_trunk), None)
 
-    async def _forward(self, stream: Stream, source: str, target: str, port: int) -> None:
-        """Serve another agent's `open`. Only the hub forwards to third hosts."""
+    async def _serve_channel(self, channel: Channel, source: str, target: str, port: int) -> None:
+        """Serve a channel that another agent has opened. Only the hub forwards to third hosts."""
         try:
-            if target != self._ip and self._hub is not None:
-                raise connection_error(UNREACHABLE)
-            onward = await self._open(source, target, port)
+            if target == self._ip:
+                local = await connect_local(source, target, port)
+                if channel.is_open:
+                    channel.put(ACCEPT)
+                    Endpoint(channel, source).connect(local)
+                else:
+                    local.close()
+            else:
+                async with asyncio.timeout(OPEN_S):
+                    trunk = await self._trunk_to(target, None if self._hub else self._downlinks.get(target))
+                if channel.is_open:
+                    onward = trunk.open(source, target, port)
+                    channel.sink, onward.sink = onward, channel
         except OSError as error:
-            _reply_with_error(stream, error)
-        else:
-            stream.send("result", OK, 0)
-            stream.splice(onward)
+            channel.put(RESET, RESULTS.index(self._result_of(error)))
 
     async def _serve_agent(self, stream: Stream) -> None:
         """Serve a connection to this host's TLS port, after its handshake."""
-        kind, *fields = await stream.receive("open", "spare", "register")
-        if kind == "open":
-            await self._forward(stream, *fields)
-        elif kind == "register":
+        kind, *fields = await stream.receive("register", "lane", timeout_s=OPEN_S)
+        if kind == "register":
             await self._serve_downlink(stream, *fields)
         elif link := self._downlinks.get(fields[0]):
-            link.add_spare(stream)
+            link.add_lane(stream, *fields[1:])
         else:
             stream.close()
 
@@ -214,12 +266,13 @@ class Agent:
         if self._is_ending:
             raise ConnectionAbortedError
         if reason := self._rejection_reason(version, ip):
+            self._report_limit(f'A host at {real_address} was turned away with the reason "{reason}".')
             control.send("rejected", reason)
             control.close()
             return
         if previous := self._downlinks.get(ip):
             previous.close()
-        link = self._downlinks[ip] = Downlink(control)
+        link = self._downlinks[ip] = Downlink(control, self._serve_channel)
         control.send("welcome", self._ip, self._fan_out_port, ip in self._ended)
         if self._hub is None:
             self._ended.discard(ip)
@@ -235,7 +288,7 @@ class Agent:
                 self._report("host_left", f"The host at {real_address} has disconnected.")
                 if ending == "goodbye" or (ending == "closed" and await self._fails_to_reconnect(ip, link)):
                     self._ended.add(ip)
-        link.close_spares()
+        link.replace_trunk(None)
 
     def _rejection_reason(self, version: int, ip: str) -> str | None:
         if version != protocol.VERSION:
@@ -243,7 +296,7 @@ class Agent:
         if ip == self._ip:
             return "this host has drawn the same loopback address"
         if ip not in self._downlinks and len(self._downlinks) + 1 >= MAX_HOSTS:
-            return f"it has reached its limit of {MAX_HOSTS} hosts"
+            return _FULL
         return None
 
     async def _fails_to_reconnect(self, ip: str, link: Downlink) -> bool:
@@ -251,7 +304,7 @@ class Agent:
 
         A proxy in front of a relay closes the connections of all hosts at once. Reporting all of them would leave the
         run without members, so a relay needs one other host whose connection has survived. Any hub waits longer
-        in that case, and also if the host still has an idle connection, because it is then probably alive.
+        in that case, and also if the host still has its trunk, because it is then probably alive.
         """
         closed_at = self._closed_at[ip] = time.monotonic()
         deadline = closed_at + min(RETURN_S + RETURN_ROUND_TRIPS * link.round_trip_s, MAX_RETURN_S)
@@ -261,7 +314,7 @@ class Agent:
 
         await asyncio.sleep(min(KILLED_S + KILLED_ROUND_TRIPS * link.fastest_round_trip_s, deadline - closed_at))
         is_alone = all(each == ip or at < closed_at - RETURN_S for each, at in self._closed_at.items())
-        if not (link.has_lost_all_spares() and (is_alone or has_survivor())):
+        if not (link.has_lost_trunk() and (is_alone or has_survivor())):
             await asyncio.sleep(deadline - time.monotonic())
         return (has_survivor() or not self._settings.is_relay) and ip not in self._downlinks
 
@@ -273,8 +326,10 @@ class Agent:
             launches = [each.launch for each in hosts if each.launch]
             if self._launch not in launches:
                 self._launch = next(iter(launches), "")
+            Trunk.share_window(len(hosts))
+            message = protocol.encode("hosts", hosts, self._launch)
             for link in self._downlinks.values():
-                link.send("hosts", hosts, self._launch)
+                link.send_hosts(message)
 
     def _heard_hosts(self) -> list[Host]:
         return [host for ip, host in self._hosts.items() if ip == self._ip or not self._downlinks[ip].is_silent]
@@ -286,18 +341,16 @@ class Agent:
             if self._heard_hosts() != self._sent_hosts:
                 self._update_host(self._own)
 
-    def _start_uplink(self, address: tuple[str, int], retry_s: float, on_message: Any, on_failure: Any) -> Uplink:
-        uplink = Uplink(
+    def _make_uplink(self, address: tuple[str, int], retry_s: float, on_message: Any, on_failure: Any) -> Uplink:
+        return Uplink(
             self._ip,
             address,
             self._client_context,
             retry_s=retry_s,
-            on_open=self._forward,
+            on_open=self._serve_channel,
             on_message=on_message,
             on_failure=on_failure,
         )
-        spawn(uplink.run())
-        return uplink
 
     def _on_hub_message(self, message: list[Any]) -> None:
         hub = self._hub
@@ -320,16 +373,39 @@ class Agent:
             (hub.control or Stream()).close()
         else:
             self._hosts, self._launch = {entry[0]: Host(*entry) for entry in message[1]}, message[2]
+            Trunk.share_window(len(self._hosts))
+            is_newer = False
             for host in self._hosts.values():
-                if host.direct_port and host.ip != self._ip and host.ip not in self._uplinks:
-                    self._uplinks[host.ip] = self._start_uplink(
+                if host.ip == self._ip:
+                    is_newer = True
+                elif host.direct_port and host.ip not in self._uplinks:
+                    self._uplinks[host.ip] = self._make_uplink(
                         (host.direct_host, host.direct_port),
                         DIRECT_RETRY_S,
                         functools.partial(self._on_direct_message, host),
                         functools.partial(self._on_direct_failure, host),
                     )
-            if not self._is_ready:
-                self._report_ready()
+                    spawn(self._keep_direct_link(host.ip, lets_peer_dial=is_newer and bool(self._own.direct_port)))
+            if not self._is_ready and self._settling is None:
+                self._settling = spawn(self._report_ready_when_settled())
+
+    async def _keep_direct_link(self, ip: str, *, lets_peer_dial: bool) -> None:
+        """Dial another host's port, unless its own link to this host already connects the two."""
+        await asyncio.sleep(DIRECT_HEAD_START_S if lets_peer_dial else 0)
+        while (link := self._downlinks.get(ip)) and not link.is_silent:
+            await asyncio.sleep(PING_S)
+        await self._uplinks[ip].run()
+
+    async def _report_ready_when_settled(self) -> None:
+        """Give the direct links time to connect, so that the first workers already find them in `AgentState.direct`."""
+        assert self._hub is not None
+        deadline = time.monotonic() + SETTLE_S
+        while time.monotonic() < deadline:
+            others = [each for each in self._hosts.values() if each.ip not in (self._ip, self._hub.peer_ip)]
+            if all(self._direct_link(each.ip) for each in others if each.direct_port or self._own.direct_port):
+                break
+            await asyncio.sleep(POLL_S)
+        self._report_ready()
 
     def _on_hub_failure(self, error: OSError) -> None:
         self._is_hub_down = isinstance(error, ConnectionError)  # a proxy accepts, and then closes
@@ -378,7 +454,7 @@ class Agent:
         elif kind == "mirror":
             stream.send("result", self._mirror(*fields), 0)
         elif kind == "query":
-            busy = {each.peer_ip for each in Stream.OPEN if each.peer_ip and each.is_moving_bulk(SILENCE_S)}
+            busy = {each.peer_ip for each in _endpoints() if each.is_moving_bulk(SILENCE_S)}
             stream.send("state", *self._state(), list(busy)[:MAX_HOSTS], self._is_hub_down)
         elif kind in ("announce", "claim"):
             self._own = self._own._replace(**{"lobby_port" if kind == "announce" else "launch": fields[0]})
@@ -404,22 +480,26 @@ class Agent:
 
     async def _dial(self, request: Stream, target: str, port: int) -> None:
         """Connect to `target`, and forward the connection to the requesting process through a single-use local port."""
-        try:
-            onward = await self._open(self._ip, target, port)
-        except OSError as error:
-            _reply_with_error(request, error)
+        if target == self._ip:
+            request.send("result", OK, port)
             return
+        onward = None
         try:
+            onward = await self._open(target, port)
             with socket.create_server((target, 0)) as listener:
                 listener.setblocking(False)
                 request.send("result", OK, listener.getsockname()[1])
                 async with asyncio.timeout(PICKUP_S if request.is_open else 0):
                     connection, _ = await asyncio.get_running_loop().sock_accept(listener)
             _, near = await asyncio.get_running_loop().connect_accepted_socket(Stream, connection)
-        except OSError:
-            onward.close()
-            raise
-        near.splice(onward)
+        except OSError as error:
+            result = REFUSED if self._result_of(error) == REFUSED else UNREACHABLE
+            if onward is None:
+                request.send("result", result, 0)
+            else:
+                onward.abort()
+        else:
+            onward.connect(near)
 
     def _mirror(self, target: str, port: int) -> str:
         """Listen locally on another host's tunnel address and port, for libraries that must connect there directly."""
@@ -437,7 +517,7 @@ class Agent:
 
     async def _serve_mirror(self, listener: socket.socket, target: str, port: int) -> None:
         async def forward(near: Stream) -> None:
-            near.splice(await self._open(self._ip, target, port))
+            (await self._open(target, port)).connect(near)
 
         loop = asyncio.get_running_loop()
         server = await loop.create_server(lambda: Stream(forward), sock=listener, backlog=socket.SOMAXCONN)
@@ -459,9 +539,19 @@ def _claim_address() -> tuple[str, socket.socket]:
                 raise
 
 
-def _reply_with_error(stream: Stream, error: OSError) -> None:
-    stream.send("result", REFUSED if isinstance(error, ConnectionRefusedError) else UNREACHABLE, 0)
-    stream.close()
+def _endpoints() -> list[Endpoint]:
+    """Return the ends of the channels that begin or end on this host."""
+    return [each.sink for trunk in Trunk.ALL for each in trunk.channels.values() if isinstance(each.sink, Endpoint)]
+
+
+async def _drain() -> None:
+    """Wait for the forwarded connections to deliver their data."""
+    start = time.monotonic()
+    while any(trunk.channels for trunk in Trunk.ALL) or any(each.carries_data for each in Stream.OPEN):
+        is_delivering = any(each.is_delivering(DRAIN_S) for each in _endpoints())
+        if time.monotonic() - start > (MAX_DRAIN_S if is_delivering else DRAIN_S):
+            return
+        await asyncio.sleep(POLL_S)
 
 
 def _permanent_failure(error: OSError) -> str | None:
@@ -472,7 +562,9 @@ def _permanent_failure(error: OSError) -> str | None:
         return "not_a_hub"
     if isinstance(error, socket.gaierror) and error.errno != socket.EAI_AGAIN:
         return "unknown_name"
-    return "rejected" if isinstance(error, Rejected) else None
+    if isinstance(error, Rejected):
+        return "full" if str(error) == _FULL else "rejected"
+    return None
 
 
 def _describe_error(error: OSError) -> str:

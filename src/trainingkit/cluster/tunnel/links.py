@@ -1,23 +1,24 @@
 """A link between two tunnel agents. Either can open connections over it, although only one needs an open port.
 
 The side that dials has an `Uplink`, and the side that listens has a `Downlink`. They share one control connection,
-which carries a ping every second. Each forwarded connection gets a TLS connection of its own, so that the kernel
-controls its flow and a heartbeat never waits behind a tensor. Both directions keep `POOL_SIZE` of them ready, and
-opening one therefore takes a single round trip, like plain TCP.
+which carries a ping every second. The dialing side then adds the two connections of a trunk, which carries all
+forwarded connections (see `channels`). A new control connection gets a new trunk, because the path of the old one may
+be dead. The old trunk stays for as long as it has channels, so that they survive a short outage.
 """
 
 from __future__ import annotations
 
 import asyncio
-import collections
 import contextlib
+import itertools
 import math
 import ssl
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any
 
-from trainingkit.cluster.tunnel.protocol import OK, UNREACHABLE, VERSION, connection_error
+from trainingkit.cluster.tunnel.channels import OnOpen, Trunk
+from trainingkit.cluster.tunnel.protocol import UNREACHABLE, VERSION, connection_error
 from trainingkit.cluster.tunnel.streams import HANDSHAKE_S, Stream, connect_tls, spawn
 
 PING_S = 1.0
@@ -25,12 +26,7 @@ GAP_S = 3.0
 """The pause between messages after which a link no longer counts as steady."""
 SILENCE_S = 6.0
 """The pause after which a new control connection is opened, which escapes TCP's backoff and a stale NAT entry."""
-OPEN_S = 20.0
-POOL_SIZE = 16
-"""Enough for the process groups of three hosts, so that a change of members waits for no handshake."""
-MAX_SPARES = 4 * POOL_SIZE
-MAX_DIALS = 16
-"""The limit on one link's concurrent handshakes, so that a new process group stays below the listener's limit."""
+TRUNK_RETRY_S = 0.5
 
 
 class Rejected(ConnectionError):
@@ -40,11 +36,17 @@ class Rejected(ConnectionError):
 class Link:
     """Base class of `Uplink` and `Downlink`, the two ends of a link between agents.
 
+    Args:
+        on_open: Serves the channels that the other side opens.
+
     Attributes:
         control: The control connection, or None while there is none.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_open: OnOpen) -> None:
+        self._on_open = on_open
+        self._trunk: Trunk | None = None
+        self._changed = asyncio.Event()
         self.control: Stream | None = None
         self._heard_at = self._steady_since = -math.inf
 
@@ -54,32 +56,32 @@ class Link:
         now = time.monotonic()
         return now - self._steady_since if self.control and now - self._heard_at < GAP_S else 0.0
 
+    @property
+    def has_trunk(self) -> bool:
+        """Whether channels can be opened without waiting."""
+        return self._trunk is not None and not self._trunk.closed.is_set()
+
     def send(self, kind: str, *fields: Any) -> None:
         """Send a message on the control connection, if there is one."""
         if self.control is not None:
             self.control.send(kind, *fields)
 
-    async def open(self, source: str, target: str, port: int) -> Stream:
-        """Have the other agent connect to a port of `target`.
+    async def trunk(self) -> Trunk:
+        """Return the trunk for new channels, waiting for it while there is a control connection. Raise OSError."""
+        while not self.has_trunk:
+            if self.control is None:
+                raise connection_error(UNREACHABLE)
+            self._changed.clear()
+            await self._changed.wait()
+        assert self._trunk is not None
+        return self._trunk
 
-        Raises:
-            ConnectionRefusedError: Only if that agent says so.
-            OSError: For any other failure.
-        """
-        async with asyncio.timeout(OPEN_S):
-            stream = await self._take_connection()
-            try:
-                stream.send("open", source, target, port)
-                _, result, _ = await stream.receive("result")
-                if result != OK:
-                    raise connection_error(result)
-            except BaseException:
-                stream.close()
-                raise
-        return stream
-
-    async def _take_connection(self) -> Stream:
-        raise NotImplementedError
+    def replace_trunk(self, trunk: Trunk | None) -> None:
+        """Open new channels on another trunk, or on none. The channels of the previous one stay open."""
+        if self._trunk is not None:
+            self._trunk.retire()
+        self._trunk = trunk
+        self._changed.set()
 
     def _record_contact(self, *, is_first: bool = False) -> None:
         now = time.monotonic()
@@ -94,7 +96,6 @@ class Uplink(Link):
     Args:
         own_ip: This host's address in the tunnel.
         retry_s: The delay after a failed attempt to connect.
-        on_open: Serves an `open` from the other side, given its connection, source, target and port.
         on_message: Receives `welcome`, `hosts` and `goodbye`.
         on_failure: Receives the error of each failed attempt, and a TimeoutError when the other side falls silent.
 
@@ -110,21 +111,19 @@ class Uplink(Link):
         context: ssl.SSLContext,
         *,
         retry_s: float,
-        on_open: Callable[[Stream, str, str, int], Awaitable[None]],
+        on_open: OnOpen,
         on_message: Callable[[list[Any]], None],
         on_failure: Callable[[OSError], None],
     ) -> None:
-        super().__init__()
+        super().__init__(on_open)
         self.address = address
         self.peer_ip = ""
         self.was_closed = False
         self._own_ip = own_ip
         self._context = context
         self._retry_s = retry_s
-        self._on_open, self._on_message, self._on_failure = on_open, on_message, on_failure
-        self._ready: collections.deque[Stream] = collections.deque()
-        self._refills = 0
-        self._dials = asyncio.Semaphore(MAX_DIALS)
+        self._on_message, self._on_failure = on_message, on_failure
+        self._trunk_numbers = itertools.count()
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -142,15 +141,14 @@ class Uplink(Link):
                 await asyncio.sleep(self._retry_s)
                 continue
             previous.close()  # not earlier, because the hub takes a closed control connection for a killed host
-            self._discard_pool()
+            self.replace_trunk(None)
             previous = self.control = control
             self._record_contact(is_first=True)
             self._on_message(welcome)
             self.peer_ip = welcome[1]
-            self._refill_pool()
             await self._follow(control)
         previous.close()
-        self._discard_pool()
+        self.replace_trunk(None)
 
     async def _register(self) -> tuple[Stream, list[Any]]:
         control = await connect_tls(*self.address, self._context)
@@ -165,14 +163,12 @@ class Uplink(Link):
         return control, reply
 
     async def _follow(self, control: Stream) -> None:
-        pings = spawn(_ping(control))
+        tasks = spawn(_ping(control)), spawn(self._keep_trunk())
         try:
             while True:
-                message = await control.receive("ping", "call", "hosts", "goodbye", timeout_s=SILENCE_S)
+                message = await control.receive("ping", "hosts", "goodbye", timeout_s=SILENCE_S)
                 self._record_contact()
-                if message[0] == "call":
-                    spawn(self._serve_spare_connection())
-                elif message[0] != "ping":
+                if message[0] != "ping":
                     self._on_message(message)
         except OSError as error:
             self.was_closed = isinstance(error, ConnectionResetError) and self.steady_s > 0
@@ -180,45 +176,35 @@ class Uplink(Link):
             if isinstance(error, TimeoutError):
                 self._on_failure(error)
         finally:
-            pings.cancel()
+            self._changed.set()
+            for task in tasks:
+                task.cancel()
 
-    async def _take_connection(self) -> Stream:
-        while self._ready and not self._ready[0].is_open:
-            self._ready.popleft()
-        stream = self._ready.popleft() if self._ready else None
-        self._refill_pool()
-        return stream or await self._dial()
-
-    async def _dial(self) -> Stream:
-        async with self._dials:
-            try:
-                return await connect_tls(*self.address, self._context)
-            except OSError as error:  # a proxy or a firewall may refuse in the name of a host that is alive
-                raise connection_error(UNREACHABLE) from error
-
-    def _refill_pool(self) -> None:
-        async def add_connection() -> None:
+    async def _keep_trunk(self) -> None:
+        while True:
             with contextlib.suppress(OSError):
-                self._ready.append(await self._dial())
-            self._refills -= 1
+                trunk = await self._dial_trunk()
+                self.replace_trunk(trunk)
+                await trunk.closed.wait()
+            await asyncio.sleep(TRUNK_RETRY_S)
 
-        while self.control is not None and len(self._ready) + self._refills < POOL_SIZE:
-            self._refills += 1
-            spawn(add_connection())
+    async def _dial_trunk(self) -> Trunk:
+        number, lanes = next(self._trunk_numbers), dict[bool, Stream]()
 
-    def _discard_pool(self) -> None:
-        while self._ready:
-            self._ready.pop().close()
+        async def dial(is_bulk: bool) -> None:
+            with contextlib.suppress(OSError):
+                lanes[is_bulk] = await connect_tls(*self.address, self._context)
+                lanes[is_bulk].send("lane", self._own_ip, number, is_bulk)
 
-    async def _serve_spare_connection(self) -> None:
-        stream = Stream()
         try:
-            stream = await self._dial()
-            stream.send("spare", self._own_ip)
-            _, source, target, port = await stream.receive("open")
-            await self._on_open(stream, source, target, port)
-        except OSError:
-            stream.close()
+            await asyncio.gather(dial(False), dial(True))
+            if len(lanes) < 2:
+                raise connection_error(UNREACHABLE)
+        except BaseException:
+            for lane in lanes.values():
+                lane.close()
+            raise
+        return Trunk(lanes[False], lanes[True], is_dialer=True, on_open=self._on_open)
 
 
 class Downlink(Link):
@@ -230,13 +216,14 @@ class Downlink(Link):
         fastest_round_trip_s: The shortest round trip so far, which has waited in no queue.
     """
 
-    def __init__(self, control: Stream) -> None:
-        super().__init__()
+    def __init__(self, control: Stream, on_open: OnOpen) -> None:
+        super().__init__(on_open)
         self.control = control
         self.since = time.monotonic()
         self.round_trip_s = self.fastest_round_trip_s = 0.0
-        self._last_spares: list[Stream] = []
-        self._spares: asyncio.Queue[Stream | None] = asyncio.Queue()
+        self._lanes: dict[bool, Stream] = {}
+        self._trunk_number = -1
+        self._sent_hosts = b""
 
     @property
     def is_silent(self) -> bool:
@@ -250,8 +237,6 @@ class Downlink(Link):
         """
         control, has_pinged = self.control, False
         assert control is not None
-        for _ in range(POOL_SIZE):
-            control.send("call")
         try:
             while (message := await control.receive("ping", "offer", "goodbye"))[0] != "goodbye":
                 self._record_contact()
@@ -266,39 +251,40 @@ class Downlink(Link):
         finally:
             self.close()
 
-    def add_spare(self, stream: Stream) -> None:
-        """Add an idle connection that the other agent has opened to the pool, or close it if it is not needed."""
-        if self.control is None or self._spares.qsize() >= MAX_SPARES:
+    def send_hosts(self, message: bytes) -> None:
+        """Send an encoded `hosts` message, unless it repeats the previous one."""
+        if self.control is not None and message != self._sent_hosts:
+            self._sent_hosts = message
+            self.control.write(message)
+
+    def add_lane(self, stream: Stream, trunk_number: int, is_bulk: bool) -> None:
+        """Take a connection that the other agent has opened. The second one with the same number completes a trunk."""
+        if trunk_number > self._trunk_number:
+            self._trunk_number = trunk_number
+            self._discard_lanes()
+        if self.control is None or trunk_number < self._trunk_number or is_bulk in self._lanes:
             stream.close()
-        else:
-            self._spares.put_nowait(stream)
+            return
+        self._lanes[is_bulk] = stream
+        if len(self._lanes) == 2:
+            express, bulk = self._lanes.pop(False), self._lanes.pop(True)
+            self.replace_trunk(Trunk(express, bulk, is_dialer=False, on_open=self._on_open))
 
     def close(self) -> None:
-        """Close the control connection. Forwarded connections stay open, and the spares until `close_spares`."""
+        """Close the control connection. The trunk stays open."""
         if self.control is not None:
             self.control.close()
             self.control = None
-            while not self._spares.empty():
-                self._last_spares.append(self._spares.get_nowait() or Stream())
-            self._spares.put_nowait(None)
+            self._discard_lanes()
+            self._changed.set()
 
-    def has_lost_all_spares(self) -> bool:
-        """Return whether the other side has closed the idle connections too, after `close`."""
-        return bool(self._last_spares) and not any(each.is_open for each in self._last_spares)
+    def has_lost_trunk(self) -> bool:
+        """Return whether there was a trunk, and the other side has closed it."""
+        return self._trunk is not None and self._trunk.closed.is_set()
 
-    def close_spares(self) -> None:
-        """Close the idle connections, after `close`."""
-        while self._last_spares:
-            self._last_spares.pop().close()
-
-    async def _take_connection(self) -> Stream:
-        while True:
-            self.send("call")
-            if (stream := await self._spares.get()) is None:
-                self._spares.put_nowait(None)  # for the next task that waits
-                raise connection_error(UNREACHABLE)
-            if stream.is_open:
-                return stream
+    def _discard_lanes(self) -> None:
+        while self._lanes:
+            self._lanes.popitem()[1].close()
 
 
 async def _ping(control: Stream) -> None:

@@ -1,7 +1,7 @@
 """The addresses of hosts in a tunnel, and the messages that agents exchange with each other and with local processes.
 
 A message is one line of JSON: a list of its kind and its fields. `SCHEMAS` lists all of them, and `decode` accepts
-nothing else. After a successful `open`, a connection carries the bytes of the forwarded connection instead.
+nothing else. After `lane`, a connection carries the frames of `channels` instead.
 """
 
 from __future__ import annotations
@@ -16,12 +16,19 @@ import struct
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-VERSION = 1
+VERSION = 2
 """The version of these messages. `register` and `rejected` must keep their fields in all versions."""
 MAX_MESSAGE_BYTES = 1 << 16
 MAX_HOSTS = 128
 OK, REFUSED, UNREACHABLE, PORT_IN_USE = "ok", "refused", "unreachable", "port in use"
-_ERROR_NUMBERS = {REFUSED: errno.ECONNREFUSED, UNREACHABLE: errno.EHOSTUNREACH, PORT_IN_USE: errno.EADDRINUSE}
+EXHAUSTED = "exhausted"
+"""The result if an agent has no file descriptor left. Local processes see it as `UNREACHABLE`."""
+_ERROR_NUMBERS = {
+    REFUSED: errno.ECONNREFUSED,
+    UNREACHABLE: errno.EHOSTUNREACH,
+    PORT_IN_USE: errno.EADDRINUSE,
+    EXHAUSTED: errno.EUSERS,
+}
 _BYTE = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 _TUNNEL_ADDRESS = re.compile(rf"127\.(?:6[4-9]|[7-9][0-9]|1[01][0-9]|12[0-7])\.{_BYTE}\.{_BYTE}")
 _NAME = re.compile(r"[\w.:%-]{0,253}", re.ASCII)
@@ -112,14 +119,14 @@ _hosts = _list_of(lambda value: _matches(value, (_ip, _name, _port, _name, _port
 SCHEMAS: dict[str, tuple[_Check, ...]] = {
     # The first message of a TLS connection
     "register": (_count, _ip),  # version, sender. The connection becomes the sender's control connection.
-    "spare": (_ip,),  # sender. The connection waits for an `open` in the other direction.
+    "lane": (_ip, _count, _flag),  # sender, its number for the trunk, whether this is the bulk lane
+    # The payload of a channel's first frame
     "open": (_ip, _ip, _port),  # source, target, port
     # Control connections
     "welcome": (_ip, _port, _flag),  # sender, its fan-out port, whether it had reported the receiver as ended
     "rejected": (_text,),
     "offer": (_port, _name, _port, _name),  # the last four fields of `Host`
     "hosts": (_hosts, _name),  # the hosts that the hub hears, and the launch that may train
-    "call": (),  # asks for one `spare`
     "ping": (),
     "goodbye": (),  # the sender's launcher and workers have ended
     # Requests of local processes

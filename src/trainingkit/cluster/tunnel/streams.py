@@ -1,4 +1,4 @@
-"""The sockets of an agent: TLS from the run's secret, the public port, and connections that can be spliced.
+"""The sockets of an agent: TLS from the run's secret, the public port, and connections that read messages or bytes.
 
 The secret is an Ed25519 private key. Every host derives the same self-signed certificate from it, presents it, and
 trusts no other. OpenSSL does everything else.
@@ -11,14 +11,12 @@ import collections
 import contextlib
 import datetime
 import errno
-import math
 import os
 import socket
 import ssl
 import struct
-import time
 from collections.abc import Callable, Coroutine
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -29,9 +27,8 @@ from trainingkit.cluster.tunnel.protocol import MAX_MESSAGE_BYTES, REFUSED, conn
 HANDSHAKE_S = 10.0
 MAX_HANDSHAKES = 256
 """The limit on connections that have not been authenticated yet."""
-MAX_CONNECTIONS = 16384
-BULK_BYTES = 8192
-"""A read of this size is part of a tensor or a file, and not a heartbeat."""
+BACKLOG_S, MIN_BACKLOG_BYTES, MAX_BACKLOG_BYTES = 0.05, 16 << 10, 1 << 20
+"""How much unsent data the kernel holds for a lane. Less costs CPU time, and more delays the next small message."""
 FLUSH_S = 120.0
 """How long a closed connection may take to deliver its remaining data."""
 UNUSED_IP = "127.63.255.254"
@@ -44,19 +41,38 @@ _TCP_INFO = struct.Struct("68xII72xI")
 """The smoothed round-trip time, its variation and the shortest one in Linux's `tcp_info`, in microseconds."""
 _TCP_ACTIVITY = struct.Struct("24xI24xII")
 """The unacknowledged segments in `tcp_info`, and the milliseconds since data and an acknowledgment have arrived."""
+_TCP_PACING = struct.Struct("104xQ")
+"""The pacing rate in `tcp_info`, in bytes per second."""
 _TASKS: set[asyncio.Task[None]] = set()
+_READ_BUFFER = memoryview(bytearray(512 << 10))
+"""All connections read into this buffer, one at a time."""
 
 
-class Stream(asyncio.Protocol):
-    """A connection that is read message by message, until `splice` joins it to another.
+class Consumer(Protocol):
+    """Takes over the data and the events of a `Stream`."""
+
+    def read_limit(self) -> int:
+        """Return the largest number of bytes that the next `on_data` may get."""
+        ...
+
+    def on_data(self, data: memoryview) -> None:
+        """Handle bytes that have arrived. They are valid only during the call."""
+
+    def on_writable(self) -> None:
+        """Handle that the connection has room for more data again."""
+
+    def on_closed(self) -> None:
+        """Handle the end of the connection."""
+
+
+class Stream(asyncio.BufferedProtocol):
+    """A connection that is read message by message, until `attach` hands it to a consumer.
 
     Args:
         serve: Handles an accepted connection. If it raises OSError, the connection is closed.
 
     Attributes:
         carries_data: Whether it transports the run's data, which an agent delivers before it exits.
-        peer_ip: The other host, if the connection begins or ends on this one.
-        bulk_at: When it last forwarded bulk data in either direction, as a `time.monotonic` value.
         closed: Set once the socket is closed.
     """
 
@@ -65,14 +81,13 @@ class Stream(asyncio.Protocol):
 
     def __init__(self, serve: Callable[[Stream], Coroutine[Any, Any, None]] | None = None) -> None:
         self.carries_data = False
-        self.peer_ip = ""
-        self.bulk_at = -math.inf
         self.closed = asyncio.Event()
         self._serve = serve
         self._transport: Any = None
         self._error: Exception | None = None
         self._buffer = bytearray()
-        self._sink: Stream | None = None
+        self._consumer: Consumer | None = None
+        self._backlog_bytes = 0
         self._readable = asyncio.Event()
         self._writable = asyncio.Event()
         self._writable.set()
@@ -81,6 +96,11 @@ class Stream(asyncio.Protocol):
     def is_open(self) -> bool:
         """Whether the connection has been made, and neither side has closed it."""
         return self._transport is not None
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether there is room for more data, or the connection has ended."""
+        return self._writable.is_set()
 
     def extra_info(self, name: str) -> Any:
         """Return the transport's "socket", "peername" or "ssl_object". Raise OSError if it has none."""
@@ -96,17 +116,26 @@ class Stream(asyncio.Protocol):
             return (mean_us + 4 * variation_us) / 1e6, min(mean_us, shortest_us) / 1e6
         return 0.0, 0.0
 
-    def is_moving_bulk(self, within_s: float) -> bool:
-        """Return whether the other agent has sent or acknowledged bulk data in the last `within_s` seconds."""
-        if time.monotonic() - self.bulk_at > FLUSH_S:
-            return False
-        for stream in filter(None, (self, self._sink)):
-            with contextlib.suppress(OSError, struct.error):
-                stream.extra_info("ssl_object")  # it raises for the local side
-                info = stream.extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_ACTIVITY.size)
-                unacknowledged, data_ms, acknowledgment_ms = _TCP_ACTIVITY.unpack(info)
-                return min(data_ms, acknowledgment_ms if unacknowledged else data_ms) < 1000 * within_s
+    def is_moving(self, within_s: float) -> bool:
+        """Return whether the other side has sent or acknowledged data in the last `within_s` seconds."""
+        with contextlib.suppress(OSError, struct.error):
+            info = self.extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_ACTIVITY.size)
+            unacknowledged, data_ms, acknowledgment_ms = _TCP_ACTIVITY.unpack(info)
+            return min(data_ms, acknowledgment_ms if unacknowledged else data_ms) < 1000 * within_s
         return False
+
+    def limit_backlog(self) -> int:
+        """Limit the unsent data below this TLS connection to `BACKLOG_S` at its current rate, and return that size."""
+        with contextlib.suppress(OSError, struct.error):
+            connection = self.extra_info("socket")
+            if not self._backlog_bytes:
+                self._backlog_bytes = MAX_BACKLOG_BYTES
+                self._transport.set_write_buffer_limits(1, 0)
+            (rate,) = _TCP_PACING.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_PACING.size))
+            size = min(max(int(rate * BACKLOG_S), MIN_BACKLOG_BYTES), MAX_BACKLOG_BYTES) if rate else MAX_BACKLOG_BYTES
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
+            self._backlog_bytes = size
+        return self._backlog_bytes or MAX_BACKLOG_BYTES
 
     def send(self, kind: str, *fields: Any) -> None:
         """Send a message, unless the connection has ended."""
@@ -114,7 +143,7 @@ class Stream(asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         """Send bytes, unless the connection has ended."""
-        if self.is_open and not self._transport.is_closing():
+        if data and self.is_open and not self._transport.is_closing():
             self._transport.write(data)
 
     async def drain(self) -> None:
@@ -141,15 +170,13 @@ class Stream(asyncio.Protocol):
             pass
         return self._take(len(self._buffer))
 
-    def splice(self, other: Stream) -> None:
-        """Forward the data of both connections to each other, and close each when the other has ended."""
-        self._sink, other._sink = other, self
-        for source, sink in ((self, other), (other, self)):
-            source.carries_data = True
-            sink.write(source._take(len(source._buffer)))
-        for source, sink in ((self, other), (other, self)):
-            if not source.is_open:
-                sink.close()
+    def attach(self, consumer: Consumer) -> None:
+        """Pass the unread data, and all that follows, to `consumer`."""
+        self._consumer = consumer
+        if self._buffer:
+            consumer.on_data(memoryview(self._take(len(self._buffer))))
+        if not self.is_open:
+            consumer.on_closed()
 
     def close(self) -> None:
         """Close the connection after the data that has been written. Safe to call twice."""
@@ -172,41 +199,43 @@ class Stream(asyncio.Protocol):
         if self._serve is not None:
             spawn(self._close_on_error(self._serve(self)))
 
-    def data_received(self, data: bytes) -> None:
-        """Forward or buffer the data."""
-        if self._sink is not None:
-            self._sink.write(data)
-            if len(data) >= BULK_BYTES:
-                self.bulk_at = self._sink.bulk_at = time.monotonic()
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the memory for the next read."""
+        return _READ_BUFFER[: self._consumer.read_limit()] if self._consumer else _READ_BUFFER
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Pass on or buffer the data that has been read."""
+        if self._consumer is not None:
+            self._consumer.on_data(_READ_BUFFER[:nbytes])
             return
-        self._buffer += data
+        self._buffer += _READ_BUFFER[:nbytes]
         self._readable.set()
         if len(self._buffer) > MAX_MESSAGE_BYTES:
-            self._set_reading(False)
+            self.set_reading(False)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Wake the waiting tasks, and close the spliced connection."""
+        """Wake the waiting tasks, and tell the consumer."""
         self._transport, self._error = None, exc
         self.close()
         self.closed.set()
         Stream.OPEN.discard(self)
-        if self._sink is not None:
-            self._sink.close()
+        consumer, self._consumer = self._consumer, None
+        if consumer is not None:
+            consumer.on_closed()
 
     def pause_writing(self) -> None:
-        """Stop reading from the spliced connection, so that TCP slows down the sender."""
+        """Note that there is no room for more data."""
         if self.is_open:
             self._writable.clear()
-        if self._sink is not None:
-            self._sink._set_reading(False)
 
     def resume_writing(self) -> None:
-        """Read from the spliced connection again."""
+        """Note that there is room again, and tell the consumer."""
         self._writable.set()
-        if self._sink is not None:
-            self._sink._set_reading(True)
+        if self._consumer is not None:  # not at once, because the transport does not expect to be closed in this call
+            asyncio.get_running_loop().call_soon(self._consumer.on_writable)
 
-    def _set_reading(self, is_reading: bool) -> None:
+    def set_reading(self, is_reading: bool) -> None:
+        """Pause or resume reading. During a pause, TCP slows down the sender."""
         if self.is_open and not self._transport.is_closing():
             (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
 
@@ -214,7 +243,7 @@ class Stream(asyncio.Protocol):
         data = bytes(self._buffer[:count])
         del self._buffer[:count]
         if len(self._buffer) <= MAX_MESSAGE_BYTES:
-            self._set_reading(True)
+            self.set_reading(True)
         return data
 
     async def _wait_for_data(self) -> bool:
@@ -272,7 +301,10 @@ async def connect_tls(host: str, port: int, context: ssl.SSLContext) -> Stream:
 
 
 async def accept_tls(
-    listener: socket.socket, context: ssl.SSLContext, serve: Callable[[Stream], Coroutine[Any, Any, None]]
+    listener: socket.socket,
+    context: ssl.SSLContext,
+    serve: Callable[[Stream], Coroutine[Any, Any, None]],
+    on_error: Callable[[OSError], object],
 ) -> None:
     """Accept connections forever, and serve those whose peer has proved that it knows the secret.
 
@@ -297,11 +329,9 @@ async def accept_tls(
         await asyncio.sleep(0)  # `sock_accept` does not yield while connections are queued
         try:
             connection, peer = await loop.sock_accept(listener)
-        except OSError:  # for example, no file descriptor is left
+        except OSError as error:  # for example, no file descriptor is left
+            on_error(error)
             await asyncio.sleep(0.1)
-            continue
-        if len(Stream.OPEN) >= MAX_CONNECTIONS:
-            connection.close()
             continue
         if len(pending) >= MAX_HANDSHAKES:
             ((busiest, _),) = collections.Counter(pending.values()).most_common(1)

@@ -35,6 +35,7 @@ _FAILURES = {
     "wrong_secret": ("The invitation does not belong to the run at {}: its secret is wrong.", _COPY_AGAIN),
     "not_a_hub": ("The program at {} does not accept invitations.", f"{_COPY_AGAIN} Check the port mapping there."),
     "unknown_name": ("The host name in the invitation's address {} cannot be resolved.", _COPY_AGAIN),
+    "full": ("The run at {} has no room for this host.", "Join again when another host has left."),
     "rejected": (
         "The run at {} does not accept this host.",
         "Install the same version of TrainingKit on all hosts and on the relay, then join again.",
@@ -47,8 +48,8 @@ class TunnelEvent(NamedTuple):
     """A change in the tunnel's connections, to be shown to the user.
 
     Args:
-        kind: "waiting", "hub_lost", "hub_back", "hub_ended", "direct" or "agent_ended". A hub also reports
-            "host_joined" and "host_left".
+        kind: "waiting", "hub_lost", "hub_back", "hub_ended", "direct", "limit" or "agent_ended". A hub also
+            reports "host_joined" and "host_left".
         text: A sentence that describes it.
     """
 

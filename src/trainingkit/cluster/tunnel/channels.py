@@ -1,0 +1,342 @@
+"""Carry any number of forwarded connections, called channels, over the two TLS connections of a trunk.
+
+One connection, the express lane, carries small messages such as heartbeats. The bulk lane carries everything else.
+Each lane shares its rate fairly among channels, and leaves little in the kernel's queue, where order is fixed.
+
+A channel runs between two `Endpoint`s, which number their data frames, restore their order, and grant each other
+credit. A reader that stalls therefore stops only its own sender. The hub joins two `Channel`s and copies frames.
+
+    Frame         Number                   Meaning
+    OPEN                                   The payload is an `open` message.
+    ACCEPT                                 The target has connected to its listener.
+    DATA, BULK    its position             Bytes of the connection, on the express or the bulk lane.
+    CREDIT        bytes                    The receiver has passed these bytes on.
+    CLOSE         data frames before it    The sender's connection has ended. The receiver answers with RESET.
+    RESET         an index of `RESULTS`    All agents forget the channel, and drop its queued frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import itertools
+import math
+import struct
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, ClassVar
+
+from trainingkit.cluster.tunnel.protocol import (
+    EXHAUSTED,
+    OK,
+    REFUSED,
+    UNREACHABLE,
+    ProtocolError,
+    connection_error,
+    decode,
+    encode,
+)
+from trainingkit.cluster.tunnel.streams import FLUSH_S, Stream, spawn
+
+OPEN, ACCEPT, DATA, BULK, CREDIT, CLOSE, RESET = range(7)
+RESULTS = (UNREACHABLE, REFUSED, EXHAUSTED)
+BULK_BYTES = 16 << 10
+"""A read of this size is part of a tensor or a file, and not a heartbeat."""
+FRAME_BYTES = 64 << 10
+MIN_WINDOW = 2 * BULK_BYTES
+"""The credit that each channel has, whatever the others use."""
+MAX_TRUNK_WINDOW, HUB_WINDOW = 32 << 20, 128 << 20
+"""The further credit that a trunk's channels share, and its sum over all hosts, which the hub may have to buffer."""
+_HEADER = struct.Struct("!BQQI")
+"""A frame's kind, channel, number and payload size."""
+
+OnOpen = Callable[["Channel", str, str, int], Coroutine[Any, Any, None]]
+
+
+class Trunk:
+    """The two lanes between two agents, and the table of their channels. It ends when either lane does.
+
+    Args:
+        is_dialer: Tells the two sides apart, so that they never choose the same ID for a channel.
+        on_open: Serves an OPEN from the other side, given its channel, source, target and port.
+
+    Attributes:
+        borrowed: The bytes that this side's endpoints have in flight beyond `MIN_WINDOW`.
+    """
+
+    ALL: ClassVar[set[Trunk]] = set()
+    """The open trunks of this process."""
+    window: ClassVar[int] = MAX_TRUNK_WINDOW
+
+    def __init__(self, express: Stream, bulk: Stream, *, is_dialer: bool, on_open: OnOpen) -> None:
+        self.channels: dict[int, Channel] = {}
+        self.borrowed = 0
+        self.closed = asyncio.Event()
+        self.lanes = _Lane(self, express), _Lane(self, bulk)
+        self._ids = itertools.count(int(is_dialer), 2)
+        self._on_open = on_open
+        self._is_retired = False
+        Trunk.ALL.add(self)
+        for lane in self.lanes:
+            lane.stream.attach(lane)
+
+    @classmethod
+    def share_window(cls, hosts: int) -> None:
+        """Limit the credit of this process's trunks to their share of the hub's memory."""
+        cls.window = min(MAX_TRUNK_WINDOW, HUB_WINDOW // max(hosts, 1))
+
+    def open(self, source: str, target: str, port: int) -> Channel:
+        """Ask the other agent for a connection. The answer goes to the `sink` that the caller gives the channel."""
+        channel = Channel(self, next(self._ids))
+        channel.put(OPEN, 0, encode("open", source, target, port))
+        return channel
+
+    def retire(self) -> None:
+        """Close the trunk as soon as it has no channels."""
+        self._is_retired = True
+        self.close_if_unused()
+
+    def close_if_unused(self) -> None:
+        """Close a retired trunk whose last channel has ended."""
+        if self._is_retired and not self.channels:
+            self.close()
+
+    def close(self) -> None:
+        """Close both lanes. The far end of each channel still receives the frames that have arrived here."""
+        if self.closed.is_set():
+            return
+        self.closed.set()
+        Trunk.ALL.discard(self)
+        for lane in self.lanes:
+            lane.stream.close()
+        while self.channels:
+            _, channel = self.channels.popitem()
+            if channel.sink is not None:
+                channel.sink.put(CLOSE, channel.data_frames)
+
+    def dispatch(self, kind: int, channel_id: int, number: int, payload: bytes) -> None:
+        """Handle a frame from the other agent. One for an unknown channel has crossed that channel's RESET."""
+        if (channel := self.channels.get(channel_id)) is None:
+            if kind == OPEN:
+                spawn(self._on_open(Channel(self, channel_id), *decode(payload, "open")[1:]))
+        elif channel.sink is None:  # the other side has given up before the channel was connected
+            channel.put(RESET)
+        else:
+            channel.data_frames += kind in (DATA, BULK)
+            if kind == RESET:
+                del self.channels[channel_id]
+            channel.sink.put(kind, number, payload)
+            self.close_if_unused()
+
+
+class Channel:
+    """An entry in a trunk's table.
+
+    Attributes:
+        sink: Receives the frames that arrive. On the hub it can be a channel of another trunk.
+        data_frames: The number of data frames that have arrived.
+        turns: For each lane, the position in its fair queue at which this channel's next frame may start.
+    """
+
+    __slots__ = ("data_frames", "id", "sink", "trunk", "turns")
+
+    def __init__(self, trunk: Trunk, channel_id: int) -> None:
+        self.trunk, self.id = trunk, channel_id
+        self.sink: Channel | Endpoint | None = None
+        self.data_frames = 0
+        self.turns = [0, 0]
+        trunk.channels[channel_id] = self
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the channel is still in the table."""
+        return self.id in self.trunk.channels
+
+    def put(self, kind: int, number: int = 0, payload: bytes = b"") -> None:
+        """Send a frame to the other agent, unless the channel has ended."""
+        if self.is_open:
+            self.trunk.lanes[kind == BULK].enqueue(self, kind, number, payload)
+            if kind == RESET:
+                del self.trunk.channels[self.id]
+
+
+class Endpoint:
+    """One end of a channel, which exchanges its bytes with a local connection.
+
+    Args:
+        peer_ip: The host at the other end.
+    """
+
+    def __init__(self, channel: Channel, peer_ip: str) -> None:
+        self.peer_ip = peer_ip
+        self._channel = channel
+        self._local: Stream | None = None
+        self._result: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._arrived: dict[int, bytes] = {}
+        self._sent_frames = self._delivered_frames = self._bytes_in_flight = self._bytes_to_credit = 0
+        self._last_frame = math.inf
+        self._bulk_at = self._credit_at = -math.inf
+        channel.sink = self
+
+    async def wait_until_accepted(self) -> None:
+        """Wait for the answer to this side's OPEN, and raise the error that a direct connection would."""
+        try:
+            if (result := await self._result) != OK:
+                raise connection_error(result)
+        except BaseException:
+            self.abort()
+            raise
+
+    def connect(self, local: Stream) -> None:
+        """Forward data in both directions, and close each side when the other has ended."""
+        self._local, local.carries_data = local, True
+        local.attach(self)
+        self._deliver()
+
+    def abort(self) -> None:
+        """End the channel without delivering what is in flight."""
+        self._channel.put(RESET)
+        self._add_in_flight(-self._bytes_in_flight)
+
+    def is_moving_bulk(self, within_s: float) -> bool:
+        """Return whether the channel carries bulk data, and its lane has moved in the last `within_s` seconds."""
+        return time.monotonic() - self._bulk_at < FLUSH_S and self._channel.trunk.lanes[1].stream.is_moving(within_s)
+
+    def is_delivering(self, within_s: float) -> bool:
+        """Return whether the other end has taken data from this one in the last `within_s` seconds."""
+        return time.monotonic() - self._credit_at < within_s
+
+    def put(self, kind: int, number: int = 0, payload: bytes = b"") -> None:
+        """Handle a frame from the other end."""
+        if kind in (DATA, BULK):
+            self._arrived[number] = payload
+            if kind == BULK:
+                self._bulk_at = time.monotonic()
+        elif kind == CREDIT:
+            self._credit_at = time.monotonic()
+            self._add_in_flight(-number)
+        else:
+            if kind != ACCEPT:
+                self._last_frame = number if kind == CLOSE else 0
+            if not self._result.done():
+                failure = RESULTS[number] if kind == RESET and number < len(RESULTS) else UNREACHABLE
+                self._result.set_result(OK if kind == ACCEPT else failure)
+        self._deliver()
+
+    def read_limit(self) -> int:
+        """Return how much to read from the local connection."""
+        return max(self._credit(), BULK_BYTES)
+
+    def on_data(self, data: memoryview) -> None:
+        """Send what the local connection has read."""
+        kind = DATA
+        if len(data) >= BULK_BYTES:
+            kind, self._bulk_at = BULK, time.monotonic()
+        for start in range(0, len(data), FRAME_BYTES):
+            self._channel.put(kind, self._sent_frames, bytes(data[start : start + FRAME_BYTES]))
+            self._sent_frames += 1
+        self._add_in_flight(len(data))
+
+    def on_writable(self) -> None:
+        """Grant the credit that was held back while the local reader was behind."""
+        self._deliver()
+
+    def on_closed(self) -> None:
+        """Tell the other end that the local connection has ended."""
+        self._channel.put(CLOSE, self._sent_frames)
+        self._deliver()
+
+    def _credit(self) -> int:
+        # A channel may use as much as is still free, so stalled channels never take the whole window. This is the
+        # dynamic threshold of Choudhury and Hahne (1998).
+        return MIN_WINDOW + max(0, Trunk.window - self._channel.trunk.borrowed) - self._bytes_in_flight
+
+    def _add_in_flight(self, count: int) -> None:
+        before, self._bytes_in_flight = self._bytes_in_flight, self._bytes_in_flight + count
+        self._channel.trunk.borrowed += max(self._bytes_in_flight, MIN_WINDOW) - max(before, MIN_WINDOW)
+        if self._local is not None:
+            self._local.set_reading(self._credit() >= BULK_BYTES)
+
+    def _deliver(self) -> None:
+        if (local := self._local) is None:
+            return
+        while (data := self._arrived.pop(self._delivered_frames, None)) is not None:
+            self._delivered_frames += 1
+            self._bytes_to_credit += len(data)
+            local.write(data)
+        # Frames are counted, because a trunk that fails can leave a gap in their positions.
+        has_all_frames = self._channel.data_frames >= self._last_frame
+        if has_all_frames or (self._last_frame < math.inf and not local.is_open):
+            local.close()
+            self.abort()
+        elif self._bytes_to_credit >= BULK_BYTES and local.is_writable:
+            self._channel.put(CREDIT, self._bytes_to_credit)
+            self._bytes_to_credit = 0
+
+
+class _Lane:
+    """One TLS connection of a trunk. It sends by start-time fair queueing (Goyal, Vin and Cheng, 1996).
+
+    A frame of a channel that has been idle therefore goes first, and busy channels take turns.
+    """
+
+    def __init__(self, trunk: Trunk, stream: Stream) -> None:
+        self.stream = stream
+        self._trunk = trunk
+        self._queue: list[tuple[int, int, int, Channel | None, bytes, bytes]] = []
+        self._order = itertools.count()
+        self._turn = 0
+        self._is_flush_due = False
+        self._partial = bytearray()
+
+    def enqueue(self, channel: Channel, kind: int, number: int, payload: bytes) -> None:
+        turn = max(self._turn, channel.turns[kind == BULK])
+        channel.turns[kind == BULK] = turn + _HEADER.size + len(payload)
+        header, owner = _HEADER.pack(kind, channel.id, number, len(payload)), None if kind == RESET else channel
+        heapq.heappush(self._queue, (turn, len(payload), next(self._order), owner, header, payload))
+        self.on_writable()
+
+    def on_writable(self) -> None:
+        if not self._is_flush_due and self.stream.is_writable:  # frames of one loop iteration share a TLS record
+            self._is_flush_due = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def read_limit(self) -> int:
+        return MAX_TRUNK_WINDOW
+
+    def on_data(self, data: memoryview) -> None:
+        self._partial += data
+        start = 0
+        with memoryview(self._partial) as view:
+            while len(view) - start >= _HEADER.size and not self._trunk.closed.is_set():
+                kind, channel_id, number, size = _HEADER.unpack_from(view, start)
+                end = start + _HEADER.size + size
+                try:
+                    if kind > RESET or size > FRAME_BYTES:
+                        raise ProtocolError("a frame is not valid")
+                    if end > len(view):
+                        break
+                    self._trunk.dispatch(kind, channel_id, number, bytes(view[end - size : end]))
+                except ProtocolError:
+                    self._trunk.close()
+                start = end
+        del self._partial[:start]
+
+    def on_closed(self) -> None:
+        self._trunk.close()
+        self._queue.clear()
+
+    def _flush(self) -> None:
+        self._is_flush_due = False
+        batch_bytes = self.stream.limit_backlog()
+        parts, size = list[bytes](), 0
+        while self._queue and size < batch_bytes and self.stream.is_writable:
+            self._turn, _, _, owner, header, payload = heapq.heappop(self._queue)
+            if owner is None or owner.is_open:
+                parts += header, payload
+                size += len(header) + len(payload)
+        self.stream.write(b"".join(parts))
+        if self._queue:
+            self.on_writable()
+        else:
+            self._trunk.close_if_unused()
