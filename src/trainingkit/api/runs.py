@@ -105,7 +105,7 @@ def join(
     Args:
         invite: The invitation, a file that holds it, or the address of a run without one. Default: the variable
             TRAININGKIT_INVITE.
-        **options: Other options of `trainingkit join`, such as `max_data="100GB"`.
+        **options: Other options of `trainingkit join`, such as `max_data="100GB"` or `listen="none"`.
     """
     options |= _input_options(model, data, validation_data, folder)
     options |= {"set": overrides_from(settings), "folder": folder, "workers": workers, "detach": detach}

@@ -260,8 +260,12 @@ def _holds_invitation(path: Path) -> bool:
 def _parse_port_options(listen: str | None, public: str | None) -> tuple[Address | None, Address | None]:
     """Parse `--listen` and `--public`. A public host without a port has the port of `--listen`."""
     from trainingkit.cluster.network import parse_address
+    from trainingkit.launch.invitations import NO_PORT
 
-    inner = None if listen is None else parse_address(listen, field="--listen", listening=True)
+    if listen is not None and listen.strip().lower() == NO_PORT.host:
+        inner = NO_PORT
+    else:
+        inner = None if listen is None else parse_address(listen, field="--listen", listening=True)
     if public is None:
         return inner, None
     outer = parse_address(public, field="--public")

@@ -51,7 +51,8 @@ def launch(
     join
         On the other machines: the invitation, a file that holds it, or the address that the first machine printed.
     listen
-        The [IP]:PORT on which this machine listens. Default: port 29400 on the first machine, and none on the others.
+        The [IP]:PORT on which this machine listens. Default: port 29400 on the first machine, and as for `join` on
+        the others.
     workers
         Copies of the script on this machine. Default: one per GPU, or one without a GPU.
     """

@@ -223,8 +223,8 @@ def join(
     --share-data; a local model likewise, with --share-model. A model from the Hugging Face Hub is downloaded. Network
     failures are retried for an hour, or for --set membership.wait_s=SECONDS. The exit codes are those of `train`.
 
-    With an invitation, this machine only dials out, so it may be behind NAT. Ctrl-C or SIGTERM then makes it leave the
-    run, and the same command joins again.
+    With an invitation, this machine needs no open port, so it may be behind NAT. Ctrl-C or SIGTERM then makes it leave
+    the run, and the same command joins again.
 
     A run with --invite or `--hosts MIN:MAX` can be joined while it trains, through any of its machines, which keep
     training while this one starts and downloads the state.
@@ -258,6 +258,8 @@ def join(
         The most to download from a run with --share-data, and separately with --share-model.
     listen
         With an invitation, also listen on this [IP]:PORT, so that other machines can bypass the inviting one.
+        Default: a free port of this machine's address in the inviting one's private subnet, if it has one. With
+        `none`, this machine accepts no connections.
     public
         The HOST:PORT at which other machines reach --listen, if a router or a provider maps it.
     set_

@@ -113,6 +113,23 @@ def source_address(host: str) -> str | None:
     return None
 
 
+def private_subnet_address(host: str) -> str | None:
+    """Return this host's address in the private subnet that also contains `host`, or None if they share none."""
+    try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return None
+    others = [ipaddress.ip_address(address[0]) for *_, address in found]
+    active = {each for addresses in _interfaces().values() for each in addresses}
+    for entry in (entry for entries in psutil.net_if_addrs().values() for entry in entries):
+        if entry.address in active and entry.netmask:
+            prefix = int(ipaddress.ip_address(entry.netmask)).bit_count()
+            subnet = ipaddress.ip_network((entry.address, prefix), strict=False)
+            if subnet.is_private and not subnet.is_link_local and any(other in subnet for other in others):
+                return entry.address
+    return None
+
+
 def _nccl_file_names_interface() -> bool:
     """Return whether one of NCCL's configuration files, which the environment would override, sets the interface."""
     for path in (os.environ.get("NCCL_CONF_FILE") or "~/.nccl.conf", "/etc/nccl.conf"):

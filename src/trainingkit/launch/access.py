@@ -27,6 +27,7 @@ from trainingkit.core.logging import print_line
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.invitations import (
+    NO_PORT,
     InviteOptions,
     describe_joining,
     join_heading,
@@ -364,6 +365,7 @@ class InvitedAccess(Access):
     def rejoin_command(self, member_ip: str) -> str | None:
         """Return the command that joins with the saved invitation's file, or None on the hub."""
         words = [str(self._saved or "INVITE"), *self._options.join_options]
+        words += ["--listen", "none"] if self._options.listen == NO_PORT else []
         return None if self._is_hub else self._join_command(shlex.join(words))
 
     def remember(self, record: HostRecord, saved: Path) -> HostRecord:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from trainingkit.cluster.interface import private_subnet_address
 from trainingkit.cluster.machine import is_wsl
 from trainingkit.cluster.network import DEFAULT_PORT, Address, parse_address
 from trainingkit.cluster.tunnel.invitation import MAX_INVITATION_CHARS, Invitation
@@ -30,6 +31,8 @@ PROVIDERS = (("RunPod", "RUNPOD_PUBLIC_IP", "RUNPOD_TCP_PORT_"), ("vast.ai", "PU
 """Each provider's name, its variable for the public IP address, and the prefix of its variables for mapped ports."""
 FIRST_SYMMETRIC_PORT = 70000
 """Both providers answer a request for such a port with a real one that is the same inside and outside."""
+NO_PORT = Address("none", 0)
+"""The value of `--listen none`, with which a joining host accepts no connections."""
 
 
 @dataclass(frozen=True)
@@ -39,7 +42,7 @@ class InviteOptions:
     Args:
         invitation: The one that the user has given as an argument, in a variable or in `file`.
         file: Where the user keeps the invitation. A hub writes it there instead of printing it.
-        listen, public: None if the option was not given.
+        listen, public: None if the option was not given. `listen` may be `NO_PORT`.
         new: Whether to start afresh, although an unfinished open run could be continued.
         origin: Identifies the settings and inputs with which `train` starts an open run (see `continuation`).
         join_options: The options that a printed `join` command must repeat on this host.
@@ -163,6 +166,12 @@ def _open_port(
     options: InviteOptions, earlier: Invitation | None, on_event: Callable[[TunnelEvent], None], *, relay: bool
 ) -> HubPort:
     """Bind the hub's port, and print what may keep other hosts from reaching it."""
+    if options.listen == NO_PORT:
+        raise ConfigError(
+            "`--listen none` is not possible on the machine that the others connect to.",
+            field="--listen",
+            next_step="Remove it." if relay else "Remove it, or pass the invitation of a `trainingkit relay`.",
+        )
     listen, public, note = options.listen or Address("", DEFAULT_PORT), options.public, ""
     if public is None:
         listen, public, note = find_mapped_port(options.listen, os.environ)
@@ -190,14 +199,22 @@ def _open_port(
 def join_hub(
     invitation: Invitation, options: InviteOptions, on_event: Callable[[TunnelEvent], None], *, timeout_s: float
 ) -> Tunnel:
-    """Dial the hub. Only with `--listen` or `--public` does this host also accept direct connections."""
+    """Dial the hub. Also accept direct connections, with `--listen` or `--public`, or in the hub's private subnet."""
     listen, public = options.listen, options.public
-    if public is not None:
+    if listen == NO_PORT:
+        listen = None
+    elif public is not None:
         listen = listen or Address("", DEFAULT_PORT)
     elif listen is not None:
         listen, public, note = find_mapped_port(listen, os.environ)
         if note:
             print_line(note)
+    elif lan_address := private_subnet_address(invitation.address.host):
+        listen = Address(lan_address, 0)
+        print_line(
+            f"This machine is in the same private network as {invitation.address.host}, so it accepts direct "
+            f"connections from invited machines on a free port of {lan_address}. To refuse them, add --listen none."
+        )
     return Tunnel.join(invitation, listen, public, needs_hub=options.needs_hub, timeout_s=timeout_s, on_event=on_event)
 
 
