@@ -2,12 +2,15 @@
 
 import random
 import threading
+from types import SimpleNamespace
 
 import pytest
 import torch
 
+from trainingkit.cluster.membership.roster import Member
+from trainingkit.cluster.tunnel.local import AgentState
 from trainingkit.trainer.checkpoint.backlog import Backlog
-from trainingkit.trainer.membership import donor
+from trainingkit.trainer.membership import donor, download
 from trainingkit.trainer.membership.donor import Donor, join_parts, select_part
 
 
@@ -74,3 +77,36 @@ def test_training_pauses_only_for_a_responsive_joining_host_that_lags(monkeypatc
             request(min(step - 1, count * entries_per_step))
         member.between_steps(step, pytest.fail)
     assert sum(delays) == expected
+
+
+@pytest.mark.parametrize("donors", [1, 4])
+@pytest.mark.parametrize("state_bytes", [100_000, 3_250_000, 17 << 20, 130_000_000, 10**10])
+@pytest.mark.parametrize(("needs_rate", "copies_state"), [(False, False), (True, False), (True, True)])
+def test_probes_take_a_small_share_of_the_state_and_none_if_unused(
+    monkeypatch, donors, state_bytes, needs_rate, copies_state
+):
+    received = []
+
+    def answer(_connection, request):
+        received.append(request["bytes"] if request["source"] == donor.DONOR and request["bytes"] > 1 else 0)
+        return {"bytes_per_s": 0.0}
+
+    monkeypatch.setattr(download._Connection, "request", answer)
+    monkeypatch.setattr(download, "connect_store", lambda *_, **__: None)
+    monkeypatch.setattr(download, "connect_pair", lambda *_: None)
+    own, *members = (Member(str(n), f"h{n}", str(n), "127.0.0.1", 1, 2) for n in range(1 + donors))
+    membership = SimpleNamespace(member=own, request_download=lambda _: 1, is_lost=lambda _: False)
+    incoming = download.Download(membership, members, timeout_s=60)
+    monkeypatch.setattr(incoming, "_keep", lambda _flags: None)  # the rates of these replies are arbitrary
+    assert incoming.can_catch_up(state_bytes, needs_rate=needs_rate, copies_state=copies_state)
+    is_used = state_bytes > 16 << 20 or (needs_rate and not copies_state)
+    assert sum(received) <= 0.13 * state_bytes
+    assert (sum(received) > 0) == (incoming.bytes_per_s > 0) == is_used
+
+
+@pytest.mark.parametrize(("hub", "direct", "expected"), [("1", "1", "1"), ("1", "15", "15"), ("relay", "", "0123")])
+def test_hosts_behind_a_hub_that_trains_are_not_donors(monkeypatch, hub, direct, expected):
+    *members, own = (Member(str(n), f"h{n}", str(n), str(n), 1, 2) for n in range(7))
+    state = AgentState(hub, 0, 60.0, 0, [], list(direct), [])
+    monkeypatch.setattr(download, "agent_for", lambda _ip: SimpleNamespace(state=lambda timeout_s: state))
+    assert "".join(each.id for each in download.choose_donors(members, own)) == expected

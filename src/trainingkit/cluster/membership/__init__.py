@@ -3,6 +3,7 @@
     liveness      notices workers that have exited or are silent, over TCP connections that carry nothing else
     roster        the rules by which workers agree on the next set of members, as pure functions
     states        the states of hosts and workers, and which branch of an open run wins, as pure functions
+    arrivals      how long workers that arrive together wait for each other
     membership    one worker's view: reports silent peers, interrupts collectives, and waits for an agreement
 
 Tensors never use these connections. Each roster gets new torch.distributed process groups.

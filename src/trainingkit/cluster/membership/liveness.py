@@ -154,6 +154,7 @@ class Peer:
         silent_s: The time since its last heartbeat, without the time in which this process was frozen.
         doubted_at: When contact was last lost for so long that the peer may have changed rosters. Its exit then
             does not prove which side of a partition it was on. A new connection clears this.
+        is_newcomer: Whether it became known as a worker that wants to join.
     """
 
     member: Member
@@ -161,6 +162,7 @@ class Peer:
     silent_s: float = 0.0
     exited: bool = False
     doubted_at: float | None = None
+    is_newcomer: bool = False
 
 
 class Heartbeats(LivenessService):
@@ -222,12 +224,12 @@ class Heartbeats(LivenessService):
                 self.status = status
                 self._call(self._send, _STATUS.dump_json(status))
 
-    def watch(self, *members: Member) -> None:
+    def watch(self, *members: Member, are_newcomers: bool = False) -> None:
         """Start listening to the heartbeats of these workers."""
         with self.changed:
             for member in members:
                 if member.id != self.status.member.id and member.id not in self.peers and len(self.peers) < MAX_PEERS:
-                    peer = self.peers[member.id] = Peer(member)
+                    peer = self.peers[member.id] = Peer(member, is_newcomer=are_newcomers)
                     self._call(lambda peer=peer: self._spawn(self._follow(peer)))
 
     def introduce(self, address: Address) -> None:
@@ -336,6 +338,7 @@ class Heartbeats(LivenessService):
                 peer.doubted_at = None
             if status is not None:
                 self.watch(*status.candidates)
+                self.watch(*(() if self.status.rosters else status.newcomers), are_newcomers=True)
 
 
 class PeerWatch(LivenessService):

@@ -28,9 +28,11 @@ from pydantic import TypeAdapter
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
 from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.membership.arrivals import ArrivalWindow
 from trainingkit.cluster.membership.hub_contact import HubVerdict, consult_hub
 from trainingkit.cluster.membership.liveness import Heartbeats, Peer
 from trainingkit.cluster.membership.roster import (
+    HasRoom,
     Member,
     Phase,
     Policy,
@@ -46,6 +48,7 @@ from trainingkit.cluster.membership.roster import (
 from trainingkit.cluster.network import Address, bound_address, listen, serve_store, use_tunnel
 from trainingkit.cluster.tunnel.local import AgentState, agent_for
 from trainingkit.compat.distributed import TCPStore
+from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_seconds
@@ -197,6 +200,7 @@ class Membership:
         self._aborting: threading.Thread | None = None
         self._silent_ids: set[str] = set()
         self._downloads: set[tuple[str, int]] = set()
+        self._admission, self._holds_admission = ArrivalWindow(), False
         self._agent = agent_for(ip)
         self._times_reported_ended = self._times_at_last_check = 0
         use_tunnel()
@@ -249,6 +253,24 @@ class Membership:
             next_step=f"Check that the run is still training, and that {links}.",
         )
 
+    def announce(self, addresses: Iterable[Address]) -> None:
+        """Tell a running job in the background that this worker is loading. `introduce` reports any problem later."""
+        with self._heartbeats.changed:
+            self._heartbeats.publish(replace(self._heartbeats.status, phase=Phase.LOADING))
+        in_background(functools.partial(self.introduce, addresses), name="announce")
+
+    def wait_for_other_joiners(self) -> None:
+        """Announce that this worker has finished loading, and wait briefly for other joiners that have not."""
+        heartbeats, window = self._heartbeats, ArrivalWindow()
+
+        def list_loading() -> list[str]:
+            return [key for key, each in heartbeats.heard().items() if each.phase == Phase.LOADING]
+
+        with heartbeats.changed:
+            heartbeats.publish(replace(heartbeats.status, phase=Phase.STARTING))
+            while window.should_wait(list_loading(), time.monotonic()):
+                heartbeats.changed.wait(POLL_S)
+
     def start_over(self) -> None:
         """Reset this worker to a non-member with a new ID, after the other workers have dropped it."""
         known = [peer.member for peer in self._heartbeats.peers.values() if not peer.exited]
@@ -290,12 +312,12 @@ class Membership:
             return self._heartbeats.changed.wait_for(lambda: self.interrupted, timeout_s)
 
     def has_joiner(self) -> bool:
-        """Return whether a new worker is ready to join the run and could be admitted."""
+        """Return whether a new worker is ready to join the run and could be admitted, with no other close behind."""
         assert self.elastic is not None
         with self._heartbeats.changed:
             heard = self._heartbeats.heard()
             members = [self._heartbeats.status, *(heard[key] for key in self.roster.ids if key in heard)]
-            return bool(joiners(members, heard, self.elastic.has_room))
+            return not self._holds_admission and bool(joiners(members, heard, self.elastic.has_room))
 
     def running_members(self) -> list[Member]:
         """Wait for heartbeats from a running job, and return the members that send them. For joining workers.
@@ -308,9 +330,8 @@ class Membership:
                 heard = self._heartbeats.heard()
                 rosters = [status.confirmed for status in heard.values() if status.confirmed]
                 newest = max(rosters, key=lambda roster: roster.generation, default=Roster(0, ()))
-                peers = self._heartbeats.peers
-                unheard = [key for key, peer in peers.items() if not (peer.status or self._heartbeats.is_lost(peer))]
-                if not unheard:
+                unheard = (peer for peer in self._heartbeats.peers.values() if not (peer.status or peer.is_newcomer))
+                if all(map(self._heartbeats.is_lost, unheard)):
                     break
                 self._heartbeats.changed.wait(POLL_S)
         members = [member for member in newest.members if member.id in heard]
@@ -325,7 +346,8 @@ class Membership:
         """Request the training state from `donors`, and return the request's sequence number."""
         with self._heartbeats.changed:
             status, ids = self._heartbeats.status, tuple(each.id for each in donors)
-            self._heartbeats.publish(replace(status, phase=Phase.STARTING, donors=ids, request=status.request + 1))
+            phase = Phase.LOADING if status.phase == Phase.LOADING else Phase.STARTING
+            self._heartbeats.publish(replace(status, phase=phase, donors=ids, request=status.request + 1))
             return status.request + 1
 
     def ask_for_admission(self) -> None:
@@ -525,11 +547,24 @@ class Membership:
             return
         if any(self._blocks_collectives(peer) for peer in members):
             self._interrupt_collectives()
+        if self.roster.members[0] == status.member:
+            self._track_newcomers(self.elastic.has_room)
         for peer in self._heartbeats.heard().values() if self.on_download else ():
             if status.member.id in peer.donors and (peer.member.id, peer.request) not in self._downloads:
                 self._downloads.add((peer.member.id, peer.request))
                 assert self.on_download is not None
                 self.on_download(peer)
+
+    def _track_newcomers(self, has_room: HasRoom) -> None:
+        """List the workers that want to join in this one's status, and hold the admission while some download."""
+        status, heard, ids = self._heartbeats.status, self._heartbeats.heard(), self.roster.ids
+        newcomers = [each for key, each in heard.items() if not each.rosters and key not in ids]
+        self._heartbeats.publish(replace(status, newcomers=tuple(each.member for each in newcomers)))
+        members = [status, *(heard[key] for key in ids if key in heard)]
+        ready = [each.member for each in joiners(members, heard, has_room)]
+        behind = [each.member for each in newcomers if each.phase != Phase.LOADING and each.member not in ready]
+        expected = [each.id for each in behind if ready and has_room([*self.roster.members, *ready], each)]
+        self._holds_admission = self._admission.should_wait(expected, time.monotonic())
 
     def _interrupt_collectives(self) -> None:
         if self.interrupted:

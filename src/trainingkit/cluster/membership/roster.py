@@ -34,6 +34,8 @@ class Phase(enum.StrEnum):
     """It has stopped between two steps, as all members have agreed to, so that a worker can join."""
     REGROUPING = "regrouping"
     """It has abandoned its process groups after a failure."""
+    LOADING = "loading"
+    """It is not a member yet, and is loading its model, data and kernels."""
     STARTING = "starting"
     """It is not a member yet, and is downloading the training state."""
     READY = "ready"
@@ -96,6 +98,7 @@ class Status:
         donors: The members from which it wants to download the training state.
         request: The sequence number of its latest download request.
         greetings: What it has told the other members since it adopted its latest roster, before they had any group.
+        newcomers: The workers that want to join, which the first member lists so that they can hear each other.
     """
 
     member: Member
@@ -108,6 +111,7 @@ class Status:
     donors: tuple[str, ...] = ()
     request: int = 0
     greetings: tuple[str, ...] = ()
+    newcomers: tuple[Member, ...] = ()
 
     @property
     def rosters(self) -> tuple[Roster, ...]:

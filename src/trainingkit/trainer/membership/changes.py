@@ -530,9 +530,11 @@ class MembershipChanges:
         download.check_and_prepare(hello, members[0], self._state, self._loop.session)
         adopt_precision(self._state, self._loop.session, self._loop.collectives, self._events, hello["formats"])
         self._pretrained = replica.omitted = hello[PRETRAINED]
+        self._membership.wait_for_other_joiners()
         size = format_bytes(hello["state_bytes"])
         pause, is_auto = f"The run pauses to send up to about {size}.", self._state.config.sync.codec == AUTO_CODEC
-        if not incoming.can_catch_up(hello["state_bytes"], measures_upload=is_auto):
+        copies_state = hello["can_follow"] and not replica.has_optimizer
+        if not incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state):
             self._notify(f"The link to {incoming.hosts} is too slow to catch up while the run continues. {pause}")
         elif not hello["can_follow"]:
             self._notify(f"This host receives the training state when it is admitted. {pause}")

@@ -1,8 +1,9 @@
 """Bring a joining worker up to date while the members keep training.
 
 The joiner asks a few members, its donors (`donor.py`), for equal parts of everything, so that no single uplink limits
-it. It compares its settings with theirs, measures the link, and loads a copy of the state unless replaying the messages
-since its own state is cheaper. It then replays messages until it is admitted, so that `merge` finds nothing to send.
+it. It compares its settings with theirs, and loads a copy of the state unless replaying the messages since its own
+state is cheaper. It then replays messages until it is admitted, so that `merge` finds nothing to send. The link is
+probed only if a decision depends on its rate, and with a small share of the state's size.
 
 If the run keeps no messages, or produces them faster than the link can deliver them, a copy would be outdated on
 arrival, so none is requested.
@@ -25,10 +26,12 @@ import torch.distributed as dist
 
 from trainingkit.cluster.backends import required_versions
 from trainingkit.cluster.channel import printable
+from trainingkit.cluster.membership.arrivals import MAX_WAIT_S
 from trainingkit.cluster.membership.membership import POLL_S, Membership
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address, connect_store
 from trainingkit.cluster.transfer import combined_digest
+from trainingkit.cluster.tunnel.local import agent_for
 from trainingkit.codec import Codec
 from trainingkit.codec.loading import load_kernels
 from trainingkit.config.recipe import Recipe
@@ -56,6 +59,7 @@ from trainingkit.trainer.state.train_state import TrainState
 
 MAX_DONORS = 4
 WAIT_S = 0.02
+AGENT_S = 1.0
 MIN_DONOR_RATE_SHARE = 1 / 3
 """A donor whose link is slower than this share of the fastest one's is not used, because all send equal parts."""
 MAX_STEPS_BEHIND = 2
@@ -63,11 +67,14 @@ MAX_STEPS_BEHIND = 2
 MAX_STALLED_REQUESTS = 6
 """It also does so after this many requests in a row that have not brought it closer than before."""
 MAX_READY_REQUESTS = 30
-"""After this many further requests it stops following, because the run may have no free place."""
+"""After this many further requests and `MAX_WAIT_S` it stops following, because the run may have no free place."""
 MIN_PROBED_STATE_BYTES = 16 << 20
 """A smaller state is downloaded whatever the link's rate."""
-FIRST_PROBE_BYTES, PROBE_DIVISOR, PROBE_S = 256 << 10, 8, 1.0
-"""Probes grow until one takes this much longer than an empty one, or the next would exceed this part of the state."""
+FIRST_PROBE_BYTES, PROBE_S = 256 << 10, 1.0
+"""Probes grow until one takes this much longer than an empty one, or their budget is spent."""
+PROBE_SHARE = 1 / 8
+"""The budget of all probes that a joiner receives, as a share of the state."""
+MIN_UPLOAD_PROBE_BYTES = 1_400_000
 MAX_MESSAGE_SHARE = 1.0
 """Replay cannot catch up if the run's messages exceed this share of what training leaves of the link."""
 COPY_NOTICE_S, COPY_MARGIN = 0.1, 0.25
@@ -93,33 +100,34 @@ class _Connection:
             label = f"Downloading the state from {self.donor.host}" + (f" (one of {parts} parts)" if parts > 1 else "")
         return send_value(None, self._group, source=DONOR, label=label)
 
-    def measure(self, source: int, limit_bytes: int) -> tuple[float, dict[str, Any]]:
-        """Return the bytes per second that `source` can send, and the donor's last reply with its `round_trip_s`."""
+    def measure(self, source: int, budget_bytes: int) -> tuple[float, dict[str, Any]]:
+        """Return the bytes per second that `source` can send, and the donor's last reply with its `round_trip_s`.
+
+        Without a budget, only the round trip is measured, and the rate is 0.
+        """
 
         def probe(n_bytes: int) -> tuple[float, dict[str, Any]]:
             began_s = time.monotonic()
             reply = self.request({"kind": "probe", "bytes": n_bytes, "source": source})
             return time.monotonic() - began_s, reply
 
-        (empty_s, _), n_bytes = probe(1), FIRST_PROBE_BYTES
-        while True:
+        (empty_s, reply), rate = probe(1), 0.0
+        for n_bytes in probe_sizes(budget_bytes):
             seconds, reply = probe(n_bytes)
-            if seconds > empty_s + PROBE_S or 4 * n_bytes > limit_bytes:
-                return n_bytes / max(seconds - empty_s, seconds / 2), reply | {"round_trip_s": empty_s}
-            n_bytes *= 4
+            rate = _transfer_rate(n_bytes, seconds, empty_s)
+            if seconds > empty_s + PROBE_S:
+                break
+        return rate, reply | {"round_trip_s": empty_s}
 
 
 class Download:
     """A joining worker's connections to its donors. Methods raise PeerLost if one of them fails.
 
     Requests run on background threads, one per donor, so that replay overlaps with the next transfer.
-
-    Attributes:
-        bytes_per_s: The measured rate of this worker's link, in its slower direction if both were measured.
     """
 
     def __init__(self, membership: Membership, donors: Sequence[Member], *, timeout_s: float) -> None:
-        self.bytes_per_s = 0.0
+        self._download_rate, self._upload_rate = 0.0, math.inf
         self._membership = membership
         self._round_trip_s = 0.0
         self._in_flight: dict[_Connection, Future[Any]] = {}
@@ -143,6 +151,11 @@ class Download:
             connecting[0].result()
 
     @property
+    def bytes_per_s(self) -> float:
+        """The rate of this worker's link, in its slower direction if both were measured, or 0 if it is unknown."""
+        return min(self._download_rate, self._upload_rate)
+
+    @property
     def hosts(self) -> str:
         """The names of the donors' hosts."""
         return " and ".join(printable(each.donor.host) for each in self._connections)
@@ -151,21 +164,28 @@ class Download:
         """Return the first donor's description of the run: its settings, inputs and state size."""
         return self._ask(self._connections[:1], {"kind": "hello"})[0]
 
-    def can_catch_up(self, state_bytes: int, *, measures_upload: bool) -> bool:
+    def can_catch_up(self, state_bytes: int, *, needs_rate: bool, copies_state: bool) -> bool:
         """Return whether the link is fast enough to replay the steps that the run takes during a download.
 
-        This also releases the donors that are much slower than the others.
+        With a large state, this also releases the donors that are much slower than the others.
+
+        Args:
+            needs_rate: Whether `bytes_per_s` is needed, for both directions.
+            copies_state: Whether `update` will download the whole state, which measures the link too.
         """
-        limit_bytes = max(4 * FIRST_PROBE_BYTES, min(MAX_PROBE_BYTES, state_bytes // PROBE_DIVISOR))
-        self._start(self._connections, lambda each, _: each.measure(DONOR, limit_bytes))
+        is_large, budget_bytes = state_bytes >= MIN_PROBED_STATE_BYTES, int(PROBE_SHARE * state_bytes)
+        donors = self._connections if is_large else self._connections[:1]
+        each_bytes = budget_bytes // len(donors) if is_large or (needs_rate and not copies_state) else 0
+        self._start(donors, lambda each, _: each.measure(DONOR, each_bytes))
         rates, replies = zip(*self._collect(), strict=True)
-        self._keep([rate >= MIN_DONOR_RATE_SHARE * max(rates) for rate in rates])
-        self.bytes_per_s = download_rate = sum(rates)
-        self._round_trip_s = max(reply["round_trip_s"] for reply in replies)
-        if measures_upload:
-            self._start(self._connections[:1], lambda each, _: each.measure(JOINER, limit_bytes))
-            self.bytes_per_s = min(download_rate, self._collect()[0][0])
-        return state_bytes < MIN_PROBED_STATE_BYTES or replies[0]["bytes_per_s"] < MAX_MESSAGE_SHARE * download_rate
+        if is_large:
+            self._keep([rate >= MIN_DONOR_RATE_SHARE * max(rates) for rate in rates])
+        self._download_rate, self._round_trip_s = sum(rates), max(reply["round_trip_s"] for reply in replies)
+        if needs_rate:
+            upload_bytes = max(budget_bytes, MIN_UPLOAD_PROBE_BYTES)
+            self._start(self._connections[:1], lambda each, _: each.measure(JOINER, upload_bytes))
+            self._upload_rate = self._collect()[0][0]
+        return not is_large or replies[0]["bytes_per_s"] < MAX_MESSAGE_SHARE * self._download_rate
 
     def update(self, replica: Replica, progress: LoopProgress, *, should_stop: Callable[[], bool]) -> None:
         """Catch up by replaying messages or copying tensors, until admission begins or no more progress is possible."""
@@ -201,8 +221,8 @@ class Download:
         """
         self._position = {"cursor": replica.cursor(), "skip": 0}
         self._request_messages(is_first=True, is_cheapest_only=is_cheapest_only)
-        closest, stalled, ready = math.inf, 0, 0
-        while ready < MAX_READY_REQUESTS and not should_stop():
+        closest, stalled, ready, ready_at = math.inf, 0, 0, math.inf
+        while (ready < MAX_READY_REQUESTS or time.monotonic() < ready_at + MAX_WAIT_S) and not should_stop():
             try:
                 if not (replies := self._collect(until=self._membership.is_proposed)):
                     return True
@@ -219,7 +239,7 @@ class Download:
                     return False
                 break
             if ready or behind <= MAX_STEPS_BEHIND or stalled >= MAX_STALLED_REQUESTS:
-                ready += 1
+                ready, ready_at = ready + 1, min(ready_at, time.monotonic())
                 self._membership.ask_for_admission()
         self.close()
         return True
@@ -255,8 +275,11 @@ class Download:
             return False
         same = [each for each, copy in zip(self._connections, copies, strict=True) if copy and _is_same(copy, first)]
         LOG.info("%d of %d donors have copied step %d", len(same), len(copies), first["loop"]["step"])
+        began_s = time.monotonic()
         self._start(same, lambda each, part: each.request(request | {"part": part}))
         tensors = {name: tensor for part in self._collect() for name, tensor in part.items()}
+        rate = _transfer_rate(tensor_bytes(tensors), time.monotonic() - began_s, self._round_trip_s)
+        self._download_rate = max(self._download_rate, rate)
         replica.load(first["outline"], tensors)
         replica.received_bytes += tensor_bytes(tensors)
         progress.follow(replica.state, first["loop"])
@@ -298,9 +321,32 @@ class Download:
 
 
 def choose_donors(members: Sequence[Member], own: Member) -> list[Member]:
-    """Return a member on this worker's host if there is one, and otherwise one member each of several hosts."""
+    """Return a member on this worker's host if there is one, and otherwise one member each of several hosts.
+
+    If the hub of a tunnel is a member, the hosts behind it are left out, because their parts would cross its link too.
+    """
     by_host = {member.host_id: member for member in members}
-    return [by_host[own.host_id]] if own.host_id in by_host else list(by_host.values())[:MAX_DONORS]
+    if own.host_id in by_host:
+        return [by_host[own.host_id]]
+    donors = list(by_host.values())
+    with contextlib.suppress(OSError):
+        state = (agent := agent_for(own.ip)) and agent.state(timeout_s=AGENT_S)
+        if state and any(each.ip == state.hub_ip for each in donors):
+            donors = [each for each in donors if state.next_hop(each.ip) == each.ip]
+    return donors[:MAX_DONORS]
+
+
+def probe_sizes(budget_bytes: int) -> list[int]:
+    """Return the sizes of successive probes, which grow fourfold and together stay within the budget."""
+    sizes = [min(MAX_PROBE_BYTES, budget_bytes * 3 // 4)]
+    while sizes[0] >= 2 * FIRST_PROBE_BYTES:
+        sizes.insert(0, sizes[0] // 4)
+    return [size for size in sizes if size]
+
+
+def _transfer_rate(n_bytes: int, seconds: float, empty_s: float) -> float:
+    """Return the bytes per second of a request, given the time that one without data takes."""
+    return n_bytes / max(seconds - empty_s, seconds / 2)
 
 
 def _is_same(copy: Mapping[str, Any], other: Mapping[str, Any]) -> bool:

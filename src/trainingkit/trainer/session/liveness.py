@@ -89,7 +89,9 @@ def joining_place() -> Place:
 
 def joining_membership(config: KitConfig, elastic: Elastic, place: Place, device: torch.device) -> Membership:
     """Start the heartbeats of a worker that is about to join."""
-    return _create_membership(config, elastic, place, elastic.join[0].host, device)
+    membership = _create_membership(config, elastic, place, elastic.join[0].host, device)
+    membership.announce(elastic.join)
+    return membership
 
 
 def _create_membership(
