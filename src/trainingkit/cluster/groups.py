@@ -21,6 +21,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from concurrent import futures
 from functools import partial
 from typing import Any
 
@@ -108,6 +109,13 @@ class GroupSockets:
             with self._lock:
                 self._in_flight.pop(work, None)
         work.wait()
+
+    def wait_for_future(self, future: futures.Future[Any]) -> None:
+        """Wait for a thread that uses a group. Raise RuntimeError soon after `cut`, even if Gloo keeps it blocked."""
+        while not future.done():
+            was_cut = self.enabled and self._is_cut
+            if futures.wait([future], _CUT_POLL.total_seconds()).not_done and was_cut:
+                raise RuntimeError("Connection closed by peer in the middle of a message")
 
     def wait_for_group(self, group: dist.ProcessGroup) -> None:
         """Wait for all tracked collectives of a group."""

@@ -3,16 +3,20 @@
 These replace the `*_object` collectives of `torch.distributed`, which unpickle the bytes that a peer sends. Every rank,
 the sender included, gets the decoded value: tuples become lists and dictionary keys become strings. Floats are exact,
 NaN and Inf included. As with any collective, a lost peer raises `RuntimeError`.
+
+In a tunnel, small messages of more than a few ranks go through one root (see `star`).
 """
 
 from __future__ import annotations
 
+import functools
 import json
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.star import StarWork, uses_root
 from trainingkit.core.errors import ClusterError
 
 MAX_MESSAGE_BYTES = 64 << 20
@@ -62,11 +66,43 @@ def all_gather_rows(row: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor
     """
     ranks = group.size()
     rows = row.new_empty(ranks, len(row))
-    if 2 < ranks <= MAX_DIRECT_RANKS and row.is_cpu and row.nbytes <= MAX_DIRECT_BYTES:
+    if uses_root(row, group):
+        StarWork(row, rows, torch.clone, group).wait()
+    elif 2 < ranks <= MAX_DIRECT_RANKS and row.is_cpu and row.nbytes <= MAX_DIRECT_BYTES:
         dist.all_to_all_single(rows, row.repeat(ranks, 1), group=group)
     else:
         dist.all_gather(list(rows.unbind()), row, group=group)
     return rows
+
+
+def start_all_reduce(
+    values: torch.Tensor, group: dist.ProcessGroup, op: Literal["sum", "max"] = "sum"
+) -> dist.Work | StarWork:
+    """Start reducing a few values in place. Wait for the returned work before reading them."""
+    if uses_root(values, group):
+        combine = functools.partial(functools.reduce, torch.add if op == "sum" else torch.maximum)
+        return StarWork(values, values, combine, group)
+    work = dist.all_reduce(values, dist.ReduceOp.SUM if op == "sum" else dist.ReduceOp.MAX, group, async_op=True)
+    assert work is not None
+    return work
+
+
+def broadcast_row(row: torch.Tensor, group: dist.ProcessGroup, src: int) -> None:
+    """Overwrite a small `row` [n] with that of rank `src` within `group`."""
+    if uses_root(row, group):
+        own = row if group.rank() == src else torch.zeros_like(row)
+        StarWork(own, row, lambda rows: rows[src], group).wait()
+    else:
+        dist.broadcast(row, group_src=src, group=group)
+
+
+def reduce_max(row: torch.Tensor, group: dist.ProcessGroup) -> torch.Tensor:
+    """Return the maximum of each value of a small `row` [n] over all ranks, in one round trip where possible."""
+    if len(row) and group.size() <= MAX_DIRECT_RANKS and not uses_root(row, group):
+        return all_gather_rows(row, group).amax(0)
+    maxima = row.clone()
+    start_all_reduce(maxima, group, "max").wait()
+    return maxima
 
 
 def broadcast_json(
@@ -92,11 +128,11 @@ def broadcast_bytes(
     if group is None:
         return payload
     size = torch.tensor([len(payload)], device=_device(group))
-    dist.broadcast(size, group_src=src, group=group)
+    broadcast_row(size, group, src)
     if not _checked_size(int(size), src, max_bytes):
         return b""
     message = _to_tensor(payload if dist.get_rank(group) == src else bytes(int(size)), group)
-    dist.broadcast(message, group_src=src, group=group)
+    broadcast_row(message, group, src)
     return _to_bytes(message)
 
 
@@ -143,5 +179,5 @@ def _checked_size(size: int, rank: int, max_bytes: int) -> int:
 def max_over_ranks(group: dist.ProcessGroup, *values: float) -> list[float]:
     """Return the maximum of each value over all ranks, using an all-reduce on the CPU."""
     tensor = torch.tensor(values, dtype=torch.float64)
-    dist.all_reduce(tensor, op=dist.ReduceOp.MAX, group=group)
+    start_all_reduce(tensor, group, "max").wait()
     return tensor.tolist()

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 import xxhash
 
-from trainingkit.cluster.messages import MAX_DIRECT_RANKS, SIZE_BYTES, all_gather_rows
+from trainingkit.cluster.messages import SIZE_BYTES, broadcast_row, reduce_max
 from trainingkit.core.errors import PeerLost
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import format_bytes, format_seconds
@@ -148,7 +148,7 @@ class _Transfer:
         with self._raising_peer_lost():
             frame = bytearray(n_bytes.to_bytes(SIZE_BYTES) + inline)
             message = torch.frombuffer(frame, dtype=torch.uint8).to(self._device)
-            dist.broadcast(message, group=self._group, group_src=self._source)
+            broadcast_row(message, self._group, self._source)
             received = message.cpu().numpy().tobytes()
             return int.from_bytes(received[:SIZE_BYTES]), received[SIZE_BYTES:]
 
@@ -197,11 +197,8 @@ class _Transfer:
         """Wait until every rank has the chunk, and return the next chunk size, which the slowest rank determines."""
         growth = CHUNK_S / max(elapsed_s, CHUNK_S / 2)
         proposal = torch.tensor([int(size * growth)], device=self._device)
-        if self._group.size() <= MAX_DIRECT_RANKS:
-            proposal = all_gather_rows(proposal, self._group).min()
-        else:
-            dist.all_reduce(proposal, dist.ReduceOp.MIN, group=self._group)
-        return min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(proposal)))
+        smallest = -int(reduce_max(-proposal, self._group))
+        return min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, smallest))
 
     @contextlib.contextmanager
     def _raising_peer_lost(self) -> Iterator[None]:

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from trainingkit.cluster.messages import MAX_DIRECT_RANKS, all_gather_json, all_gather_rows
+from trainingkit.cluster.messages import all_gather_json, reduce_max, start_all_reduce
 from trainingkit.cluster.transfer import collective_device, combined_digest, send_tensors, tensor_digest
 from trainingkit.compat.ddp import broadcast_coalesced, ignored_names, replace_buffer_broadcast, stock_buffer_broadcast
 from trainingkit.compat.modules import non_persistent_buffers
@@ -110,10 +110,7 @@ def same_on_all_ranks(digest: str, group: dist.ProcessGroup) -> bool:
     """Return whether all ranks passed the same digest. All ranks of the group must call this."""
     number = int(digest, 16) >> 1
     extremes = torch.tensor([number, -number], device=collective_device(group))
-    if group.size() <= MAX_DIRECT_RANKS:
-        return bool((all_gather_rows(extremes, group) == extremes).all())
-    dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group)
-    return int(extremes.sum()) == 0
+    return int(reduce_max(extremes, group).sum()) == 0
 
 
 def _check_layouts_match(tables: Sequence[Sequence[_TensorSummary]]) -> None:
@@ -159,7 +156,7 @@ class BufferBroadcast:
         """Return whether all ranks keep their buffers on GPUs. Only the first call communicates."""
         if self._all_on_gpus is None:
             on_host = torch.tensor([int(not is_gpu(next(iter(buffers.values())).device))]).to(collective_device(group))
-            dist.all_reduce(on_host, group=group)
+            start_all_reduce(on_host, group).wait()
             self._all_on_gpus = not on_host.item()
         return self._all_on_gpus
 
@@ -169,7 +166,7 @@ class BufferBroadcast:
             now, before = _as_bytes(buffer), self._aligned.get(name)
             changed += 1 if before is None or before.shape != now.shape else (now != before).any()
         changed = changed.to(collective_device(group))
-        dist.all_reduce(changed, group=group)
+        start_all_reduce(changed, group).wait()
         return bool(changed)
 
 

@@ -7,6 +7,7 @@ a peer is lost, and no further collective is attempted.
 from __future__ import annotations
 
 import functools
+import math
 import operator
 import zlib
 from collections.abc import Sequence
@@ -14,30 +15,39 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.messages import MAX_DIRECT_RANKS, all_gather_rows
+from trainingkit.cluster.messages import MAX_DIRECT_RANKS, reduce_max, start_all_reduce
+from trainingkit.cluster.star import StarWork, uses_root
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import PeerLost
+
+TIMING_BITS = 13
+"""The significant bits of a timing that is sent through a root. With its exponent, it then takes three bytes."""
 
 
 class ControlSum:
     """An asynchronous all-reduce of a few float64 values.
 
     Gloo's ring takes 2 (ranks - 1) sequential transfers, which on a link with delay can outlast a step. Up to 16 ranks
-    therefore send their values directly to each other, in one round trip, and add them in rank order.
+    therefore send their values directly to each other, in one round trip, and add them in rank order. In a
+    tunnel, a root adds them in the same order (see `cluster.star`).
 
     Args:
         group: A Gloo group that only this thread uses, or None in a single process.
         width: The number of values.
+
+    Attributes:
+        uses_root: Whether the values go through a root, which sends the sums to every rank.
     """
 
     def __init__(self, group: dist.ProcessGroup | None, width: int) -> None:
         self.width = width
         self._group = group
         ranks = 1 if group is None else dist.get_world_size(group)
-        self._direct = ranks <= MAX_DIRECT_RANKS
+        self.uses_root = group is not None and uses_root(torch.zeros(width, dtype=torch.float64), group)
+        self._direct = ranks <= MAX_DIRECT_RANKS and not self.uses_root
         self._values = torch.zeros(ranks if self._direct else 1, width, dtype=torch.float64)
         self._rows = torch.zeros_like(self._values) if self._direct else self._values
-        self._work: dist.Work | None = None
+        self._work: dist.Work | StarWork | None = None
         self._local_values = [0.0] * width
 
     def start(self, values: list[float]) -> None:
@@ -50,7 +60,7 @@ class ControlSum:
             if self._direct:
                 self._work = dist.all_to_all_single(self._rows, self._values, group=self._group, async_op=True)
             else:
-                self._work = dist.all_reduce(self._values, group=self._group, async_op=True)
+                self._work = start_all_reduce(self._values, self._group)
 
     def finish(self) -> list[float]:
         """Wait for the sums and return them. Raise PeerLost if a peer has failed."""
@@ -68,11 +78,18 @@ def max_over_ranks(group: dist.ProcessGroup | None, values: Sequence[float]) -> 
     maxima = torch.tensor(values, dtype=torch.float64)
     if group is not None:
         with detect_lost_peers():
-            if len(values) and group.size() <= MAX_DIRECT_RANKS:
-                maxima = all_gather_rows(maxima, group).amax(0)
-            else:
-                dist.all_reduce(maxima, op=dist.ReduceOp.MAX, group=group)
+            maxima = reduce_max(maxima, group)
     return maxima.tolist()
+
+
+def round_timings(values: Sequence[float]) -> list[float]:
+    """Round measurements to `TIMING_BITS`, so that their noise costs no bytes. Whole numbers stay exact."""
+
+    def rounded(value: float) -> float:
+        mantissa, exponent = math.frexp(value)
+        return math.ldexp(round(mantissa * 2**TIMING_BITS), exponent - TIMING_BITS)
+
+    return [rounded(value) if math.isfinite(value) and value % 1 else value for value in values]
 
 
 class detect_lost_peers:
@@ -102,9 +119,9 @@ class detect_lost_peers:
 
 
 class RowExchange:
-    """An asynchronous all-gather of one row of float64 values per rank.
+    """An asynchronous all-gather of one row of measurements per rank.
 
-    Up to 16 ranks send it directly, as in `ControlSum`.
+    The rows take the same route as the values of a `ControlSum`. Through a root, they are rounded by `round_timings`.
 
     Args:
         group: A dedicated Gloo group.
@@ -118,14 +135,17 @@ class RowExchange:
         self.rank = dist.get_rank(group)
         self._group = group
         self._rows = torch.zeros(dist.get_world_size(group), width, dtype=torch.float64)
-        self._direct = 2 < len(self._rows) <= MAX_DIRECT_RANKS
+        self._uses_root = uses_root(self._rows[0], group)
+        self._direct = 2 < len(self._rows) <= MAX_DIRECT_RANKS and not self._uses_root
         self._own = torch.zeros_like(self._rows if self._direct else self._rows[0])
-        self._work: dist.Work | None = None
+        self._work: dist.Work | StarWork | None = None
 
     def start(self, row: Sequence[float]) -> None:
         """Send this rank's row. Raises RuntimeError when a peer is lost."""
-        self._own.copy_(torch.tensor(row, dtype=torch.float64))
-        if self._direct:
+        self._own.copy_(torch.tensor(round_timings(row) if self._uses_root else row, dtype=torch.float64))
+        if self._uses_root:
+            self._work = StarWork(self._own, self._rows, torch.clone, self._group)
+        elif self._direct:
             self._work = dist.all_to_all_single(self._rows, self._own, group=self._group, async_op=True)
         else:
             self._work = dist.all_gather(list(self._rows.unbind()), self._own, group=self._group, async_op=True)

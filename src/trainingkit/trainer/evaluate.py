@@ -21,6 +21,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 from trainingkit.cluster.default_device import script_default_device
+from trainingkit.cluster.messages import start_all_reduce
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import is_out_of_memory
@@ -134,7 +135,7 @@ def evaluate(
     if group is not None:
         reduced = torch.tensor(sums, dtype=torch.float64, device="cpu")
         with detect_lost_peers():
-            dist.all_reduce(reduced, group=group)
+            start_all_reduce(reduced, group).wait()
         sums = _Sums(*reduced.tolist())
     shifted = sums.shifted_votes > sums.unshifted_votes
     loss_sum, weight = (sums.shifted_loss, sums.shifted_weight) if shifted else (sums.loss, sums.weight)

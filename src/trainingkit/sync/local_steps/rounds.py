@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from trainingkit.cluster.messages import all_gather_json
+from trainingkit.cluster.messages import all_gather_json, start_all_reduce
 from trainingkit.cluster.transfer import send_tensors, tensor_digest
 from trainingkit.core.errors import CheckpointError, PeerLost, StepError
 from trainingkit.core.logging import LOG
@@ -85,11 +85,10 @@ class StatusExchange:
         """
         values = torch.tensor([training, steps, replaced, rounds, -rounds], dtype=torch.int32)
         self.sent_bytes += STATUS_BYTES
-        work = dist.all_reduce(values, dist.ReduceOp.MAX, group=self.group, async_op=True)
+        work = start_all_reduce(values, self.group, "max")
 
         @functools.cache
         def wait() -> GroupStatus:
-            assert work is not None
             with detect_lost_peers():
                 work.wait()
             any_training, max_steps, any_replaced, most, negated_fewest = values.tolist()

@@ -20,7 +20,7 @@ from torch.distributed import ProcessGroup
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.device import HostCopy
 from trainingkit.recovery.all_ranks import on_all_ranks
-from trainingkit.sync.control import ControlSum, max_over_ranks
+from trainingkit.sync.control import ControlSum, max_over_ranks, round_timings
 from trainingkit.trainer.loss import mean_loss
 
 T = TypeVar("T")
@@ -97,6 +97,7 @@ class ControlChannel:
             self._result = values
             return
         *scalars, speeds = values
+        speeds = round_timings(speeds) if self._sum.uses_root else speeds
         self._result = None
         self._sum.start([*scalars, *(speeds or self._no_speeds)])
 
