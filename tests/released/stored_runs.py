@@ -62,6 +62,8 @@ class Case:
     workers: str = "1"
     hosts: int = 1
     invited: bool = False
+    is_open: bool = False
+    pretrains: bool = False
 
 
 CASES_2EC2C02 = {
@@ -88,8 +90,17 @@ CASES_7E1015A = {
     "auto-format-3": Case(settings=("sync.codec=auto",), workers="2"),
     "invited": Case("llama", settings=(*GLOBAL_BATCH, "sync.codec=all|int8"), hosts=2, invited=True),
 }
-RELEASES = {"2ec2c02": CASES_2EC2C02, "7e1015a": CASES_7E1015A}
-CASES = CASES_2EC2C02 | CASES_7E1015A
+TINY_PRETRAINING = (
+    *(f"model.config.{key}={value}" for key, value in (SIZES | {"num_key_value_heads": 2, "head_dim": 8}).items()),
+    *("data.vocab_size=280", "data.seq_len=16", "run.steps=6", "snapshot.keep=1", *GLOBAL_BATCH),
+)
+CASES_83E14C14 = {
+    "pretrain": Case(data="text.txt", settings=TINY_PRETRAINING, pretrains=True),
+    "open": Case(settings=("sync.codec=all|int4", "run.steps=100000"), hosts=3, invited=True, is_open=True),
+    "pipeline": Case("llama-2-layers", settings=(*GLOBAL_BATCH, "parallel.pipeline=2"), hosts=2, invited=True),
+}
+RELEASES = {"2ec2c02": CASES_2EC2C02, "7e1015a": CASES_7E1015A, "83e14c14": CASES_83E14C14}
+CASES = CASES_2EC2C02 | CASES_7E1015A | CASES_83E14C14
 
 
 def arithmetic() -> str:
@@ -129,7 +140,8 @@ def _folders(root: Path, name: str) -> list[Path]:
 
 
 def _succeed(folder: Path, words: Sequence[str]) -> str:
-    ended = run_cli(words, cwd=folder, deadline_s=DEADLINE_S)
+    cache = {"XDG_CACHE_HOME": str(folder / "cache")} if (folder / "cache").is_dir() else {}
+    ended = run_cli(words, cwd=folder, deadline_s=DEADLINE_S, env=cache)
     assert ended.code == 0, ended.stdout + ended.stderr
     return ended.stdout
 
@@ -148,6 +160,8 @@ def _launch(root: Path, name: str, words: Sequence[str]) -> None:
         for folder in others:
             commands.append(start_cli(["join", address], cwd=folder))
             stack.callback(commands[-1].kill)
+            if CASES[name].is_open and folder != others[-1]:  # Such hosts get their ranks in order of arrival.
+                _expect(commands[0], rf"(?s)( is ready\..*){{{len(commands) - 1}}}")
         for command in reversed(commands):
             ended = command.wait(DEADLINE_S)
             assert ended.code == 0, ended.stdout + ended.stderr
@@ -181,6 +195,7 @@ def _write_inputs(root: Path) -> None:
     pretrained.tiny_chat_model(root / "llama", tie_word_embeddings=True, **SIZES)
     pretrained.tiny_chat_model(root / "llama-bf16", dtype=torch.bfloat16, **SIZES)
     pretrained.tiny_chat_model(root / "llama-fp16", dtype=torch.float16, **SIZES)
+    pretrained.tiny_chat_model(root / "llama-2-layers", **SIZES | {"num_hidden_layers": 2})
     pretrained.tiny_encoder(root / "bert", **SIZES)
     pretrained.tiny_seq2seq_model(root / "t5")
     chats = [pretrained.chat(number) for number in range(24)]
@@ -208,6 +223,10 @@ def _train_command(root: Path, name: str) -> list[str]:
     words, settings = ["train", "text.toml"], [f"run.folder={name}", "run.threads=1", "run.tune=false"]
     if not any(setting.startswith("precision.") for setting in case.settings):
         settings.append("precision.compute=fp32")  # The default depends on the CPU.
+    if case.is_open:
+        words = ["train", str(root / "text.toml"), "--data", str(root / "text.txt")]
+    if case.pretrains:
+        words = ["train", "pretrain", "--data", str(root / case.data)]
     if case.model:
         words = ["train", "finetune", "--model", str(root / case.model), "--data", str(root / case.data)]
         settings += ["run.epochs=0.6", "optimizer.lr=0.01", "snapshot.keep=1"]
@@ -219,6 +238,11 @@ def _train(root: Path, name: str) -> None:
     case, words = CASES[name], _train_command(root, name)
     for folder in _folders(root, name):
         folder.mkdir(exist_ok=True)
+    if case.pretrains:
+        (root / "cache").mkdir()
+    if case.is_open:
+        _train_open_run(root, name, words)
+        return
     if ":" not in case.workers:
         _launch(root, name, words)
         return
@@ -234,6 +258,28 @@ def _train(root: Path, name: str) -> None:
         command.kill()
 
 
+def _train_open_run(root: Path, name: str, words: Sequence[str]) -> None:
+    """Let the other hosts join one by one, and stop the run once all have trained together."""
+    first, *others = _folders(root, name)
+    with contextlib.ExitStack() as stack:
+        commands = [start_cli([*words, "--invite", "--listen", "127.0.0.1:0"], cwd=first)]
+        stack.callback(commands[0].kill)
+        address = _expect(commands[0], r"trainingkit join (\S+)\n")[1]
+        for folder in others:
+            commands.append(start_cli(["join", address], cwd=folder))
+            stack.callback(commands[-1].kill)
+            _expect(commands[0], f"{len(commands)} workers continue")
+        records = first / name / f"metrics/rank-{len(others)}.jsonl"
+        until(lambda: records.exists() and records.read_text().count('"step"') > 9, deadline_s=DEADLINE_S, what="steps")
+        (first / name / "stop").touch()
+        assert [command.wait(DEADLINE_S).code for command in commands] == [75] * len(commands)
+    # The first host takes hundreds of steps while the others start. Only the records of the last ones are kept.
+    last = _steps(first / name)[-1]["step"]
+    for path in root.glob(f"host-*/**/{name}/metrics/*.jsonl"):
+        lines = [(line, json.loads(line)) for line in path.read_text().splitlines(keepends=True)]
+        path.write_text("".join(line for line, each in lines if each["kind"] != "step" or each["step"] > last - 3))
+
+
 def record(target: Path) -> None:
     """Write the inputs, the runs and `expected.json` with the TrainingKit that is on the path."""
     cases = RELEASES[target.name.removeprefix("saved-")]
@@ -244,9 +290,9 @@ def record(target: Path) -> None:
         _write_inputs(root)
         for name in cases:
             _train(root, name)
-        shutil.copytree(
-            root, target, ignore=shutil.ignore_patterns("logs", "timeline", "report.html", ".lock", *unused)
-        )
+        omitted = shutil.ignore_patterns("logs", "*.log", "timeline", "report.html", "*.lock", "speeds", *unused)
+        shutil.copytree(root, target, ignore=omitted)
+    shutil.rmtree(target / "cache/trainingkit/runs", ignore_errors=True)
     expected = {}
     for name in cases:
         with tempfile.TemporaryDirectory() as temporary:

@@ -20,6 +20,7 @@ NO_LIMITS = [
     for key in ("max_ratio", "min_density")
 ]
 STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
+CHANGED_SINCE_83E14C14: dict[str, str] = {}
 CHANGED_SINCE_7E1015A = {
     **STAGE_CODEC,
     **{
@@ -89,6 +90,11 @@ def test_the_interface_of_7e1015a_is_unchanged() -> None:
     assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(CHANGED_SINCE_7E1015A)
 
 
+def test_the_interface_of_83e14c14_is_unchanged() -> None:
+    released = json.loads(Path(__file__).with_name("interface-83e14c14.json").read_text(encoding="utf-8"))
+    assert sorted(broken(released, json.loads(json.dumps(interface())))) == sorted(CHANGED_SINCE_83E14C14)
+
+
 def is_importable(path: str) -> bool:
     module, _, name = path.partition(":")
     try:
@@ -103,7 +109,7 @@ def is_importable(path: str) -> bool:
     return spec is not None and '__name__ == "__main__"' in Path(spec.origin).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("release", ["2ec2c02", "7e1015a"])
+@pytest.mark.parametrize("release", ["2ec2c02", "7e1015a", "83e14c14"])
 def test_released_paths_can_be_imported_or_run(release: str) -> None:
     paths = Path(__file__).with_name(f"imports-{release}.txt").read_text(encoding="utf-8").split()
     missing = ["trainingkit:gone", "trainingkit.gone:name", "trainingkit.core:__main__", "trainingkit.api:__main__"]

@@ -15,7 +15,7 @@ from stored_runs import CASES, RELEASES, arithmetic, observe
 
 from trainingkit.cluster.tunnel.invitation import Invitation
 
-QUICK = ("lora", "lora-chunked-loss", "lora-reasoning", "separate-disks", "global-batch")
+QUICK = ("lora", "lora-chunked-loss", "lora-reasoning", "separate-disks", "global-batch", "pretrain")
 TOLERANCES = {
     "lora-bf16-checkpoint": 0.1,
     "lora-bf16-compute": 0.1,
@@ -25,6 +25,8 @@ TOLERANCES = {
     "hidden": 5e-3,
     "auto-format-3": 5e-3,
     "invited": 5e-3,
+    "pretrain": 5e-3,
+    "open": 5e-3,
 }
 """Another CPU may compute in bf16 by default, and may round a 4-bit value the other way."""
 
