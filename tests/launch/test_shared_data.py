@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import json
+import os
 import pickle
 import random
 import shutil
@@ -19,6 +20,7 @@ from trainingkit.core.errors import ClusterError, ConfigError, DataError
 from trainingkit.core.status import ignore_status
 from trainingkit.data.dataset_files import find_dataset_files
 from trainingkit.data.files import digest_files
+from trainingkit.launch import frozen_files
 from trainingkit.launch.offer import Offer, local_recipe, local_run_folder
 from trainingkit.launch.shared_data import DataServer, SharedData, fetch_data, is_downloaded, model_inputs
 
@@ -107,6 +109,65 @@ def test_data_sharing_warns_about_unused_files_and_external_symlinks(data, tmp_p
     (data / "c.jsonl").symlink_to(tmp_path / "private.jsonl")
     skipped, linked = server_warnings()
     assert "not read: 'keys.txt'." in skipped and "outside the data folder: 'c.jsonl'." in linked
+
+
+def replace_file(path):
+    path.with_name("new").write_bytes(b"new")
+    path.with_name("new").replace(path)
+
+
+CHANGES = {
+    "append": lambda path: path.write_bytes(path.read_bytes() + b"more"),
+    "replace": replace_file,
+    "delete": lambda path: shutil.rmtree(path.parent),
+    "truncate": lambda path: path.write_bytes(b""),
+    "edit": lambda path: path.write_bytes(path.read_bytes()[::-1]),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_data_and_model_are_served_as_they_were_at_the_start(data, tmp_path, change):
+    (model := tmp_path / "model").mkdir()
+    safetensors.torch.save_file({"weight": torch.arange(9.0)}, model / "model.safetensors")
+    inputs = {KEY: data / "more", "data.validation_path": data / "held.jsonl", "model.path": model}
+    originals = [read_files(data / "more"), (data / "held.jsonl").read_bytes(), read_files(model)]
+    with contextlib.closing(DataServer("127.0.0.1", inputs)) as server:
+        for path in (data / "more/b.jsonl", data / "held.jsonl", model / "model.safetensors"):
+            CHANGES[change](path)
+        train, held, weights = fetch(server.shared.address, list(inputs)).values()
+    assert [read_files(train), held.read_bytes(), read_files(weights)] == originals
+    assert (train.name, held.name) == ("more", "held.jsonl")
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("is_open", [True, False])
+def test_a_file_too_large_to_copy_is_served_unchanged_or_named(tmp_path, cache, monkeypatch, capsys, change, is_open):
+    monkeypatch.setattr(frozen_files, "MAX_COPY_BYTES", 10)
+    monkeypatch.setattr(frozen_files, "MAX_OPEN_FILES", int(is_open))
+    monkeypatch.setattr(frozen_files, "_FICLONE", 0)  # as on a file system without clones
+    (path := tmp_path / "data/big.bin").parent.mkdir()
+    path.write_bytes(CONTENT)
+    os.utime(path, (0, 0))
+    with contextlib.closing(DataServer("127.0.0.1", {KEY: path})) as server:
+        fetch(server.shared.address)
+        shutil.rmtree(cache)
+        CHANGES[change](path)
+        if change != "append" and not (is_open and change in ("replace", "delete")):
+            with pytest.raises(DataError, match="has changed on the other host") as caught:
+                fetch(server.shared.address)
+            assert caught.value.found == "'big.bin'" and "big.bin' has changed" in capsys.readouterr().out
+            shutil.rmtree(path.parent, ignore_errors=True)
+            path.parent.mkdir()
+            path.write_bytes(CONTENT)
+        assert fetch(server.shared.address)[KEY].read_bytes() == CONTENT
+
+
+def test_a_large_file_is_hashed_before_any_host_asks(tmp_path):
+    (path := tmp_path / "big.bin").write_bytes(CONTENT)
+    files = frozen_files.FrozenFiles({path: len(CONTENT)}, copy=False)
+    files.hashed.result()
+    CHANGES["append"](path)
+    assert files.sha256(path) == hashlib.sha256(CONTENT).hexdigest()
 
 
 def test_a_listing_past_the_limit_is_refused(data, monkeypatch):

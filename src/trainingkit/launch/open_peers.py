@@ -92,7 +92,7 @@ class Peers:
             best = read_shared(last, verify=False).get(IMPROVEMENTS, [])[:1]
             paths = last, *(published_path(run.snapshots, step) for step, _ in best), *map(run.root.joinpath, _RECORDS)
             inputs = {path.relative_to(run.root).as_posix(): path for path in paths if path.exists()}
-            before, self._result = self._result, DataServer(self._access.ip, inputs)
+            before, self._result = self._result, DataServer(self._access.ip, inputs, copy=False)
             if before is not None:
                 before.close()
 

@@ -8,6 +8,9 @@ configuration and tokenizer files. A joining host opens one connection for the d
     host -> member    the first file and byte that it does not have yet
     member -> host    the contents from there on
 
+Files are served as they were when the server started (see `frozen_files`). If that is no longer possible, the entry has
+no digest.
+
 The receiver trusts neither the names nor the sizes. It writes to `DIGEST.partial` in its cache, and renames that folder
 once every file has its SHA-256. An interrupted download continues where it stopped.
 """
@@ -34,12 +37,13 @@ from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
 from trainingkit.config.local_settings import input_paths, setting_of
 from trainingkit.core import hub
 from trainingkit.core.errors import ClusterError, DataError
-from trainingkit.core.files import cache_folder
+from trainingkit.core.files import cache_folder, short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.status import ProgressEstimator, ShowStatus
 from trainingkit.core.units import format_bytes
 from trainingkit.data.dataset_files import find_dataset_files
 from trainingkit.data.files import DataFile, find_files
+from trainingkit.launch.frozen_files import FrozenFiles
 from trainingkit.models.model_folder import ADAPTER_WEIGHTS, weight_files
 from trainingkit.models.saved_adapter import ADAPTER_CONFIG
 
@@ -168,21 +172,24 @@ class DataServer:
     Args:
         inputs: A file, folder or glob for each setting. Hidden files in folders are not served.
         subset: If given, only this subfolder of `data.path` is served.
+        copy: Whether to keep copies in case the user changes the files. Downloads in the cache never need one.
     """
 
-    def __init__(self, ip: str, inputs: Mapping[str, Path], *, subset: str | None = None) -> None:
+    def __init__(self, ip: str, inputs: Mapping[str, Path], *, subset: str | None = None, copy: bool = True) -> None:
         self._inputs = dict(inputs)
         self._files = {key: input_files(key, path) for key, path in inputs.items()}
         if subset and "data.path" in inputs:
             folder = inputs["data.path"] / subset
             self._files["data.path"] = [file for file in self._files["data.path"] if file.path.is_relative_to(folder)]
-        self._digests: dict[Path, str] = {}
+        self._served = {key: _served_names(inputs[key], files) for key, files in self._files.items()}
+        self._sizes = {file.path: file.n_bytes for _, files in self._served.values() for file in files}
+        self._contents = FrozenFiles(self._sizes, copy=copy and not all(map(is_downloaded, inputs.values())))
         self._server = ThreadedServer(listen(Address(ip, 0)), self._answer, name="trainingkit-data-server")
         self.shared = SharedData(self._server.address, list(inputs))
 
     def describe(self) -> str:
         """Return the number and the size of the files, as in "3 files (1.2 MB)"."""
-        sizes = {file.path.resolve(): file.n_bytes for files in self._files.values() for file in files}
+        sizes = self._sizes
         return f"{len(sizes):,} {'file' if len(sizes) == 1 else 'files'} ({format_bytes(sum(sizes.values()))})"
 
     def warnings(self) -> list[str]:
@@ -209,6 +216,7 @@ class DataServer:
     def close(self) -> None:
         """Stop listening."""
         self._server.close()
+        self._contents.close()
 
     def _answer(self, connection: socket.socket, _peer_ip: str) -> None:
         connection.settimeout(TIMEOUT_S)
@@ -218,29 +226,33 @@ class DataServer:
             _write(connection, _Listing(paths, len(files), sum(sizes.values())))
             first_index: dict[Path, int] = {}
             for index, file in enumerate(files):
-                if file.path not in self._digests:
-                    self._digests[file.path] = _sha256(file.path)
+                if not (digest := self._contents.sha256(file.path)):
+                    name = repr(short_path(file.path))
+                    print_line(f"Warning: A host cannot join, because {name} has changed. Restore the original.")
                 first = first_index.setdefault(file.path, index)
                 same_as = None if first == index else first
-                _write(connection, _Entry(file.name, file.n_bytes, self._digests[file.path], same_as))
+                _write(connection, _Entry(file.name, file.n_bytes, digest, same_as))
             start, offset = _read(requests, _POSITION)
             for file in (files[index] for index in first_index.values() if index >= start):
-                with open(file.path, "rb") as handle:
-                    if (count := file.n_bytes - offset) and connection.sendfile(handle, offset, count) < count:
-                        return
+                for block in self._contents.read(file.path, offset):
+                    connection.sendall(block)
                 offset = 0
 
     def _assign_folders(self, keys: Sequence[str]) -> tuple[dict[str, str], list[DataFile]]:
-        """Give each setting a folder, in which its files keep their names. A glob becomes a folder of its matches."""
+        """Give each setting a folder, and return the settings' paths and all files."""
         paths, files = {}, []
         for number, key in enumerate(dict.fromkeys(keys)):
-            source = self._inputs[key]
-            paths[key] = f"{number}/{source.resolve().name if source.is_dir() else 'files'}"
-            folder = paths[key]
-            if source.is_file():
-                folder, paths[key] = str(number), f"{number}/{source.name}"
-            files += [DataFile(f"{folder}/{each.name}", each.path.resolve(), each.n_bytes) for each in self._files[key]]
+            name, served = self._served[key]
+            paths[key] = f"{number}/{name}"
+            files += [DataFile(f"{number}/{each.name}", each.path, each.n_bytes) for each in served]
         return paths, files
+
+
+def _served_names(source: Path, files: Sequence[DataFile]) -> tuple[str, list[DataFile]]:
+    """Return the name of an input in a download, and its files below that. A glob becomes a folder of its matches."""
+    name = source.resolve().name if source.is_dir() else source.name if source.is_file() else "files"
+    prefix = "" if source.is_file() else f"{name}/"
+    return name, [DataFile(prefix + each.name, each.path.resolve(), each.n_bytes) for each in files]
 
 
 def fetch_data(address: Address, keys: Sequence[str], *, max_bytes: int, show: ShowStatus) -> dict[str, Path]:
@@ -249,7 +261,7 @@ def fetch_data(address: Address, keys: Sequence[str], *, max_bytes: int, show: S
     The data and the model are cached separately, so that a run with other data does not download the model again.
 
     Raises:
-        DataError: If either exceeds `max_bytes`, does not fit on the disk, or does not match its digest.
+        DataError: If either exceeds `max_bytes`, has changed, does not fit on the disk, or does not match its digest.
         DownloadInterrupted: If the connection fails.
         ClusterError: If the member's answer is malformed.
     """
@@ -284,6 +296,12 @@ def _fetch(
         for index in range(listing.files):
             progress(f"Listing the shared {kind}", index / listing.files)
             entries.append(entry := _read(file, _ENTRY))
+            if not entry.sha256:
+                raise DataError(
+                    "A shared file has changed on the other host since the run started.",
+                    found=f"{entry.name.partition('/')[2]!r:.200}",
+                    next_step=f"Restore it there and join again, or join with --{kind} PATH of an original copy.",
+                )
             if (chars := chars + len(entry.name) + len(entry.sha256)) > MAX_LISTING_CHARS:
                 raise ValueError(f"a list of more than {MAX_LISTING_CHARS:,} characters")
         _check_entries(listing, entries, keys)
@@ -373,7 +391,7 @@ def _receive(
             raise DataError(
                 "A downloaded file does not match its SHA-256 digest.",
                 found=repr(entry.name.partition("/")[2]),
-                next_step="Join again. If the file has changed on the other host, restart the run there first.",
+                next_step="Join again. If the file has changed on the other host, restore it there first.",
             )
 
 
