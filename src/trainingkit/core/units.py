@@ -150,6 +150,16 @@ def format_seconds(seconds: float) -> str:
     return f"{minutes // 60} h {minutes % 60:02d} min"
 
 
+def format_rate(bytes_per_s: float) -> str:
+    """Format a rate in Mbit/s or Gbit/s.
+
+    >>> format_rate(12.5e6), format_rate(5.8e9)
+    ('100 Mbit/s', '46.4 Gbit/s')
+    """
+    rate = bytes_per_s * 8e-6
+    return f"{rate:.3g} Mbit/s" if rate < 999.5 else f"{rate / 1000:.3g} Gbit/s"
+
+
 def format_names(names: Sequence[str], shown: int) -> str:
     """List the first names and count the rest, as in "a, b and 3 more"."""
     return ", ".join(names[:shown]) + (f" and {len(names) - shown} more" if len(names) > shown else "")

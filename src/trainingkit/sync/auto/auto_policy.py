@@ -17,7 +17,7 @@ from typing import Any
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
-from trainingkit.core.units import format_seconds
+from trainingkit.core.units import format_rate, format_seconds
 from trainingkit.sync.auto.estimates import JobCosts
 from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, PredictLoad
 from trainingkit.sync.auto.levels import (
@@ -36,7 +36,7 @@ from trainingkit.sync.auto.levels import (
 )
 from trainingkit.sync.auto.link_probe import Network
 from trainingkit.sync.auto.measurement import Measurement, combine_measurements
-from trainingkit.sync.auto.observations import ASSUMED_OVERLAP, LinkMonitor, StepHistory, format_rate
+from trainingkit.sync.auto.observations import ASSUMED_OVERLAP, LinkMonitor, StepHistory
 from trainingkit.sync.auto.policy import AutoSettings, Policy
 from trainingkit.sync.auto.rule import (
     LOCAL_STEPS_MARGIN,

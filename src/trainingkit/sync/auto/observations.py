@@ -119,13 +119,3 @@ class LinkMonitor:
         self._rates, self._got_faster = [], is_faster
         self._long_rates.clear()
         return True
-
-
-def format_rate(bytes_per_s: float) -> str:
-    """Format a rate in Mbit/s or Gbit/s.
-
-    >>> format_rate(12.5e6), format_rate(5.8e9)
-    ('100 Mbit/s', '46.4 Gbit/s')
-    """
-    rate = bytes_per_s * 8e-6
-    return f"{rate:.3g} Mbit/s" if rate < 999.5 else f"{rate / 1000:.3g} Gbit/s"
