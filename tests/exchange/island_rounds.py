@@ -95,11 +95,9 @@ class OneRank:
 class AllRanks:
     """Simulates all ranks of an exchange in one process, with in-memory communicators."""
 
-    def __init__(self, built_as: tuple[str, Islands], **options: Any) -> None:
+    def __init__(self, built_as: tuple[str, Islands], owners: tuple[int, ...] | None = None, **options: Any) -> None:
         exchange, islands = built_as
-        self.ranks = [
-            OneRank(exchange, communicators, **options) for communicators in memory_communicators(exchange, islands)
-        ]
+        self.ranks = [OneRank(exchange, each, **options) for each in memory_communicators(exchange, islands, owners)]
 
     def exchange(self, inputs: Sequence[torch.Tensor], spec: str, weights: Sequence[float] | None = None) -> list[Any]:
         """Run one round without committing it, and return each rank's round object."""

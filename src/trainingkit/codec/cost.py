@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from trainingkit.codec.selections import LowRank
 from trainingkit.codec.size import is_factorized, is_low_rank
 from trainingkit.codec.spec import Spec, parse
+from trainingkit.core.exchange_plan import GATHER, plan_flat_exchange
 
 REFERENCE_FLOPS = 100e9
 
@@ -35,7 +36,7 @@ def cpu_seconds(
         flops_per_s: The speed of a large fp32 matmul on one core.
     """
     spec = parse(spec)
-    is_gathered = ranks <= 2 or is_low_rank(spec)
+    is_gathered = ranks == 1 or plan_flat_exchange(ranks, low_rank=is_low_rank(spec)).algorithm == GATHER
     dense = ENCODE + DECODE * ranks if is_gathered else ENCODE * (1 + 1 / ranks) + DECODE * 2
     total = 0.0
     for rows, columns in shapes:

@@ -89,6 +89,7 @@ REPORTED = {
     "sync.embeddings": "gradients are compressed and exchanged differently from here on",
     "sync.adaptive": "gradients are compressed and exchanged differently from here on",
     "sync.islands": "sums are rounded differently from here on",
+    "sync.owners": "sums may be rounded differently",
     "sync.max_ratio": "the automatic choice of compression may differ from here on",
     "sync.min_density": "the automatic choice of compression may differ from here on",
     "sync.max_every": "the automatic choice of compression may differ from here on",

@@ -5,13 +5,18 @@ A communicator also counts the bytes that this rank sends.
 
 If a tunnel's hub forwards between the ranks, an all-gather uploads each message once and the hub copies it. It is still
 counted as N-1 messages, because that many are downloaded, and the predictions of step time rely on this count.
+
+If only some ranks own shards, messages go point to point. Gloo's all-to-all would contact every peer, also with nothing
+to send, and its broadcast is a tree through hosts that may have no direct link.
 """
 
 from __future__ import annotations
 
+import datetime
 import functools
 import secrets
 import weakref
+from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol
 
@@ -24,10 +29,13 @@ from trainingkit.cluster.network import Address, connect
 from trainingkit.cluster.tunnel.fan_out import FanOut
 from trainingkit.cluster.tunnel.local import REQUEST_S, active_agent
 from trainingkit.compat.distributed import group_timeout_s
+from trainingkit.core.background import in_background
+from trainingkit.core.exchange_plan import MIN_RANKS_FOR_FAN_OUT
 from trainingkit.device import Event, SideStream
 from trainingkit.exchange.timing import WireMeter
 
-MIN_RANKS_FOR_FAN_OUT = 3
+Messages = Sequence[tuple[int, torch.Tensor]]
+"""Pairs of a peer's rank and a [bytes] uint8 tensor."""
 
 
 class Waitable(Protocol):
@@ -51,18 +59,19 @@ class PendingWork:
         self._work = None
 
 
-class _FanOutWork:
-    """An all-gather through the hub, with the methods of `torch.distributed.Work` that the exchange uses."""
+class _ThreadWork:
+    """A transfer that a thread completes, with the methods of `torch.distributed.Work` that the exchange uses."""
 
     def __init__(self, done: Future[None], timeout_s: float) -> None:
         self._done = done
         self._timeout_s = timeout_s
 
-    def wait(self) -> None:
+    def wait(self, timeout: datetime.timedelta | None = None) -> None:
+        timeout_s = self._timeout_s if timeout is None else timeout.total_seconds()
         try:
-            self._done.result(self._timeout_s)
+            self._done.result(timeout_s)
         except TimeoutError:
-            raise RuntimeError(f"Timed out waiting {self._timeout_s:g} s for an all-gather through the hub") from None
+            raise RuntimeError(f"Timed out waiting {timeout_s:g} s for the messages of an exchange") from None
 
     def is_completed(self) -> bool:
         return self._done.done()
@@ -77,18 +86,29 @@ class Communicator:
     Args:
         group: A dedicated group. Every rank issues the same collectives with the same sizes in the same order.
         meter: Times every collective.
+        owners: The ranks that were chosen to own shards, in order. By default every rank owns one.
+        gathers: Whether `all_gather` will be used, for which the hub may need a connection.
     """
 
-    def __init__(self, group: dist.ProcessGroup, meter: WireMeter | None = None) -> None:
+    owners: tuple[int, ...] | None = None
+
+    def __init__(
+        self,
+        group: dist.ProcessGroup,
+        meter: WireMeter | None = None,
+        *,
+        owners: tuple[int, ...] | None = None,
+        gathers: bool = True,
+    ) -> None:
         self.group = group
+        self.owners = owners
         self._meter = meter
         self.rank = dist.get_rank(group)
         self.world_size = dist.get_world_size(group)
         self.sent_bytes = 0
         self._completion_stream = functools.cache(SideStream)
-        self._fan_out = _connect_fan_out(group)
+        self._fan_out = _connect_fan_out(group) if gathers else None
         if self._fan_out is not None:
-            self._timeout_s = group_timeout_s(group)
             weakref.finalize(self, self._fan_out.close)
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
@@ -109,22 +129,44 @@ class Communicator:
         work: Any
         if self._fan_out is not None and received.is_cpu:
             received[self.rank].copy_(sent)
-            work = _FanOutWork(self._fan_out.all_gather([row.numpy().data for row in received]), self._timeout_s)
+            done = self._fan_out.all_gather([row.numpy().data for row in received])
+            work = _ThreadWork(done, group_timeout_s(self.group))
         else:
             work = dist.all_gather(list(received.unbind()), sent, group=self.group, async_op=True)
             self._track(work, sent)
         return self._record_transfer(work, sent.numel() * (self.world_size - 1))
 
+    def send_and_receive(self, sent: Messages, received: Messages, *, is_timed: bool = True) -> Waitable:
+        """Send and receive host tensors point to point. Each peer must name this rank in the same call.
+
+        Args:
+            is_timed: False if the duration says nothing about the link.
+        """
+        works = [dist.irecv(row, group=self.group, group_src=peer) for peer, row in received]
+        works += [dist.isend(row, group=self.group, group_dst=peer) for peer, row in sent]
+        # Gloo's point-to-point works have no future, and a wait that times out closes the connection.
+        done = in_background(functools.partial(_wait_for_all, works), name="exchange-wait")
+        work: Any = _ThreadWork(done, group_timeout_s(self.group))
+        GROUP_SOCKETS.track(work, self.group)
+        return self._record_transfer(work, sum(row.numel() for _, row in sent), is_timed=is_timed)
+
     def _track(self, work: dist.Work | None, sent: torch.Tensor) -> None:
         if work is not None and sent.is_cpu:
             GROUP_SOCKETS.track(work, self.group)
 
-    def _record_transfer(self, work: dist.Work | None, sent_bytes: int) -> dist.Work:
+    def _record_transfer(self, work: dist.Work | None, sent_bytes: int, *, is_timed: bool = True) -> dist.Work:
         assert work is not None
         self.sent_bytes += sent_bytes
-        if self._meter is not None:
+        if self._meter is not None and is_timed:
             self._meter.watch(work, sent_bytes)
         return work
+
+
+def _wait_for_all(works: list[dist.Work | None]) -> None:
+    """Wait for the works, and free them with their buffers before the waiting thread continues."""
+    while works:
+        if (work := works.pop()) is not None:
+            work.wait()
 
 
 def _connect_fan_out(group: dist.ProcessGroup) -> FanOut | None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from trainingkit.cluster.islands import Islands
-from trainingkit.exchange.communicator import Communicator, Waitable
+from trainingkit.exchange.communicator import Communicator, Messages, Waitable
 from trainingkit.exchange.registry import EXCHANGES, Round
 
 Pick = Callable[[torch.Tensor], torch.Tensor]
@@ -24,6 +24,8 @@ class MemoryGroup:
         self.ranks = ranks
         self._calls: dict[int, dict[int, torch.Tensor]] = {}
         self._received: dict[int, int] = {}
+        self.mail: dict[tuple[int, int, int], torch.Tensor] = {}
+        """The point-to-point messages, by call, sender and receiver."""
 
     def post(self, call: int, rank: int, sent: torch.Tensor) -> None:
         """Store a rank's contribution to a collective."""
@@ -43,8 +45,9 @@ class MemoryGroup:
 class MemoryCommunicator(Communicator):
     """A communicator whose other ranks are in this process."""
 
-    def __init__(self, group: MemoryGroup, rank: int) -> None:
+    def __init__(self, group: MemoryGroup, rank: int, owners: tuple[int, ...] | None = None) -> None:
         self.rank = rank
+        self.owners = owners
         self.world_size = group.ranks
         self.sent_bytes = 0
         self._memory = group
@@ -60,6 +63,13 @@ class MemoryCommunicator(Communicator):
         self.sent_bytes += sent.numel() * (self.world_size - 1)
         return self._start_collective(received, sent, lambda row: row)
 
+    def send_and_receive(self, sent: Messages, received: Messages, *, is_timed: bool = True) -> Waitable:
+        """See `Communicator.send_and_receive`."""
+        call, self._calls, mail = self._calls, self._calls + 1, self._memory.mail
+        self.sent_bytes += sum(row.numel() for _, row in sent)
+        mail |= {(call, self.rank, peer): row for peer, row in sent}
+        return _PendingDelivery(lambda: [row.copy_(mail.pop((call, peer, self.rank))) for peer, row in received])
+
     def _start_collective(self, received: torch.Tensor, sent: torch.Tensor, select_data: Pick) -> Waitable:
         call, self._calls = self._calls, self._calls + 1
         self._memory.post(call, self.rank, sent)
@@ -67,21 +77,23 @@ class MemoryCommunicator(Communicator):
 
 
 class _PendingDelivery:
-    def __init__(self, deliver: Callable[[], None]) -> None:
+    def __init__(self, deliver: Callable[[], object]) -> None:
         self._deliver = deliver
 
     def wait(self) -> object:
         return self._deliver()
 
 
-def memory_communicators(exchange: str, islands: Islands) -> list[list[Communicator]]:
-    """Create the communicators of every rank, in rank order."""
+def memory_communicators(
+    exchange: str, islands: Islands, owners: tuple[int, ...] | None = None
+) -> list[list[Communicator]]:
+    """Create the communicators of every rank, in rank order. `owners` is that of `Communicator`."""
     communicators: list[list[Communicator]] = [[] for _ in range(islands.ranks)]
     for grouping in EXCHANGES.get(exchange).groups(islands):
         for ranks in grouping:
             group = MemoryGroup(len(ranks))
             for group_rank, rank in enumerate(ranks):
-                communicators[rank].append(MemoryCommunicator(group, group_rank))
+                communicators[rank].append(MemoryCommunicator(group, group_rank, owners))
     return communicators
 
 

@@ -39,7 +39,7 @@ class Residuals:
     @staticmethod
     def zeros(layout: Layout, device: torch.device = HOST) -> Residuals:
         """Create zero-initialized residuals."""
-        replies = layout.owners_reply and layout.owners > 1
+        replies = layout.owners > 1 if layout.owners_reply is None else layout.owners_reply
         return Residuals(
             own=torch.zeros(layout.padded, dtype=torch.float32, device=device),
             own_next=torch.zeros(layout.padded, dtype=torch.float32, device=device),
@@ -74,13 +74,13 @@ class Layout:
         elements: Number of elements.
         owners: Number of shards, or 1 if every rank decodes everything itself.
         granule: The shard alignment, a common multiple of the granules of all codecs in use.
-        owners_reply: Whether owners re-encode the mean of their shard.
+        owners_reply: Whether this rank re-encodes the mean of a shard. By default it does if there are several.
     """
 
     elements: int
     owners: int
     granule: int
-    owners_reply: bool = True
+    owners_reply: bool | None = None
 
     @property
     def shard(self) -> int:

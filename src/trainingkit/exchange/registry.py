@@ -1,11 +1,13 @@
-"""The base class and registry of exchange algorithms, and the automatic choice between them."""
+"""The base class and registry of exchange algorithms."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
+from trainingkit.core.exchange_plan import HIERARCHICAL, plan_exchange
 from trainingkit.core.registry import Registry
+from trainingkit.core.topology import Topology
 
 if TYPE_CHECKING:
     import torch
@@ -126,24 +128,12 @@ class Replayable(Protocol):
 
 
 EXCHANGES: Registry[type[Round]] = Registry("exchange", "trainingkit.exchange.kinds")
-HIERARCHICAL = "hierarchical"
 
 
 def pick_exchange(
     world_size: int, islands: Islands | None = None, *, low_rank: bool = False, shard_two_ranks: bool = False
 ) -> str:
-    """Choose the best exchange algorithm for the topology.
-
-    Two ranks use all-gather, which sends as many bytes as the sharded exchange but saves one collective and one
-    rounding. Islands use the hierarchical exchange if their sizes allow it. Low-rank factors cannot be sharded, so
-    they always use all-gather.
-
-    Args:
-        shard_two_ranks: Use the sharded exchange for two ranks too. Its result is one message instead of two, which
-            halves what a worker must download to catch up.
-    """
-    if low_rank:
-        return "gather"
-    if islands is not None and EXCHANGES.get(HIERARCHICAL).fits(islands):
-        return HIERARCHICAL
-    return "gather" if world_size == 2 and not shard_two_ranks else "sharded"
+    """Return the name of the exchange for ranks with direct links. See `core.exchange_plan.plan_exchange`."""
+    has_islands = islands is not None and EXCHANGES.get(HIERARCHICAL).fits(islands)
+    options = {"low_rank": low_rank, "has_islands": has_islands, "shard_two_ranks": shard_two_ranks}
+    return plan_exchange(Topology.flat(world_size), **options).algorithm

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
 
 import torch
@@ -24,6 +24,7 @@ from trainingkit.compat.ddp import ddp_process_group, has_comm_hook
 from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.logging import LOG
+from trainingkit.core.topology import Topology
 from trainingkit.core.units import format_names
 from trainingkit.device import is_gpu
 from trainingkit.exchange.timing import StageClock, WireMeter
@@ -101,6 +102,8 @@ def build_sync(
     embeddings: bool | None = None,
     residuals: str = "auto",
     shard_two_ranks: bool = False,
+    topology: Topology | None = None,
+    choose_owners: bool = True,
 ) -> Sync:
     """Build a synchronizer for a DDP model. All ranks must call this before the first forward pass.
 
@@ -122,7 +125,7 @@ def build_sync(
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Also compress embeddings and the output head. By default, only "auto" does.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
-        shard_two_ranks: Use the sharded exchange even for two ranks (`exchange.registry.pick_exchange`).
+        shard_two_ranks, topology, choose_owners: See `core.exchange_plan.plan_exchange`.
 
     Raises:
         ConfigError: If the model is not wrapped in DDP, has sparse gradients or already has a communication hook, or if
@@ -161,10 +164,16 @@ def build_sync(
         make = partial(kind, optimizer=optimizer, group=group, always=hidden)
     elif auto.for_script:
         make = partial(CompressedSync, resumed=ResumedBuckets(ddp_process_group(model)))
-    builder = _CompressionBuilder(
-        model, codec, warmup_steps, timeout_s, normalise, islands, auto, adaptive, embeddings, residuals, tuner, make
+    set_up = partial(
+        set_up_exchange,
+        choice=islands,
+        shard_two_ranks=shard_two_ranks,
+        topology=topology,
+        choose_owners=choose_owners,
     )
-    compressed = replace(builder, shard_two_ranks=shard_two_ranks).build(optimizer)
+    compressed = _CompressionBuilder(
+        model, codec, warmup_steps, timeout_s, normalise, set_up, auto, adaptive, embeddings, residuals, tuner, make
+    ).build(optimizer)
     if optimizer is None or not any(level.local_steps for level in compressed.policy.levels):
         return compressed
     if auto.for_script:
@@ -202,14 +211,13 @@ class _CompressionBuilder:
     warmup_steps: int | None
     timeout_s: float
     normalise: bool
-    islands: IslandChoice
+    set_up: Callable[..., ExchangeSetup]
     auto: AutoSettings
     adaptive: bool
     embeddings: bool | None
     residuals: str
     tuner: Tuner | None
     make: Callable[..., CompressedSync]
-    shard_two_ranks: bool = False
     _codecs: dict[str, Codec] = field(default_factory=dict)
     _compiled: set[tuple[str, bool]] = field(default_factory=set)
 
@@ -235,7 +243,8 @@ class _CompressionBuilder:
         control = new_group(dist.get_process_group_ranks(group), self.timeout_s)
         gradient_bytes = sum(each.numel() * each.element_size() for each in trainable_parameters(ddp))
         with detect_lost_peers():
-            network = probe_network(group, control, gradient_bytes, model_device(ddp), self.auto.link)
+            plan = self._exchange.plan
+            network = probe_network(group, control, gradient_bytes, model_device(ddp), self.auto.link, plan)
         costs = estimate_costs(
             ddp.module,
             control,
@@ -316,15 +325,7 @@ class _CompressionBuilder:
     def _exchange(self) -> ExchangeSetup:
         """The exchange and its communicators, which all ranks create together on first use."""
         low_rank = self.codec != AUTO_CODEC and is_low_rank(self.codec)
-        group = ddp_process_group(self.ddp)
-        return set_up_exchange(
-            group,
-            self.islands,
-            timeout_s=self.timeout_s,
-            meter=self._meter,
-            low_rank=low_rank,
-            shard_two_ranks=self.shard_two_ranks,
-        )
+        return self.set_up(ddp_process_group(self.ddp), timeout_s=self.timeout_s, meter=self._meter, low_rank=low_rank)
 
     def _codec_names(self, levels: Sequence[Level]) -> list[str]:
         """Return the distinct codecs that buckets may use at these compression levels."""

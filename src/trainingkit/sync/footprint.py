@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from trainingkit.codec import Spec
 from trainingkit.codec.size import is_low_rank, message_bytes
+from trainingkit.core.exchange_plan import GATHER, SHARDED, plan_flat_exchange
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.every import Every, EverySpec, parse_every, split_hidden, takes_local_steps
 
@@ -124,6 +125,7 @@ def sync_footprint(
     normalise: bool = False,
     staged: bool = False,
     bucket_mb: float | None = None,
+    owned_share: float | None = None,
 ) -> SyncFootprint:
     """Return the memory of a synchronizer without islands.
 
@@ -131,6 +133,7 @@ def sync_footprint(
         codec: A value of `sync.codec`. For "auto", pass the `setting` of one of its levels.
         ranks: Number of replicas.
         staged: Whether gradients have a loss scale, or are on another device than the residuals.
+        owned_share: The fraction of the gradients that this rank sums. By default all ranks own equal shards.
     """
     codec, hidden = split_hidden(codec)
     elements, local_steps = parameters.elements, takes_local_steps(codec)
@@ -138,10 +141,11 @@ def sync_footprint(
     bucket = min(elements, cap + parameters.largest)
     two_buckets = min(elements, bucket + max(2 * cap, min(bucket, parameters.exempt - parameters.largest)))
     if local_steps:
-        return _local_steps_footprint(parse_every(codec), parameters, ranks, bucket)
+        return _local_steps_footprint(parse_every(codec), parameters, ranks, bucket, owned_share)
     if codec == PLAIN or ranks == 1:
         return SyncFootprint()
-    exchange = _exchange(codec, parameters, ranks, bucket, gathers=ranks == 2 or is_low_rank(codec))
+    algorithm = plan_flat_exchange(ranks, low_rank=is_low_rank(codec)).algorithm
+    exchange = _exchange(codec, parameters, ranks, bucket, algorithm, owned_share)
     normalized = parameters.compressed if normalise else 0
     staging = 4 * two_buckets if staged or parameters.element_bytes != 4 else 0
     weights = parameters.element_bytes * elements if hidden else 0  # the trial weights, and the gradients in flight
@@ -155,7 +159,12 @@ def sync_footprint(
 
 
 def _exchange(
-    codec: str | Spec | None, parameters: SyncedParameters, ranks: int, bucket: int, *, gathers: bool
+    codec: str | Spec | None,
+    parameters: SyncedParameters,
+    ranks: int,
+    bucket: int,
+    algorithm: str,
+    owned_share: float | None,
 ) -> SyncFootprint:
     """Return the memory of the residuals and messages, without the pending copy of this rank's residual."""
     residual = RESIDUAL_BYTES * parameters.elements
@@ -164,22 +173,27 @@ def _exchange(
         message = message_bytes(codec, parameters.compressed) + 2 * parameters.exempt
         largest = min(message, message_bytes(codec, bucket) + 2 * min(parameters.largest, parameters.exempt))
     # Gloo's all-gather receives into a temporary copy of its output.
-    if gathers:
+    if algorithm == GATHER:
         return SyncFootprint(state=residual, messages=ranks * (message + largest), saved=residual)
+    shards = 1 if owned_share is None else ranks * owned_share  # in units of an equal shard
     return SyncFootprint(
-        state=residual + 2 * residual // ranks,
-        working=4 * bucket // ranks + 2 * largest,
-        messages=2 * message + largest,
-        saved=residual + residual // ranks,
+        state=residual + int(2 * residual * shards) // ranks,
+        working=int(4 * bucket * shards) // ranks + 2 * largest,
+        messages=int((1 + max(1, shards)) * message) + largest,
+        saved=residual + int(residual * shards) // ranks,
     )
 
 
-def _local_steps_footprint(spec: EverySpec, parameters: SyncedParameters, ranks: int, bucket: int) -> SyncFootprint:
+def _local_steps_footprint(
+    spec: EverySpec, parameters: SyncedParameters, ranks: int, bucket: int, owned_share: float | None
+) -> SyncFootprint:
     every = spec.every
     if ranks == 1 and every.is_mean:
         return SyncFootprint()
-    gathers = every.exchange == "gather" or (ranks == 2 and every.exchange != "sharded")
-    exchange = _exchange(spec.codec, parameters, ranks, bucket, gathers=gathers) if ranks > 1 else SyncFootprint()
+    algorithm = every.exchange if every.exchange in (GATHER, SHARDED) else plan_flat_exchange(ranks).algorithm
+    exchange = (
+        _exchange(spec.codec, parameters, ranks, bucket, algorithm, owned_share) if ranks > 1 else SyncFootprint()
+    )
     fragments_in_flight = every.lag * every.fragments // every.steps + 1
     in_flight = min(
         parameters.elements, fragments_in_flight * parameters.elements // every.fragments + parameters.largest

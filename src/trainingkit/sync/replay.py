@@ -34,13 +34,14 @@ class GradientDecoder:
         self, model: nn.Module, wire_format: Sequence[Any], ranks: int, moment: Mapping[str, torch.Tensor]
     ) -> None:
         exchange, _, names, *flags = wire_format
+        owners = next((flag["owners"] for flag in flags if isinstance(flag, dict)), ranks)
         self._matrices = {name: Codec(name) for name in names}
         codecs = Codecs(self._matrices, Codec(EXEMPT_CODEC), exchange)
         compressed = compressed_names(model, with_embeddings="embeddings" in flags)
         self._sizes = {name: parameter.numel() for parameter, name in parameter_names(model).items()}
         self._buckets = Buckets(
             codecs,
-            _make_stub_communicators(ranks),
+            _make_stub_communicators(ranks, owners),
             compressed,
             clock=StageClock(),
             weight=float,
@@ -86,7 +87,7 @@ def apply_round(
             Codec(matrices),
             Codec(exempt),
             exchange,
-            _make_stub_communicators(len(messages)),
+            _make_stub_communicators(len(messages), len(messages)),
             compressed,
             {},
             StageClock(),
@@ -107,6 +108,6 @@ def apply_round(
             stored.copy_(view)
 
 
-def _make_stub_communicators(ranks: int) -> list[Communicator]:
+def _make_stub_communicators(ranks: int, owners: int) -> list[Communicator]:
     """Return stand-ins for the communicators of an exchange. Decoding reads only their sizes."""
-    return [cast(Communicator, SimpleNamespace(rank=0, world_size=ranks))] * 2
+    return [cast(Communicator, SimpleNamespace(rank=0, world_size=ranks, owners=tuple(range(owners))))] * 2

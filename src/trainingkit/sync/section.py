@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, get_args
+from typing import Any, ClassVar, Literal, get_args
 
 from pydantic import Field, field_validator, model_validator
 
@@ -35,6 +35,8 @@ RESIDUAL_PLACES = get_args(ResidualPlace)
 class SyncSection(Section):
     """How ranks exchange gradients or weights."""
 
+    OLDER_DEFAULTS: ClassVar = {"owners": "all"}
+
     codec: str = Field(
         default=AUTO_CODEC,
         description="gradient compression, for example 'all|int4(block=64)'; 'auto': by link speed; 'none': plain DDP",
@@ -64,6 +66,11 @@ class SyncSection(Section):
         default=AUTO_ISLANDS,
         description="which ranks share a fast network, such as [[0, 1], [2, 3]]; 'auto': measured, from four ranks on "
         "several hosts; 'off': no groups",
+    )
+    owners: Literal["auto", "all"] = Field(
+        default="auto",
+        description="which of three or more invited hosts sum a shard of the gradients; 'auto': the reachable ones "
+        "with the best links",
     )
     max_ratio: float | None = Field(
         default=None,

@@ -27,13 +27,15 @@ from trainingkit.codec import Codec
 from trainingkit.codec.loading import load_kernels
 from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.exchange_plan import HIERARCHICAL, ExchangePlan, plan_exchange
 from trainingkit.core.logging import LOG
+from trainingkit.core.topology import Topology
 from trainingkit.core.units import format_bytes
 from trainingkit.device import is_gpu, unreserved_bytes
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.parts import HOST
 from trainingkit.exchange.queue import OrderedQueue
-from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, pick_exchange
+from trainingkit.exchange.registry import EXCHANGES
 from trainingkit.exchange.timing import StageClock, WireMeter
 from trainingkit.sync.control import max_over_ranks, next_group_key
 from trainingkit.sync.footprint import device_bytes_per_parameter
@@ -63,6 +65,7 @@ class ExchangeSetup:
 
     Args:
         exchange: The algorithm's registered name.
+        plan: The plan on the hosts' topology, or on direct and equal links if that is not known.
         islands: The islands. A flat exchange has a single island with all ranks.
         reason: A sentence for the user that explains the choice of islands.
     """
@@ -71,10 +74,12 @@ class ExchangeSetup:
     communicators: list[Communicator]
     islands: Islands
     reason: str
+    plan: ExchangePlan
 
     def describe(self) -> dict[str, object]:
-        """Return the islands and the reason for them, for the report and the decision log."""
-        return {"islands": [list(group) for group in self.islands.groups], "islands_reason": self.reason}
+        """Return the islands, the reason for them and any chosen owners, for the report and the decision log."""
+        owners = {"owners": list(self.plan.owners)} if self.plan.has_few_owners else {}
+        return {"islands": [list(group) for group in self.islands.groups], "islands_reason": self.reason, **owners}
 
 
 @dataclass(frozen=True)
@@ -120,6 +125,8 @@ def set_up_exchange(
     meter: WireMeter | None,
     low_rank: bool = False,
     shard_two_ranks: bool = False,
+    topology: Topology | None = None,
+    choose_owners: bool = True,
 ) -> ExchangeSetup:
     """Find the islands, choose the exchange and create its communicators. All ranks must call this.
 
@@ -128,15 +135,27 @@ def set_up_exchange(
         timeout_s: Timeout of one collective.
         meter: Measures the compressed traffic. Traffic within an island is not counted.
         low_rank: Whether a codec sends low-rank factors. They cannot be sharded, so every rank gathers them all.
-        shard_two_ranks: See `pick_exchange`.
+        shard_two_ranks, choose_owners: See `plan_exchange`.
+        topology: The invited hosts of the group's ranks.
 
     Raises:
         ConfigError: If the islands do not match the group's ranks, or are given with `low_rank`.
     """
-    detected = _require_flat_topology(group, choice) if low_rank else choose_islands(group, choice, timeout_s=timeout_s)
-    exchange = pick_exchange(
-        detected.islands.ranks, detected.islands, low_rank=low_rank, shard_two_ranks=shard_two_ranks
+    choose_owners = choose_owners and topology is not None and topology.slowest_upload is not None
+    if low_rank:
+        detected = _require_flat_topology(group, choice)
+    elif topology is not None and choose_owners and choice == AUTO_ISLANDS:
+        detected = _islands_of_hosts(topology)
+    else:
+        detected = choose_islands(group, choice, timeout_s=timeout_s)
+    plan = plan_exchange(
+        topology or Topology.flat(detected.islands.ranks),
+        low_rank=low_rank,
+        has_islands=EXCHANGES.get(HIERARCHICAL).fits(detected.islands),
+        shard_two_ranks=shard_two_ranks,
+        choose_owners=choose_owners,
     )
+    exchange = plan.algorithm
     if len(detected.islands.groups) > 1 and exchange != HIERARCHICAL:
         reason = f"the islands {detected.islands} are of different sizes or of one rank each, so there is one level"
         detected = DetectedIslands(Islands.flat(detected.islands.ranks), f"{reason} ({detected.reason})")
@@ -153,10 +172,12 @@ def set_up_exchange(
         Communicator(
             _new_subgroup(group, grouping, timeout_s, on_device=number == on_device),
             meter if number in across else None,
+            owners=plan.owners if choose_owners and exchange != HIERARCHICAL else None,
+            gathers=number == 0 or not plan.has_few_owners,  # "auto" gathers low-rank factors on the first
         )
         for number, grouping in enumerate(groups)
     ]
-    return ExchangeSetup(exchange, communicators, detected.islands, detected.reason)
+    return ExchangeSetup(exchange, communicators, detected.islands, detected.reason, plan)
 
 
 def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s: float) -> DetectedIslands:
@@ -187,6 +208,14 @@ def choose_islands(group: dist.ProcessGroup, choice: IslandChoice, *, timeout_s:
         return probe_islands(measuring)
     finally:
         dist.destroy_process_group(measuring)
+
+
+def _islands_of_hosts(topology: Topology) -> DetectedIslands:
+    """Make each invited host an island. Measuring all pairs would load the hub with the square of their number."""
+    groups = [host.ranks for host in topology.hosts if host.ranks]
+    if len(groups) == topology.ranks:
+        return DetectedIslands(Islands.flat(topology.ranks), "each invited host has one rank")
+    return DetectedIslands(Islands.from_groups(groups), "each invited host is an island")
 
 
 def _require_flat_topology(group: dist.ProcessGroup, choice: IslandChoice) -> DetectedIslands:

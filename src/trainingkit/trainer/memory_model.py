@@ -120,6 +120,7 @@ class MemoryModel:
         on_gpu: bool,
         compute: str,
         moments: Moments | None = None,
+        owned_share: float | None = None,
     ) -> MemoryModel:
         """Estimate a model's memory without reading or changing its weights.
 
@@ -128,15 +129,16 @@ class MemoryModel:
             ranks: The number of replicas.
             compute: The dtype of matmuls: "fp32", "bf16" or "fp16".
             moments: By default, every trainable parameter has two, as in AdamW.
+            owned_share: See `sync_footprint`.
         """
         sizes = ParameterBytes(model, config)
         blocks = model_blocks(model, outline_model(model))
         frozen = sizes.weights(each for each in model.parameters() if not each.requires_grad)
         frozen += sum(each.nbytes for each in model.buffers())
         trained, states = sizes.weights(sizes.trainable.values()), sum(sizes.states(moments).values())
-        sync = sizes.exchange(ranks, initial_codec(config.sync, on_gpu=on_gpu), on_gpu=on_gpu)
+        sync = sizes.exchange(ranks, initial_codec(config.sync, on_gpu=on_gpu), on_gpu=on_gpu, owned_share=owned_share)
         exchange = sync.beside_model + (sync.state if config.sync.residuals == "device" or not on_gpu else 0)
-        full = sizes.exchange(ranks, initial_codec(config.sync, on_gpu=False), on_gpu=on_gpu)
+        full = sizes.exchange(ranks, initial_codec(config.sync, on_gpu=False), on_gpu=on_gpu, owned_share=owned_share)
         wanted = full.beside_model + (0 if on_gpu and config.sync.residuals == "host" else full.state + full.working)
         wanted += 2 * trained if ranks > 1 and config.sync.codec == AUTO_CODEC else 0
         streamed = sizes.streamable()
@@ -288,7 +290,7 @@ class ParameterBytes:
             return decoding
         return 8 * min(sum(counts), max(largest, UPDATE_CHUNK)) + max(decoding, ROUNDING_BYTES * largest)
 
-    def exchange(self, replicas: int, level: Level, *, on_gpu: bool) -> SyncFootprint:
+    def exchange(self, replicas: int, level: Level, *, on_gpu: bool, owned_share: float | None = None) -> SyncFootprint:
         """Return the memory of the synchronizer at a compression level."""
         section, counts = self._config.sync, {name: self._elements[p] for name, p in self.trainable.items()}
         if not counts:
@@ -303,6 +305,7 @@ class ParameterBytes:
             normalise=level.normalise,
             staged=self._config.precision.compute == "fp16" or (on_gpu and section.residuals != "device"),
             bucket_mb=section.bucket_mb,
+            owned_share=owned_share,
         )
 
 

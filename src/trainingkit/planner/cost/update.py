@@ -7,6 +7,8 @@ from functools import lru_cache
 
 from trainingkit.codec.size import is_low_rank, matrix_bytes, message_bytes
 from trainingkit.codec.spec import parse
+from trainingkit.core.exchange_plan import plan_flat_exchange
+from trainingkit.core.ring import ring_bytes
 from trainingkit.planner.cluster.spec import Cluster
 from trainingkit.planner.cost.chip import job_chip, stream_seconds
 from trainingkit.planner.cost.network import Group, axis_group, gather_seconds, reduce_seconds, tied_seconds
@@ -189,11 +191,13 @@ def bytes_per_parameter(job: TrainingJob, layout: Layout) -> float:
     exempt = (counts.small + (0 if job.compress_embeddings else counts.embeddings)) / counts.parameters
     if not is_low_rank(layout.codec):
         return exempt * BF16_BYTES + (1 - exempt) * _codec_bytes_per_value(layout.codec)
-    # A typical matrix of a transformer or adapter. All-gather sends replicas / 2 times as much as a ring.
+    # A typical matrix of a transformer or adapter. The callers assume a ring, and factors need more traffic than that.
     hidden = getattr(job.model, "hidden", TYPICAL_HIDDEN)
     rows, columns = job.lora_rank or hidden, max(1, 2 * hidden // layout.tp)
     matrices = matrix_bytes(parse(layout.codec), rows, columns) / (rows * columns)
-    return (exempt * BF16_BYTES + (1 - exempt) * matrices) * max(1.0, layout.replicas / 2)
+    replicas = max(2, layout.replicas)
+    traffic = plan_flat_exchange(replicas, low_rank=True).messages_per_rank / ring_bytes(1.0, replicas)
+    return (exempt * BF16_BYTES + (1 - exempt) * matrices) * traffic
 
 
 def input_embedding_share(job: TrainingJob, layout: Layout) -> float:

@@ -110,7 +110,7 @@ class AutoPolicy(Policy):
         self._settings = settings
         self._network = network
         self._costs = costs
-        self._load = load
+        self._predict_load = load
         self._rows_exchange = rows_exchange
         self._prepare = prepare
         self._embeddings = embeddings
@@ -168,7 +168,7 @@ class AutoPolicy(Policy):
         Raises:
             RuntimeError: If another rank has failed.
         """
-        self._load = load or self._load
+        self._predict_load = load or self._predict_load
         if self._unrecorded:
             self._record(LevelChange(step - 1, self._schedule.latest, self._unrecorded))
             self._unrecorded = ""
@@ -346,10 +346,12 @@ class AutoPolicy(Policy):
     def _detect_change(self, combined: Measurement) -> str:
         """Return what has changed since the last decision, or ""."""
         level, before = self._schedule.latest, self.link
-        sent_bytes = self._load(replace(level, hidden=False)).sent_bytes
-        if self._monitor.observe(combined, sent_bytes, at_once=level.hidden or level.local_steps):
+        load = self._load(replace(level, hidden=False))
+        stretched = replace(combined, rate=load.stretch * combined.rate)
+        if self._monitor.observe(stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
-        if _differ_significantly(plain_bytes := self._load(self.levels[0]).sent_bytes, self._decided_bytes):
+        plain = self._load(self.levels[0])
+        if _differ_significantly(plain_bytes := plain.stretch * plain.sent_bytes, self._decided_bytes):
             self._decided_bytes = plain_bytes
             return "the trainable parameters have changed"
         if self._stable_steps >= STABLE_STEPS and not self._limits_lifted and any(self._limits().values()):
@@ -414,6 +416,9 @@ class AutoPolicy(Policy):
         default = (1 if settings.for_script else RELEASED_MAX_EVERY) if self._from_first_release else MAX_EVERY
         max_every = (settings.max_every or default) if local_steps and not self._no_local_steps else 1
         return [level for level in all_levels(max_every) if level in self.levels and within_limits(level, **limits)]
+
+    def _load(self, level: Level) -> ExchangeLoad:
+        return self._network.route(level, self._predict_load(level))
 
     def _load_with_codec_time(self, level: Level) -> ExchangeLoad:
         return replace(self._load(level), code_s=self._code_scale * self._costs.code_s(level))

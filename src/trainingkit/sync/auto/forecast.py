@@ -63,10 +63,11 @@ class ExchangeLoad:
         trips: Number of sequential collectives per bucket.
         code_s: Seconds of encoding and decoding.
         ready: When each bucket is ready, as a fraction of `ComputeWindow.hide_s`. Evenly spaced by default.
-        stretch: Slowdown factor for a traffic pattern that does not saturate the link.
+        stretch: Slowdown factor for a traffic pattern that does not saturate the link, or that loads another more.
         every: Steps between exchanges.
         lag: Steps between starting and applying a sync round.
         apply_s: Seconds per round that the training thread spends computing and applying updates.
+        ddp_trips: The delays of the all-reduce in which DDP finds unused parameters. A hidden exchange has none.
     """
 
     bucket_bytes: tuple[float, ...]
@@ -77,6 +78,7 @@ class ExchangeLoad:
     every: int = 1
     lag: int = 0
     apply_s: float = 0.0
+    ddp_trips: int = 0
 
     @property
     def sent_bytes(self) -> float:
@@ -151,7 +153,7 @@ def _forecast_every_step(window: ComputeWindow, link: Link, load: ExchangeLoad) 
         ready_s = hide_s * (load.ready[index] if load.ready else index / last if last else 1.0)
         free_s = max(free_s, ready_s) + sent / rate
     tail_s = load.code_s / max(1, len(load.bucket_bytes))
-    exposed_s = max(0.0, free_s + load.trips * link.latency_s + tail_s - hide_s)
+    exposed_s = max(load.ddp_trips * link.latency_s, free_s + load.trips * link.latency_s + tail_s - hide_s)
     return Forecast(window.compute_s + stolen_s + exposed_s, exposed_s)
 
 

@@ -2,20 +2,25 @@
 
 The probe times a few all-reduces on DDP's own process group, which on GPUs is the path that NCCL takes. It needs about
 a second on a slow link and milliseconds on a fast one. Nothing is measured if all ranks are on one host.
+
+Three or more invited hosts have measured each host's link already (`cluster.probe.links`). The slowest uplink then
+stands for the link, and each level's traffic is stretched to the time that its `ExchangePlan` takes.
 """
 
 from __future__ import annotations
 
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.probe.collectives import measure_growing_all_reduces
+from trainingkit.core.exchange_plan import HIERARCHICAL, ExchangePlan, plan_exchange
 from trainingkit.core.ring import ring_bytes
-from trainingkit.sync.auto.forecast import Link
+from trainingkit.sync.auto.forecast import ExchangeLoad, Link
+from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.control import RowExchange
 
 MAX_PROBE_BYTES = 16 << 20
@@ -30,13 +35,15 @@ class Network:
 
     Args:
         hosts: An ID of each rank's host.
-        plain_bytes: Bytes that each rank sends in an uncompressed exchange.
+        plain_bytes: Bytes that each rank sends in an uncompressed exchange, stretched if a hub forwards them.
         link: The measured link, or None if all ranks are on one host.
+        plan: The compressed exchange, if each host's link has been measured.
     """
 
     hosts: tuple[int, ...] = (0,)
     plain_bytes: float = 0.0
     link: Link | None = None
+    plan: ExchangePlan | None = None
 
     @property
     def ranks(self) -> int:
@@ -52,6 +59,18 @@ class Network:
         """Return whether a link of this rate is too slow for an uncompressed exchange."""
         return bytes_per_s < FAST_RATE and self.plain_bytes > SLOW_EXCHANGE_S * bytes_per_s
 
+    def route(self, level: Level, load: ExchangeLoad) -> ExchangeLoad:
+        """Return a level's traffic with the delays and the busiest link of its exchange on this network."""
+        if self.plan is None:
+            return load
+        plan, ring = self.plan, plan_exchange(self.plan.topology, compressed=False)
+        if level.codec == PLAIN:
+            plan = ring
+        elif level.low_rank and plan.algorithm != HIERARCHICAL:
+            plan = plan_exchange(plan.topology, low_rank=True)
+        stretch = _stretch(plan, len(load.bucket_bytes))
+        return replace(load, trips=plan.trips, stretch=stretch, ddp_trips=ring.trips)
+
 
 def probe_network(
     group: dist.ProcessGroup,
@@ -59,6 +78,7 @@ def probe_network(
     gradient_bytes: int,
     device: torch.device,
     known: Link | None = None,
+    plan: ExchangePlan | None = None,
 ) -> Network:
     """Count the hosts and measure the link between them. All ranks must call this.
 
@@ -68,6 +88,7 @@ def probe_network(
         gradient_bytes: The size of the model's gradients, which no transfer exceeds.
         device: The device of the gradients.
         known: A link measured earlier, which replaces the measurement.
+        plan: The compressed exchange. If its topology has rates, they replace the measurement and `known`.
     """
     values = RowExchange(control, 1)
     hosts = tuple(map(int, _gather_scalar(values, zlib.crc32(host_key().encode()))))
@@ -75,12 +96,20 @@ def probe_network(
     plain_bytes = ring_bytes(gradient_bytes, ranks)
     if len(set(hosts)) == 1:
         return Network(hosts, plain_bytes)
+    if plan is not None and (rate := plan.topology.slowest_upload):
+        stretch = _stretch(plan_exchange(plan.topology, compressed=False), 1)
+        return Network(hosts, stretch * plain_bytes, Link(rate, plan.topology.latency_s), plan)
     if known is not None:
         return Network(hosts, plain_bytes, known)
     size, seconds, latency_s = measure_growing_all_reduces(
         group, min(gradient_bytes, MAX_PROBE_BYTES), device, lambda own_s: min(_gather_scalar(values, own_s))
     )
     return Network(hosts, plain_bytes, Link(ring_bytes(size, ranks) / seconds, latency_s / (ranks - 1) / 2))
+
+
+def _stretch(plan: ExchangePlan, buckets: int) -> float:
+    """Return how many times as long an exchange takes as one rank's bytes need on the slowest uplink."""
+    return plan.transfer_s(1.0, buckets) * (plan.topology.slowest_upload or 1.0) / plan.messages_per_rank
 
 
 def _gather_scalar(exchange: RowExchange, value: float) -> list[float]:

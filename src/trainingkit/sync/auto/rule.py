@@ -99,7 +99,8 @@ def choose_level(
     cost_s = partial(_penalized_step_s, local_steps_margin=local_steps_margin)
     best = _choose_gradient_level([each for each in options if not is_last_resort(each.level)])
     if pretraining is not None:
-        int4_s = loads[int4].sent_bytes / link.bytes_per_s if (int4 := Level(START_CODEC)) in loads else 0.0
+        int4 = loads.get(Level(START_CODEC))
+        int4_s = int4.sent_bytes * int4.stretch / link.bytes_per_s if int4 is not None else 0.0
         if best is not None and best.forecast.fits and int4_s < MIN_WIRE_SHARE * window.compute_s:
             options = [each for each in options if not is_last_resort(each.level)]
         options = [replace(each, extra_steps=pretraining.extra_steps(each.level, loads)) for each in options]

@@ -77,7 +77,7 @@ class BucketPart:
     Args:
         segments: One segment per parameter, in order.
         direct_elements: Minimum length for encoding a segment in place.
-        owners_reply: Whether shard owners re-encode the mean.
+        owners_reply: See `Layout`.
         normalise: Divide elements and residuals by the root of their second moment (`SecondMoment`).
         device: Where the residuals are kept and the codec runs.
         matrix: The shape of the part's only parameter, if a codec needs it (`codec.low_rank`).
@@ -95,7 +95,7 @@ class BucketPart:
         owners: int,
         granule: int,
         direct_elements: int = DIRECT_ELEMENTS,
-        owners_reply: bool = True,
+        owners_reply: bool | None = None,
         normalise: bool = False,
         device: torch.device = HOST,
         matrix: tuple[int, int] | None = None,

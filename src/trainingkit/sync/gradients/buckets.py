@@ -18,12 +18,13 @@ from trainingkit.codec import Codec, Spec
 from trainingkit.codec.low_rank import matrix_codec
 from trainingkit.codec.size import is_factorized
 from trainingkit.compat.ddp import GradBucket
+from trainingkit.core.exchange_plan import HIERARCHICAL, plan_flat_exchange
 from trainingkit.core.logging import LOG
 from trainingkit.core.ring import ring_bytes
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.messages import HEADER_BYTES
 from trainingkit.exchange.parts import HOST, Layout, Part
-from trainingkit.exchange.registry import EXCHANGES, HIERARCHICAL, Replayable, Role, Round, pick_exchange
+from trainingkit.exchange.registry import EXCHANGES, Replayable, Role, Round
 from trainingkit.exchange.timing import StageClock
 from trainingkit.sync.auto.bucket_formats import NO_MATRICES, BucketId
 from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad
@@ -252,8 +253,16 @@ class Buckets:
         self._unassigned = to_gradient_units(self._unassigned)
 
     def loads(self, shapes: Sequence[BucketShape], levels: Sequence[Level], ranks: int) -> list[ExchangeLoad]:
-        """Return the traffic that each compression level would cause for these buckets. Codec time is left at zero."""
+        """Return the traffic that each compression level would cause for these buckets. Codec time is left at zero.
+
+        It is equal on all ranks. If only some own shards, it is the traffic of the others.
+        """
         return [self._exchange_load(shapes, level, ranks) for level in levels]
+
+    def sent_bytes(self, shapes: Sequence[BucketShape], level: Level) -> int:
+        """Return the bytes that this rank sends in one compressed exchange."""
+        scheme = self._scheme_of(level)
+        return sum(scheme.role.copies * self._message_bytes(shape, level, scheme) for shape in shapes)
 
     def state(self) -> dict[str, Any]:
         """Return views of all residuals by name, including loaded ones whose bucket does not exist yet."""
@@ -275,7 +284,8 @@ class Buckets:
         """Return how buckets are split and exchanged at `level`. With islands, matrices are never factorized."""
         name, communicators, low_rank = self._codecs.exchange, self._communicators, None
         if level is not None and level.low_rank and name != HIERARCHICAL:
-            name, communicators = pick_exchange(communicators[0].world_size, low_rank=True), communicators[:1]
+            name = plan_flat_exchange(communicators[0].world_size, low_rank=True).algorithm
+            communicators = communicators[:1]
             low_rank = self._codecs.matrices[level.codec].spec
         kind = EXCHANGES.get(name)
         return _Scheme(low_rank, kind, communicators, kind.role(communicators))
@@ -285,7 +295,9 @@ class Buckets:
             sent = tuple(ring_bytes(shape.element_bytes * sum(shape.sizes.values()), ranks) for shape in shapes)
             return ExchangeLoad(sent, 1, 0.0)
         scheme = self._scheme_of(level)
-        sent = tuple(float(scheme.role.copies * self._message_bytes(shape, level, scheme)) for shape in shapes)
+        has_few_owners = scheme.low_rank is None and 0 < len(scheme.communicators[0].owners or ()) < ranks
+        copies = scheme.role.shards if has_few_owners else scheme.role.copies
+        sent = tuple(float(copies * self._message_bytes(shape, level, scheme)) for shape in shapes)
         if not level.local_steps:
             return ExchangeLoad(sent, scheme.role.trips, 0.0)
         apply_s = APPLY_S_PER_ELEMENT * sum(sum(shape.sizes.values()) for shape in shapes)
@@ -332,7 +344,8 @@ class Buckets:
             )
             for plan in plans
         ]
-        dropped = sum(load_residuals(part, self.owner, self._unassigned) for part in parts)
+        ranks = self._communicators[0].world_size if self._communicators[0].owners else 0
+        dropped = sum(load_residuals(part, self.owner, self._unassigned, fold_ranks=ranks) for part in parts)
         if dropped:
             LOG.warning(
                 "%d residuals of %s and others were dropped: another rank sums these values since the buckets changed",

@@ -21,11 +21,11 @@ from torch.nn.parallel import DistributedDataParallel
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.compat.ddp import GradBucket, after_backward, before_ddp_waits, ddp_process_group
 from trainingkit.compat.tensors import current_backward
+from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import device_clock
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import STAGES, OrderedQueue
-from trainingkit.exchange.registry import HIERARCHICAL
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.bucket_formats import BucketFormats
 from trainingkit.sync.auto.levels import PLAIN, FormatChoice, LevelChange
@@ -299,10 +299,12 @@ class CompressedSync(Sync):
 
     @property
     def wire_format(self) -> list[Any]:
-        """The settings that determine the layout of recorded messages: exchange, granule, codecs and embeddings."""
+        """The settings that determine the layout of recorded messages: exchange, granule, codecs, and flags."""
         codecs = sorted(self.policy.journal_codecs or self._codecs.matrices)
         layout = [self._codecs.exchange, self._codecs.granule, codecs]
-        return [*layout, "embeddings"] if self._embeddings else layout
+        owners = len(self._communicators[0].owners or ())
+        layout += ["embeddings"] if self._embeddings else []
+        return [*layout, {"owners": owners}] if 0 < owners < self.ranks else layout
 
     def replay_gradients(self, messages: Iterable[BucketMessages]) -> dict[str, torch.Tensor]:
         """Reconstruct one step's mean gradients, by name, from its recorded messages."""

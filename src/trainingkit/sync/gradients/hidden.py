@@ -427,8 +427,7 @@ class HiddenSync(CompressedSync):
         assert self._buffers is not None
         key, known = (self.level, self._embeddings), self._buffers.wire_bytes
         if key not in known:
-            (load,) = self._buckets.loads(self._policy_feed.shapes, [self.level], self.ranks)
-            known[key] = round(sum(load.bucket_bytes))
+            known[key] = self._buckets.sent_bytes(self._policy_feed.shapes, self.level)
         return known[key]
 
     def _resend(self, unfinished: Mapping[str, Any], unsent: Mapping[str, Any]) -> None:

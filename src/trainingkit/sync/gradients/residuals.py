@@ -66,13 +66,17 @@ def on_host(state: Any, *, copy: bool) -> Any:
     return state
 
 
-def load_residuals(part: BucketPart, rank: int, state: ResidualState) -> int:
+def load_residuals(part: BucketPart, rank: int, state: ResidualState, *, fold_ranks: int = 0) -> int:
     """Copy a state's residuals and second moments into a part. Parameters missing from the state are unchanged.
+
+    Args:
+        fold_ranks: The number of ranks, if the owners may have changed. `answer` elements that this rank no longer owns
+            are then added to its own residuals instead of being dropped.
 
     Returns:
         The number of `answer` elements that were dropped because this rank no longer owns them.
     """
-    dropped = 0
+    dropped, own_device = 0, part.residuals.own.device
     for index, segment in enumerate(part.segments):
         if segment.name in state["own"]:
             part.residuals.own[segment.part_slice] = state["own"][segment.name]
@@ -81,7 +85,12 @@ def load_residuals(part: BucketPart, rank: int, state: ResidualState) -> int:
             part.moment.load(index, moments(state)[segment.name])
         target = _answer_piece(part, segment, rank)
         for start, values in state["answer"].get(segment.name, ()):
-            dropped += values.numel() - (_copy_overlap(*target, start, values) if target is not None else 0)
+            if fold_ranks and (target is None or (target[0], len(target[1])) != (start, len(values))):
+                part.residuals.own[segment.part_slice][start : start + len(values)] += fold_ranks * values.to(
+                    own_device
+                )
+            else:
+                dropped += values.numel() - (_copy_overlap(*target, start, values) if target is not None else 0)
     return dropped
 
 

@@ -321,6 +321,12 @@ class ModelBucket:
             part.put(mean, 1.0)
         return mean
 
+    @property
+    def fold_ranks(self) -> int:
+        """The argument of that name for `load_residuals`."""
+        first = self._wire and self._wire.communicators[0]
+        return first.world_size if first and first.owners else 0
+
     def _decay_residuals(self, part: BucketPart) -> None:
         for residual in (part.residuals.own, part.residuals.reply):
             if residual is not None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -16,6 +17,7 @@ from trainingkit.cluster.islands import Islands
 from trainingkit.codec import Codec
 from trainingkit.compat.ddp import ddp_process_group
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.topology import Topology
 from trainingkit.exchange import EXCHANGES
 from trainingkit.exchange.communicator import Communicator
 from trainingkit.exchange.queue import STAGES, OrderedQueue
@@ -32,6 +34,7 @@ from trainingkit.sync.parameters import compressed_names, trainable_by_name, tra
 from trainingkit.sync.section import AUTO_ISLANDS, IslandChoice
 from trainingkit.sync.transport import (
     EXEMPT_CODEC,
+    ExchangeSetup,
     RoundTransport,
     StatePlacement,
     codec_device,
@@ -60,6 +63,8 @@ def build_local_steps(
     tuner: Tuner | None = None,
     embeddings: bool = False,
     residuals: str = "auto",
+    topology: Topology | None = None,
+    choose_owners: bool = True,
 ) -> Sync:
     """Build a synchronizer for local steps, starting from rank 0's weights. All ranks must call this.
 
@@ -75,6 +80,7 @@ def build_local_steps(
         tuner: Chooses codec kernels by timing them. Without it they are chosen in a fixed order.
         embeddings: Equivalent to `embeddings=true` in the codec string.
         residuals: Where a model on a GPU keeps its residuals: "device", "host" or "auto" (`sync.transport`).
+        topology, choose_owners: See `core.exchange_plan.plan_exchange`.
 
     Raises:
         ConfigError: If the optimizer is missing, the codec string or a dtype is unsupported, the model has fewer layers
@@ -99,8 +105,9 @@ def build_local_steps(
         align_model(inner, group, buffers=True)
         if isinstance(model, DistributedDataParallel):
             skip_constant_buffers(model)
+        set_up = partial(set_up_exchange, choice=islands, meter=None, topology=topology, choose_owners=choose_owners)
         wire = _build_transport(
-            spec, inner, group, timeout_s=timeout_s, islands=islands, tuner=tuner, residuals=residuals
+            spec, inner, group, timeout_s=timeout_s, set_up=set_up, tuner=tuner, residuals=residuals
         )
     bucket_bytes = round(1e6 * bucket_size_mb(trainable_elements(inner), bucket_mb))
     return assemble_sync(
@@ -173,13 +180,13 @@ def _build_transport(
     group: dist.ProcessGroup,
     *,
     timeout_s: float,
-    islands: IslandChoice,
+    set_up: Callable[..., ExchangeSetup],
     tuner: Tuner | None,
     residuals: str,
 ) -> RoundTransport:
     matrices, exempt = Codec(spec.codec or DENSE_CODEC), Codec(exempt_codec(spec))
     compile_on_one_rank((matrices, exempt), group, tuner=tuner, device=codec_device(model, residuals))
-    exchange, communicators, network = _connect_ranks(spec.every.exchange, group, timeout_s=timeout_s, islands=islands)
+    exchange, communicators, network = _connect_ranks(spec.every.exchange, group, timeout_s=timeout_s, set_up=set_up)
     queue = OrderedQueue("rounds", stages=max(STAGES, len(communicators) + 1), device=model_device(model))
     compressed = compressed_names(model, with_embeddings=spec.every.embeddings)
     placement = StatePlacement(model, residuals, exchange, communicators)
@@ -191,11 +198,11 @@ def _build_transport(
 
 
 def _connect_ranks(
-    exchange: str, group: dist.ProcessGroup, *, timeout_s: float, islands: IslandChoice
+    exchange: str, group: dist.ProcessGroup, *, timeout_s: float, set_up: Callable[..., ExchangeSetup]
 ) -> tuple[str, list[Communicator], dict[str, Any]]:
     """Return the exchange's name, communicators and network details. Only "auto" takes islands into account."""
     if exchange == AUTO_EXCHANGE:
-        setup = set_up_exchange(group, islands, timeout_s=timeout_s, meter=None)
+        setup = set_up(group, timeout_s=timeout_s)
         return setup.exchange, setup.communicators, dict(setup.describe())
     kind = EXCHANGES.get(exchange, field="every.exchange")
     flat = Islands.flat(dist.get_world_size(group))

@@ -258,7 +258,7 @@ def _fill_residuals(fragments: Sequence[Fragment], state: Mapping[str, Any], ran
         )
         residuals = on_host(ResidualState(own=own, answer=answer), copy=True)  # they may be views of this bucket
         bucket.forget_residuals()
-        dropped += sum(load_residuals(part, rank, residuals) for part in bucket.parts)
+        dropped += sum(load_residuals(part, rank, residuals, fold_ranks=bucket.fold_ranks) for part in bucket.parts)
     return dropped
 
 

@@ -331,7 +331,8 @@ class GradientCollector:
 
     def _collect(self, agreed: BucketMessages) -> None:
         """Copy a bucket's messages before the next step overwrites them. Runs on a gradient exchange thread."""
-        self._pending.append((agreed, {row: agreed.rows[row].numpy().tobytes() for row in self._rows}))
+        rows = (row for row in self._rows if row < len(agreed.rows))  # fewer ranks may own shards
+        self._pending.append((agreed, {row: agreed.rows[row].numpy().tobytes() for row in rows}))
 
     def _describe_buckets(
         self, pending: list[tuple[BucketMessages, dict[int, bytes]]], result: StepResult

@@ -334,9 +334,9 @@ def replay_rounds(target: ReplayTarget, step: Step, session: Session) -> None:
 
 
 def _message_rows(step: Step, index: int, ranks: int) -> torch.Tensor:
-    """Return the recorded messages of bucket `index` as bytes, with one row per rank."""
-    messages = [step.blob(row_name(index, row)) or b"" for row in range(ranks)]
-    return torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).view(ranks, -1)
+    """Return the recorded messages of bucket `index` as bytes, with one row per rank or owner."""
+    messages = [message for row in range(ranks) if (message := step.blob(row_name(index, row)))]
+    return torch.frombuffer(bytearray(b"".join(messages)), dtype=torch.uint8).view(len(messages), -1)
 
 
 def journal_base(step: int, state: Mapping[str, Any], world_size: int) -> Base | None:

@@ -16,6 +16,7 @@ from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.core import decisions
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.topology import Topology
 from trainingkit.device import device_clock
 from trainingkit.optim import muon_adamw
 from trainingkit.optim.muon_adamw import MuonAdamW
@@ -40,6 +41,7 @@ from trainingkit.sync.parameters import parameter_names, trainable_elements
 from trainingkit.trainer.balance.build import make_balance, ranks_that_may_idle
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
+from trainingkit.trainer.loop.topology import may_choose_owners
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.data_position import DataPosition
@@ -159,7 +161,12 @@ def _make_scaler(model: nn.Module) -> LossScaler:
 
 
 def make_replica_sync(
-    state: TrainState, session: Session, *, islands: str | None = None, link: Link | None = None
+    state: TrainState,
+    session: Session,
+    *,
+    islands: str | None = None,
+    link: Link | None = None,
+    topology: Topology | None = None,
 ) -> tuple[Sync, dist.ProcessGroup | None]:
     """Return the synchronizer between replicas, and the group of ranks that hold the same buffers as this one.
 
@@ -173,7 +180,7 @@ def make_replica_sync(
     make = partial(make_sync, model, optimizer, session, config, shard_two_ranks=state.shard_two_ranks)
     if parallel is None:
         is_script = state.data is None  # `attach` has no dataset of its own
-        sync = make(group=session.group, is_script=is_script, link=link)
+        sync = make(group=session.group, is_script=is_script, link=link, topology=topology)
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
@@ -195,6 +202,7 @@ def make_sync(
     is_script: bool = False,
     link: Link | None = None,
     shard_two_ranks: bool = False,
+    topology: Topology | None = None,
 ) -> Sync:
     """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
 
@@ -220,6 +228,8 @@ def make_sync(
         "adaptive": section.adaptive,
         "islands": section.islands,
         "tuner": session.tuner,
+        "topology": topology,
+        "choose_owners": may_choose_owners(config),
     }
     with detect_lost_peers():
         if is_local:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from trainingkit.compat.ddp import remove_reducer
+from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery.journal import slots
 from trainingkit.sync.auto.forecast import Link
@@ -26,6 +27,7 @@ from trainingkit.trainer.loop.build import make_replica_sync
 from trainingkit.trainer.loop.guards import make_guards
 from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.step import StepEngine
+from trainingkit.trainer.loop.topology import agree_on_topology, describe_traffic
 from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
@@ -68,6 +70,9 @@ class Runtime:
         handover: The result of `suspend` on the runtime that this one replaces.
         backlog: Keeps the recent messages of an elastic run.
         fitter: Fits the steps into memory.
+
+    Attributes:
+        topology: The invited hosts and their links, or None for a single rank, without a tunnel or with a mesh.
     """
 
     def __init__(
@@ -85,7 +90,10 @@ class Runtime:
         self._events = events
         self.collectives = Collectives(lambda: session.control_group)
         islands, link = (handover.islands, handover.link) if handover else (None, None)
-        self.sync, buffer_group = make_replica_sync(state, session, islands=islands, link=link)
+        self.topology = agree_on_topology(state, session, events)
+        self.sync, buffer_group = make_replica_sync(state, session, islands=islands, link=link, topology=self.topology)
+        owners = self.sync.describe().get("owners")
+        state.owned_share = (session.rank in owners) / len(owners) if owners else None
         self.buffers = ModelBuffers(state.model, buffer_group)
         self.backlog = backlog
         with contextlib.ExitStack() as on_error:  # a rank may be lost now, and another runtime be built later
@@ -118,6 +126,10 @@ class Runtime:
             if handover is not None:
                 self._load_handover(handover)
             on_error.pop_all()
+
+    def traffic(self) -> Traffic | None:
+        """Return what the run now sends between its invited hosts, which is equal on all ranks. Nothing is sent."""
+        return self.topology and describe_traffic(self._state, self.sync, self.topology)
 
     def restore(self) -> StartPoint:
         """Load the newest snapshot into the state and replay the journal, if the run folder has them."""

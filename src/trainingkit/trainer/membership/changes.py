@@ -632,6 +632,7 @@ class MembershipChanges:
             link=list(dataclasses.astuple(link)) if link else last_link,
             tracker_id=download.read_tracker_id(runtime.session),
             lineage=self._lineage,
+            link_rates=self._state.link_rates,
         )
 
     def _offer_downloads(self, runtime: Runtime) -> None:

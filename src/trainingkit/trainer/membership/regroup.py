@@ -192,6 +192,7 @@ class RunHandover:
         flat_sizes: The numbers of workers among which no islands were found.
         link: The fields of the `Link` that the codec "auto" has measured.
         lineage: The branches that lead to the current step of an open run.
+        link_rates: See `TrainState`.
     """
 
     checkpointer: dict[str, Any]
@@ -201,6 +202,7 @@ class RunHandover:
     link: list[Any] | None
     tracker_id: str
     lineage: list[Branch]
+    link_rates: dict[str, Sequence[float]] = dataclasses.field(default_factory=dict)
 
     def to_table(self) -> dict[str, Any]:
         """Convert to the JSON values that `from_table` reads."""
@@ -392,7 +394,7 @@ def resize_state(
     as_local_steps = ranks > 1 or (takes_local_steps(codec) and not parse_every(codec).every.is_mean)
     sync_state = replica.sync_state(ranks, steps_ahead=merged.steps_ahead, as_local_steps=as_local_steps)
     balance.take_over(state.balance)
-    state.balance = balance
+    state.balance, state.link_rates = balance, last.link_rates
     islands = AUTO_ISLANDS if state.config.sync.islands != NO_ISLANDS and _may_have_islands(ranks, last) else NO_ISLANDS
     link = Link(*last.link) if last.link else None
     if link is not None and merged.joiners_bytes_per_s < MIN_JOINER_LINK_SHARE * link.bytes_per_s:

@@ -355,7 +355,7 @@ class _BacklogStep(Step):
         return _BacklogStep(entry["step"], 0, entry["numbers"], entry["shared"], {}, {}, entry["blobs"], entry["ranks"])
 
     def blob(self, name: str) -> bytes | None:
-        return self.blobs[name].numpy().tobytes()
+        return self.blobs[name].numpy().tobytes() if name in self.blobs else None
 
 
 def _wire_format_and_ranks(recorded: Entry | Step) -> tuple[list[Any], int] | None:

@@ -219,6 +219,7 @@ class MemoryFitter:
             ranks=session.world_size,
             on_gpu=is_gpu(self._device),
             compute=session.compute,
+            owned_share=self._state.owned_share,
         )
 
     def _resident_frozen_bytes(self) -> int:

@@ -16,6 +16,7 @@ from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.rules import Feature
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.exchange_plan import plan_flat_exchange
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.models.streaming import CACHE_BYTES, MIN_HOST_RESERVE
@@ -231,7 +232,7 @@ class LayoutComparison:
         codec = self._recipe.sync.codec
         level = Level(START_CODEC) if codec == AUTO_CODEC else fixed_level(codec)
         size = 4 * sum(each.numel() for each in self._moments if each.requires_grad) / level.ratio / level.every
-        return 2 * (1 - 1 / replicas) * size / link.rate
+        return plan_flat_exchange(replicas, low_rank=level.low_rank).messages_per_rank * size / link.rate
 
     def _memory(self, ranks: int) -> MemoryModel:
         if ranks not in self._memories:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -70,6 +70,8 @@ class TrainState:
         finish_request: The reason that this rank gave to `kit.request_stop`, or None.
         finish_request_step: The number of completed steps at that call.
         shard_two_ranks: Whether this run uses the sharded exchange even while it has only two ranks.
+        owned_share: The fraction of the gradients that this rank sums, if only some ranks own shards.
+        link_rates: The measured links of the invited hosts so far (`cluster.probe.links`).
         save_request: Whether this rank has a pending `kit.request_save`.
         in_loop_body: Whether a script is handling a batch of `kit.batches`.
         can_restart: Whether the caller starts a new loop if this one stops for a `RestartReason`.
@@ -102,6 +104,8 @@ class TrainState:
     finish_request: str | None = None
     finish_request_step: int = 0
     shard_two_ranks: bool = False
+    owned_share: float | None = None
+    link_rates: dict[str, Sequence[float]] = field(default_factory=dict)
     save_request: bool = False
     in_loop_body: bool = False
     can_restart: bool = False

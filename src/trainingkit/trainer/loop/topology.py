@@ -1,0 +1,100 @@
+"""Give a run on invited hosts its `Topology`, and describe the traffic that its synchronizer causes there."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from trainingkit.cluster.probe.links import find_topology
+from trainingkit.cluster.tunnel.local import active_agent
+from trainingkit.codec import parse
+from trainingkit.codec.size import matrix_bytes
+from trainingkit.config.recipe import KitConfig
+from trainingkit.core.exchange_plan import HIERARCHICAL, Traffic, plan_exchange
+from trainingkit.core.topology import Topology
+from trainingkit.sync.auto.levels import PLAIN, Level
+from trainingkit.sync.contract import Sync
+from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.footprint import bucket_size_mb
+from trainingkit.sync.parameters import compressed_names, matrix_shapes, trainable_by_name, trainable_elements
+from trainingkit.sync.section import AUTO_CODEC
+from trainingkit.trainer.callbacks.dispatch import Dispatcher
+from trainingkit.trainer.checkpoint.journal import OFF as JOURNAL_OFF
+from trainingkit.trainer.session.session import Session
+from trainingkit.trainer.setup.planning import fixed_level
+from trainingkit.trainer.state.train_state import TrainState
+
+PROBE_BYTES_PER_PARAMETER = 0.5
+"""The size of one transfer of the link probe. Two of them are a small part of what a joining host downloads anyway."""
+
+
+def may_choose_owners(config: KitConfig) -> bool:
+    """Return whether only some hosts may own shards of the exchange."""
+    return config.sync.owners == "auto" and not _setting_against_owners(config)
+
+
+def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -> Topology | None:
+    """Return the topology of invited hosts that each hold whole replicas, or else None. All ranks call this."""
+    agent, group = active_agent(), session.control_group
+    if agent is None or group is None or session.world_size == 1 or state.parallel is not None:
+        return None
+    size = round(PROBE_BYTES_PER_PARAMETER * trainable_elements(state.model))
+    was_measured = bool(state.link_rates)
+    with detect_lost_peers():
+        topology, state.link_rates = find_topology(group, agent, state.link_rates, transfer_bytes=size)
+    setting = state.config.sync.owners == "auto" and _setting_against_owners(state.config)
+    if setting and state.link_rates and not was_measured and plan_exchange(topology).has_few_owners:
+        events.defer("sync", f"Because {setting} is set, every host sums a shard, which is slower on these links.")
+    return topology
+
+
+def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traffic:
+    """Return what the synchronizer sends at its current compression level. This runs no collective."""
+    section, details = state.config.sync, sync.describe()
+    if section.codec == AUTO_CODEC:
+        level = sync.policy.first_change(0).level if sync.policy else Level(PLAIN)
+    else:
+        level = fixed_level(section.codec)
+    is_measured = topology.slowest_upload is not None
+    if not is_measured and sync.policy and (link := sync.policy.measured_link):
+        # Only "auto" has measured the link of two hosts, and it cannot tell which end limits it.
+        rate = link.bytes_per_s
+        hosts = tuple(replace(host, upload=rate, download=rate) if host.ranks else host for host in topology.hosts)
+        topology = replace(topology, hosts=hosts, latency_s=link.latency_s)
+    plan = plan_exchange(
+        topology,
+        compressed=level.codec != PLAIN or level.local_steps,
+        low_rank=level.low_rank,
+        has_islands=details.get("exchange") == HIERARCHICAL,
+        shard_two_ranks=state.shard_two_ranks,
+        choose_owners=is_measured and may_choose_owners(state.config),
+    )
+    embeddings = details.get("embeddings", section.compresses_embeddings)
+    elements = trainable_elements(state.model)
+    return Traffic(
+        plan,
+        _message_bytes(state, level, embeddings=embeddings),
+        buckets=max(1, round(4 * elements / 2**20 / bucket_size_mb(elements, section.bucket_mb))),
+        every=level.every,
+        overlaps=level.hidden or level.tau > 0,
+        choose_owners=may_choose_owners(state.config),
+    )
+
+
+def _setting_against_owners(config: KitConfig) -> str:
+    """Name a setting that needs equal shards, or return "". The journal stores one shard's message on each rank."""
+    if config.journal.steps != JOURNAL_OFF:
+        return "journal.steps"
+    return "" if config.memory.budget is None else "memory.budget"
+
+
+def _message_bytes(state: TrainState, level: Level, *, embeddings: bool) -> int:
+    """Return the size of one rank's encoded gradients, without padding and headers."""
+    trainable = trainable_by_name(state.model)
+    if level.codec == PLAIN:
+        return sum(each.nbytes for each in trainable.values())
+    compressed, shapes = compressed_names(state.model, with_embeddings=embeddings), matrix_shapes(state.model)
+    spec = parse(level.codec)
+    return sum(
+        matrix_bytes(spec, *shapes[name]) if name in compressed and name in shapes else 2 * each.numel()
+        for name, each in trainable.items()
+    )

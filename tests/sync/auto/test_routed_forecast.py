@@ -1,0 +1,40 @@
+"""On invited hosts, "auto" forecasts the busiest link of each level's exchange."""
+
+from __future__ import annotations
+
+import pytest
+
+from trainingkit.core.exchange_plan import plan_exchange
+from trainingkit.core.topology import Host, Topology
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast
+from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level
+from trainingkit.sync.auto.link_probe import Network
+
+RATE, MESSAGE, RANKS = 2.5e6, 1e6, 8
+LOW_RANK = Level("lowrank(rank=48)|int4(block=64)")
+
+
+def homes(latency_s: float = 0.0) -> Network:
+    hosts = tuple(Host(f"h{rank}", (rank,), RATE, 1e12, rank == 0) for rank in range(RANKS))
+    return Network(tuple(range(RANKS)), 0.0, Link(RATE, latency_s), plan_exchange(Topology(hosts, 0, latency_s)))
+
+
+@pytest.mark.parametrize(
+    ("level", "own_messages", "messages_in_turn"),
+    [
+        (Level(START_CODEC), 1, 1 + (RANKS - 1)),
+        (LOW_RANK, RANKS - 1, (RANKS - 1) ** 2),
+        (Level(PLAIN), 2 * (RANKS - 1) / RANKS, 2 * (RANKS - 1) ** 2 / RANKS),
+    ],
+)
+def test_exchange_takes_as_long_as_the_hub_uploads(level: Level, own_messages: float, messages_in_turn: float) -> None:
+    network = homes()
+    load = network.route(level, ExchangeLoad((own_messages * MESSAGE,), 1, 0.0))
+    assert load.wire_s(network.link) == pytest.approx(messages_in_turn * MESSAGE / RATE)
+
+
+def test_a_synchronous_step_waits_for_the_ring_of_ddp_however_small_its_messages_are() -> None:
+    network = homes(latency_s=0.02)
+    load = network.route(Level(START_CODEC), ExchangeLoad((1.0,), 2, 0.0))
+    assert load.wire_s(network.link) == pytest.approx(2 * 0.02, rel=1e-3)
+    assert forecast(ComputeWindow(1.0, 0.5, 1.0), network.link, load).exposed_s == pytest.approx(2 * (RANKS - 1) * 0.04)
