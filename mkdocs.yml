@@ -52,6 +52,7 @@ nav:
       - Clusters, SLURM and Kubernetes: guides/clusters.md
       - Training across the internet: guides/internet.md
       - Hosts that leave and join: guides/elastic.md
+      - How many machines help: guides/scaling.md
       - GPUs: guides/gpus.md
       - Model parallelism: guides/parallel.md
       - Planning a layout: guides/planner.md
@@ -81,6 +82,7 @@ nav:
       - benchmarks/quality.md
       - benchmarks/frontier.md
       - benchmarks/network.md
+      - benchmarks/scale.md
       - benchmarks/chaos.md
       - benchmarks/balance.md
       - benchmarks/precision.md

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from generators import claims, memory_table, recipe_keys, results
+from generators import claims, memory_table, recipe_keys, results, scaling
 
 DOCS = Path(__file__).resolve().parent
 GENERATORS: dict[str, Callable[..., str]] = {
@@ -20,6 +20,8 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "recipe-keys": recipe_keys.render,
     "older-defaults": recipe_keys.older_defaults,
     "optimizer-advice": results.optimizer_advice,
+    "scaling-calculated": scaling.calculated,
+    "scaling-measured": scaling.measured,
 }
 _PART = re.compile(r"(?ms)^(<!-- generated: ([^\n]+) -->)$.*?^<!-- end -->$")
 

@@ -185,7 +185,8 @@ class LabLauncher:
         self._invitation = printed[0]
 
     def _hub_options(self) -> list[str]:
-        return ["--listen", f":{DEFAULT_PORT}", "--public", f"{self.lab.address(self.hub)}:{PUBLIC_PORT}"]
+        port = PUBLIC_PORT if self.hub in self.lab.spec.nat else DEFAULT_PORT
+        return ["--listen", f":{DEFAULT_PORT}", "--public", f"{self.lab.address(self.hub)}:{port}"]
 
     @contextlib.contextmanager
     def _translate_startup_hang(self) -> Iterator[None]:
@@ -196,7 +197,7 @@ class LabLauncher:
                 "A run of the benchmark did not start.",
                 field=self._series,
                 found=str(error),
-                next_step="Fix the cause, and run it again. `bench chaos --folder` keeps the hosts' logs.",
+                next_step="Fix the cause, and run it again. `bench chaos` and `scale` keep logs with --folder.",
             ) from error
 
 

@@ -35,7 +35,7 @@ from pydantic_core import to_jsonable_python
 from trainingkit.bench.result import Result
 from trainingkit.cluster.rank import find_place
 from trainingkit.cluster.worker_exit import run_and_exit
-from trainingkit.core.errors import ClusterError
+from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.records import Record, read_records
 from trainingkit.core.runfolder import RunFolder
@@ -170,6 +170,20 @@ class TimeLimit:
     def _interrupt(self, signal_number: int, frame: object) -> None:
         self._expired = True
         raise KeyboardInterrupt
+
+
+def create_log_folder(folder: Path) -> Path:
+    """Create the new folder that `--folder` names and return its absolute path, or raise `ConfigError`."""
+    try:
+        folder.mkdir(parents=True)
+    except OSError as error:
+        raise ConfigError(
+            f"The folder cannot be created: {error.strerror}.",
+            field="--folder",
+            found=str(folder),
+            next_step="Name a folder that does not exist yet.",
+        ) from error
+    return folder.resolve()
 
 
 def _ignore_report(**_: object) -> None:

@@ -40,8 +40,7 @@ from trainingkit.bench.suite.chaos.settings import (
     Findings,
     Outcome,
 )
-from trainingkit.bench.workers import TimeLimit
-from trainingkit.core.errors import ConfigError
+from trainingkit.bench.workers import TimeLimit, create_log_folder
 
 RIVALS = ("torchrun", "torchft")
 NOTES = [
@@ -66,7 +65,7 @@ def measure(settings: ChaosSettings, context: Context) -> tuple[Findings, TimeLi
     findings, chosen = Findings(), settings.parts or DEFAULT_PARTS
     minutes = settings.minutes + settings.duration * len(settings.overnight_parts)
     with tempfile.TemporaryDirectory(prefix="chaos-") as temporary, TimeLimit(minutes) as limit:
-        folder = _create_folder(settings.folder) if settings.folder else Path(temporary)
+        folder = create_log_folder(settings.folder) if settings.folder else Path(temporary)
         for part in PARTS:
             if part in chosen or (part == "goodput" and "loss" in chosen):
                 began_s = time.monotonic()
@@ -74,19 +73,6 @@ def measure(settings: ChaosSettings, context: Context) -> tuple[Findings, TimeLi
                 findings.part_seconds[part] = round(time.monotonic() - began_s)
     context.store.stamp("faults", stdlib_digest())
     return findings, limit
-
-
-def _create_folder(folder: Path) -> Path:
-    try:
-        folder.mkdir(parents=True)
-    except OSError as error:
-        raise ConfigError(
-            f"The folder cannot be created: {error.strerror}.",
-            field="--folder",
-            found=str(folder),
-            next_step="Name a folder that does not exist yet.",
-        ) from error
-    return folder.resolve()
 
 
 def summarize(settings: ChaosSettings, measured: tuple[Findings, TimeLimit]) -> Result:

@@ -1,0 +1,98 @@
+"""Tables of how runs scale: calculated with the cost model of the exchange, and measured by `bench scale`."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from generators.results import RESULTS, load
+from generators.tables import table
+from trainingkit.core.exchange_plan import Traffic, plan_exchange
+from trainingkit.core.topology import Host, Topology
+from trainingkit.launch.host_record import OPEN_RUN_HOSTS
+from trainingkit.sync.auto.extra_steps import Pretraining
+from trainingkit.sync.auto.levels import START_CODEC, Level
+
+GPU_COUNTS = (8, 64, 256, 1000)
+MBIT = 1e6 / 8
+SEQ_LEN, BUCKETS, INT4_BYTES = 1024, 24, 4.25 / 8
+
+
+class Job(NamedTuple):
+    """A workload, with an assumed throughput of one GPU."""
+
+    trained_values: float
+    global_batch: int
+    tokens_per_s: float
+    from_scratch: bool
+
+
+class Network(NamedTuple):
+    """Hosts of which the first `fast_hosts` are reachable at `fast_mbit`, and the others are homes behind NAT."""
+
+    name: str
+    fast_hosts: float
+    fast_mbit: float = 1000
+    latency_s: float = 0.02
+    gpus_per_host: int = 1
+    is_invited: bool = True
+
+    def topology(self, gpus: int) -> Topology:
+        """Return the hosts that hold `gpus` GPUs."""
+        hosts = []
+        for index, first in enumerate(range(0, gpus, self.gpus_per_host)):
+            is_fast = index < self.fast_hosts
+            upload, download = (self.fast_mbit, self.fast_mbit) if is_fast else (20, 100)
+            ranks = tuple(range(first, first + self.gpus_per_host))
+            hosts.append(Host(str(index), ranks, upload * MBIT, download * MBIT, is_fast or index == 0))
+        return Topology(tuple(hosts), 0 if self.is_invited else None, self.latency_s)
+
+
+JOBS = {"finetune": Job(21e6, 256, 2500, from_scratch=False), "pretrain": Job(1e9, 2048, 15_000, from_scratch=True)}
+NETWORKS = (
+    Network("Homes only", 0),
+    Network("Homes and a fast hub", 1),
+    Network("Homes and four fast hosts", 4),
+    Network("A LAN of 1 Gbit/s", math.inf, latency_s=0.0),
+    Network("8 GPUs per host, 10 Gbit/s", math.inf, 10_000, 0.0, gpus_per_host=8),
+    Network("8 GPUs per host, 100 Gbit/s, cluster launcher", math.inf, 100_000, 0.0, 8, is_invited=False),
+)
+
+
+def _speed(job: Job, network: Network, gpus: int) -> str:
+    """Format the speed relative to one GPU, with the better of a hidden and a synchronous exchange."""
+    topology = network.topology(gpus)
+    if network.is_invited and len(topology.hosts) > OPEN_RUN_HOSTS:
+        return "-"
+    plan = plan_exchange(topology, has_islands=network.gpus_per_host > 1)
+    compute_s = math.ceil(job.global_batch / gpus) * SEQ_LEN / job.tokens_per_s
+    seconds = []
+    for hidden in (False, True):
+        traffic = Traffic(plan, round(job.trained_values * INT4_BYTES), BUCKETS, overlaps=hidden)
+        extra_steps = Pretraining(gpus, uses_muon=True).extra_steps(Level(START_CODEC, hidden=hidden), {})
+        seconds.append(traffic.step_s(compute_s) * (1 + job.from_scratch * extra_steps))
+    speed = job.global_batch * SEQ_LEN / job.tokens_per_s / min(seconds)
+    return f"{speed:.0f}" if speed >= 10 else f"{speed:.2g}"
+
+
+def calculated(job: str) -> str:
+    """Return one job's speed for each network and number of GPUs."""
+    rows = [(each.name, *(_speed(JOBS[job], each, gpus) for gpus in GPU_COUNTS)) for each in NETWORKS]
+    return table(("Links", *(f"{gpus:,} GPUs" for gpus in GPU_COUNTS)), rows)
+
+
+def measured() -> str:
+    """Return the speeds and the checks of the stored result of `bench scale`."""
+    if not (RESULTS / "scale.json").exists():
+        return "No result is stored. Run the command below."
+    result, speeds = load("scale"), dict[str, dict[str, str]]()
+    for row in (row for row in result.rows if "speed" in row):
+        column = f"and a {row['added'].replace('-', ' ')}" if isinstance(row["added"], str) else f"{row['hosts']} hosts"
+        speeds.setdefault(row["run"], {})[column] = f"{row['speed']:.1f}"
+    columns = list(dict.fromkeys(column for own in speeds.values() for column in own))
+    rows = [(f"`{run}`", *(own.get(column, "-") for column in columns)) for run, own in speeds.items()]
+    missed = [f"`{check.name}` is {check.value:.3g} (goal {check.goal})" for check in result.checks if not check.holds]
+    verdict = f"These checks fail: {'; '.join(missed)}." if missed else f"All {len(result.checks)} checks hold."
+    losses = [f"{row['loss']:.5f} (`{row['run']}`)" for row in result.rows if "loss" in row]
+    parts = [table(("Speed relative to one host", *columns), rows), verdict]
+    return "\n\n".join(parts + ([f"The final losses were {', '.join(losses)}."] if losses else []))

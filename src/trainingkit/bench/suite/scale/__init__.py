@@ -1,0 +1,178 @@
+"""Measure how an invited run speeds up from 2 to 16 hosts, on a LAN and behind home routers.
+
+It runs `trainingkit train --invite` and `trainingkit join` on simulated hosts, which wait in place of a GPU's
+computation. Messages, links and time are those of an 8B LoRA fine-tune, scaled down together. It needs Linux, nftables,
+and root or user namespaces. An existing --json file keeps the parts and networks that are not measured again.
+
+Examples:
+  trainingkit bench scale --json scale.json
+  trainingkit bench scale --parts fixed --networks home-hub --hosts 4,8
+  trainingkit bench scale --parts loss
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from pydantic import Field, field_validator
+
+from trainingkit.bench.benchmark import Benchmark, Context, Settings, one_of
+from trainingkit.bench.launcher import Hang
+from trainingkit.bench.result import Result
+from trainingkit.bench.store import PACKAGE, stdlib_digest
+from trainingkit.bench.suite.scale.job import FIXED, FIXED_CODEC, HOME_HUB, LOSS, NETWORKS, PARTS, WEAK_HOSTS, Job
+from trainingkit.bench.suite.scale.summary import Measured, summarize_runs
+from trainingkit.bench.workers import TimeLimit, create_log_folder
+from trainingkit.core.status import Status
+from trainingkit.netlab.preload import preloaded
+
+if TYPE_CHECKING:
+    from trainingkit.bench.suite.scale.runs import Machines, ScaleRun
+
+CONCURRENT_HOSTS = 4
+"""Up to this size, runs hardly use the CPU and their steps are long, so all are measured at the same time."""
+WEAK_SETTLING_STEPS = 20
+"""Enough steps for a run to review its members."""
+ENDLESS = 100_000
+LOSS_HOSTS, LOSS_WORK_S = 8, 2.4
+
+
+class ScaleSettings(Settings):
+    """The options of `bench scale`."""
+
+    UNRECORDED = (*Settings.UNRECORDED, "folder")
+
+    parts: tuple[Annotated[str, one_of(PARTS)], ...] = Field(default=PARTS, min_length=1)
+    """fixed: speed with hidden int4. defaults: speed with "auto". loss: the final loss of eight hosts, one of which is
+    killed."""
+    networks: tuple[Annotated[str, one_of(NETWORKS)], ...] = Field(default=NETWORKS, min_length=1)
+    """lan; fast-hub: homes behind NAT with a fast hub; home-hub: homes, the hub among them, and two fast hosts."""
+    hosts: tuple[Annotated[int, Field(ge=2, le=32)], ...] = Field(default=(2, 4, 8, 16), min_length=1)
+    """The sizes through which each run grows."""
+    weak: bool = True
+    """With the defaults, finally add a host with a tenth of the speed, and one with a tenth of the link."""
+    work: float = Field(default=16.0, ge=0.5, le=120)
+    """Seconds that one host computes for a step. Raise it if the CPU is busy; the links slow down to match."""
+    steps: int = Field(default=40, ge=20, le=ENDLESS)
+    """Length of the runs that compare the final loss."""
+    limit: float = Field(default=180.0, gt=0)
+    """Seconds to wait for hosts to join, for steady steps or for a final loss, before a run counts as failed."""
+    minutes: float = Field(default=30.0, gt=0)
+    """Total time limit."""
+    source: Path | None = None
+    """Run the hosts with the TrainingKit in this folder, such as the src of an earlier release."""
+    folder: Path | None = None
+    """Keep the hosts' logs and records in this new folder."""
+
+    @field_validator("source")
+    @classmethod
+    def _require_package(cls, source: Path | None) -> Path | None:
+        if source is not None and not (source / "trainingkit" / "__init__.py").is_file():
+            raise ValueError("it must be a folder that contains the package trainingkit")
+        return source
+
+
+def measure(settings: ScaleSettings, context: Context) -> tuple[Measured, TimeLimit]:
+    """Run the selected parts until Ctrl-C or the time limit, and return them together with the stored ones."""
+    from trainingkit.bench.suite.scale.runs import Machines
+    from trainingkit.sync.auto.levels import PLAIN, START_CODEC, all_levels
+
+    store = context.store
+
+    def so_far() -> Measured:
+        return {case: (store.work[case], stages) for case, stages in store.cases.items() if stages}
+
+    store.resume(settings.json_, "scale", lambda stored: stored.facts["runs"], lambda: summarize_runs(so_far()))
+    source = str((settings.source or PACKAGE.parent).resolve())
+    env = {**os.environ, "PYTHONPATH": source, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    codecs = {level.codec for level in all_levels()} - {PLAIN} if settings.parts != (FIXED,) else {START_CODEC}
+    with (
+        tempfile.TemporaryDirectory(prefix="scale-") as temporary,
+        TimeLimit(settings.minutes) as limit,
+        preloaded(Path(__file__).with_name("worker.py"), sorted(codecs), env) as fork,
+    ):
+        folder = create_log_folder(settings.folder) if settings.folder else Path(temporary)
+        machines = Machines(fork, env, folder, settings.limit)
+        _measure_speed(settings, context, machines)
+        if LOSS in settings.parts:
+            _measure_loss(settings, context, machines)
+    return so_far(), limit
+
+
+def _begin(case: str, settings: ScaleSettings, context: Context, **work: Any) -> None:
+    """Drop the stored measurements of a run that is about to be repeated."""
+    context.store.begin(case, work | {"source": str(settings.source or "")}, stdlib_digest())
+    context.store.discard(case, *context.store.cases[case])
+
+
+def _measure_speed(settings: ScaleSettings, context: Context, machines: Machines) -> None:
+    """Grow one run for each part and network, first all together and then one at a time."""
+    sizes = sorted(set(settings.hosts))
+    runs: dict[str, ScaleRun] = {}
+
+    def grow(case: str, totals: Sequence[int]) -> dict[str, dict[str, Any]]:
+        run, stages = runs[case], {}
+        for total in totals:
+            context.show(Status(case, (total - 1) / len(run.lab.hosts), text=f"{total} hosts"))
+            settling_steps = max(2, total // 4 if case.startswith(FIXED) else total)
+            try:
+                stages[str(total)] = run.grow(
+                    total, WEAK_SETTLING_STEPS if run.job.weakness(total - 1) else settling_steps
+                )
+            except Hang as error:
+                run.lab.close()
+                return stages | {str(total): {"hosts": total, "failure": str(error)}}
+        return stages
+
+    def keep(case: str, stages: dict[str, dict[str, Any]]) -> bool:
+        for name, stage in stages.items():
+            context.store.add(case, name, stage)
+        return not any("failure" in stage for stage in stages.values())
+
+    with ThreadPoolExecutor(len(PARTS) * len(NETWORKS)) as pool, contextlib.ExitStack() as labs:
+        for part in (part for part in PARTS if part in settings.parts and part != LOSS):
+            for network in dict.fromkeys(settings.networks):
+                job = Job(network, settings.work, sizes[-1], WEAK_HOSTS if settings.weak and part != FIXED else ())
+                case, codec = f"{part}-{network}", FIXED_CODEC if part == FIXED else "auto"
+                _begin(case, settings, context, part=part, network=network, work_s=settings.work)
+                runs[case] = labs.enter_context(machines.open_run(case, job, codec, ENDLESS))
+        small = [size for size in sizes if size <= CONCURRENT_HOSTS]
+        started = {case: pool.submit(grow, case, small) for case in runs}
+        for case in [case for case, future in started.items() if keep(case, future.result())]:
+            for total in [*sizes[len(small) :], *range(sizes[-1] + 1, len(runs[case].lab.hosts) + 1)]:
+                if not keep(case, grow(case, [total])):
+                    break
+            runs[case].lab.close()
+
+
+def _measure_loss(settings: ScaleSettings, context: Context, machines: Machines) -> None:
+    """Train on one host, and then on eight with and without compression, killing a fast host halfway."""
+    _begin(LOSS, settings, context, part=LOSS, steps=settings.steps)
+    jobs = {
+        "one-host": (Job(HOME_HUB, LOSS_WORK_S / 100, 1), "none"),
+        "none": (Job(HOME_HUB, LOSS_WORK_S / 4, LOSS_HOSTS, link_factor=10), "none"),
+        "auto": (Job(HOME_HUB, LOSS_WORK_S, LOSS_HOSTS, from_scratch=True), "auto"),
+    }
+    for number, (name, (job, codec)) in enumerate(jobs.items()):
+        context.show(Status(LOSS, number / len(jobs), text=name))
+        with machines.open_run(f"{LOSS}-{name}", job, codec, settings.steps) as run:
+            try:
+                outcome = run.train_to_end(settings.steps // 2 if job.hosts > 1 else None)
+            except Hang as error:
+                outcome = {"failure": str(error)}
+        context.store.add(LOSS, name, {"hosts": job.hosts, **outcome})
+
+
+def summarize(settings: ScaleSettings, measured: tuple[Measured, TimeLimit]) -> Result:
+    """Build the checks, and one row per size of each run."""
+    runs, limit = measured
+    return limit.annotate(summarize_runs(runs), "later runs")
+
+
+BENCHMARK = Benchmark(ScaleSettings, measure, summarize, smallest="--parts fixed --networks lan --hosts 2 --work 1")

@@ -1,0 +1,109 @@
+"""The checks and rows of `bench scale`, derived from its stored measurements."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from trainingkit.bench.result import Check, Result, make_check, make_result
+from trainingkit.bench.suite.scale.job import (
+    FIXED,
+    LOSS,
+    MESSAGE_BYTES,
+    PARAMETERS,
+    SHAPES,
+    STATE_BYTES,
+    WEAK_HOSTS,
+    Job,
+)
+from trainingkit.codec import parse
+from trainingkit.codec.size import matrix_bytes
+from trainingkit.core.exchange_plan import Traffic, plan_exchange
+from trainingkit.sync.auto.levels import PLAIN, Level
+
+Stages = dict[str, dict[str, Any]]
+Measured = Mapping[str, tuple[dict[str, Any], Stages]]
+"""For each run, its settings and its stages. A stage is one size of a growing run, or one run to a final loss."""
+
+SIMULTANEOUS_JOINS = 8
+LOSS_GOALS = {"none": "<= 0.0001", "auto": "<= 0.01"}
+NOTES = [
+    "of_bound is the speed divided by W / max(W/N, seconds on the busiest link), where one host computes W seconds.",
+    "slowdown is the step time divided by the shortest with fewer hosts, and cpu the load of this machine.",
+    "join_per_state is the most that a joining host received until its admission, divided by the size of the state.",
+]
+
+
+def summarize_runs(runs: Measured) -> Result:
+    """Build the result. A run that failed is a note, and fails a check."""
+    checks: list[Check] = []
+    rows: list[dict[str, Any]] = []
+    failures: list[str] = []
+    for case, (work, stages) in runs.items():
+        failures += [
+            f"{case} failed at {name}: {each['failure']}" for name, each in stages.items() if "failure" in each
+        ]
+        finished = {name: stage for name, stage in stages.items() if "failure" not in stage}
+        if work["part"] == LOSS:
+            checks += _loss_checks(finished)
+            rows += [{"run": f"{case}-{name}", **stage} for name, stage in finished.items()]
+        elif own := _speed_rows(case, work, finished):
+            checks += _speed_checks(case, own, is_fixed=work["part"] == FIXED)
+            rows += own
+    checks.append(_check("failed_runs", len(failures), "<= 0", "count"))
+    facts = {"message_bytes": MESSAGE_BYTES, "state_bytes": STATE_BYTES, "runs": dict(runs)}
+    return make_result("scale", checks=checks, rows=rows, facts=facts, notes=[*failures, *NOTES])
+
+
+def predict_step_s(job: Job, level: Level) -> float:
+    """Return the cost model's step time, from the nominal links and the size of the level's messages."""
+    is_compressed = level.codec != PLAIN
+    size = sum(matrix_bytes(parse(level.codec), *shape) for shape in SHAPES) if is_compressed else 4 * PARAMETERS
+    plan = plan_exchange(job.topology(), compressed=is_compressed, low_rank=level.low_rank)
+    return Traffic(plan, size, every=level.every, overlaps=level.hidden or level.tau > 0).step_s(job.work_s / job.hosts)
+
+
+def _speed_rows(case: str, work: Mapping[str, Any], stages: Stages) -> list[dict[str, Any]]:
+    rows, best_s = [], work["work_s"]
+    for stage in sorted(stages.values(), key=lambda stage: stage["hosts"]):
+        job, level, step_s = (
+            Job(work["network"], work["work_s"], stage["hosts"]),
+            Level(**stage["level"]),
+            stage["step_s"],
+        )
+        row = {"run": case, **stage, "level": str(level), "speed": job.work_s / step_s, "slowdown": step_s / best_s}
+        if stage["added"] not in WEAK_HOSTS:
+            row["of_bound"] = row["speed"] / job.bound(job.hosts)
+            row["predicted_s"] = predict_step_s(job, level)
+        rows.append(row)
+        best_s = min(best_s, step_s)
+    return rows
+
+
+def _speed_checks(case: str, rows: list[dict[str, Any]], *, is_fixed: bool) -> list[Check]:
+    ordinary = [row for row in rows if row["added"] not in WEAK_HOSTS]
+    if is_fixed:
+        checks = [_check(f"of_bound@{case}", min(row["of_bound"] for row in rows), ">= 0.85")]
+    else:
+        checks = [_check(f"slowdown@{case}", max(row["slowdown"] for row in rows), "<= 1.05")]
+    errors = [abs(row["predicted_s"] / row["step_s"] - 1) for row in ordinary]
+    checks.append(_check(f"prediction_error@{case}", max(errors), "<= 0.15"))
+    checks.append(_check(f"join_per_state@{case}", max(row["join_per_state"] for row in ordinary), "<= 1.3"))
+    if counts := [row["regroupings"] for row in ordinary if row["added"] >= SIMULTANEOUS_JOINS]:
+        checks.append(_check(f"regroupings@{case}", max(counts), "<= 2", "count"))
+    return checks
+
+
+def _loss_checks(stages: Stages) -> list[Check]:
+    checks = [
+        _check(f"loss_error@{name}", abs(stages[name]["loss"] / stages["one-host"]["loss"] - 1), goal)
+        for name, goal in LOSS_GOALS.items()
+        if name in stages and "one-host" in stages
+    ]
+    if "auto" in stages:  # An owner of shards uploads several messages per step, and a home uploads one.
+        checks.append(_check("victim_upload_per_home", stages["auto"]["victim_upload_per_home"], ">= 2"))
+    return checks
+
+
+def _check(name: str, value: float, goal: str, unit: str = "ratio") -> Check:
+    return make_check(name, value, goal, unit=unit, bounds="worst case of one run")

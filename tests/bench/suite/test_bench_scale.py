@@ -1,0 +1,79 @@
+"""The scaled job of `bench scale`, its checks, and how it keeps results."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ranks.cli import run_cli
+from trainingkit.bench.result import read, write
+from trainingkit.bench.suite.scale.job import MESSAGE_BYTES, WEAK_HOSTS, Job
+from trainingkit.bench.suite.scale.summary import summarize_runs
+
+HIDDEN_INT4 = {"codec": "all|int4(block=64)", "hidden": True}
+
+
+def stage(hosts: int, step_s: float, added: int | str = 1, **more: Any) -> dict[str, Any]:
+    """Return the measurements of one size of a run."""
+    counts = {"regroupings": 1, "join_per_state": 1.1}
+    return {"hosts": hosts, "added": added, "level": HIDDEN_INT4, "step_s": step_s, **counts, **more}
+
+
+def speed_run(part: str, *stages: dict[str, Any]) -> dict[str, Any]:
+    """Return a run on the network with a fast hub, in which one host computes for 16 s."""
+    work = {"part": part, "network": "fast-hub", "work_s": 16.0}
+    return {part: (work, {str(each["hosts"]): each for each in stages})}
+
+
+def failed_checks(runs: dict[str, Any]) -> dict[str, float]:
+    """Return the value of each check that does not hold."""
+    return {check.name: check.value for check in summarize_runs(runs).checks if not check.holds}
+
+
+@pytest.mark.parametrize("work_s", [1.0, 16.0])
+def test_bound_equals_that_of_the_full_job_at_any_scale(work_s: float) -> None:
+    home_s, fast_s = 11.2e6 * 8 / 20e6, 11.2e6 * 8 / 1e9
+    assert Job("lan", work_s, 64).bound(64) == pytest.approx(64)
+    assert Job("fast-hub", work_s, 16).bound(16) == pytest.approx(16)
+    assert Job("fast-hub", work_s, 64).bound(64) == pytest.approx(105 / (63 * fast_s))
+    assert Job("home-hub", work_s, 64).bound(64) == pytest.approx(105 / home_s)
+
+
+def test_lab_has_scaled_links_and_only_the_hub_and_fast_hosts_are_reachable() -> None:
+    spec = Job("home-hub", 16.0, 4, WEAK_HOSTS).lab_spec()
+    full_seconds = [8 * MESSAGE_BYTES / (rate or 0) * 105 / 16 for rate in spec.upload_bps]
+    assert full_seconds == pytest.approx([4.48, 0.0896, 0.0896, 4.48, 4.48, 44.8], rel=0.01)
+    assert (spec.nat, [port.host for port in spec.ports], spec.delay_s) == ((0, 1, 2, 3, 4, 5), [0, 1, 2], 0.02)
+
+
+def test_the_worst_size_decides_the_checks_of_a_fixed_codec() -> None:
+    assert failed_checks(speed_run("fixed", stage(2, 8.1), stage(16, 1.1, 8, regroupings=2))) == {}
+    failed = failed_checks(speed_run("fixed", stage(2, 8.1, join_per_state=2), stage(16, 1.25, 8, regroupings=3)))
+    expected = {"of_bound": 0.8, "prediction_error": 0.2, "join_per_state": 2, "regroupings": 3}
+    assert failed == pytest.approx({f"{name}@fixed": value for name, value in expected.items()})
+
+
+def test_weak_hosts_are_compared_with_the_fastest_smaller_run() -> None:
+    stages = stage(16, 1.0), stage(17, 1.04, "slow-host"), stage(18, 1.08, "slow-link")
+    assert failed_checks(speed_run("defaults", *stages[:2])) == {}
+    assert failed_checks(speed_run("defaults", *stages)) == pytest.approx({"slowdown@defaults": 1.08})
+
+
+def test_losses_are_compared_with_one_host_and_the_victim_must_be_an_owner() -> None:
+    stages = {"one-host": {"loss": 2.0}, "none": {"loss": 2.002}, "auto": {"loss": 2.002, "victim_upload_per_home": 1}}
+    expected = {"loss_error@none": 0.001, "victim_upload_per_home": 1}
+    assert failed_checks({"loss": ({"part": "loss"}, stages)}) == pytest.approx(expected)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("can_lab")
+def test_a_run_that_exceeds_the_limit_is_reported_beside_the_stored_runs(tmp_path: Path) -> None:
+    write(summarize_runs(speed_run("fixed", stage(2, 8.1))), tmp_path / "scale.json")
+    options = "--parts fixed --networks lan --hosts 2 --limit 0.1 --json scale.json"
+    ended = run_cli(["bench", "scale", *options.split()], cwd=tmp_path, deadline_s=300)
+    result = read(tmp_path / "scale.json")
+    assert ended.code == 1 and [check.name for check in result.checks if not check.holds] == ["failed_runs"]
+    assert [row["step_s"] for row in result.rows] == [8.1]
+    assert result.notes[0].startswith("fixed-lan failed at 2: no join of all 2 hosts within")
