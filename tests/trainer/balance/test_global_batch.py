@@ -130,12 +130,15 @@ def run_out_of_memory(*_: object) -> None:
 
 def train(context: Context, folder: str, steps: int, options: dict[str, Any]) -> dict[str, Any]:
     """Train on `Sentences`. The last rank may be slow for some steps, or may fit only a few tokens in memory."""
-    model, offset_s, seen = small_model(), [0.0], {}
+    model, offset_s, seen, passes = small_model(), [0.0], {}, []
     is_last = context.rank == context.world_size - 1
 
     def loss_fn(module: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
         loss, (rows, length) = loss_of(module, batch), batch["labels"].shape
-        is_too_large = rows > 1 and rows * length > options.get("fits", np.inf)
+        is_short = kit.step_number in options.get("short_in", range(steps))
+        is_too_large = rows > 1 and rows * length > options.get("fits", np.inf) and is_short
+        passes.append((kit.step_number, rows, is_too_large))
+        is_too_large &= sum(failed for _, _, failed in passes) <= options.get("failures", np.inf)
         if (is_last and is_too_large) or length > options.get("longest", {}).get(context.rank, np.inf):
             loss.register_hook(run_out_of_memory) if options.get("in_backward") else run_out_of_memory()
         return loss
@@ -151,6 +154,7 @@ def train(context: Context, folder: str, steps: int, options: dict[str, Any]) ->
 
     settings = [f"batch.global={SAMPLES}", f"run.steps={steps}", "step.clip_norm=0", "precision.compute=fp32"]
     settings += ["balance=auto", "sync.islands=off", f"sync.codec={options.get('codec', 'none')}"]
+    settings += options.get("settings", ())
     optimizer, info = torch.optim.SGD(model.parameters(), lr=LR), DataInfo("words", "custom", "0", "", 100, 0)
     optimizer.register_step_pre_hook(lambda *_: advance_clock(0.1))
     limit = MicroBatchLimit(samples=1) if "slowdown" in options else MicroBatchLimit()
@@ -166,7 +170,8 @@ def train(context: Context, folder: str, steps: int, options: dict[str, Any]) ->
         for batch in kit.batches(loader):
             kit.step(timed_loss, batch)
     weights = nn.utils.parameters_to_vector(model.parameters()).detach()
-    return {"tokens": [seen.get(step, 0) for step in range(steps)], "weights": weights, "limit": loader.limit.tokens}
+    tokens = [seen.get(step, 0) for step in range(steps)]
+    return {"tokens": tokens, "weights": weights, "limit": loader.limit.tokens, "passes": passes}
 
 
 def assert_plain_weights(results: list[dict[str, Any]], batches: Any) -> None:
@@ -234,6 +239,37 @@ def test_out_of_memory_repeats_the_step_in_smaller_parts(pool: Pool, tmp_path, r
     assert results[-1]["limit"] < 28 and (ranks == 1 or results[0]["limit"] == np.inf)
     assert any("micro-batches are halved" in text for _, _, text in events(tmp_path / "run", ranks - 1))
     assert_plain_weights(results, range(6))
+
+
+def micro_batch_rows(result: dict[str, Any], step: int) -> list[int]:
+    return [rows for at, rows, _ in result["passes"] if at == step]
+
+
+def test_one_failed_allocation_keeps_the_micro_batch_size(pool: Pool, tmp_path: Path) -> None:
+    (result,) = pool.run(train, 1, str(tmp_path / "run"), 3, {"fits": 14, "failures": 1})
+    assert [rows for _, rows, _ in result["passes"]] == [SAMPLES] * 4
+    assert_plain_weights([result], range(3))
+
+
+def test_micro_batches_grow_again_after_a_shortage(pool: Pool, tmp_path: Path) -> None:
+    results = pool.run(train, 2, str(tmp_path / "run"), 16, {"fits": 1, "short_in": [1]})
+    assert len(micro_batch_rows(results[1], 2)) > 1 and len(micro_batch_rows(results[1], 15)) == 1
+    assert_plain_weights(results, range(16))
+
+
+def test_a_lasting_shortage_is_probed_at_growing_intervals(pool: Pool, tmp_path: Path) -> None:
+    (result,) = pool.run(train, 1, str(tmp_path / "run"), 70, {"fits": 14})
+    failed = {step for step, _, is_too_large in result["passes"] if is_too_large}
+    assert 0 < len(failed - set(range(40))) <= 2 and len(failed) <= 8
+    assert_plain_weights([result], range(70))
+
+
+@pytest.mark.parametrize("deterministic", ["false", "true"])
+def test_only_a_deterministic_resume_keeps_reduced_micro_batches(pool: Pool, tmp_path: Path, deterministic) -> None:
+    options = {"settings": [f"run.deterministic={deterministic}"]}
+    pool.run(train, 1, str(tmp_path / "run"), 2, options | {"fits": 14})
+    (result,) = pool.run(train, 1, str(tmp_path / "run"), 3, options)
+    assert result["passes"][0][0] == 2 and (micro_batch_rows(result, 2) == [SAMPLES]) == (deterministic == "false")
 
 
 @pytest.mark.long_variants

@@ -111,6 +111,12 @@ class Dealer(Balancer):
         self._dealt.limit_tokens(tokens)
         return True
 
+    def raise_token_limit(self, most: int) -> None:
+        """Double the limit that `limit_tokens` has set, if any. Remove it once it exceeds `most`."""
+        if self._dealt is not None and self._tokens is not None:
+            self._tokens = 2 * self._tokens if 2 * self._tokens <= most else None
+            self._dealt.limit_tokens(self._tokens or math.inf)
+
     def offer_longest_sample(self, tokens: float) -> None:
         """Set the maximum sample length that fits on this rank. It is sent to the other ranks in the next step."""
         self._own_longest = tokens

@@ -72,7 +72,7 @@ class GlobalLoader(Loader):
         self, source: Source, *, samples: int, cost_model: CostModel, limit: MicroBatchLimit, **options: Any
     ) -> None:
         super().__init__(source, batch_size=samples, **options)
-        self.limit = limit
+        self.limit = self._initial_limit = limit
         self.latest: DealtBatch | None = None
         self._wanted = samples
         self._costs = SampleCosts(source, cost_model)
@@ -120,9 +120,9 @@ class GlobalLoader(Loader):
         """Whether the assignment of samples can respect per-rank length limits."""
         return bool(self._costs.sizes) and not isinstance(self, HostLoader)
 
-    def limit_tokens(self, tokens: int) -> None:
-        """Lower this rank's token limit per micro-batch. Use `DealtBatch.regrouped` for prefetched batches."""
-        self.limit = dataclasses.replace(self.limit, tokens=min(tokens, self.limit.tokens))
+    def limit_tokens(self, tokens: float) -> None:
+        """Set the token limit per micro-batch, up to the initial one. Use `DealtBatch.regrouped` after prefetching."""
+        self.limit = dataclasses.replace(self.limit, tokens=min(tokens, self._initial_limit.tokens))
 
     def eval_batches(
         self,

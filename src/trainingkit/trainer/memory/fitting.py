@@ -5,8 +5,9 @@
 3. Frozen weights are streamed (`models/streaming.py`). Micro-batches then grow, since each one copies the weights.
 
 The choices follow from `MemoryModel`, the memory that is free at the start of a step, and the measured activations of
-one block. If a pass runs out of memory anyway, `MemoryFitter.recover` applies the next method. None of them changes
-the gradient beyond rounding, so each rank decides alone. With ample memory, nothing is measured or wrapped.
+one block. If a pass runs out of memory anyway, `MemoryFitter.recover` repeats it once, then applies the next method.
+The first two are undone after some steps without a failure. No method changes the gradient beyond rounding, so each
+rank decides alone. With ample memory, nothing is measured or wrapped.
 """
 
 from __future__ import annotations
@@ -54,6 +55,8 @@ CPU_SHARE = 0.8
 """The share of a CPU's free memory that activations may fill. The kernel kills a worker that takes too much."""
 RECOMPUTATION_COST = 0.4
 """The time of a forward pass, relative to forward and backward: a third with all weights, and a half with LoRA."""
+FIRST_WAIT, MAX_WAIT = 8, 512
+"""The steps after an out-of-memory error until micro-batches grow again. Each new error doubles the wait."""
 
 
 class BatchShape(NamedTuple):
@@ -110,6 +113,7 @@ class MemoryFitter:
         self._unexplained = 0 if is_gpu(self._device) else self._process_overhead()
         self._capacity, self._room, self._read_s = 0, 0, -math.inf
         self._ceiling, self._failed_capacity, self._released = math.inf, 0, 0
+        self._wait, self._grows_at = 0, 0
         self._latest = _Pass(BatchShape(1, 1), 0, 0.0)
         self._announced: str | None = None
         self._returns_freed_memory = False
@@ -122,6 +126,10 @@ class MemoryFitter:
         if is_gpu(self._device) or time.monotonic() - self._read_s >= READ_INTERVAL_S:
             self._update_activation_budget()
         self._release(-self._room)
+        if self._state.step >= self._grows_at and not self._recipe.run.deterministic:
+            self._ceiling = math.inf
+            if isinstance(balance := self._state.balance, Dealer):
+                balance.raise_token_limit(MAX_TOKENS if self._wait else 0)  # A snapshot's limit is out of date.
 
     def limit(self, limit: MicroBatchLimit) -> MicroBatchLimit:
         """Return the loader's micro-batch limit, further restricted to what fits in memory."""
@@ -180,8 +188,13 @@ class MemoryFitter:
         free_memory(self._device)
         balance, capacity, room = self._state.balance, self._capacity, self._room
         self._update_activation_budget()
+        if is_new := self._state.step >= self._grows_at:
+            self._wait = min(2 * self._wait or FIRST_WAIT, MAX_WAIT)
+        self._grows_at = self._state.step + self._wait
         if self._capacity < capacity and self._room < peak <= room:
             change = f"{format_bytes(capacity - self._capacity)} less is free than before"
+        elif is_new:  # The shortage may have passed, or the cache may have been fragmented.
+            change = "unused memory is freed"
         elif samples > 1 and isinstance(balance, Dealer) and balance.limit_tokens(samples * length // 2):
             change = "its micro-batches are halved"
         elif checkpointed < len(self._blocks) and self._ceiling > 0:
