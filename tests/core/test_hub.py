@@ -1,6 +1,7 @@
 """Hub names resolve to cached files, through the real `huggingface_hub` client and a local server."""
 
 import json
+import time
 
 import pytest
 from huggingface_hub import constants, hf_hub_download
@@ -8,6 +9,7 @@ from huggingface_hub import constants, hf_hub_download
 from support.mock_hub import NAME, mock_hub
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError
+from trainingkit.launch.retry import JoinRetry
 
 METADATA = {"config.json": b"{}", "tokenizer.json": b"[1]"}
 SHARDS = {f"model-0000{n}-of-00002.safetensors": bytes([n]) for n in (1, 2)} | {"model.safetensors.index.json": b"i"}
@@ -111,3 +113,43 @@ def test_only_weight_files_listed_in_the_safetensors_index_are_downloaded(server
     server.requests.clear()
     assert resolve(files=hub.WEIGHT_FILES, revision=commit) == resolved
     assert server.requests == []
+
+
+def refused_call(server, request_kind, status, headers):
+    """Make the Hub refuse one kind of request, and return a function that needs it."""
+    shard = hub.HubFile(NAME, resolve().path, min(SHARDS), 1)
+    server.refusals["/api/" if request_kind == "api" else "/resolve/"] = status, headers
+    calls = {"shard": shard.download, "range": lambda: shard.read(0, 1)}
+    return calls.get(request_kind, lambda: resolve(files=hub.WEIGHT_FILES))
+
+
+@pytest.mark.parametrize("request_kind", ["api", "files", "shard", "range"])
+def test_a_forbidden_request_quotes_the_hub_and_is_not_retried(server, request_kind):
+    call = refused_call(server, request_kind, 403, {"X-Error-Message": "This token cannot read gated repositories"})
+    with pytest.raises(ConfigError, match=r"(?s)cannot read gated.*fine-grained token") as caught:
+        call()
+    assert "network" not in str(caught.value) and "Internet" not in str(caught.value)
+    with pytest.raises(ConfigError) as again:
+        JoinRetry(5).wait_or_raise(caught.value)
+    assert again.value is caught.value
+    server.refusals.clear()
+    assert call()
+
+
+@pytest.mark.parametrize(
+    ("request_kind", "headers", "wait"),
+    [
+        ("api", {"RateLimit": '"api";r=0;t=55'}, "55 s"),
+        ("files", {"Retry-After": "7"}, "7 s"),
+        ("shard", {}, "five minutes"),
+        ("range", {"Retry-After": "Fri, 01 Jan 2100 00:00:00 GMT"}, "five minutes"),
+    ],
+)
+def test_a_rate_limit_names_the_wait_and_can_be_retried(server, monkeypatch, request_kind, headers, wait):
+    monkeypatch.setattr(time, "sleep", lambda _: None)  # huggingface_hub waits and retries first.
+    call = refused_call(server, request_kind, 429, headers)
+    with pytest.raises(hub.HubUnreachable, match=f"(?s)limiting.*in {wait}.*hf auth login") as caught:
+        call()
+    assert "network" not in str(caught.value)
+    server.refusals.clear()
+    assert call()

@@ -20,13 +20,14 @@ _ROUTE = re.compile(
 class MockHub(ThreadingHTTPServer):
     """Serves the repository `NAME`. Clear `responding` to make it accept connections without answering.
 
-    `downloads` lists the files that were sent whole. Clear `serves_ranges` to ignore the Range header.
+    `downloads` lists the files that were sent whole. Clear `serves_ranges` to ignore the Range header. `refusals` maps
+    a part of the path to the status and headers with which such requests are answered.
     """
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.commits, self.main, self.requests, self.gated = {}, "", [], False
-        self.downloads, self.serves_ranges = [], True
+        self.downloads, self.serves_ranges, self.refusals = [], True, {}
         self.responding = threading.Event()
         self.responding.set()
 
@@ -49,7 +50,8 @@ class _Handler(BaseHTTPRequestHandler):
         hub = self.server
         hub.requests.append(self.path)
         hub.responding.wait()
-        status, headers, body = self._answer(hub)
+        refusal = next((each for part, each in hub.refusals.items() if part in self.path), None)
+        status, headers, body = (*refusal, b"") if refusal else self._answer(hub)
         with contextlib.suppress(ConnectionError):
             self.send_response(status)
             for key, value in {**headers, "Content-Length": str(len(body))}.items():

@@ -45,6 +45,7 @@ def run_command(words: Sequence[str], options: Mapping[str, Any], *, invitation:
             RESULT_VARIABLE: str(file),
             "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path),
             "PYTHONIOENCODING": "utf-8",
+            **_colab_token(),
             **({"TRAININGKIT_INVITE": invitation} if invitation else {}),
         }
         code, tail, interrupted = _run_process(arguments, environment)
@@ -57,6 +58,15 @@ def run_command(words: Sequence[str], options: Mapping[str, Any], *, invitation:
     if code not in (exitcodes.DONE, exitcodes.PREEMPTED):
         raise _rebuild_error(result, code, tail)
     return folder
+
+
+def _colab_token() -> dict[str, str]:
+    """Return the Hub token as a variable on Colab, whose secrets only the notebook's own process can read."""
+    if "google.colab" not in sys.modules or os.environ.get("HF_TOKEN"):
+        return {}
+    from huggingface_hub import get_token
+
+    return {"HF_TOKEN": token} if (token := get_token()) else {}
 
 
 def _format_options(options: Mapping[str, Any]) -> list[str]:

@@ -68,6 +68,10 @@ class HubUnreachable(ConfigError):
     """A download from the Hub has failed, and may succeed later."""
 
 
+class HubRateLimited(HubUnreachable):
+    """The Hub refuses further requests for a while."""
+
+
 @dataclass(frozen=True)
 class ResolvedSource:
     """The location of a model, tokenizer or dataset on this machine.
@@ -151,7 +155,7 @@ class HubFile:
         from huggingface_hub import constants
 
         general = _Request(self.repository, None, [], "model", "model.path").explain(error)
-        if not (isinstance(general, HubUnreachable) or constants.HF_HUB_OFFLINE):
+        if not (type(general) is HubUnreachable or constants.HF_HUB_OFFLINE):
             return general
         if constants.HF_HUB_OFFLINE:
             kind, cause, remedy = ConfigError, "HF_HUB_OFFLINE forbids downloads", "Unset HF_HUB_OFFLINE"
@@ -345,7 +349,8 @@ class _Request:
         from huggingface_hub import errors
 
         kind, found = self.repo_type, self.name + (f" at revision {self.revision}" if self.revision else "")
-        status = getattr(getattr(error, "response", None), "status_code", None)
+        response = _find_response(error)
+        status, headers = (None, {}) if response is None else (response.status_code, response.headers)
         login, error_type = "run `hf auth login` or set HF_TOKEN on every machine", ConfigError
         if isinstance(error, errors.GatedRepoError):
             problem = f"This {kind} is gated, and this machine has no access to it."
@@ -353,7 +358,18 @@ class _Request:
         elif isinstance(error, errors.RevisionNotFoundError):
             problem = f"This {kind} has no such revision on the Hub."
             next_step = "Use an existing branch, tag or commit, or omit the revision."
-        elif isinstance(error, errors.HFValidationError) or status in (401, 403, 404):
+        elif status == 403:
+            problem = f"The Hub denies this machine access to this {kind}."
+            found += f" (403: {headers.get('X-Error-Message', 'Forbidden')})"
+            next_step = (
+                "In the Hub's settings, allow your token to read this repository; a fine-grained token needs a "
+                f"separate permission for gated ones. To use another token, {login}."
+            )
+        elif status == 429:
+            problem, error_type = "The Hub is limiting this machine's requests.", HubRateLimited
+            wait = re.search(r"(?:^|;\s*t=)(\d+)", headers.get("Retry-After") or headers.get("RateLimit", ""))
+            next_step = f"Try again in {f'{wait[1]} s' if wait else 'five minutes'}. For a higher limit, {login}."
+        elif isinstance(error, errors.HFValidationError) or status in (401, 404):
             problem = f"There is no local path and no accessible Hub {kind} with this name."
             next_step = f"Check the spelling. For a private {kind}, {login}."
         elif isinstance(error, errors.OfflineModeIsEnabled):
@@ -367,3 +383,10 @@ class _Request:
                 error_type = HubUnreachable
         expected = f"a local path, or the OWNER/NAME of a {kind} on the Hugging Face Hub"
         return error_type(problem, field=self.field, found=found, expected=expected, next_step=next_step)
+
+
+def _find_response(error: BaseException | None) -> Any:
+    """Return the HTTP response behind an error, if any. `huggingface_hub` wraps some as a missing cache entry."""
+    while error is not None and getattr(error, "response", None) is None:
+        error = error.__cause__
+    return getattr(error, "response", None)
