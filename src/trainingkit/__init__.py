@@ -9,6 +9,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from trainingkit.core import aliases
+from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
         EarlyStopping,
         Run,
         Trainer,
-        TrainingKitError,
         attach,
         compress,
         join,

@@ -187,8 +187,6 @@ def _find_gpus() -> tuple[list[str], str]:
     from trainingkit.device.gpus import find_cuda, gpu_name
 
     cuda = find_cuda()
-    if cuda.count == 0 and torch.version.cuda is None and Path("/proc/driver/nvidia/version").exists():
-        return [], "this build has no CUDA support"
     try:
         return [gpu_name(torch.device("cuda", index)) for index in range(cuda.count)], cuda.problem
     except RuntimeError as error:

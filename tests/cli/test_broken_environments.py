@@ -2,7 +2,10 @@
 
 import importlib
 import os
+import subprocess
+import sys
 import tomllib
+import warnings
 from pathlib import Path
 
 import pytest
@@ -13,9 +16,11 @@ from ranks.cli import COMMAND, run_cli
 from support.families import tiny_checkpoint
 from support.pretrained import write_chats
 from trainingkit.cli import main
+from trainingkit.cluster.devices import agree_device, require_working_driver
 from trainingkit.core import outcome
 from trainingkit.core.errors import ModelError, explain_broken_import
 from trainingkit.device import gpus
+from trainingkit.doctor import diagnose_hosts, inspect_host
 
 TESTS = Path(__file__).parents[1]
 TINY = ["train", str(TESTS / "trainer" / "tiny.toml"), "--set", "run.steps=2"]
@@ -95,6 +100,85 @@ def test_an_old_driver_stops_the_launch_and_a_matching_build_is_named(tmp_path, 
     assert all(part in message for part in ("build for CUDA 12", "version 580", "--set run.device=cpu"))
     with pytest.raises(SystemExit, match="0"):
         main([*TINY, "--dry-run", "--set", "run.device=cpu"])
+
+
+@pytest.fixture
+def uncounted_gpu(tmp_path, monkeypatch):
+    """Add the files of an NVIDIA GPU that a CPU build of PyTorch does not count, and return its device file."""
+    for name in ("nvidia0", "version"):
+        (tmp_path / name).touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(gpus, "DEVICE_FILES", [tmp_path / "nvidia0"])
+    monkeypatch.setattr(gpus, "DRIVER_FILE", tmp_path / "version")
+    monkeypatch.setattr(gpus, "_WARNINGS", [])
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
+    monkeypatch.setattr(torch.version, "cuda", None)
+    return tmp_path / "nvidia0"
+
+
+@pytest.mark.parametrize(
+    ("cause", "reason", "advice"),
+    [
+        ("build", "no CUDA support", "pip uninstall torch"),
+        ("driver", "Error 803", "reboot"),
+        ("index", "CUDA_VISIBLE_DEVICES=3", "nvidia-smi"),
+    ],
+)
+def test_train_and_doctor_report_a_gpu_that_pytorch_does_not_count(
+    uncounted_gpu, monkeypatch, capsys, cause, reason, advice
+):
+    monkeypatch.setattr(torch.version, "cuda", None if cause == "build" else "13.0")
+    if cause == "driver":
+        once = ["CUDA initialization: Error 803"]
+        monkeypatch.setattr(torch.cuda, "is_available", lambda: bool(once and warnings.warn(once.pop(), stacklevel=1)))
+    if cause == "index":
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
+    with pytest.raises(SystemExit, match="2"):
+        main(TINY)
+    for text in (capsys.readouterr().err, str(list(diagnose_hosts([inspect_host(uncounted_gpu.parent)])))):
+        assert reason in text and advice in text
+    with pytest.raises(SystemExit, match="0"):
+        main([*TINY, "--dry-run", "--set", "run.device=cpu"])
+
+
+def test_a_stored_run_or_a_container_without_the_gpu_gets_only_a_note(uncounted_gpu):
+    require_working_driver("auto", resuming=True)
+    assert "no CUDA support" in agree_device("auto", None).note
+    uncounted_gpu.unlink()
+    require_working_driver("auto")
+    assert "no access" in agree_device("auto", None).note
+
+
+@pytest.mark.parametrize("visible", ["", "-1"])
+def test_a_gpu_that_is_hidden_on_purpose_is_not_reported(uncounted_gpu, monkeypatch, visible):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    require_working_driver("auto")
+    assert not agree_device("auto", None).note
+
+
+OTHER_SYSTEM = """
+import runpy, sys
+sys.platform = {system!r}
+sys.modules.update(dict.fromkeys(["fcntl", "termios", "resource"]))
+import trainingkit
+uses = ["trainingkit.train", "from trainingkit import attach", "import trainingkit.integrations.lightning"]
+for use in uses:
+    try:
+        exec(use)
+    except trainingkit.TrainingKitError as error:
+        print(error)
+runpy.run_module("trainingkit", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize(("system", "name"), [("darwin", "macOS"), ("win32", "Windows")])
+def test_other_systems_get_one_message_from_commands_and_python(system, name):
+    command = [sys.executable, "-c", OTHER_SYSTEM.format(system=system), "status"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 2 and done.stdout == 3 * done.stderr.removeprefix("error: "), done.stderr
+    assert all(word in done.stderr for word in (name, "only on Linux", "WSL2", "container"))
 
 
 @pytest.mark.long

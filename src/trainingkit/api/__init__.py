@@ -5,6 +5,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from trainingkit.core.system import require_linux
+
 if TYPE_CHECKING:
     from trainingkit.api.attachment import attach
     from trainingkit.api.compression import compress
@@ -44,6 +46,8 @@ _MODULES = {
     "plan": "trainingkit.planner",
     "small_states": "trainingkit.optim.small_states",
 }
+
+require_linux()
 
 
 def __getattr__(name: str) -> Any:

@@ -7,6 +7,9 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.system import require_linux
+
 DATA_HELP = """Prepare data for training.
 
 Example: trainingkit data build books/ tokens/ --train-bpe 8192"""
@@ -83,12 +86,21 @@ def make_app() -> App:
     return app
 
 
+def _exit_unless_linux() -> None:
+    try:
+        require_linux()
+    except ConfigError as error:
+        sys.stderr.write(f"error: {error}\n")
+        sys.exit(error.exit_code)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command, and turn a `TrainingKitError` into a message and an exit code.
 
     Args:
         arguments: The arguments after `trainingkit`. Defaults to `sys.argv[1:]`.
     """
+    _exit_unless_linux()
     from trainingkit.cli.host_options import hide_invitation
     from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
     from trainingkit.cluster.garbage_collection import defer_full_collections

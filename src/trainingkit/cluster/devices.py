@@ -19,6 +19,7 @@ import os
 from dataclasses import dataclass
 
 import torch
+import torch.version
 
 from trainingkit.cluster.machine import host_key, is_wsl
 from trainingkit.cluster.rank import ALONE
@@ -44,14 +45,19 @@ class DeviceChoice:
     note: str = ""
 
 
-def require_working_driver(wanted: str) -> None:
-    """Raise ConfigError if this host has a GPU on which CUDA cannot start, unless `run.device` is "cpu"."""
-    if wanted != "cpu" and (problem := find_cuda().problem):
+def require_working_driver(wanted: str, *, resuming: bool = False) -> None:
+    """Raise ConfigError if this host has a GPU on which CUDA cannot start, unless `run.device` is "cpu".
+
+    A stored run may continue with a CPU build of PyTorch. `agree_device` then returns a note.
+    """
+    if wanted == "cpu" or (resuming and torch.version.cuda is None):
+        return
+    if (cuda := find_cuda()).problem and cuda.has_access:
         raise ConfigError(
             "This machine has a GPU, but PyTorch cannot use its driver.",
             field="run.device",
-            found=problem,
-            expected=f"a driver that supports PyTorch {torch.__version__}",
+            found=cuda.problem,
+            expected=f"a driver and a CUDA build of PyTorch that fit together (this is {torch.__version__})",
             next_step=f"{driver_advice()} To train without the GPU, add --set run.device=cpu.",
         )
 

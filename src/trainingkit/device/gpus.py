@@ -8,9 +8,11 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import torch
 
@@ -22,7 +24,12 @@ MIN_DRIVER = {"12": 525, "13": 580}
 """The first NVIDIA driver that runs each major version of CUDA."""
 CAPPED_SHARE = 0.95
 """The share of free memory that `cap_allocator` allows. The rest is for libraries and the desktop."""
+DEVICE_FILES = (*(f"/dev/nvidia{index}" for index in range(16)), "/usr/lib/wsl/lib/nvidia-smi")
+"""One of these exists if this system or container has been given an NVIDIA GPU. WSL2 has only the last."""
+DRIVER_FILE = "/proc/driver/nvidia/version"
 
+_WARNINGS: list[str] = []
+"""Why CUDA did not start. PyTorch says so only once per process."""
 _CAPS: dict[int, int] = {}
 """The bytes that this process's allocator may reserve on each capped GPU."""
 
@@ -32,35 +39,66 @@ class CudaDevices:
     """The CUDA devices visible to this process.
 
     Args:
-        problem: Why the installed devices are unusable. Empty if they work or none are installed.
+        problem: Why the installed devices are unusable. Empty if they work, are hidden or none are installed.
+        seen: The number of devices that PyTorch counts, usable or not.
+        has_access: False if this process was not given the host's GPUs, as in a container or a batch job without one.
     """
 
     count: int
     problem: str = ""
+    seen: int = 0
+    has_access: bool = True
 
 
 def find_cuda() -> CudaDevices:
     """Count the devices without starting CUDA in this process."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        usable = torch.cuda.is_available()
-    seen = torch.cuda.device_count()
-    if usable or seen == 0:
-        return CudaDevices(seen if usable else 0)
-    reasons = [str(warning.message).partition(" (Triggered")[0] for warning in caught]
-    return CudaDevices(0, reasons[0] if reasons else "its driver may be older than PyTorch's CUDA")
+        usable, seen = torch.cuda.is_available(), torch.cuda.device_count()
+    if usable:
+        return CudaDevices(seen, seen=seen)
+    if caught and not _WARNINGS:
+        _WARNINGS.append(str(caught[0].message).partition(" (Triggered")[0])
+    if seen:
+        return CudaDevices(0, next(iter(_WARNINGS), "its driver may be older than PyTorch's CUDA"), seen)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible is not None and not re.match(r"\s*(\d|GPU-|MIG-)", visible):  # "" and "-1" hide the GPUs on purpose.
+        return CudaDevices(0)
+    if not any(map(_may_open, DEVICE_FILES)):
+        problem = "this container or job has no access to it" if Path(DRIVER_FILE).exists() else ""
+        return CudaDevices(0, problem, has_access=False)
+    if torch.version.cuda is None:
+        return CudaDevices(0, "this build of PyTorch has no CUDA support")
+    restriction = "" if visible is None else f" with CUDA_VISIBLE_DEVICES={visible}"
+    return CudaDevices(0, next(iter(_WARNINGS), f"CUDA finds no device{restriction}"))
+
+
+def _may_open(path: str) -> bool:
+    """Return whether a file exists and is permitted. SLURM forbids the device files of GPUs that a job lacks."""
+    try:
+        Path(path).open("rb").close()
+    except OSError as error:  # A failing driver raises other errors.
+        return not isinstance(error, (FileNotFoundError, NotADirectoryError, PermissionError))
+    return True
 
 
 def driver_advice() -> str:
     """Return how to obtain a driver and a PyTorch build that fit together."""
     needed, supported = (torch.version.cuda or "").partition(".")[0], _driver_cuda_version()
+    if not find_cuda().has_access:
+        return "Start the container with --gpus all, or request a GPU for the job."
+    if not (needed or torch.version.hip):
+        return "Run `pip uninstall torch`, and install a build for CUDA, as PyTorch's Get Started page shows."
     driver = f" to version {MIN_DRIVER[needed]} or later" if needed in MIN_DRIVER else ""
     if needed and 0 < supported < int(needed):
         return (
             f"This PyTorch needs CUDA {needed}, but the driver supports CUDA {supported}. Install a PyTorch build for "
             f"CUDA {supported}, as PyTorch's Get Started page shows, or update the NVIDIA driver{driver}."
         )
-    return f"Check nvidia-smi. Update the driver{driver}, or install a PyTorch build that supports this GPU and driver."
+    return (
+        f"Check nvidia-smi, and reboot if the driver has just been updated. Otherwise, update the driver{driver}, or "
+        "install a PyTorch build that supports this GPU and driver."
+    )
 
 
 def _driver_cuda_version() -> int:

@@ -5,3 +5,7 @@ lightning       `Compress`, a callback for Lightning
 accelerate      `compress`, for a loop that uses Accelerate
 rank_files      the files in which these store each rank's state
 """
+
+from trainingkit.core.system import require_linux
+
+require_linux()

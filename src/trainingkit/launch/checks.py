@@ -55,7 +55,7 @@ def check_start(
     check_compatibility(recipe, world_size=recipe.workers * hosts if place.alone else place.world_size)
     if _has_disk_snapshots(run) and not resuming and not joined_before(place, join_s=recipe.sync.join_s):
         raise folder_taken(run)
-    return _check_inputs(recipe, hosts=hosts, may_split=may_split)
+    return _check_inputs(recipe, run, hosts=hosts, may_split=may_split)
 
 
 def check_resume(recipe: Recipe) -> None:
@@ -84,7 +84,7 @@ def check_host(
                 download_weights(recipe, hosts=2)
             return open_data(recipe).info
     # The number of hosts is not known yet, but it is at least two.
-    info = _check_inputs(recipe, hosts=2, may_split=may_split, shows_data=shows_data)
+    info = _check_inputs(recipe, run, hosts=2, may_split=may_split, shows_data=shows_data)
     show_warnings(info)  # The download may take hours.
     download_weights(recipe, hosts=2)
     return dataclasses.replace(info, overview=(), warnings=())
@@ -147,8 +147,8 @@ def _has_disk_snapshots(run: RunFolder) -> bool:
         return any(run.snapshots.glob("step-*"))
 
 
-def _check_inputs(recipe: Recipe, *, hosts: int, may_split: bool, shows_data: bool = True) -> DataInfo:
-    require_working_driver(recipe.run.device)
+def _check_inputs(recipe: Recipe, run: RunFolder, *, hosts: int, may_split: bool, shows_data: bool = True) -> DataInfo:
+    require_working_driver(recipe.run.device, resuming=_has_disk_snapshots(run))
     info = open_data(recipe).info
     if not shows_data:
         info = dataclasses.replace(info, overview=(), warnings=())

@@ -266,7 +266,7 @@ def _fork_can_use_cuda() -> bool:
     """Check in a temporary fork that no import has initialized the CUDA driver. True if there is no GPU."""
     pid = os.fork()
     if pid == 0:
-        _exit_after(lambda: os._exit(int(cuda_lost_in_fork() or bool(find_cuda().problem))))
+        _exit_after(lambda: os._exit(int(cuda_lost_in_fork() or (cuda := find_cuda()).count < cuda.seen)))
     return os.waitpid(pid, 0)[1] == 0
 
 
