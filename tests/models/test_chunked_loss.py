@@ -8,12 +8,15 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from peft import LoraConfig, inject_adapter_in_model
 from torch import nn
 
-from support.tensor_meter import TensorMeter
+from support.tensor_meter import TensorMeter, allocator_peak
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.models import chunked_loss
 from trainingkit.models.chunked_loss import LazyLogits, chunk_loss, chunked_heads
 from trainingkit.models.lora import LoraSection, add_adapters
+from trainingkit.models.token_rows import add_token_rows, avoid_merged_weights
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.trainer.evaluate import evaluate
@@ -91,6 +94,52 @@ def test_mixed_precision_differs_by_rounding_only(compute: str, weights: str | N
 @pytest.mark.gpu
 def test_chunked_loss_matches_the_full_loss_on_gpu() -> None:
     assert compare(build_model().cuda()).call.full is None
+
+
+def with_trained_rows(model: Any) -> Any:
+    """Train unsorted rows at the edges of the vocabulary's slices, including the padding row, and change them."""
+    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    layers = [embedding] if head.weight is embedding.weight else [embedding, head]
+    rows = {name: [256, 0, VOCABULARY - 1, 255] for name, each in model.named_modules() if each in layers}
+    inject_adapter_in_model(LoraConfig(r=2, target_modules=".*(q_proj|query)", trainable_token_indices=rows), model)
+    for parameter in filter(lambda each: each.requires_grad, model.parameters()):
+        nn.init.normal_(parameter, std=0.3)
+    return model
+
+
+@pytest.mark.parametrize("loss", ["full", "chunked", "fused", "materialized"])
+@pytest.mark.parametrize("family", ["LlamaForCausalLM", "Gemma2ForCausalLM", "GraniteForCausalLM", "BertForMaskedLM"])
+def test_trained_token_rows_give_the_loss_and_gradients_of_peft(family: str, loss: str) -> None:
+    reference, batch = with_trained_rows(build_model(family)), make_batch()
+    batch["input_ids"][1, :5] = torch.tensor([0, 255, 256, VOCABULARY - 1, 256])
+    avoid_merged_weights(model := copy.deepcopy(reference))
+    assert chunk_loss(model, "off" if loss == "full" else "on", fused=loss == "fused") is None
+    results = []
+    for each in (reference, model):
+        output = each(**batch)
+        value = output.logits.square().mean() if loss == "materialized" else output.loss
+        results.append((value, torch.autograd.grad(value, [p for p in each.parameters() if p.requires_grad])))
+    torch.testing.assert_close(results[1], results[0], atol=1e-5, rtol=1e-4)
+
+
+@pytest.mark.parametrize("compute", ["fp32", "bf16", "fp16"])
+def test_a_trained_token_row_does_not_copy_the_head(compute: str) -> None:
+    peaks, ids = [], torch.arange(4)[None]
+    for added in ([], [2]):
+        sizes = SIZES | {"vocab_size": 8192, "hidden_size": 128}
+        model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**sizes))
+        add_token_rows(model, DataInfo("", "language", "", "", 1, 1, listed_token_ids=tuple(added)), has_weights=False)
+        add_adapters(model, LoraSection(rank=2))
+        assert any("trainable_tokens" in name for name, _ in model.named_parameters()) == bool(added)
+        chunk_loss(model, "on", fused=True)
+
+        def step(model: Any = model) -> None:
+            with ComputePrecision(compute, CPU).forward():
+                loss = model(input_ids=ids, labels=ids).loss
+            loss.backward()
+
+        peaks.append(allocator_peak(step))
+    assert peaks[1] - peaks[0] < 0.1 * 8192 * 128 * 2
 
 
 def test_chunked_loss_supports_lora_except_on_the_lm_head() -> None:

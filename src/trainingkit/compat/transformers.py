@@ -89,6 +89,11 @@ def trainer_output_dir(trainer: Any, trial: object) -> str:
     return trainer._get_output_dir(trial=trial)
 
 
+def embedding_scale(layer: Any) -> Any:
+    """Return the tensor by which peft's trainable-tokens layer multiplies embeddings, as Gemma does, or None."""
+    return layer._get_embed_scale()
+
+
 def plain_tokenizer(implementation: Any) -> Any:
     """Return the `tokenizers.Tokenizer` inside a class of `tokenizers.implementations`, which has no accessor."""
     return implementation._tokenizer

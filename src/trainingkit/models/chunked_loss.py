@@ -9,13 +9,16 @@ loss. Their cross-entropy is computed from the hidden states [N, d] and the head
   recomputes the logits, which costs another matmul of N V d multiplications. It serves fp16, whose gradients need the
   loss scale, and bf16 weights that are upcast for each use.
 
+LoRA may train a few rows of a frozen head. Their logits [N, rows] are computed by plain autograd, and overwrite those
+columns of each chunk, so the weight is not copied and gets no gradient.
+
 PyTorch's `linear_cross_entropy` is not used: version 2.11 lacks it, and it cannot soft-cap logits.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -29,6 +32,7 @@ from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
 from trainingkit.models.deferred import stored_values
 from trainingkit.models.forward_wrappers import Forward, FrozenMatmul, Slot, frozen_matmul, wrap_forward
+from trainingkit.models.token_rows import overwrite_logits, token_index, trained_rows
 
 __all__ = ["LazyLogits", "chunk_loss", "chunked_heads"]
 
@@ -97,22 +101,23 @@ class ChunkedHead:
         if has_output_hooks(head) or hidden.dtype == torch.float64:  # hooks expect a tensor
             return forward(hidden)
         dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else hidden.dtype
-        stored = parameter_table(head)  # bf16 weights are upcast slice by slice
-        if _linear(head) is not head:
-            stored = {"weight": head.weight, "bias": _linear(head).bias}
-        generation = self._generation
-        self._calls.append(
-            HeadCall(
-                hidden,
-                stored["weight"],
-                stored["bias"],
-                dtype,
-                lambda: generation == self._generation,
-                self._fused,
-                matmul=frozen_matmul(head),
-            )
+        stored, generation = parameter_table(_linear(head)), self._generation  # bf16 weights are upcast slice by slice
+        call = HeadCall(
+            hidden,
+            stored["weight"],
+            stored["bias"],
+            dtype,
+            lambda: generation == self._generation,
+            self._fused,
+            matmul=frozen_matmul(head),
         )
-        return LazyLogits(self._calls[-1], shape, dtype)
+        if _linear(head) is not head and (rows := trained_rows(head.token_adapter)) is not None:
+            call.trained_tokens = rows.tokens
+            call.trained_logits = Projection(dtype)(hidden, rows.weight, rows.select_bias(call.bias))
+        elif _linear(head) is not head:
+            call.weight = head.weight
+        self._calls.append(call)
+        return LazyLogits(call, shape, dtype)
 
     def expire(self) -> None:
         """Invalidate the lazy logits of earlier calls, because the weight may now change or be resharded."""
@@ -156,6 +161,7 @@ class HeadCall:
         counted: Which targets the chunked cross-entropy counted, once it has run.
         correct: How many of them had the top logit.
         matmul: Replaces the fused loss's matmuls with a frozen weight.
+        trained_tokens, trained_logits: The tokens whose rows LoRA trains, and their logits, which replace the weight's.
     """
 
     hidden: Tensor
@@ -170,6 +176,8 @@ class HeadCall:
     counted: Tensor | None = None
     correct: Tensor | None = None
     matmul: FrozenMatmul | None = None
+    trained_tokens: Sequence[int] = ()
+    trained_logits: Tensor | None = None
 
 
 def _materializing_method(name: str) -> Callable[..., Any]:
@@ -254,7 +262,8 @@ class LazyLogits:
             )
         with torch.set_grad_enabled(call.grad_enabled):
             if call.full is None:
-                call.full, call.needed_by = Projection(call.dtype)(call.hidden, call.weight, call.bias), needed_by
+                project = Projection(call.dtype, trained_tokens=call.trained_tokens)
+                call.full, call.needed_by = project(call.hidden, call.weight, call.bias, call.trained_logits), needed_by
             if self._value is None:
                 value = call.full.view(self.shape)
                 for operation in self.operations:
@@ -294,7 +303,8 @@ class LazyLogits:
         """Return `cross_entropy(self.float(), target)` for a negative `ignore_index`, and count the top-1 hits."""
         call, weight = self.call, self.call.weight
         call.counted = target != ignore_index
-        project = Projection(call.dtype, self.operations)
+        project = Projection(call.dtype, self.operations, call.trained_tokens)
+        trained = None if call.trained_logits is None else call.trained_logits.flatten(0, -2)
         hidden = call.hidden.flatten(0, -2).to(call.dtype)
         labeled = (target >= 0) & (target < len(weight))
         upcasts_weight = project.dtype.itemsize > weight.element_size() and call.matmul is None
@@ -304,14 +314,16 @@ class LazyLogits:
         if call.fused:
             is_traced = type(target) is not Tensor  # Memory prediction has no values, and assumes a label everywhere.
             rows = torch.arange(len(target), device=target.device) if is_traced else labeled.nonzero().squeeze(1)
-            inputs = project, target[rows], hidden.index_select(0, rows), weight, call.bias
+            trained = None if trained is None else trained.index_select(0, rows)
+            inputs = project, target[rows], hidden.index_select(0, rows), weight, call.bias, trained
             if in_one_pass:
                 values, call.correct = _OnePassLogProbabilities.apply(*inputs, torch.is_grad_enabled(), call.matmul)
             else:
                 values, call.correct = _TargetLogProbabilities.apply(*inputs)
             log_probabilities = values.new_zeros(len(target)).index_copy(0, rows, values)
         else:
-            log_probabilities, call.correct = _TargetLogProbabilities.apply(project, target, hidden, weight, call.bias)
+            inputs = project, target, hidden, weight, call.bias, trained
+            log_probabilities, call.correct = _TargetLogProbabilities.apply(*inputs)
         # `nll_loss` rejects invalid targets, and the trainer reads the loss's denominator from its autograd node.
         first_class = target.masked_fill(labeled, 0)
         return nll_loss(log_probabilities[:, None], first_class, ignore_index=ignore_index, reduction=reduction)
@@ -323,11 +335,15 @@ class Projection:
 
     dtype: torch.dtype
     operations: tuple[Callable[[Tensor], Tensor], ...] = ()
+    trained_tokens: Sequence[int] = ()
 
-    def __call__(self, hidden: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        """Compute logits from the hidden states and a vocabulary slice of the head's weight and bias."""
+    def __call__(
+        self, hidden: Tensor, weight: Tensor, bias: Tensor | None, trained: Tensor | None = None, start: int = 0
+    ) -> Tensor:
+        """Compute the logits of a vocabulary slice that begins at `start`. `trained` holds those of trained tokens."""
         with torch.autocast(hidden.device.type, enabled=False):
             logits = linear(hidden.to(self.dtype), weight.to(self.dtype), None if bias is None else bias.to(self.dtype))
+            logits = logits if trained is None else overwrite_logits(logits, self.trained_tokens, trained, start)
         return self.transform(logits)
 
     def transform(self, logits: Tensor) -> Tensor:
@@ -343,27 +359,29 @@ class _OnePassLogProbabilities(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, project: Projection, target: Tensor, hidden: Tensor, *rest: Any) -> tuple[Tensor, Tensor]:
         """Return the targets' log-probabilities [N], and the number of correct top-1 predictions."""
-        weight, bias, grad_enabled, matmul = rest
-        needs_grad = [grad_enabled and needed for needed in ctx.needs_input_grad[2:5]]
+        weight, bias, trained, grad_enabled, matmul = rest
+        needs_grad = [grad_enabled and needed for needed in ctx.needs_input_grad[2:6]]
         totals: list[Any] = [
             torch.zeros_like(each, dtype=torch.float32) if needed else None
-            for each, needed in zip((hidden, weight, bias), needs_grad, strict=True)
+            for each, needed in zip((hidden, weight, bias, trained), needs_grad, strict=True)
         ]
         values, correct = hidden.new_empty(len(hidden), dtype=torch.float32), target.new_zeros(())
         weight = weight if matmul else weight.to(project.dtype)
         bias = None if bias is None else bias.to(project.dtype)
         chunks = max(1, -(-len(hidden) // (MAX_CPU_ROWS if hidden.is_cpu else MAX_GPU_ROWS)))
         buffer = hidden.new_empty((0 if matmul else -(-len(hidden) // chunks), len(weight)))  # Reuse saves page faults.
+        columns = None if trained is None else token_index(project.trained_tokens, hidden.device)
         with torch.autocast(hidden.device.type, enabled=False):
             for chunk in range(chunks):
                 rows = slice(chunk * len(hidden) // chunks, (chunk + 1) * len(hidden) // chunks)
                 x = hidden[rows]
                 raw = matmul.forward(x) if matmul else torch.mm(x, weight.t(), out=buffer[: len(x)])
                 raw = raw if bias is None else raw.add_(bias)
+                raw = raw if columns is None else raw.index_copy_(1, columns, trained[rows])
                 values[rows], hits, gradient = _softmax_step(project, raw.detach(), target[rows, None], any(needs_grad))
                 correct += hits
                 if gradient is not None:
-                    _accumulate_gradients(totals, rows, gradient, x, weight, matmul)
+                    _accumulate_gradients(totals, rows, gradient, x, weight, matmul, columns)
                 del gradient, raw
         ctx.totals = totals
         ctx.mark_non_differentiable(correct)
@@ -401,10 +419,20 @@ def _softmax_step(
 
 
 def _accumulate_gradients(
-    totals: list[Any], rows: slice, gradient: Tensor, hidden: Tensor, weight: Tensor, matmul: FrozenMatmul | None
+    totals: list[Any],
+    rows: slice,
+    gradient: Tensor,
+    hidden: Tensor,
+    weight: Tensor,
+    matmul: FrozenMatmul | None,
+    trained_columns: Tensor | None,
 ) -> None:
-    """Backpropagate a chunk of logits into `totals`, the fp32 gradients of the hidden states, weight and bias."""
-    grad_hidden, grad_weight, grad_bias = totals
+    """Backpropagate a chunk of logits into the fp32 gradients of the hidden states, weight, bias and trained logits."""
+    grad_hidden, grad_weight, grad_bias, grad_trained = totals
+    if grad_trained is not None:
+        grad_trained[rows] = gradient[:, trained_columns]
+    if trained_columns is not None:
+        gradient.index_fill_(1, trained_columns, 0)
     if grad_hidden is not None:
         grad_hidden[rows] = matmul.backward(gradient) if matmul else gradient @ weight
     if grad_weight is not None and gradient.dtype == grad_weight.dtype:
@@ -419,21 +447,20 @@ class _TargetLogProbabilities(torch.autograd.Function):
     """Computes the fp32 log-probability of each token's target."""
 
     @staticmethod
-    def forward(
-        ctx: Any, project: Projection, target: Tensor, hidden: Tensor, weight: Tensor, bias: Tensor | None
-    ) -> tuple[Tensor, Tensor]:
+    def forward(ctx: Any, project: Projection, target: Tensor, hidden: Tensor, *rest: Any) -> tuple[Tensor, Tensor]:
         """Return the targets' log-probabilities [N], arbitrary where ignored, and the number of top-1 hits."""
+        weight, bias, trained = rest
         slices = _vocabulary_slices(hidden, weight)
         target_logits = hidden.new_zeros((len(hidden), 1), dtype=torch.float32)
         sums, tops = target_logits.new_empty((2, len(hidden), len(slices)))
         for index, rows in enumerate(slices):
-            logits = project(hidden, weight[rows], None if bias is None else bias[rows]).float()
+            logits = project(hidden, weight[rows], None if bias is None else bias[rows], trained, rows.start).float()
             column, inside = _locate_targets(target, rows)
             target_logits = torch.where(inside, logits.gather(1, column), target_logits)
             sums[:, index], tops[:, index] = logits.logsumexp(1), logits.amax(1)
         normalizer = sums.logsumexp(1, keepdim=True)
         ctx.project = project
-        ctx.save_for_backward(target, normalizer, hidden, weight, bias)
+        ctx.save_for_backward(target, normalizer, hidden, weight, bias, trained)
         correct = ((target_logits.squeeze(1) == tops.amax(1)) & (target >= 0)).sum()
         ctx.mark_non_differentiable(correct)
         return (target_logits - normalizer).squeeze(1), correct
@@ -441,21 +468,22 @@ class _TargetLogProbabilities(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, *gradients: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Return the gradients of the hidden states, the weight and the bias."""
-        target, normalizer, hidden, weight, bias = ctx.saved_tensors
+        """Return the gradients of the hidden states, the weight, the bias and the trained tokens' logits."""
+        target, normalizer, hidden, weight, bias, trained = ctx.saved_tensors
         needed = [index for index, wanted in enumerate(ctx.needs_input_grad[2:]) if wanted]
-        totals = {index: torch.zeros_like((hidden.float(), weight, bias)[index]) for index in needed}
+        totals = {index: torch.zeros_like((hidden.float(), weight, bias, trained)[index]) for index in needed}
         for rows in _vocabulary_slices(hidden, weight):
             inputs: list[Any] = [hidden.detach(), weight[rows].detach(), None if bias is None else bias[rows].detach()]
+            inputs.append(None if trained is None else trained.detach())
             leaves = [inputs[index].requires_grad_() for index in needed]
             with torch.enable_grad():
-                logits = ctx.project(*inputs).float()
+                logits = ctx.project(*inputs, rows.start).float()
             column, inside = _locate_targets(target, rows)
             grad_logits = (logits - normalizer).exp_().neg_()
             grad_logits.scatter_(1, column, grad_logits.gather(1, column) + inside).mul_(gradients[0][:, None])
             for index, gradient in zip(needed, torch.autograd.grad(logits, leaves, grad_logits), strict=True):
-                (totals[index][rows] if index else totals[index]).add_(gradient)
-        return None, None, totals.get(0), totals.get(1), totals.get(2)
+                (totals[index][rows] if index in (1, 2) else totals[index]).add_(gradient)
+        return None, None, *map(totals.get, range(4))
 
 
 def _vocabulary_slices(hidden: Tensor, weight: Tensor) -> list[slice]:

@@ -25,6 +25,7 @@ _ATTRIBUTE = "_trainingkit_forward"
 class Slot(enum.IntEnum):
     """The position of a wrapper, from innermost to outermost. A slot holds one wrapper."""
 
+    TOKEN_ROWS = -7
     MERGED_PROJECTIONS = -6
     FROZEN_MATMUL = -5
     STREAMING = -4

@@ -98,6 +98,8 @@ def add_adapters(model: nn.Module, section: LoraSection) -> None:
     """
     from peft import inject_adapter_in_model
 
+    from trainingkit.models.token_rows import avoid_merged_weights
+
     tied = tied_parameter_ids(model)
     saved = SavedAdapter.open(section.adapter, section.adapter_revision) if section.adapter else None
     if saved is not None:
@@ -123,6 +125,7 @@ def add_adapters(model: nn.Module, section: LoraSection) -> None:
     for layer in _adapter_layers(model).values():
         if getattr(layer, "tied_adapter", None):  # Pipeline stages can share a parameter, but not its container.
             layer.trainable_tokens_delta = layer.trainable_tokens_delta.copy()
+    avoid_merged_weights(model)
     if saved is not None:
         saved.load_adapters(model)
     for parameter in head_parameters:

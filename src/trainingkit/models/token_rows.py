@@ -2,20 +2,26 @@
 
 These are the tokens that the recipe adds or lists, and control tokens that pretraining never saw, such as the end of a
 chat turn in a base model. LoRA cannot learn them through frozen rows, so it also trains these rows, as peft's
-trainable tokens.
+trainable tokens. peft merges them into a copy of the whole matrix in every pass, which `avoid_merged_weights` prevents.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
+from trainingkit.compat.transformers import embedding_scale
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.units import format_names
+from trainingkit.device import to_device
 from trainingkit.models.deferred import value_chunks
+from trainingkit.models.forward_wrappers import Forward, Slot, wrap_forward
 from trainingkit.models.partial_checkpoint import select_rows
 
 UNTRAINED_DISTANCE = 0.05
@@ -130,3 +136,60 @@ def grow_vocabulary(model: Any, size: int) -> None:
         if name in before and len(parameter) > before[name]:
             total = sum(rows.double().sum(0) for rows in value_chunks(parameter[: before[name]]))
             parameter[before[name] :] = torch.as_tensor(total / before[name]).bfloat16()
+
+
+class TrainedRows(NamedTuple):
+    """The ids of trained tokens in ascending order, and the rows [tokens, width] that replace their frozen ones."""
+
+    tokens: Sequence[int]
+    weight: Tensor
+
+    def select_bias(self, bias: Tensor | None) -> Tensor | None:
+        """Return these tokens' entries of a head's bias."""
+        return None if bias is None else bias[token_index(self.tokens, bias.device)]
+
+
+def trained_rows(layer: Any) -> TrainedRows | None:
+    """Return the rows of peft's trainable-tokens layer, or None unless exactly one adapter is active and unmerged."""
+    names = [name for name in layer.active_adapters if name in layer.trainable_tokens_delta]
+    if layer.disable_adapters or layer.merged or len(names) != 1:
+        return None
+    tokens, weight = list(layer.token_indices[names[0]]), layer.trainable_tokens_delta[names[0]]
+    order = sorted(range(len(tokens)), key=tokens.__getitem__)
+    return TrainedRows(sorted(tokens), weight if tokens == sorted(tokens) else weight[order])
+
+
+def token_index(tokens: Sequence[int], device: torch.device) -> Tensor:
+    """Return token ids as a tensor, without waiting for the device."""
+    return to_device(torch.tensor(tokens, dtype=torch.int64, device="cpu"), device)
+
+
+def overwrite_logits(logits: Tensor, tokens: Sequence[int], trained: Tensor, start: int = 0) -> Tensor:
+    """Copy the logits of the sorted `tokens` from `trained` into a slice of the vocabulary that begins at `start`."""
+    first, last = bisect_left(tokens, start), bisect_left(tokens, start + logits.shape[-1])
+    columns = token_index([token - start for token in tokens[first:last]], logits.device)
+    return logits.index_copy_(-1, columns, trained[..., first:last])
+
+
+def avoid_merged_weights(model: nn.Module) -> None:
+    """Make peft's trainable-tokens layers use the frozen matrix and the trained rows separately."""
+    for layer in model.modules():
+        if hasattr(type(layer), "get_merged_weights"):
+            wrap_forward(layer, Slot.TOKEN_ROWS, partial(_forward_unmerged, layer))
+
+
+def _forward_unmerged(layer: Any, forward: Forward, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    base, rows = layer.get_base_layer(), trained_rows(layer)
+    if rows is not None and isinstance(base, nn.Linear):
+        trained = functional.linear(x, rows.weight.to(x.dtype), rows.select_bias(base.bias))
+        return overwrite_logits(functional.linear(x, base.weight, base.bias), rows.tokens, trained)
+    if rows is None or not isinstance(base, nn.Embedding) or base.max_norm is not None:
+        return forward(x, *args, **kwargs)
+    frozen, ids, kind = functional.embedding(x, base.weight), token_index(rows.tokens, x.device), x.device.type
+    is_bf16 = torch.is_autocast_enabled(kind) and torch.get_autocast_dtype(kind) == frozen.dtype == torch.bfloat16
+    dtype = frozen.dtype if is_bf16 else torch.promote_types(frozen.dtype, rows.weight.dtype)
+    position = torch.searchsorted(ids, x.long().contiguous()).clamp_(max=len(ids) - 1)
+    padding = rows.tokens.index(base.padding_idx) if base.padding_idx in rows.tokens else None
+    trained = functional.embedding(position, rows.weight.to(dtype), padding)
+    values, scale = torch.where((ids[position] == x)[..., None], trained, frozen.to(dtype)), embedding_scale(layer)
+    return values if scale is None else values * scale.to(dtype)

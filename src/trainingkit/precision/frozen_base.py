@@ -62,12 +62,8 @@ def cast_frozen_base(model: nn.Module, section: PrecisionSection, computes: Coll
     if not kept_dtypes(section):
         return
     token_layers = [each for each in model.modules() if hasattr(type(each), "get_merged_weights")]
-    with_trained_rows = {each.get_submodule("base_layer") for each in token_layers}
     all_bf16 = set(computes) == {"bf16"}
-    excluded = {
-        torch.bfloat16: set() if all_bf16 else with_trained_rows,
-        torch.float16: with_trained_rows | _overflowing_in_fp16(model),
-    }
+    excluded = {torch.bfloat16: set(), torch.float16: _overflowing_in_fp16(model)}
     for dtype in kept_dtypes(section):
         for module, parameter in half_precision_base(model, [dtype]):
             is_plain = isinstance(module, (nn.Linear, nn.Embedding)) or type(module).__name__ == "Conv1D"
