@@ -187,6 +187,24 @@ def test_releasing_weights_frees_the_reported_amount_of_gpu_memory(
 
 
 @pytest.mark.gpu(1, simulated=True)
+@pytest.mark.parametrize(("spare_bytes", "is_pinned"), [(1 << 16, True), (50_000, False)])
+def test_a_streamed_weight_is_pinned_if_its_rounded_size_is_spare(monkeypatch, spare_bytes, is_pinned):
+    monkeypatch.setattr(streaming, "total_memory", lambda: 0)
+    monkeypatch.setattr(streaming, "available_memory", lambda: streaming.MIN_HOST_RESERVE + spare_bytes)
+    model = torch.nn.Sequential(*(torch.nn.Linear(100, 100) for _ in range(8))).requires_grad_(False)
+    streaming.load_within(model, GPU, 0, blocks=list(model), frozen=dict(model.named_parameters()))
+    sources, copy_ = [], torch.Tensor.copy_
+
+    def record(self, source, **options):
+        sources.append(source.is_pinned())
+        return copy_(self, source, **options)
+
+    monkeypatch.setattr(torch.Tensor, "copy_", record)
+    model(torch.ones(100, device=GPU))
+    assert set(sources) == {is_pinned} and ("unpinned" in weight_stream(model).describe()) != is_pinned
+
+
+@pytest.mark.gpu(1, simulated=True)
 def test_prefetching_copies_each_block_at_most_twice_and_adds_no_host_wait(tmp_path, base, monkeypatch):
     monkeypatch.setattr(streaming, "available_memory", lambda: EVERYTHING)
     replica = Replica(tmp_path, base, "precision.compute=bf16", device=GPU)

@@ -7,6 +7,7 @@ snapshots identify the base by its original weights, which are the same on every
 
 from __future__ import annotations
 
+import copy
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -57,7 +58,7 @@ class QuantizedLinear(nn.Module):
         if torch.is_autocast_enabled(x.device.type):
             x = x.to(torch.get_autocast_dtype(x.device.type))
         bias = None if self.bias is None else self.bias.to(x.dtype)
-        return import_bitsandbytes().matmul_4bit(x, self.weight, bias=bias, quant_state=self._state)
+        return import_bitsandbytes().matmul_4bit(x, self.weight, bias=bias, quant_state=_as_dtype(self._state, x))
 
     def packed_matmul(self) -> FrozenMatmul:
         """Return an object that multiplies by the 4-bit weight, for a fused layer that bypasses `forward`."""
@@ -87,11 +88,18 @@ class _PackedMatmul(NamedTuple):
 
     def forward(self, x: Tensor) -> Tensor:
         """Return `x @ weight.T`."""
-        return import_bitsandbytes().matmul_4bit(x, self.weight, quant_state=self.state)
+        return import_bitsandbytes().matmul_4bit(x, self.weight, quant_state=_as_dtype(self.state, x))
 
     def backward(self, gradient: Tensor) -> Tensor:
         """Return `gradient @ weight`."""
-        return gradient @ import_bitsandbytes().functional.dequantize_4bit(self.weight, self.state).to(gradient.dtype)
+        return gradient @ import_bitsandbytes().functional.dequantize_4bit(self.weight, _as_dtype(self.state, gradient))
+
+
+def _as_dtype(state: Any, operand: Tensor) -> Any:
+    """Return a quantization state that dequantizes straight to the operand's dtype, without an fp32 copy."""
+    state = copy.copy(state)
+    state.dtype = operand.dtype
+    return state
 
 
 def import_bitsandbytes() -> Any:

@@ -45,6 +45,7 @@ __all__ = ["WeightCache", "WeightStream", "load_within", "retry_with_streaming",
 T = TypeVar("T")
 
 HOST_MEMORY, CHECKPOINT, SPILL_FILE = "host memory", "the checkpoint's files", "a temporary file"
+PAGEABLE_MEMORY = "unpinned host memory (slower)"
 MIN_HOST_RESERVE, HOST_RESERVE_SHARE = 2 << 30, 0.15
 """Streamed weights leave this many bytes of host memory free, or this share of it if that is more."""
 CACHE_BYTES = 2
@@ -209,7 +210,7 @@ class WeightStream:
         self._weights = {weight.tensor: weight for unit in units for weight in unit.weights}
         self._device = device
         self._prefetches = True
-        self._store = _HostStore(device, sum(unit.nbytes for unit in units))
+        self._store = _HostStore(device)
         self._side = SideStream(device)
         self._reader = ThreadPoolExecutor(1, "weight-stream")
         self._transfers: dict[_Unit, _Transfer] = {}
@@ -426,31 +427,26 @@ class _Transfer:
 
 
 class _HostStore:
-    """Stores streamed weights off the device: in host memory for a GPU if they fit, and otherwise on disk.
+    """Stores streamed weights off the device: in host memory for a GPU if they fit, and otherwise on disk."""
 
-    Args:
-        most_bytes: The size of all weights that may be streamed.
-    """
-
-    def __init__(self, device: torch.device, most_bytes: int) -> None:
+    def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._pins = 2 * most_bytes <= _spare_host_bytes()  # The pinned allocator rounds up to powers of two.
+        self._pins = True
         self._spill_file: IO[bytes] | None = None
 
     def put(self, weight: _Weight, values: Tensor) -> None:
         """Make `weight.read` return `values`, which may be deferred or on the device."""
         if is_gpu(self._device) and weight.layout.nbytes <= _spare_host_bytes():
-            weight.read, weight.source = (
-                self._host_tensor(weight.layout).copy_(stored_values(values)).detach,
-                HOST_MEMORY,
-            )
+            copy = self._host_tensor(weight.layout).copy_(stored_values(values))
+            weight.read, weight.source = copy.detach, HOST_MEMORY if copy.is_pinned() else PAGEABLE_MEMORY
         elif weight.source is None and _matches_checkpoint(weight, values):
             weight.source = CHECKPOINT
         else:
             weight.read, weight.source = self._spill(stored_values(values).cpu().contiguous()), SPILL_FILE
 
     def _host_tensor(self, layout: Tensor) -> Tensor:
-        if self._pins:
+        pinned_bytes = 1 << (layout.nbytes - 1).bit_length()  # The pinned allocator rounds up to powers of two.
+        if self._pins and pinned_bytes <= _spare_host_bytes():
             with contextlib.suppress(RuntimeError):  # Some systems, such as WSL2, limit pinned memory.
                 return host_buffer(layout.numel(), layout.dtype, self._device).as_strided(layout.shape, layout.stride())
             self._pins = False

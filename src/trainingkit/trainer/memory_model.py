@@ -343,6 +343,8 @@ def _estimate_activations(
 
     def temporary(weight: nn.Parameter) -> int:
         """Return the bytes of a weight's dequantized or cast copy, or of its gradient before accumulation."""
+        if weight in sizes.quantized and on_gpu:  # bitsandbytes' CPU kernels may go through fp32.
+            return width * sizes.shape(weight).numel()
         if weight in sizes.quantized or weight.requires_grad:
             return (4 + width % 4) * sizes.shape(weight).numel()
         if sizes.weights([weight]) < weight.nbytes:  # An exact pass reads an offloaded weight, and casts it.
