@@ -58,7 +58,8 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
         print_line(verdict.message + ("" if verdict.advised else f"\n  to return: {resume_command(run)}"))
     elif verdict.exit_code == exitcodes.PREEMPTED:
         print_line(f"{verdict.message}\n  next step: {next_step(run, 'train again')}")
-        if HostRecord.read(run).hosts > 1 and newest_step(run) is not None:
+        is_resumed = newest_step(run) is not None and resume_command(run).startswith("trainingkit resume")
+        if HostRecord.read(run).hosts > 1 and is_resumed:
             print_line("             Run it on one host only. It prints the join command for the others.")
         for line in resume_alone_lines(run):
             print_line(line)

@@ -27,10 +27,12 @@ from trainingkit.core.files import user_path
 from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
+from trainingkit.core.units import format_names
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.models.parameters import describe_model
+from trainingkit.models.quiet_loading import NEW_TENSORS, without_tensor_notices
 from trainingkit.models.token_rows import describe_token_rows
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
@@ -207,7 +209,9 @@ class Trainer:
         with building_stage(recipe, session):
             model = _build_model(recipe, corpus, session.run)
         finetuning, ineffective = _describe_finetuning(recipe, model), ineffective_settings(recipe, model)
-        token_notes = describe_token_rows(model, corpus.preprocessor)
+        model_notes = describe_token_rows(model, corpus.preprocessor)
+        if (new_tensors := getattr(model, NEW_TENSORS, [])) and not list_snapshot_folders(session.run.snapshots):
+            model_notes.append(f"Not pretrained, and randomly initialized: {format_names(new_tensors, 4)}.")
         self._eval_samples = eval_limit(recipe, corpus.info, model)  # while every rank has the full model
         is_balanced = session.world_size > 1 and is_adaptive_split(recipe.balance) and not recipe.parallel.spreads
         costs = ModelCosts.of_model(model, recipe) if is_balanced or recipe.batch.global_size is not None else None
@@ -238,7 +242,7 @@ class Trainer:
         if kit.session.disks.is_leader:
             save_preprocessing(kit.session.run, corpus)
         if finetuning is not None:
-            kit.event("finetuning", " ".join([finetuning, *token_notes]))
+            kit.event("finetuning", " ".join([finetuning, *model_notes]))
         kit.parts()[1].state.balance.set_workload(workload)
         if costs is not None and recipe.batch.global_size is not None:
             if parallel is None:
@@ -271,7 +275,8 @@ def _describe_finetuning(recipe: Recipe, model: nn.Module) -> str | None:
 def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
     """Build the recipe's model. The pretrained weights may be missing if a snapshot replaces all of them."""
     try:
-        return build_initial_model(recipe, corpus.info)
+        with without_tensor_notices() if list_snapshot_folders(run.snapshots) else contextlib.nullcontext():
+            return build_initial_model(recipe, corpus.info)
     except (ModelError, ConfigError):
         resumable = any(
             verify_snapshot(place, contents=False).problem is None for place in list_snapshot_folders(run.snapshots)

@@ -299,13 +299,15 @@ def test_the_time_estimate_omits_the_initial_evaluation_and_the_first_step(capsy
 def test_elapsed_time_continues_after_a_membership_change(capsys, monkeypatch) -> None:
     clock = SimpleNamespace(now_s=100.0, monotonic=lambda: clock.now_s)
     monkeypatch.setattr("trainingkit.trainer.callbacks.progress.time", clock)
-    kit = SimpleNamespace(config=SimpleNamespace(run=SimpleNamespace(steps=1, log_every=1)), step_number=0)
+    kit = SimpleNamespace(
+        config=SimpleNamespace(run=SimpleNamespace(steps=1, log_every=1)), step_number=0, world_size=1
+    )
     progress = Progress(lambda: 0, sync=lambda: SimpleNamespace(describe=dict))
     progress.on_train_start(kit)
     clock.now_s = 140.0
     progress.on_world_change(kit)
     progress.on_step_end(kit, SimpleNamespace(step=1, loss=1.0, tokens=9, seconds=1.0, phases={}, wire_bytes=0))
-    assert capsys.readouterr().out.endswith("took 40 s\n")
+    assert capsys.readouterr().out == "step 1/1  loss 1.0000  9 tokens/s  took 40 s\n"
 
 
 def test_slow_steps_get_a_progress_line_before_log_every(capsys, monkeypatch) -> None:

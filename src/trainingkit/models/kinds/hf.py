@@ -38,6 +38,7 @@ from trainingkit.models.model_folder import (
     read_config,
     weight_files,
 )
+from trainingkit.models.quiet_loading import NEW_TENSORS, TENSOR_NOTICE, without_load_report, without_progress_bars
 from trainingkit.models.registry import MODELS, ModelSection
 
 if TYPE_CHECKING:
@@ -126,6 +127,7 @@ class HfSection(ModelSection):
             add_token_rows(model, info, has_weights=loaded)
         if not self.from_scratch and not loaded:
             LOG.warning("%s", self.notes()[0])
+        setattr(model, NEW_TENSORS, sorted(new_tensors))
         heads = _head_names(model) if info.classes is not None else []
         setattr(model, TASK_MODULES, sorted({*heads, *(name.rpartition(".")[0] for name in new_tensors)} - {""}))
         if self.whole_checkpoint and info.task == "language":
@@ -283,7 +285,8 @@ class HfSection(ModelSection):
         self, loader: Any, config: Any, info: DataInfo, absent: Sequence[hub.HubFile], *, deferred: bool
     ) -> tuple[nn.Module, list[str]]:
         """Return the pretrained model and the names of its randomly initialized tensors."""
-        model, report = _from_pretrained(loader, self.pretrained_folder(), config, absent, deferred=deferred)
+        with without_progress_bars(), without_load_report():
+            model, report = _from_pretrained(loader, self.pretrained_folder(), config, absent, deferred=deferred)
         resized = self._resized_head_tensors(report["mismatched_keys"], info)
         for problem, names in (
             ("are not in the checkpoint and are randomly initialized", sorted(report["missing_keys"])),
@@ -291,7 +294,7 @@ class HfSection(ModelSection):
             ("are not used", sorted(report["unexpected_keys"])),
         ):
             if names:
-                LOG.warning("%s: %d tensors %s: %s", self.path, len(names), problem, ", ".join(names[:5]))
+                LOG.warning(TENSOR_NOTICE, self.path, len(names), problem, ", ".join(names[:5]))
         return model, [*report["missing_keys"], *resized]
 
     def _resized_head_tensors(self, mismatched: Any, info: DataInfo) -> list[str]:

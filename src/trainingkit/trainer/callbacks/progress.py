@@ -36,6 +36,7 @@ class StepSummary:
         plain_bytes: The bytes that plain DDP would have sent in fp32.
         steps: The number of steps.
         is_stage: Whether this rank is a pipeline stage, which also waits for the other stages' computation.
+        is_alone: Whether this is the only rank, which has no traffic to show.
     """
 
     step: int
@@ -47,17 +48,18 @@ class StepSummary:
     plain_bytes: int = 0
     steps: int = 1
     is_stage: bool = False
+    is_alone: bool = False
 
     def text(self) -> str:
         """Format the last loss and the means of the other figures as one line."""
+        figures = f"loss {self.loss:.4f}  {format_count(self.tokens / self.seconds)} tokens/s"
+        if self.is_alone:
+            return figures
         sent = format_bytes(self.wire_bytes / self.steps) if self.wire_bytes else "0 B"
         ratio, wait = "", "idle" if self.is_stage else "network wait"
         if self.plain_bytes > 1.02 * self.wire_bytes > 0:
             ratio = f" ({self.plain_bytes / self.wire_bytes:.1f}x less than fp32)"
-        return (
-            f"loss {self.loss:.4f}  {format_count(self.tokens / self.seconds)} tokens/s  "
-            f"{wait} {self.stall_s / self.seconds:.0%}  sent {sent}/step{ratio}"
-        )
+        return f"{figures}  {wait} {self.stall_s / self.seconds:.0%}  sent {sent}/step{ratio}"
 
 
 def merge_summaries(summaries: Sequence[StepSummary]) -> StepSummary:
@@ -73,6 +75,7 @@ def merge_summaries(summaries: Sequence[StepSummary]) -> StepSummary:
         plain_bytes=sum(g.plain_bytes for g in summaries),
         steps=sum(g.steps for g in summaries),
         is_stage=last.is_stage,
+        is_alone=last.is_alone,
     )
 
 
@@ -117,7 +120,7 @@ class Progress(Callback):
         if self._display is not None:
             stall_s, sent = metrics.phases.get("stall", 0.0), metrics.wire_bytes
             figures = (metrics.step, metrics.loss, metrics.tokens, metrics.seconds, stall_s, sent, self._plain_bytes)
-            self._display.step(StepSummary(*figures, is_stage=self._is_stage))
+            self._display.step(StepSummary(*figures, is_stage=self._is_stage, is_alone=kit.world_size == 1))
 
     def on_eval(self, kit: RunContext, result: EvalRecord) -> None:
         """Print the validation metrics."""

@@ -5,10 +5,9 @@ Both come from the last snapshot and the base model, after the workers have fini
 
 from __future__ import annotations
 
-import contextlib
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -76,14 +75,12 @@ def _answer_prompts(run: RunFolder, parameters: int, left_s: float, announce: Ca
     if device.type == "cpu":
         check_memory(parameters, recipe)
     announce()
-    with _without_progress_bars():
-        trained = load_trained(run.root, device=device)
+    trained = load_trained(run.root, device=device)
     tuned = from_run(trained)
     prompts = _choose_prompts(trained, tuned)
     if device.type == "cpu" and not shares_base(tuned):
         check_memory(parameters, recipe)
-    with _without_progress_bars():
-        base = base_of(tuned, None)
+    base = base_of(tuned, None)
     notes = ["Before training is the base model without `lora.adapter`."] if recipe.lora.adapter else []
     rows: list[Answer] = []
     for prompt in prompts:
@@ -172,16 +169,3 @@ def _format_reply(reply: Reply) -> str:
 
 def _decode(model: TextModel, ids: list[int]) -> str:
     return model.tokenizer.decode(ids, skip_special_tokens=True, clean_up_tokenization_spaces=False)
-
-
-@contextlib.contextmanager
-def _without_progress_bars() -> Iterator[None]:
-    from transformers.utils import logging
-
-    was_enabled = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            logging.enable_progress_bar()

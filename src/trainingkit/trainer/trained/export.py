@@ -33,6 +33,7 @@ from trainingkit.models.export_shards import (
 )
 from trainingkit.models.lora import remove_adapters
 from trainingkit.models.model_folder import has_weights, read_config
+from trainingkit.models.quiet_loading import without_progress_bars
 from trainingkit.tasks.chat_template import TEMPLATE_DATE
 from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.setup.open_data import load_preprocessor, open_data, saved_data_info
@@ -121,7 +122,8 @@ def export_model(
         _save_checkpoint(model, folder, base, layout, forced, token_ids, notify)
     elif recipe.model["kind"] == "python":
         materialize(model)
-        model.save_pretrained(folder)
+        with without_progress_bars():
+            model.save_pretrained(folder)
     else:
         save_model(model, folder, notify)
         files.add_version_4_keys(folder / files.CONFIG)

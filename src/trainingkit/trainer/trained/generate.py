@@ -32,8 +32,9 @@ from trainingkit.models.export_files import (
 )
 from trainingkit.models.kinds.hf import HfSection
 from trainingkit.models.model_folder import model_folder, read_config
+from trainingkit.models.quiet_loading import without_progress_bars
 from trainingkit.models.streaming import load_within, retry_with_streaming, weight_stream
-from trainingkit.models.token_rows import grow_vocabulary
+from trainingkit.models.token_rows import avoid_merged_weights, grow_vocabulary
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.tasks.chat_template import ChatTemplate, usable_template
@@ -408,12 +409,13 @@ def _load(folder: Path, config: Any, adapter: Path | None, device: torch.device)
         and stored_bytes * (1 if is_gpu(device) else 3) > room
     )
     try:
-        if streams:
-            dtype = (is_gpu(device) and config.dtype) or torch.float32
-            model = from_pretrained_deferred(loader, folder, config=config, dtype=dtype)[0].requires_grad_(False)
-        else:
-            options |= {"local_files_only": True, "use_kernels": False, "trust_remote_code": False}
-            model = loader.from_pretrained(folder, config=config, **options)
+        with without_progress_bars():
+            if streams:
+                dtype = (is_gpu(device) and config.dtype) or torch.float32
+                model = from_pretrained_deferred(loader, folder, config=config, dtype=dtype)[0].requires_grad_(False)
+            else:
+                options |= {"local_files_only": True, "use_kernels": False, "trust_remote_code": False}
+                model = loader.from_pretrained(folder, config=config, **options)
         _check_can_generate(model)
         if adapter is not None:
             model = _add_adapter(model, adapter, trained_on.get("text_config", trained_on).get("vocab_size"))
@@ -437,7 +439,9 @@ def _add_adapter(model: Any, adapter: Path, vocab_size: int | None) -> Any:
     if vocab_size and vocab_size > model.config.get_text_config().vocab_size:
         grow_vocabulary(model, vocab_size)
     # As in training, `requires_grad` then marks what the adapter changes.
-    return PeftModel.from_pretrained(model, str(adapter), is_trainable=True, torch_device="cpu").get_base_model()
+    model = PeftModel.from_pretrained(model, str(adapter), is_trainable=True, torch_device="cpu").get_base_model()
+    avoid_merged_weights(model)
+    return model
 
 
 def _check_can_generate(model: Any) -> None:

@@ -22,6 +22,7 @@ from trainingkit.core.status import ProgressEstimator, ShowStatus, ignore_status
 from trainingkit.data.batch import Batch, eval_batches
 from trainingkit.device import is_gpu
 from trainingkit.models.quantization import round_to_4bit
+from trainingkit.models.quiet_loading import without_tensor_notices
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery import SnapshotStatus, find, newest_good
@@ -83,7 +84,8 @@ def load_trained(
         snapshot = _with_all_adapters(run, snapshot)
     info = saved_data_info(run) or open_data(recipe).info
     if recipe.freezes_weights:
-        model = build_initial_model(recipe, info)
+        with without_tensor_notices():
+            model = build_initial_model(recipe, info)
     else:
         model = recipe.build_model(info, weights=False, deferred=True)
     cast_weights(model, recipe.precision.weights)

@@ -1,0 +1,59 @@
+"""Keep progress bars and redundant reports out of a log while transformers loads or saves a model."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator
+
+from trainingkit.core.logging import LOG
+
+TENSOR_NOTICE = "%s: %d tensors %s: %s"
+"""The notice about tensors that are missing from a pretrained checkpoint, resized or unused."""
+NEW_TENSORS = "trainingkit_new_tensors"
+"""The model attribute that names the tensors which its pretrained checkpoint did not provide."""
+
+
+@contextlib.contextmanager
+def without_progress_bars() -> Iterator[None]:
+    """Hide transformers' progress bars."""
+    from transformers import utils
+
+    was_enabled = utils.logging.is_progress_bar_enabled()
+    utils.logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            utils.logging.enable_progress_bar()
+
+
+def without_load_report() -> contextlib.AbstractContextManager[None]:
+    """Hide transformers' table of the tensors that `TENSOR_NOTICE` also names."""
+    return _withhold(logging.getLogger("transformers.modeling_utils"), "LOAD REPORT")
+
+
+def without_tensor_notices() -> contextlib.AbstractContextManager[None]:
+    """Hide `TENSOR_NOTICE`, for a model whose randomly initialized tensors a snapshot will replace."""
+    return _withhold(LOG, TENSOR_NOTICE)
+
+
+@contextlib.contextmanager
+def _withhold(logger: logging.Logger, text: str) -> Iterator[None]:
+    """Drop the records that contain `text`. If the enclosed code fails, emit them, since its error may cite them."""
+    withheld: list[logging.LogRecord] = []
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        if text in str(record.msg):
+            withheld.append(record)
+        return record not in withheld
+
+    logger.addFilter(is_shown)
+    try:
+        yield
+    except Exception:
+        for record in withheld:
+            logger.callHandlers(record)
+        raise
+    finally:
+        logger.removeFilter(is_shown)
