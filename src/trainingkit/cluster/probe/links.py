@@ -11,7 +11,6 @@ bound, and the highest one seen for a host is kept. A downlink is assumed to be 
 
 from __future__ import annotations
 
-import bisect
 import contextlib
 import itertools
 import selectors
@@ -28,7 +27,6 @@ import torch.distributed as dist
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.cluster.network import Address, bound_address, connect, listen
-from trainingkit.cluster.probe.collectives import BURST_BYTES
 from trainingkit.cluster.tunnel.local import LocalAgent
 from trainingkit.core.background import in_background
 from trainingkit.core.exchange_plan import MIN_HOSTS_FOR_OWNERS
@@ -37,10 +35,14 @@ from trainingkit.core.topology import Host, Topology
 TARGETS = 2
 """With two targets, one slow host does not make another look slow."""
 MIN_TRANSFER_BYTES, MAX_TRANSFER_BYTES = 256 << 10, 8 << 20
-MIN_SAMPLE_BYTES = 128 << 10
+BURST_BYTES = 64 << 10
+"""These first bytes do not count, because a traffic shaper lets a burst through."""
+SAMPLE_BYTES = 192 << 10
 """A rate is taken from at least this many bytes, if they arrive in time."""
-ROUND_S, MAX_ROUND_S = 0.3, 2.0
-"""A host sends for the first duration, or up to the second if it has no sample yet."""
+MIN_SAMPLE_S = 1e-3
+ROUND_S, MAX_ROUND_S = 0.2, 2.0
+"""A host sends for the first duration after TCP's slow start, or up to the second if it has no sample yet."""
+SLOW_START_DELAYS = 16
 CONNECT_S = 3.0
 ACK_BYTES = 4 << 10
 """The receiver returns one byte for this many, which shows the sender what has really arrived."""
@@ -49,7 +51,7 @@ FIRST_WINDOW_BYTES = 64 << 10
 ROW_BYTES = 192
 
 Arrival = tuple[float, int]
-"""A time, and the bytes that arrived then."""
+"""The seconds since the first byte could have arrived, and the bytes that arrived then."""
 
 
 class LinkRates(NamedTuple):
@@ -125,21 +127,17 @@ def plan_rounds(reachable: Sequence[bool]) -> list[list[tuple[int, int]]]:
 
 
 def estimate_rate(arrivals: Sequence[Arrival]) -> float:
-    """Return the highest sustained rate in bytes per second, or 0 if too little has arrived.
+    """Return the highest mean rate since the start, in bytes per second, or 0 if nothing has arrived.
 
-    The first bytes are skipped, because a traffic shaper lets a burst through. The sample may end early, since only
-    transfers with slow peers remain at the end.
+    Every mean begins at the start, because data that a lost packet has held up arrives all at once. It may end early,
+    since only transfers with slow peers remain at the end.
     """
     totals = list(itertools.accumulate(size for _, size in arrivals))
-    if len(totals) < 2:
+    if not totals:
         return 0.0
-    first = min(len(totals) - 2, bisect.bisect_left(totals, min(BURST_BYTES, 3 * totals[-1] // 4)))
-    rest = totals[-1] - totals[first]
-    shortest = bisect.bisect_left(totals, totals[first] + min(rest, max(MIN_SAMPLE_BYTES, rest // 3)))
-    return max(
-        (totals[last] - totals[first]) / max(1e-4, arrivals[last][0] - arrivals[first][0])
-        for last in range(shortest, len(totals))
-    )
+    burst, enough = min(BURST_BYTES, 3 * totals[-1] // 4), min(SAMPLE_BYTES, totals[-1])
+    samples = zip(arrivals, totals, strict=True)
+    return max((total - burst) / max(MIN_SAMPLE_S, time_s) for (time_s, _), total in samples if total >= enough)
 
 
 def _merge(old: LinkRates, new: LinkRates) -> LinkRates:
@@ -199,20 +197,22 @@ class _Probe:
         """Return the arrivals of what this host has sent, and of what it has received."""
         sent, received, began_s = list[Arrival](), list[Arrival](), time.perf_counter()
         senders = [each for each in transfers if each.is_sender]
+        round_s = ROUND_S + SLOW_START_DELAYS * self.rates.latency_s
         with selectors.DefaultSelector() as selector:
             for each in transfers:
                 each.connection.setblocking(False)
                 each.connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 selector.register(each.connection, selectors.EVENT_READ, each)
             while selector.get_map() and (elapsed_s := time.perf_counter() - began_s) < MAX_ROUND_S:
-                has_sample = sum(each.delivered for each in senders) >= BURST_BYTES + MIN_SAMPLE_BYTES // 4
+                has_sample = sum(each.delivered for each in senders) >= SAMPLE_BYTES
                 for each in (each for each in senders if each.connection.fileno() >= 0):
-                    is_done = each.delivered + ACK_BYTES > size or (has_sample and elapsed_s > ROUND_S)
+                    is_done = each.delivered + ACK_BYTES > size or (has_sample and elapsed_s > round_s)
                     if is_done or not self._send(each, size):
                         selector.unregister(each.connection)
                         each.connection.close()
                 for key, _ in selector.select(ROUND_S / 10):
-                    if not self._receive(key.data, sent if key.data.is_sender else received):
+                    arrivals, delay_s = (sent, 2 * self.rates.latency_s) if key.data.is_sender else (received, 0.0)
+                    if not self._receive(key.data, arrivals, began_s + delay_s):
                         selector.unregister(key.data.connection)
                         key.data.connection.close()
         return sent, received
@@ -227,7 +227,7 @@ class _Probe:
             return isinstance(error, BlockingIOError)
         return True
 
-    def _receive(self, transfer: _Transfer, arrivals: list[Arrival]) -> bool:
+    def _receive(self, transfer: _Transfer, arrivals: list[Arrival], start_s: float) -> bool:
         """Read data or acknowledgments. Return False if the connection has ended."""
         try:
             count = len(transfer.connection.recv(len(self._zeros))) * (ACK_BYTES if transfer.is_sender else 1)
@@ -238,5 +238,5 @@ class _Probe:
             return isinstance(error, BlockingIOError)
         transfer.delivered += count
         if count:
-            arrivals.append((time.perf_counter(), count))
+            arrivals.append((time.perf_counter() - start_s, count))
         return count > 0

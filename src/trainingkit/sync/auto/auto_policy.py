@@ -347,7 +347,7 @@ class AutoPolicy(Policy):
         """Return what has changed since the last decision, or ""."""
         level, before = self._schedule.latest, self.link
         load = self._load(replace(level, hidden=False))
-        stretched = replace(combined, rate=load.stretch * combined.rate)
+        stretched = replace(combined, rate=self._network.link_rate(load, combined.rate))
         if self._monitor.observe(stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
         plain = self._load(self.levels[0])

@@ -71,6 +71,13 @@ class Network:
         stretch = _stretch(plan, len(load.bucket_bytes))
         return replace(load, trips=plan.trips, stretch=stretch, ddp_trips=ring.trips)
 
+    def link_rate(self, load: ExchangeLoad, measured: float) -> float:
+        """Convert the rate at which a rank has sent a routed `load` into the rate of the link."""
+        if measured > 0 and load.sent_bytes > 0 and self.plan is not None and self.plan.has_few_owners:
+            seconds = load.sent_bytes / measured  # a whole round trip, from which no latency could be fitted
+            measured = load.sent_bytes / max(seconds - 2 * load.trips * self.plan.topology.latency_s, seconds / 4)
+        return load.stretch * measured
+
 
 def probe_network(
     group: dist.ProcessGroup,
