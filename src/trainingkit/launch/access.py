@@ -51,6 +51,7 @@ from trainingkit.launch.offer import Offer
 LOOKUP_S = 3.0
 """How long a host waits for an offer that it can do without."""
 POLL_S = 0.2
+FORWARDING_POLL_S = 1.0
 GOODBYE_S = 5.0
 """How long after its workers a hub's agent may end."""
 RECONNECT_S = 20.0
@@ -137,6 +138,9 @@ class Access:
     def has_lost_hub(self) -> bool:
         """Return whether the connection to the hub has ended at any time, waiting briefly for it to end."""
         return False
+
+    def keep_forwarding(self) -> None:
+        """Wait until the other hosts no longer need this one, whose workers have ended. Only a hub is needed."""
 
     def follow_run(self, member_ips: Sequence[str], *, is_blocked: bool) -> str:
         """Return why this host must stop its workers and rejoin the others, or "". Call this while serving joins.
@@ -274,6 +278,14 @@ class InvitedAccess(Access):
             hosts = [each for each in state.hosts if state.steady_s or each.ip in state.direct]
             return [Address(each.ip, each.lobby_port) for each in hosts if each.ip not in omitted]
         return []
+
+    def keep_forwarding(self) -> None:
+        """On the hub, wait until the other hosts have disconnected, or until Ctrl-C."""
+        if self._is_hub and self.reachable_hosts():
+            print_line("The other hosts connect through this one, so this command keeps running until they have ended.")
+            with contextlib.suppress(KeyboardInterrupt):
+                while self.reachable_hosts():
+                    time.sleep(FORWARDING_POLL_S)
 
     def finds_run(self, timeout_s: float) -> bool:
         """Return whether some host accepts joins, waiting up to `timeout_s` for one."""

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from trainingkit.cluster.channel import parse_body
-from trainingkit.cluster.membership.membership import BLOCKED, LEAVES, LEFT, STATUS, Elastic
+from trainingkit.cluster.membership.membership import BLOCKED, EXCLUDED, LEAVES, LEFT, STATUS, Elastic
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.membership.states import HostStatus
 from trainingkit.cluster.network import Address
@@ -70,6 +70,7 @@ class ElasticJob:
         members: The run's members as this host's workers last reported them. Empty until they have met.
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
         departure: A sentence that says when this host left a run that continues, or "".
+        exclusion: A sentence that says why this host was excluded as faulty, or "".
         was_told_to_leave: Whether the workers ended after a signal that concerns only this host.
     """
 
@@ -83,7 +84,7 @@ class ElasticJob:
     ) -> None:
         self.was_told_to_leave = False
         self._compare = compare
-        self.rejoin_reason = self.departure = ""
+        self.rejoin_reason = self.departure = self.exclusion = ""
         self._access = access
         self._next_hub_poll = 0.0
         self.members: list[Member] = []
@@ -133,6 +134,7 @@ class ElasticJob:
                     fatal = fatal or WorkerResults()
                 for worker in pool.poll():
                     self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
+                    self.exclusion = self._elastic.read_report(worker.process.pid, EXCLUDED) or self.exclusion
                     result = self._read_result(worker, pool.first_rank + worker.local_rank)
                     if fatal is None and not self._continues_without(worker, result, pool):
                         fatal = result
@@ -187,7 +189,8 @@ class ElasticJob:
         if pool.signal is not None or self.departure or not (failure or result.crashed):
             return True
         is_only_host = self._elastic.max_hosts == 1
-        if not self.members or (is_only_host and failure and not failure.secondary):  # the error would only recur
+        would_recur = self.exclusion or (is_only_host and failure and not failure.secondary)
+        if not self.members or would_recur:
             return False
         if failure is not None:
             if pool.running and not failure.secondary:

@@ -161,6 +161,9 @@ class OpenRun:
         verdict = supervisor.train([0] * recipe.workers, restarts=0)
         if job.members:
             self._may_train_alone = not any(member.shares_folder for member in job.members)
+        if job.exclusion:
+            self._peers.status = HostStatus(self._host_id, State.LEFT)
+            self._access.keep_forwarding()
         if verdict.status == REJOINING:
             if other is not None and not job.rejoin_reason:
                 self._count_failure(other)

@@ -286,6 +286,8 @@ class Supervisor:
         if self._access is None:
             return attempt, results.crashed
         self._group.abort()  # only hosts whose workers have not met yet act on this
+        if job.exclusion and self._job is None:  # an open run first tells the other hosts that this one has left
+            self._access.keep_forwarding()
         if job.departure and not (self._job and job.rejoin_reason):
             command = self._access.rejoin_command(job.other_ip)
             message = f"{job.departure} Later steps are saved only on the other hosts."

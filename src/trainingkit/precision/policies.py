@@ -347,7 +347,7 @@ class LossRatePolicy:
             self._smoothed = loss if math.isnan(old) else SMOOTHING * old + (1 - SMOOTHING) * loss
         if self._steps % LOSS_WINDOW:
             return []
-        now = self._max_reduce([self._smoothed if math.isfinite(self._smoothed) else math.inf])[0]
+        now = self._max_reduce([self._smoothed if math.isfinite(self._smoothed) else -math.inf])[0]
         before, self._previous_loss = self._previous_loss, now
         if not (math.isfinite(before) and math.isfinite(now) and before):
             return []

@@ -58,6 +58,8 @@ BLOCKED = "blocked"
 """The kind of a worker's report of whether it has long been unable to continue, and has saved what it can."""
 LEAVES, LEFT = "leaves", "left"
 """The kinds of a worker's reports of whether a signal makes it leave the run, and of the sentence that it has left."""
+EXCLUDED = "excluded"
+"""The kind of a worker's report of the sentence that its host was excluded as faulty."""
 STATUS = "status"
 """The kind of a worker's report of its `HostStatus` in an open run."""
 YIELD_SIGNAL = signal.SIGUSR2

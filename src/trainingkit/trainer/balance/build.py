@@ -140,18 +140,13 @@ def handle_straggler(
     return f"{name[0].upper()}{name[1:]} {delay}. {advice}."
 
 
-def ranks_that_may_idle(model: nn.Module, ranks: int, *, is_script: bool = False, policy: object = None) -> range:
+def ranks_that_may_idle(model: nn.Module, ranks: int, *, is_script: bool = False) -> range:
     """Return the ranks that can skip this model's forward pass.
 
-    A script's loop body needs a real batch, a precision `policy` observes every rank's forward pass, and SyncBatchNorm
-    communicates in it. Other buffers, such as BatchNorm's statistics, are those of rank 0.
+    A script's loop body needs a real batch, and SyncBatchNorm communicates in the forward pass. Other buffers, such as
+    BatchNorm's statistics, are those of rank 0.
     """
-    if (
-        ranks < 2
-        or is_script
-        or policy is not None
-        or any(isinstance(module, nn.SyncBatchNorm) for module in model.modules())
-    ):
+    if ranks < 2 or is_script or any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         return range(0)
     has_buffers = not model.state_dict().keys().isdisjoint(name for name, _ in model.named_buffers())
     return range(1 if has_buffers else 0, ranks)

@@ -171,7 +171,7 @@ class Dealer(Balancer):
             return loader, None
         if len(self._required) > loader.global_batch:
             raise ConfigError(
-                "Every worker needs a sample in each step, because of SyncBatchNorm or the choice of number formats.",
+                "Every worker needs a sample in each step, because of SyncBatchNorm.",
                 field="batch.global",
                 found=loader.global_batch,
                 expected=f"at least {len(self._required)}",

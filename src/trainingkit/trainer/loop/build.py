@@ -84,7 +84,7 @@ def build_state(
         resumed=session.attempt > 1,
     )
     replicas = 0 if parallel else session.world_size
-    may_idle = ranks_that_may_idle(model, replicas, is_script=data is None, policy=compute.policy)
+    may_idle = ranks_that_may_idle(model, replicas, is_script=data is None)
     balance = make_balance(session, config, events.defer, stages=stages, may_idle=may_idle)
     bf16_updates = make_updates(
         optimizer,

@@ -24,6 +24,7 @@ from trainingkit.trainer.checkpoint.replay import ReplayTarget
 from trainingkit.trainer.checkpoint.resume import RollbackPlanner, StartPoint, begin_or_resume
 from trainingkit.trainer.checkpoint.saving import SaveCoordinator
 from trainingkit.trainer.loop.build import make_replica_sync
+from trainingkit.trainer.loop.faults import FaultGuard
 from trainingkit.trainer.loop.guards import make_guards
 from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.step import StepEngine
@@ -107,6 +108,7 @@ class Runtime:
             on_error.callback(self.saving.close)
             self.rollback = RollbackPlanner(session, state, self.checkpointer, events.notify)
             self._late_update = LateUpdate(state, self.sync, self.journal, backlog, partial(events.defer, "abort"))
+            has_replicas = session.membership is not None and state.parallel is None
             self.engine = StepEngine(
                 state,
                 session,
@@ -114,6 +116,7 @@ class Runtime:
                 self.buffers,
                 self.collectives,
                 guards=make_guards(state, session, self.collectives, events, self.rollback, fitter, stop),
+                faults=FaultGuard(state, session, self.sync, events, fitter) if has_replicas else None,
                 stop=stop,
                 checkpointer=self.checkpointer,
                 journal=self.journal,

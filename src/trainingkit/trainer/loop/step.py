@@ -26,7 +26,7 @@ import torch
 
 from trainingkit.cluster.default_device import script_default_device
 from trainingkit.data.batch import RankBatch
-from trainingkit.device import is_gpu, keep_host_values
+from trainingkit.device import HostCopy, is_gpu, keep_host_values
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.packing import is_token_batch
 from trainingkit.precision.int8 import int8_matmuls
@@ -40,6 +40,7 @@ from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
 from trainingkit.trainer.checkpoint.optimizer_settings import get_hyperparameters, start_probe
 from trainingkit.trainer.loop.denominators import DenominatorPredictor
+from trainingkit.trainer.loop.faults import FaultGuard, GradientNorm
 from trainingkit.trainer.loop.guards import COMMIT, OutOfMemoryCatcher, Retry, StepGuard, Verdict, poison_gradients
 from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.step_kinds import HiddenStep, LocalStep, SynchronousStep
@@ -93,6 +94,7 @@ class StepEngine:
     """Accumulates `step.accumulate` micro-batches, or those of a `RankBatch`, then applies or discards their gradient.
 
     Args:
+        faults: The last guard of a run on several hosts, which needs each rank's own gradient norm.
         stop, checkpointer: Their requests to stop and to save are sent with the control all-reduce.
         journal, backlog: They collect the step's messages, and need checksums of the state before the update.
         late_update: Applies the mean gradients of hidden steps.
@@ -113,6 +115,7 @@ class StepEngine:
         collectives: Collectives,
         *,
         guards: Sequence[StepGuard],
+        faults: FaultGuard | None,
         stop: StopRequest,
         checkpointer: Checkpointer,
         journal: JournalRecorder | None,
@@ -128,13 +131,16 @@ class StepEngine:
         self.unreported: Attempt | None = None
         # A retry may run out of memory, which one shard or stage of a model cannot survive alone.
         self.keeps_inputs = (state.compute.uses_low_precision or is_gpu(session.device)) and state.parallel is None
+        self.keeps_inputs = self.keeps_inputs or (faults is not None and faults.repeats_samples)
+        self._faults = faults
+        self._own_norm = GradientNorm() if faults is not None and faults.has_other_hosts else None
         self._loss_in_backward = state.parallel is not None and state.parallel.stages is not None
         self._state = state
         self._session = session
         self._sync = sync
         self._buffers = buffers
         self._collectives = collectives
-        self._guards = guards
+        self._guards = guards if faults is None else [*guards, faults]
         self._stop = stop
         self._checkpointer = checkpointer
         self._journal = journal
@@ -153,8 +159,8 @@ class StepEngine:
         self._on_gpu = is_gpu(session.device)
         self._has_peers = session.world_size > 1
         self._predictor = DenominatorPredictor(notify)
-        self._in_backward = False
-        on_gradient = self._abort_if_peer_lost if session.is_elastic else None
+        self._in_backward = self._is_last_micro_batch = False
+        on_gradient = self._on_gradient if session.is_elastic or self._own_norm is not None else None
         self._gradient_clock = GradientClock(state.model, state.clock, on_gradient) if sync.ranks > 1 else None
         self._out_of_memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
         self._weighting = StepWeights(sync, state.model, self._accumulate)
@@ -236,6 +242,7 @@ class StepEngine:
         """
         state, done = self._state, self._done
         last = len(done.losses) == self._accumulate - 1  # only the last micro-batch exchanges gradients
+        self._is_last_micro_batch = last
         is_idle = self._has_peers and state.balance.is_idle  # load balancing gave this rank no samples
         fitter = None if is_idle or self._out_of_memory.caught else self._fitter
         fitted = NULL_CONTEXT if fitter is None else fitter.plan(batch, in_fp32=self._is_retry)
@@ -308,6 +315,8 @@ class StepEngine:
             PeerLost: If a rank has failed, so that the gradients are incomplete.
         """
         state, done = self._state, self._done
+        scale = state.scaler.get_scale() if state.scaler is not None else 1.0
+        own_norm = self._start_reading_own_norm(scale)
         if self._weighting.weights_ranks:
             with self._clock.phase("stall"):
                 total = self._channel.wait(with_loss=False).weight
@@ -316,7 +325,7 @@ class StepEngine:
         if (self._journal is not None or self._backlog_probes) and not self._kind.is_hidden:
             self._record_optimizer_state()
         readback = StepReadback(done.losses, done.denominators, done.tokens) if self._on_gpu else None
-        norm = state.clipper.clip(self._sync, state.scaler.get_scale() if state.scaler is not None else 1.0)
+        norm = state.clipper.clip(self._sync, scale)
         if readback is None:
             loss = mean_loss(done.losses, done.denominators)
         else:
@@ -332,12 +341,22 @@ class StepEngine:
             micro_batches=done.inputs,
             tokens=int(done.tokens),
             mispredicted=self._on_gpu and not self._predictor.verify(),
+            own_norm=norm if own_norm is None else float(own_norm.wait()),
+            denominators=done.denominators,
         )
         if state.spikes is not None and math.isfinite(norm) and not self._kind.is_local:
             control = self.wait_for_control()
             if control.weight and not self._loss_in_backward:
                 attempt.global_loss = control.weighted_loss / control.weight
         return attempt
+
+    def _start_reading_own_norm(self, loss_scale: float) -> HostCopy | None:
+        """Start copying the norm of this rank's mean gradient to the host, if the exchange has overwritten that."""
+        if self._own_norm is None or self._kind.is_local:
+            return None
+        weighting = self._weighting
+        share = weighting.total / weighting.previous_total if weighting.weights_ranks and weighting.total else 1.0
+        return HostCopy(self._own_norm.take(self._session.device) / (loss_scale * share))
 
     def _commit_or_abort(self, attempt: Attempt, skip_reason: str | None) -> StepResult:
         """Apply the update or, given a `skip_reason`, restore the buffers and the error-feedback residuals.
@@ -366,6 +385,8 @@ class StepEngine:
                 raise detached_loss_error("every rank")
         elif self._kind.is_hidden and self._control.weight and not self._control.has_gradient:
             raise detached_loss_error("every rank")
+        if self._faults is not None and self._control.suspect:
+            self._faults.watch()
         if skip_reason is not None and stats.alone:
             skip_reason += " on this rank; the others continue"
         return StepResult(
@@ -532,6 +553,7 @@ class StepEngine:
             snapshot_due=self._checkpointer.requests_snapshot(),
             defer_snapshot=state.kept.holds_tensors(),
             admit=self._backlog is not None and self._session.has_joiner(),
+            suspect=self._faults is not None and self._faults.take_flag(),
             has_gradient=done.has_gradient,
             weight=weight,
             weighted_loss=loss * weight,
@@ -547,9 +569,13 @@ class StepEngine:
         needs_checksums = self._backlog_probes or (self._journal is not None and self._journal.probes)
         self._probed = get_hyperparameters(optimizer), start_probe(optimizer) if needs_checksums else dict
 
-    def _abort_if_peer_lost(self) -> None:
-        """Abort the trainer's backward pass if a peer was lost. Local steps exchange no gradients and continue."""
-        if self._in_backward and not self._sync.local_steps:
+    def _on_gradient(self, parameter: torch.Tensor) -> None:
+        """Measure a gradient before it is sent, and abort backward if a peer was lost. Local steps need neither."""
+        if not self._in_backward or self._sync.local_steps:
+            return
+        if self._own_norm is not None and self._is_last_micro_batch and not self._kind.is_hidden:
+            self._own_norm.add(parameter)
+        if self._session.is_elastic:
             self._session.raise_if_interrupted()
 
     def _survives_out_of_memory(self) -> bool:

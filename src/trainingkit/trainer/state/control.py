@@ -43,6 +43,7 @@ class Control(NamedTuple):
         snapshot_due: The time between snapshots has elapsed.
         defer_snapshot: `kit.keep` holds tensors that the script may update after `kit.step`.
         admit: A worker is ready to join.
+        suspect: The rank's latest gradient was not finite, or far larger than its recent ones.
         has_gradient: The loss requires a gradient.
         weight: The denominator of the mean loss.
         weighted_loss: The mean loss times `weight`.
@@ -57,6 +58,7 @@ class Control(NamedTuple):
     snapshot_due: float = 0.0
     defer_snapshot: float = 0.0
     admit: float = 0.0
+    suspect: float = 0.0
     has_gradient: float = 0.0
     weight: float = 0.0
     weighted_loss: float = 0.0

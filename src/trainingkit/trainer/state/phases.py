@@ -154,10 +154,12 @@ class GradientClock:
     All ranks leave an all-reduce together, so only the time at which they enter it reveals a straggler.
 
     Args:
-        on_gradient: Called after each gradient. An exception that it raises ends the backward pass.
+        on_gradient: Called with each parameter that has got a gradient. If it raises, the backward pass ends.
     """
 
-    def __init__(self, model: nn.Module, clock: PhaseClock, on_gradient: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self, model: nn.Module, clock: PhaseClock, on_gradient: Callable[[torch.Tensor], None] | None = None
+    ) -> None:
         self._clock = clock
         self._on_gradient = on_gradient
         self._ready: Any = None
@@ -178,10 +180,10 @@ class GradientClock:
         ready, self._ready = self._ready, None
         return begin if ready is None else ready
 
-    def _mark_gradient_ready(self, _parameter: torch.Tensor) -> None:
+    def _mark_gradient_ready(self, parameter: torch.Tensor) -> None:
         self._ready = self._clock.mark(self._ready)
         if self._on_gradient is not None:
-            self._on_gradient()
+            self._on_gradient(parameter)
 
     def close(self) -> None:
         """Remove the hooks."""

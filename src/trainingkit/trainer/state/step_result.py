@@ -35,6 +35,8 @@ class Attempt:
         tokens: The number of tokens on this rank.
         global_loss: The mean loss over all ranks, if a spike detector will compare it. It is 0 for a pipeline, whose
             spikes are detected by the norm alone.
+        own_norm: The unscaled norm of this rank's gradient before the exchange, if `FaultGuard` needs it.
+        denominators: The denominator of each micro-batch's mean loss.
     """
 
     step: int
@@ -47,6 +49,8 @@ class Attempt:
     mispredicted: bool = False
     tokens: int = 0
     global_loss: float = 0.0
+    own_norm: float = 0.0
+    denominators: Sequence[float] = ()
 
 
 @dataclass(slots=True)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 import json
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -39,6 +40,7 @@ SKIPS_KEY, FINISH_KEY = "skips_in_a_row", "finish_request"
 """The keys of the counts of skipped updates, and of a `kit.request_stop` that has not ended the run yet."""
 PLAIN, TENSORS = "kept", "kept_tensors"
 """The keys of the states in `ExtraState` without and with tensors."""
+RECENT_NORMS = 16
 
 
 class RestartReason(enum.Enum):
@@ -77,6 +79,7 @@ class TrainState:
         can_restart: Whether the caller starts a new loop if this one stops for a `RestartReason`.
         rollback_step: The step to which a planned rollback returns, or None.
         admitting: Whether the ranks have agreed to admit a worker before the next step.
+        recent_norms: The norm and the loss weight of this rank's latest accepted gradients (`loop/faults.py`).
     """
 
     config: KitConfig
@@ -111,6 +114,7 @@ class TrainState:
     can_restart: bool = False
     rollback_step: int | None = None
     admitting: bool = False
+    recent_norms: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=RECENT_NORMS))
 
     def __post_init__(self) -> None:
         self.set_precision(self.compute, self.scaler)
