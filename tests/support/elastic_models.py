@@ -13,6 +13,8 @@ At `t4`, the process has the number formats of a GPU without bf16.
 At `census`, the process collects no garbage by itself, and appends the number of its compressing synchronizers to
 `census.txt` at each update.
 At `last_bucket`, the process loses the end of an exchange that the other ranks complete, and falls one step behind.
+
+While the file `fault` exists, some gradients are multiplied by the number in it.
 """
 
 from __future__ import annotations
@@ -61,6 +63,8 @@ class Counting(nn.Module):
             hidden.register_hook(lambda _: strike("backward"))
             threading.Event().wait(self.pause_s)
             keep_pace()
+            if (fault := Path("fault")).exists():
+                hidden.register_hook(lambda gradient: gradient * float(fault.read_text() or 1))
         loss = nn.functional.cross_entropy(self.head(self.layers(hidden)).transpose(1, 2), labels[:, 1:])
         if hidden.requires_grad and is_due("spike") is not None:
             loss = 100 * loss

@@ -37,6 +37,7 @@ from trainingkit.cluster.membership.roster import (
     Phase,
     Policy,
     Roster,
+    Spare,
     Status,
     has_abandoned,
     has_quorum,
@@ -352,6 +353,30 @@ class Membership:
             self._heartbeats.publish(replace(status, phase=phase, donors=ids, request=status.request + 1))
             return status.request + 1
 
+    def stand_by(self, spare: Spare | None) -> None:
+        """Tell the members that this worker waits as a spare or, with None, that it is joining again."""
+        with self._heartbeats.changed:
+            phase = Phase.STARTING if spare is None else Phase.SPARE
+            self._heartbeats.publish(replace(self._heartbeats.status, phase=phase, spare=spare, donors=()))
+
+    def list_outsiders(self) -> tuple[dict[Member, Spare], int]:
+        """Return the spares, and the number of other workers that want to join."""
+        with self._heartbeats.changed:
+            ids = set(self.roster.ids)
+            outsiders = [each for key, each in self._heartbeats.heard().items() if not each.rosters and key not in ids]
+        spares = {each.member: each.spare for each in outsiders if each.spare}
+        return spares, len(outsiders) - len(spares)
+
+    def recall(self, spares: Sequence[Member]) -> None:
+        """Ask these spares, and no others, to join the run."""
+        with self._heartbeats.changed:
+            self._heartbeats.publish(replace(self._heartbeats.status, recalls=tuple(each.id for each in spares)))
+
+    def is_recalled(self) -> bool:
+        """Return whether a member asks this spare to join the run."""
+        with self._heartbeats.changed:
+            return any(self.member.id in each.recalls for each in self._heartbeats.heard().values())
+
     def ask_for_admission(self) -> None:
         """Tell the members that this worker is ready to join. It must call `agree` once it `is_proposed`."""
         with self._heartbeats.changed:
@@ -560,7 +585,7 @@ class Membership:
     def _track_newcomers(self, has_room: HasRoom) -> None:
         """List the workers that want to join in this one's status, and hold the admission while some download."""
         status, heard, ids = self._heartbeats.status, self._heartbeats.heard(), self.roster.ids
-        newcomers = [each for key, each in heard.items() if not each.rosters and key not in ids]
+        newcomers = [each for key, each in heard.items() if not (each.rosters or each.spare) and key not in ids]
         self._heartbeats.publish(replace(status, newcomers=tuple(each.member for each in newcomers)))
         members = [status, *(heard[key] for key in ids if key in heard)]
         ready = [each.member for each in joiners(members, heard, has_room)]

@@ -40,6 +40,8 @@ class Phase(enum.StrEnum):
     """It is not a member yet, and is downloading the training state."""
     READY = "ready"
     """It is not a member yet, and waits to be admitted."""
+    SPARE = "spare"
+    """It is not a member, and waits until the run needs it."""
 
 
 @dataclass(frozen=True)
@@ -87,6 +89,22 @@ class Roster:
 
 
 @dataclass(frozen=True)
+class Spare:
+    """Why a worker waits outside the run, and when it would help.
+
+    Args:
+        reason: A lowercase clause for the user.
+        workers, sample_s: It is recalled if the run has fewer workers, and takes at least these seconds per sample.
+        is_announced: Whether the members have told the user already.
+    """
+
+    reason: str
+    workers: int
+    sample_s: float = 0.0
+    is_announced: bool = False
+
+
+@dataclass(frozen=True)
 class Status:
     """What a worker tells all others about itself.
 
@@ -99,6 +117,7 @@ class Status:
         request: The sequence number of its latest download request.
         greetings: What it has told the other members since it adopted its latest roster, before they had any group.
         newcomers: The workers that want to join, which the first member lists so that they can hear each other.
+        spare, recalls: Why it is a spare, and the spares that it asks to join.
     """
 
     member: Member
@@ -112,6 +131,8 @@ class Status:
     request: int = 0
     greetings: tuple[str, ...] = ()
     newcomers: tuple[Member, ...] = ()
+    spare: Spare | None = None
+    recalls: tuple[str, ...] = ()
 
     @property
     def rosters(self) -> tuple[Roster, ...]:

@@ -87,6 +87,7 @@ class AutoPolicy(Policy):
     Attributes:
         changes: The decisions in this process, including the initial level. Some may confirm the level in use.
         on_change: Called with each decision. By default, rank 0 logs it.
+        extra_steps: The additional steps to a loss that the latest choice is expected to need, as a fraction.
     """
 
     needs_measurements = True
@@ -265,6 +266,7 @@ class AutoPolicy(Policy):
         self._stable_steps = 0
         self._decided_bytes = self._network.plain_bytes
         self._gain: float | None = None
+        self.extra_steps = 0.0
         self._unrecorded = ""
         self._schedule = LevelSchedule(Level(PLAIN))
         if self.slow_link:
@@ -372,6 +374,7 @@ class AutoPolicy(Policy):
             self._no_local_steps, cause = True, refusal
             choice = self.choose(self.link)
         gain, last_gain = self._expected_gain(choice, share), self._gain
+        self.extra_steps = choice.extra_steps
         is_news = gain is not None and (last_gain is None or (gain < 1.0) != (last_gain < 1.0))
         if choice.level == current and not (is_news or refusal):
             return

@@ -54,6 +54,18 @@ FIRST_REFRESH, MAX_REFRESH = 4, 64
 OTHER_LOADER = "batch.global has no effect, and batches are not balanced, because this loop has a loader of its own."
 
 
+def check_sample_count(required: int, global_batch: int) -> None:
+    """Raise ConfigError if a step has fewer samples than there are workers that cannot idle."""
+    if required > global_batch:
+        raise ConfigError(
+            "Every worker needs a sample in each step, because of SyncBatchNorm.",
+            field="batch.global",
+            found=global_batch,
+            expected=f"at least {required}",
+            next_step="Raise batch.global, or use fewer workers.",
+        )
+
+
 class Dealer(Balancer):
     """Tells a `GlobalLoader` how fast the ranks are, and how large their samples and micro-batches may be.
 
@@ -169,14 +181,7 @@ class Dealer(Balancer):
                 self._notify("balance", OTHER_LOADER)
             self._dealt, self._warned = None, True
             return loader, None
-        if len(self._required) > loader.global_batch:
-            raise ConfigError(
-                "Every worker needs a sample in each step, because of SyncBatchNorm.",
-                field="batch.global",
-                found=loader.global_batch,
-                expected=f"at least {len(self._required)}",
-                next_step="Raise batch.global, or use fewer workers.",
-            )
+        check_sample_count(len(self._required), loader.global_batch)
         self._dealt, change = loader, None
         if self._tokens is not None:
             loader.limit_tokens(self._tokens)

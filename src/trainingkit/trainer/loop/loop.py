@@ -8,9 +8,10 @@ the exit code.
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from trainingkit.cluster.garbage_collection import collect_garbage, unfreeze_gc
 from trainingkit.cluster.membership.membership import LEAVES, describe_members
@@ -52,6 +53,17 @@ full collection, which takes a few tenths of a second.
 """
 OTHER_RANK = "a request to another rank"
 """The value of `kit.stopped` on the ranks that have not received the request themselves."""
+MAX_TIMED_STEPS = 64
+
+
+class TimedStep(NamedTuple):
+    """This rank's part in a step. `busy_s` is the time in which it did not wait for others."""
+
+    seconds: float
+    busy_s: float
+    tokens: int
+    wire_bytes: int
+    is_idle: bool
 
 
 class Loop:
@@ -70,6 +82,8 @@ class Loop:
         budget: Enforces `memory.budget`, if that is set.
         is_running: Whether the callbacks have started, so that they must be told of a new runtime.
         is_leave_due: Whether the ranks have agreed to let a host leave before the next step (`membership/leaving.py`).
+        is_spare: Whether this worker waits outside the run (`membership/spares.py`).
+        timed_steps: The latest steps on the current runtime.
     """
 
     runtime: Runtime
@@ -90,7 +104,8 @@ class Loop:
         self.state = build_state(self.collectives, events)
         self.fitter = make_fitter(self.state, lambda: self.session, partial(events.notify, "memory"))
         self.budget: MemoryBudget | None = None
-        self.is_running = self.is_leave_due = self.is_closed = False
+        self.is_running = self.is_leave_due = self.is_closed = self.is_spare = False
+        self.timed_steps: deque[TimedStep] = deque(maxlen=MAX_TIMED_STEPS)
         self._resumed_random_state: dict[str, Any] | None = None
         self._chunked_heads = chunked_heads(self.state.model)
         self._saves_on_request = False
@@ -147,6 +162,7 @@ class Loop:
     def install(self, runtime: Runtime) -> None:
         """Continue on a new runtime."""
         self.runtime, self.is_leave_due = runtime, False
+        self.timed_steps.clear()
         self._load_batch_skipper()  # the position may precede a skip
         if self.is_running:
             self._saves_on_request = False
@@ -174,6 +190,9 @@ class Loop:
             state.skipped_means_in_a_row = 0
         self._handle_control_requests(attempt, verdict, result)
         metrics = self._collect_step_metrics(attempt, result)
+        busy_s = metrics.seconds - metrics.phases.get("stall", 0.0) - metrics.phases.get("wire", 0.0)
+        timed = TimedStep(metrics.seconds, busy_s, result.tokens, metrics.wire_bytes, state.balance.is_idle)
+        self.timed_steps.append(timed)
         runtime.engine.unreported = None
         if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
             runtime.backlog.add(state.step, result)
@@ -329,6 +348,10 @@ class Loop:
     def end_after_error(self, error: BaseException) -> None:
         """Write the outcome and end the callbacks, without collectives and without a snapshot."""
         state, events, session = self.state, self.events, self.runtime.session
+        if self.is_spare:  # It has no rank, and its launcher reports the end of the run.
+            events.end("stopped")
+            session.fail()
+            return
         error = self._memory.explain_error(error)
         write_failure(session.run, session.rank, state.step, error)
         LOG.error("the loop failed after step %d", state.step, exc_info=error)

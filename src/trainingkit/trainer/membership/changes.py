@@ -72,6 +72,8 @@ from trainingkit.trainer.membership.regroup import (
     resize_state,
 )
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState, load_stored
+from trainingkit.trainer.membership.spares import SpareChoice
+from trainingkit.trainer.membership.standby import Standby
 from trainingkit.trainer.session.session import Session
 
 LOSS_REPORT_WAIT_S = 1.0
@@ -80,6 +82,8 @@ BLOCKED_S = 10.0
 """How long a worker must lack a majority before its launcher may end it to meet the other hosts again."""
 REPORT_S = 0.5
 """The shortest time between two reports of the step to the launcher."""
+LOAD_EVERY = 4
+"""The steps between two updates of the traffic and the pace that joiners are told."""
 MAX_FAILURES = 8
 """The limit on consecutive failures without a completed step or a change of members."""
 SMALL_STATE_SHARE = 0.05
@@ -99,6 +103,13 @@ class _Pass(enum.Enum):
     OUTDATED = enum.auto()
     """The loader must be opened at the saved position, for the current members."""
     OPEN = enum.auto()
+
+
+@dataclasses.dataclass
+class _BecameSpare(Exception):
+    """Signals that this worker has left the roster. It is not handled like a failure of the members."""
+
+    must_save: bool
 
 
 class _StageClock:
@@ -129,6 +140,7 @@ class MembershipChanges:
         has_host_budget = state.config.memory.budget is not None and not is_gpu(loop.session.device)
         self.backlog = Backlog(0 if has_host_budget else round(1e6 * self._section.backlog_mb))
         self._donor = Donor(self.backlog, timeout_s=self._timeout_s)
+        self._standby = Standby(loop, membership)
         self._progress = LoopProgress(0, state.position.state_dict(), is_current=False)
         self._handover: RunHandover | None = None
         self._lineage: list[Branch] = []
@@ -226,6 +238,9 @@ class MembershipChanges:
                         batches = self._reopen_loader(loader, batches, open_pass)
                         continue
                     batch = next(batches, _END)
+                except _BecameSpare as change:
+                    self._wait_as_spare(must_save=change.must_save)
+                    continue
                 except Exception as error:
                     self._check_recoverable(error)
                 else:
@@ -318,6 +333,8 @@ class MembershipChanges:
                 self._donor.hello["state_bytes"] = download.state_bytes(state)
             if state.config.sync.codec == AUTO_CODEC:
                 self._donor.hello["level"] = download.current_level(self._loop.runtime)
+                if state.step % LOAD_EVERY == 0:
+                    self._donor.hello["load"] = self._standby.describe_load()
 
     def _check_recoverable(self, error: Exception) -> None:
         """Raise `error` again unless a lost worker has caused it."""
@@ -346,6 +363,7 @@ class MembershipChanges:
             self._let_hosts_leave()
         elif state.admitting:
             began_s = time.monotonic()
+            self._standby.begin_trial()
             runtime.saving.save_due()
             runtime.engine.wait_for_control()
             runtime.sync.rest()
@@ -353,12 +371,42 @@ class MembershipChanges:
             runtime.collectives.barrier()
             self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
             self._restore_data_position()
+        elif not state.stopped and (choice := self._review()) is not None:
+            self._send_away_spares(choice)
+
+    def _review(self) -> SpareChoice | None:
+        with self._state.clock.excluded():
+            return self._standby.review()
+
+    def _send_away_spares(self, choice: SpareChoice) -> None:
+        """Continue without the chosen workers, or raise `_BecameSpare` on one of them. All members call this."""
+        began_s, roster = time.monotonic(), self._membership.roster
+        leaving.merge_work(self._loop)
+        spares = [roster.members[rank] for rank in choice.ranks]
+        if self._membership.member in spares:
+            self._standby.step_aside(choice.spare)
+            raise _BecameSpare(leaving.is_last_on_disk(self._loop.session, roster.members, spares))
+        self._roster = dataclasses.replace(roster, members=tuple(each for each in roster.members if each not in spares))
+        self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
+        self._restore_data_position()
+
+    @cpu_default_device()
+    def _wait_as_spare(self, *, must_save: bool) -> None:
+        """Close the runtime, wait until the run needs this worker, and join it again."""
+        self._enter(State.REGROUPING)
+        replica = self._close_and_keep_state()
+        if must_save:  # if all members are lost, this host continues from there
+            self._save_alone(replica)
+        self._become_joiner(replica)
+        self._change_members(replica, Phase.READY, time.monotonic())
+        self._restore_data_position()
 
     def _let_hosts_leave(self) -> None:
         """Continue without the workers that have asked to leave, or leave as one of them. All members call this."""
         began_s, loop = time.monotonic(), self._loop
         if (departure := leaving.hand_over(loop, self._membership)) is None:
             return
+        self._standby.end_trial()
         if self._membership.member not in departure.members:
             self._change_members(self._close_and_keep_state(), Phase.PAUSING, began_s)
             self._restore_data_position()
@@ -414,6 +462,7 @@ class MembershipChanges:
         """Regroup after a failure. Return `[result]` if a member completed the interrupted operation, else `[]`."""
         began_s = time.monotonic()
         self._membership.abandon()
+        self._standby.end_trial()
         self._loop.report_interrupted()
         self._record_completed_step()
         step, done = self._progress.step, len(self._progress.results)
@@ -446,7 +495,8 @@ class MembershipChanges:
                 with contextlib.ExitStack() as stack:
                     incoming = None
                     if phase == Phase.READY:
-                        incoming = self._download(replica, stack)
+                        if (incoming := self._download(replica, stack)) is None:
+                            continue
                         stages = _StageClock(time.monotonic())
                     roster = self._agree(replica, phase)
                     stages.end("agree")
@@ -462,9 +512,8 @@ class MembershipChanges:
                 if self._elastic.open_run and is_sole_writer and not replica.lacks_last_update:
                     self._save_alone(replica)  # if the join fails, this host continues from there
                 membership.start_over()
-                self._progress.is_current, self._roster, phase = False, None, Phase.READY
-                replica.forget_own_work()
-                self._enter(State.JOINING)
+                self._become_joiner(replica)
+                phase = Phase.READY
             except Exception as error:
                 with self._join_errors_as_peer_lost():
                     self._check_recoverable(error)
@@ -484,6 +533,11 @@ class MembershipChanges:
         self._roster = roster
         self._enter(State.TRAINING if self._worker_state == State.REGROUPING else State.ADMITTED)
         return merged
+
+    def _become_joiner(self, replica: Replica) -> None:
+        self._progress.is_current, self._roster = False, None
+        replica.forget_own_work()
+        self._enter(State.JOINING)
 
     def _agree(self, replica: Replica, phase: Phase) -> Roster:
         """Agree on the new member list. In a tunnel, first save a snapshot if the hub or the majority is lost."""
@@ -521,8 +575,13 @@ class MembershipChanges:
                 "`trainingkit join INVITE`. Otherwise continue with `trainingkit resume`.",
             )
 
-    def _download(self, replica: Replica, stack: contextlib.ExitStack) -> download.Download:
-        """Connect to donors, and download the state while they train if the link allows. `stack` closes the result."""
+    def _download(self, replica: Replica, stack: contextlib.ExitStack) -> download.Download | None:
+        """Connect to donors, and download the state while they train if the link allows. `stack` closes the result.
+
+        A spare first waits until it is needed. The result is None if this worker has become one because of its link.
+        """
+        self._standby.check_count()
+        self._standby.wait()
         members = download.choose_donors(self._membership.running_members(), self._membership.member)
         incoming = download.Download(self._membership, members, timeout_s=self._timeout_s)
         stack.callback(incoming.close)
@@ -534,7 +593,11 @@ class MembershipChanges:
         size = format_bytes(hello["state_bytes"])
         pause, is_auto = f"The run pauses to send up to about {size}.", self._state.config.sync.codec == AUTO_CODEC
         copies_state = hello["can_follow"] and not replica.has_optimizer
-        if not incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state):
+        can_catch_up = incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state)
+        self._standby.check_link(incoming.probed_rate(hello["state_bytes"]), hello.get("load"))
+        if self._standby.spare is not None:
+            return None
+        if not can_catch_up:
             self._notify(f"The link to {incoming.hosts} is too slow to catch up while the run continues. {pause}")
         elif not hello["can_follow"]:
             self._notify(f"This host receives the training state when it is admitted. {pause}")

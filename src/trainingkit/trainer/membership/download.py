@@ -160,6 +160,10 @@ class Download:
         """The names of the donors' hosts."""
         return " and ".join(printable(each.donor.host) for each in self._connections)
 
+    def probed_rate(self, state_bytes: int) -> float:
+        """Return the lowest rate that a probe of `can_catch_up` has measured reliably, or infinity."""
+        return self.bytes_per_s if state_bytes >= MIN_PROBED_STATE_BYTES else self._upload_rate
+
     def hello(self) -> dict[str, Any]:
         """Return the first donor's description of the run: its settings, inputs and state size."""
         return self._ask(self._connections[:1], {"kind": "hello"})[0]

@@ -24,6 +24,7 @@ from trainingkit.core.outcome import Outcome
 from trainingkit.recovery.mirror import mirror_records
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
+from trainingkit.trainer.session.session import Session
 
 AGENT_S = 1.0
 OTHER_BRANCH = "a branch with more steps"
@@ -54,7 +55,7 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     loop.is_leave_due = False
     runtime.saving.save_due()
     runtime.engine.wait_for_control()
-    own = loop.stop.requested if loop.stop.leaves else None, *_find_routes(roster.members, membership.member)
+    own = loop.stop.requested if loop.stop.leaves else None, *find_routes(roster.members, membership.member)
     answers = runtime.collectives.gather(own, doing="letting a host leave")
     requests, hub_ips, relayed = zip(*answers, strict=True)
     reasons = {member: reason for member, reason in zip(roster.members, requests, strict=True) if reason}
@@ -73,9 +74,6 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     if needs_hub or not staying or not reasons:  # without reasons, a request to stop has replaced the leave
         state.stopped = loop.stop.requested or OTHER_RANK
         return None
-    with detect_lost_peers():
-        runtime.sync.settle()
-    runtime.checkpointer.wait()
     reason, shortage = next(iter(reasons.values())), elastic.shortage(list(staying.values()))
     sequel = "The run continues on the remaining hosts."
     if shortage:
@@ -85,9 +83,25 @@ def hand_over(loop: Loop, membership: Membership) -> Departure | None:
     if session.data_per_host:
         sequel += " With data.per_host, the leaving host's data is no longer trained on."
     loop.events.notify("handover", f"{names} leaves after step {state.step} because of {reason}. {sequel}")
+    merge_work(loop)
+    return Departure(leaving, reason)
+
+
+def merge_work(loop: Loop) -> None:
+    """Merge the work in flight and copy the records, so that any worker can leave. All members call this."""
+    runtime, session = loop.runtime, loop.session
+    runtime.saving.save_due()
+    runtime.engine.wait_for_control()
+    with detect_lost_peers():
+        runtime.sync.settle()
+    runtime.checkpointer.wait()
     mirror_records(session.run, session.disks, session.snapshot_group, barrier=False)
     runtime.collectives.barrier()
-    return Departure(leaving, reason)
+
+
+def is_last_on_disk(session: Session, members: Sequence[Member], leaving: Sequence[Member]) -> bool:
+    """Return whether this worker must save when it leaves. A disk that a remaining worker uses gets its snapshots."""
+    return session.disks.is_leader and all(members[rank] in leaving for rank in session.disks.local_ranks)
 
 
 def leave(loop: Loop, membership: Membership, departure: Departure, close: Callable[[bool], object]) -> None:
@@ -101,8 +115,7 @@ def leave(loop: Loop, membership: Membership, departure: Departure, close: Calla
     state.stopped = loop.stop.requested or departure.reason
     membership.close()  # first, because the others regroup as soon as this worker's port is closed
     membership.elastic.report(LEFT, f"This host left the run after step {state.step}.")
-    # A disk that a remaining worker uses gets that worker's snapshots and outcome.
-    saves = session.disks.is_leader and all(members[rank] in departure.members for rank in session.disks.local_ranks)
+    saves = is_last_on_disk(session, members, departure.members)
     close(saves)
     with contextlib.suppress(OSError):
         for rank in range(session.world_size) if saves else ():
@@ -110,7 +123,7 @@ def leave(loop: Loop, membership: Membership, departure: Departure, close: Calla
     loop.events.flush()
 
 
-def _find_routes(members: Sequence[Member], own: Member) -> tuple[str, list[int]]:
+def find_routes(members: Sequence[Member], own: Member) -> tuple[str, list[int]]:
     """Return the hub's address, and the ranks that this worker reaches only through it. Both are empty without one."""
     with contextlib.suppress(OSError):
         if (agent := active_agent()) is not None:

@@ -1,0 +1,146 @@
+"""Decide which workers of an open run wait as spares, because they have nothing to do or would delay the finish.
+
+A spare is outside the roster. It keeps its model loaded and its heartbeats running, and takes part in nothing else.
+
+    before admission   the joiner checks the number of workers and its own link (`check_count`, `check_link`)
+    after a change     the members send away any workers beyond `batch.global` (`find_surplus`)
+    at a review        they compare the pace with that before the latest join, and look for idle hosts (`choose_spares`)
+
+The first member recalls a spare once members are missing and the run has become slower than it was with that spare. A
+spare that does not help after all returns with the new figures, so only another loss can recall it again.
+
+These functions are pure. Ranks that pass the same values get the same result.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from trainingkit.cluster.membership.roster import Spare
+from trainingkit.core.units import format_plural
+from trainingkit.sync.auto.observations import format_rate
+
+MAX_SLOWDOWN = 1.05
+FIRST_REVIEW, LAST_TRIAL_REVIEW = 16, 64
+"""Reviews are at doubling numbers of steps after a change. Newly joined hosts are on trial until the second one."""
+REVIEW_EVERY = 256
+MIN_TIMED_STEPS, MAX_TIMED_STEPS = 3, 32
+ERROR_MARGIN = 2.0
+"""A slowdown counts only beyond this many standard errors of both measurements."""
+IDLE_SHARE, IDLE_RECALL = 0.8, 1.1
+"""A host without samples in this share of the steps is idle. It is recalled if the run slows down by that factor."""
+LINK_MARGIN = 1.5
+"""A joiner's probe competes with training, so its link must be too slow by this factor."""
+
+
+class Pace(NamedTuple):
+    """The seconds per sample of a run, with their standard error. They include the extra steps of lossy compression."""
+
+    sample_s: float
+    error_s: float = 0.0
+
+    @staticmethod
+    def measure(step_seconds: Sequence[float], samples: float) -> Pace | None:
+        """Return the pace of steps with this many samples each, or None if there are too few steps."""
+        if len(step_seconds) < MIN_TIMED_STEPS:
+            return None
+        error_s = statistics.stdev(step_seconds) / math.sqrt(len(step_seconds))
+        return Pace(statistics.fmean(step_seconds) / samples, error_s / samples)
+
+    def is_slower_than(self, other: Pace) -> bool:
+        """Return whether this pace is slower by more than `MAX_SLOWDOWN` and the noise."""
+        return self.sample_s - MAX_SLOWDOWN * other.sample_s > ERROR_MARGIN * math.hypot(self.error_s, other.error_s)
+
+
+class WorkerReport(NamedTuple):
+    """What a member reports at a review.
+
+    Attributes:
+        is_new: Whether it has joined since the pace was last accepted.
+        idle_share: The share of the timed steps in which it had no samples.
+        busy_s: Its seconds per step without waiting, divided by its tokens if they are counted.
+        link: The bytes per second that it measured when it joined, or 0.
+    """
+
+    host_id: str
+    must_stay: bool = False
+    is_new: bool = False
+    idle_share: float = 0.0
+    busy_s: float = 0.0
+    link: float = 0.0
+
+
+class SpareChoice(NamedTuple):
+    """The ranks that become spares, and why."""
+
+    ranks: list[int]
+    spare: Spare
+
+
+def is_review_due(steps: int) -> bool:
+    """Return whether the members review each other after this many steps together."""
+    return steps >= FIRST_REVIEW and (steps.bit_count() == 1 or steps % REVIEW_EVERY == 0)
+
+
+def check_count(workers: int, max_workers: int | None) -> Spare | None:
+    """Return why the last of `workers` workers is a spare, or None if a step has a sample for it."""
+    if max_workers is None or workers <= max_workers:
+        return None
+    samples = format_plural(max_workers, "sample")
+    return Spare(f"a step has only {samples} (batch.global), so further workers would have nothing to do", max_workers)
+
+
+def check_link(bytes_per_s: float, needed_per_s: float, pace: Pace, workers: int) -> Spare | None:
+    """Return why a joiner is a spare if its link cannot carry the run's messages, or else None.
+
+    Args:
+        bytes_per_s: The joiner's rate, or 0 if it is unknown.
+        needed_per_s: The traffic of one worker at the run's pace.
+    """
+    if not 0 < LINK_MARGIN * bytes_per_s < needed_per_s:
+        return None
+    reason = f"its link carries about {format_rate(bytes_per_s)}, and a worker needs {format_rate(needed_per_s)}"
+    return Spare(reason, workers, pace.sample_s * needed_per_s / bytes_per_s)
+
+
+def find_surplus(workers: int, max_workers: int | None) -> SpareChoice | None:
+    """Choose the last ranks as spares if the run has more workers than samples per step."""
+    spare = check_count(workers, max_workers)
+    return None if spare is None else SpareChoice(list(range(spare.workers, workers)), spare)
+
+
+def choose_spares(reports: Sequence[WorkerReport], now: Pace, before: Pace | None) -> SpareChoice | None:
+    """Choose the hosts that get no samples or, if the latest joins have slowed the run, the weakest new host.
+
+    Args:
+        before: The pace before the new hosts joined, if it is known.
+    """
+    hosts: dict[str, list[WorkerReport]] = {}
+    for report in reports:
+        hosts.setdefault(report.host_id, []).append(report)
+    free = {key: workers for key, workers in hosts.items() if not any(each.must_stay for each in workers)}
+    chosen = [key for key, workers in free.items() if all(each.idle_share >= IDLE_SHARE for each in workers)]
+    reason, recall_s = "it is so slow that even one sample would delay a step", IDLE_RECALL * now.sample_s
+    new = {key: workers[0] for key, workers in free.items() if all(each.is_new for each in workers)}
+    if new and not chosen and before is not None and now.is_slower_than(before):
+        best_link = max(each.link for each in new.values())
+        chosen = [max(new, key=lambda key: (0 < 2 * new[key].link < best_link, new[key].busy_s))]
+        reason = f"the run would take {now.sample_s / before.sample_s - 1:.0%} longer with its speed and link"
+        recall_s = now.sample_s
+    ranks = [rank for rank, each in enumerate(reports) if each.host_id in chosen]
+    if not 0 < len(ranks) < len(reports):
+        return None
+    return SpareChoice(ranks, Spare(reason, len(reports) - len(ranks), recall_s))
+
+
+def choose_recalls(spares: Sequence[Spare], workers: int, pace: Pace | None) -> list[int]:
+    """Return the indices of the spares that would help a run that has, or is about to have, `workers` workers."""
+    recalled: list[int] = []
+    for index in sorted(range(len(spares)), key=lambda each: spares[each].sample_s):
+        spare = spares[index]
+        if workers + len(recalled) < spare.workers and spare.sample_s <= (pace.sample_s if pace else 0.0):
+            recalled.append(index)
+    return recalled

@@ -1,0 +1,180 @@
+"""Carry out the decisions of `spares.py` on one worker of an open run, as a member or as a spare."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from trainingkit.cluster.channel import printable
+from trainingkit.cluster.membership.membership import POLL_S, Membership, describe_members, host_names
+from trainingkit.cluster.membership.roster import Member, Spare
+from trainingkit.config.recipe import Recipe
+from trainingkit.config.sections import is_adaptive_split
+from trainingkit.core.errors import ClusterError
+from trainingkit.sync.auto.auto_policy import AutoPolicy
+from trainingkit.trainer.balance.build import ranks_that_may_idle
+from trainingkit.trainer.balance.dealer import check_sample_count
+from trainingkit.trainer.loop.loop import Loop, TimedStep
+from trainingkit.trainer.membership import spares
+from trainingkit.trainer.membership.leaving import find_routes
+from trainingkit.trainer.membership.spares import Pace, SpareChoice, WorkerReport
+
+INT4_BYTES = 0.54
+"""The bytes per value of int4 with its scales, the strongest compression that "auto" may need for a joiner's sake."""
+SEQUEL = "It waits, takes over if it is needed after another worker is lost, and gets the result at the end."
+
+
+class Standby:
+    """Reviews the members, recalls spares, and waits while this worker is one. Only an open run has spares.
+
+    Attributes:
+        spare: Why this worker must wait before it joins, or None.
+    """
+
+    def __init__(self, loop: Loop, membership: Membership) -> None:
+        config = loop.state.config
+        self.spare: Spare | None = None
+        self._loop, self._membership = loop, membership
+        self._is_enabled = bool(membership.elastic and membership.elastic.open_run)
+        self._judges_speed = self._is_enabled and is_adaptive_split(config.balance)
+        self._max_workers = config.batch.global_size if isinstance(config, Recipe) else None
+        self._pace_before: Pace | None = None
+        self._is_new = self._was_recalled = False
+        self._link = 0.0
+        self._announced: set[tuple[str, str]] = set()
+
+    def review(self) -> SpareChoice | None:
+        """Announce and recall spares, and return the members that become spares now. All members call this."""
+        if not self._is_enabled:
+            return None
+        loop, members = self._loop, self._membership.roster.members
+        self._was_recalled = False
+        self._attend_to_spares()
+        choice, steps = spares.find_surplus(len(members), self._max_workers), loop.state.step - loop.state.start_step
+        if choice is None and self._judges_speed and spares.is_review_due(steps) and len(host_names(members)) > 1:
+            rows = loop.runtime.collectives.gather(self._report(), doing="comparing the hosts")
+            _, now, before = rows[0]
+            choice = now and spares.choose_spares([report for report, _, _ in rows], now, before)
+            if choice is None and steps >= spares.LAST_TRIAL_REVIEW:
+                self.end_trial()
+        if choice is not None:
+            self._announce([members[rank] for rank in choice.ranks], choice.spare)
+        return choice
+
+    def begin_trial(self) -> None:
+        """Remember the pace before workers are admitted, unless earlier ones have not been reviewed yet."""
+        is_on_trial = self._is_new or self._pace_before is not None
+        if not is_on_trial or self._loop.state.step - self._loop.state.start_step > spares.FIRST_REVIEW:
+            self._pace_before, self._is_new = self._pace(), False
+
+    def end_trial(self) -> None:
+        """Stop comparing with the pace before the latest join, because it was accepted or a member is gone."""
+        self._pace_before, self._is_new = None, False
+
+    def describe_load(self) -> list[Any] | None:
+        """Return the traffic that "auto" would need of a joiner's link and the pace, or None if it has much choice."""
+        loop, pace, timed = self._loop, self._pace(), self._timed_steps()
+        if not self._judges_speed or pace is None or len(host_names(self._membership.roster.members)) < 2:
+            return None
+        values = sum(each.numel() for each in loop.state.model.parameters() if each.requires_grad)
+        step_bytes = min(INT4_BYTES * values, statistics.fmean(each.wire_bytes for each in timed))
+        return [step_bytes / statistics.fmean(each.seconds for each in timed), pace]
+
+    def check_count(self) -> None:
+        """Become a spare if the run has no sample left for this joining worker. Without spares, it idles as a member.
+
+        Raises:
+            ConfigError: If it can do neither.
+        """
+        if self.spare is not None or self._max_workers is None or self._was_recalled:
+            return
+        own, members = self._membership.member, self._membership.running_members()
+        here = sum(each.host_id == own.host_id for each in members)
+        workers = len(members) + 1 + max(0, self._loop.session.place.local_rank - here)
+        if self._is_enabled:
+            self.spare = spares.check_count(workers, self._max_workers)
+        else:
+            check_sample_count(workers - len(ranks_that_may_idle(self._loop.state.model, workers)), self._max_workers)
+
+    def check_link(self, bytes_per_s: float, load: Sequence[Any] | None) -> None:
+        """Become a spare if this joining worker's link is too slow for `load`, a member's `describe_load`."""
+        self._link = bytes_per_s
+        if load is not None and not self._was_recalled:
+            workers = len(self._membership.running_members())
+            self.spare = spares.check_link(bytes_per_s, load[0], Pace(*load[1]), workers)
+
+    def wait(self) -> None:
+        """If this worker is a spare, wait until the first member recalls it.
+
+        Raises:
+            ClusterError: If the run has ended, or this worker is asked to stop.
+        """
+        loop, membership, self._is_new = self._loop, self._membership, True
+        if self.spare is None:
+            return
+        if not self.spare.is_announced:
+            membership.notify(f"This host is a spare, because {self.spare.reason}. {SEQUEL}", ())
+        membership.stand_by(self.spare)
+        loop.is_spare, run = True, loop.session.joins or loop.session.run
+        while not membership.is_recalled():
+            if loop.stop.poll() or run.stop.exists():
+                raise ClusterError("This spare was asked to stop.")
+            membership.running_members()
+            time.sleep(POLL_S)
+        self.spare, loop.is_spare, self._was_recalled = None, False, True
+        membership.stand_by(None)
+        membership.notify("This spare is needed now, and joins the run.", ())
+
+    def step_aside(self, spare: Spare) -> None:
+        """Leave the roster, after the members have chosen this worker as a spare."""
+        self.spare, self._pace_before = replace(spare, is_announced=True), None
+        self._membership.start_over()
+        self._membership.stand_by(self.spare)
+
+    def _attend_to_spares(self) -> None:
+        """Announce the workers that became spares before admission. On the first member, also recall spares."""
+        waiting, joining = self._membership.list_outsiders()
+        for member, spare in waiting.items():
+            if not spare.is_announced and (member.host_id, spare.reason) not in self._announced:
+                self._announce([member], spare)
+        if self._loop.session.rank == 0:
+            workers, members = self._loop.session.world_size + joining, list(waiting)
+            recalled = spares.choose_recalls(list(waiting.values()), workers, self._pace() if waiting else None)
+            self._membership.recall([members[index] for index in recalled])
+
+    def _announce(self, members: Sequence[Member], spare: Spare) -> None:
+        roster, reason = self._membership.roster, printable(spare.reason)
+        self._announced |= {(each.host_id, spare.reason) for each in members}
+        staying = {each.host_id for each in roster.members if each not in members}
+        is_part = any(each.host_id in staying for each in members)
+        text = f"{'Part of ' * is_part}{describe_members(members, roster)} is a spare, because {reason}. {SEQUEL}"
+        detail = {"hosts": host_names(members), "reason": reason, "is_partial": is_part}
+        self._loop.events.event(self._loop.state.step, "spare", text, detail=detail)
+
+    def _timed_steps(self) -> list[TimedStep]:
+        """Return the later half of the steps since the last change. In the earlier half, the run still adapts."""
+        steps = list(self._loop.timed_steps)
+        return steps[max(len(steps) // 2, len(steps) - spares.MAX_TIMED_STEPS) :]
+
+    def _pace(self) -> Pace | None:
+        config, ranks, policy = self._loop.state.config, self._loop.session.world_size, self._loop.runtime.sync.policy
+        samples = config.samples_per_step(ranks) if isinstance(config, Recipe) else ranks
+        extra_steps = policy.extra_steps if isinstance(policy, AutoPolicy) else 0.0
+        return Pace.measure([each.seconds for each in self._timed_steps()], samples / (1.0 + extra_steps))
+
+    def _report(self) -> tuple[WorkerReport, Pace | None, Pace | None]:
+        own, steps, policy = self._membership.member, self._timed_steps(), self._loop.runtime.sync.policy
+        report = WorkerReport(
+            own.host_id,
+            must_stay=find_routes((), own)[0] == own.ip,
+            is_new=self._is_new,
+            idle_share=sum(each.is_idle for each in steps) / max(1, len(steps)),
+            busy_s=math.fsum(each.busy_s for each in steps) / max(1, sum(each.tokens for each in steps)),
+            link=self._link,
+        )
+        is_adapting = isinstance(policy, AutoPolicy) and policy.is_starting
+        return report, self._pace(), None if is_adapting else self._pace_before

@@ -1,0 +1,154 @@
+"""No host harms an open run: one that would not help waits as a spare, and a faulty one is excluded."""
+
+import signal
+
+import pytest
+
+from support.elastic_runs import INT4, changes, final_weights
+from support.open_runs import STEPS, TWO_STEPS
+from trainingkit.cluster.membership.roster import Spare
+from trainingkit.trainer.membership.spares import (
+    Pace,
+    WorkerReport,
+    check_link,
+    choose_recalls,
+    choose_spares,
+    find_surplus,
+)
+
+HUB, OLD = WorkerReport("hub", must_stay=True), WorkerReport("old")
+
+
+def new(name, **values):
+    return WorkerReport(name, is_new=True, **values)
+
+
+@pytest.mark.parametrize(
+    ("reports", "now", "expected"),
+    [
+        ([HUB, new("a")], Pace(0.6), []),
+        ([HUB, new("a")], Pace(1.04), []),
+        ([HUB, new("a")], Pace(1.06), [1]),
+        ([HUB, new("a")], Pace(1.2, error_s=0.1), []),
+        ([HUB, OLD], Pace(2.0), []),
+        ([OLD, HUB._replace(is_new=True)], Pace(2.0), []),
+        ([HUB, new("a", busy_s=9), new("a", busy_s=9), new("b", busy_s=1)], Pace(2.0), [1, 2]),
+        ([HUB, new("a", busy_s=2, link=100), new("b", busy_s=1, link=10)], Pace(2.0), [2]),
+        ([HUB, OLD._replace(idle_share=1.0), new("a")], Pace(0.5), [1]),
+        ([HUB._replace(idle_share=1.0), new("a")], Pace(0.5), []),
+        ([HUB, new("a", idle_share=1.0), new("a")], Pace(0.5), []),
+    ],
+)
+def test_review_chooses_idle_hosts_and_new_hosts_that_slow_the_run(reports, now, expected):
+    choice = choose_spares(reports, now, before=Pace(1.0))
+    assert (choice.ranks if choice else []) == expected
+
+
+def test_spares_are_recalled_only_to_fill_places_in_which_they_help():
+    surplus = find_surplus(5, 3)
+    slow = choose_spares([HUB, OLD, OLD._replace(host_id="b"), new("a")], Pace(2.0), Pace(1.0))
+    assert surplus and slow and surplus.ranks == [3, 4] and find_surplus(3, 3) is None
+    waiting = [slow.spare, surplus.spare, surplus.spare]
+    assert choose_recalls(waiting, 3, Pace(9.0)) == []
+    assert choose_recalls(waiting, 2, None) == [1]
+    assert choose_recalls([slow.spare], 2, Pace(1.5)) == []
+    assert choose_recalls([slow.spare], 1, Pace(3.0)) == [0]
+
+
+def test_joiner_with_a_tenth_of_the_needed_link_is_a_spare():
+    spare = check_link(125_000, 1_250_000, Pace(1.0), workers=4)
+    assert isinstance(spare, Spare) and (spare.workers, spare.sample_s) == (4, 10.0) and "Mbit/s" in spare.reason
+    assert check_link(1_000_000, 1_250_000, Pace(1.0), 4) is None and check_link(0, 1_250_000, Pace(1.0), 4) is None
+
+
+def start_joining(open_run, host, *words, **options):
+    open_run.start(host, "join", open_run.invitation, "--allow-code", *words, **options)
+
+
+def finish_together(open_run, *numbers):
+    """Let these hosts finish, and check that all have the same result."""
+    for host in numbers:
+        open_run.pace(host, 0)
+    open_run.hosts.finish(0, *numbers)
+    results = [final_weights(open_run.hosts.run(host)) for host in numbers]
+    assert all(step == STEPS and weights["seen"].equal(results[0][1]["seen"]) for step, weights in results)
+
+
+@pytest.mark.long
+def test_host_beyond_the_batch_size_waits_and_replaces_a_lost_member(open_run):
+    open_run.invite("batch.global=2", "precision.compute=auto", "precision.emulate=true", grace_s=60)
+    open_run.join(1)
+    start_joining(open_run, 2)
+    open_run.expect(2, "This host is a spare, because a step has only 2 samples")
+    open_run.expect(0, f"is a spare, because a step has only 2 samples{TWO_STEPS}")
+    assert len(changes(open_run.hosts.run(0))) == 1, "only the second host has caused a regrouping"
+    open_run.kill(1)
+    open_run.expect(2, f"is needed now.*has joined{TWO_STEPS}")
+    finish_together(open_run, 0, 2)
+    assert [each.detail["is_partial"] for each in changes(open_run.hosts.run(0), "spare")] == [False]
+
+
+@pytest.mark.slow
+def test_surplus_workers_of_the_first_host_wait_from_the_start(open_run):
+    open_run.invite("batch.global=2", "workers=3", grace_s=60)
+    open_run.expect(0, rf"Part of \S+ \(rank 2\) is a spare.*2 workers continue{TWO_STEPS}")
+    finish_together(open_run, 0)
+    assert len(changes(open_run.hosts.run(0))) == 1 and "fail" not in open_run.hosts.commands[0].stdout()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["finish", "stop", "signal"])
+def test_slow_host_becomes_a_spare_and_ends_with_the_run(open_run, ending):
+    open_run.invite("balance=auto", grace_s=60)
+    open_run.expect(0, "step +8/")
+    start_joining(open_run, 1, pace=5)
+    for host in (0, 1):
+        open_run.expect(host, r"\(rank 1\) is a spare, because")
+    open_run.expect(0, f"1 worker continues{TWO_STEPS}")
+    if ending == "stop":
+        open_run.hosts.start(2, "stop", str(open_run.hosts.run(0).root))
+        open_run.hosts.finish(75, 0, 1)
+    elif ending == "signal":
+        open_run.hosts.commands[1].signal(signal.SIGTERM)
+        open_run.hosts.finish(75, 1)
+        open_run.finish(0)
+    else:
+        open_run.finish(0, 1)
+    assert len(changes(open_run.hosts.run(0))) == 2
+
+
+@pytest.mark.parametrize(
+    ("faulty", "factor", "codec"),
+    [
+        pytest.param(0, "1e6", "none", marks=pytest.mark.long),
+        pytest.param(2, "nan", f"hidden|{INT4}", marks=pytest.mark.slow),
+    ],
+)
+def test_faulty_host_is_excluded_and_the_others_finish(open_run, faulty, factor, codec):
+    open_run.invite(f"sync.codec={codec}", grace_s=60)
+    start_joining(open_run, 1)
+    open_run.join(2)
+    open_run.expect(faulty, f"3 workers continue{TWO_STEPS}")
+    (open_run.folder(faulty) / "fault").write_text(factor)
+    healthy = [host for host in range(3) if host != faulty]
+    for host in healthy:
+        open_run.expect(host, f"is excluded from the run, because its gradients.*2 workers continue{TWO_STEPS}")
+    if codec == "none":
+        open_run.finish(*healthy)
+    else:
+        finish_together(open_run, *healthy)
+    open_run.hosts.finish(1, faulty)
+    command = open_run.hosts.commands[faulty]
+    assert "the result will be saved only there" in command.stderr()
+    assert ("keeps running until they have ended" in command.stdout()) == (faulty == 0)
+    assert not list(open_run.hosts.run(faulty).snapshots.glob(f"step-*{STEPS}"))
+    assert changes(open_run.hosts.run(healthy[0]), "excluded")[0].detail["hosts"]
+
+
+@pytest.mark.slow
+def test_faulty_host_is_excluded_under_the_majority_rule(hosts):
+    hosts.train("1:2", "run.steps=100000", "model.args.pause_s=0.05")
+    hosts.expect(1, "step +3/")
+    (hosts.run(0).root.parents[1] / "fault").write_text("nan")
+    hosts.expect(1, rf"(?s)\(rank 0\) is excluded.*1 worker continues{TWO_STEPS}")
+    hosts.finish(1, 0)
