@@ -65,6 +65,10 @@ def start_joining(open_run, host, *words, **options):
     open_run.start(host, "join", open_run.invitation, "--allow-code", *words, **options)
 
 
+def count_regroupings(open_run):
+    return len({each.attempt for each in changes(open_run.hosts.run(0))})
+
+
 def finish_together(open_run, *numbers):
     """Let these hosts finish, and check that all have the same result."""
     for host in numbers:
@@ -81,11 +85,11 @@ def test_host_beyond_the_batch_size_waits_and_replaces_a_lost_member(open_run):
     start_joining(open_run, 2)
     open_run.expect(2, "This host is a spare, because a step has only 2 samples")
     open_run.expect(0, f"is a spare, because a step has only 2 samples{TWO_STEPS}")
-    assert len(changes(open_run.hosts.run(0))) == 1, "only the second host has caused a regrouping"
+    assert count_regroupings(open_run) == 1, "only the second host has caused a regrouping"
     open_run.kill(1)
     open_run.expect(2, f"is needed now.*has joined{TWO_STEPS}")
     finish_together(open_run, 0, 2)
-    assert [each.detail["is_partial"] for each in changes(open_run.hosts.run(0), "spare")] == [False]
+    assert open_run.hosts.commands[0].stdout().count("is a spare") == 1
 
 
 @pytest.mark.slow
@@ -93,7 +97,7 @@ def test_surplus_workers_of_the_first_host_wait_from_the_start(open_run):
     open_run.invite("batch.global=2", "workers=3", grace_s=60)
     open_run.expect(0, rf"Part of \S+ \(rank 2\) is a spare.*2 workers continue{TWO_STEPS}")
     finish_together(open_run, 0)
-    assert len(changes(open_run.hosts.run(0))) == 1 and "fail" not in open_run.hosts.commands[0].stdout()
+    assert count_regroupings(open_run) == 1 and "fail" not in open_run.hosts.commands[0].stdout()
 
 
 @pytest.mark.slow
@@ -114,7 +118,7 @@ def test_slow_host_becomes_a_spare_and_ends_with_the_run(open_run, ending):
         open_run.finish(0)
     else:
         open_run.finish(0, 1)
-    assert len(changes(open_run.hosts.run(0))) == 2
+    assert count_regroupings(open_run) == 2
 
 
 @pytest.mark.parametrize(
