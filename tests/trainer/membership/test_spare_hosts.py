@@ -7,7 +7,10 @@ import pytest
 from support.elastic_runs import INT4, changes, final_weights
 from support.open_runs import STEPS, TWO_STEPS
 from trainingkit.cluster.membership.roster import Spare
+from trainingkit.core.exchange_plan import Traffic, plan_exchange
+from trainingkit.core.topology import Host, Topology
 from trainingkit.trainer.membership.spares import (
+    Load,
     Pace,
     WorkerReport,
     check_link,
@@ -17,6 +20,7 @@ from trainingkit.trainer.membership.spares import (
 )
 
 HUB, OLD = WorkerReport("hub", must_stay=True), WorkerReport("old")
+NO_LINKS = Load(is_fixed=True, traffic=None)
 
 
 def new(name, **values):
@@ -33,20 +37,32 @@ def new(name, **values):
         ([HUB, OLD], Pace(2.0), []),
         ([OLD, HUB._replace(is_new=True)], Pace(2.0), []),
         ([HUB, new("a", busy_s=9), new("a", busy_s=9), new("b", busy_s=1)], Pace(2.0), [1, 2]),
-        ([HUB, new("a", busy_s=2, link=100), new("b", busy_s=1, link=10)], Pace(2.0), [2]),
         ([HUB, OLD._replace(idle_share=1.0), new("a")], Pace(0.5), [1]),
         ([HUB._replace(idle_share=1.0), new("a")], Pace(0.5), []),
         ([HUB, new("a", idle_share=1.0), new("a")], Pace(0.5), []),
     ],
 )
 def test_review_chooses_idle_hosts_and_new_hosts_that_slow_the_run(reports, now, expected):
-    choice = choose_spares(reports, now, before=Pace(1.0))
+    choice = choose_spares(reports, NO_LINKS, now, before=Pace(1.0))
+    assert (choice.ranks if choice else []) == expected
+
+
+@pytest.mark.parametrize(
+    ("rate", "message_bytes", "expected"),
+    [(1e6, 3e6, [2]), (1e6, 1e4, []), (1e7, 3e6, []), (1e7, 1e9, [])],
+    ids=["slow link", "it carries the messages", "equal links", "all links are too slow"],
+)
+def test_review_chooses_a_host_whose_link_costs_more_than_its_work_gains(rate, message_bytes, expected):
+    hosts = [Host(f"h{rank}", (rank,), rate if rank == 2 else 1e7, 1e7, rank == 0) for rank in range(4)]
+    traffic = Traffic(plan_exchange(Topology(tuple(hosts), hub=0)), round(message_bytes))
+    reports = [WorkerReport(f"h{rank}", must_stay=rank == 0, busy_s=2.0, tokens=100) for rank in range(4)]
+    choice = choose_spares(reports, Load(True, traffic), Pace(1.0), before=None)
     assert (choice.ranks if choice else []) == expected
 
 
 def test_spares_are_recalled_only_to_fill_places_in_which_they_help():
     surplus = find_surplus(5, 3)
-    slow = choose_spares([HUB, OLD, OLD._replace(host_id="b"), new("a")], Pace(2.0), Pace(1.0))
+    slow = choose_spares([HUB, OLD, OLD._replace(host_id="b"), new("a")], NO_LINKS, Pace(2.0), Pace(1.0))
     assert surplus and slow and surplus.ranks == [3, 4] and find_surplus(3, 3) is None
     waiting = [slow.spare, surplus.spare, surplus.spare]
     assert choose_recalls(waiting, 3, Pace(9.0)) == []

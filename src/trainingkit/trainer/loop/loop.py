@@ -62,7 +62,6 @@ class TimedStep(NamedTuple):
     seconds: float
     busy_s: float
     tokens: int
-    wire_bytes: int
     is_idle: bool
 
 
@@ -191,8 +190,7 @@ class Loop:
         self._handle_control_requests(attempt, verdict, result)
         metrics = self._collect_step_metrics(attempt, result)
         busy_s = metrics.seconds - metrics.phases.get("stall", 0.0) - metrics.phases.get("wire", 0.0)
-        timed = TimedStep(metrics.seconds, busy_s, result.tokens, metrics.wire_bytes, state.balance.is_idle)
-        self.timed_steps.append(timed)
+        self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, state.balance.is_idle))
         runtime.engine.unreported = None
         if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
             runtime.backlog.add(state.step, result)

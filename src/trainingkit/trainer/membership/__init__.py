@@ -3,6 +3,7 @@
     changes    runs the loop's operations, and recovers when a lost worker interrupts one
     regroup    opens the process groups of the new members, and gives them all the same state
     leaving    lets a host hand over its work and exit between two steps
+    spares     decides which workers would not help, and `standby` lets them wait outside the run
     download   brings a joining worker up to date while training continues
     donor      sends the state and recent messages to that worker, from a background thread
     replica    holds a worker's state while it has no runtime

@@ -82,8 +82,6 @@ BLOCKED_S = 10.0
 """How long a worker must lack a majority before its launcher may end it to meet the other hosts again."""
 REPORT_S = 0.5
 """The shortest time between two reports of the step to the launcher."""
-LOAD_EVERY = 4
-"""The steps between two updates of the traffic and the pace that joiners are told."""
 MAX_FAILURES = 8
 """The limit on consecutive failures without a completed step or a change of members."""
 SMALL_STATE_SHARE = 0.05
@@ -333,8 +331,7 @@ class MembershipChanges:
                 self._donor.hello["state_bytes"] = download.state_bytes(state)
             if state.config.sync.codec == AUTO_CODEC:
                 self._donor.hello["level"] = download.current_level(self._loop.runtime)
-                if state.step % LOAD_EVERY == 0:
-                    self._donor.hello["load"] = self._standby.describe_load()
+                self._donor.hello["need"] = self._standby.describe_need()
 
     def _check_recoverable(self, error: Exception) -> None:
         """Raise `error` again unless a lost worker has caused it."""
@@ -594,7 +591,7 @@ class MembershipChanges:
         pause, is_auto = f"The run pauses to send up to about {size}.", self._state.config.sync.codec == AUTO_CODEC
         copies_state = hello["can_follow"] and not replica.has_optimizer
         can_catch_up = incoming.can_catch_up(hello["state_bytes"], needs_rate=is_auto, copies_state=copies_state)
-        self._standby.check_link(incoming.probed_rate(hello["state_bytes"]), hello.get("load"))
+        self._standby.check_link(incoming.probed_rate(hello["state_bytes"]), hello.get("need"))
         if self._standby.spare is not None:
             return None
         if not can_catch_up:

@@ -4,7 +4,7 @@ A spare is outside the roster. It keeps its model loaded and its heartbeats runn
 
     before admission   the joiner checks the number of workers and its own link (`check_count`, `check_link`)
     after a change     the members send away any workers beyond `batch.global` (`find_surplus`)
-    at a review        they compare the pace with that before the latest join, and look for idle hosts (`choose_spares`)
+    at a review        they look for idle hosts, slow links and joins that have slowed the run (`choose_spares`)
 
 The first member recalls a spare once members are missing and the run has become slower than it was with that spare. A
 spare that does not help after all returns with the new figures, so only another loss can recall it again.
@@ -20,8 +20,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from trainingkit.cluster.membership.roster import Spare
-from trainingkit.core.units import format_plural
-from trainingkit.sync.auto.observations import format_rate
+from trainingkit.core.exchange_plan import Traffic
+from trainingkit.core.units import format_plural, format_rate
 
 MAX_SLOWDOWN = 1.05
 FIRST_REVIEW, LAST_TRIAL_REVIEW = 16, 64
@@ -34,6 +34,8 @@ IDLE_SHARE, IDLE_RECALL = 0.8, 1.1
 """A host without samples in this share of the steps is idle. It is recalled if the run slows down by that factor."""
 LINK_MARGIN = 1.5
 """A joiner's probe competes with training, so its link must be too slow by this factor."""
+SLOW_LINK_SHARE = 0.5
+"""A link is slow if it has less than this share of the median rate."""
 
 
 class Pace(NamedTuple):
@@ -61,8 +63,7 @@ class WorkerReport(NamedTuple):
     Attributes:
         is_new: Whether it has joined since the pace was last accepted.
         idle_share: The share of the timed steps in which it had no samples.
-        busy_s: Its seconds per step without waiting, divided by its tokens if they are counted.
-        link: The bytes per second that it measured when it joined, or 0.
+        busy_s, tokens: Its seconds per step without waiting, and its tokens per step if they are counted.
     """
 
     host_id: str
@@ -70,7 +71,19 @@ class WorkerReport(NamedTuple):
     is_new: bool = False
     idle_share: float = 0.0
     busy_s: float = 0.0
-    link: float = 0.0
+    tokens: float = 0.0
+
+
+class Load(NamedTuple):
+    """What a step demands of the hosts.
+
+    Attributes:
+        is_fixed: Whether the number of samples stays the same if a host leaves, as under `batch.global`.
+        traffic: The messages, or None if the links are unknown.
+    """
+
+    is_fixed: bool
+    traffic: Traffic | None
 
 
 class SpareChoice(NamedTuple):
@@ -112,28 +125,51 @@ def find_surplus(workers: int, max_workers: int | None) -> SpareChoice | None:
     return None if spare is None else SpareChoice(list(range(spare.workers, workers)), spare)
 
 
-def choose_spares(reports: Sequence[WorkerReport], now: Pace, before: Pace | None) -> SpareChoice | None:
-    """Choose the hosts that get no samples or, if the latest joins have slowed the run, the weakest new host.
+def choose_spares(reports: Sequence[WorkerReport], load: Load, now: Pace, before: Pace | None) -> SpareChoice | None:
+    """Choose the hosts without samples, or else one with a slow link, or else the weakest new host of a slowed run.
 
     Args:
         before: The pace before the new hosts joined, if it is known.
     """
-    hosts: dict[str, list[WorkerReport]] = {}
-    for report in reports:
-        hosts.setdefault(report.host_id, []).append(report)
-    free = {key: workers for key, workers in hosts.items() if not any(each.must_stay for each in workers)}
-    chosen = [key for key, workers in free.items() if all(each.idle_share >= IDLE_SHARE for each in workers)]
-    reason, recall_s = "it is so slow that even one sample would delay a step", IDLE_RECALL * now.sample_s
-    new = {key: workers[0] for key, workers in free.items() if all(each.is_new for each in workers)}
-    if new and not chosen and before is not None and now.is_slower_than(before):
-        best_link = max(each.link for each in new.values())
-        chosen = [max(new, key=lambda key: (0 < 2 * new[key].link < best_link, new[key].busy_s))]
-        reason = f"the run would take {now.sample_s / before.sample_s - 1:.0%} longer with its speed and link"
-        recall_s = now.sample_s
-    ranks = [rank for rank, each in enumerate(reports) if each.host_id in chosen]
-    if not 0 < len(ranks) < len(reports):
+    hosts: dict[str, list[int]] = {}
+    for rank, report in enumerate(reports):
+        hosts.setdefault(report.host_id, []).append(rank)
+    free = [ranks for ranks in hosts.values() if not any(reports[rank].must_stay for rank in ranks)]
+
+    def choose(ranks: list[int], reason: str, recall_s: float) -> SpareChoice | None:
+        staying = len(reports) - len(ranks)
+        return SpareChoice(ranks, Spare(reason, staying, recall_s)) if staying else None
+
+    if idle := [rank for ranks in free if all(reports[n].idle_share >= IDLE_SHARE for n in ranks) for rank in ranks]:
+        return choose(idle, "it is so slow that even one sample would delay a step", IDLE_RECALL * now.sample_s)
+    for ranks in free:
+        if (delay := _link_delay(ranks, reports, load)) > MAX_SLOWDOWN:
+            reason = f"the run would take about {delay - 1:.0%} longer with its slow link, or need more compression"
+            return choose(ranks, reason, now.sample_s)
+    new = [ranks for ranks in free if all(reports[rank].is_new for rank in ranks)]
+    if not new or before is None or not now.is_slower_than(before):
         return None
-    return SpareChoice(ranks, Spare(reason, len(reports) - len(ranks), recall_s))
+    weakest = max(new, key=lambda ranks: reports[ranks[0]].busy_s / max(1.0, reports[ranks[0]].tokens))
+    reason = f"the run would take {now.sample_s / before.sample_s - 1:.0%} longer with its speed and link"
+    return choose(weakest, reason, now.sample_s)
+
+
+def _link_delay(ranks: Sequence[int], reports: Sequence[WorkerReport], load: Load) -> float:
+    """Predict the time per sample with a host over that without it, if its link is slow. Otherwise return 1."""
+    if (traffic := load.traffic) is None or traffic.plan.topology.slowest_upload is None:
+        return 1.0
+    topology = traffic.plan.topology
+    index, rates = topology.host_of(ranks[0]), topology.rates()
+    others = [rates[n] for n, host in enumerate(topology.hosts) if host.ranks and n != index]
+    usual = [statistics.median_low(direction) for direction in zip(*others, strict=True)]
+    if not any(own < SLOW_LINK_SHARE * rate < math.inf for own, rate in zip(rates[index], usual, strict=False)):
+        return 1.0
+    work = [each.tokens for each in reports] if any(each.tokens for each in reports) else [1.0] * len(reports)
+    if not (rest := math.fsum(each for rank, each in enumerate(work) if rank not in ranks) / math.fsum(work)):
+        return 1.0
+    compute_s, without = max(each.busy_s for each in reports), traffic.on(topology.without(index))
+    without_s = without.step_s(compute_s / rest) if load.is_fixed else without.step_s(compute_s) / rest
+    return traffic.step_s(compute_s) / without_s
 
 
 def choose_recalls(spares: Sequence[Spare], workers: int, pace: Pace | None) -> list[int]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import statistics
 import time
 from collections.abc import Sequence
@@ -16,12 +15,13 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.auto_policy import AutoPolicy
+from trainingkit.sync.parameters import trainable_elements
 from trainingkit.trainer.balance.build import ranks_that_may_idle
 from trainingkit.trainer.balance.dealer import check_sample_count
 from trainingkit.trainer.loop.loop import Loop, TimedStep
 from trainingkit.trainer.membership import spares
 from trainingkit.trainer.membership.leaving import find_routes
-from trainingkit.trainer.membership.spares import Pace, SpareChoice, WorkerReport
+from trainingkit.trainer.membership.spares import Load, Pace, SpareChoice, WorkerReport
 
 INT4_BYTES = 0.54
 """The bytes per value of int4 with its scales, the strongest compression that "auto" may need for a joiner's sake."""
@@ -44,7 +44,6 @@ class Standby:
         self._max_workers = config.batch.global_size if isinstance(config, Recipe) else None
         self._pace_before: Pace | None = None
         self._is_new = self._was_recalled = False
-        self._link = 0.0
         self._announced: set[tuple[str, str]] = set()
 
     def review(self) -> SpareChoice | None:
@@ -58,7 +57,7 @@ class Standby:
         if choice is None and self._judges_speed and spares.is_review_due(steps) and len(host_names(members)) > 1:
             rows = loop.runtime.collectives.gather(self._report(), doing="comparing the hosts")
             _, now, before = rows[0]
-            choice = now and spares.choose_spares([report for report, _, _ in rows], now, before)
+            choice = now and spares.choose_spares([report for report, _, _ in rows], self._load(), now, before)
             if choice is None and steps >= spares.LAST_TRIAL_REVIEW:
                 self.end_trial()
         if choice is not None:
@@ -75,14 +74,18 @@ class Standby:
         """Stop comparing with the pace before the latest join, because it was accepted or a member is gone."""
         self._pace_before, self._is_new = None, False
 
-    def describe_load(self) -> list[Any] | None:
-        """Return the traffic that "auto" would need of a joiner's link and the pace, or None if it has much choice."""
-        loop, pace, timed = self._loop, self._pace(), self._timed_steps()
-        if not self._judges_speed or pace is None or len(host_names(self._membership.roster.members)) < 2:
+    def describe_need(self) -> list[Any] | None:
+        """Return the bytes per second that "auto" needs of a joiner's link, and the pace. It is None without joiners.
+
+        A first joiner is not checked either, because the run has not chosen a compression level yet.
+        """
+        if not (self._judges_speed and self._membership.list_outsiders()[1]):
             return None
-        values = sum(each.numel() for each in loop.state.model.parameters() if each.requires_grad)
-        step_bytes = min(INT4_BYTES * values, statistics.fmean(each.wire_bytes for each in timed))
-        return [step_bytes / statistics.fmean(each.seconds for each in timed), pace]
+        pace, traffic = self._pace(), self._loop.runtime.traffic()
+        if pace is None or traffic is None or len(host_names(self._membership.roster.members)) < 2:
+            return None
+        step_bytes = min(self._int4_bytes(), traffic.message_bytes / traffic.every)
+        return [step_bytes / statistics.fmean(each.seconds for each in self._timed_steps()), pace]
 
     def check_count(self) -> None:
         """Become a spare if the run has no sample left for this joining worker. Without spares, it idles as a member.
@@ -100,12 +103,11 @@ class Standby:
         else:
             check_sample_count(workers - len(ranks_that_may_idle(self._loop.state.model, workers)), self._max_workers)
 
-    def check_link(self, bytes_per_s: float, load: Sequence[Any] | None) -> None:
-        """Become a spare if this joining worker's link is too slow for `load`, a member's `describe_load`."""
-        self._link = bytes_per_s
-        if load is not None and not self._was_recalled:
+    def check_link(self, bytes_per_s: float, need: Sequence[Any] | None) -> None:
+        """Become a spare if this joining worker's link is too slow for `need`, a member's `describe_need`."""
+        if need is not None and not self._was_recalled:
             workers = len(self._membership.running_members())
-            self.spare = spares.check_link(bytes_per_s, load[0], Pace(*load[1]), workers)
+            self.spare = spares.check_link(bytes_per_s, need[0], Pace(*need[1]), workers)
 
     def wait(self) -> None:
         """If this worker is a spare, wait until the first member recalls it.
@@ -160,6 +162,16 @@ class Standby:
         steps = list(self._loop.timed_steps)
         return steps[max(len(steps) // 2, len(steps) - spares.MAX_TIMED_STEPS) :]
 
+    def _int4_bytes(self) -> int:
+        return round(INT4_BYTES * trainable_elements(self._loop.state.model))
+
+    def _load(self) -> Load:
+        """Describe a step. Under "auto", links are judged in int4, so that it cannot hide a slow one."""
+        traffic, int4_bytes = self._loop.runtime.traffic(), self._int4_bytes()
+        if traffic is not None and isinstance(self._loop.runtime.sync.policy, AutoPolicy):
+            traffic = replace(traffic, message_bytes=int4_bytes, every=1, overlaps=True)
+        return Load(self._max_workers is not None, traffic)
+
     def _pace(self) -> Pace | None:
         config, ranks, policy = self._loop.state.config, self._loop.session.world_size, self._loop.runtime.sync.policy
         samples = config.samples_per_step(ranks) if isinstance(config, Recipe) else ranks
@@ -172,9 +184,9 @@ class Standby:
             own.host_id,
             must_stay=find_routes((), own)[0] == own.ip,
             is_new=self._is_new,
-            idle_share=sum(each.is_idle for each in steps) / max(1, len(steps)),
-            busy_s=math.fsum(each.busy_s for each in steps) / max(1, sum(each.tokens for each in steps)),
-            link=self._link,
+            idle_share=statistics.fmean(each.is_idle for each in steps),
+            busy_s=statistics.fmean(each.busy_s for each in steps),
+            tokens=statistics.fmean(each.tokens for each in steps),
         )
         is_adapting = isinstance(policy, AutoPolicy) and policy.is_starting
         return report, self._pace(), None if is_adapting else self._pace_before
