@@ -96,7 +96,7 @@ def finish_together(open_run, *numbers):
 
 @pytest.mark.long
 def test_host_beyond_the_batch_size_waits_and_replaces_a_lost_member(open_run):
-    open_run.invite("batch.global=2", "precision.compute=auto", "precision.emulate=true", grace_s=60)
+    open_run.invite("batch.global=2", "balance=[1]", grace_s=60)  # With fixed shares, speeds play no part.
     open_run.join(1)
     start_joining(open_run, 2)
     open_run.expect(2, "This host is a spare, because a step has only 2 samples")
@@ -108,9 +108,18 @@ def test_host_beyond_the_batch_size_waits_and_replaces_a_lost_member(open_run):
     assert open_run.hosts.commands[0].stdout().count("is a spare") == 1
 
 
+@pytest.mark.long
+def test_surplus_worker_idles_under_a_precision_policy_without_load_balancing(open_run):
+    policy = ("precision.compute=auto", "precision.emulate=true")
+    open_run.invite("batch.global=2", "workers=3", "run.steps=6", *policy)
+    open_run.expect(0, "Only 2 of the 3 workers get a sample")
+    open_run.hosts.finish(0, 0)
+    assert final_weights(open_run.hosts.run(0))[0] == 6
+
+
 @pytest.mark.slow
 def test_surplus_workers_of_the_first_host_wait_from_the_start(open_run):
-    open_run.invite("batch.global=2", "workers=3", grace_s=60)
+    open_run.invite("batch.global=2", "balance=auto", "workers=3", grace_s=60)
     open_run.expect(0, rf"Part of \S+ \(rank 2\) is a spare.*2 workers continue{TWO_STEPS}")
     finish_together(open_run, 0)
     assert count_regroupings(open_run) == 1 and "fail" not in open_run.hosts.commands[0].stdout()
@@ -131,6 +140,7 @@ def test_slow_host_becomes_a_spare_and_ends_with_the_run(open_run, ending):
     elif ending == "signal":
         open_run.hosts.commands[1].signal(signal.SIGTERM)
         open_run.hosts.finish(75, 1)
+        open_run.expect(1, "This spare has left the run")
         open_run.finish(0)
     else:
         open_run.finish(0, 1)
@@ -148,7 +158,7 @@ def test_faulty_host_is_excluded_and_the_others_finish(open_run, faulty, factor,
     open_run.invite(f"sync.codec={codec}", grace_s=60)
     start_joining(open_run, 1)
     open_run.join(2)
-    open_run.expect(faulty, f"3 workers continue{TWO_STEPS}")
+    open_run.hosts.expect(faulty, f"(?s)3 workers continue{TWO_STEPS}")
     (open_run.folder(faulty) / "fault").write_text(factor)
     healthy = [host for host in range(3) if host != faulty]
     for host in healthy:

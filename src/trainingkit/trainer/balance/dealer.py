@@ -182,6 +182,9 @@ class Dealer(Balancer):
             self._dealt, self._warned = None, True
             return loader, None
         check_sample_count(len(self._required), loader.global_batch)
+        if self._dealt is None and self._ranks > loader.global_batch:
+            text = f"Only {loader.global_batch} of the {self._ranks} workers get a sample in each step."
+            self._notify("balance", f"{text} To use all of them, raise batch.global.")
         self._dealt, change = loader, None
         if self._tokens is not None:
             loader.limit_tokens(self._tokens)

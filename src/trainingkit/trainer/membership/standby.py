@@ -9,10 +9,10 @@ from dataclasses import replace
 from typing import Any
 
 from trainingkit.cluster.channel import printable
-from trainingkit.cluster.membership.membership import POLL_S, Membership, describe_members, host_names
+from trainingkit.cluster.membership.membership import LEFT, POLL_S, Membership, describe_members, host_names
 from trainingkit.cluster.membership.roster import Member, Spare
 from trainingkit.config.recipe import Recipe
-from trainingkit.config.sections import is_adaptive_split
+from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
 from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.parameters import trainable_elements
@@ -29,7 +29,9 @@ SEQUEL = "It waits, takes over if it is needed after another worker is lost, and
 
 
 class Standby:
-    """Reviews the members, recalls spares, and waits while this worker is one. Only an open run has spares.
+    """Reviews the members, recalls spares, and waits while this worker is one.
+
+    Only an open run has spares, and none with `balance = "off"`.
 
     Attributes:
         spare: Why this worker must wait before it joins, or None.
@@ -39,7 +41,7 @@ class Standby:
         config = loop.state.config
         self.spare: Spare | None = None
         self._loop, self._membership = loop, membership
-        self._is_enabled = bool(membership.elastic and membership.elastic.open_run)
+        self._is_enabled = bool(membership.elastic and membership.elastic.open_run) and config.balance != NO_BALANCE
         self._judges_speed = self._is_enabled and is_adaptive_split(config.balance)
         self._max_workers = config.batch.global_size if isinstance(config, Recipe) else None
         self._pace_before: Pace | None = None
@@ -124,6 +126,8 @@ class Standby:
         loop.is_spare, run = True, loop.session.joins or loop.session.run
         while not membership.is_recalled():
             if loop.stop.poll() or run.stop.exists():
+                if loop.stop.leaves and membership.elastic is not None:
+                    membership.elastic.report(LEFT, "This spare has left the run.")
                 raise ClusterError("This spare was asked to stop.")
             membership.running_members()
             time.sleep(POLL_S)
