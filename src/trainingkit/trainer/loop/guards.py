@@ -290,7 +290,7 @@ class Fp32Retry(StepGuard):
         """Retry a failed step once instead of skipping it, if every rank still has the step's micro-batches."""
         if not isinstance(verdict, Skip) or attempt.is_retry:
             return verdict
-        self._loss_was_finite = math.isfinite(attempt.loss)
+        self._loss_was_finite = math.isfinite(attempt.loss) or not any(attempt.denominators)  # An idle rank has none.
         if attempt.is_local:
             return verdict
         without_inputs, bad_losses = self._collectives.sum(not attempt.micro_batches, not self._loss_was_finite)

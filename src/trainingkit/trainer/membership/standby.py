@@ -144,7 +144,7 @@ class Standby:
     def _attend_to_spares(self) -> None:
         """Announce the workers that became spares before admission. On the first member, also recall spares."""
         waiting, joining = self._membership.list_outsiders()
-        for member, spare in waiting.items():
+        for member, spare in () if joining else waiting.items():  # Other workers of their hosts may yet be admitted.
             if not spare.is_announced and (member.host_id, spare.reason) not in self._announced:
                 self._announce([member], spare)
         if self._loop.session.rank == 0:
