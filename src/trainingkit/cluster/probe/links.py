@@ -96,7 +96,7 @@ def find_topology(
                 probe.run_round(transfers, size, group)
                 measured = gather([round(each, 4) for each in probe.rates])
                 for key, each in zip(keys, ranks, strict=True):
-                    rates[key] = _merge(LinkRates(*rates.get(key, ())), LinkRates(*measured[each[0]]))
+                    rates[key] = list(_merge(LinkRates(*rates.get(key, ())), LinkRates(*measured[each[0]])))
     links = [LinkRates(*rates[key]) if set(keys) <= rates.keys() else LinkRates() for key in keys]
     slowest = min((link.upload for link in links if link.upload), default=None)  # stands in for a failed measurement
     hosts = [
