@@ -51,3 +51,10 @@ def test_invalid_data_is_refused_and_leaves_no_file(tmp_path, data, message):
     with pytest.raises(DataError, match=message):
         data_paths(data, tmp_path, field="data")
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("text", ["First line.\nSecond line.\n", "größe " * 100_000], ids=["lines", "long"])
+def test_text_itself_is_stored_as_a_text_file(tmp_path, text):
+    (path,) = data_paths(text, tmp_path, field="data")
+    assert path.endswith(".txt") and Path(path).read_bytes() == text.encode()
+    assert data_paths("owner/missing.txt", tmp_path, field="data") == ["owner/missing.txt"]

@@ -176,7 +176,7 @@ def test_older_run_keeps_legacy_preprocessing_and_warns_with_the_affected_row_co
     save_recipe(
         run, load_recipe("finetune", source_overrides("finetune", model=str(models["decoder"]), data=str(path)))
     )
-    assert tomllib.loads(run.recipe.read_text())["data"]["preparation"] == 4
+    assert tomllib.loads(run.recipe.read_text())["data"]["preparation"] == 5
     lines = run.recipe.read_text().splitlines(keepends=True)[1:]
     run.recipe.write_text("".join(line for line in lines if not line.startswith("preparation")))
     info = open_data(load_run_recipe(run)).info

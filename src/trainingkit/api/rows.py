@@ -1,4 +1,4 @@
-"""Store rows from memory as a data file, so that a run can resume with them and share them with other hosts.
+"""Store text or rows from memory as a data file, so that a run can resume with them and share them with other hosts.
 
 The file is named after its contents. The same rows therefore give the same recipe, and are stored once.
 """
@@ -23,17 +23,20 @@ from trainingkit.core.files import fsync_folder, user_path
 from trainingkit.core.runfolder import RunFolder
 
 MAX_DEPTH = 64
-EXPECTED = "a path, a list of paths, a list of dicts, a pandas DataFrame or a datasets.Dataset"
+MAX_NAME_BYTES, MAX_PATH_BYTES = 255, 4096
+EXPECTED = "a path, a list of paths, text, a list of dicts, a pandas DataFrame or a datasets.Dataset"
 
 
 def data_paths(data: Any, folder: Path, *, field: str) -> list[str]:
-    """Convert `data` to a list of paths or Hub names. In-memory rows are first written to `folder`.
+    """Convert `data` to a list of paths or Hub names. In-memory text and rows are first written to `folder`.
 
     Raises:
         DataError: If `data` has an unsupported type, is empty, or holds a value that cannot be stored.
     """
     if data is None:
         return []
+    if isinstance(data, str) and _is_text(data):
+        return [str(_store(data, folder.absolute(), field, is_dataset=False))]
     if isinstance(data, str | os.PathLike):
         return [path_argument(data)]
     if isinstance(data, list | tuple) and data and _is_path(data[0]):
@@ -55,6 +58,13 @@ def path_argument(path: str | os.PathLike[str]) -> str:
     return str(user_path(Path(path)).absolute()) if isinstance(path, os.PathLike) else str(path)
 
 
+def _is_text(data: str) -> bool:
+    """Return whether a string is the text itself, because it has several lines or is too long for a path."""
+    encoded = data.strip().encode("utf-8", "replace")
+    is_long = len(encoded) >= MAX_PATH_BYTES or max(map(len, encoded.split(b"/"))) > MAX_NAME_BYTES
+    return is_long or ((b"\n" in encoded or b"\0" in encoded) and not os.path.exists(data))  # noqa: PTH110 - never raises
+
+
 def _is_path(item: Any) -> bool:
     if isinstance(item, str):
         return bool(item) and item.isprintable() and input_exists(user_path(item).absolute())
@@ -71,7 +81,9 @@ def _store(data: Any, folder: Path, field: str, *, is_dataset: bool) -> Path:
     with RunFolder(folder).written():
         folder.mkdir(parents=True, exist_ok=True)
         try:
-            if is_dataset:
+            if isinstance(data, str):
+                temporary.write_bytes(data.encode("utf-8", "replace"))
+            elif is_dataset:
                 _write_parquet(data, temporary)
             else:
                 is_frame = _is_instance(data, "pandas", "DataFrame")
@@ -79,7 +91,8 @@ def _store(data: Any, folder: Path, field: str, *, is_dataset: bool) -> Path:
             with open(temporary, "rb") as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
                 os.fsync(file.fileno())
-            path = folder / f"rows-{digest[:16]}.{'parquet' if is_dataset else 'jsonl'}"
+            suffix = "txt" if isinstance(data, str) else "parquet" if is_dataset else "jsonl"
+            path = folder / f"rows-{digest[:16]}.{suffix}"
             if not path.exists():  # A new modification time would invalidate the cached tokens.
                 temporary.replace(path)
                 fsync_folder(folder)

@@ -43,7 +43,8 @@ def data_build(
     shard_bytes
         Size after which a new shard begins, for example "64 MB".
     validation_share
-        Fraction held out for validation: of the files if there are at least 20, otherwise of the bytes.
+        Fraction held out for validation: of the files if there are at least 20, otherwise of the bytes. Files that
+        are named for validation, such as valid.txt, are held out instead.
     separator
         The token put after each document; by default the tokenizer's end-of-text token.
     text_column

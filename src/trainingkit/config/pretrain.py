@@ -14,11 +14,13 @@ from typing import Any
 from pydantic import Field, model_validator
 
 from trainingkit.config import sizing
+from trainingkit.config.saved import with_stored_defaults
 from trainingkit.config.schema import Recipe
 from trainingkit.core import hub, toml
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, DataError, ModelError
 from trainingkit.core.files import user_path
+from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import Section, check, choose
 from trainingkit.core.textfile import read_text
 from trainingkit.core.units import format_bytes, format_count, format_plural, parse_count
@@ -26,7 +28,13 @@ from trainingkit.data.sources.corpus import CorpusData
 from trainingkit.data.text.documents import span_bytes
 from trainingkit.data.text.token_cache import vocabulary_digest
 from trainingkit.data.text.token_folder import read_manifest
-from trainingkit.data.text.tokenizer import MIN_BPE_VOCAB, find_separator, load_tokenizer, vocabulary_size
+from trainingkit.data.text.tokenizer import (
+    MIN_BPE_VOCAB,
+    find_separator,
+    load_tokenizer,
+    prompt_prefix,
+    vocabulary_size,
+)
 from trainingkit.models import MODELS
 from trainingkit.models.model_folder import model_folder
 
@@ -76,10 +84,11 @@ def without_pretrain(table: toml.Table) -> toml.Table:
     return {key: value for key, value in table.items() if key != "pretrain"}
 
 
-def expand_pretrain(table: toml.Table) -> toml.Table:
+def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Table:
     """Replace `[pretrain]`, if present, with derived settings. The recipe's own settings take precedence.
 
-    This prepares the corpus, because the token budget depends on its length.
+    This prepares the corpus, because the token budget depends on its length. If `run` or `run.folder` holds a
+    run, the corpus is prepared by that run's rules.
 
     Raises:
         ConfigError, DataError, ModelError: If a setting, the text or the model's configuration is invalid.
@@ -91,7 +100,7 @@ def expand_pretrain(table: toml.Table) -> toml.Table:
     target = _read_target(table["pretrain"], given)
     model = dict(given.model)
     path, revision, changes = model.pop("path", None), model.pop("revision", None), model.pop("config", {})
-    data: CorpusData = given.data_section()
+    data: CorpusData = with_stored_defaults(given, run).data_section()
     if path is None:
         size, data = _size_and_vocabulary(target.size, data)
         config = {}
@@ -189,7 +198,9 @@ def _prepare_tokenizer(data: CorpusData) -> tuple[CorpusData, dict[str, Any]]:
     update: dict[str, Any] = {"vocab_digest": vocabulary_digest(tokenizer)}
     if tokens or data.tokenizer:
         update["vocab_size"] = max(entries, MIN_BPE_VOCAB)
-    settings = {"vocab_size": entries, "bos_token_id": end, "eos_token_id": end, "pad_token_id": None}
+    prefix = prompt_prefix(tokenizer) if data.preparation >= 5 else []
+    start = prefix[0] if prefix else end
+    settings = {"vocab_size": entries, "bos_token_id": start, "eos_token_id": end, "pad_token_id": None}
     return data.model_copy(update=update), settings
 
 

@@ -63,7 +63,9 @@ def likely_encoding(head: bytes) -> str | None:
     """Guess the encoding statistically, for use in messages only. Return None for binary data."""
     from charset_normalizer import from_bytes
 
-    best = from_bytes(head[:SAMPLE_BYTES]).best()
+    # The detector rules out a multi-byte encoding if the sample ends inside a character.
+    ends = range(SAMPLE_BYTES - 3, SAMPLE_BYTES + 1) if len(head) >= SAMPLE_BYTES else [len(head)]
+    best = min((match for end in ends if (match := from_bytes(head[:end]).best()) is not None), default=None)
     return None if best is None else best.encoding.replace("_", "-")
 
 

@@ -186,10 +186,11 @@ def corpus_files(
     """Return the training files of a text corpus, those of its own validation split if any, and warnings.
 
     Names such as "train" and "test" denote splits only if those hold most of the data, unlike in a source tree.
-    `infer_train` applies to a corpus of tables, as in `find_dataset_files`.
+    `infer_train` applies to a corpus of tables, as in `find_dataset_files`. Only runs with `data.preparation` below 5
+    use these rules. `trainingkit.data.text.named_splits` has the current ones.
     """
     files = find_files(path, field=field)[0]
-    content = [file for file in files if not _METADATA.fullmatch(file.path.name)] or files
+    content = without_metadata(files)
     is_tables = 2 * total_bytes(file for file in content if is_table(file.path)) > total_bytes(content)
     try:
         train, validation = _group_by_split(content, dotted=True, infer_train=infer_train and is_tables)
@@ -202,9 +203,13 @@ def corpus_files(
     return train, validation, [warning] if unread else []
 
 
+def without_metadata(files: Sequence[DataFile]) -> list[DataFile]:
+    """Remove READMEs, licenses and the metadata of `datasets`, unless there is nothing else."""
+    return [file for file in files if not _METADATA.fullmatch(file.path.name)] or list(files)
+
+
 def _data_files(path: str, field: str) -> list[DataFile]:
-    files, _ = find_files(path, field=field)
-    return [file for file in files if not _METADATA.fullmatch(file.path.name)] or files
+    return without_metadata(find_files(path, field=field)[0])
 
 
 def _validation_tables(path: str) -> list[DataFile]:

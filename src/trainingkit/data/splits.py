@@ -18,7 +18,7 @@ from trainingkit.data.order import SampleOrder
 T = TypeVar("T")
 
 MIN_FILES_TO_SPLIT = 20
-"""A corpus with at least this many files is split by file. Otherwise, the end of its text is held out."""
+"""A corpus with at least this many files is split by file. Otherwise, its files are cut."""
 
 TRAIN_NAMES = ("train", "training")
 VALIDATION_NAMES = (

@@ -81,7 +81,7 @@ class TaskInput:
 
     @property
     def is_current(self) -> bool:
-        """Whether rows use the current preprocessing, which is the same for `data.preparation` 3 and 4."""
+        """Whether rows use the current preprocessing, which is the same for `data.preparation` 3 to 5."""
         return self.settings.preparation >= 3
 
     def as_current(self) -> TaskInput:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 from dataclasses import dataclass
+from itertools import compress
 from pathlib import Path
 from typing import Any, Self
 
@@ -15,18 +16,28 @@ from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import corpus_files, is_token_folder
-from trainingkit.data.files import DataFile, total_bytes, without_files
+from trainingkit.data.files import DataFile, find_files, total_bytes, without_files
 from trainingkit.data.registry import SOURCES, HubDatasetSection
 from trainingkit.data.sources.tokens import TokensData
 from trainingkit.data.text.build import tokenization_notes
 from trainingkit.data.text.conversion import convert_files
 from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_documents, split_tail, whole_files
+from trainingkit.data.text.holdout import hold_out, without_copies
+from trainingkit.data.text.named_splits import group_by_split, is_validation_path
 from trainingkit.data.text.streams import language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
 from trainingkit.data.text.token_cache import cached_tokens, stored_tokenizer, trained_tokenizer, vocabulary_digest
-from trainingkit.data.text.tokenizer import MIN_BPE_VOCAB, find_separator, load_tokenizer, vocabulary_size
+from trainingkit.data.text.tokenizer import (
+    MIN_BPE_VOCAB,
+    find_separator,
+    load_tokenizer,
+    prompt_prefix,
+    vocabulary_size,
+)
 
 VALIDATION_SHARE, MAX_VALIDATION_BYTES = 0.05, 20 * 10**6
+NOTABLE_COPIES = 0.02
+"""The fraction of the validation text above which copies that stay in the training text get a warning."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +81,12 @@ class CorpusData(HubDatasetSection):
             DataError: If the text is unreadable or too short, or the tokenizer does not match `vocab_digest`.
         """
         if tokens := self.token_folder():
-            return tokens.open()
+            adds_bos = bool(prompt_prefix(load_tokenizer(tokens.tokenizer_folder)))
+            warning = (
+                "The tokenizer starts each prompt with a BOS token, which a token folder's documents lack. To train "
+                "that token, pass the original text with --tokenizer."
+            )
+            return tokens.open().with_warnings(*[warning] * adds_bos)
         text, path = self.read_text(), self.tokenizer_path()
         tokenizer = load_tokenizer(path)
         digest = vocabulary_digest(tokenizer)
@@ -83,8 +99,8 @@ class CorpusData(HubDatasetSection):
                 "the run with --tokenizer.",
             )
         _, separator_id = find_separator(tokenizer, path, None)
-        train, trained = cached_tokens(text.train, tokenizer, separator_id)
-        validation, held_out = cached_tokens(text.validation, tokenizer, separator_id)
+        train, trained = cached_tokens(text.train, tokenizer, separator_id, preparation=self.preparation)
+        validation, held_out = cached_tokens(text.validation, tokenizer, separator_id, preparation=self.preparation)
         lossy = tokenization_notes(trained.text_bytes, trained.replaced, trained.tokens, trained.unknown)
         warnings = (*text.warnings, *(note.replace("or --train-bpe", "or omit --tokenizer") for note in lossy))
         files = format_plural(len({span.file.path for span in (*text.train, *text.validation)}), "file")
@@ -125,7 +141,7 @@ class CorpusData(HubDatasetSection):
             return self._resolve_tokenizer().path
         if self.vocab_digest and os.access(stored_tokenizer(self.vocab_digest), os.R_OK):
             return stored_tokenizer(self.vocab_digest)
-        return trained_tokenizer(self.read_text().train, self.vocab_size)
+        return trained_tokenizer(self.read_text().train, self.vocab_size, preparation=self.preparation)
 
     def read_text(self) -> CorpusText:
         """Find the files, convert them to UTF-8 text if necessary, and split them."""
@@ -148,28 +164,49 @@ class CorpusData(HubDatasetSection):
             return converted
 
         train, validation, field = [], [], "data.path"
-        for path in (self.local_path(), *(self.extra_paths or ())):
-            train_files, validation_files, skipped = corpus_files(path, field, infer_train=self.preparation >= 4)
+        for number, path in enumerate((self.local_path(), *(self.extra_paths or ()))):
+            train_files, validation_files, skipped = self._find_splits(path, field, infer_train=True)
+            if number and self.preparation >= 5 and not self.validation_path and is_validation_path(path):
+                train_files, validation_files, skipped = [], [*train_files, *validation_files], []
             warnings += skipped
             train.append((path, train_files))
             validation.append((path, validation_files))
         if path := self.local_validation_path():
             field = "data.validation_path"
-            train_files, validation_files, _ = corpus_files(path, field)
+            train_files, validation_files, _ = self._find_splits(path, field, infer_train=False)
             validation = [(path, validation_files or train_files)]
         # Compare the original files, because a file and a link to it are converted separately.
         kept = set(without_files([f for _, each in train for f in each], (f for _, each in validation for f in each)))
-        files = [file for path, each in train for file in convert([f for f in each if f in kept], path, "data.path")]
-        held_out = [file for path, each in validation for file in convert(each, path, field)]
-        if held_out and self.validation_share:
+        sources = [convert([f for f in each if f in kept], path, "data.path") for path, each in train]
+        held_out = whole_files([file for path, each in validation for file in convert(each, path, field)])
+        undivided = [bool(held_out)] * len(sources)
+        if self.preparation >= 5 and not self.validation_path and all(sources):
+            undivided = [bool(files) for _, files in validation]  # A path without a validation split contributes too.
+        if all(undivided) and self.validation_share:
             warnings.append("data.validation_share has no effect, because the data has a validation split.")
-        splits = (whole_files(files), whole_files(held_out)) if held_out else self._split(files)
-        return CorpusText(*splits, tuple(notes), tuple(dict.fromkeys(warnings)))
+        spans = whole_files([file for files in compress(sources, undivided) for file in files])
+        if divided := [files for files, is_whole in zip(sources, undivided, strict=True) if files and not is_whole]:
+            trained, drawn = self._split(divided)
+            spans, held_out = spans + trained, held_out + drawn
+        if self.preparation >= 5:
+            spans = _separate(spans, held_out, warnings, may_remove=bool(divided))
+        return CorpusText(spans, held_out, tuple(notes), tuple(dict.fromkeys(warnings)))
 
-    def _split(self, files: list[DataFile]) -> tuple[list[Span], list[Span]]:
+    def _find_splits(
+        self, path: str, field: str, *, infer_train: bool
+    ) -> tuple[list[DataFile], list[DataFile], list[str]]:
+        if self.preparation < 5:
+            return corpus_files(path, field, infer_train=infer_train and self.preparation == 4)
+        return group_by_split(find_files(path, field=field)[0], infer_train=infer_train)
+
+    def _split(self, sources: list[list[DataFile]]) -> tuple[list[Span], list[Span]]:
+        files = [file for each in sources for file in each]
         total = total_bytes(files)
         share = self.validation_share or min(VALIDATION_SHARE, MAX_VALIDATION_BYTES / total)
-        train, validation = split_documents(files, share)
+        parts = (
+            [hold_out(each, share) for each in sources] if self.preparation >= 5 else [split_documents(files, share)]
+        )
+        train, validation = ([span for spans in split for span in spans] for split in zip(*parts, strict=True))
         if not share / 3 < span_bytes(validation) / total < 2 * share:  # A file or a line is too long.
             train, validation = split_tail(files, share, reach=min(4 + int(share * total / 2), BLOCK_BYTES))
         if not span_bytes(train) or not span_bytes(validation):
@@ -185,3 +222,21 @@ class CorpusData(HubDatasetSection):
     def example(cls, folder: Path) -> dict[str, Any]:
         """Write an example dataset with one text file, and return its settings."""
         return SOURCES.get("text").example(folder) | {"vocab_size": 260, "seq_len": 16}
+
+
+def _separate(train: list[Span], validation: list[Span], warnings: list[str], *, may_remove: bool) -> list[Span]:
+    """Return the training text without copies of the validation text, and add to `warnings`.
+
+    The copies stay if the user has chosen both splits, or if they are most of the training text.
+    """
+    rest, fraction = without_copies(train, validation)
+    removed = span_bytes(train) - span_bytes(rest)
+    if removed and may_remove and removed < span_bytes(rest):
+        warnings.append(f"Skipped {format_bytes(removed)} of training text that repeats validation text.")
+        return rest
+    if fraction > NOTABLE_COPIES:
+        warnings.append(
+            f"{fraction:.0%} of the validation text also occurs in the training text, so the validation loss will be "
+            "too low. Remove the duplicates, or set data.validation_path to other text."
+        )
+    return train

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from trainingkit.data.registry import SOURCES, FileSection
 from trainingkit.data.splits import MIN_FILES_TO_SPLIT, split_by_name
 from trainingkit.data.text.conversion import convert_files
 from trainingkit.data.text.documents import Span, split_documents, whole_files
+from trainingkit.data.text.named_splits import group_by_split
 from trainingkit.data.text.streams import (
     FILE_SEPARATOR,
     MappedFiles,
@@ -71,14 +71,22 @@ class TextData(FileSection):
             originals = [file for path, field in paths for file in find_files(path, field=field)[0]]
             validation, _ = find_files(self.validation_path, field="data.validation_path")
             excluded = set(originals) - set(without_files(originals, validation))
-        files, notes, warnings = [], (), ()
+        files, held_out, notes, warnings = [], [], (), ()
         for path, field in paths:
-            more, more_notes, more_warnings = self._find_text_files(path, field, excluded)
-            files, notes, warnings = files + more, notes + more_notes, warnings + more_warnings
-        held_out: list[DataFile] = []
+            found, file_notes = find_files(path, field=field)
+            train, named = [file for file in found if file not in excluded], []
+            if self.preparation >= 5 and not self.raw and train:
+                grouped, named, skipped = group_by_split(train)
+                train, warnings = grouped if named else train, (*warnings, *skipped)
+            for split, originals in ((files, train), (held_out, [] if self.validation_path else named)):
+                more, more_notes, more_warnings = self._convert(originals, path, field)
+                split.extend(more)
+                notes, warnings = notes + more_notes, warnings + more_warnings
+            notes += file_notes
         if self.validation_path is not None:
-            held_out, more_notes, more_warnings = self._find_text_files(self.validation_path, "data.validation_path")
-            notes, warnings = notes + more_notes, warnings + more_warnings
+            found, file_notes = find_files(self.validation_path, field="data.validation_path")
+            held_out, more_notes, more_warnings = self._convert(found, self.validation_path, "data.validation_path")
+            notes, warnings = notes + more_notes + file_notes, warnings + more_warnings
             files = without_files(files, held_out)
         digest = self.digest(files, held_out)
         name = f"text in {Path(self.path).name or self.path}"
@@ -87,14 +95,12 @@ class TextData(FileSection):
         )
         return files, held_out, dataclasses.replace(info, warnings=tuple(dict.fromkeys(warnings)), overview=notes)
 
-    def _find_text_files(
-        self, path: str, field: str, excluded: Container[DataFile] = ()
+    def _convert(
+        self, files: list[DataFile], path: str, field: str
     ) -> tuple[list[DataFile], tuple[str, ...], tuple[str, ...]]:
-        found, notes = find_files(path, field=field)
-        files = [file for file in found if file not in excluded]
         if self.raw or not files:
-            return files, notes, ()
-        converted, table_notes, warnings = convert_files(
+            return files, (), ()
+        return convert_files(
             files,
             path,
             self.text_column,
@@ -103,7 +109,6 @@ class TextData(FileSection):
             legacy=self.legacy_tables,
             preparation=self.preparation,
         )
-        return converted, (*table_notes, *notes), warnings
 
     @classmethod
     def example(cls, folder: Path) -> dict[str, Any]:

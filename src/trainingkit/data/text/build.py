@@ -13,9 +13,10 @@ from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import crc32_of, fsync_folder, write_atomic
 from trainingkit.core.units import format_bytes
-from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
-from trainingkit.data.text.conversion import text_files
-from trainingkit.data.text.documents import Span, read_pieces, span_bytes, split_documents, tokenize_spans
+from trainingkit.data.files import DataFile, digest_files, find_files, sampled_digest_notes
+from trainingkit.data.text.conversion import convert_files
+from trainingkit.data.text.documents import Span, read_pieces, span_bytes, split_documents, tokenize_spans, whole_files
+from trainingkit.data.text.named_splits import group_by_split
 from trainingkit.data.text.token_folder import DTYPES, MANIFEST_NAME, FileChecksum, ShardWriter, Split, TokenManifest
 from trainingkit.data.text.tokenizer import (
     BpeSampler,
@@ -84,9 +85,19 @@ def build_tokens(source: str, output: Path, options: BuildOptions, progress: Pro
         DataError: If the text or tokenizer is missing or unreadable, there is too little text for two splits, or the
             output cannot be written.
     """
-    files, details, warnings = text_files(source, options.text_column, field="INPUT", column_field="--text-column")
-    notes = (*warnings, *details)
-    train, validation = split_documents(files, options.validation_share)
+    found, notes = find_files(source, field="INPUT")
+    grouped, named, skipped = group_by_split(found)
+    splits = []
+    for originals in (grouped, named) if named else (found,):
+        files, details, warnings = convert_files(
+            originals, source, options.text_column, field="INPUT", column_field="--text-column"
+        )
+        splits.append(files)
+        notes = (*warnings, *details, *notes)
+    files, notes = [file for split in splits for file in split], (*skipped, *notes)
+    if named:
+        notes = (*notes, "The input has a validation split, so --validation-share has no effect.")
+    train, validation = map(whole_files, splits) if named else split_documents(files, options.validation_share)
     if not train or not validation:
         raise DataError(
             "There is too little text for a training and a validation split.",
@@ -220,7 +231,7 @@ def _train_tokenizer(spans: Sequence[Span], options: BuildOptions, progress: Pro
             progress("train tokenizer", done, total)
             yield sampler(piece.text, done / total)
 
-    tokenizer = train_bpe(texts(), options.train_bpe)
+    tokenizer = train_bpe(texts(), options.train_bpe, keep_marks=True)
     if not sampler.skipped_bytes:
         return tokenizer, ()
     skipped = format_bytes(sampler.skipped_bytes)

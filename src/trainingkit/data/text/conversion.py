@@ -44,12 +44,14 @@ from trainingkit.data.text.tables import NoTextColumn, TableSummary, describe_ta
 SYSTEM_FILES = {"thumbs.db", "ehthumbs.db", "desktop.ini", "icon\r"}
 MAGIC = (b"%PDF", b"PK\x03\x04", b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"SQLite", b"7z\xbc\xaf", b"Rar!", b"{\\rtf")
 """The first bytes of common file formats that are not plain text."""
+ARCHIVE_SUFFIXES = {".zip", ".tar", ".tgz", ".7z", ".rar"}
 BLOCK_CHARS = 1 << 20
 CACHE_VERSION = 3
 """Part of every cache key. Increase it whenever a file would be converted differently."""
 WRITE_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM}
 """Errors that are attributed to the cache folder. Any other error skips the source file."""
 _JSON_ROWS = re.compile(r"\s*\[\s*\{|\s*\{.*\}\s*\{")
+_JSON_LINES = re.compile(rb'(?:\xef\xbb\xbf)?\{"[^\n]*\}\r?\n\{"')
 
 
 @dataclass(frozen=True)
@@ -120,6 +122,9 @@ def convert_files(
         warnings.append(f"Tables were read without checks (data.legacy_tables): {_list_names(converter.legacy_names)}")
     if converter.plain_json:
         warnings.append(f"JSON files that hold no rows were read as plain text: {_list_names(converter.plain_json)}")
+    if converter.misnamed_tables:
+        names = _list_names(converter.misnamed_tables)
+        warnings.append(f"JSON lines were read as plain text; to read their rows, rename them to .jsonl: {names}")
     return converted, tuple(table_notes), (*_describe_skipped(skipped), *warnings)
 
 
@@ -137,6 +142,7 @@ class _Converter:
         self.summaries: list[TableSummary] = []
         self.plain_json: list[str] = []
         self.legacy_names: list[str] = []
+        self.misnamed_tables: list[str] = []
 
     def convert(self, file: DataFile) -> DataFile | SkippedFile:
         """Return the file itself, its cached text, or the reason for skipping it."""
@@ -154,6 +160,8 @@ class _Converter:
                 self.plain_json.append(file.name)
             elif is_table(file.path):
                 table = self._convert_table(file)
+            elif file.path.suffix.lower() == ".txt" and _JSON_LINES.match(head):
+                self.misnamed_tables.append(file.name)
             return table or _convert_text(file, head)
         except TableError as error:
             return SkippedFile(file, "not readable as a table of text", not isinstance(error, NoTextColumn), error)
@@ -228,6 +236,10 @@ def _convert_text(file: DataFile, head: bytes) -> DataFile | SkippedFile:
     if encoding is None:
         likely = None if b"\0" in head or head.startswith(MAGIC) else likely_encoding(head)
         reason = f"probably text in {likely}; save it as UTF-8" if likely else "no text"
+        if not ARCHIVE_SUFFIXES.isdisjoint(suffix.lower() for suffix in file.path.suffixes):
+            reason = "archives; unpack them first"
+        elif b"\0" in head and file.path.suffix.lower() == ".txt":
+            reason = "no text, or text with NUL bytes, which `tr -d '\\000'` removes"
         return SkippedFile(file, reason, may_hold_text=likely is not None)
     with open(file.path, "rb") as handle:
         if encoding == "utf-8" and compression_format(handle.read(8)) is None:

@@ -74,7 +74,7 @@ def split_tail(files: Sequence[DataFile], share: float, reach: int = BLOCK_BYTES
     for file in files:
         cut = min(max(border - begin, 0), file.n_bytes)
         cut = next_line_start(file, cut, reach) if 0 < cut < file.n_bytes else cut
-        at_nul = file.rows and 0 < cut < file.n_bytes and _is_row_end(file, cut)  # this NUL belongs to neither split
+        at_nul = file.rows and 0 < cut < file.n_bytes and is_row_end(file, cut)  # this NUL belongs to neither split
         train += [Span(file, 0, cut - at_nul)] if cut else []
         validation += [Span(file, cut, file.n_bytes)] if cut < file.n_bytes else []
         begin += file.n_bytes
@@ -152,7 +152,8 @@ def _decode_blocks(span: Span) -> Iterator[tuple[str, int, int]]:
         ) from error
 
 
-def _is_row_end(file: DataFile, offset: int) -> bool:
+def is_row_end(file: DataFile, offset: int) -> bool:
+    """Return whether the byte before `offset` is the NUL between two rows."""
     with open(file.path, "rb") as handle:
         handle.seek(offset - 1)
         return handle.read(1) == b"\0"

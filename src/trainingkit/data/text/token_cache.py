@@ -5,6 +5,7 @@ Time is linear in the size of the corpus. Memory depends only on the vocabulary 
 
     corpora/DIGEST.tokenizer/    a trained tokenizer, named after its vocabulary
     corpora/KEY.digest           the DIGEST that training on some files has given
+    corpora/KEY.copies           where the training text repeats the validation text
     corpora/KEY.bin              the tokens of one split
     corpora/KEY.json             how much of KEY.bin is complete; an interrupted run continues from there
 """
@@ -34,12 +35,15 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.files import cache_folder, write_atomic
 from trainingkit.core.status import with_progress
 from trainingkit.core.units import format_bytes
+from trainingkit.core.word_pattern import WORD_PATTERN
 from trainingkit.data.files import DataFile, files_cache_key
+from trainingkit.data.registry import CURRENT_PREPARATION
 from trainingkit.data.text.documents import Span, next_line_start, read_pieces, span_bytes
 from trainingkit.data.text.streams import MappedFiles
 from trainingkit.data.text.tokenizer import (
     SEPARATOR,
     BpeSampler,
+    prompt_prefix,
     save_tokenizer,
     train_bpe,
     unknown_token_id,
@@ -52,6 +56,9 @@ SAMPLE_BLOCK_BYTES = 1 << 12
 SAMPLE_BYTES_PER_ENTRY = 1 << 9
 """A tokenizer is trained on this much text for each entry of its vocabulary."""
 CHUNKS_PER_SAVE = 256
+
+Chunk = list[tuple[Span, Span]]
+"""Pairs of a part of a span and the whole span."""
 
 
 @dataclass
@@ -67,8 +74,9 @@ class TokenCounts:
 
 
 def vocabulary_digest(tokenizer: Any) -> str:
-    """Return a digest of the tokens and their ids."""
-    return _digest(sorted(tokenizer.get_vocab().items()))
+    """Return a digest of the tokens and their ids. Two trained tokenizers can differ only in their split pattern."""
+    pattern = [WORD_PATTERN] if json.dumps(WORD_PATTERN) in tokenizer.to_str() else []
+    return _digest(sorted(tokenizer.get_vocab().items()), *pattern)
 
 
 def stored_tokenizer(digest: str) -> Path:
@@ -87,9 +95,9 @@ def store_tokenizer(tokenizer: Any) -> Path:
     return folder
 
 
-def trained_tokenizer(spans: Sequence[Span], vocab_size: int) -> Path:
+def trained_tokenizer(spans: Sequence[Span], vocab_size: int, *, preparation: int = CURRENT_PREPARATION) -> Path:
     """Return the folder of a byte-level BPE for this text, and train it unless it is cached."""
-    with _locked(_digest(_spans_key(spans), vocab_size)) as entry:
+    with locked_entry(spans, vocab_size, *_version_key(preparation)) as entry:
         record = entry.with_suffix(".digest")
         if record.is_file() and (folder := stored_tokenizer(record.read_text())).is_dir():
             return folder
@@ -100,7 +108,7 @@ def trained_tokenizer(spans: Sequence[Span], vocab_size: int) -> Path:
             for number, span in enumerate(sample, start=1)
             for piece in read_pieces([span])
         )
-        folder = store_tokenizer(train_bpe(texts, vocab_size))
+        folder = store_tokenizer(train_bpe(texts, vocab_size, keep_marks=preparation >= 5))
         write_atomic(record, folder.stem)
         return folder
 
@@ -116,18 +124,23 @@ def sample_spans(spans: Sequence[Span], max_bytes: int) -> Iterator[Span]:
         position += span.stop - span.start
 
 
-def cached_tokens(spans: Sequence[Span], tokenizer: Any, separator_id: int) -> tuple[MappedFiles, TokenCounts]:
+def cached_tokens(
+    spans: Sequence[Span], tokenizer: Any, separator_id: int, *, preparation: int = CURRENT_PREPARATION
+) -> tuple[MappedFiles, TokenCounts]:
     """Tokenize the documents with a separator after each, resuming from the cache. Return the tokens and counts.
+
+    From `preparation` 5 on, a document starts with the tokenizer's `prompt_prefix`, and never ends with two separators.
 
     Raises:
         DataError: If the text cannot be read or the cache cannot be written.
     """
     dtype = np.dtype("<u2" if vocabulary_size(tokenizer) <= 1 << 16 else "<u4")
-    with _locked(_digest(_spans_key(spans), tokenizer.to_str(), separator_id)) as entry:
+    with locked_entry(spans, tokenizer.to_str(), separator_id, *_version_key(preparation)) as entry:
         path = entry.with_suffix(".bin")
         counts = _saved_counts(path, dtype)
         if counts.text_bytes < span_bytes(spans):
-            encoded = _encode_chunks(islice(_chunks(spans), counts.chunks, None), tokenizer, separator_id, dtype)
+            chunks = islice(_chunks(spans), counts.chunks, None)
+            encoded = _encode_chunks(chunks, tokenizer, separator_id, dtype, preparation)
             with contextlib.closing(encoded):
                 _append_tokens(path, encoded, counts, span_bytes(spans), unknown_token_id(tokenizer))
     return MappedFiles([DataFile(path.name, path, counts.tokens * dtype.itemsize)], dtype.str), counts
@@ -169,15 +182,15 @@ def _append_tokens(
                 write_atomic(path.with_suffix(".json"), json.dumps(asdict(counts)))
 
 
-def _chunks(spans: Iterable[Span]) -> Iterator[list[tuple[Span, bool]]]:
-    """Split the text at line starts into chunks of about `CHUNK_BYTES`, each a list of (span, is end of file)."""
+def _chunks(spans: Iterable[Span]) -> Iterator[Chunk]:
+    """Split the text at line starts into chunks of about `CHUNK_BYTES`."""
     chunk, size = [], 0
     for span in spans:
         start = span.start
         while start < span.stop:
             stop = start + CHUNK_BYTES
             stop = min(next_line_start(span.file, stop), span.stop) if stop < span.stop else span.stop
-            chunk.append((Span(span.file, start, stop), stop == span.stop))
+            chunk.append((Span(span.file, start, stop), span))
             start, size = stop, size + stop - start
             if size >= CHUNK_BYTES:
                 yield chunk
@@ -187,21 +200,26 @@ def _chunks(spans: Iterable[Span]) -> Iterator[list[tuple[Span, bool]]]:
 
 
 def _encode_chunks(
-    chunks: Iterable[list[tuple[Span, bool]]], tokenizer: Any, separator_id: int, dtype: np.dtype
+    chunks: Iterable[Chunk], tokenizer: Any, separator_id: int, dtype: np.dtype, preparation: int
 ) -> Generator[tuple[np.ndarray, int, int]]:
     """Yield each chunk's tokens, size and number of invalid bytes in order. The tokenizer releases the GIL."""
+    prefix = prompt_prefix(tokenizer) if preparation >= 5 else []
 
-    def encode(chunk: list[tuple[Span, bool]]) -> tuple[np.ndarray, int, int]:
-        pieces, ends = [], []
-        for span, ends_file in chunk:
-            *inner, final = read_pieces([span])
+    def encode(chunk: Chunk) -> tuple[np.ndarray, int, int]:
+        pieces, starts, ends = [], [], []
+        for part, span in chunk:
+            *inner, final = read_pieces([part])
             pieces += [*inner, final]
-            ends += [*(piece.last for piece in inner), ends_file]
+            starts += [part.start == span.start, *(piece.last for piece in inner)]
+            ends += [*(piece.last for piece in inner), part.stop == span.stop]
         encodings = tokenizer.encode_batch_fast([piece.text for piece in pieces], add_special_tokens=False)
         ids: list[int] = []
-        for encoding, ends_document in zip(encodings, ends, strict=True):
-            ids += encoding.ids + [separator_id] * ends_document
-        return np.array(ids, dtype), span_bytes(span for span, _ in chunk), sum(piece.replaced for piece in pieces)
+        for encoding, starts_document, ends_document in zip(encodings, starts, ends, strict=True):
+            text_ids = encoding.ids
+            ids += prefix * (starts_document and text_ids[: len(prefix)] != prefix) + text_ids
+            is_separated = preparation >= 5 and text_ids[-1:] == [separator_id]
+            ids += [separator_id] * (ends_document and not is_separated)
+        return np.array(ids, dtype), span_bytes(part for part, _ in chunk), sum(piece.replaced for piece in pieces)
 
     threads = usable_cores() + 1
     pending: deque[Future[tuple[np.ndarray, int, int]]] = deque()
@@ -211,6 +229,11 @@ def _encode_chunks(
             if len(pending) > 2 * threads:
                 yield pending.popleft().result()
         yield from (each.result() for each in pending)
+
+
+def locked_entry(spans: Sequence[Span], *settings: object) -> contextlib.AbstractContextManager[Path]:
+    """Lock the cache entry for this text and these settings, and give its path without a suffix."""
+    return _locked(_digest(_spans_key(spans), *settings))
 
 
 @contextlib.contextmanager
@@ -234,6 +257,11 @@ def _locked(key: str) -> Iterator[Path]:
 
 def _spans_key(spans: Sequence[Span]) -> list[object]:
     return [files_cache_key(span.file for span in spans), [(span.start, span.stop) for span in spans]]
+
+
+def _version_key(preparation: int) -> list[int]:
+    """Return nothing for the versions whose entries were cached without one, so that stored runs still find them."""
+    return [preparation] if preparation >= 5 else []
 
 
 def _digest(*values: object) -> str:

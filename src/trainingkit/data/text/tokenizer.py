@@ -21,6 +21,7 @@ from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.textfile import LFS_REMEDY, is_lfs_pointer_file
+from trainingkit.core.word_pattern import WORD_PATTERN
 
 SEPARATOR = "<|endoftext|>"
 MIN_BPE_VOCAB = 257
@@ -133,17 +134,18 @@ def _from_vocabulary(path: Path) -> Any:
     return tokenizer
 
 
-def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> Any:
+def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int, *, keep_marks: bool = False) -> Any:
     """Train a byte-level BPE `tokenizers.Tokenizer`, which encodes any text losslessly.
 
     Args:
         texts: The training text in pieces. Only the counts of distinct words are kept in memory.
         vocab_size: At least 257, for the 256 bytes and the separator.
+        keep_marks: Split words with `WORD_PATTERN`. GPT-2's pattern, the default, cuts them at every combining mark.
 
     Raises:
         ConfigError: If the vocabulary is too small.
     """
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+    from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, trainers
 
     if vocab_size < MIN_BPE_VOCAB:
         raise ConfigError(
@@ -154,7 +156,9 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> An
             next_step="Try --train-bpe 8192.",
         )
     tokenizer = Tokenizer(models.BPE())
-    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)  # pyright: ignore
+    to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=not keep_marks)
+    words = pre_tokenizers.Sequence([pre_tokenizers.Split(Regex(WORD_PATTERN), "isolated"), to_bytes])
+    tokenizer.pre_tokenizer = words if keep_marks else to_bytes  # pyright: ignore
     tokenizer.decoder = decoders.ByteLevel()  # pyright: ignore
     trainer = trainers.BpeTrainer(
         vocab_size=vocab_size,
@@ -184,6 +188,12 @@ def find_separator(tokenizer: Any, folder: Path | None, requested: str | None) -
         expected="a token of the tokenizer's vocabulary",
         next_step=f"Did you mean {close!r}?" if close else "Name one with --separator.",
     )
+
+
+def prompt_prefix(tokenizer: Any) -> list[int]:
+    """Return the ids that the tokenizer puts before every text, such as Llama's BOS token."""
+    encoding = tokenizer.encode("a")
+    return encoding.ids[: next((i for i, text in enumerate(encoding.sequence_ids) if text is not None), 0)]
 
 
 def unknown_token_id(tokenizer: Any) -> int | None:
