@@ -5,6 +5,7 @@ import random
 import re
 import shlex
 import shutil
+import sys
 import tomllib
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from trainingkit import Trainer
 from trainingkit.config.recipe import load_recipe
-from trainingkit.core.errors import ConfigError
+from trainingkit.core.errors import ConfigError, DataError
 
 TRAIN = ("train", "pretrain", "--data", "corpus.txt")
 
@@ -69,8 +70,8 @@ def test_given_settings_take_precedence():
 def test_model_config_file_works_with_a_tokenizer_file_or_token_folder(command):
     config = {"model_type": "gpt2", "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32, "vocab_size": 270}
     Path("tiny.json").write_text(json.dumps(config))
-    assert command("data", "build", "corpus.txt", "tokens", "--train-bpe", 300).code == 0
-    cases = {TRAIN: 270, (*TRAIN, "--tokenizer", "tokens/tokenizer/tokenizer.json"): 300, (*TRAIN[:-1], "tokens"): 300}
+    assert command("data", "build", "corpus.txt", "tokens", "--train-bpe", 280).code == 0
+    cases = {TRAIN: 270, (*TRAIN, "--tokenizer", "tokens/tokenizer/tokenizer.json"): 280, (*TRAIN[:-1], "tokens"): 280}
     for words, entries in cases.items():
         table, _ = dry_run(command, *words, "--model", "tiny.json")
         assert json.loads(table["model"]["config"]).items() >= (config | {"vocab_size": entries}).items()
@@ -91,6 +92,48 @@ def test_model_config_file_works_with_a_tokenizer_file_or_token_folder(command):
 def test_bad_input_is_refused(command, words, message):
     ended = command(*words, "--dry-run")
     assert ended.code == 2 and message in ended.stderr
+
+
+CONVERTER = """import pathlib, sys
+class ModelBase: pass
+class TextModel(ModelBase):
+    def get_vocab_base_pre(self, tokenizer):
+        raise NotImplementedError("BPE pre-tokenizer was not recognized - update get_vocab_base_pre()")
+def main():
+    pathlib.Path(sys.argv[3]).write_text(TextModel().get_vocab_base_pre(None))
+if __name__ == "__main__":
+    main()
+"""
+
+
+def test_run_survives_refused_resumes_and_its_export_converts_and_sets_finetuning_rates(command, monkeypatch):
+    settings = make_set_options("run.folder=run", "run.fused_kernels=off", "optimizer.lr=0.02")
+    assert command(*TRAIN, "--size", "150k", "--tokens", "2k", "--no-tune", *settings).code == 0
+
+    def stored():
+        return {path: path.read_bytes() for path in Path("run").rglob("*") if path.is_file()}
+
+    before = stored()
+    Path("more.txt").write_text(Path("corpus.txt").read_text() + "".join(f"Box {n} is new.\n" for n in range(500)))
+    for setting, message in (("data.path=more.txt", "its data has changed"), ("data.path=none.txt", "nothing at")):
+        refused = command("resume", "run", "--set", setting)
+        assert refused.code == 2 and message in refused.stderr and stored() == before
+    with pytest.raises(DataError, match="its data has changed"):
+        Trainer("run/recipe.toml", {"data.path": "more.txt"}, run="run").fit()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    refused = command("resume", "run", "--set", "run.device=cuda")
+    assert refused.code == 2 and "the resume was refused" in refused.stdout, refused.stderr
+    assert all(before[path] == path.read_bytes() for path in (Path("run/recipe.toml"), *Path("run").glob("prep*/*")))
+
+    (python := Path("llama.cpp/.venv/bin/python")).parent.mkdir(parents=True)
+    python.write_text(f'#!/bin/sh\n[ $# = 2 ] || exec "{sys.executable}" "$@"\n')  # It passes the check for packages.
+    python.chmod(0o755)
+    Path("llama.cpp/convert_hf_to_gguf.py").write_text(CONVERTER)
+    exported = command("export", "run", "model", "--gguf", "f32", "--llama-cpp", "llama.cpp")
+    assert exported.code == 0 and Path("model/model-f32.gguf").read_text() == "qwen35", exported.stderr
+
+    for setting, rate in (("lora.rank=0", 0.002), ("lora.rank=8", 0.006), ("optimizer.lr=1e-5", 1e-5)):
+        assert load_recipe("finetune", ["model.path=model", "data.path=more.txt", setting]).optimizer["lr"] == rate
 
 
 @pytest.mark.long

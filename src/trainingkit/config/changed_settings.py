@@ -95,8 +95,8 @@ REPORTED = {
     "sync.max_every": "the automatic choice of compression may differ from here on",
     "sync.replay": "the automatic choice of compression may differ from here on",
     "sync.bucket_mb": "sums may be rounded differently",
-    "data.path": "the data must be the same; other content gives a warning",
-    "data.extra_paths": "the data must be the same; other content gives a warning",
+    "data.path": "the number of samples must be the same; other content gives a warning",
+    "data.extra_paths": "the number of samples must be the same; other content gives a warning",
 }
 LOCKED = {
     "name": "the run stays in its folder",

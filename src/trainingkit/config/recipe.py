@@ -134,15 +134,18 @@ def _inherits_global_batch(name: str, overrides: Sequence[str]) -> bool:
     return "global" not in own.get("batch", {}) and batch["global"] in defaults
 
 
-def read_recipe(name: str, overrides: Iterable[str] = (), *, derive: bool = True) -> Recipe:
+def read_recipe(
+    name: str, overrides: Iterable[str] = (), *, derive: bool = True, run: RunFolder | None = None
+) -> Recipe:
     """Read a recipe and apply overrides, without resolving it.
 
     Args:
         derive: Whether to expand a `[pretrain]` table, which reads the data. Otherwise the table is ignored.
+        run: The run folder, if it is not `run.folder`. A stored run there determines how the data is prepared.
     """
     path, overrides = find_recipe(name), list(overrides)
     table = toml.apply_overrides(toml.load(path, named=bundled_recipes()), overrides)
-    recipe = check(Recipe, expand_pretrain(table) if derive else without_pretrain(table), options=True)
+    recipe = check(Recipe, expand_pretrain(table, run) if derive else without_pretrain(table), options=True)
     inherited = inherited_settings(name, overrides)
     if "sync.codec" in inherited and _needs_fixed_codec(recipe.sync):
         recipe = recipe.with_codec(DEFAULT_CODEC)
@@ -181,9 +184,8 @@ def resolve_recipe(recipe: Recipe) -> Recipe:
     supports_4_bits = recipe.parallel.shard == 1 and recipe.parallel.fast_step_obstacle is None
     if lora.rank and supports_4_bits and (stored := model.stored_quantization()):
         update["model"] = {"quantization": stored, **update.get("model", recipe.model)}
-    if model.is_pretrained():
-        scale = 10 if lora.rank else 1
-        rates = {name: rate * scale for name, rate in optimizer.FINETUNING_RATES.items()}
+    if model.is_pretrained() and optimizer.FINETUNING_RATES.keys() - recipe.optimizer.keys():
+        rates = optimizer.finetuning_rates(model.pretraining_lr(), lora=bool(lora.rank))
         update["optimizer"] = {**rates, **recipe.optimizer}
     return recipe.model_copy(update=update)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 import shlex
 import sys
 from collections.abc import Sequence
@@ -30,8 +31,9 @@ from trainingkit.launch.host_record import HostRecord
 from trainingkit.recovery import newest_good
 from trainingkit.recovery.diskspace import check_download
 from trainingkit.recovery.in_memory import has_snapshot_in_memory
+from trainingkit.recovery.layout import published_paths
 from trainingkit.trainer.memory.check import check_memory
-from trainingkit.trainer.resume_advice import describe_how_to_resume
+from trainingkit.trainer.resume_advice import describe_how_to_resume, require_same_length
 from trainingkit.trainer.setup.open_data import open_data
 
 
@@ -64,6 +66,15 @@ def check_resume(recipe: Recipe) -> None:
     check_compatibility(recipe, world_size=recipe.workers if place.alone else place.world_size)
     if recipe.freezes_weights:
         download_weights(recipe, hosts=1)
+
+
+def check_resumed_data(recipe: Recipe, run: RunFolder) -> None:
+    """Raise DataError if the data cannot be read, or if the newest snapshot's data position does not fit it."""
+    info = open_data(recipe).info
+    files = [file for path in sorted(published_paths(run.snapshots))[-1:] for file in path.glob("rank-*.json")]
+    if files and not recipe.data_section().per_host:
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # The workers deal with a damaged snapshot.
+            require_same_length(json.loads(min(files).read_bytes()), info)
 
 
 def download_weights(recipe: Recipe, *, hosts: int) -> None:
@@ -137,7 +148,7 @@ def folder_taken(run: RunFolder, *, option: str = "run.folder") -> RunFolderErro
         "This run folder already holds snapshots of a run.",
         field=option,
         found=str(run.root) + ("" if complete else ", none of them whole"),
-        expected="a new folder, or `train --resume`",
+        expected="a new folder, or `train --resume` (in Python, resume=True)",
         next_step=advice[0].upper() + advice[1:],
     )
 

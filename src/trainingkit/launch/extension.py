@@ -25,10 +25,11 @@ from trainingkit.core.section import check
 from trainingkit.core.units import format_count
 from trainingkit.data.text.token_cache import store_tokenizer, stored_tokenizer
 from trainingkit.data.text.tokenizer import load_tokenizer
+from trainingkit.launch.checks import check_resumed_data
 from trainingkit.launch.host_record import HostRecord
 from trainingkit.recovery.journal.rollback import roll_back
 from trainingkit.recovery.layout import find, published_paths, step_of
-from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER, open_data, saved_data_info
+from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER, saved_data_info
 
 
 def token_overrides(run: RunFolder, tokens: object) -> list[str]:
@@ -103,15 +104,7 @@ def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = Fals
             field="run.steps",
             next_step=f"First run: trainingkit recover {shlex.quote(short_path(run.root))} --to-step {step}",
         )
-    if (samples := open_data(recipe).info.train_samples) != info.train_samples:
-        raise DataError(
-            "The run cannot be extended, because its data has changed.",
-            field="data.path",
-            found=f"{samples} training samples",
-            expected=f"{info.train_samples}, as when the run began",
-            next_step="Restore the data. To continue on other text, export the run, and pass it to `train finetune` "
-            "with --set lora.rank=0.",
-        )
+    check_resumed_data(recipe, run)
     with run.locked(wait_s=RELEASE_WAIT_S):
         aside = roll_back(run, step).aside
     print_line(f"Extending the run from step {step}, before its decay phase, to step {after}.")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import signal
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -23,13 +24,17 @@ from trainingkit.config.recipe import (
     inherited_settings,
     load_recipe,
     read_recipe,
+    resolved_text,
     save_recipe,
 )
 from trainingkit.config.saved import with_stored_defaults
 from trainingkit.core import exitcodes, outcome, toml
+from trainingkit.core.errors import TrainingKitError
+from trainingkit.core.files import write_atomic
 from trainingkit.core.folderlock import RELEASE_WAIT_S
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Verdict
+from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.section import check
 from trainingkit.launch import console
@@ -37,6 +42,7 @@ from trainingkit.launch.checks import (
     announce_checks,
     announce_folder,
     check_resume,
+    check_resumed_data,
     download_weights,
     has_snapshots,
     report_changes,
@@ -131,8 +137,34 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
     else:
         recipe = with_host_workers(recipe, overrides, keep=HostRecord.read(run).hosts > 1)
     restore_tokenizer(run, recipe)
-    rewind_if_extended(run, recipe)
-    return _start_training(recipe, run, hosts, conclude, resuming=True, changes=changes)
+    trains_here = hosts is None and recipe.workers == 1 and find_place().alone
+    with open_data_once() if trains_here else contextlib.nullcontext():
+        # The workers check the data too. Here it is opened only if that is free, or if the run is to use other paths.
+        if any(each.setting.startswith("data.") for each in changes) or (trains_here and "path" in recipe.data):
+            check_resumed_data(recipe, run)
+        rewind_if_extended(run, recipe)
+        stored, began_s, code = run.recipe.read_text(encoding="utf-8"), time.time(), exitcodes.DONE
+        try:
+            code = _start_training(recipe, run, hosts, conclude, resuming=True, changes=changes)
+        except TrainingKitError as error:
+            code = error.exit_code
+            raise
+        finally:
+            if changes and code == exitcodes.BAD_INPUT:
+                _restore_recipe(run, stored, refused=recipe, changes=changes, began_s=began_s)
+    return code
+
+
+def _restore_recipe(
+    run: RunFolder, stored: str, *, refused: Recipe, changes: Sequence[SettingChange], began_s: float
+) -> None:
+    """Undo the changes of a resume that the workers have refused before its first step, so that the run can resume."""
+    records = (each for path in run.metrics_folder.glob("rank-*.jsonl") for each in read_records(path)[0])
+    has_trained = any(isinstance(each, StepRecord) and each.time_s >= began_s for each in records)
+    if not has_trained and run.recipe.read_text(encoding="utf-8").endswith(resolved_text(refused)):
+        write_atomic(run.recipe, stored)
+        undone = [SettingChange(each.setting, each.new, each.old, "the resume was refused") for each in changes]
+        report_changes(run, undone)
 
 
 def _note_kept_settings(given: Recipe, run: RunFolder, *, ignore: Sequence[str]) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 from trainingkit.core import hub
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.status import ShowStatus, Status
+from trainingkit.core.word_pattern import WORD_PATTERN
 from trainingkit.models.export import patched_view
 from trainingkit.models.export_files import GENERATION_CONFIG, TOKENIZER_CONFIG, Prompting, load_tokenizer, read_json
 
@@ -30,6 +31,20 @@ _CONVERTER_IMPORTS = ("torch", "transformers", "sentencepiece")
 _SYSTEM = "@system@"
 _SAMPLING = {"temperature": "temperature", "top_k": "top_k", "top_p": "top_p", "repetition_penalty": "repeat_penalty"}
 """Ollama's names for generation settings."""
+_UNKNOWN_PRE_TOKENIZER = "pre-tokenizer was not recognized"
+_CONVERT_WITH_PRE_TOKENIZER = """
+import importlib, pathlib, sys
+name, script = sys.argv[1], pathlib.Path(sys.argv[2])
+sys.argv, sys.path[0] = sys.argv[2:], str(script.parent)
+converter = importlib.import_module(script.stem)
+classes = [getattr(converter, "ModelBase", None) or converter.Model]
+for each in classes:
+    classes += each.__subclasses__()
+    if "get_vocab_base_pre" in vars(each):
+        each.get_vocab_base_pre = lambda self, tokenizer: name
+converter.main()
+"""
+"""Runs the converter with a given pre-tokenizer, for which it has no option."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +126,7 @@ def write_gguf(
     with patched_view(folder, patches) as view, tempfile.TemporaryDirectory(dir=folder) as scratch:
         file, kind = Path(scratch, "converted.gguf").resolve(), "auto" if programs.quantizer else programs.kind
         options = ["--outfile", file, "--outtype", kind, f"--model-name={folder.resolve().name}"]
-        _run_program([programs.python, programs.converter, view, *options], "Converting to GGUF", folder, show)
+        _convert(programs, [view, *options], folder, show)
         if programs.quantizer:
             converted, file = file, file.with_name("quantized.gguf")
             _run_program([programs.quantizer, converted, file, programs.kind.upper()], "Quantizing", folder, show)
@@ -119,6 +134,32 @@ def write_gguf(
     text = _render_modelfile(target, tokenizer, notify)
     (folder / "Modelfile").write_text(text, encoding="utf-8")
     return target
+
+
+def _convert(programs: LlamaCpp, arguments: list[Any], folder: Path, show: ShowStatus) -> None:
+    """Run the converter. It identifies a pre-tokenizer by token ids, so that of a new vocabulary has to be named."""
+    title = "Converting to GGUF"
+    try:
+        _run_program([programs.python, programs.converter, *arguments], title, folder, show)
+    except TrainingKitError as error:
+        name = pre_tokenizer_name(read_json(folder / "tokenizer.json"))
+        if name is None or _UNKNOWN_PRE_TOKENIZER not in str(error.found):
+            raise
+        command = [programs.python, "-c", _CONVERT_WITH_PRE_TOKENIZER, name, programs.converter, *arguments]
+        _run_program(command, title, folder, show)
+
+
+def pre_tokenizer_name(tokenizer: dict[str, Any]) -> str | None:
+    """Return llama.cpp's name for how a tokenizer.json splits text, if it is one that TrainingKit trains."""
+    settings = tokenizer.get("pre_tokenizer") or {}
+    *splits, last = settings.get("pretokenizers") or [settings]
+    is_plain = not tokenizer.get("normalizer") and not tokenizer.get("model", {}).get("ignore_merges")
+    if not is_plain or last.get("type") != "ByteLevel" or last.get("add_prefix_space"):
+        return None
+    if last.get("use_regex", True):
+        return None if splits else "gpt-2"
+    words = {"type": "Split", "pattern": {"Regex": WORD_PATTERN}, "behavior": "Isolated", "invert": False}
+    return "qwen35" if splits == [words] else None
 
 
 def _run_program(command: list[Any], title: str, folder: Path, show: ShowStatus) -> None:

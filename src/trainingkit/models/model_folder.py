@@ -26,6 +26,8 @@ PARTIAL_DOWNLOAD_SUFFIXES = {".incomplete", ".part", ".partial", ".crdownload", 
 MAX_HEADER_BYTES = 100 * 10**6
 """The largest header, in bytes, that the safetensors format allows."""
 FROM_SCRATCH_HINT = "or set model.from_scratch = true to begin with random weights"
+PRETRAINING_LR = "trainingkit_pretraining_lr"
+"""The key in config.json from which the default learning rates of a fine-tune follow."""
 
 
 def model_files(path: Path, revision: str | None, files: tuple[str, ...]) -> Path:
@@ -132,6 +134,15 @@ def bitsandbytes_format(folder: Path) -> str | None:
         return "int8" if settings.get("load_in_8bit") else None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `read_config` reports a damaged file.
         return None
+
+
+def recorded_pretraining_lr(folder: Path) -> float:
+    """Return `PRETRAINING_LR` from config.json, or 0 if it has no valid one. This does not import transformers."""
+    try:
+        rate = json.loads((folder / "config.json").read_bytes())[PRETRAINING_LR]
+        return rate if 0 < rate < 1 else 0.0
+    except (OSError, ValueError, KeyError, TypeError):
+        return 0.0
 
 
 def mask_token(folder: Path, config: Any, vocab_size: int | None, *, bytes_are_tokens: bool) -> int:

@@ -73,6 +73,10 @@ class ModelSection(Section):
         """Return whether training starts from pretrained weights."""
         return False
 
+    def pretraining_lr(self) -> float:
+        """Return the peak AdamW learning rate that `train pretrain` trained the weights with, or 0 for other models."""
+        return 0.0
+
     def pretrained_folder(self) -> Path | None:
         """Return the local folder with the model's config.json and its tokenizer or image processor, if any."""
         return None

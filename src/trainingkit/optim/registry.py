@@ -21,6 +21,15 @@ class OptimizerSection(Section):
     FINETUNING_RATES: ClassVar[dict[str, float]] = {}
     """Default learning rates for pretrained weights, by setting. LoRA uses ten times these rates."""
 
+    def finetuning_rates(self, pretraining_lr: float, *, lora: bool) -> dict[str, float]:
+        """Return the default learning rates for pretrained weights.
+
+        The usual rates suit large published models. A small model was pretrained at a far higher rate and barely
+        changes at those, so the rates are at least a fraction of `pretraining_lr`, which is 0 if it is unknown.
+        """
+        floor = float(f"{pretraining_lr * (0.3 if lora else 0.1):.2g}")
+        return {name: max(rate * (10 if lora else 1), floor) for name, rate in self.FINETUNING_RATES.items()}
+
     def build(self, model: nn.Module) -> Optimizer:
         """Create the optimizer for the model's trainable parameters. Each group's `lr` is its peak rate."""
         raise NotImplementedError(type(self).__name__)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from trainingkit.core import toml
-from trainingkit.core.errors import CheckpointError, ConfigError
+from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import CheckpointError, ConfigError, DataError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.recovery import SnapshotStatus
 
@@ -36,6 +38,20 @@ def restart_advice(run: RunFolder, *, has_snapshots: bool) -> str:
         return "Start the script again" + (" with another run.folder" if has_snapshots else "")
     recipe = shlex.quote(str(run.recipe))
     return f"Train again: trainingkit train {recipe}" + (" --set run.folder=NEW" if has_snapshots else "")
+
+
+def require_same_length(saved: Mapping[str, Any], data: DataInfo) -> None:
+    """Raise DataError if the data position in a rank's `saved` state belongs to data with another number of samples."""
+    length = ((saved.get("feed") or {}).get("loader") or {}).get("length", data.train_samples)
+    if length != data.train_samples:
+        raise DataError(
+            "The run cannot continue, because its data has changed.",
+            field="data.path",
+            found=f"{data.train_samples} training samples",
+            expected=f"{length}, as when the run began",
+            next_step="Resume with the original data. To continue on other data, export the run, and pass it to "
+            "`train finetune` with --set lora.rank=0.",
+        )
 
 
 def no_snapshot_error(run: RunFolder, damaged: Sequence[SnapshotStatus]) -> CheckpointError:

@@ -103,7 +103,7 @@ class Trainer:
         if isinstance(recipe, Recipe) and overrides:
             table = recipe.model_dump(mode="json", exclude_unset=True, exclude_none=True)
             recipe = check(Recipe, toml.apply_overrides(table, overrides), options=True)
-        given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides)
+        given = recipe if isinstance(recipe, Recipe) else read_recipe(str(recipe), overrides, run=run)
         inherited = () if isinstance(recipe, Recipe) else inherited_settings(str(recipe), overrides)
         self.recipe = resolve_recipe(with_stored_defaults(given, run, inherited=inherited))
         self._run = run
@@ -268,7 +268,10 @@ def _describe_finetuning(recipe: Recipe, model: nn.Module) -> str | None:
         f"Training {counts['trainable']:,} of {counts['parameters']:,} parameters{method}, peak learning rate {lr:g}."
     )
     if pretrained and not recipe.freezes_weights and recipe.optimizer["kind"] != "sgd" and lr > 1e-3:
-        text += " A rate this high usually damages pretrained weights; try optimizer.lr=2e-5."
+        pretraining_lr = recipe.model_section().pretraining_lr()
+        usual = recipe.optimizer_section().finetuning_rates(pretraining_lr, lora=False).get("lr", 2e-5)
+        if lr > pretraining_lr:
+            text += f" A rate this high usually damages pretrained weights; try optimizer.lr={usual:g}."
     return text
 
 

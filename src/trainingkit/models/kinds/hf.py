@@ -36,6 +36,7 @@ from trainingkit.models.model_folder import (
     model_files,
     model_folder,
     read_config,
+    recorded_pretraining_lr,
     weight_files,
 )
 from trainingkit.models.quiet_loading import NEW_TENSORS, TENSOR_NOTICE, without_load_report, without_progress_bars
@@ -171,6 +172,13 @@ class HfSection(ModelSection):
             return False
         path = user_path(self.path)
         return self._on_hub() or bool(hub.matching_files(path.parent if path.is_file() else path, hub.WEIGHT_FILES))
+
+    def pretraining_lr(self) -> float:
+        """Return the learning rate that `export` recorded in config.json, or 0."""
+        try:
+            return recorded_pretraining_lr(self.pretrained_folder())
+        except ModelError:  # A recipe can be read before its model exists. Building the model reports this.
+            return 0.0
 
     def pretrained_folder(self) -> Path:
         """Return the model's local folder, downloading its configuration and tokenizer if necessary."""

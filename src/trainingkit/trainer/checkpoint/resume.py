@@ -28,6 +28,7 @@ from trainingkit.recovery.writing import explained_write_errors
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.checkpoint.checkpointer import Checkpointer
 from trainingkit.trainer.checkpoint.replay import ReplayResult, ReplayTarget, replay
+from trainingkit.trainer.resume_advice import require_same_length
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.data_position import changed_data_warning
 from trainingkit.trainer.state.skipped_batches import read_skips, spans_after_rollback, write_skips
@@ -77,6 +78,8 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
                 save_recipe(session.run, config)
         return StartPoint()
     step, state = restored
+    if data is not None and not session.data_per_host:
+        require_same_length(state, data)
     _report_changes(session, config, step, notify)
     if state.get(LACKS_UPDATE_KEY):
         notify("resume", f"The samples of step {step} are skipped, because the snapshot lacks that step's update.")

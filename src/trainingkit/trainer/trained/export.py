@@ -32,7 +32,7 @@ from trainingkit.models.export_shards import (
     save_weights,
 )
 from trainingkit.models.lora import remove_adapters
-from trainingkit.models.model_folder import has_weights, read_config
+from trainingkit.models.model_folder import PRETRAINING_LR, has_weights, read_config
 from trainingkit.models.quiet_loading import without_progress_bars
 from trainingkit.tasks.chat_template import TEMPLATE_DATE
 from trainingkit.trainer.evaluate import eval_limit
@@ -127,10 +127,20 @@ def export_model(
     else:
         save_model(model, folder, notify)
         files.add_version_4_keys(folder / files.CONFIG)
+    _record_pretraining_lr(trained, folder / files.CONFIG)
     for note in _save_generation_files(model, trained.info, tokenizer, folder, base, token_ids):
         notify(f"Note: {note}")
     write_model_card(trained, folder, is_adapter=is_adapter)
     return is_adapter
+
+
+def _record_pretraining_lr(trained: TrainedModel, config: Path) -> None:
+    """Add a pretraining run's AdamW learning rate to its config.json, so that a fine-tune can derive its own."""
+    recipe = trained.recipe
+    is_pretraining = recipe.data["kind"] == "corpus" and not recipe.model_section().is_pretrained()
+    if is_pretraining and recipe.model["kind"] == "hf" and recipe.optimizer["kind"] in ("adamw", "muon"):
+        rate = recipe.optimizer_section().model_dump()["lr"]
+        files.update_json(config, files.read_json(config) | {PRETRAINING_LR: rate})
 
 
 def run_preprocessor(trained: TrainedModel) -> Any:
