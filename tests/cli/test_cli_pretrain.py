@@ -70,8 +70,8 @@ def test_given_settings_take_precedence():
 def test_model_config_file_works_with_a_tokenizer_file_or_token_folder(command):
     config = {"model_type": "gpt2", "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32, "vocab_size": 270}
     Path("tiny.json").write_text(json.dumps(config))
-    assert command("data", "build", "corpus.txt", "tokens", "--train-bpe", 280).code == 0
-    cases = {TRAIN: 270, (*TRAIN, "--tokenizer", "tokens/tokenizer/tokenizer.json"): 280, (*TRAIN[:-1], "tokens"): 280}
+    assert command("data", "build", "corpus.txt", "tokens", "--train-bpe", 271).code == 0
+    cases = {TRAIN: 270, (*TRAIN, "--tokenizer", "tokens/tokenizer/tokenizer.json"): 271, (*TRAIN[:-1], "tokens"): 271}
     for words, entries in cases.items():
         table, _ = dry_run(command, *words, "--model", "tiny.json")
         assert json.loads(table["model"]["config"]).items() >= (config | {"vocab_size": entries}).items()
