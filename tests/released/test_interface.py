@@ -20,7 +20,12 @@ NO_LIMITS = [
     for key in ("max_ratio", "min_density")
 ]
 STAGE_CODEC = {"recipe / parallel / boundary / default": "it is int8 on a slow link; stored runs keep their value"}
-CHANGED_SINCE_83E14C14: dict[str, str] = {}
+CHANGED_SINCE_83E14C14 = {
+    **{
+        f"recipe / data kind={kind} / preparation / default": "splits are found by name; stored runs keep their value"
+        for kind in ("auto", "corpus", "hf", "images", "text", "tokens")
+    },
+}
 CHANGED_SINCE_7E1015A = {
     **STAGE_CODEC,
     **{
