@@ -77,7 +77,7 @@ def compress(
             default is the mesh dimension over which the model is not sharded.
         embeddings: Whether to compress embeddings and the output head too. By default only "auto" does. Otherwise they
             are sent in bf16, which is most of the traffic of a small model with a large vocabulary.
-        residuals: Where a model on a GPU keeps the error-feedback state, 14 or more bytes per parameter, and runs the
+        residuals: Where a model on a GPU keeps the error-feedback state, 10 or more bytes per parameter, and runs the
             codec: "device", "host", or "auto" for the GPU if the state fits. Only `lowrank` results depend on this.
 
     Returns:
