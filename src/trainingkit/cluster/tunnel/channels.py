@@ -47,6 +47,8 @@ MIN_WINDOW = 2 * BULK_BYTES
 """The credit that each channel has, whatever the others use."""
 MAX_TRUNK_WINDOW, HUB_WINDOW = 32 << 20, 128 << 20
 """The further credit that a trunk's channels share, and its sum over all hosts, which the hub may have to buffer."""
+CREDIT_DELAY_S, CREDITS_PER_WINDOW = 0.02, 16
+"""A receiver collects credit for this time, or up to this part of the window. Each grant wakes up three agents."""
 _HEADER = struct.Struct("!BQQI")
 """A frame's kind, channel, number and payload size."""
 
@@ -176,6 +178,7 @@ class Endpoint:
         self._sent_frames = self._delivered_frames = self._bytes_in_flight = self._bytes_to_credit = 0
         self._last_frame = math.inf
         self._bulk_at = self._credit_at = -math.inf
+        self._credit_timer: asyncio.TimerHandle | None = None
         channel.sink = self
 
     async def wait_until_accepted(self) -> None:
@@ -232,8 +235,10 @@ class Endpoint:
         kind = DATA
         if len(data) >= BULK_BYTES:
             kind, self._bulk_at = BULK, time.monotonic()
-        for start in range(0, len(data), FRAME_BYTES):
-            self._channel.put(kind, self._sent_frames, bytes(data[start : start + FRAME_BYTES]))
+        # The hub forwards only whole frames, so a slow link gets small ones.
+        size = min(max(self._channel.trunk.lanes[1].stream.backlog_bytes // 4, BULK_BYTES), FRAME_BYTES)
+        for start in range(0, len(data), size):
+            self._channel.put(kind, self._sent_frames, bytes(data[start : start + size]))
             self._sent_frames += 1
         self._add_in_flight(len(data))
 
@@ -269,7 +274,16 @@ class Endpoint:
         if has_all_frames or (self._last_frame < math.inf and not local.is_open):
             local.close()
             self.abort()
-        elif self._bytes_to_credit >= BULK_BYTES and local.is_writable:
+        elif self._bytes_to_credit >= Trunk.window // CREDITS_PER_WINDOW:
+            self._grant_credit()
+        elif self._bytes_to_credit >= BULK_BYTES and self._credit_timer is None:
+            self._credit_timer = asyncio.get_running_loop().call_later(CREDIT_DELAY_S, self._grant_credit)
+
+    def _grant_credit(self) -> None:
+        if self._credit_timer is not None:
+            self._credit_timer.cancel()
+            self._credit_timer = None
+        if self._local is not None and self._local.is_writable:
             self._channel.put(CREDIT, self._bytes_to_credit)
             self._bytes_to_credit = 0
 
@@ -328,7 +342,7 @@ class _Lane:
 
     def _flush(self) -> None:
         self._is_flush_due = False
-        batch_bytes = self.stream.limit_backlog()
+        batch_bytes = min(self.stream.limit_backlog(), 4 * FRAME_BYTES)
         parts, size = list[bytes](), 0
         while self._queue and size < batch_bytes and self.stream.is_writable:
             self._turn, _, _, owner, header, payload = heapq.heappop(self._queue)

@@ -73,6 +73,7 @@ class Stream(asyncio.BufferedProtocol):
 
     Attributes:
         carries_data: Whether it transports the run's data, which an agent delivers before it exits.
+        backlog_bytes: The latest result of `limit_backlog`, or 0.
         closed: Set once the socket is closed.
     """
 
@@ -81,13 +82,13 @@ class Stream(asyncio.BufferedProtocol):
 
     def __init__(self, serve: Callable[[Stream], Coroutine[Any, Any, None]] | None = None) -> None:
         self.carries_data = False
+        self.backlog_bytes = 0
         self.closed = asyncio.Event()
         self._serve = serve
         self._transport: Any = None
         self._error: Exception | None = None
         self._buffer = bytearray()
         self._consumer: Consumer | None = None
-        self._backlog_bytes = 0
         self._readable = asyncio.Event()
         self._writable = asyncio.Event()
         self._writable.set()
@@ -128,14 +129,14 @@ class Stream(asyncio.BufferedProtocol):
         """Limit the unsent data below this TLS connection to `BACKLOG_S` at its current rate, and return that size."""
         with contextlib.suppress(OSError, struct.error):
             connection = self.extra_info("socket")
-            if not self._backlog_bytes:
-                self._backlog_bytes = MAX_BACKLOG_BYTES
+            if not self.backlog_bytes:
+                self.backlog_bytes = MAX_BACKLOG_BYTES
                 self._transport.set_write_buffer_limits(1, 0)
             (rate,) = _TCP_PACING.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_PACING.size))
             size = min(max(int(rate * BACKLOG_S), MIN_BACKLOG_BYTES), MAX_BACKLOG_BYTES) if rate else MAX_BACKLOG_BYTES
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
-            self._backlog_bytes = size
-        return self._backlog_bytes or MAX_BACKLOG_BYTES
+            self.backlog_bytes = size
+        return self.backlog_bytes or MAX_BACKLOG_BYTES
 
     def send(self, kind: str, *fields: Any) -> None:
         """Send a message, unless the connection has ended."""
