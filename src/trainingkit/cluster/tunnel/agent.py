@@ -20,6 +20,7 @@ import asyncio
 import contextlib
 import errno
 import functools
+import logging
 import math
 import os
 import resource
@@ -606,6 +607,8 @@ def main() -> None:
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the secret
+    # When many hosts leave at once, asyncio would warn of each write to a connection whose end it has yet to report.
+    logging.getLogger("asyncio").setLevel(logging.ERROR)
     asyncio.run(_serve_owner())
 
 
