@@ -49,7 +49,7 @@ ATTACH_DEFAULTS: toml.Table = {
     "run": {"threads": None, "tune": False, "fused_kernels": "off"},
     "step": {"clip_norm": 0.0},
     "snapshot": {"max_interval": "off"},
-    "precision": {"compute": "fp32"},
+    "precision": {"compute": "fp32", "auto_fp16": False},
     "memory": {"chunked_loss": "off"},
 }
 """Defaults for `attach` that differ from a recipe's, so that a script behaves as before unless it opts in."""

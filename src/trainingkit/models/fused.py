@@ -130,9 +130,14 @@ class Fusion:
             wrap_forward(module, self.slot, functools.partial(self.wrapper, module, implementation == COMPILED))
 
 
-def find_fusions(model: nn.Module, version: int = VERSION) -> list[Fusion]:
-    """Return the groups of layers that this `version` of the fused kernels supports, inner layers first."""
-    finders = (_find_fp16_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
+def find_fusions(model: nn.Module, version: int = VERSION, *, in_fp16: bool = False) -> list[Fusion]:
+    """Return the groups of layers that this `version` of the fused kernels supports, inner layers first.
+
+    Args:
+        in_fp16: Whether the model runs under fp16 autocast.
+    """
+    cast_layers = partial(_find_cast_layers, dtype=torch.bfloat16 if in_fp16 else torch.float16)
+    finders = (cast_layers, _find_lora_layers, _find_projections, _find_gated_mlps)
     linear = [fusion for find in finders for fusion in find(model, version)]
     return [*linear, *_find_rms_norms(model), *_find_rotary_embeddings(model)]
 
@@ -155,10 +160,10 @@ def _forward_code(module: nn.Module) -> Any:
     return getattr(inspect.unwrap(type(module).forward), "__code__", (lambda: None).__code__)
 
 
-def _find_fp16_layers(model: nn.Module, version: int) -> list[Fusion]:
-    """Return the frozen fp16 linear layers. Unfused, bf16 autocast saves a copy of their weights for backward."""
+def _find_cast_layers(model: nn.Module, version: int, dtype: torch.dtype) -> list[Fusion]:
+    """Return the frozen linear layers in `dtype`. Unfused, autocast to another dtype saves a copy of their weights."""
     layers: list[Any] = [each for each in model.modules() if type(each) is nn.Linear and operands_of(each, version)]
-    layers = [each for each in layers if each.weight.dtype == torch.float16 and not each.weight.requires_grad]
+    layers = [each for each in layers if each.weight.dtype == dtype and not each.weight.requires_grad]
     return [Fusion(FP16_LINEAR, layers, _lora_forward, layers[0].in_features, can_compile=False)] if layers else []
 
 

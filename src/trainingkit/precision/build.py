@@ -72,17 +72,20 @@ def build_compute(
     formats = [option.format for option in options]
     layers: dict[str, nn.Module] = dict(hidden_linear_layers(model))
     heads: dict[str, nn.Module] = {}
-    if formats == WITHOUT_BF16 and section.fp16_base:
+    if formats == WITHOUT_BF16 and default == "fp32" and section.fp16_base:
         layers |= {name: each for name, each in model.named_modules() if isinstance(each, QuantizedLinear)}
         heads = _frozen_heads(model)
     offers = offers or _distinct(gather([formats, list(layers)]))
     offers = [offer for offer in offers if offer[0] == WITHOUT_BF16] or offers
     shared = offers[0][0]
+    if default == "fp16" and shared != WITHOUT_BF16:  # The run that this rank joins has no loss scale.
+        compute = partial(ComputePrecision, "fp32", device, model, weights=section.weights)
     if len(shared) == 1 or any(rank_formats != shared for rank_formats, _ in offers):
         return compute(offers=offers)
     if formats != shared:
         # Keep the default format, but run the policy without layers, to share its collectives and the loss scale.
-        options, layers, heads, default = [FormatOption(name) for name in shared], {}, {}, "fp32"
+        options, layers, heads = [FormatOption(name) for name in shared], {}, {}
+        default = "fp16" if shared == WITHOUT_BF16 and section.auto_fp16 else "fp32"
     names = list(dict.fromkeys(name for _, rank_layers in offers for name in rank_layers))
     overrides = {name: FormatOverride(layer, device) for name, layer in layers.items()}
     policy = MeasuredPolicy(

@@ -28,7 +28,8 @@ _NO_CONTEXT = contextlib.nullcontext()
 def choose_compute(section: PrecisionSection, device: torch.device, *, cpu_has_bf16: bool) -> tuple[str, str]:
     """Return the default compute format ("bf16", "fp16" or "fp32") and the reason for choosing it.
 
-    With "fp8" and "auto", individual layers can use other formats; see `precision.build`.
+    With "fp8" and "auto", individual layers can use other formats; see `precision.build`. Training may replace the
+    format that "auto" returns here; see `trainer.tuning.compute_dtype`.
     """
     if section.compute in DTYPES:
         return section.compute, "set in the recipe"
@@ -91,6 +92,11 @@ class ComputePrecision:
         self._pinned_names: set[str] = set()
         mixes_formats = weights == "bf16" and kind != "fp32" and self.needs_scaling
         self._token_owners = upcast_learned_tokens(model) if mixes_formats and model is not None else []
+
+    @property
+    def kind(self) -> str:
+        """The format in which modules without an override compute now."""
+        return "fp32" if "" in self._pinned_names else self._kind
 
     @property
     def needs_scaling(self) -> bool:

@@ -12,6 +12,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from trainingkit.compat.tensors import tree_leaves
+from trainingkit.models.forward_wrappers import Slot, is_wrapped
 
 ModulePeak = tuple[str, float]
 """A module's name and its largest value or gradient. NaN is reported as Inf."""
@@ -41,7 +42,8 @@ class OverflowSearch:
 
     def __enter__(self) -> OverflowSearch:
         for name, module in self._model.named_modules():
-            self._handles.append(module.register_forward_hook(partial(self._after_forward, name)))
+            if not is_wrapped(module, Slot.CHUNKED_LOSS):  # A hook would make the head compute its full logits.
+                self._handles.append(module.register_forward_hook(partial(self._after_forward, name)))
             for parameter in module.parameters(recurse=False):
                 if parameter.requires_grad:
                     self._handles.append(parameter.register_hook(partial(self._after_backward, name)))

@@ -7,7 +7,7 @@ measurements. If its current format fails a measurement, it moves to a more prec
 These rules are deterministic and all ranks use the worst statistics of any rank, so they reach the same decision.
 
 Embeddings, the head, routers, norms, attention, reductions and the first layer of a network without embeddings always
-stay in the model's default format. The exception is a frozen head on GPUs without bf16 (`precision.build`).
+stay in the model's default format. The exception is a frozen head on a GPU that starts in fp32 (`precision.build`).
 
 `compute = "loss-rate"` is a published rule that uses bf16 while the loss changes quickly, and fp16 while it changes
 slowly. The rate of change says nothing about whether values fit a format, so `"auto"` measures that directly.
@@ -223,7 +223,7 @@ class MeasuredPolicy:
         self._samples: OperandSamples | None = None
         for name, chosen in (initial or {}).items():
             if name in self._states and self._is_faster(name, chosen):
-                self._states[name].format = nearest_format(chosen, list(self._options))
+                self._states[name].format = self._available(chosen)
         self._apply_formats()
 
     @property
@@ -256,12 +256,16 @@ class MeasuredPolicy:
         return {"kind": self.kind, "steps": self._steps, "layers": layers}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Restore the state, replacing any format that this device lacks with the next more precise one."""
+        """Restore the state, replacing any format that this device lacks."""
         self._steps = int(state_dict["steps"])
         for name, (chosen, wait, clean) in state_dict["layers"].items():
             if name in self._states:
-                self._states[name] = LayerFormatState(nearest_format(chosen, list(self._options)), wait, dict(clean))
+                self._states[name] = LayerFormatState(self._available(chosen), wait, dict(clean))
         self._apply_formats()
+
+    def _available(self, name: str) -> str:
+        """Return this device's replacement for a format. A model in fp16 also uses it in place of bf16."""
+        return "fp16" if (name, self._default_format) == ("bf16", "fp16") else nearest_format(name, list(self._options))
 
     def _choose_formats(self, samples: OperandSamples, *, committed: bool) -> list[FormatChange]:
         measured = [name for name in self._options if name != "fp32"]

@@ -19,6 +19,7 @@ class PrecisionSection(Section):
         "keep_fp16": False,
         "fused_sampling": False,
         "auto_int8": False,
+        "auto_fp16": False,
     }
 
     compute: Literal["auto", "bf16", "fp16", "fp32", "fp8", "loss-rate"] = Field(
@@ -40,6 +41,11 @@ class PrecisionSection(Section):
     auto_int8: bool = Field(
         default=True, description="let `frozen = 'auto'` choose int8; false in runs that began before it could"
     )
+    auto_fp16: bool = Field(
+        default=True,
+        description="with 'auto' on GPUs without bf16: start the whole model in fp16; false starts it in fp32 and "
+        "moves single linear layers to fp16",
+    )
     keep_fp16: bool = Field(
         default=True, description="apply `frozen` to fp16 checkpoints too; false holds them in fp32"
     )
@@ -47,7 +53,7 @@ class PrecisionSection(Section):
         default=True, description="with 'auto': keep layers fused while they are measured, which needs less memory"
     )
     fp16_base: bool = Field(
-        default=True, description="with 'auto' on GPUs without bf16: also run 4-bit layers and a frozen head in fp16"
+        default=True, description="where 'auto' starts a GPU in fp32: also run 4-bit layers and a frozen head in fp16"
     )
     least_db: float = Field(
         default=27.0, gt=0, description="with 'auto': minimum signal-to-noise ratio of a layer's format, in dB"

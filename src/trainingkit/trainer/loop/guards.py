@@ -39,6 +39,8 @@ NOT_FINITE, OUT_OF_MEMORY = "the gradient is not finite", "out of memory"
 WRONG_DENOMINATOR = "the loss has a different number of targets than its batch indicated"
 LACK_OF_MEMORY = "a lack of memory"
 """The value of `kit.stopped` if a sample fits on no rank."""
+MAX_UNLOCATED_OVERFLOWS = 3
+"""Consecutive steps that overflow in no identifiable module, after which the whole model runs in fp32."""
 
 T = TypeVar("T")
 
@@ -284,6 +286,7 @@ class Fp32Retry(StepGuard):
         self._events = events
         self._loss_was_finite = True
         self._spike: str | None = None
+        self._unlocated = 0
         self._overflows = Overflows({}, {}, 0.0)
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:
@@ -301,6 +304,7 @@ class Fp32Retry(StepGuard):
     def after_step(self, attempt: Attempt, verdict: Verdict) -> None:
         """Adjust the loss scale or, after an fp32 retry, respond to the overflows that the retry found."""
         committed = isinstance(verdict, Commit)
+        self._unlocated *= attempt.is_retry
         if attempt.is_retry:
             self._after_retry(attempt, committed=committed)
         elif self._scaler is not None and committed:
@@ -331,6 +335,8 @@ class Fp32Retry(StepGuard):
             return
         elif self._collectives.any(attempt.out_of_memory):
             text = f"Step {step} ran out of memory in fp32, so it is skipped."
+            if self._scaler is not None and self._loss_was_finite and self._spike is None:
+                self._scaler.record_overflow()
         else:
             outputs = self._overflows.outputs
             where = f", first in {_format_module_name(next(iter(outputs)))}" if outputs else ""
@@ -348,23 +354,36 @@ class Fp32Retry(StepGuard):
             scale = f"falls from {before:g} to {scaler.get_scale():g}" if has_decreased else f"stays at {before:g}"
             return f"a gradient was too large for fp16{where}. The loss scale {scale}."
         modules = overflows.gradients if in_backward else overflows.outputs
-        if not modules:
-            return "a value was NaN or Inf, but no module's output shows where."
-        names = list(dict.fromkeys(map(self._nearest_low_precision, modules)))
-        what = "gradient" if in_backward else "output"
-        reason = (
-            f"the {what} of {_format_module_name(names[0])} reached {next(iter(modules.values())):.3g} in step {step}"
-        )
+        if modules:
+            (first, *_), names = self._modules_to_pin(list(modules))
+            what = "gradient" if in_backward else "output"
+            reason = f"the {what} of {_format_module_name(first)} reached {modules[first]:.3g} in step {step}"
+        else:
+            self._unlocated += 1
+            names, reason = [""], "a value was NaN or Inf, but no module's output shows where"
+            if self._unlocated < MAX_UNLOCATED_OVERFLOWS:
+                return f"{reason}."
         self._compute.pin_to_fp32(names)
         self._events.record_decision(step, "precision", dict.fromkeys(names, "fp32"), reason)
-        return f"{reason}. From now on, {' and '.join(map(_format_module_name, names))} will run in fp32."
+        subject = " and ".join(map(_format_module_name, names)) if len(names) < 4 else f"{len(names)} modules"
+        return f"{reason}. From now on, {subject} will run in fp32."
 
-    def _nearest_low_precision(self, name: str) -> str:
-        """Return the module, or its nearest ancestor, that is not yet kept in fp32."""
+    def _modules_to_pin(self, overflowing: list[str]) -> tuple[list[str], list[str]]:
+        """Return the modules that can explain an overflow, and those that must run in fp32 to prevent it.
+
+        If all of them already run in fp32, an enclosing module has computed their input in 16 bits. Layers with a
+        matrix are suspected first, since norms read the residual stream, which may be large without any harm.
+        """
         in_fp32 = self._compute.state_dict().get("high", ())
-        while name and name in in_fp32:
-            name = name.rpartition(".")[0]
-        return name
+
+        def outermost_pin(name: str) -> str | None:
+            return min((each for each in in_fp32 if f"{name}.".startswith(f"{each}.")), key=len, default=None)
+
+        if unpinned := [name for name in overflowing if outermost_pin(name) is None]:
+            return unpinned, unpinned
+        matrices = {name.rpartition(".")[0] for name, each in self._model.named_parameters() if each.dim() > 1}
+        suspects = [name for name in overflowing if name in matrices] or overflowing
+        return suspects, list(dict.fromkeys((outermost_pin(name) or "").rpartition(".")[0] for name in suspects))
 
 
 class RepeatedSpikeGuard(StepGuard):

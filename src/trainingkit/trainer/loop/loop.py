@@ -460,7 +460,8 @@ class Loop:
                 state.stopped = RestartReason.REPARTITION
         if isinstance(state.rate, PlateauSchedule):
             state.rate.after_step(result.loss, in_epoch=state.position.in_epochs)
-        if format_changes := state.compute.after_step(result.loss, committed=result.committed):
+        # After a retry, the sampled operands include those of the attempt that overflowed.
+        if format_changes := state.compute.after_step(result.loss, committed=result.committed and not attempt.is_retry):
             report_formats(format_changes, state.compute, self.events, state.step)
         for head in self._chunked_heads:
             if (notice := head.take_notice()) is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Any
@@ -55,9 +56,9 @@ def compute_eval_metrics(
     with loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext(), runtime.sync.global_weights():
         if not alone:
             runtime.buffers.align()
-        metrics, samples = evaluate(
+        measure = partial(
+            evaluate,
             state.model,
-            batches() if callable(batches) and not isinstance(batches, Iterable) else batches,
             loss_fn=loss_fn,
             info=state.data,
             group=None if alone else session.group,
@@ -66,6 +67,11 @@ def compute_eval_metrics(
             mesh=session.mesh,
             on_skip=None if loop.fitter is None else partial(loop.events.notify, "memory"),
         )
+        metrics, samples = measure(batches() if callable(batches) and not isinstance(batches, Iterable) else batches)
+        may_overflow = state.data is not None and state.parallel is None and state.compute.needs_scaling
+        if may_overflow and callable(batches) and not math.isfinite(metrics["loss"]):
+            with state.compute.force_fp32():  # Training has not yet found every layer that overflows fp16.
+                metrics, samples = measure(batches())
     if session.is_elastic:
         session.check_peers(exchanged=not alone)
     if isinstance(state.rate, PlateauSchedule) and not alone:

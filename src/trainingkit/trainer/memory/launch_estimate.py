@@ -42,6 +42,7 @@ from trainingkit.trainer.memory.footprint import Footprint, build_on_meta, count
 from trainingkit.trainer.memory_model import GPU_SHARE, MemoryModel
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import predicted_compute
+from trainingkit.trainer.tuning.compute_dtype import starts_in_fp16
 from trainingkit.trainer.worker_memory import PROCESS_BYTES, HostMemory, MinimumMemory
 
 ADVICE_SHARE = 0.85
@@ -205,7 +206,8 @@ class LaunchEstimator:
         counted = footprints(model, recipe, info, degrees, on_gpu=on_gpu, hosts=host.hosts)
         compute = predicted_compute(recipe, on_gpu=on_gpu, model=model)
         if on_gpu:
-            compute, _ = choose_compute(recipe.precision, torch.device("cuda", 0), cpu_has_bf16=False)
+            compute, _ = choose_compute(recipe.precision, gpu := torch.device("cuda", 0), cpu_has_bf16=False)
+            compute = "fp16" if starts_in_fp16(recipe, gpu) else compute
         moments = count_moments(model, recipe)
         memory = MemoryModel.of(model, recipe, ranks=replicas, on_gpu=on_gpu, compute=compute, moments=moments)
         tokens = (info.seq_len or 0) if info.task == "language" else 0

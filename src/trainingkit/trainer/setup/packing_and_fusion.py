@@ -183,7 +183,8 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
         return None
     if obstacle := _fusion_obstacle(model, config):
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
-    chooser, fusions = _KernelChooser(model, config, session), find_fusions(model, config.run.fused_version)
+    chooser = _KernelChooser(model, config, session)
+    fusions = find_fusions(model, config.run.fused_version, in_fp16=session.compute == "fp16")
     has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
     has_layer_formats |= Feature.FP8 in features_of(config, 1)
     if has_layer_formats:  # Those layers replace the matmuls.

@@ -1,6 +1,6 @@
 """Build a model and prepare it for training in one fixed order, with or without a mesh.
 
-    1. precision                  Choose bf16 or fp32, and cast the weights to `precision.weights` and `frozen`.
+    1. precision                  Choose the dtype, and cast the weights to `precision.weights` and `frozen`.
     2. model parallelism          Install packing, cut pipeline stages, then apply tensor and expert parallelism.
     3. activation checkpointing   Apply `parallel.recompute` to each block.
     4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, else fuse layers.
@@ -57,7 +57,12 @@ from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
 from trainingkit.parallel.tensor import has_parallel_plan
 from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compute
-from trainingkit.precision.frozen_base import cast_frozen_base, half_precision_base, trains_on_bf16_base
+from trainingkit.precision.frozen_base import (
+    cast_frozen_base,
+    convert_base_to_fp16,
+    half_precision_base,
+    trains_on_bf16_base,
+)
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.pretrained import agreed_digests, copy_pretrained_marks, mark_pretrained, pretrained_digests
@@ -263,6 +268,9 @@ def cast_for_training(model: nn.Module, config: KitConfig, session: Session) -> 
     same_base = all(digest == base for _, digest in ranks)
     if same_base and trains_on_bf16_base(config.precision, computes, on_gpu=on_gpu):
         cast_frozen_base(model, config.precision, computes)
+        is_quantized = isinstance(config, Recipe) and config.quantization
+        if computes == {"fp16"} and config.precision.compute == "auto" and not (session.is_elastic or is_quantized):
+            convert_base_to_fp16(model)
 
 
 def cast_for_evaluation(model: nn.Module, config: KitConfig, compute: str) -> None:

@@ -1,8 +1,10 @@
-"""Decide whether `precision.compute = "auto"` uses bf16 on a CPU that supports it.
+"""Decide whether `precision.compute = "auto"` trains in fp16 on a GPU without bf16, and in bf16 on a CPU with it.
 
-bf16 speeds up matmuls, but autocast adds a cast to each operand, which can cost a small model more than it gains.
-Forward and backward of the model's first block are therefore timed in both dtypes, and bf16 must win clearly on every
-such CPU. The timing is cached, and the decision is stored in the run folder, so a resumed run computes identically.
+fp16 is the default wherever a step that overflows can be repeated in fp32.
+
+On a CPU, bf16 speeds up matmuls, but autocast adds a cast to each operand, which can cost a small model more than it
+gains. Forward and backward of the model's first block are therefore timed in both dtypes, and bf16 must win clearly on
+every such CPU. The timing is cached, and the decision is stored in the run folder, so a resumed run computes alike.
 
 Where nothing can be timed, the width of the model's matrices decides.
 """
@@ -16,6 +18,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import nn
 
 from trainingkit.config.recipe import KitConfig, Recipe
@@ -23,12 +26,14 @@ from trainingkit.core.logging import LOG
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
+from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.models.deferred import materialize
 from trainingkit.parallel.blocks import count_parameters, outline_model
 from trainingkit.precision.frozen_base import cast_frozen_base
 from trainingkit.precision.section import PrecisionSection
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.sync.every import takes_local_steps
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
@@ -46,7 +51,7 @@ _RUN_KEY = {"choice": CHOICE}
 
 
 def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, corpus: Corpus | None) -> Session:
-    """Return the session, with fp32 instead of a CPU's bf16 unless bf16 is faster. Every rank must call this.
+    """Return the session, with the dtype in which "auto" trains on its device. Every rank must call this.
 
     Args:
         model: The whole model, before its weights are cast. They may be deferred.
@@ -54,6 +59,9 @@ def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, 
     """
     if config.precision.compute != "auto":
         return session
+    if starts_in_fp16(config, session.device):
+        session.record_decision(0, CHOICE, "fp16", "this GPU supports fp16 natively, but not bf16")
+        session = dataclasses.replace(session, compute="fp16")
 
     def gather(own: Any) -> list[Any]:
         return on_all_ranks(session.control_group, lambda: own, doing="choosing between bf16 and fp32")
@@ -76,6 +84,19 @@ def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, 
         return session
     session.record_decision(0, CHOICE, dtype, reason)
     return dataclasses.replace(session, compute=dtype)
+
+
+def starts_in_fp16(config: KitConfig, device: torch.device) -> bool:
+    """Return whether "auto" trains the whole model in fp16.
+
+    Model parallelism, local steps and a hidden exchange cannot repeat a step in fp32 to find the layers that overflow.
+    """
+    section = config.precision
+    if section.compute != "auto" or not section.auto_fp16 or section.emulate or not is_gpu(device):
+        return False
+    is_split = isinstance(config, Recipe) and config.parallel.spreads
+    can_retry = not (is_split or takes_local_steps(config.sync.codec) or config.sync.hidden)
+    return can_retry and gpu_supports(device, torch.float16) and not gpu_supports(device, torch.bfloat16)
 
 
 def stored_compute_dtype(run: RunFolder) -> str | None:
