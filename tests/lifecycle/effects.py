@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lifecycle.cases import PIPELINE_MICRO_BATCHES, SHARES, STEPS, Case
-from lifecycle.probe import Record
+from lifecycle.probe import TRACED_STEP, Record
 from trainingkit.config.rules import RULES
 from trainingkit.config.rules import Feature as F
 
@@ -98,13 +98,13 @@ def _check_packing(case: Case, records: list[Record], device: str) -> None:
 
 def _check_fused_kernels(case: Case, records: list[Record], degraded: set[F]) -> None:
     is_compiled = case.compile == "compiled" and F.COMPILE not in degraded
-    is_blocked = (
-        case.mesh in ("tensor", "expert", "shard_tensor", "zbv") or is_compiled or case.recompute == "selective"
-    )
+    is_blocked = case.mesh in ("tensor", "expert", "shard_tensor", "zbv") or case.recompute == "selective"
     for record in records:
         layers = {name for name in record.fused_functions if name.startswith("_Fused")}
         if case.entry != "recipe" or is_blocked:
             assert not layers
+        elif is_compiled:  # A block is fused only in the passes that miss its compiled code.
+            assert layers or record.compiled_calls[TRACED_STEP]
         elif case.family in ("tied", "moe"):
             assert layers >= {"_FusedNormBackward", "_FusedRotaryBackward"}
             has_linear = case.family == "tied" or case.adapter == "lora"

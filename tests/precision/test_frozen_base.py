@@ -211,8 +211,15 @@ def test_the_trainer_keeps_a_t4_in_fp16_with_packing_and_fused_kernels(tmp_path,
 
 
 @pytest.mark.gpu(1, simulated=True)
-@pytest.mark.parametrize(("capability", "extra"), [("8.0", "data.added_tokens=parcel"), ("7.5", "run.steps=4")])
-def test_a_gpu_keeps_the_base_in_bf16_by_default(tmp_path, base, monkeypatch, capability, extra):
+@pytest.mark.parametrize(
+    ("capability", "extra", "dtypes"),
+    [
+        ("8.0", "data.added_tokens=parcel", {"torch.bfloat16"}),
+        ("7.5", "precision.auto_fp16=false", {"torch.bfloat16"}),
+        ("7.5", "run.steps=4", {"torch.bfloat16", "torch.float16"}),
+    ],
+)
+def test_a_gpu_keeps_the_base_in_16_bits_by_default(tmp_path, base, monkeypatch, capability, extra, dtypes):
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", capability)
     settings = run_settings(tmp_path, base, "precision.compute=auto", "run.device=auto", extra)
-    assert dtypes_in_training(settings) == {"torch.bfloat16"}
+    assert dtypes_in_training(settings) == dtypes

@@ -13,7 +13,12 @@ from trainingkit.precision import build
 from trainingkit.precision.matmuls import FormatOption
 from trainingkit.precision.section import PrecisionSection
 
-DEVICES = {"bf16": ("bf16", ["bf16", "fp32"]), "t4": ("fp32", ["fp16", "fp32"]), "plain": ("fp32", ["fp32"])}
+DEVICES = {
+    "bf16": ("bf16", ["bf16", "fp32"]),
+    "t4": ("fp16", ["fp16", "fp32"]),
+    "t4 from fp32": ("fp32", ["fp16", "fp32"]),
+    "plain": ("fp32", ["fp32"]),
+}
 
 
 def negotiate_precision(
@@ -36,7 +41,7 @@ def test_joining_rank_adopts_the_precision_behavior_of_existing_ranks() -> None:
     for first, second, joiner in itertools.product(DEVICES, repeat=3):
         offers, expected = negotiate_precision(first, negotiate_precision(second, [])[0])
         assert negotiate_precision(joiner, [], offers) == (offers, expected), (first, second, joiner)
-        is_only_t4 = joiner == "t4" and "t4" not in (first, second)
+        is_only_t4 = "t4" in joiner and "t4" not in first + second
         assert build.loses_fp16(negotiate_precision(joiner, [])[0], offers) == is_only_t4, (first, second, joiner)
 
 

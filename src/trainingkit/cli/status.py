@@ -115,4 +115,5 @@ def _details(run: RunFolder, status: RunStatus) -> list[str]:
         from trainingkit.trainer.resume_advice import describe_how_to_resume, made_by_script
 
         details["continue"] = describe_how_to_resume(run) if made_by_script(run) else resume_command(run)
-    return [f"  {name + ':':<12}{text}" for name, text in details.items()]
+    uses = [f"    {name}: {text}" for name, text in status.uses.items()]
+    return [*(["  uses:", *uses] if uses else ()), *(f"  {name + ':':<12}{text}" for name, text in details.items())]

@@ -125,6 +125,21 @@ def raised_recompile_limit(graphs: int) -> AbstractContextManager[Any]:
     return torch._dynamo.config.patch(recompile_limit=max(graphs, torch._dynamo.config.recompile_limit))
 
 
+def raising_at_recompile_limit() -> AbstractContextManager[Any]:
+    """Return a context in which Dynamo raises when a function has too many graphs, instead of running it eagerly."""
+    return torch._dynamo.config.patch(fail_on_recompile_limit_hit=True)
+
+
+def compile_failure(error: Exception) -> str | None:
+    """Return a clause that says why Dynamo has no code for a call, or None if the error has another cause."""
+    from torch._dynamo import exc
+
+    if isinstance(error, exc.FailOnRecompileLimitHit) or "'fail_on_recompile'" in str(error):
+        return "the batches need more variants of the code than it compiles"
+    is_compiler_error = isinstance(error, exc.TorchDynamoException)
+    return f"the compiler raised {type(error).__name__}" if is_compiler_error else None
+
+
 def fake_tensor_mode() -> AbstractContextManager[Any]:
     """Return a context in which new tensors are fake: they have a shape, dtype and device, but no storage.
 

@@ -312,7 +312,7 @@ RULES: tuple[Rule, ...] = (
     Rule(
         Status.DEGRADED,
         F.FUSED,
-        (F.TENSOR, F.EXPERT, F.ZBV, F.SELECTIVE, F.COMPILE),
+        (F.TENSOR, F.EXPERT, F.ZBV, F.SELECTIVE),
         "The layers run their own code. The loss stays fused, except with tensor parallelism, 'zbv' or an "
         "expert-parallel pipeline.",
         "Use another layout or schedule, with full checkpointing if any.",

@@ -101,6 +101,10 @@ class EvalRecord:
     seconds: float
 
 
+USAGE_EVENT = "usage"
+"""The event whose detail has a `rank`, and under `uses` its device, precision and speed-ups."""
+
+
 @dataclass(frozen=True)
 class EventRecord:
     """An event for the report, such as `snapshot`, `abort`, `preempted`, `resume`, `early_stop` or `error`."""

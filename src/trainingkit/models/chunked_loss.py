@@ -32,6 +32,7 @@ from trainingkit.compat.tensors import tree_flatten, tree_unflatten
 from trainingkit.core.errors import StepError
 from trainingkit.models.deferred import stored_values
 from trainingkit.models.forward_wrappers import Forward, FrozenMatmul, Slot, frozen_matmul, wrap_forward
+from trainingkit.models.speedups import CHUNKED_LOSS, FUSED_LOSS, TALLY
 from trainingkit.models.token_rows import overwrite_logits, token_index, trained_rows
 
 __all__ = ["LazyLogits", "chunk_loss", "chunked_heads"]
@@ -309,6 +310,8 @@ class LazyLogits:
         labeled = (target >= 0) & (target < len(weight))
         upcasts_weight = project.dtype.itemsize > weight.element_size() and call.matmul is None
         in_one_pass = call.fused and reduction != "none" and project.dtype != torch.float16 and not upcasts_weight
+        for name in (CHUNKED_LOSS, FUSED_LOSS)[: 1 + in_one_pass] if TALLY.is_counting else ():
+            TALLY.hit(name)
         if call.matmul is not None and not in_one_pass:
             weight = stored_values(weight)  # Each slice of an offloaded weight would read all of it.
         if call.fused:

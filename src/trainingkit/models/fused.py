@@ -36,6 +36,7 @@ from trainingkit.models.fused_linear import (
     without_autocast,
 )
 from trainingkit.models.quantization import QuantizedLinear
+from trainingkit.models.speedups import FP16_LINEAR, GATED_MLP, LORA, MERGED, RMS_NORM, ROTARY, TALLY
 
 __all__ = ["COMPILED", "FUSED", "Fusion", "REFERENCE", "find_fusions"]
 
@@ -45,7 +46,10 @@ REFERENCE, FUSED, COMPILED = "reference", "fused", "compiled"
 VERSION = 2
 """The newest `run.fused_version`. A wrapper's default is 1, for models that an earlier release pickled."""
 
-LORA, GATED_MLP, FP16_LINEAR, MERGED = "LoRA", "gated MLP", "fp16 linear layers", "merged projections"
+OVERRIDDEN = "a layer has its own number format, a hook or an unsupported weight"
+UNSUPPORTED_INPUT = "a layer gets inputs that the fused form does not support"
+"""Why a fused layer runs its own code after all."""
+
 ATTENTION_INPUTS, MLP_INPUTS = ("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")
 ACTIVATIONS = {"SiLU": "silu", "SiLUActivation": "silu", "GELUTanh": "gelu", "NewGELUActivation": "gelu"}
 """The activation of a gated MLP, by class name. "gelu" is the tanh approximation."""
@@ -192,7 +196,12 @@ def _lora_forward(
     layer: Any, _compiled: bool, forward: Forward, /, *args: Any, fused_version: int = 1, **kwargs: Any
 ) -> Any:
     operands = operands_of(layer, fused_version) if len(args) == 1 and not kwargs else None
-    return forward(*args, **kwargs) if operands is None else fused_linear([operands], *args)[0]
+    if operands is None:
+        TALLY.miss(LORA if "lora_A" in child_table(layer) else FP16_LINEAR, OVERRIDDEN)
+        return forward(*args, **kwargs)
+    if TALLY.is_counting and operands.a is None:
+        TALLY.hit(FP16_LINEAR)
+    return fused_linear([operands], *args)[0]
 
 
 def _mlp_forward(
@@ -202,7 +211,10 @@ def _mlp_forward(
     is_covered = len(args) == 1 and not kwargs and can_bypass(down) and can_bypass(activation)
     operands = operands_of(down, fused_version) if is_covered else None
     if operands is None:
+        TALLY.miss(GATED_MLP, OVERRIDDEN)
         return forward(*args, **kwargs)
+    if TALLY.is_counting:
+        TALLY.hit(GATED_MLP)
     merged = _mergeable_operands(mlp, MLP_INPUTS) if fused_version > 1 else None
     gate, up = fused_linear(merged, *args) if merged else (mlp.gate_proj(*args), mlp.up_proj(*args))
     return fused_linear([operands], gate, up, ACTIVATIONS[type(activation).__name__], compiled)[0]
@@ -265,7 +277,10 @@ def _projections_forward(attention: nn.Module, _compiled: bool, forward: Forward
     x: Any = args[0] if args else kwargs.get("hidden_states")
     merged = _mergeable_operands(attention, ATTENTION_INPUTS) if is_plain(x) else None
     if merged is None:
+        TALLY.miss(MERGED, OVERRIDDEN)
         return forward(*args, **kwargs)
+    if TALLY.is_counting:
+        TALLY.hit(MERGED)
     attributes, layers = vars(attention), child_table(attention)
     try:
         attributes.update(
@@ -295,7 +310,7 @@ def _find_rms_norms(model: nn.Module) -> list[Fusion]:
     """Return the RMSNorm layers that transformers implements with elementwise operations, grouped by width."""
     groups = _group_modules(filter(_is_rms_norm, model.modules()), lambda norm: (type(norm), len(norm.weight)))
     return [
-        Fusion("RMSNorm", group, partial(_norm_forward, _weight_offset(group[0])), len(group[0].weight))
+        Fusion(RMS_NORM, group, partial(_norm_forward, _weight_offset(group[0])), len(group[0].weight))
         for group in groups
     ]
 
@@ -318,7 +333,10 @@ def _weight_offset(module: nn.Module) -> float:
 def _norm_forward(offset: float, norm: Any, compiled: bool, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
     weight = norm.weight
     if len(args) != 1 or kwargs or not (is_plain(args[0]) and is_plain(weight)):
+        TALLY.miss(RMS_NORM, UNSUPPORTED_INPUT)
         return forward(*args, **kwargs)
+    if TALLY.is_counting:
+        TALLY.hit(RMS_NORM)
     weight = weight.float() + offset if offset else weight.float()
     return _FusedNorm.apply(args[0], weight, _norm_epsilon(norm), compiled)
 
@@ -382,7 +400,7 @@ class _RotaryFusion(Fusion):
 def _find_rotary_embeddings(model: nn.Module) -> list[Fusion]:
     """Return the attention modules that rotate the halves of each head, as Llama does."""
     groups = _group_modules(filter(_rotates_halves, model.modules()))
-    return [_RotaryFusion("rotary embeddings", group, _attention_forward, group[0].head_dim) for group in groups]
+    return [_RotaryFusion(ROTARY, group, _attention_forward, group[0].head_dim) for group in groups]
 
 
 def _original_rotary_function(module: nn.Module) -> Any:
@@ -414,12 +432,19 @@ def _apply_rotary(original: Forward, compiled: bool, /, *args: Any, **kwargs: An
         query, key, cos, sin = args
         if query.dim() == 4 and query.shape[2:] == key.shape[2:] and cos.dim() == 3 and not cos.requires_grad:
             if cos.shape[1:] == query.shape[2:]:
-                return _FusedRotary.apply(query, key, cos, sin, compiled)
+                return _fused_rotary(query, key, cos, sin, compiled)
             if cos.shape[1] == query.shape[2] and _is_partial_rotary(original):
                 leading, rest = zip(*(x.tensor_split([cos.shape[-1]], -1) for x in (query, key)), strict=True)
-                rotated: Any = _FusedRotary.apply(*leading, cos, sin, compiled)
+                rotated = _fused_rotary(*leading, cos, sin, compiled)
                 return tuple(torch.cat(each, -1) for each in zip(rotated, rest, strict=True))
+    TALLY.miss(ROTARY, UNSUPPORTED_INPUT)
     return original(*args, **kwargs)
+
+
+def _fused_rotary(*arguments: Any) -> Any:
+    if TALLY.is_counting:
+        TALLY.hit(ROTARY)
+    return _FusedRotary.apply(*arguments)
 
 
 def _is_partial_rotary(function: Any) -> bool:

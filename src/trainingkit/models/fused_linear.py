@@ -24,6 +24,7 @@ from torch.nn.functional import gelu, linear, silu
 
 from trainingkit.compat.modules import child_table, has_call_hooks, parameter_table
 from trainingkit.models.forward_wrappers import FrozenMatmul, Slot, frozen_matmul, get_wrapper, wrapped_slots
+from trainingkit.models.speedups import LORA, TALLY
 
 F = TypeVar("F", bound=Callable[..., Any])
 Observer = Callable[[Tensor, Tensor, Tensor], None]
@@ -68,6 +69,8 @@ def fused_linear(
 ) -> tuple[Tensor, ...]:
     """Return each layer's output for the input `x`, or for `activation(x) * up` if `up` is given."""
     weights, biases, a, b, options = zip(*layers, strict=True)
+    if TALLY.is_counting and any(each is not None for each in a):
+        TALLY.hit(LORA)
     return cast(Any, _FusedLinear.apply((options, activation, compiled), x, up, *weights, *biases, *a, *b))
 
 

@@ -22,6 +22,7 @@ from trainingkit.device import host_values, keep_host_values, to_device
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing import is_token_batch, padding_remover
 from trainingkit.models.packing.layout import last_positions
+from trainingkit.models.speedups import SORTING, TALLY
 
 PASS_COST = 128
 """The cost of another micro-batch, in tokens. It is the same for all devices, because the stages must agree."""
@@ -103,6 +104,8 @@ class BatchDivider:
         lengths, remover = _lengths(batch), padding_remover(model)
         count = micro_batch_count(int(lengths.sum()), len(lengths), self.ranks, self.fewest)
         groups = pack_rows(lengths, count) if remover else group_similar_lengths(lengths, count)
+        if TALLY.is_counting and not remover:
+            TALLY.hit(SORTING)
         filler = _select(batch, [int(lengths.argmax())], FILLER_TOKENS)
         parts = [_select(batch, group, lengths[group].max()) for group in groups]
         parts += [filler] * (schedulable(len(groups)) - len(groups))

@@ -6,6 +6,7 @@ Parameters, gradients and optimizer state keep their dtypes.
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -14,11 +15,12 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
 from trainingkit.compat.grouped_matmul import register_grouped_mm_autocast
+from trainingkit.core.units import format_plural
 from trainingkit.device import gpu_supports
 from trainingkit.models.forward_wrappers import Slot, unwrap_forward
 from trainingkit.precision.frozen_base import has_half_precision_base
 from trainingkit.precision.override import FormatOverride, upcast_learned_tokens, weights_in_fp32
-from trainingkit.precision.policies import FormatChange, Policy
+from trainingkit.precision.policies import FormatChange, MeasuredPolicy, Policy
 from trainingkit.precision.section import PrecisionSection
 
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16, "fp32": torch.float32}
@@ -94,9 +96,9 @@ class ComputePrecision:
         self._token_owners = upcast_learned_tokens(model) if mixes_formats and model is not None else []
 
     @property
-    def kind(self) -> str:
-        """The format in which modules without an override compute now."""
-        return "fp32" if "" in self._pinned_names else self._kind
+    def is_measuring(self) -> bool:
+        """Whether the current step samples the operands of layers, until `after_step` is called."""
+        return isinstance(self.policy, MeasuredPolicy) and self.policy.is_measuring
 
     @property
     def needs_scaling(self) -> bool:
@@ -167,6 +169,13 @@ class ComputePrecision:
         chosen = self.policy.formats() if self.policy is not None else {}
         fixed = {name: "fp16" for name, each in self._overrides.items() if each.always_fp16}
         return chosen | fixed | dict.fromkeys(sorted(self._pinned_names), "fp32")
+
+    def describe(self) -> str:
+        """Return the formats that this rank computes in now, such as "fp16 with loss scaling, 2 modules in fp32"."""
+        kind, chosen = "fp32" if "" in self._pinned_names else self._kind, self.formats()
+        counts = Counter(chosen.get(name, "fp8") for name in self._overrides)  # Only "fp8" has no policy.
+        others = [f"{format_plural(count, 'module')} in {name}" for name, count in counts.items() if name != kind]
+        return ", ".join([kind + " with loss scaling" * self.needs_scaling, *others])
 
     def state_dict(self) -> dict[str, Any]:
         """Return JSON-serializable state, which is empty without a policy or pinned modules."""

@@ -26,6 +26,7 @@ from trainingkit.compat.tensors import version, view_base
 from trainingkit.kernels.rotation import QuantizedRows, quantize_rotated
 from trainingkit.models.deferred import stored_values
 from trainingkit.models.forward_wrappers import Forward, frozen_matmul
+from trainingkit.models.speedups import INT8, TALLY
 from trainingkit.models.streaming import WeightCache
 
 FORWARD, BACKWARD = "forward", "backward"
@@ -196,6 +197,8 @@ class Int8Matmul:
 
     def _multiply(self, x: Tensor, direction: str) -> Tensor:
         if direction in self._quantizers and self._layer.training and len(x):
+            if TALLY.is_counting:
+                TALLY.hit(INT8)
             return self.in_int8(x, direction)
         return exact_matmul(x, self.read_weight(), direction)
 

@@ -28,12 +28,14 @@ class OverflowSearch:
 
     Attributes:
         values: Modules with an input or output above `limit`, in forward order.
+        inputs: Those among them with such an input.
         gradients: Modules with a gradient above `limit`, in backward order.
         largest: The largest gradient of any module.
     """
 
     def __init__(self, model: nn.Module, limit: float) -> None:
         self.values: dict[str, float] = {}
+        self.inputs: set[str] = set()
         self.gradients: dict[str, float] = {}
         self.largest = 0.0
         self._model = model
@@ -60,7 +62,9 @@ class OverflowSearch:
 
     def _after_forward(self, name: str, _module: nn.Module, args: Any, output: Any) -> None:
         for value in _float_tensors(args):
-            _record_overflow(self.values, name, _abs_max_ignoring_masks(value), self._limit)
+            if (peak := _abs_max_ignoring_masks(value)) > self._limit:
+                self.inputs.add(name)
+                _record_overflow(self.values, name, peak, self._limit)
         for value in _float_tensors(output):
             _record_overflow(self.values, name, _abs_max_ignoring_masks(value), self._limit)
             if value.requires_grad:

@@ -231,6 +231,11 @@ class MeasuredPolicy:
         """Whether fp16 can be chosen, as on GPUs that support fp16 but not bf16."""
         return "fp16" in self._options
 
+    @property
+    def is_measuring(self) -> bool:
+        """Whether the current step samples operands."""
+        return self._samples is not None
+
     def formats(self) -> dict[str, str]:
         """Return the current format of each layer."""
         return {name: state.format for name, state in self._states.items()}

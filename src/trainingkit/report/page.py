@@ -165,6 +165,7 @@ def build_tables(run: RunData) -> list[tables.Table]:
         tables.facts("Model", start.model if start else {}, "No model information was recorded."),
         tables.facts("Data", start.data if start else {}, "No dataset information was recorded."),
         tables.machine_table(run),
+        *([tables.facts("What the run uses", run.uses, "")] if run.uses else []),
         *([tables.memory_table(run)] if run.timelines else []),
         *([] if run.is_single_process else [exchange]),
         tables.evaluations_table(run),

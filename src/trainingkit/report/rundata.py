@@ -15,7 +15,16 @@ import psutil
 from trainingkit.core import decisions, outcome, timeline
 from trainingkit.core.answers import Answers
 from trainingkit.core.outcome import Outcome
-from trainingkit.core.records import EvalRecord, EventRecord, LogRecord, Record, StartRecord, StepRecord, read_records
+from trainingkit.core.records import (
+    USAGE_EVENT,
+    EvalRecord,
+    EventRecord,
+    LogRecord,
+    Record,
+    StartRecord,
+    StepRecord,
+    read_records,
+)
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.timeline import Timeline
 
@@ -68,6 +77,12 @@ class RunData:
     def last_start(self) -> StartRecord | None:
         """The start record of the latest attempt's lowest rank."""
         return next((start for start in self.starts if start.attempt == self.starts[-1].attempt), None)
+
+    @property
+    def uses(self) -> dict[str, str]:
+        """The latest device, precision and speed-ups of the lowest rank that has reported them."""
+        details = [e.detail for e in reversed(self.events) if e.event == USAGE_EVENT and "uses" in e.detail]
+        return min(details, key=lambda detail: detail["rank"])["uses"] if details else {}
 
     @property
     def member_changes(self) -> list[EventRecord]:

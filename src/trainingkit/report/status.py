@@ -6,7 +6,7 @@ import contextlib
 import math
 import os
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -37,6 +37,7 @@ class RunStatus:
         message: What the run is waiting for, or why it has failed.
         updated_s: The Unix time of the last step, or of the launch.
         pid: The process ID of the running command.
+        uses: The device, the precision and the state of each speed-up, as observed in training.
     """
 
     folder: Path | None
@@ -51,6 +52,7 @@ class RunStatus:
     message: str = ""
     updated_s: float | None = None
     pid: int | None = None
+    uses: dict[str, str] = field(default_factory=dict, hash=False)
 
     @property
     def is_active(self) -> bool:
@@ -100,6 +102,7 @@ def read_status(run: RunFolder) -> RunStatus:
         message=message,
         updated_s=max(stepped_s, launched_s) or None,
         pid=pid if is_active else None,
+        uses=data.uses,
     )
 
 
@@ -127,7 +130,7 @@ def last_message(log: Path) -> str:
         file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
         lines = reversed(file.read().decode(errors="replace").splitlines())
         line = next((each for each in lines if each.strip() and not each.startswith((" ", "train ", "Page: "))), "")
-        return "" if line.startswith("step ") else line
+        return "" if line.startswith("step ") or line.endswith(" ran with:") else line
     return ""
 
 

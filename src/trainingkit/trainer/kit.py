@@ -39,6 +39,7 @@ from trainingkit.trainer.loop.loop import Loop, is_plain_exit, script_exit_code
 from trainingkit.trainer.loop.notices import report_start, watch_compression
 from trainingkit.trainer.loop.passes import after_evaluation, compute_eval_metrics, iterate_batches
 from trainingkit.trainer.loop.runtime import Runtime
+from trainingkit.trainer.loop.usage import REPLACED_EVENTS
 from trainingkit.trainer.loss import LossFn, call_model
 from trainingkit.trainer.membership.changes import MembershipChanges
 from trainingkit.trainer.session.session import Session
@@ -86,8 +87,9 @@ class Kit:
         self._stop = stop or StopRequest()
         self._progress = Progress(lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync)
         self._events = Dispatcher(self, session.run, attempt=session.attempt, show=self._progress.message)
-        for note in (*session.notes, *notes):
-            self._events.defer(*note)
+        for event, text in (*session.notes, *notes):
+            is_summarized = data is not None and event in REPLACED_EVENTS and not text.startswith("Note:")
+            self._events.defer(event, text, show=not is_summarized)
         build = partial(build_state, session, model, optimizer, config, rate=rate, data=data, parallel=placed)
         self._loop = Loop(session, self._events, self._stop, build)
         self._state = self._loop.state

@@ -80,6 +80,14 @@ def test_gpu_benchmark_passes_on_a_single_gpu(tmp_path: Path) -> None:
 
 
 @pytest.mark.gpu(simulated=True)
+def test_default_precision_and_compile_checks_pass_without_bf16(tmp_path: Path) -> None:
+    options, env = ("--only", "precision,compile"), {"SIMULATED_CUDA_CAPABILITY": "7.5"}
+    done = run_cli([*COMMAND, *NO_LIMIT, *options], cwd=tmp_path, env=env, deadline_s=DEADLINE_S)
+    assert read_statuses(tmp_path) == ["passed", "passed"], json.dumps(read_checks(tmp_path), indent=1)
+    assert done.code == 0 and read_checks(tmp_path)["precision"]["summary"].startswith("fp16 with loss scaling")
+
+
+@pytest.mark.gpu(simulated=True)
 def test_checks_continue_after_a_crash_and_an_exception(tmp_path: Path) -> None:
     run = start_with_faults(tmp_path, *NO_LIMIT, "--only", "kernels,bandwidth,sharding", SIMULATED_CUDA_MEMORY="1000")
     assert run.wait(DEADLINE_S).code == 1

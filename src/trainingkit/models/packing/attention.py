@@ -27,6 +27,7 @@ from trainingkit.core.logging import LOG
 from trainingkit.device import gpu_supports, is_gpu
 from trainingkit.models.packing.layout import Layout, group_by_length
 from trainingkit.models.packing.tiled import with_tiles
+from trainingkit.models.speedups import TALLY, VARLEN_ATTENTION
 
 CPU_ATTENTION_COST, GPU_ATTENTION_COST = 8, 1024
 """The cost of another call of the attention function, in padded tokens."""
@@ -34,6 +35,8 @@ VARLEN_TOLERANCE = 0.03
 """The relative error of the variable-length kernel that rounding to 16 bits can explain."""
 
 _SEGMENTS = "_trainingkit_segments"
+_NO_VARLEN_KERNEL = "it needs 16 bits, compute capability 8.0 and a supported head size"
+_UNUSUAL_ATTENTION = "a layer has a window, dropout, soft-capping or its own attention code"
 
 
 class NotPackableError(Exception):
@@ -203,7 +206,12 @@ def _attend(
     if base is not None and not rest and _can_use_varlen(mask, rows, options):
         causal = options.get("is_causal")
         causal = getattr(module, "is_causal", True) if causal is None else causal
+        if TALLY.is_counting:
+            TALLY.hit(VARLEN_ATTENTION)
         return _varlen(mask.segments, *rows, causal=causal, scale=options.get("scaling"))[None], None
+    if query.is_cuda:
+        is_available = mask.segments.varlen.allows(_compute_dtype(query), query.shape[-1])
+        TALLY.miss(VARLEN_ATTENTION, _UNUSUAL_ATTENTION if is_available else _NO_VARLEN_KERNEL)
     groups = mask.segments.padded_groups
     inputs = zip(groups.queries.split(rows[0]), *map(groups.keys.split, rows[1:]), mask.masks, strict=True)
     outputs = [attend(module, *group, *rest, **options)[0].flatten(0, 1) for group in inputs]

@@ -29,6 +29,7 @@ from trainingkit.models.packing.layout import (
     right_padded_lengths,
     shared_prefix,
 )
+from trainingkit.models.speedups import PACKING, SORTING, TALLY
 
 TOKEN_INPUTS = frozenset(("input_ids", "attention_mask", "token_type_ids", "labels"))
 """The inputs of a model whose padding can be removed."""
@@ -103,17 +104,20 @@ class PaddingRemover:
         """
         inputs = {name: value for name, value in batch.items() if value is not None}
         if self.form is Form.PADDED or not is_token_batch(inputs) or inputs["input_ids"].shape[1] > self._max_width:
+            TALLY.miss(PACKING, "a batch has other inputs than tokens, or exceeds the original context of its RoPE")
             return {}
         host = {name: host_values(value).numpy() for name, value in inputs.items()}
         device = inputs["input_ids"].device
         tokens, labels = host["input_ids"], host["labels"]
         lengths = right_padded_lengths(host.get("attention_mask", np.ones_like(tokens)))
         if lengths is None:
+            TALLY.miss(PACKING, "a batch is not padded on the right")
             return {}
         prefix = 0
         if labels.shape == tokens.shape and not self._has_encoder:
             last_labels = last_positions(labels != IGNORED)
-            if (last_labels >= lengths).any():  # The loss depends on the padding.
+            if (last_labels >= lengths).any():
+                TALLY.miss(PACKING, "a batch has labels on its padding")
                 return {}
             if self.form is Form.SHARED:
                 lengths = np.maximum(last_labels, 1)
@@ -141,6 +145,8 @@ class PaddingRemover:
         memory = self._layouts[False] if inputs.get(_MEMORY) is not None else None
         if "use_cache" in names:
             inputs["use_cache"] = False
+        if TALLY.is_counting:
+            TALLY.hit(SORTING if self.form is Form.SORTED else PACKING)
         self._running = True
         try:
             if self.form is Form.SORTED:

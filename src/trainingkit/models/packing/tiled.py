@@ -21,6 +21,7 @@ from trainingkit.compat.tensors import softmax_backward
 from trainingkit.compat.transformers import attention_implementation
 from trainingkit.models.forward_wrappers import Forward
 from trainingkit.models.fused import REFERENCE, Fusion, Trial, random_tensor
+from trainingkit.models.speedups import TALLY, TILED_ATTENTION
 
 TILE = 64
 MIN_LENGTH, MAX_LENGTH, TRIAL_LENGTH = 256, 1024, 384
@@ -33,7 +34,7 @@ def find_tiled_attention(model: nn.Module) -> list[Fusion]:
     """Return one `Fusion` for all causal attention modules that use packed SDPA, or [] if there are none."""
     modules: list[Any] = [each for each in model.modules() if {"is_causal", "head_dim", "config"} <= vars(each).keys()]
     modules = [m for m in modules if m.is_causal and str(attention_implementation(m.config)).endswith("packed_sdpa")]
-    return [_TiledFusion("attention", modules, _attend, modules[0].head_dim, can_compile=False)] if modules else []
+    return [_TiledFusion(TILED_ATTENTION, modules, _attend, modules[0].head_dim, can_compile=False)] if modules else []
 
 
 def with_tiles(attend: Forward, module: nn.Module) -> Forward:
@@ -80,6 +81,8 @@ def _attend(attend: Forward, module: nn.Module, *args: Any, **options: Any) -> A
     )
     if not is_covered:
         return attend(module, *args, **options)
+    if TALLY.is_counting:
+        TALLY.hit(TILED_ATTENTION)
     return _TiledAttention.apply(query, key, value, options.get("scaling") or query.shape[-1] ** -0.5), None
 
 

@@ -260,11 +260,16 @@ class FittingGuard(OutOfMemoryGuard):
 
 @dataclass(frozen=True)
 class Overflows:
-    """The modules whose fp32 outputs or gradients exceed the low-precision range, each with its largest magnitude."""
+    """The modules whose fp32 outputs or gradients exceed the low-precision range, each with its largest magnitude.
+
+    Args:
+        inputs: The modules in `outputs` whose input already exceeds it.
+    """
 
     outputs: dict[str, float]
     gradients: dict[str, float]
     largest_gradient: float
+    inputs: frozenset[str] = frozenset()
 
 
 class Fp32Retry(StepGuard):
@@ -317,12 +322,14 @@ class Fp32Retry(StepGuard):
         """Run in fp32, then gather the overflows of all ranks."""
         with OverflowSearch(self._model, self._compute.largest) as search, self._compute.force_fp32():
             yield
-        own = (search.innermost(search.values), search.innermost(search.gradients), search.largest)
-        outputs, gradients, largest = zip(*self._collectives.gather(own, doing="comparing overflows"), strict=True)
+        own = (search.innermost(search.values), search.innermost(search.gradients), search.largest, list(search.inputs))
+        gathered = self._collectives.gather(own, doing="comparing overflows")
+        outputs, gradients, largest, inputs = zip(*gathered, strict=True)
         self._overflows = Overflows(
             dict(pair for rank in outputs for pair in rank),
             dict(pair for rank in gradients for pair in rank),
             max(largest),
+            frozenset().union(*inputs),
         )
 
     def _after_retry(self, attempt: Attempt, *, committed: bool) -> None:
@@ -365,7 +372,7 @@ class Fp32Retry(StepGuard):
                 return f"{reason}."
         self._compute.pin_to_fp32(names)
         self._events.record_decision(step, "precision", dict.fromkeys(names, "fp32"), reason)
-        subject = " and ".join(map(_format_module_name, names)) if len(names) < 4 else f"{len(names)} modules"
+        subject = " and ".join(map(_format_module_name, names)) if len(names) < 3 else f"{len(names)} modules"
         return f"{reason}. From now on, {subject} will run in fp32."
 
     def _modules_to_pin(self, overflowing: list[str]) -> tuple[list[str], list[str]]:
@@ -382,7 +389,7 @@ class Fp32Retry(StepGuard):
         if unpinned := [name for name in overflowing if outermost_pin(name) is None]:
             return unpinned, unpinned
         matrices = {name.rpartition(".")[0] for name, each in self._model.named_parameters() if each.dim() > 1}
-        suspects = [name for name in overflowing if name in matrices] or overflowing
+        suspects = [name for name in overflowing if name in matrices & self._overflows.inputs] or overflowing
         return suspects, list(dict.fromkeys((outermost_pin(name) or "").rpartition(".")[0] for name in suspects))
 
 

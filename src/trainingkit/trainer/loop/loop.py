@@ -35,6 +35,7 @@ from trainingkit.trainer.loop.notices import report_formats, watch_compression
 from trainingkit.trainer.loop.outcomes import write_outcomes
 from trainingkit.trainer.loop.runtime import Handover, Runtime
 from trainingkit.trainer.loop.step import FinishedStep
+from trainingkit.trainer.loop.usage import UsageReporter
 from trainingkit.trainer.memory.accounting import MemoryAccounting
 from trainingkit.trainer.memory.budget import SNAPSHOT, MemoryBudget, Overrun, make_budget
 from trainingkit.trainer.memory.fitting import make_fitter
@@ -108,6 +109,8 @@ class Loop:
         self._resumed_random_state: dict[str, Any] | None = None
         self._chunked_heads = chunked_heads(self.state.model)
         self._saves_on_request = False
+        # A script's loss function may use its own autocast or compiler, which the loop cannot see.
+        self._usage = UsageReporter(self.state, session, events) if self.state.data is not None else None
 
     def build_runtime(self, handover: Handover | None, backlog: Backlog | None) -> Runtime:
         """Build a runtime on the current session. All ranks call it."""
@@ -176,6 +179,8 @@ class Loop:
     def before_step(self) -> None:
         """Take any deferred snapshot. Raise if the script continues after the run stopped for exceeding its memory."""
         self.runtime.saving.save_due()
+        if self._usage is not None and self.runtime.engine.between_steps:
+            self._usage.before_step()
         if self.state.stopped is not None and self.runtime.engine.between_steps:
             _raise_if_fatal(self._gather_overruns(), self.state.step)
 
@@ -194,6 +199,9 @@ class Loop:
         runtime.engine.unreported = None
         if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
             runtime.backlog.add(state.step, result)
+        if self._usage is not None:
+            is_unusual = attempt.is_retry or state.compute.is_measuring or not result.committed
+            self._usage.after_step(is_ordinary=not is_unusual)
         events.step_end(metrics)
         if result.reason is not None:
             events.notify("abort", f"Step {state.step} was aborted: {result.reason}.")
@@ -463,6 +471,8 @@ class Loop:
         # After a retry, the sampled operands include those of the attempt that overflowed.
         if format_changes := state.compute.after_step(result.loss, committed=result.committed and not attempt.is_retry):
             report_formats(format_changes, state.compute, self.events, state.step)
+            if self._usage is not None:
+                self._usage.update_precision()
         for head in self._chunked_heads:
             if (notice := head.take_notice()) is not None:
                 self.events.notify("memory", notice)

@@ -86,6 +86,7 @@ class Session:
         on_leave: Destroys the process groups.
         tuning_budget: Limits all measurements before the first step, also those that are made without `tuner`.
         contention: Notices other work on the CPUs.
+        unused: Why the model's preparation has not installed a speed-up, by its name in `models.speedups`.
     """
 
     place: Place
@@ -110,6 +111,7 @@ class Session:
     on_leave: Callable[[], None] = lambda: None
     tuning_budget: TuningBudget = dataclasses.field(default_factory=TuningBudget)
     contention: ContentionMonitor = dataclasses.field(default_factory=ContentionMonitor)
+    unused: dict[str, str] = dataclasses.field(default_factory=dict)
 
     @property
     def rank(self) -> int:

@@ -28,6 +28,7 @@ from trainingkit.core.errors import is_out_of_memory
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu
+from trainingkit.models import speedups
 from trainingkit.models.forward_wrappers import Slot, preserved_wrapper, unwrap_forward, wrap_forward
 from trainingkit.models.streaming import CACHE_BYTES, retry_with_streaming, weight_stream
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
@@ -102,6 +103,7 @@ class Int8Base:
             return None
         self._session.record_decision(0, FROZEN_MATMULS, "int8" if chosen else "exact", reason)
         if not chosen:
+            self._session.unused[speedups.INT8] = reason
             return f"{'Note: ' * self._is_forced}Frozen weights do not use int8: {reason}."
         where = " of this stage" * (self._pipeline is not None)
         forward = sum(direction == FORWARD for _, direction in chosen)

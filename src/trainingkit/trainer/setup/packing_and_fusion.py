@@ -29,22 +29,12 @@ from trainingkit.data.contract import Corpus
 from trainingkit.device import disable_cudnn_attention, empty_cache, is_gpu
 from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
-from trainingkit.models.fused import (
-    COMPILED,
-    FP16_LINEAR,
-    FUSED,
-    GATED_MLP,
-    LORA,
-    MERGED,
-    REFERENCE,
-    Fusion,
-    find_fusions,
-    random_tensor,
-)
+from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions, random_tensor
 from trainingkit.models.packing import Form, PackingResult, is_token_batch, remove_padding
 from trainingkit.models.packing.attention import avoid_math_attention
 from trainingkit.models.packing.tiled import find_tiled_attention
 from trainingkit.models.proxy_weights import stand_in_weights
+from trainingkit.models.speedups import FP16_LINEAR, FUSED_KERNELS, GATED_MLP, LORA, MERGED, PACKING
 from trainingkit.parallel.blocks import forward_hooks, model_blocks, outline_model, without_side_effects
 from trainingkit.parallel.micro_batches import MAX_ROW_TOKENS, BatchDivider
 from trainingkit.parallel.stage import has_router_loss
@@ -52,7 +42,7 @@ from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.override import weights_in_fp32
 from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.tuning.compiling import format_features, missing_compiler
+from trainingkit.trainer.tuning.compiling import format_features, install_fusion, missing_compiler
 from trainingkit.tuning import (
     MIN_GAIN,
     Choice,
@@ -92,17 +82,20 @@ def fuses_loss(config: KitConfig) -> bool:
 
 
 def apply_packing(
-    model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, *, on_mesh: bool = False
+    model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, *, unused: dict[str, str] | None = None
 ) -> str | None:
-    """Make the model skip padding if its data has any, and return a line for the user. A mesh needs `pack_for_mesh`."""
-    if (batch := _prepare_packing(model, recipe, corpus, device)) is None:
+    """Make the model skip padding if its data has any, and return a line for the user. A mesh needs `pack_for_mesh`.
+
+    Args:
+        unused: Receives the reason if samples are not packed; see `Session.unused`.
+    """
+    unused = {} if unused is None else unused
+    if (batch := _prepare_packing(model, recipe, corpus, device, unused)) is None:
         return None
-    if on_mesh:
-        return _padding_note(recipe.parallel.fast_step_obstacle or "a pipeline packs only with model.kind = 'hf'")
     result = _remove_padding(model, recipe, to_device(batch, device))
     if result.form is Form.PADDED:
-        return f"Note: batch.packing is not used, so this model computes padding: {result.reason}."
-    return _sorting_note(result.reason) if result.form is Form.SORTED else PACKED_NOTE
+        return _padding_note(result.reason, unused)
+    return _sorting_note(result.reason, unused) if result.form is Form.SORTED else PACKED_NOTE
 
 
 def pack_for_mesh(
@@ -114,16 +107,20 @@ def pack_for_mesh(
         What divides a pipeline's batches, and a line for the user.
     """
     section, is_pipeline = recipe.parallel, recipe.parallel.pipeline > 1
+    unused = session.unused
+    batch = _prepare_packing(model, recipe, corpus, session.device, unused)
     if section.fast_step_obstacle or (is_pipeline and not recipe.has_flexible_stages):
-        return None, apply_packing(model, recipe, corpus, session.device, on_mesh=True)
+        reason = section.fast_step_obstacle or "a pipeline packs only with model.kind = 'hf'"
+        return None, None if batch is None else _padding_note(reason, unused)
     count, outline = section.micro_batches, outline_model(model)
     divider = partial(BatchDivider, section.pipeline, count, max(1, MAX_ROW_TOKENS // (corpus.info.seq_len or 1)))
-    if (batch := _prepare_packing(model, recipe, corpus, session.device)) is None:
+    if batch is None:
         return divider(by_length=False), None
     routes = is_pipeline and outline is not None and has_router_loss(model, outline)
     with stand_in_weights(model):
         if is_pipeline and not _passes_token_states(model, batch):
-            return divider(by_length=False), _padding_note("the blocks do not pass on one hidden state per token")
+            reason = "the blocks do not pass on one hidden state per token"
+            return divider(by_length=False), _padding_note(reason, unused)
         result = _remove_padding(model, recipe, batch, "its load-balancing loss spans the stages" * routes)
     form, reason = result.form, result.reason
     if is_pipeline and session.control_group and len(set(all_gather_json(form.value, session.control_group))) > 1:
@@ -133,18 +130,23 @@ def pack_for_mesh(
         return divider(by_length=True), PACKED_NOTE
     if result.remover is not None:  # Sorted groups would call the blocks a different number of times on each rank.
         result.remover.remove()
-    notice = _sorting_note(reason) if is_pipeline else _padding_note(reason or "a sharded model cannot sort samples")
-    return divider(by_length=True), notice
+    if is_pipeline:
+        return divider(by_length=True), _sorting_note(reason, unused)
+    return divider(by_length=True), _padding_note(reason or "a sharded model cannot sort samples", unused)
 
 
-def _prepare_packing(model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device) -> Any:
+def _prepare_packing(
+    model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, unused: dict[str, str]
+) -> Any:
     """Select the attention kernels, and return a batch for the check, or None if there is no padding to remove."""
     if is_supported := _is_transformers_model(model):
         avoid_math_attention(device)
     if recipe.batch.packing == "off" or not is_supported:
+        unused[PACKING] = "batch.packing is 'off'" if is_supported else "it needs a transformers model"
         return None
     batch = next(eval_batches(corpus.train, 2, limit=2))
     if "input_ids" not in batch or not (corpus.info.variable_length or "attention_mask" in batch):
+        unused[PACKING] = "the samples have no padding"
         return None
     disable_cudnn_attention(device)
     return batch
@@ -169,33 +171,46 @@ def _passes_token_states(model: nn.Module, batch: Any) -> bool:
     return all(torch.is_tensor(each) and each.dim() > 2 and each.shape[:2] == tokens.shape for each in outputs)
 
 
-def _padding_note(reason: str) -> str:
+def _padding_note(reason: str, unused: dict[str, str]) -> str:
+    unused[PACKING] = reason
     return f"Note: batch.packing is not used, so padding is computed: {reason}."
 
 
-def _sorting_note(reason: str) -> str:
+def _sorting_note(reason: str, unused: dict[str, str]) -> str:
+    unused[PACKING] = reason or "batch.packing is 'sort'"
     return "Samples are sorted by length to avoid padding." + f" The model cannot pack them: {reason}." * bool(reason)
 
 
 def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -> str | None:
     """Install the fused layers that match the model's own and are not slower, and return a line for the user."""
     if not wants_fused_kernels(config):
+        is_off = config.run.fused_kernels == "off"
+        session.unused[FUSED_KERNELS] = "run.fused_kernels is 'off'" if is_off else "'auto' needs model.kind = 'hf'"
         return None
     if obstacle := _fusion_obstacle(model, config):
+        session.unused[FUSED_KERNELS] = obstacle
         return f"Note: the layers do not use run.fused_kernels: {obstacle}."
     chooser = _KernelChooser(model, config, session)
     fusions = find_fusions(model, config.run.fused_version, in_fp16=session.compute == "fp16")
     has_layer_formats = bool(format_features(config, session)) and config.precision.compute == "auto"
     has_layer_formats |= Feature.FP8 in features_of(config, 1)
     if has_layer_formats:  # Those layers replace the matmuls.
-        fusions = [fusion for fusion in fusions if fusion.name not in (LORA, MERGED, GATED_MLP, FP16_LINEAR)]
+        linear = [fusion.name for fusion in fusions if fusion.name in (LORA, MERGED, GATED_MLP, FP16_LINEAR)]
+        fusions = [fusion for fusion in fusions if fusion.name not in linear]
+        session.unused.update(dict.fromkeys(linear, "each linear layer has its own number format"))
     if chooser.is_timed and config.run.fused_version > 1 and session.compute == "fp32" and not is_gpu(session.device):
         fusions += find_tiled_attention(model)
     used: dict[str, list[str]] = {}
     for fusion in fusions:
         implementation = chooser.choose(fusion)
-        fusion.install(implementation)
+        install_fusion(model, fusion, implementation)
         used.setdefault(implementation, []).append(fusion.name)
+    for name in used.get(REFERENCE, ()):
+        session.unused[name] = "the fused form was slower or inexact here"
+    if any(is_wrapped(module, Slot.COMPILE) for module in model.modules()):
+        session.unused[FUSED_KERNELS] = "torch.compile fuses the blocks instead"
+    elif not used.keys() - {REFERENCE}:
+        session.unused[FUSED_KERNELS] = "no layer of this model has a usable fused form"
     labels = {FUSED: "Fused kernels", COMPILED: "Compiled kernels", REFERENCE: "Not fused, as slower or inexact here"}
     lines = [f"{label}: {', '.join(dict.fromkeys(used[name]))}." for name, label in labels.items() if name in used]
     if has_layer_formats and lines:
@@ -203,6 +218,7 @@ def apply_fused_kernels(model: nn.Module, config: KitConfig, session: Session) -
     elif any(hasattr(each, "lora_A") for each in model.modules()) and all(each.name != LORA for each in fusions):
         limits = ", and with run.fused_version = 1 without dropout or quantization" * (config.run.fused_version == 1)
         lines.append(f"LoRA is not fused, which needs linear layers without DoRA{limits}.")
+        session.unused[LORA] = f"it needs linear layers without DoRA{limits}"
     if not lines and config.run.fused_kernels == "on":
         return "Note: run.fused_kernels finds no layer in this model that has a fused form."
     return " ".join(lines) or None
@@ -247,7 +263,7 @@ def _fusion_obstacle(model: nn.Module, config: KitConfig) -> str | None:
         return obstacle
     if checkpointing_mode(config) == "selective":
         return "selective checkpointing saves the outputs of matmuls, which they modify in place"
-    if any(is_wrapped(module, Slot.COMPILE) or is_compile_wrapper(module) for module in model.modules()):
+    if any(map(is_compile_wrapper, model.modules())):
         return "torch.compile fuses the blocks instead"
     return None
 

@@ -3,7 +3,7 @@
     1. precision                  Choose the dtype, and cast the weights to `precision.weights` and `frozen`.
     2. model parallelism          Install packing, cut pipeline stages, then apply tensor and expert parallelism.
     3. activation checkpointing   Apply `parallel.recompute` to each block.
-    4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, else fuse layers.
+    4. packing and kernels        Skip padding. Compile each block if `run.compile` or tuning says so, and fuse layers.
     5. FSDP                       Shard each block, then the rest of the model.
     6. replica sync               Added by the runtime, because it is rebuilt for each set of workers.
 
@@ -41,8 +41,9 @@ from trainingkit.core.errors import ModelError
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu
+from trainingkit.models import speedups
 from trainingkit.models.attention import set_gpu_attention
-from trainingkit.models.chunked_loss import chunk_loss
+from trainingkit.models.chunked_loss import LARGE_VOCABULARY, chunk_loss, chunked_heads
 from trainingkit.models.deferred import materialize
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.proxy_weights import stand_in_weights
@@ -157,6 +158,8 @@ def prepare_model(
     tensor_parallel = bool(recipe and recipe.parallel.tensor > 1)
     notice = chunk_loss(model, config.memory.chunked_loss, tensor_parallel=tensor_parallel, fused=fuses_loss(config))
     session = _with_note(session, "memory", notice)
+    if corpus is not None and corpus.info.task == "language" and (reason := _unchunked_reason(model, config, notice)):
+        session.unused[speedups.CHUNKED_LOSS] = reason
 
     cast_for_training(model, config, session)
     quantization = recipe.quantization if recipe else None
@@ -175,7 +178,8 @@ def prepare_model(
     session = _with_note(session, "frozen", notice)
     if recipe and corpus is not None:
         if split is None:
-            session = _with_note(session, "packing", apply_packing(model, recipe, corpus, session.device))
+            notice = apply_packing(model, recipe, corpus, session.device, unused=session.unused)
+            session = _with_note(session, "packing", notice)
         session = choose_for_run(recipe, session, model, corpus, ahead=tune_ahead)
         attention = getattr(recipe.model_section(), "attn_implementation", None)
         for chunk in chunks:
@@ -340,6 +344,17 @@ def _has_frozen_base(config: KitConfig) -> bool:
     return isinstance(config, Recipe) and config.freezes_weights
 
 
+def _unchunked_reason(model: nn.Module, config: KitConfig, notice: str | None) -> str | None:
+    """Return why the loss would compute the full logits, if it does. A pipeline's other stages have no loss."""
+    if chunked_heads(model):
+        is_pipeline = isinstance(config, Recipe) and config.parallel.pipeline > 1
+        return None if is_pipeline else "the batches are small, or the model needs its full logits"
+    if notice is not None:
+        return notice.rpartition(": ")[2].rstrip(".")
+    is_off = config.memory.chunked_loss == "off"
+    return "memory.chunked_loss is 'off'" if is_off else f"the vocabulary has under {LARGE_VOCABULARY:,} tokens"
+
+
 def _with_note(session: Session, event: str, text: str | None) -> Session:
     return session if text is None else dataclasses.replace(session, notes=(*session.notes, (event, text)))
 
@@ -361,8 +376,13 @@ def _announce_quantization(model: nn.Module, layers: list[str], session: Session
 def _apply_compile_setting(model: nn.Module, recipe: Recipe, session: Session) -> Session:
     """Apply `run.compile = "on"`. Tell the user if a missing compiler or the model's structure prevents compiling."""
     run = recipe.run
-    if run.compile == "on" and compile_obstacle(recipe, session, model) is None:
+    obstacle = "run.compile is 'off'" if run.compile == "off" else compile_obstacle(recipe, session, model)
+    if run.compile == "on" and obstacle is None:
         compile_blocks(model)
+    if run.compile == "auto" and not run.tune:
+        obstacle = "run.tune is false"
+    if obstacle is not None:
+        session.unused[speedups.COMPILE] = obstacle
     micro_batches = (run.steps or 0) * recipe.with_equal_batches(session.data_ranks).step.accumulate
     is_tuned = run.compile == "auto" and run.tune and micro_batches >= MIN_MICRO_BATCHES
     reason = missing_compiler(session.device) if run.compile == "on" or is_tuned else None

@@ -158,6 +158,9 @@ class _RunTuner:
             applied.append(kind.take(name))
         else:
             first_rank_first(self._session.group, lambda: applied.append(kind.take(name)))
+        if applied == [choice.usual]:
+            reason = "the run began without it" if self._session.attempt > 1 else "its trial was slower or failed"
+            self._session.unused[choice.name] = reason
         if winner is None:
             return
         if applied != [name]:
@@ -246,5 +249,6 @@ class _RunTuner:
         return {"choice": choice.name, "case": choice.case, "device": machine}
 
     def _record_default(self, name: str, reason: str) -> None:
+        self._session.unused[name] = reason
         if self._session.attempt == 1:
             self._session.record_decision(0, name, decisions.KEPT_DEFAULT, reason)

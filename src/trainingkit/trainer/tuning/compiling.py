@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import shutil
 from collections.abc import Callable
@@ -11,21 +12,30 @@ from typing import Any
 import torch
 from torch import nn
 
+from trainingkit.compat.tensors import compile_failure, raising_at_recompile_limit
 from trainingkit.config.compatibility import features_of
 from trainingkit.config.recipe import KitConfig
 from trainingkit.config.rules import NO_COMPILE, Feature
+from trainingkit.core.logging import LOG
 from trainingkit.models.forward_wrappers import (
     Forward,
     Slot,
     frozen_matmul,
+    get_wrapper,
+    is_wrapped,
     original_forward,
     unwrap_forward,
     wrap_forward,
+    wrapped_slots,
 )
+from trainingkit.models.fused import REFERENCE, Fusion
+from trainingkit.models.speedups import COMPILE, TALLY
 from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.parallel.blocks import model_blocks, outline_model
 from trainingkit.precision.matmuls import available_formats
 from trainingkit.trainer.session.session import Session
+
+_FUSED_SLOTS = frozenset((Slot.FUSED_KERNEL, Slot.MERGED_PROJECTIONS))
 
 
 def compile_blocks(model: nn.Module) -> None:
@@ -68,34 +78,47 @@ def missing_compiler(device: torch.device) -> str | None:
 
 
 class CompiledForward:
-    """Wraps a module's forward with a compiled version.
+    """Wraps a module's forward with a compiled version, and fuses its layers in the passes that cannot use that.
 
-    Evaluation runs eagerly, as does a pass in which a layer's precision is measured or overridden. Once `settled`,
-    new batch shapes and fp32 retries also run eagerly, because recompiling would cost more than it saves.
+    Those are evaluation, fp32 retries, and passes with activation checkpointing, streamed weights, or a layer whose
+    precision is measured or overridden. A batch that fails a guard is compiled again, up to Dynamo's limit.
 
     Args:
         compiler: `torch.compile`, optionally with bound arguments.
 
     Attributes:
         on: Whether to use the compiled code.
-        settled: Whether recompilation is disabled.
+        settled: Whether recompilation is disabled, as it is after the compiler has failed or reached its limit.
+        in_trial: Whether such a failure raises.
+        fusions: The fused layers inside the module, each with its implementation.
     """
+
+    in_trial = _is_fused = False  # for a model that an earlier release pickled
+    fusions: tuple[tuple[Fusion, str], ...] = ()
 
     def __init__(self, module: nn.Module, compiler: Callable[..., Any] = torch.compile) -> None:
         self.on = self.settled = False
         self._module = module
         self._compiled = compiler(original_forward(module))
+        self._autocast: list[bool] | None = None
+        self._failure = ""
         wrap_forward(module, Slot.COMPILE, self)
 
     def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        """Run the compiled code if it is valid for this call, and `forward` otherwise."""
-        wrapped = forward is not original_forward(self._module)
-        if not (self.on and torch.is_grad_enabled()) or wrapped or self._has_wrapped_submodule():
-            return forward(*args, **kwargs)
-        if not self.settled:
-            return self._compiled(*args, **kwargs)
-        with torch.compiler.set_stance("eager_on_recompile"):
-            return self._compiled(*args, **kwargs)
+        """Run the compiled code if it is valid for this call, and `forward` with fused layers otherwise."""
+        if self.on and torch.is_grad_enabled():
+            if (reason := self._obstacle(forward)) is None:
+                try:
+                    return self._run_compiled(args, kwargs)
+                except Exception as error:
+                    if self.in_trial or (failure := compile_failure(error)) is None:
+                        raise
+                    if not self._failure:
+                        LOG.info("A block is not compiled: %s", str(error))
+                    self.settled, self._failure = True, self._failure or failure
+            TALLY.miss(COMPILE, (reason or self._failure) + ", so those passes use fused kernels" * bool(self.fusions))
+        self._set_fused(fused=True)
+        return forward(*args, **kwargs)
 
     def remove(self) -> None:
         """Remove the wrapper from the module."""
@@ -103,8 +126,42 @@ class CompiledForward:
 
     def __getstate__(self) -> dict[str, Any]:
         """Drop the compiled code from copies, because it refers to the original module's weights."""
-        return self.__dict__ | {"on": False, "_compiled": None}
+        return self.__dict__ | {"on": False, "_compiled": None, "fusions": ()}
 
-    def _has_wrapped_submodule(self) -> bool:
-        """Return whether a submodule's forward is wrapped, for example to change its precision."""
-        return any("forward" in each.__dict__ for each in self._module.modules() if each is not self._module)
+    def _run_compiled(self, args: Any, kwargs: dict[str, Any]) -> Any:
+        self._set_fused(fused=False)
+        with torch.compiler.set_stance("fail_on_recompile") if self.settled else raising_at_recompile_limit():
+            output = self._compiled(*args, **kwargs)
+        if TALLY.is_counting:
+            TALLY.hit(COMPILE)
+        return output
+
+    def _obstacle(self, forward: Forward) -> str | None:
+        """Return why this pass cannot run the compiled code, or None."""
+        if forward is not original_forward(self._module):
+            is_pinned = is_wrapped(self._module, Slot.PRECISION)
+            return "a block runs in fp32" if is_pinned else "blocks are checkpointed or streamed to save memory"
+        layers = (each for each in self._module.modules() if each is not self._module and "forward" in each.__dict__)
+        if any(wrapped_slots(each) - _FUSED_SLOTS for each in layers):
+            return "a layer has its own number format or another wrapper"
+        autocast = [torch.is_autocast_enabled(device) for device in ("cpu", "cuda")]
+        self._autocast = self._autocast or autocast
+        return None if autocast == self._autocast else "the model runs in fp32"
+
+    def _set_fused(self, *, fused: bool) -> None:
+        if fused != self._is_fused:
+            for fusion, implementation in self.fusions:
+                fusion.install(implementation if fused else REFERENCE)
+            self._is_fused = fused
+
+
+def install_fusion(model: nn.Module, fusion: Fusion, implementation: str) -> None:
+    """Install fused layers. In a model with compiled blocks, leave that to each block, for its eager passes."""
+    blocks = {each: wrapper for each in model.modules() if (wrapper := get_wrapper(each, Slot.COMPILE))}
+    if not blocks:
+        fusion.install(implementation)
+    for block, wrapper in blocks.items():
+        assert isinstance(wrapper, CompiledForward)
+        layers = set(block.modules()) - {block}
+        own = dataclasses.replace(fusion, modules=[each for each in fusion.modules if each in layers])
+        wrapper.fusions += ((own, implementation),)

@@ -11,6 +11,7 @@ import math
 import signal
 import time
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -42,10 +43,14 @@ from trainingkit.device import (
     synchronize,
     total_bytes,
 )
+from trainingkit.models.speedups import COMPILE, FUSED_KERNELS, GATED_MLP, LORA, MERGED, TALLY
+from trainingkit.precision.compute import forward_context
 from trainingkit.precision.int8 import FORWARD, InputQuantizer, Int8Copy, unsupported_reason
 from trainingkit.precision.int8_calibration import time_matmul
+from trainingkit.report.rundata import read_run
 from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
 from trainingkit.trainer.trainer import Trainer
+from trainingkit.trainer.tuning.compiling import CompiledForward, missing_compiler
 from trainingkit.tuning import gpu_driver_version
 
 CODECS = {"plain": None, "plain again": None, "int4": INT4, "auto": "auto"}
@@ -83,6 +88,8 @@ def run_named_check(name: str, folder: Path, *, quick: bool) -> CheckResult:
         "int8": lambda: measure_int8(workload),
         "steps": lambda: compare_steps(workload),
         "training": lambda: check_against_cpu(folder),
+        "precision": lambda: check_default_precision(folder),
+        "compile": lambda: check_compiled_shapes(workload),
         "resume": lambda: check_resume(folder),
         "sharding": lambda: check_sharding(folder),
         "finetune": lambda: compare_with_trl(quick=quick),
@@ -245,6 +252,39 @@ def check_against_cpu(folder: Path) -> CheckResult:
     return make_check_result(
         passed, f"{fp32.summary}; {mixed.summary}", fp32=fp32.details, default_precision=mixed.details
     )
+
+
+def check_default_precision(folder: Path) -> CheckResult:
+    """Check that LoRA trains in 16 bits and with fused layers by default, and that its losses are those of fp32."""
+    settings = ("lora.rank=4", "run.fused_kernels=on")
+    losses, expected = _train(folder / "default", *settings), _train(folder / "fp32", *settings, FP32)
+    uses = read_run(RunFolder(folder / "default")).uses
+    result = compare_losses(f"{uses['Precision']} against fp32", losses, expected, MIXED_TOLERANCE)
+    unfused = [name for name in (LORA, MERGED, GATED_MLP) if name not in uses[FUSED_KERNELS].split(", ")]
+    passed = result.status == "passed" and not unfused and not uses["Precision"].startswith("fp32")
+    summary = result.summary + f"; not fused: {', '.join(unfused)}" * bool(unfused)
+    return make_check_result(passed, summary, uses=uses, **result.details)
+
+
+def check_compiled_shapes(workload: Workload) -> CheckResult:
+    """Check that compiled blocks serve a small batch, one sample, and a batch beyond Inductor's guards on size."""
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    device, width = torch.device("cuda", 0), workload.hidden
+    if workload is not QUICK and (reason := missing_compiler(device)):
+        return CheckResult(status="skipped", summary=reason)
+    sizes = {"hidden_size": width, "intermediate_size": width, "num_hidden_layers": 1, "num_attention_heads": 8}
+    model: Any = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, use_cache=False, **sizes))
+    backend = "eager" if workload is QUICK else "inductor"
+    CompiledForward(model.to(device).model.layers[0], partial(torch.compile, dynamic=True, backend=backend)).on = True
+    TALLY.reset(is_counting=True)
+    for samples in (4, 1, 8 * workload.batch):
+        tokens = torch.randint(VOCABULARY, (samples, workload.seq_len)).to(device)
+        with forward_context("bf16" if gpu_supports(device, torch.bfloat16) else "fp16", device):
+            loss = model(input_ids=tokens, labels=tokens).loss
+        loss.backward()
+    problem = TALLY.missed.get(COMPILE)
+    return make_check_result(COMPILE in TALLY.used and not problem, problem or f"3 batch shapes ran with {backend}")
 
 
 def check_resume(folder: Path) -> CheckResult:

@@ -37,12 +37,14 @@ class CheckSpec:
 CHECKS = {
     "devices": CheckSpec(2),
     "training": CheckSpec(3),
+    "precision": CheckSpec(2),
     "kernels": CheckSpec(5),
     "bandwidth": CheckSpec(2),
     "int8": CheckSpec(2),
     "steps": CheckSpec(4, ranks=2, shares_gpu=True),
     "resume": CheckSpec(3, ranks=2),
     "sharding": CheckSpec(2, ranks=2, min_gpus=2),
+    "compile": CheckSpec(8),
     "finetune": CheckSpec(6),
 }
 

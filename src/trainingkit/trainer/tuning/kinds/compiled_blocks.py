@@ -74,7 +74,7 @@ class CompiledBlocks:
             if self._first.session.mesh is not None:  # the trial ran on a copy of one block
                 compile_blocks(self._first.model)
             for block in self._blocks:
-                block.settled = True
+                block.in_trial = False
             return COMPILED
         for block in self._blocks:
             block.remove()
@@ -97,9 +97,10 @@ class CompiledBlocks:
     def _run_trial_step(self, *, on: bool) -> Any:
         if on and not self._blocks:
             first = self._first
-            dynamic = first.batch_size_may_change or first.session.mesh is not None
-            compiler = partial(torch.compile, dynamic=dynamic or None)
+            is_padded = isinstance(first.batch, dict) and "attention_mask" in first.batch
+            dynamic = first.batch_size_may_change or is_padded or first.session.mesh is not None
+            compiler = partial(torch.compile, dynamic=dynamic)
             self._blocks = [CompiledForward(block, compiler) for block in first.trial_blocks]
         for block in self._blocks:
-            block.on = on
+            block.on, block.in_trial = on, True
         return self._first.step()
