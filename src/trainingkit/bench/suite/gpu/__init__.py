@@ -40,8 +40,8 @@ class GpuSettings(Settings):
     """The options of `bench gpu`."""
 
     only: tuple[Annotated[str, one_of(CHECKS)], ...] | None = Field(default=None, min_length=1)
-    """Comma-separated checks: devices, training, precision, kernels, bandwidth, int8, steps, resume, sharding,
-    compile, finetune."""
+    """Comma-separated checks: devices, training, precision, kernels, bandwidth, int8, steps, memory, shortage,
+    resume, sharding, compile, finetune."""
     quick: Flag = False
     """Use one codec and tiny tensors. The timings are then meaningless."""
     minutes: float = Field(default=9.0, gt=0, le=24 * 60)

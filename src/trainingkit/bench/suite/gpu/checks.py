@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import signal
 import time
+from collections.abc import Sequence
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -27,6 +28,7 @@ from trainingkit.bench.benchmark import Context
 from trainingkit.bench.loop import StockLoop
 from trainingkit.bench.result import describe_aa
 from trainingkit.bench.suite import codec, finetune
+from trainingkit.bench.suite.gpu.memory_checks import check_memory
 from trainingkit.bench.suite.gpu.report import FULL, INT4, QUICK, CheckResult, Workload, make_check_result
 from trainingkit.cluster.devices import try_device
 from trainingkit.cluster.rank import find_place
@@ -49,6 +51,7 @@ from trainingkit.precision.int8 import FORWARD, InputQuantizer, Int8Copy, unsupp
 from trainingkit.precision.int8_calibration import time_matmul
 from trainingkit.report.rundata import read_run
 from trainingkit.trainer.callbacks.base import Callback, RunContext, StepMetrics
+from trainingkit.trainer.memory.fitting import FIRST_WAIT
 from trainingkit.trainer.trainer import Trainer
 from trainingkit.trainer.tuning.compiling import CompiledForward, missing_compiler
 from trainingkit.tuning import gpu_driver_version
@@ -90,6 +93,8 @@ def run_named_check(name: str, folder: Path, *, quick: bool) -> CheckResult:
         "training": lambda: check_against_cpu(folder),
         "precision": lambda: check_default_precision(folder),
         "compile": lambda: check_compiled_shapes(workload),
+        "memory": check_memory,
+        "shortage": lambda: check_shortage(folder),
         "resume": lambda: check_resume(folder),
         "sharding": lambda: check_sharding(folder),
         "finetune": lambda: compare_with_trl(quick=quick),
@@ -300,6 +305,35 @@ def check_resume(folder: Path) -> CheckResult:
     return compare_losses(f"resumed after step {len(before)}", before + after, expected, 0.0)
 
 
+def check_shortage(folder: Path) -> CheckResult:
+    """Make two allocations fail in the first step. The losses must not change, and micro-batches must grow again."""
+    settings, shortage = (FP32, "batch.global=4", f"run.steps={FIRST_WAIT + 2}"), _Shortage(failures=2)
+    expected = _train(folder / "ample", *settings)[-STEPS:]
+    losses = _train(folder / "short", *settings, callbacks=[shortage])[-STEPS:]
+    compared = compare_losses("after two failed allocations", losses, expected, FP32_TOLERANCE)
+    first, fewest, last = shortage.rows[0], min(shortage.rows), shortage.rows[-1]
+    summary = f"{compared.summary}; micro-batches have {first}, {fewest} and again {last} samples"
+    return make_check_result(compared.status == "passed" and fewest < first == last, summary, **compared.details)
+
+
+class _Shortage(Callback):
+    """Records the samples of each training pass, and allocates more than the GPU has in the first ones."""
+
+    def __init__(self, failures: int) -> None:
+        self.rows: list[int] = []
+        self._failures = failures
+
+    def on_train_start(self, kit: RunContext) -> None:
+        embedding = next(each for each in kit.model.modules() if isinstance(each, torch.nn.Embedding))
+        embedding.register_forward_pre_hook(self._before_pass)
+
+    def _before_pass(self, module: torch.nn.Module, args: tuple[torch.Tensor, ...]) -> None:
+        if module.training:
+            self.rows.append(len(args[0]))
+            if len(self.rows) <= self._failures:
+                args[0].new_empty(2 * total_bytes(args[0].device), dtype=torch.uint8)
+
+
 def compare_with_trl(*, quick: bool) -> CheckResult:
     """Run a short LoRA `bench finetune`, and fail only if the losses differ. Skip if TRL or the model is missing."""
     if quick:
@@ -354,9 +388,11 @@ class _LossRecorder(Callback):
             signal.raise_signal(signal.SIGTERM)
 
 
-def _train(folder: Path, *settings: str, stop_step: int | None = None) -> list[float]:
+def _train(
+    folder: Path, *settings: str, stop_step: int | None = None, callbacks: Sequence[Callback] = ()
+) -> list[float]:
     """Start or resume the run in a folder, and return the losses of the steps that this call took."""
     recorder = _LossRecorder(stop_step)
     overrides = (*SETTINGS, f"workers={find_place().world_size}", *settings)
-    Trainer("default", overrides, run=RunFolder(folder), callbacks=[recorder]).fit()
+    Trainer("default", overrides, run=RunFolder(folder), callbacks=[recorder, *callbacks]).fit()
     return recorder.losses

@@ -42,6 +42,8 @@ CHECKS = {
     "bandwidth": CheckSpec(2),
     "int8": CheckSpec(2),
     "steps": CheckSpec(4, ranks=2, shares_gpu=True),
+    "memory": CheckSpec(2),
+    "shortage": CheckSpec(2),
     "resume": CheckSpec(3, ranks=2),
     "sharding": CheckSpec(2, ranks=2, min_gpus=2),
     "compile": CheckSpec(8),
