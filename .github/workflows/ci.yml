@@ -1,4 +1,4 @@
-# Checked with actionlint, but not yet run on GitHub. CONTRIBUTING.md describes the one variable that it needs.
+# Checked with actionlint, but not yet run on GitHub. It needs no variables or secrets, so it also works for forks.
 name: CI
 
 on:
@@ -46,12 +46,13 @@ jobs:
       PIP_NO_CACHE_DIR: "1"
       TARGET: ${{ matrix.target }}
     steps:
-      - name: Require the CPU build of PyTorch, which the simulated GPU needs
-        if: env.PIP_EXTRA_INDEX_URL == ''
-        run: |
-          echo "::error::Set the repository variable TORCH_CPU_INDEX to the URL of PyTorch's index of CPU wheels."
-          exit 1
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - name: Install the CPU build of PyTorch, which the simulated GPU needs
+        if: env.PIP_EXTRA_INDEX_URL == ''
+        run: |
+          python -m venv .venv
+          pip install uv
+          uv pip install --no-cache --python .venv --torch-backend cpu --constraint constraints.txt torch
       - run: .ci/run ${TARGET:+"$TARGET"}
