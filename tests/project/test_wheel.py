@@ -83,10 +83,21 @@ def test_help_works_from_the_wheel(site: Path, tmp_path: Path) -> None:
     assert all(command in text for command in ("train", "resume", "export"))
 
 
-def test_example_notebook_runs_in_a_kernel_from_the_wheel(site: Path, tmp_path: Path) -> None:
+INVITING_HOST = """
+import trainingkit
+chats = [{"messages": [{"role": "user", "content": f"{n}?"}, {"role": "assistant", "content": "Y"}]} for n in range(20)]
+options = {"hosts": 2, "invite": True, "share_data": True, "listen": "127.0.0.1:0", "detach": True, "folder": "first"}
+INVITE = trainingkit.train("finetune", model=MODEL, data=chats, settings={"run.steps": 2}, **options).invitation
+"""
+
+
+@pytest.mark.parametrize("joins", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_example_notebook_runs_in_a_kernel_from_the_wheel(site: Path, tmp_path: Path, joins: bool) -> None:
     notebook = json.loads((ROOT / "examples/finetune.ipynb").read_bytes())
     (parameters,) = [cell for cell in notebook["cells"] if cell["metadata"].get("tags") == ["parameters"]]
-    parameters["source"].append(f"\nMODEL, STEPS = {str(tiny_chat_model(tmp_path / 'base'))!r}, 3")
+    parameters["source"].append(
+        f"\nMODEL, STEPS = {str(tiny_chat_model(tmp_path / 'base'))!r}, 3" + INVITING_HOST * joins
+    )
     notebook["cells"][-1]["source"].append(f"\nassert trainingkit.__file__.startswith({str(site)!r})")
     (path := tmp_path / "finetune.ipynb").write_text(json.dumps(notebook))
     folders = dict.fromkeys(("JUPYTER_DATA_DIR", "JUPYTER_CONFIG_DIR", "IPYTHONDIR"), str(tmp_path / "jupyter"))
@@ -99,9 +110,11 @@ def test_example_notebook_runs_in_a_kernel_from_the_wheel(site: Path, tmp_path: 
         run.kill()
     assert ended.code == 0, ended.stderr
     outputs = [output for cell in json.loads(path.read_bytes())["cells"] for output in cell.get("outputs", ())]
-    assert "step 3/3" in "".join(line for output in outputs for line in output.get("text", ()))
+    text = "".join(line for output in outputs for line in output.get("text", ()))
+    assert "step 3/3" in text and ("finished in" in text) == joins
+    assert joins or "network wait" not in text
     assert any("<iframe" in "".join(output.get("data", {}).get("text/html", ())) for output in outputs)
-    assert (tmp_path / "my-model/model.safetensors").is_file()
+    assert "model.safetensors" in zipfile.ZipFile(tmp_path / "my-model.zip").namelist()
 
 
 def test_recipes_are_found_from_the_wheel(site: Path, tmp_path: Path) -> None:
