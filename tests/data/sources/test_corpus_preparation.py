@@ -39,7 +39,7 @@ def write(name, lines):
 
 def prepare(path="corpus", **settings):
     """Return the lines that the training and validation tokens decode to, and the warnings."""
-    source = CorpusData(path=path, seq_len=2, **{"vocab_size": 280} | settings)
+    source = CorpusData(path=path, seq_len=2, vocab_size=280, **settings)
     corpus = source.open()
     tokenizer = Tokenizer.from_file(str(source.tokenizer_path() / "tokenizer.json"))
     streams = [vars(split)["stream"] for split in (corpus.train, corpus.validation)]
