@@ -4,7 +4,7 @@ A message consists of an eight-byte header followed by each part's encoded bytes
 
     byte 0      flags: bit 0 is set when the sender's values were not finite
     bytes 1-3   zero
-    bytes 4-7   the sender's weight in the mean, fp32 little-endian. An owner's reply carries 1 if it has left out a
+    bytes 4-7   the sender's weight in the mean, fp32 little-endian. An owner's reply carries 1 if it has skipped a
                 rank of weight zero, and otherwise 0.
 
 Means are computed in fp32 in rank order, so they are bitwise equal on all ranks. A part is encoded for all owners at
@@ -128,8 +128,11 @@ def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *
     finite, factors = read_headers(received)
     sums = [torch.empty(part.shard, dtype=torch.float32, device=part.device) for part in parts]
     mean(parts, received, factors, [[Piece(0, total)] for total in sums], summed_ranks=summed_ranks)
-    left_out = float(0.0 in factors)
-    with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=left_out) as (packed, non_finite):
+    has_skipped = float(0.0 in factors)
+    with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=has_skipped) as (
+        packed,
+        non_finite,
+    ):
         for (part, code), total in zip(_split_by_part(parts, packed), sums, strict=True):
             part.codec.encode_async(total, part.residuals.reply, code[0], part.residuals.reply_next, non_finite)
     return factors

@@ -24,8 +24,8 @@ class OptimizerSection(Section):
     def finetuning_rates(self, pretraining_lr: float, *, lora: bool) -> dict[str, float]:
         """Return the default learning rates for pretrained weights.
 
-        The usual rates suit large published models. A small model was pretrained at a far higher rate and barely
-        changes at those, so the rates are at least a fraction of `pretraining_lr`, which is 0 if it is unknown.
+        The usual rates suit large published models. A small model was pretrained at a far higher rate and would
+        barely change. Each rate is therefore at least a fraction of `pretraining_lr`, which is 0 if it is unknown.
         """
         floor = float(f"{pretraining_lr * (0.3 if lora else 0.1):.2g}")
         return {name: max(rate * (10 if lora else 1), floor) for name, rate in self.FINETUNING_RATES.items()}

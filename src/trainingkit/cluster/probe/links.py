@@ -1,6 +1,6 @@
 """Find the topology of invited hosts, and measure each host's uplink and downlink.
 
-The probe rehearses an exchange, so it takes about a second however many hosts there are:
+All hosts send at once, as in an exchange, so the probe takes about a second however many hosts there are:
 
     round 1   every host sends to two reachable hosts
     round 2   the same connections in the other direction, unless all hosts are reachable
@@ -41,7 +41,7 @@ SAMPLE_BYTES = 192 << 10
 """A rate is taken from at least this many bytes, if they arrive in time."""
 MIN_SAMPLE_S = 1e-3
 ROUND_S, MAX_ROUND_S = 0.2, 2.0
-"""A host sends for the first duration after TCP's slow start, or up to the second if it has no sample yet."""
+"""A host sends for `ROUND_S` after TCP's slow start, or for up to `MAX_ROUND_S` if it has no sample yet."""
 SLOW_START_DELAYS = 16
 CONNECT_S = 3.0
 ACK_BYTES = 4 << 10

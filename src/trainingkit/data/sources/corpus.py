@@ -189,7 +189,7 @@ class CorpusData(HubDatasetSection):
             trained, drawn = self._split(divided)
             spans, held_out = spans + trained, held_out + drawn
         if self.preparation >= 5:
-            spans = _separate(spans, held_out, warnings, may_remove=bool(divided))
+            spans = _remove_copies(spans, held_out, warnings, may_remove=bool(divided))
         return CorpusText(spans, held_out, tuple(notes), tuple(dict.fromkeys(warnings)))
 
     def _find_splits(
@@ -224,7 +224,7 @@ class CorpusData(HubDatasetSection):
         return SOURCES.get("text").example(folder) | {"vocab_size": 260, "seq_len": 16}
 
 
-def _separate(train: list[Span], validation: list[Span], warnings: list[str], *, may_remove: bool) -> list[Span]:
+def _remove_copies(train: list[Span], validation: list[Span], warnings: list[str], *, may_remove: bool) -> list[Span]:
     """Return the training text without copies of the validation text, and add to `warnings`.
 
     The copies stay if the user has chosen both splits, or if they are most of the training text.

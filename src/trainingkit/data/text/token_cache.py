@@ -232,7 +232,7 @@ def _encode_chunks(
 
 
 def locked_entry(spans: Sequence[Span], *settings: object) -> contextlib.AbstractContextManager[Path]:
-    """Lock the cache entry for this text and these settings, and give its path without a suffix."""
+    """Lock the cache entry for this text and these settings, and yield its path without a suffix."""
     return _locked(_digest(_spans_key(spans), *settings))
 
 

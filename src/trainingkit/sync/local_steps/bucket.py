@@ -323,7 +323,7 @@ class ModelBucket:
 
     @property
     def fold_ranks(self) -> int:
-        """The argument of that name for `load_residuals`."""
+        """The number of ranks if the shard owners may have changed, and otherwise 0. See `load_residuals`."""
         first = self._wire and self._wire.communicators[0]
         return first.world_size if first and first.owners else 0
 

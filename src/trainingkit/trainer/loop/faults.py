@@ -54,7 +54,7 @@ JUMP_WINDOW, AUDIT_EVERY, WATCHED_STEPS = 8, 100, 8
 MAX_UNVERIFIED = 5
 """A host is excluded after this many suspect batches in a row that no witness could repeat."""
 MAX_GLITCHES, GLITCH_WINDOW = 3, 200
-"""It is also excluded after this many results within that many steps that neither it nor the witness reproduces."""
+"""A host is also excluded after `MAX_GLITCHES` results in `GLITCH_WINDOW` steps that no repetition reproduces."""
 OUTLIER = "the gradient of one worker is far larger than expected"
 
 
@@ -234,7 +234,7 @@ class FaultGuard(StepGuard):
             return None
         witness = max(clean, key=lambda each: reports[each].weight)  # It probably has the most memory.
         batches = [each.batch for each in attempt.micro_batches] if rank == suspect else []
-        own = [_describe(batch) for batch in batches], list(attempt.denominators)
+        own = [_batch_layout(batch) for batch in batches], list(attempt.denominators)
         layouts, denominators = self._collectives.gather(own, doing="comparing gradients")[suspect]
         if not layouts or not all(layouts):
             return None
@@ -249,7 +249,7 @@ class FaultGuard(StepGuard):
         if rank in (suspect, witness):
             inputs = [MicroBatch(loss_fn, *each) for each in zip(batches, denominators, strict=True)]
             in_fp32 = self._state.compute.uses_low_precision and reports[suspect].norm == math.inf
-            with _set_aside_step(self._state, self._sync):
+            with _preserved_step(self._state, self._sync):
                 norm = OutOfMemoryCatcher(self._session.device, lambda: True).run(self._repeat, inputs, in_fp32)
         norms = self._collectives.gather(norm, doing="comparing gradients")
         own_norm, other_norm = norms[suspect], norms[witness]
@@ -308,7 +308,7 @@ class _Repetition(NamedTuple):
     witness: float
 
 
-def _describe(batch: object) -> list[tuple[str, str, list[int]]] | None:
+def _batch_layout(batch: object) -> list[tuple[str, str, list[int]]] | None:
     """Return the name, dtype and shape of each tensor in a batch, or None if it holds anything else."""
     if not (isinstance(batch, dict) and all(isinstance(each, torch.Tensor) for each in batch.values())):
         return None
@@ -316,8 +316,8 @@ def _describe(batch: object) -> list[tuple[str, str, list[int]]] | None:
 
 
 @contextlib.contextmanager
-def _set_aside_step(state: TrainState, sync: Sync) -> Iterator[None]:
-    """Provide the weights and the seed that all ranks share, and afterwards restore the step in progress."""
+def _preserved_step(state: TrainState, sync: Sync) -> Iterator[None]:
+    """Switch to the weights and the seed that all ranks share, and afterward restore the step in progress."""
     gradients = {each: each.grad for each in state.model.parameters()}
     batch_norms = (each for each in state.model.modules() if hasattr(each, "running_mean"))
     buffers = [(buffer, buffer.clone()) for each in batch_norms for buffer in each.buffers(recurse=False)]

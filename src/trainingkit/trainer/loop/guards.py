@@ -90,7 +90,8 @@ class StepGuard:
     """Checks a step before its update.
 
     All ranks must reach the same verdict, so a guard decides on reduced values only. It may run collectives, except
-    in a local step, where the verdict applies to this rank alone and must be `Commit` or `Skip`.
+    in a local step, where the verdict applies to this rank alone and must be `Commit` or `Skip`. Only `FaultGuard`
+    communicates in local steps, and only in those that all ranks have agreed on.
     """
 
     def check(self, attempt: Attempt, verdict: Verdict) -> Verdict:

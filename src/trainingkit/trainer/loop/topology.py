@@ -29,7 +29,7 @@ PROBE_BYTES_PER_PARAMETER = 0.5
 
 def may_choose_owners(config: KitConfig) -> bool:
     """Return whether only some hosts may own shards of the exchange."""
-    return config.sync.owners == "auto" and not _setting_against_owners(config)
+    return config.sync.owners == "auto" and not _equal_shards_setting(config)
 
 
 def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -> Topology | None:
@@ -41,7 +41,7 @@ def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -
     was_measured = bool(state.link_rates)
     with detect_lost_peers():
         topology, state.link_rates = find_topology(group, agent, state.link_rates, transfer_bytes=size)
-    setting = state.config.sync.owners == "auto" and _setting_against_owners(state.config)
+    setting = state.config.sync.owners == "auto" and _equal_shards_setting(state.config)
     if setting and state.link_rates and not was_measured and plan_exchange(topology).has_few_owners:
         events.defer("sync", f"Because {setting} is set, every host sums a shard, which is slower on these links.")
     return topology
@@ -80,7 +80,7 @@ def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traff
     )
 
 
-def _setting_against_owners(config: KitConfig) -> str:
+def _equal_shards_setting(config: KitConfig) -> str:
     """Name a setting that needs equal shards, or return "". The journal stores one shard's message on each rank."""
     if config.journal.steps != JOURNAL_OFF:
         return "journal.steps"

@@ -40,7 +40,7 @@ class UsageReporter:
         TALLY.reset(is_counting=not self._lines)
 
     def after_step(self, *, is_ordinary: bool) -> None:
-        """Report what the step has used, if that is news."""
+        """Report what the step has used, unless that has been reported already."""
         state, TALLY.is_counting = self._state, False
         if not self._lines:
             is_last = state.all_done or state.stopped is not None or state.finished_early
@@ -73,25 +73,25 @@ class UsageReporter:
             "Device": self._device,
             "Precision": self._state.compute.describe(),
             speedups.PACKING: self._describe_packing(),
-            speedups.VARLEN_ATTENTION: self._state_of(speedups.VARLEN_ATTENTION),
-            speedups.FUSED_KERNELS: fused or self._state_of(speedups.FUSED_KERNELS),
+            speedups.VARLEN_ATTENTION: self._status_of(speedups.VARLEN_ATTENTION),
+            speedups.FUSED_KERNELS: fused or self._status_of(speedups.FUSED_KERNELS),
             "Not fused": _list_by_reason({name: reasons[name] for name in FUSIONS if name in reasons}),
-            speedups.CHUNKED_LOSS: self._state_of(speedups.CHUNKED_LOSS)
+            speedups.CHUNKED_LOSS: self._status_of(speedups.CHUNKED_LOSS)
             + ", fused with its gradient" * (speedups.FUSED_LOSS in used),
-            speedups.COMPILE: self._state_of(speedups.COMPILE),
-            speedups.INT8: self._state_of(speedups.INT8),
+            speedups.COMPILE: self._status_of(speedups.COMPILE),
+            speedups.INT8: self._status_of(speedups.INT8),
         }
         return {name: text for name, text in lines.items() if text}
 
     def _describe_packing(self) -> str:
-        state = self._state_of(speedups.PACKING)
+        state = self._status_of(speedups.PACKING)
         if speedups.PACKING in self._used:
             return f"{state}. Samples are packed without padding"
         if speedups.SORTING in self._used:
             return f"{state or 'off'}. Samples are sorted by length instead"
         return state or "idle. Samples are packed only if a batch has padding"
 
-    def _state_of(self, name: str) -> str:
+    def _status_of(self, name: str) -> str:
         """Return whether a speed-up is on, or "" if it does not apply to this rank's model."""
         if name in self._used:
             return f"partly, because {self._missed[name]}" if name in self._missed else "on"

@@ -327,7 +327,7 @@ class Download:
 def choose_donors(members: Sequence[Member], own: Member) -> list[Member]:
     """Return a member on this worker's host if there is one, and otherwise one member each of several hosts.
 
-    If the hub of a tunnel is a member, the hosts behind it are left out, because their parts would cross its link too.
+    If the hub of a tunnel is a member, the hosts behind it are skipped, because their parts would cross its link too.
     """
     by_host = {member.host_id: member for member in members}
     if own.host_id in by_host:

@@ -25,13 +25,13 @@ from trainingkit.core.units import format_plural, format_rate
 
 MAX_SLOWDOWN = 1.05
 FIRST_REVIEW, LAST_TRIAL_REVIEW = 16, 64
-"""Reviews are at doubling numbers of steps after a change. Newly joined hosts are on trial until the second one."""
+"""The steps after a change at which reviews begin, and at which new hosts are accepted. The intervals double."""
 REVIEW_EVERY = 256
 MIN_TIMED_STEPS, MAX_TIMED_STEPS = 3, 32
 ERROR_MARGIN = 2.0
 """A slowdown counts only beyond this many standard errors of both measurements."""
 IDLE_SHARE, IDLE_RECALL = 0.8, 1.1
-"""A host without samples in this share of the steps is idle. It is recalled if the run slows down by that factor."""
+"""A host is idle if it has no samples in `IDLE_SHARE` of the steps. A slowdown by `IDLE_RECALL` can recall it."""
 LINK_MARGIN = 1.5
 """A joiner's probe competes with training, so its link must be too slow by this factor."""
 SLOW_LINK_SHARE = 0.5

@@ -24,7 +24,7 @@ from trainingkit.trainer.membership.leaving import find_routes
 from trainingkit.trainer.membership.spares import Load, Pace, SpareChoice, WorkerReport
 
 INT4_BYTES = 0.54
-"""The bytes per value of int4 with its scales, the strongest compression that "auto" may need for a joiner's sake."""
+"""The bytes per value of int4 with its scales. A joiner's link must not force "auto" to compress further."""
 SEQUEL = "It waits, takes over if it is needed after another worker is lost, and gets the result at the end."
 
 
@@ -54,7 +54,7 @@ class Standby:
             return None
         loop, members = self._loop, self._membership.roster.members
         self._was_recalled = False
-        self._attend_to_spares()
+        self._announce_and_recall()
         choice, steps = spares.find_surplus(len(members), self._max_workers), loop.state.step - loop.state.start_step
         if choice is None and self._judges_speed and spares.is_review_due(steps) and len(host_names(members)) > 1:
             rows = loop.runtime.collectives.gather(self._report(), doing="comparing the hosts")
@@ -77,9 +77,9 @@ class Standby:
         self._pace_before, self._is_new = None, False
 
     def describe_need(self) -> list[Any] | None:
-        """Return the bytes per second that "auto" needs of a joiner's link, and the pace. It is None without joiners.
+        """Return the bytes per second that "auto" needs of a joiner's link, and the run's pace.
 
-        A first joiner is not checked either, because the run has not chosen a compression level yet.
+        The result is None if no worker is joining. It is also None on a single host, which has no compression level.
         """
         if not (self._judges_speed and self._membership.list_outsiders()[1]):
             return None
@@ -141,7 +141,7 @@ class Standby:
         self._membership.start_over()
         self._membership.stand_by(self.spare)
 
-    def _attend_to_spares(self) -> None:
+    def _announce_and_recall(self) -> None:
         """Announce the workers that became spares before admission. On the first member, also recall spares."""
         waiting, joining = self._membership.list_outsiders()
         for member, spare in () if joining else waiting.items():  # Other workers of their hosts may yet be admitted.

@@ -154,7 +154,7 @@ class GradientClock:
     All ranks leave an all-reduce together, so only the time at which they enter it reveals a straggler.
 
     Args:
-        on_gradient: Called with each parameter that has got a gradient. If it raises, the backward pass ends.
+        on_gradient: Called with each parameter whose gradient is ready. If it raises, the backward pass ends.
     """
 
     def __init__(
