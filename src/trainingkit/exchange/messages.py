@@ -128,11 +128,8 @@ def reduce(parts: Sequence[Part], received: torch.Tensor, reply: torch.Tensor, *
     finite, factors = read_headers(received)
     sums = [torch.empty(part.shard, dtype=torch.float32, device=part.device) for part in parts]
     mean(parts, received, factors, [[Piece(0, total)] for total in sums], summed_ranks=summed_ranks)
-    has_skipped = float(0.0 in factors)
-    with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=has_skipped) as (
-        packed,
-        non_finite,
-    ):
+    skipped = float(0.0 in factors)
+    with _device_buffer(reply.unsqueeze(0), device_of(parts), finite=finite, weight=skipped) as (packed, non_finite):
         for (part, code), total in zip(_split_by_part(parts, packed), sums, strict=True):
             part.codec.encode_async(total, part.residuals.reply, code[0], part.residuals.reply_next, non_finite)
     return factors
