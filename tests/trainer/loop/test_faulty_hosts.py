@@ -71,8 +71,9 @@ def train(context: Context, folder: str, codec: str, case: dict[str, Any]) -> di
     info = None if case.get("is_script") else DataInfo("points", "custom", "0", "not stated", 100, 0)
     optimizer, error = torch.optim.SGD(model.parameters(), lr=LR), ""
     with contextlib.closing(membership):
+        kit = Kit(dataclasses.replace(session, membership=membership), model, optimizer, settings, data=info)
         try:
-            with Kit(dataclasses.replace(session, membership=membership), model, optimizer, settings, data=info) as kit:
+            with kit:
                 for step in range(STEPS):
                     factor = case.get("factors", {}).get(step, 1.0) if is_affected else 1.0
                     kit.step(counted_loss, make_batch(step, rank, case.get("sizes", [8] * 3)[rank], factor))

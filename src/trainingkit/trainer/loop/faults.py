@@ -240,7 +240,7 @@ class FaultGuard(StepGuard):
             return None
         if rank == witness:
             batches = [
-                {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, dtype, shape in layout}
+                {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, dtype, shape in layout or ()}
                 for layout in layouts
             ]
         tensors = [tensor.cpu() for batch in batches for tensor in batch.values()]
