@@ -1,7 +1,8 @@
 """Exchange statuses between the launchers of an open run, and copy the result once the run has finished.
 
 Each launcher announces a `JoinServer` for as long as it runs. Its offer identifies the run, and names a second port
-that answers every connection with one short line of JSON. Hosts that train together do not ask each other.
+that answers every connection with one short line of JSON. Hosts that train together do not ask each other, and a
+host with workers asks only a few of the others at a time, so that these messages grow linearly with the hosts.
 """
 
 from __future__ import annotations
@@ -9,19 +10,20 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import itertools
 import re
 import shutil
 import socket
 import sys
 import tempfile
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
-from trainingkit.cluster.membership.states import HostStatus
+from trainingkit.cluster.membership.states import HostStatus, State
 from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.background import in_background
@@ -42,6 +44,8 @@ from trainingkit.trainer.setup.open_data import PREPROCESSING_FOLDER
 ANSWER_S = 10.0
 PROGRESS_S = 15.0
 MAX_REPLY_BYTES = 1 << 20
+MAX_ALWAYS_ASKED = 3
+"""Up to this many other hosts are all asked in every poll."""
 _RECORDS = ("metrics", "decisions.jsonl", "history.json", "skips.json", BRANCHES_FILE, PREPROCESSING_FOLDER)
 _SNAPSHOT = re.compile(r"snapshots/step-[0-9]{1,18}")
 
@@ -54,6 +58,24 @@ class Reply(NamedTuple):
 
 
 _REPLY = TypeAdapter(Reply)
+
+
+def choose_hosts_to_ask(lobbies: Sequence[Address], last: Mapping[Address, HostStatus], turn: int) -> list[Address]:
+    """Return one host of each branch that is training or has ended, and one of the others, which take turns.
+
+    Args:
+        last: The status that each host reported when it was last asked.
+        turn: The number of this poll.
+    """
+    if len(lobbies) <= MAX_ALWAYS_ASKED:
+        return list(lobbies)
+    by_branch: dict[str, Address] = {}
+    for lobby in (each for each in lobbies if each in last):
+        if last[lobby].state.is_member or last[lobby].state in (State.STOPPED, State.FINISHED):
+            by_branch.setdefault(last[lobby].branch, lobby)
+    speakers = list(by_branch.values())[:MAX_ALWAYS_ASKED]
+    others = [each for each in lobbies if each not in speakers]
+    return [*speakers, others[turn % len(others)]]
 
 
 class Peers:
@@ -71,17 +93,26 @@ class Peers:
         self._offer = offer
         self._result: DataServer | None = None
         self._status_ports: dict[Address, int] = {}
+        self._last: dict[Address, HostStatus] = {}
+        self._turns = itertools.count()
         self._status_server = ThreadedServer(listen(Address(access.ip, 0)), self._answer, name="trainingkit-status")
         table = dataclasses.asdict(dataclasses.replace(offer, status_port=self._status_server.address.port))
         self._join_server = JoinServer(Address(access.ip, 0), lambda _ip: table, lambda _ip: None)
         access.announce(self._join_server.address.port)
 
-    def ask(self, *, except_ips: Collection[str] = ()) -> list[Reply]:
-        """Return the replies of the reachable hosts that have the same run, with the same settings and inputs."""
+    def ask(self, *, except_ips: Collection[str] = (), only_some: bool = False) -> list[Reply]:
+        """Return the replies of the reachable hosts that have the same run, with the same settings and inputs.
+
+        Args:
+            only_some: Ask only those of `choose_hosts_to_ask`, because this poll is repeated all through the run.
+        """
         lobbies = [each for each in self._access.reachable_hosts() if each.host not in except_ips]
-        requests = [functools.partial(self._request_status, each) for each in lobbies if each.port]
-        asked = [in_background(request, name="status") for request in requests]
-        replies = [reply for each in asked if (reply := each.result())]
+        chosen = [each for each in lobbies if each.port]
+        chosen = choose_hosts_to_ask(chosen, self._last, next(self._turns)) if only_some else chosen
+        asked = {each: in_background(functools.partial(self._request_status, each), name="status") for each in chosen}
+        answers = {lobby: reply for lobby, each in asked.items() if (reply := each.result())}
+        unasked = {lobby: self._last[lobby] for lobby in lobbies if lobby in self._last and lobby not in asked}
+        self._last, replies = unasked | {lobby: each.status for lobby, each in answers.items()}, list(answers.values())
         self.unknown = sum(self._status_ports.get(each) != 0 for each in lobbies) - len(replies)
         return replies
 

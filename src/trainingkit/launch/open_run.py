@@ -174,7 +174,7 @@ class OpenRun:
 
     def _compare_branches(self, read_workers: ReadStatuses) -> Interruption | None:
         """Publish the status of this host's workers, and return an interruption if they must end."""
-        others = self._poll_peers(except_ips=[member.host for member in self._peers.status.members])
+        others = self._poll_peers(except_ips=[member.host for member in self._peers.status.members], only_some=True)
         workers = read_workers()
         if members := [each for each in workers if each.state.is_member]:
             self._peers.status = replace(max(members, key=lambda each: each.progress), host_id=self._host_id)
@@ -241,9 +241,10 @@ class OpenRun:
                 return
             time.sleep(POLL_S)
 
-    def _poll_peers(self, *, except_ips: Sequence[str] = ()) -> list[HostStatus]:
+    def _poll_peers(self, *, except_ips: Sequence[str] = (), only_some: bool = False) -> list[HostStatus]:
         """Return the statuses of the other hosts that this one may act on."""
-        self._replies = {each.status.host_id: each for each in self._peers.ask(except_ips=except_ips)}
+        replies = self._peers.ask(except_ips=except_ips, only_some=only_some)
+        self._replies = {each.status.host_id: each for each in replies}
         now = time.monotonic()
         others = [each for each, _ in self._replies.values() if now > self._avoided_until.get(_goal(each), 0.0)]
         if self._owns_folder or self._peers.status.state.is_member:

@@ -70,6 +70,8 @@ MAX_READY_REQUESTS = 30
 """After this many further requests and `MAX_WAIT_S` it stops following, because the run may have no free place."""
 MIN_PROBED_STATE_BYTES = 16 << 20
 """A smaller state is downloaded whatever the link's rate."""
+MIN_COMPARED_STATE_BYTES = 2 << 20
+"""For a smaller state, the probes would be too short to compare the donors."""
 FIRST_PROBE_BYTES, PROBE_S = 256 << 10, 1.0
 """Probes grow until one takes this much longer than an empty one, or their budget is spent."""
 PROBE_SHARE = 1 / 8
@@ -171,18 +173,19 @@ class Download:
     def can_catch_up(self, state_bytes: int, *, needs_rate: bool, copies_state: bool) -> bool:
         """Return whether the link is fast enough to replay the steps that the run takes during a download.
 
-        With a large state, this also releases the donors that are much slower than the others.
+        This also releases the donors that are much slower than the others.
 
         Args:
             needs_rate: Whether `bytes_per_s` is needed, for both directions.
             copies_state: Whether `update` will download the whole state, which measures the link too.
         """
         is_large, budget_bytes = state_bytes >= MIN_PROBED_STATE_BYTES, int(PROBE_SHARE * state_bytes)
-        donors = self._connections if is_large else self._connections[:1]
-        each_bytes = budget_bytes // len(donors) if is_large or (needs_rate and not copies_state) else 0
+        chooses_donors = is_large or (len(self._connections) > 1 and state_bytes >= MIN_COMPARED_STATE_BYTES)
+        donors = self._connections if chooses_donors else self._connections[:1]
+        each_bytes = budget_bytes // len(donors) if chooses_donors or (needs_rate and not copies_state) else 0
         self._start(donors, lambda each, _: each.measure(DONOR, each_bytes))
         rates, replies = zip(*self._collect(), strict=True)
-        if is_large:
+        if chooses_donors:
             self._keep([rate >= MIN_DONOR_RATE_SHARE * max(rates) for rate in rates])
         self._download_rate, self._round_trip_s = sum(rates), max(reply["round_trip_s"] for reply in replies)
         if needs_rate:
