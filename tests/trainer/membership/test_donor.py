@@ -99,7 +99,7 @@ def test_probes_take_a_small_share_of_the_state_and_none_if_unused(
     incoming = download.Download(membership, members, timeout_s=60)
     monkeypatch.setattr(incoming, "_keep", lambda _flags: None)  # the rates of these replies are arbitrary
     assert incoming.can_catch_up(state_bytes, needs_rate=needs_rate, copies_state=copies_state)
-    is_used = state_bytes > 16 << 20 or (needs_rate and not copies_state)
+    is_used = state_bytes > (2 << 20 if donors > 1 else 16 << 20) or (needs_rate and not copies_state)
     assert sum(received) <= 0.13 * state_bytes
     assert (sum(received) > 0) == (incoming.bytes_per_s > 0) == is_used
 
