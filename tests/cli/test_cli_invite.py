@@ -1,6 +1,7 @@
 """Invited runs as real processes on loopback. Each host has its own folder and cache."""
 
 import contextlib
+import json
 import random
 import re
 import signal
@@ -11,6 +12,7 @@ import psutil
 import pytest
 from cli_runs import losses, saved_step
 
+from ranks import until
 from ranks.cli import orphans
 from support.elastic_runs import ENDLESS, Hosts, check_each_sample_once, settings
 from support.ports import reserve_port
@@ -338,3 +340,29 @@ def test_doctor_checks_the_hosts_through_the_tunnel(hosts):
     hosts.finish(0, 0, 1)
     assert all("2 of 2 connections" in command.stdout() for command in hosts.commands.values())
     check_printed_output(hosts, text)
+
+
+@pytest.mark.long
+def test_four_hosts_train_through_a_root_survive_a_loss_and_appear_in_status(hosts, command):
+    recipe = settings(*ENDLESS, "balance=auto", "batch.global=8")
+    hosts.start(0, "train", "job.toml", *recipe, "--hosts", "4", "--invite", "--listen", "127.0.0.1:0")
+    text = hosts.expect(0, JOIN_LINE)[1]
+    for host in (1, 2, 3):
+        hosts.start(host, "join", text, "--allow-code")
+
+    def shares(count):
+        def read():
+            (status,) = json.loads(command("status", "--json", str(hosts.run(1).root)).stdout)
+            return len(status["host_shares"]) == count and status["diagnosis"] and status["host_shares"]
+
+        hosts.expect_steps(1)
+        return until(read, deadline_s=120, what=f"the shares of {count} hosts", every_s=0.5)
+
+    found = shares(4)
+    assert [each["role"] for each in found] == ["hub", "member", "member", "member"]
+    assert sum(each["share"] for each in found) == pytest.approx(1.0)
+    hosts.commands[2].kill()
+    hosts.expect(1, "3 workers continue")
+    assert sum(each["share"] for each in shares(3)) == pytest.approx(1.0)
+    hosts.run(0).stop.touch()
+    hosts.finish(75, 0, 1, 3)

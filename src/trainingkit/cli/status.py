@@ -45,7 +45,8 @@ def status(
     Parameters
     ----------
     run
-        A run folder, or its name. Shows only this run, with its log and the next command.
+        A run folder, or its name. Shows only this run, with its log, the next command, and the role and share of
+        each invited host.
     as_json
         Print a JSON list with one object per run.
     show_all
@@ -61,7 +62,8 @@ def status(
     elif not statuses:
         print_line("No runs were found on this machine. Start one with: trainingkit train quickstart")
     else:
-        print_text("\n".join([*_table(statuses), *(_details(runs[0], statuses[0]) if run else ())]))
+        details = [*_details(runs[0], statuses[0]), *_hosts(statuses[0])] if run else []
+        print_text("\n".join([*_table(statuses, summarize=run is None), *details]))
         if runs[limit:]:
             print_line(f"Add --all for {format_plural(len(runs) - limit, 'older run')}.")
 
@@ -75,15 +77,29 @@ def _find_run(path: Path) -> RunFolder:
     return named[0] if named else run_folder(path)
 
 
-def _table(statuses: list[RunStatus]) -> list[str]:
-    """Return aligned rows. Nothing is wrapped, so that a folder can be copied."""
-    rows = [COLUMNS, *map(_cells, statuses)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for row, message in zip(rows, ["", *(each.message for each in statuses)], strict=True):
-        lines.append("  ".join(map(str.ljust, row, widths)).rstrip())
-        lines += [f"  {message}"] if message else []
+def _table(statuses: list[RunStatus], *, summarize: bool) -> list[str]:
+    """Return aligned rows. Nothing is wrapped, so that a folder can be copied. `summarize` adds limits."""
+    header, *rows = _align([COLUMNS, *map(_cells, statuses)])
+    lines = [header]
+    for row, each in zip(rows, statuses, strict=True):
+        notes = (each.message, each.diagnosis.reason if each.diagnosis and each.is_active and summarize else "")
+        lines += [row, *(f"  {note}" for note in notes if note)]
     return lines
+
+
+def _align(rows: list[tuple[str, ...]]) -> list[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+def _hosts(status: RunStatus) -> list[str]:
+    from trainingkit.cluster.channel import printable
+    from trainingkit.report import hosts
+
+    if not status.host_shares:
+        return []
+    rows = _align([tuple(map(str.upper, hosts.COLUMNS)), *(each.cells() for each in status.host_shares)])
+    return list(map(printable, ["", *rows, "", *hosts.explain_hosts(status.host_shares, status.diagnosis)]))
 
 
 def _cells(status: RunStatus) -> tuple[str, ...]:

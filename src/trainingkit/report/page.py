@@ -19,7 +19,7 @@ from trainingkit.core import timeline
 from trainingkit.core.errors import RunFolderError, TrainingKitError
 from trainingkit.core.files import short_path, write_atomic
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.report import figures, sentences, steptable, summary, tables
+from trainingkit.report import figures, hosts, sentences, steptable, summary, tables
 from trainingkit.report.cards import cost_card, headline_cards, state_card
 from trainingkit.report.figures import Figure
 from trainingkit.report.rundata import RunData, read_run
@@ -77,6 +77,7 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
     start = run.last_start
     end = summary.ending(run)
     cards = headline_cards(run, table, comparison)
+    shares, diagnosis = hosts.describe_hosts(run)
     if live:
         cards.append(state_card(run, table))
     if price_per_hour is not None:
@@ -92,6 +93,8 @@ def render(run: RunData, *, price_per_hour: float | None = None, live: bool = Fa
         started=sentences.format_timestamp(run.starts[0].time_s) if run.starts else "",
         made=sentences.format_timestamp(time.time()),
         cards=cards,
+        hosts=tables.Table("Hosts", hosts.COLUMNS, tuple(each.cells() for each in shares)),
+        hosts_sentences=hosts.explain_hosts(shares, diagnosis),
         answers=run.answers,
         sections=group_plots(plots),
         bytes_sentence=_bytes_sentence(run, table),

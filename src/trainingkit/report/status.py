@@ -13,6 +13,8 @@ from typing import Literal
 from trainingkit.core import outcome, run_index
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report import steptable
+from trainingkit.report.diagnosis import Diagnosis
+from trainingkit.report.hosts import HostShare, describe_hosts
 from trainingkit.report.rundata import RunData, read_run
 
 State = Literal["starting", "training", "waiting", "finishing", "finished", "stopped", "failed", "interrupted"]
@@ -38,6 +40,8 @@ class RunStatus:
         updated_s: The Unix time of the last step, or of the launch.
         pid: The process ID of the running command.
         uses: The device, the precision and the state of each speed-up, as observed in training.
+        host_shares: In an invited run, each host's role, share of the samples and link.
+        diagnosis: What limits an invited run, and the change that would help most.
     """
 
     folder: Path | None
@@ -53,6 +57,8 @@ class RunStatus:
     updated_s: float | None = None
     pid: int | None = None
     uses: dict[str, str] = field(default_factory=dict, hash=False)
+    host_shares: tuple[HostShare, ...] = ()
+    diagnosis: Diagnosis | None = None
 
     @property
     def is_active(self) -> bool:
@@ -89,6 +95,7 @@ def read_status(run: RunFolder) -> RunStatus:
         step_s = (times[-1] - times[0]) / (len(times) - 1) if len(times) > 1 else recent[-1]
         left_s = max(0.0, float(step_s)) * (total - step) if total else None
     names = {each.host for each in data.starts if start and each.attempt == start.attempt}
+    shares, diagnosis = describe_hosts(data)
     return RunStatus(
         folder=run.root,
         state=state,
@@ -103,6 +110,8 @@ def read_status(run: RunFolder) -> RunStatus:
         updated_s=max(stepped_s, launched_s) or None,
         pid=pid if is_active else None,
         uses=data.uses,
+        host_shares=tuple(shares),
+        diagnosis=diagnosis,
     )
 
 

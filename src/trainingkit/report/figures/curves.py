@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.core.records import EventRecord
+from trainingkit.core.records import HOSTS_EVENT, EventRecord
 from trainingkit.report import steptable
 from trainingkit.report.figures import style
 from trainingkit.report.figures.style import Figure, axes, label, numbers
@@ -128,6 +128,7 @@ class Mark:
 
 def event_marks(table: StepTable, events: Sequence[EventRecord]) -> list[Mark]:
     """Return marks for events, for skipped steps without an event, and for steps with a NaN or Inf loss."""
+    events = [e for e in events if e.event != HOSTS_EVENT]
     shown = [e for e in events if e.step > 0 or str(e.event) in _STYLES]  # Notices of the setup are only listed.
     marks = [
         Mark(str(e.event), e.step, elapsed_after(table, e.step), f"step {e.step}: {e.event}. {e.text}") for e in shown

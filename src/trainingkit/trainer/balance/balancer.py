@@ -178,6 +178,12 @@ class Balancer:
         before, after = (len(self._own_values) * ranks for ranks in (self._rank, self._ranks - self._rank - 1))
         return [0.0] * before + self._own_values + [0.0] * after
 
+    def work_by_rank(self, agreed: Sequence[float]) -> list[tuple[float, float, float]]:
+        """Return each rank's batch size, its seconds, and the fixed seconds, from the summed `control_values`."""
+        width, end = len(self._own_values), 1 + len(SCALING_PHASES)
+        rows = [agreed[rank * width : (rank + 1) * width] for rank in range(self._ranks)]
+        return [(row[0], sum(row[1:end]), row[end]) for row in rows]
+
     def _broadcast_speeds(
         self, speeds: Sequence[Speed] | None, values: Sequence[float], group: dist.ProcessGroup | None
     ) -> tuple[tuple[Speed, ...] | None, list[float]]:

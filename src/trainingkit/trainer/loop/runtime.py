@@ -26,6 +26,7 @@ from trainingkit.trainer.checkpoint.saving import SaveCoordinator
 from trainingkit.trainer.loop.build import make_replica_sync
 from trainingkit.trainer.loop.faults import FaultGuard
 from trainingkit.trainer.loop.guards import make_guards
+from trainingkit.trainer.loop.host_summary import HostSummary
 from trainingkit.trainer.loop.late_update import LateUpdate
 from trainingkit.trainer.loop.step import StepEngine
 from trainingkit.trainer.loop.topology import agree_on_topology, describe_traffic
@@ -92,6 +93,7 @@ class Runtime:
         self.collectives = Collectives(lambda: session.control_group)
         islands, link = (handover.islands, handover.link) if handover else (None, None)
         self.topology = agree_on_topology(state, session, events)
+        self.host_summary = None if self.topology is None else HostSummary(state, events, session.world_size)
         self.sync, buffer_group = make_replica_sync(state, session, islands=islands, link=link, topology=self.topology)
         owners = self.sync.describe().get("owners")
         state.owned_share = (session.rank in owners) / len(owners) if owners else None

@@ -1,0 +1,106 @@
+"""Describe each invited host's role, share and link from a run's events, for `status` and the report."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from trainingkit.core.exchange_plan import Traffic
+from trainingkit.core.records import HOSTS_EVENT
+from trainingkit.core.units import format_rate
+from trainingkit.report.diagnosis import Diagnosis, RankWork, diagnose
+from trainingkit.report.rundata import RunData
+from trainingkit.report.slow_machine import RECENT_STEPS
+from trainingkit.trainer.balance.batch_split import SCALING_PHASES
+
+COLUMNS = ("host", "role", "samples", "up", "down")
+
+
+@dataclass(frozen=True)
+class HostShare:
+    """What one machine contributes. A value that is not known is None.
+
+    Attributes:
+        role: "hub", "owner" (of shards of the exchange), "hub, owner", "member", "spare" or "excluded".
+        share: Its fraction of a step's samples.
+        upload, download: The measured bytes per second of its link, which are lower bounds.
+        reason: Why it is a spare or excluded.
+    """
+
+    name: str
+    role: str
+    share: float | None = None
+    upload: float | None = None
+    download: float | None = None
+    reason: str = ""
+
+    def cells(self) -> tuple[str, ...]:
+        """Return its row under `COLUMNS`."""
+        rates = (format_rate(rate) if rate else "-" for rate in (self.upload, self.download))
+        return self.name, self.role, "-" if self.share is None else f"{self.share:.0%}", *rates
+
+
+def describe_hosts(run: RunData) -> tuple[list[HostShare], Diagnosis | None]:
+    """Return the hosts of the latest attempt, followed by spares and excluded hosts, and what limits the run."""
+    start, outsiders = run.last_start, _outsiders(run)
+    if start is None:
+        return [], None
+    for event in reversed(run.events):
+        if event.event == HOSTS_EVENT and event.attempt == start.attempt:
+            with contextlib.suppress(LookupError, TypeError, ValueError, ArithmeticError):  # a damaged record
+                members, diagnosis = _describe_members(run, event.detail)
+                return [*members, *outsiders], diagnosis
+    alone = [HostShare(str(start.host), "member", 1.0)] if outsiders and start.world_size == 1 else []
+    return [*alone, *outsiders], None
+
+
+def explain_hosts(hosts: Sequence[HostShare], diagnosis: Diagnosis | None) -> list[str]:
+    """Return the sentences that follow the table of hosts."""
+    states = {"spare": "a spare", "excluded": "excluded"}
+    reasons = [f"{host.name} is {states[host.role]}, because {host.reason}." for host in hosts if host.reason]
+    return [*reasons, diagnosis.reason, diagnosis.advice] if diagnosis else reasons
+
+
+def _describe_members(run: RunData, detail: dict[str, Any]) -> tuple[list[HostShare], Diagnosis | None]:
+    traffic, is_balanced = Traffic.from_table(detail["traffic"]), bool(detail["work"])
+    topology = traffic.plan.topology
+    work = [RankWork(*each) for each in detail["work"]] or _recorded_work(run, topology.ranks)
+    total, hosts = sum(each.samples for each in work), []
+    for index, host in enumerate(topology.hosts):
+        roles = ["hub"] * (index == topology.hub) + ["owner"] * bool(set(host.ranks) & set(traffic.plan.owners))
+        share = sum(work[rank].samples for rank in host.ranks) / total if total else None
+        hosts.append(HostShare(host.name, ", ".join(roles) or "member", share, host.upload, host.download))
+    if not (total and detail["samples"]):  # A script does not tell its batch size.
+        return hosts, None
+    work = [each._replace(samples=detail["samples"] * each.samples / total) for each in work]
+    return hosts, diagnose(traffic, work, detail["step_s"], is_balanced=is_balanced)
+
+
+def _recorded_work(run: RunData, ranks: int) -> list[RankWork]:
+    """Return each rank's work in tokens from its step records, or nothing while those of a rank are missing."""
+    attempt, rows = run.starts[-1].attempt, []
+    for rank in run.ranks[:ranks]:
+        if steps := [step for step in rank.steps[-RECENT_STEPS:] if step.attempt == attempt][1:]:
+            compute_s = statistics.fmean(sum(step.phases.get(name, 0.0) for name in SCALING_PHASES) for step in steps)
+            waits_s = statistics.fmean(step.phases.get("stall", 0.0) + step.phases.get("wire", 0.0) for step in steps)
+            fixed_s = statistics.fmean(step.step_s for step in steps) - compute_s - waits_s
+            rows.append(RankWork(statistics.fmean(step.tokens for step in steps), compute_s, max(0.0, fixed_s)))
+    return rows if len(rows) == ranks else []
+
+
+def _outsiders(run: RunData) -> list[HostShare]:
+    """Return the hosts that have become spares or were excluded since the last resume, and have not joined again."""
+    outsiders: dict[str, HostShare] = {}
+    for event in run.events:
+        names = event.detail.get("hosts")
+        if event.event == "resume":
+            outsiders.clear()
+        for name in map(str, names if isinstance(names, list) else ()):
+            if event.event == "join":
+                outsiders.pop(name, None)
+            elif event.event in ("spare", "excluded") and not event.detail.get("is_partial"):
+                outsiders[name] = HostShare(name, event.event, 0.0, reason=str(event.detail.get("reason", "")))
+    return list(outsiders.values())
