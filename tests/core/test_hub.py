@@ -153,3 +153,7 @@ def test_a_rate_limit_names_the_wait_and_can_be_retried(server, monkeypatch, req
     assert "network" not in str(caught.value)
     server.refusals.clear()
     assert call()
+
+
+def test_a_download_writes_no_progress_bar_to_a_log(server, capsys):
+    assert read_files(resolve()) == METADATA and not capsys.readouterr().err

@@ -319,6 +319,11 @@ class _Request:
 
     def download(self, *, local_files_only: bool = False) -> Path:
         from huggingface_hub import snapshot_download
+        from huggingface_hub.utils.tqdm import tqdm
+
+        class TerminalBar(tqdm):
+            def __init__(self, *args: Any, **kwargs: Any) -> None:
+                super().__init__(*args, **{"disable": None} | kwargs)  # None hides the bar in a log.
 
         folder = snapshot_download(
             self.name,
@@ -326,6 +331,7 @@ class _Request:
             revision=self.revision,
             allow_patterns=self.files,
             local_files_only=local_files_only,
+            tqdm_class=TerminalBar,
         )
         return Path(folder)
 
