@@ -78,7 +78,7 @@ def _find_run(path: Path) -> RunFolder:
 
 
 def _table(statuses: list[RunStatus], *, summarize: bool) -> list[str]:
-    """Return aligned rows. Nothing is wrapped, so that a folder can be copied. `summarize` adds limits."""
+    """Return aligned rows. Nothing is wrapped, so that a folder can be copied. `summarize` adds what limits a run."""
     header, *rows = _align([COLUMNS, *map(_cells, statuses)])
     lines = [header]
     for row, each in zip(rows, statuses, strict=True):

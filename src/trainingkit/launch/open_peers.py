@@ -73,9 +73,9 @@ def choose_hosts_to_ask(lobbies: Sequence[Address], last: Mapping[Address, HostS
     for lobby in (each for each in lobbies if each in last):
         if last[lobby].state.is_member or last[lobby].state in (State.STOPPED, State.FINISHED):
             by_branch.setdefault(last[lobby].branch, lobby)
-    speakers = list(by_branch.values())[:MAX_ALWAYS_ASKED]
-    others = [each for each in lobbies if each not in speakers]
-    return [*speakers, others[turn % len(others)]]
+    representatives = list(by_branch.values())[:MAX_ALWAYS_ASKED]
+    others = [each for each in lobbies if each not in representatives]
+    return [*representatives, others[turn % len(others)]]
 
 
 class Peers:

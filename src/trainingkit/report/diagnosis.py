@@ -29,7 +29,7 @@ INT4_RATIO = 7.5
 
 
 class RankWork(NamedTuple):
-    """One rank's mean samples per step, the seconds that these take, and the seconds that a step takes regardless."""
+    """One rank's mean samples per step, their compute time, and the time that does not depend on the samples."""
 
     samples: float
     compute_s: float

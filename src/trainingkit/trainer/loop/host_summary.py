@@ -1,4 +1,4 @@
-"""Record the hosts, their links and their work now and then, so that `status` on any host can describe all of them.
+"""Periodically record the hosts, their links and their work, so that `status` on any host can describe all of them.
 
 With separate disks, the other ranks' step records arrive only with snapshots. Load balancing already tells every rank
 the timings of all, so this needs no collective.
