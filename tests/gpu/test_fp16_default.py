@@ -126,3 +126,8 @@ def test_a_run_that_moves_from_a_bf16_gpu_continues_in_fp16(tmp_path, monkeypatc
 def test_runs_that_cannot_retry_a_step_start_from_fp32(setting):
     assert starts_in_fp16(load_recipe("default", ["workers=2"]), GPU)
     assert not starts_in_fp16(load_recipe("default", ["workers=2", setting]), GPU)
+
+
+def test_several_hosts_start_from_fp32_if_auto_may_hide_their_exchange():
+    assert not starts_in_fp16(load_recipe("default", ["sync.codec=auto"]), GPU, several_hosts=True)
+    assert starts_in_fp16(load_recipe("default", ["sync.codec=all|int4"]), GPU, several_hosts=True)

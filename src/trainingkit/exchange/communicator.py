@@ -145,8 +145,9 @@ class Communicator:
         works = [dist.irecv(row, group=self.group, group_src=peer) for peer, row in received]
         works += [dist.isend(row, group=self.group, group_dst=peer) for peer, row in sent]
         # Gloo's point-to-point works have no future, and a wait that times out closes the connection.
-        done = in_background(functools.partial(_wait_for_all, works), name="exchange-wait")
-        work: Any = _ThreadWork(done, group_timeout_s(self.group))
+        timeout_s = group_timeout_s(self.group)
+        done = in_background(functools.partial(_wait_for_all, works, timeout_s), name="exchange-wait")
+        work: Any = _ThreadWork(done, timeout_s)
         GROUP_SOCKETS.track(work, self.group)
         return self._record_transfer(work, sum(row.numel() for _, row in sent), is_timed=is_timed)
 
@@ -162,11 +163,11 @@ class Communicator:
         return work
 
 
-def _wait_for_all(works: list[dist.Work | None]) -> None:
+def _wait_for_all(works: list[dist.Work | None], timeout_s: float) -> None:
     """Wait for the works, and free them with their buffers before the waiting thread continues."""
     while works:
         if (work := works.pop()) is not None:
-            work.wait()
+            work.wait(datetime.timedelta(seconds=timeout_s))  # the default is the shorter timeout for connecting
 
 
 def _connect_fan_out(group: dist.ProcessGroup) -> FanOut | None:

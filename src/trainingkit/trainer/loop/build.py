@@ -50,6 +50,7 @@ from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import CLIPPERS
+from trainingkit.trainer.tuning.compute_dtype import effective_precision
 
 PAIR_CHOICE = "exchange of two ranks"
 """Label of that choice in `decisions.jsonl`, from which a resumed run reads it."""
@@ -75,7 +76,7 @@ def build_state(
     local_model, stages = (parallel.shards, parallel.stages) if parallel else (model, None)
     clock = PhaseClock(device_clock(session.device))
     compute = build_compute(
-        config.precision,
+        effective_precision(config, session),
         session.compute,
         session.device,
         model,
@@ -134,7 +135,7 @@ def adopt_precision(
         events.defer("precision", JOINS_IN_FP32)
     state.compute.close()
     compute = build_compute(
-        state.config.precision,
+        effective_precision(state.config, session),
         session.compute,
         session.device,
         state.model,

@@ -80,6 +80,12 @@ def expected_norm(norm: float, weight: float, own_weight: float) -> float:
     return norm * math.sqrt(max(1.0, weight / own_weight))
 
 
+def _has_jumped(report: NormReport) -> bool:
+    """Return whether a rank's norm is not finite, or is far above its own recent ones."""
+    usual = expected_norm(report.usual_norm, report.usual_weight, report.weight)
+    return report.norm == math.inf or 0 < FAR * usual < report.norm
+
+
 def find_suspects(reports: Sequence[NormReport]) -> dict[int, float]:
     """Return the ranks whose norms are far above those of the other hosts, each with the limit that it exceeds."""
     suspects = {}
@@ -197,6 +203,8 @@ class FaultGuard(StepGuard):
         """Return the suspects whose batches do not explain their gradients. Raise if some of them are faulty."""
         suspects, distrusted, faulty = find_suspects(reports), set[int](), dict[int, str]()
         unverified, self._unverified = self._unverified, {}
+        if not self.repeats_samples:  # A host's own data may explain a norm that has not jumped.
+            suspects = {rank: limit for rank, limit in suspects.items() if _has_jumped(reports[rank])}
         for rank, limit in suspects.items():
             report, repeated = reports[rank], self._cross_check(attempt, rank, reports, suspects)
             what = "were NaN or Inf" if report.norm == math.inf else "were far larger than those of the other hosts"

@@ -31,7 +31,7 @@ SEQUEL = "It waits, takes over if it is needed after another worker is lost, and
 class Standby:
     """Reviews the members, recalls spares, and waits while this worker is one.
 
-    Only an open run has spares, and none with `balance = "off"`.
+    Only an open run has spares, and none with `balance = "off"`. With `data.per_host`, every host's data is needed.
 
     Attributes:
         spare: Why this worker must wait before it joins, or None.
@@ -41,7 +41,8 @@ class Standby:
         config = loop.state.config
         self.spare: Spare | None = None
         self._loop, self._membership = loop, membership
-        self._is_enabled = bool(membership.elastic and membership.elastic.open_run) and config.balance != NO_BALANCE
+        is_open = bool(membership.elastic and membership.elastic.open_run)
+        self._is_enabled = is_open and config.balance != NO_BALANCE and not loop.session.data_per_host
         self._judges_speed = self._is_enabled and is_adaptive_split(config.balance)
         self._max_workers = config.batch.global_size if isinstance(config, Recipe) else None
         self._pace_before: Pace | None = None

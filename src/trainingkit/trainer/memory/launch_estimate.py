@@ -207,7 +207,7 @@ class LaunchEstimator:
         compute = predicted_compute(recipe, on_gpu=on_gpu, model=model)
         if on_gpu:
             compute, _ = choose_compute(recipe.precision, gpu := torch.device("cuda", 0), cpu_has_bf16=False)
-            compute = "fp16" if starts_in_fp16(recipe, gpu) else compute
+            compute = "fp16" if starts_in_fp16(recipe, gpu, several_hosts=host.hosts > 1) else compute
         moments = count_moments(model, recipe)
         memory = MemoryModel.of(model, recipe, ranks=replicas, on_gpu=on_gpu, compute=compute, moments=moments)
         tokens = (info.seq_len or 0) if info.task == "language" else 0

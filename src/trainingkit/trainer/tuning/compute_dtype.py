@@ -34,6 +34,7 @@ from trainingkit.precision.section import PrecisionSection
 from trainingkit.precision.updates import cast_weights
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.every import takes_local_steps
+from trainingkit.sync.section import AUTO_CODEC
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.tuning.first_batch import SOURCES, FirstBatch, FirstBlock
 from trainingkit.tuning import Choice, ChoiceCache, Tuner, Winner, users_cache
@@ -59,7 +60,7 @@ def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, 
     """
     if config.precision.compute != "auto":
         return session
-    if starts_in_fp16(config, session.device):
+    if starts_in_fp16(config, session.device, several_hosts=_may_span_hosts(session)):
         session.record_decision(0, CHOICE, "fp16", "this GPU supports fp16 natively, but not bf16")
         session = dataclasses.replace(session, compute="fp16")
 
@@ -86,17 +87,33 @@ def choose_compute_dtype(model: nn.Module, config: KitConfig, session: Session, 
     return dataclasses.replace(session, compute=dtype)
 
 
-def starts_in_fp16(config: KitConfig, device: torch.device) -> bool:
-    """Return whether "auto" trains the whole model in fp16.
-
-    Model parallelism, local steps and a hidden exchange cannot repeat a step in fp32 to find the layers that overflow.
-    """
+def starts_in_fp16(config: KitConfig, device: torch.device, *, several_hosts: bool = False) -> bool:
+    """Return whether "auto" trains the whole model in fp16."""
     section = config.precision
     if section.compute != "auto" or not section.auto_fp16 or section.emulate or not is_gpu(device):
         return False
+    lacks_bf16 = gpu_supports(device, torch.float16) and not gpu_supports(device, torch.bfloat16)
+    return lacks_bf16 and _can_retry_steps(config, several_hosts=several_hosts)
+
+
+def effective_precision(config: KitConfig, session: Session) -> PrecisionSection:
+    """Return the precision settings, without `auto_fp16` if this run cannot use it."""
+    can_retry = _can_retry_steps(config, several_hosts=_may_span_hosts(session))
+    return config.precision if can_retry else config.precision.model_copy(update={"auto_fp16": False})
+
+
+def _can_retry_steps(config: KitConfig, *, several_hosts: bool) -> bool:
+    """Return whether every step can be repeated in fp32, which finds the layers that overflow.
+
+    Model parallelism, local steps and a hidden exchange prevent that. Between hosts, "auto" may choose the last two.
+    """
     is_split = isinstance(config, Recipe) and config.parallel.spreads
-    can_retry = not (is_split or takes_local_steps(config.sync.codec) or config.sync.hidden)
-    return can_retry and gpu_supports(device, torch.float16) and not gpu_supports(device, torch.bfloat16)
+    may_not_wait = takes_local_steps(config.sync.codec) or config.sync.hidden
+    return not (is_split or may_not_wait or (several_hosts and config.sync.codec == AUTO_CODEC))
+
+
+def _may_span_hosts(session: Session) -> bool:
+    return session.is_elastic or session.place.local_world_size < session.world_size
 
 
 def stored_compute_dtype(run: RunFolder) -> str | None:

@@ -63,7 +63,8 @@ class WaitingModel(nn.Module):
 def preload(*codecs: str) -> None:
     """Register the model, import what `train` and `join` import, and compile the kernels of `codecs`."""
     MODELS.register("waiting")(WaitingSection)
-    import_without_cuda([*TRANSFORMERS_MODULES, "peft", "torch._dynamo", WORKER_MODULE])
+    import_without_cuda([*TRANSFORMERS_MODULES, "peft", WORKER_MODULE])
+    torch.optim.SGD([torch.zeros(1)])  # the first optimizer imports the compiler
     for module in ("cli.train", "launch.start", "launch.hosts", "launch.open_run", "trainer.trainer"):
         importlib.import_module(f"trainingkit.{module}")
     for codec in codecs:
