@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import math
+import random
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 import torch
 
-from trainingkit.cluster.membership import arrivals, membership
+from trainingkit.cluster.membership import arrivals, liveness, membership
 from trainingkit.cluster.membership.arrivals import ArrivalWindow
 from trainingkit.cluster.membership.membership import Elastic, Membership
-from trainingkit.cluster.membership.roster import Phase
+from trainingkit.cluster.membership.roster import Member, Phase, Roster, Status
+from trainingkit.cluster.membership.status_stream import StatusStream
 from trainingkit.cluster.network import Address
+from trainingkit.cluster.tunnel.local import AgentState
 
-DEADLINE_S = 90.0
+DEADLINE_S = 40.0
+HUB = "127.0.1.1"
 
 
 def wait_until(condition):
@@ -27,10 +35,20 @@ def wait_until(condition):
 
 
 class Cluster:
-    """Workers that have heartbeats and vote, but do not train. Each is a host of its own."""
+    """Workers that have heartbeats and vote, but do not train. Each is a host of its own.
+
+    Attributes:
+        direct: The hosts to which the agents report a link, or None without a tunnel.
+    """
 
     def __init__(self):
-        self.workers = []
+        self.workers, self.direct, self.thawed = [], None, threading.Event()
+
+    def agent_for(self, _ip):
+        return self.direct and SimpleNamespace(state=lambda timeout_s: AgentState(HUB, 0, 60.0, 0, [], self.direct, []))
+
+    def freeze(self, worker):
+        worker._heartbeats._call(self.thawed.wait)
 
     def add(self, grace_s=60.0):
         number = len(self.workers) + 1
@@ -85,13 +103,19 @@ def cluster(monkeypatch):
     monkeypatch.setattr(arrivals, "QUIET_S", math.inf)
     monkeypatch.setattr(arrivals, "MAX_WAIT_S", math.inf)
     cluster = Cluster()
+    monkeypatch.setattr(membership, "agent_for", cluster.agent_for)
     yield cluster
+    cluster.thawed.set()
+    for beats in (each._heartbeats for each in cluster.workers):  # all at once, so that none reacts to the exits
+        beats._call(beats._loop.stop)
     for each in cluster.workers:
         each.close()
 
 
-def test_eight_joiners_that_finish_one_after_another_take_one_regrouping(cluster):
-    members = cluster.begin(2)
+@pytest.mark.parametrize(("count", "direct"), [(2, None), (2, [HUB]), (9, [HUB])])
+def test_eight_joiners_that_finish_one_after_another_take_one_regrouping(cluster, count, direct):
+    cluster.direct = direct
+    members = cluster.begin(count)
     joiners = [cluster.arrive(members[0]) for _ in range(8)]
     wait_until(lambda: all(sees(each, joiners, lambda peer: peer.phase == Phase.LOADING) for each in joiners))
     with ThreadPoolExecutor(len(joiners)) as threads:
@@ -139,3 +163,109 @@ def test_arrival_window_stays_open_while_workers_arrive_and_waits_for_each_only_
     assert not window.should_wait("c", 15) and window.should_wait("cd", 16)
     stream = ArrivalWindow()
     assert [stream.should_wait([str(now)], now) for now in range(22)] == [True] * 21 + [False]
+
+
+def count_connections(workers):
+    return sum(len(each._heartbeats._watchers) for each in workers)
+
+
+@pytest.mark.parametrize("count", [16, pytest.param(64, marks=pytest.mark.slow)])
+def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch, count):
+    sent, write = [], asyncio.StreamWriter.write
+    monkeypatch.setattr(
+        asyncio.StreamWriter, "write", lambda self, data: write(self, data) or sent.append((self, data))
+    )
+    monkeypatch.setattr(liveness, "LATE_S", DEADLINE_S)  # a busy machine would add connections
+    cluster.direct = [HUB]
+    workers = cluster.begin(count, grace_s=4 * DEADLINE_S)
+    wait_until(lambda: count_connections(workers) <= 4 * count)
+    wait_until(lambda: len(sent) > 8 * count and all(data == b"\n" for _, data in sent[-8 * count :]))
+    assert len({writer for writer, _ in sent[-8 * count :]}) <= 4 * count
+    print("FIGURES", count, count_connections(workers))
+    if count > 16:  # a vote among that many threads takes too long
+        return
+    sent.clear()
+    assert regroup(workers, Phase.PAUSING) == ids_of(workers)
+    wait_until(lambda: all(sees(each, workers, lambda peer: not peer.pending) for each in workers))
+    # Every worker must learn the roster and each other's greeting. A whole status alone exceeds this limit.
+    assert sum(len(data) for _, data in sent) < 2000 * count**2
+    print("FIGURES", count, count_connections(workers), len(sent), sum(len(data) for _, data in sent))
+
+
+@pytest.mark.parametrize("lost", [[0], [1], [7], [0, 1], [0, 1, 2, 7]], ids=str)
+def test_exits_reach_all_members_before_any_is_late(cluster, monkeypatch, lost):
+    monkeypatch.setattr(liveness, "LATE_S", math.inf)
+    cluster.direct = [HUB]
+    workers = cluster.begin(13, grace_s=4 * DEADLINE_S)
+    survivors = [each for rank, each in enumerate(workers) if rank not in lost]
+    for rank in lost:
+        workers[rank].close()
+    assert all(each.wait_for_interruption(DEADLINE_S) for each in survivors)
+    assert regroup(survivors, Phase.REGROUPING) == ids_of(survivors)
+    if len(lost) == 1:
+        wait_until(lambda: all(each.has_exited(workers[lost[0]].member) for each in survivors))
+    wait_until(lambda: count_connections(survivors) <= 4 * len(survivors))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", [[0], [7], [0, 1]], ids=str)
+def test_only_silent_members_are_dropped_behind_a_hub(cluster, lost):
+    cluster.direct = [HUB]
+    workers = cluster.begin(12, grace_s=6.0)
+    survivors = [each for rank, each in enumerate(workers) if rank not in lost]
+    for rank in lost:
+        cluster.freeze(workers[rank])
+    assert all(each.wait_for_interruption(DEADLINE_S) for each in survivors)
+    assert regroup(survivors, Phase.REGROUPING) == ids_of(survivors)
+    wait_until(lambda: all(each.is_lost(workers[rank].member) for each in survivors for rank in lost))
+
+
+@pytest.mark.long
+def test_members_lose_each_other_with_the_hub_and_meet_again(cluster, monkeypatch):
+    async def unreachable(*_, **__):
+        raise OSError(errno.EHOSTUNREACH, "the hub is gone")
+
+    cluster.direct = [HUB]
+    workers = cluster.begin(10, grace_s=6.0)
+    with monkeypatch.context() as outage:
+        outage.setattr(liveness, "connect_stream", unreachable)
+        for beats in (each._heartbeats for each in workers):
+            beats._call(lambda beats=beats: [beats._disconnect(writer) for writer in list(beats._connections)])
+        wait_until(lambda: all(each.is_lost(other.member) for each in workers for other in workers))
+    assert not any(each.has_exited(other.member) for each in workers for other in workers if other is not each)
+    wait_until(lambda: all(sees(each, workers, lambda peer: len(peer.hears) == 9) for each in workers))
+    assert regroup(workers, Phase.REGROUPING) == ids_of(workers)
+    wait_until(lambda: count_connections(workers) <= 4 * len(workers))
+
+
+def test_hosts_with_direct_links_watch_each_other(cluster, monkeypatch):
+    monkeypatch.setattr(liveness, "ROUTES_S", 0.05)
+    cluster.direct = [f"127.0.1.{number}" for number in range(1, 11)]
+    workers = cluster.begin(10)
+    wait_until(lambda: count_connections(workers) == 10 * 9)
+
+
+def test_status_stream_reproduces_random_statuses():
+    rng, members = random.Random(0), [Member(str(n), f"h{n}", str(n), "127.0.0.1", 1, 2) for n in range(6)]
+    rosters = [Roster(number, tuple(rng.sample(members, 4)), (number,) * 4) for number in range(40)]
+    statuses = {each.id: Status(each, Phase.STARTING, confirmed=rosters[0]) for each in members}
+    sender, receiver = StatusStream(statuses["0"]), StatusStream(statuses["0"])
+    for version in range(500):
+        changes = {
+            "phase": rng.choice(list(Phase)),
+            "confirmed": rng.choice([None, *rosters]),
+            "pending": tuple(rng.sample(rosters, rng.randrange(3))),
+            "hears": frozenset(rng.sample("012345", rng.randrange(6))),
+            "newcomers": tuple(rng.sample(members, rng.randrange(2))),
+        }
+        key = rng.choice("012345")
+        statuses[key] = replace(statuses[key], version=version, **dict(rng.sample(list(changes.items()), 2)))
+        passed_on = {key: each for key, each in statuses.items() if key == "0" or rng.random() < 0.8}
+        removed = receiver.latest.keys() - passed_on.keys()
+        if line := sender.encode(passed_on, float):
+            assert receiver.decode(line) == {key: float(key) for key in removed}
+        assert {key: vars(each) for key, each in receiver.latest.items()} == {
+            key: vars(each) for key, each in passed_on.items()
+        }
+    with pytest.raises(ValueError, match="malformed"):
+        receiver.decode(b'[[["1", {"confirmed": "unknown"}]], {}]')

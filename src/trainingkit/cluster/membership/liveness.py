@@ -4,8 +4,8 @@ Each worker listens on a port of its own. A peer has exited if that port refuses
 proves nothing, because a proxy may have closed it. A peer is silent if nothing arrives, which a frozen process, a dead
 machine and a cut link have in common. `LivenessService` owns the thread and the sockets, and has two topologies:
 
-    Heartbeats    All pairs, so the cost grows with the square of the number of workers. It notices exits and silence,
-                  and carries the statuses by which an elastic run agrees on its members.
+    Heartbeats    All pairs, except that two reporters pass on what would cross a tunnel's hub in a large run. It
+                  notices exits and silence, and carries the statuses by which an elastic run agrees on its members.
     PeerWatch     A star of idle connections around rank 0, which suits any number of ranks. It notices only exits.
 """
 
@@ -24,7 +24,7 @@ import struct
 import threading
 import time
 import weakref
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -32,6 +32,7 @@ from pydantic import TypeAdapter
 
 from trainingkit.cluster.interface import LOOPBACK, source_address
 from trainingkit.cluster.membership.roster import Member, Status
+from trainingkit.cluster.membership.status_stream import Absences, StatusStream
 from trainingkit.cluster.network import Address, bound_address, connect, connect_stream, listen
 from trainingkit.compat.distributed import Store
 from trainingkit.core.errors import PeerLost, TrainingKitError
@@ -40,6 +41,14 @@ from trainingkit.core.logging import LOG
 TICK_S = 0.5
 """The interval between heartbeats. It doubles above `FEW_PEERS`, to limit the traffic."""
 FEW_PEERS = 16
+REPORTERS = 2
+MAX_PEERS_BEHIND_HUB = 7
+"""A worker with more peers behind the hub hears them through the reporters."""
+LATE_S = 4 * TICK_S
+"""The silence after which a reporter stops vouching for a peer, and the others connect to that peer themselves."""
+ROUTES_S = 2.0
+"""The interval at which a worker asks which hosts it reaches directly."""
+SUBSCRIBE, UNSUBSCRIBE = b"1", b"0"
 MAX_PEERS = 2048
 MAX_LINE_BYTES = 4 << 20
 RETRY_S = (0.02, 0.5)
@@ -155,6 +164,10 @@ class Peer:
         doubted_at: When contact was last lost for so long that the peer may have changed rosters. Its exit then
             does not prove which side of a partition it was on. A new connection clears this.
         is_newcomer: Whether it became known as a worker that wants to join.
+        is_firsthand: Whether `silent_s` comes from this worker's own connection to it, and not from a reporter.
+        is_reporter: Whether this worker wants it to pass on the statuses of others.
+        vouches_for: The IDs of the workers that it passes on, and whose heartbeats its own therefore stand for.
+        task, writer: What reads its heartbeats, and the open connection. Both are None if reporters stand in.
     """
 
     member: Member
@@ -163,19 +176,29 @@ class Peer:
     exited: bool = False
     doubted_at: float | None = None
     is_newcomer: bool = False
+    is_firsthand: bool = False
+    is_reporter: bool = False
+    vouches_for: Collection[str] = ()
+    task: asyncio.Task[None] | None = None
+    writer: asyncio.StreamWriter | None = None
 
 
 class Heartbeats(LivenessService):
     """Publishes this worker's status, and collects those of all workers that it learns about.
 
-    A worker connects to each peer and sends its `Member` as one line of JSON. The peer answers with its `Status`, again
-    whenever that changes, and with an empty line as the heartbeat.
+    A worker connects to each peer and sends its `Member` as one line of JSON. The peer answers with its `Status`, with
+    every change in it (`StatusStream`), and with an empty line as the heartbeat.
+
+    With many peers behind a tunnel's hub, a worker connects only to the first members of two hosts, its reporters, and
+    subscribes. A worker with subscribers connects to all peers, and passes on the statuses and exits of those that it
+    hears on time. Each worker picks its reporters alone, and connects to any peer that they do not vouch for.
 
     Args:
         listener: A listening socket at the address in `status.member`.
         grace_s: Seconds without a heartbeat after which a peer counts as lost.
         on_change: Called with `changed` held, after every tick and every change of a peer.
         is_congested: Returns whether bulk data is flowing to or from a peer, behind which its heartbeats may be queued.
+        find_direct: In a tunnel, returns the IP addresses that are reached without the hub's link, or raises OSError.
 
     Attributes:
         changed: Guards `status` and `peers`, and is notified after `on_change`.
@@ -190,6 +213,7 @@ class Heartbeats(LivenessService):
         grace_s: float,
         on_change: Callable[[], None],
         is_congested: Callable[[Member], bool] = lambda _member: False,
+        find_direct: Callable[[], Collection[str]] | None = None,
     ) -> None:
         super().__init__(listener, name="heartbeats")
         self.status = status
@@ -199,12 +223,19 @@ class Heartbeats(LivenessService):
         self._is_congested = is_congested
         self._timeout_s = min(10.0, max(1.5, grace_s / 4))
         self._on_change = on_change
-        self._watchers: set[asyncio.StreamWriter] = set()
+        self._find_direct = find_direct
+        self._direct: Collection[str] = ()
+        self._watchers: dict[asyncio.StreamWriter, StatusStream] = {}
+        self._subscribers: set[asyncio.StreamWriter] = set()
+        self._certain_exits: set[str] = set()
+        self._is_send_due = False
         self._ticked_at = time.monotonic()
 
     def start(self) -> None:
         """Start the background thread, and listen to the heartbeats of all known members."""
         self._call(lambda: self._spawn(self._tick()))
+        if find_direct := self._find_direct:
+            self._call(lambda: self._spawn(self._track_routes(find_direct)))
         self.watch(*self.status.candidates)
         super().start()
 
@@ -221,16 +252,18 @@ class Heartbeats(LivenessService):
         with self.changed:
             status = replace(status, hears=frozenset(self.heard()))
             if status != self.status:
-                self.status = status
-                self._call(self._send, _STATUS.dump_json(status))
+                self.status = replace(status, version=self.status.version + 1)
+                self._send_soon()
 
     def watch(self, *members: Member, are_newcomers: bool = False) -> None:
         """Start listening to the heartbeats of these workers."""
         with self.changed:
+            known = len(self.peers)
             for member in members:
                 if member.id != self.status.member.id and member.id not in self.peers and len(self.peers) < MAX_PEERS:
-                    peer = self.peers[member.id] = Peer(member, is_newcomer=are_newcomers)
-                    self._call(lambda peer=peer: self._spawn(self._follow(peer)))
+                    self.peers[member.id] = Peer(member, is_newcomer=are_newcomers)
+            if len(self.peers) > known:
+                self._call(self._update_connections)
 
     def introduce(self, address: Address) -> None:
         """Start monitoring the worker at `address`, and the other members that its status lists.
@@ -242,14 +275,65 @@ class Heartbeats(LivenessService):
             connection.sendall(_MEMBER.dump_json(self.status.member) + b"\n")
             with connection.makefile("rb") as file:
                 status = _STATUS.validate_json(file.readline(MAX_LINE_BYTES))
-        self.watch(status.member, *status.candidates)
+        self.watch(*status.candidates, status.member)
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S if len(self._watchers) <= FEW_PEERS else 2 * TICK_S)
-            self._send(b"")
+            self._send(is_heartbeat=True)
             with self._updating_peers():
                 pass
+
+    async def _track_routes(self, find_direct: Callable[[], Collection[str]]) -> None:
+        while True:
+            if len(self.peers) > MAX_PEERS_BEHIND_HUB:
+                with contextlib.suppress(OSError, RuntimeError):  # no thread starts while the interpreter exits
+                    self._direct = await asyncio.to_thread(find_direct)
+            await asyncio.sleep(ROUTES_S)
+
+    def _is_behind_hub(self, member: Member) -> bool:
+        return self._find_direct is not None and member.ip != self.status.member.ip and member.ip not in self._direct
+
+    def _choose_reporters(self) -> list[Peer]:
+        """Return the peers that are to pass on the others' statuses, or none if this worker must hear all itself.
+
+        A peer with a direct link is no reporter, because its heartbeats would hide the loss of the hub.
+        """
+        behind_hub = sum(self._is_behind_hub(peer.member) and not peer.exited for peer in self.peers.values())
+        if self._subscribers or behind_hub <= MAX_PEERS_BEHIND_HUB:
+            return []
+        by_host: dict[str, Peer] = {}
+        for member in self.status.candidates or [peer.member for peer in self.peers.values()]:
+            if member.id == self.status.member.id and member.ip not in by_host:
+                return []
+            peer = self.peers.get(member.id)
+            if peer and not peer.exited and peer.silent_s < self.grace_s / 2 and member.ip not in self._direct:
+                by_host.setdefault(member.ip, peer)
+            if len(by_host) == REPORTERS:
+                break
+        return list(by_host.values())
+
+    def _update_connections(self) -> None:
+        """Subscribe to the reporters, and keep connections to exactly those peers for which they cannot stand in."""
+        with self.changed:
+            reporters = {peer.member.id: peer for peer in self._choose_reporters()}
+            for key, peer in self.peers.items():
+                if peer.is_reporter != (key in reporters):
+                    peer.is_reporter, peer.vouches_for = key in reporters, ()
+                    if peer.writer is not None and not peer.writer.is_closing():
+                        peer.writer.write(SUBSCRIBE if peer.is_reporter else UNSUBSCRIBE)
+            vouched = {key for peer in reporters.values() for key in peer.vouches_for}
+            for key, peer in self.peers.items():
+                is_covered = key in vouched or (peer.task is None and peer.silent_s <= LATE_S)
+                if not (peer.exited or (reporters and is_covered and self._accepts_reports_of(peer))):
+                    peer.task = peer.task or self._spawn(self._follow(peer))
+                elif peer.task is not None:
+                    peer.task.cancel()
+                    peer.task = None
+
+    def _accepts_reports_of(self, peer: Peer) -> bool:
+        """Return whether a reporter's word may replace this worker's own contact. Only that resolves a doubt."""
+        return self._is_behind_hub(peer.member) and not peer.is_reporter and peer.doubted_at is None
 
     @contextlib.contextmanager
     def _updating_peers(self) -> Iterator[None]:
@@ -267,22 +351,49 @@ class Heartbeats(LivenessService):
                     if not was_lost and self.is_lost(peer) and self._is_congested(peer.member):
                         peer.silent_s = self.grace_s / 2
             yield
+            self._update_connections()
             self._forget_former_members()
             self.publish(self.status)
+            if self._subscribers:
+                self._send_soon()
             self._on_change()
             self.changed.notify_all()
 
     def _forget_former_members(self) -> None:
         exited = [key for key, peer in self.peers.items() if peer.exited]
         if exited and self.status.confirmed and not self.status.pending and not self.status.is_stopped:
-            named = {member.id for each in (self.status, *self.heard().values()) for member in each.candidates}
+            rosters = {
+                roster.branch: roster for each in (self.status, *self.heard().values()) for roster in each.rosters
+            }
+            named = {key for roster in rosters.values() for key in roster.ids}
             for key in set(exited) - named:
                 del self.peers[key]
 
-    def _send(self, line: bytes) -> None:
-        for writer in self._watchers:
-            if not writer.is_closing():
+    def _send_soon(self) -> None:
+        if not self._is_send_due:
+            self._is_send_due = True
+            self._call(self._send)
+
+    def _send(self, *, is_heartbeat: bool = False) -> None:
+        """Send what has changed to all watchers. This takes no lock, which another thread may hold for long."""
+        self._is_send_due = False
+        own, peers = {self.status.member.id: self.status}, self.peers.copy()
+        passed_on = own | {key: peer.status for key, peer in peers.items() if peer.status and self._vouches_for(peer)}
+
+        def absence(key: str) -> float | None:
+            if key in self._certain_exits:
+                return None
+            return peers[key].silent_s if key in peers else LATE_S
+
+        for writer, stream in self._watchers.items():
+            line = stream.encode(passed_on if writer in self._subscribers else own, absence)
+            if (line or is_heartbeat) and not writer.is_closing():
                 writer.write(line + b"\n")
+
+    def _vouches_for(self, peer: Peer) -> bool:
+        """Return whether a peer is on time, and on a route that proves that subscribers can reach it too."""
+        is_on_time = peer.is_firsthand and not peer.exited and peer.doubted_at is None and peer.silent_s <= LATE_S
+        return is_on_time and peer.member.ip not in self._direct
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
@@ -291,10 +402,14 @@ class Heartbeats(LivenessService):
                     self.watch(_MEMBER.validate_json(await reader.readline()))
                 with self.changed:
                     writer.write(_STATUS.dump_json(self.status) + b"\n")
-                    self._watchers.add(writer)
-                await reader.read(1)
+                    self._watchers[writer] = StatusStream(self.status)
+                while request := await reader.read(1):
+                    (self._subscribers.add if request == SUBSCRIBE else self._subscribers.discard)(writer)
+                    self._update_connections()
+                    self._send_soon()
         finally:
-            self._watchers.discard(writer)
+            self._watchers.pop(writer, None)
+            self._subscribers.discard(writer)
 
     async def _follow(self, peer: Peer) -> None:
         """Read a peer's heartbeats until it exits, reconnecting after errors to avoid TCP's retransmission backoff."""
@@ -305,6 +420,8 @@ class Heartbeats(LivenessService):
             except ConnectionRefusedError:
                 with self._updating_peers():
                     peer.exited = True
+                    if peer.doubted_at is None:
+                        self._certain_exits.add(peer.member.id)
             except (OSError, ValueError) as error:
                 if isinstance(error, TimeoutError) and peer.doubted_at is None:
                     with self._updating_peers():  # a refusal after a silence may come from a firewall
@@ -315,30 +432,58 @@ class Heartbeats(LivenessService):
     async def _read(self, peer: Peer) -> None:
         opened_at = time.monotonic()
         reader, writer = await self._connect(Address(peer.member.ip, peer.member.port), self._timeout_s)
+        peer.writer, stream = writer, None
         try:
-            writer.write(_MEMBER.dump_json(self.status.member) + b"\n")
+            writer.write(_MEMBER.dump_json(self.status.member) + b"\n" + (SUBSCRIBE if peer.is_reporter else b""))
             while (peer.doubted_at or -math.inf) <= opened_at:
                 async with asyncio.timeout(self._timeout_s):
                     line = await reader.readline()
                 if not line.endswith(b"\n"):
                     raise ConnectionResetError
-                if line == b"\n" and peer.doubted_at is None and peer.silent_s <= 2 * TICK_S:
+                if stream is None:
+                    stream = StatusStream(_STATUS.validate_json(line))
+                    self._receive(peer, stream.latest, {}, opened_at)
+                elif line == b"\n" and not peer.is_reporter and peer.doubted_at is None and peer.silent_s <= 2 * TICK_S:
                     peer.silent_s = 0.0
                 else:
-                    self._receive(peer, _STATUS.validate_json(line) if line.strip() else None, opened_at)
+                    absences = stream.decode(line) if line.strip() else {}
+                    self._receive(peer, stream.latest, absences, opened_at)
         finally:
+            if peer.writer is writer:
+                peer.writer, peer.vouches_for = None, ()
             self._disconnect(writer)
 
-    def _receive(self, peer: Peer, status: Status | None, opened_at: float) -> None:
-        if status is not None and status.member.id != peer.member.id:
+    def _receive(self, peer: Peer, statuses: dict[str, Status], absences: Absences, opened_at: float) -> None:
+        if peer.member.id not in statuses:
             raise ConnectionRefusedError  # another worker has taken over the port
         with self._updating_peers():
-            peer.silent_s, peer.status = 0.0, status or peer.status
+            peer.silent_s, peer.is_firsthand = 0.0, True
             if peer.doubted_at is not None and peer.doubted_at < opened_at:
                 peer.doubted_at = None
-            if status is not None:
-                self.watch(*status.candidates)
-                self.watch(*(() if self.status.rosters else status.newcomers), are_newcomers=True)
+            self._store_status(peer, statuses[peer.member.id])
+            if peer.is_reporter:
+                peer.vouches_for = set(statuses)
+                self._receive_report(statuses, absences)
+
+    def _receive_report(self, statuses: dict[str, Status], absences: Absences) -> None:
+        self.watch(*(each.member for key, each in statuses.items() if key not in self.peers), are_newcomers=True)
+        for key, status in statuses.items():
+            if (peer := self.peers.get(key)) and self._accepts_reports_of(peer):
+                peer.silent_s, peer.is_firsthand = 0.0, False
+                self._store_status(peer, status)
+        for key, silent_s in absences.items():
+            if (peer := self.peers.get(key)) and self._accepts_reports_of(peer):
+                if silent_s is None:
+                    peer.exited = True
+                elif not peer.is_firsthand:  # its silence began before the reporter noticed, unless another hears it
+                    others = [each.silent_s for each in self.peers.values() if key in each.vouches_for]
+                    peer.silent_s = max(peer.silent_s, min([silent_s, *others]))
+
+    def _store_status(self, peer: Peer, status: Status) -> None:
+        if peer.status is None or status.version > peer.status.version:
+            peer.status = status
+            self.watch(*(member for roster in status.rosters for member in roster.members))
+            self.watch(*(() if self.status.rosters else status.newcomers), are_newcomers=True)
 
 
 class PeerWatch(LivenessService):

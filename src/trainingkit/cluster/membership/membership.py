@@ -509,6 +509,7 @@ class Membership:
             grace_s=self._grace_s,  # it also sets the timeouts of connections, which must outlast a full queue
             on_change=self._on_change,
             is_congested=self._is_congested,
+            find_direct=self._find_direct_hosts if self._agent else None,
         )
         self._heartbeats.grace_s = self._grace_by_policy[self._policy]
         self._heartbeats.start()
@@ -518,6 +519,12 @@ class Membership:
         with contextlib.suppress(OSError):
             return self._agent and self._agent.state(timeout_s=AGENT_S)
         return None
+
+    def _find_direct_hosts(self) -> set[str]:
+        """Return the addresses that this host reaches without using the hub's link. Raises OSError like the agent."""
+        assert self._agent is not None
+        state = self._agent.state(timeout_s=AGENT_S)
+        return set() if state.hub_ip == self._ip else set(state.direct) - {state.hub_ip}
 
     def _is_congested(self, peer: Member) -> bool:
         state = self._agent_state() if self.policy == Policy.ANY_SIDE and peer.ip != self._ip else None

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 
 class Policy(enum.StrEnum):
@@ -118,6 +118,7 @@ class Status:
         greetings: What it has told the other members since it adopted its latest roster, before they had any group.
         newcomers: The workers that want to join, which the first member lists so that they can hear each other.
         spare, recalls: Why it is a spare, and the spares that it asks to join.
+        version: Grows with each change, because statuses can arrive by several routes.
     """
 
     member: Member
@@ -133,6 +134,7 @@ class Status:
     newcomers: tuple[Member, ...] = ()
     spare: Spare | None = None
     recalls: tuple[str, ...] = ()
+    version: int = field(default=0, compare=False)
 
     @property
     def rosters(self) -> tuple[Roster, ...]:
