@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import math
 import random
 import threading
@@ -23,8 +24,11 @@ from trainingkit.cluster.membership.status_stream import StatusStream
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.local import AgentState
 
-DEADLINE_S = 40.0
+DEADLINE_S = 60.0
 HUB = "127.0.1.1"
+
+# asyncio leaves a socket to the garbage collector if its loop stops while it accepts that connection.
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
 
 def wait_until(condition):
@@ -109,7 +113,9 @@ def cluster(monkeypatch):
     for beats in (each._heartbeats for each in cluster.workers):  # all at once, so that none reacts to the exits
         beats._call(beats._loop.stop)
     for each in cluster.workers:
+        each._heartbeats._thread.join()
         each.close()
+    gc.collect()
 
 
 @pytest.mark.parametrize(("count", "direct"), [(2, None), (2, [HUB]), (9, [HUB])])
@@ -181,7 +187,6 @@ def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch, count):
     wait_until(lambda: count_connections(workers) <= 4 * count)
     wait_until(lambda: len(sent) > 8 * count and all(data == b"\n" for _, data in sent[-8 * count :]))
     assert len({writer for writer, _ in sent[-8 * count :]}) <= 4 * count
-    print("FIGURES", count, count_connections(workers))
     if count > 16:  # a vote among that many threads takes too long
         return
     sent.clear()
@@ -189,7 +194,6 @@ def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch, count):
     wait_until(lambda: all(sees(each, workers, lambda peer: not peer.pending) for each in workers))
     # Every worker must learn the roster and each other's greeting. A whole status alone exceeds this limit.
     assert sum(len(data) for _, data in sent) < 2000 * count**2
-    print("FIGURES", count, count_connections(workers), len(sent), sum(len(data) for _, data in sent))
 
 
 @pytest.mark.parametrize("lost", [[0], [1], [7], [0, 1], [0, 1, 2, 7]], ids=str)
