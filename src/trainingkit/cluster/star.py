@@ -116,8 +116,7 @@ class StarWork:
         rank, ranks = self._group.rank(), range(self._group.size())
         peers = [peer for peer in ranks if peer != rank]
         try:
-            messages = [self._receive(peer, self._row.nbytes) for peer in peers]
-            self._wait_for_transfers()
+            messages = self._receive_rows(peers)
         except RuntimeError as error:
             self._reply(peers, _frame(_FAILED, str(error).encode()[:MAX_ERROR_BYTES]))
             raise
@@ -128,6 +127,19 @@ class StarWork:
         self._reply(peers, _frame(chosen, _deflate(result)))
         self._drain()
         return chosen, result
+
+    def _receive_rows(self, peers: list[int]) -> list[torch.Tensor]:
+        """Return each message. If a peer is lost, the others are still asked, because their sends wait for that."""
+        messages, failure = [], None
+        for peer in peers:
+            try:
+                messages.append(self._receive(peer, self._row.nbytes))
+            except RuntimeError as error:
+                failure = str(error)
+        if failure is not None:
+            raise RuntimeError(failure)
+        self._wait_for_transfers()
+        return messages
 
     def _reply(self, peers: list[int], message: torch.Tensor) -> None:
         """Start sending to every peer that is still connected. The next collective reports a lost one."""
