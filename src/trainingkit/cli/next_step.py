@@ -19,7 +19,8 @@ def resume_command(run: RunFolder) -> str:
         from trainingkit.launch.invitations import saved_path
 
         if (invitation := saved_path(run.root.resolve())).is_file():
-            return shlex.join(["trainingkit", "join", str(invitation), "--folder", folder])
+            listen = ["--listen", "none"] if record.refuses_links else []
+            return shlex.join(["trainingkit", "join", str(invitation), "--folder", folder, *listen])
     return shlex.join(["trainingkit", "resume", folder, *record.resume_options])
 
 

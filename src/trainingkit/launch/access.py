@@ -388,6 +388,7 @@ class InvitedAccess(Access):
             listen = str(Address(options.listen.host if options.listen else "", self._tunnel.address.port))
             public = str(options.public or "")
         record = replace(record, share_model=options.share_model, origin=dict(options.origin or record.origin))
+        record = replace(record, refuses_links=options.listen == NO_PORT)
         return replace(record, invited=True, listen=listen, public=public, share_data=options.share_data)
 
     @property

@@ -57,6 +57,7 @@ class HostRecord:
             the `train` command that started it here, its name among the hosts, and this machine's host name.
         is_open: Whether the run has `--invite` without `--hosts`. `hosts` is then only a limit.
         workers: The number of workers on each host, in rank order.
+        refuses_links: Whether this host has joined with `--listen none`.
     """
 
     hosts: int = 1
@@ -73,6 +74,7 @@ class HostRecord:
     machine: str = ""
     is_open: bool = False
     workers: tuple[int, ...] = ()
+    refuses_links: bool = False
 
     @property
     def option(self) -> str:

@@ -179,7 +179,12 @@ class Balancer:
         return [0.0] * before + self._own_values + [0.0] * after
 
     def work_by_rank(self, agreed: Sequence[float]) -> list[tuple[float, float, float]]:
-        """Return each rank's batch size, its seconds, and the fixed seconds, from the summed `control_values`."""
+        """Return each rank's batch size, its seconds, and the fixed seconds, from the summed `control_values`.
+
+        The list is empty if balancing does not time the ranks.
+        """
+        if self._tracker is None:
+            return []
         width, end = len(self._own_values), 1 + len(SCALING_PHASES)
         rows = [agreed[rank * width : (rank + 1) * width] for rank in range(self._ranks)]
         return [(row[0], sum(row[1:end]), row[end]) for row in rows]

@@ -37,7 +37,8 @@ class HostSummary:
         if self._steps <= 0:
             return
         self._seconds += seconds
-        self._work += [self._state.balance.work_by_rank(speeds)] if speeds else []
+        if speeds and (work := self._state.balance.work_by_rank(speeds)):
+            self._work.append(work)
         is_due = self._steps >= MIN_STEPS and (self._state.all_done or self._seconds >= self._interval_s)
         if is_due and (sent := traffic()) is not None:
             detail = {

@@ -129,7 +129,7 @@ class Standby:
             if loop.stop.poll() or run.stop.exists():
                 if loop.stop.leaves and membership.elastic is not None:
                     membership.elastic.report(LEFT, "This spare has left the run.")
-                raise ClusterError("This spare was asked to stop.")
+                raise ClusterError("This spare was asked to stop.", next_step="To wait again, repeat this command.")
             membership.running_members()
             time.sleep(POLL_S)
         self.spare, loop.is_spare, self._was_recalled = None, False, True
