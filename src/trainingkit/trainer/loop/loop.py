@@ -83,7 +83,7 @@ class Loop:
         is_running: Whether the callbacks have started, so that they must be told of a new runtime.
         is_leave_due: Whether the ranks have agreed to let a host leave before the next step (`membership/leaving.py`).
         is_spare: Whether this worker waits outside the run (`membership/spares.py`).
-        timed_steps: The latest steps on the current runtime.
+        timed_steps: The latest steps on the current runtime, if the run has several hosts or may get them.
     """
 
     runtime: Runtime
@@ -194,8 +194,9 @@ class Loop:
             state.skipped_means_in_a_row = 0
         self._handle_control_requests(attempt, verdict, result)
         metrics = self._collect_step_metrics(attempt, result)
-        busy_s = metrics.seconds - metrics.phases.get("stall", 0.0) - metrics.phases.get("wire", 0.0)
-        self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, state.balance.is_idle))
+        if self.session.membership is not None:
+            busy_s = metrics.seconds - metrics.phases.get("stall", 0.0) - metrics.phases.get("wire", 0.0)
+            self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, state.balance.is_idle))
         runtime.engine.unreported = None
         if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
             runtime.backlog.add(state.step, result)

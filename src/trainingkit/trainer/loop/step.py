@@ -316,7 +316,7 @@ class StepEngine:
         """
         state, done = self._state, self._done
         scale = state.scaler.get_scale() if state.scaler is not None else 1.0
-        own_norm = self._start_reading_own_norm(scale)
+        own_norm = None if self._own_norm is None else self._start_reading_norm(self._own_norm, scale)
         if self._weighting.weights_ranks:
             with self._clock.phase("stall"):
                 total = self._channel.wait(with_loss=False).weight
@@ -350,13 +350,13 @@ class StepEngine:
                 attempt.global_loss = control.weighted_loss / control.weight
         return attempt
 
-    def _start_reading_own_norm(self, loss_scale: float) -> HostCopy | None:
+    def _start_reading_norm(self, own_norm: GradientNorm, loss_scale: float) -> HostCopy | None:
         """Start copying the norm of this rank's mean gradient to the host, if the exchange has overwritten that."""
-        if self._own_norm is None or self._kind.is_local:
+        if self._kind.is_local:
             return None
         weighting = self._weighting
         share = weighting.total / weighting.previous_total if weighting.weights_ranks and weighting.total else 1.0
-        return HostCopy(self._own_norm.take(self._session.device) / (loss_scale * share))
+        return HostCopy(own_norm.take(self._session.device) / (loss_scale * share))
 
     def _commit_or_abort(self, attempt: Attempt, skip_reason: str | None) -> StepResult:
         """Apply the update or, given a `skip_reason`, restore the buffers and the error-feedback residuals.
