@@ -40,6 +40,7 @@ def tunneled_group(context, hub_rank):
     try:
         with groups.connecting_within(60.0):
             group = groups.new_group(range(RANKS), 120.0)
+        dist.barrier(context.group)  # No rank may cut a connection that another is still setting up.
         with mock.patch.object(star, "active_agent", lambda: agent):
             yield group, open_sockets() - before
     finally:
