@@ -380,7 +380,7 @@ class _OnePassLogProbabilities(torch.autograd.Function):
                 x = hidden[rows]
                 raw = matmul.forward(x) if matmul else torch.mm(x, weight.t(), out=buffer[: len(x)])
                 raw = raw if bias is None else raw.add_(bias)
-                raw = raw if columns is None else raw.index_copy_(1, columns, trained[rows])
+                raw = raw if columns is None or trained is None else raw.index_copy_(1, columns, trained[rows])
                 values[rows], hits, gradient = _softmax_step(project, raw.detach(), target[rows, None], any(needs_grad))
                 correct += hits
                 if gradient is not None:
