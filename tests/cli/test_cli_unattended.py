@@ -18,16 +18,19 @@ from support.system import small_file_system
 JOIN_LINE = r"trainingkit join (\S+)\s"
 LOCAL = ("--listen", "127.0.0.1:0")
 INTERRUPTING_HOST = """
-import socket, sys
+import sys
 from trainingkit.cli import main
+from trainingkit.launch.frozen_files import FrozenFiles
 
-def send_half(self, file, offset, count):
-    if count < 10_000 or offset:
-        return sendfile(self, file, offset, count)
-    sendfile(self, file, offset, count // 2)
+def read_half(self, path, offset=0):
+    data = b"".join(read(self, path, offset))
+    if len(data) < 10_000 or offset or sys._getframe(1).f_code.co_name != "_answer":
+        yield data
+        return
+    yield data[: len(data) // 2]
     raise ConnectionResetError
 
-sendfile, socket.socket.sendfile = socket.socket.sendfile, send_half
+read, FrozenFiles.read = FrozenFiles.read, read_half
 main(sys.argv[1:])
 """
 """The command line, on a host whose connection breaks in the middle of each large file that it shares."""
