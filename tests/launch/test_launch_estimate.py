@@ -82,7 +82,7 @@ def test_a_dry_run_says_how_the_model_fits_without_downloading(hub, settings, ma
         ([72], ["lora.rank=0"], "optimizer.states=8bit"),
         ([12], ["lora.rank=0"], "lora.rank=8"),
         ([24] * 8, ["lora.rank=0", "workers=8"], "parallel.shard=8"),
-        ([2.75], [], "data.seq_len="),
+        ([2.75], [], "model.quantization=nf4"),
     ],
 )
 @pytest.mark.long
