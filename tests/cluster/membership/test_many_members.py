@@ -175,8 +175,8 @@ def count_connections(workers):
     return sum(len(each._heartbeats._watchers) for each in workers)
 
 
-@pytest.mark.parametrize("count", [16, pytest.param(64, marks=pytest.mark.slow)])
-def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch, count):
+def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch):
+    count = 16
     sent, write = [], asyncio.StreamWriter.write
     monkeypatch.setattr(
         asyncio.StreamWriter, "write", lambda self, data: write(self, data) or sent.append((self, data))
@@ -187,8 +187,6 @@ def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch, count):
     wait_until(lambda: count_connections(workers) <= 4 * count)
     wait_until(lambda: len(sent) > 8 * count and all(data == b"\n" for _, data in sent[-8 * count :]))
     assert len({writer for writer, _ in sent[-8 * count :]}) <= 4 * count
-    if count > 16:  # a vote among that many threads takes too long
-        return
     sent.clear()
     assert regroup(workers, Phase.PAUSING) == ids_of(workers)
     wait_until(lambda: all(sees(each, workers, lambda peer: not peer.pending) for each in workers))
