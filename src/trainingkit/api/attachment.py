@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import KitConfig, load_kit_config
+from trainingkit.config.script_settings import with_launcher_settings
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure, describe_missing_parameters
@@ -61,7 +62,7 @@ def attach(
     check_optimizer(optimizer)
     check_steps_without_closure(optimizer)
     callbacks = check_callbacks(callbacks)
-    settings = load_kit_config(config)
+    settings, notices = with_launcher_settings(load_kit_config(config))
     session = open_session(settings, optimizer=optimizer)
     try:
         missing = describe_missing_parameters(model, optimizer)
@@ -74,7 +75,7 @@ def attach(
             rate=scheduler,
             callbacks=callbacks,
             on_close=_write_report,
-            notes=[("optimizer", missing)] if missing else [],
+            notes=[("settings", notice) for notice in notices] + ([("optimizer", missing)] if missing else []),
         )
     except BaseException as error:
         outcome.write_failure(session.run, session.rank, 0, error)

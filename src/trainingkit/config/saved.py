@@ -26,6 +26,9 @@ _ADVICE = "change settings with `trainingkit resume RUN --set section.key=value`
 def resolved_text(config: KitConfig) -> str:
     """Return the recipe as TOML, including all defaults."""
     table = config.model_dump(mode="json")
+    del table["script"]  # Most runs have no Trainer, so only the keys that were changed are listed.
+    if script := config.script.model_dump(exclude_defaults=True):
+        table["script"] = script
     if config.run.epochs is not None:
         table["run"]["steps"] = None  # The trainer derives the steps from the epochs at every start.
     if isinstance(config, Recipe):

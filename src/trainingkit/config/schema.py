@@ -16,6 +16,7 @@ from trainingkit.config.sections import (
     MembershipSection,
     MemorySection,
     RunSection,
+    ScriptSection,
     SnapshotSection,
     StepSection,
     read_balance,
@@ -64,6 +65,7 @@ class KitConfig(Section):
     snapshot: SnapshotSection = SnapshotSection()
     journal: JournalSection = JournalSection()
     membership: MembershipSection = MembershipSection()
+    script: ScriptSection = ScriptSection()
     trackers: list[dict[str, Any]] = Field(default=[], description="experiment trackers; `kind` selects each one")
 
     @field_validator("trackers", mode="before")
@@ -135,6 +137,13 @@ class Recipe(KitConfig):
             return table
         table = {key: value for key, value in table.items() if key != "extra_paths"}
         return table | {"path": paths[0]} | ({"extra_paths": paths[1:]} if paths[1:] else {})
+
+    @field_validator("script")
+    @classmethod
+    def _refuse_script_settings(cls, script: ScriptSection) -> ScriptSection:
+        if script.model_dump() != ScriptSection().model_dump():
+            raise ValueError("no such settings in a recipe, because they apply only to `trainingkit train SCRIPT`")
+        return script
 
     @field_validator("parallel", mode="before")
     @classmethod

@@ -360,6 +360,20 @@ class MembershipSection(Section):
     )
 
 
+class ScriptSection(Section):
+    """The `[script]` table: what `trainingkit train SCRIPT` may change to run a Trainer faster or in less memory."""
+
+    unpad: bool = Field(default=True, description="for a Trainer script: skip padding tokens")
+    skip_recomputation: bool = Field(
+        default=True, description="for a Trainer script: turn activation checkpointing off where memory allows"
+    )
+    fuse: bool = Field(default=True, description="for a Trainer script: use fused layers")
+    split_on_oom: bool = Field(
+        default=True, description="for a Trainer script: split micro-batches after running out of memory"
+    )
+    int8: bool = Field(default=False, description="for a Trainer script: multiply by frozen weights in int8; not exact")
+
+
 def is_adaptive_split(setting: str | Sequence[float]) -> bool:
     """Return whether this `balance` setting adapts per-rank batch sizes to measured speeds during training."""
     return isinstance(setting, str) and setting != NO_BALANCE
