@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import KitConfig, load_kit_config
-from trainingkit.config.script_settings import with_launcher_settings
+from trainingkit.config.script_settings import SETTINGS_VARIABLE, with_launcher_settings
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure, describe_missing_parameters
@@ -63,7 +64,7 @@ def attach(
     check_steps_without_closure(optimizer)
     callbacks = check_callbacks(callbacks)
     settings, notices = with_launcher_settings(load_kit_config(config))
-    session = open_session(settings, optimizer=optimizer)
+    session = open_session(settings, optimizer=optimizer, joins=SETTINGS_VARIABLE in os.environ)
     try:
         missing = describe_missing_parameters(model, optimizer)
         session = prepare_model(model, settings, session).session
