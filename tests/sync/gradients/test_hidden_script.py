@@ -18,6 +18,7 @@ from ranks import Context
 from support import hidden_runs as runs
 from support.gpu_sync_runs import device_of
 from support.hidden_runs import CLIP, STEPS, distance, flat_weights, follow_rule
+from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import ConfigError, StepError
 
 
@@ -178,6 +179,36 @@ def evaluate_and_save(context: Context, training: bool) -> torch.Tensor:
 @pytest.mark.parametrize("training", [True, False])
 def test_overlapped_exchange_evaluates_and_saves_synchronized_weights(pool, training):
     assert distance(pool.run(evaluate_and_save, 2, training)[0], follow_rule("sgd", 2)[-1]) < 1e-4
+
+
+def drift_with_one_rank_ahead(context: Context, leader: int) -> int | None:
+    """Let `leader` run as far ahead as it can while the weights differ. Return the step that raises."""
+    model, store = runs.make_model(), default_store()
+    ddp, optimizer = DistributedDataParallel(model), torch.optim.SGD(model.parameters(), lr=0.01)
+    with contextlib.closing(trainingkit.compress(ddp, "hidden|none", optimizer=optimizer)) as sync:
+        for step in range(12):
+            if (context.rank, step) == (1, 3):
+                sync.rest()
+                model.load_state_dict({name: 3 * weight for name, weight in model.state_dict().items()})
+            if context.rank != leader and 3 <= step < 7:
+                store.wait([f"forward/{leader}/{step + 1}"])
+            optimizer.zero_grad()
+            try:
+                loss = runs.loss_fn(ddp, runs.make_batch(step, context.rank))
+            except StepError as error:
+                assert "drifted apart" in str(error)
+                sync.rest()
+                return step
+            store.set(f"forward/{context.rank}/{step}", "")
+            loss.backward()
+            optimizer.step()
+        sync.settle()
+    return None
+
+
+@pytest.mark.parametrize("leader", [0, 1])
+def test_drift_raises_at_the_same_step_when_one_rank_runs_ahead(pool, leader):
+    assert pool.run(drift_with_one_rank_ahead, 2, leader) == [8, 8]
 
 
 def check_unsupported_loops(context: Context) -> None:

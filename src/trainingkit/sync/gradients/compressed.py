@@ -79,6 +79,9 @@ class CompressedSync(Sync):
         step_tracker: Reports the loop's forward passes and optimizer steps.
     """
 
+    MAX_LEAD = 0
+    """The number of steps by which one rank can run ahead of another when the replicas are compared."""
+
     def __init__(
         self,
         ddp: DistributedDataParallel,
@@ -114,7 +117,7 @@ class CompressedSync(Sync):
         self._gradients = GradientTracker(ScriptModel(ddp.module), ddp, self.step_tracker)
         self._unused: Callable[[], list[torch.nn.Parameter]] = list
         self._needs_unused = False
-        self._exchange_check = ExchangeCheck(ddp, self.step_tracker)
+        self._exchange_check = ExchangeCheck(ddp, self.step_tracker, self.MAX_LEAD)
         self._unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
         self._timer = StepTimer(ddp, meter, self._clock, device_clock(model_device(ddp)))

@@ -95,6 +95,8 @@ def _call_uncompiled(function: Callable[[], None]) -> None:
 class ScriptHiddenSync(HiddenSync, StepListener):
     """The synchronizer of `compress(model, "hidden|...", optimizer=optimizer)`."""
 
+    MAX_LEAD = 1
+
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
         self._update = self._clip_and_step

@@ -8,6 +8,8 @@ rank waits for another, and all ranks raise at the same step.
     step n + 1    the other ranks compare their samples with it, and report any difference
     step n + 2    every rank raises if there is a report
 
+In a script's hidden exchange, one rank can be a step ahead of another, so the stages are two steps apart.
+
 Different CPUs and GPUs may round an update differently, most of all in Muon's low-precision matmuls. A difference that
 is small compared with the distance that training has moved the parameter is therefore only a warning. So is a
 small difference that existed before the first step, as after a resume in which each host loads its own snapshot.
@@ -67,10 +69,15 @@ def _exceeds_weight_tolerance(error: torch.Tensor, weights: torch.Tensor) -> boo
 
 
 class DriftCheck:
-    """Compares the trainable parameters of a DDP model across its ranks."""
+    """Compares the trainable parameters of a DDP model across its ranks.
 
-    def __init__(self, ddp: DistributedDataParallel) -> None:
+    Args:
+        max_lead: The number of steps by which one rank can run ahead of another.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, max_lead: int = 0) -> None:
         self._ddp = ddp
+        self._stage_steps = 1 + max_lead
         self._ranks = dist.get_process_group_ranks(ddp.process_group)
         self._key = next_group_key("drift", self._ranks)
         self._is_first_rank = dist.get_rank() == self._ranks[0]
@@ -82,19 +89,21 @@ class DriftCheck:
         """Sample or compare the ranks' weights if that is due after `steps` completed steps.
 
         Raises:
-            StepError: If the replicas differed two steps ago.
+            StepError: If the replicas differed two stages ago.
         """
         if steps == 0:
             self._sample_weights()  # records the initial weights
-        if _is_sampling_step(steps - 2):
-            self._raise_if_drift_reported(steps - 2)
-        if steps - 1 in self._samples:
-            self._compare_with_first_rank(steps - 1)
+        compared, reported = steps - self._stage_steps, steps - 2 * self._stage_steps
+        if _is_sampling_step(reported):
+            self._raise_if_drift_reported(reported)
+        if compared in self._samples:
+            self._compare_with_first_rank(compared)
         if _is_sampling_step(steps) and self._is_first_rank:
             values = b"".join(values.float().numpy().tobytes() for values in self._sample_weights().values())
             _append_to_store(f"{self._key}/{steps}/sample", f"{rank_and_host()}\n{base64.b64encode(values).decode()}")
         elif _is_sampling_step(steps):
-            self._samples = {steps: self._sample_weights()}
+            self._samples = {step: sample for step, sample in self._samples.items() if step > compared}
+            self._samples[steps] = self._sample_weights()
 
     def _sample_weights(self) -> Sample:
         names = parameter_names(self._ddp.module)

@@ -39,7 +39,7 @@ FIRST_HIDDEN_CHECK = 128
 class ExchangeCheck(StepListener):
     """Checks that DDP exchanged gradients before each `optimizer.step()`, and runs the drift check."""
 
-    def __init__(self, ddp: DistributedDataParallel, steps: StepTracker) -> None:
+    def __init__(self, ddp: DistributedDataParallel, steps: StepTracker, max_lead: int = 0) -> None:
         self._ddp = ddp
         self._parameters = set(ddp.module.parameters())
         self._initial_times = self._last_times = last_exchange_times(ddp)
@@ -48,7 +48,7 @@ class ExchangeCheck(StepListener):
         self._drift_check_off = False
         self._steps = 0
         self._checked_steps = -1
-        self._drift = DriftCheck(ddp)
+        self._drift = DriftCheck(ddp, max_lead)
         steps.add(self, ddp)
 
     def count_steps_of(self, parameters: Iterable[nn.Parameter]) -> None:
