@@ -150,6 +150,19 @@ def redistribute_residuals(states: Sequence[ResidualState], world_size: int) -> 
     ]
 
 
+def mean_residuals(states: Sequence[ResidualState]) -> ResidualState:
+    """Return one rank's result of `redistribute_residuals`, converting one parameter at a time."""
+    own: dict[str, torch.Tensor] = {}
+    for name in dict.fromkeys(name for state in states for name in state["own"]):
+        own |= redistribute_residuals([residuals_of(state, name) for state in states], 1)[0]["own"]
+    return _new_state(own, {}, moments(states[0]))
+
+
+def residuals_of(state: Mapping[str, Any], name: str) -> ResidualState:
+    """Select one parameter's residuals, so that converting them needs no model-sized temporaries."""
+    return extract_residuals({kind: {name: values[name]} for kind, values in state.items() if name in values})
+
+
 def without_residuals(sync_state: Any) -> Any:
     """Return a sync state with zero error-feedback residuals, for a rank that borrows it from another."""
     if not isinstance(sync_state, Mapping):

@@ -37,18 +37,16 @@ from trainingkit.sync.gradients.residuals import (
     extract_residuals,
     load_residuals,
     on_host,
-    redistribute_residuals,
     residual_views,
     sum_pending_error,
 )
 from trainingkit.sync.local_steps.bucket import ModelBucket, outer_step
 from trainingkit.sync.local_steps.fragment import Fragment
+from trainingkit.sync.state import GRADIENTS_KEY, SyncState
 
 Tensors = dict[str, torch.Tensor]
 
 SavedState = Mapping[str, Any]
-GRADIENTS_KEY = "gradients"
-"""The key of the gradient synchronizer's state, in a run that switched to local steps (`SwitchingSync`)."""
 
 
 def collect_state_views(fragments: Sequence[Fragment], spec: EverySpec, rank: int) -> dict[str, Any]:
@@ -175,10 +173,7 @@ def gradient_state(states: Sequence[SavedState], rank: int | None) -> dict[str, 
         rank: The rank whose state to return, or None to average the residuals for a different world size.
     """
     saved = [state.get(GRADIENTS_KEY, {}) for state in states]
-    if rank is not None or not any(extract_residuals(each)["own"] for each in saved):
-        return dict(saved[rank or 0])
-    counters = {name: value for name, value in saved[0].items() if name not in ("own", "answer", "moment", "values")}
-    return {**counters, **redistribute_residuals([extract_residuals(each) for each in saved], 1)[0]}
+    return SyncState.resize(saved) if rank is None else dict(saved[rank])
 
 
 def final_model(states: Sequence[SavedState]) -> Tensors:

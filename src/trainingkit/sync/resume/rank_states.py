@@ -27,7 +27,8 @@ import torch.distributed as dist
 from trainingkit.compat.checkpoint import find_stored_entries, register_dict_subclass
 from trainingkit.sync.contract import AHEAD, is_local_steps
 from trainingkit.sync.gradients.residuals import without_residuals
-from trainingkit.sync.local_steps.state import GRADIENTS_KEY, final_model, gradient_state, redistribute
+from trainingkit.sync.local_steps.state import final_model, redistribute
+from trainingkit.sync.state import GRADIENTS_KEY, Scope, SyncState
 
 State = dict[str, Any]
 
@@ -165,18 +166,18 @@ def convert(state_dict: Mapping[str, Any], own: Place, weights: Mapping[str, tor
 def _resize(states: list[State], ranks: int) -> State:
     """Return the state that every new rank loads, given the states of all old ranks."""
     if not is_local_steps(states[0]):
-        state = gradient_state([{GRADIENTS_KEY: each} for each in states], None)
-        return {key: value for key, value in state.items() if key != AHEAD}
+        return SyncState.resize(states)
     state = redistribute(states, alone=ranks == 1)
     return state | {"merged": final_model(states)} if ranks == 1 else state
 
 
 def _keep_counters(state: State, weights: Mapping[str, torch.Tensor]) -> State:
     """Return a state with the same step counts, in which the current weights are the global model."""
+    counters = SyncState(state).without(Scope.PARAMETERS)
     if not is_local_steps(state):
-        return {key: value for key, value in state.items() if key not in ("own", "answer", "moment", AHEAD, "pending")}
+        return counters
     current = {name: values.to("cpu", copy=True) for name, values in weights.items()}
-    return {key: value for key, value in state.items() if key != GRADIENTS_KEY} | {
+    return counters | {
         "update": {"own": {}, "answer": {}},
         "local": current,
         "replaced": list(current),

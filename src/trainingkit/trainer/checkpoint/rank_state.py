@@ -29,28 +29,22 @@ from trainingkit.parallel.sharded_state import ShardedState
 from trainingkit.recovery import attach_tensors, detach_tensors, read_states
 from trainingkit.recovery.locate import LocatedSnapshot
 from trainingkit.recovery.reading import read_state
-from trainingkit.sync.contract import AHEAD, is_local_steps
+from trainingkit.sync.contract import is_local_steps
 from trainingkit.sync.gradients.residuals import (
-    ResidualState,
-    extract_residuals,
-    moments,
-    redistribute_residuals,
     without_residuals,
 )
 from trainingkit.sync.local_steps.state import final_model, gradient_state, redistribute
 from trainingkit.sync.protocols import LoopHooks
+from trainingkit.sync.state import AGREED, SyncState
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.state.train_state import TENSORS
 
 OPTIMIZER = ("optim/", "group/")
-AGREED = "agreed"
 
 Tensors = dict[str, Tensor]
 SEED_STRIDE = 0x9E3779B97F4A7C15
 """An odd number, so that no two steps give a new rank the same seed."""
-PER_WORLD_SIZE_KEY = "values"
-"""Key of the sync state that depends on the number of ranks. It is reset when that number changes."""
 RankStateReader = Callable[[int], tuple[Mapping[str, Tensor], Mapping[str, Any]]]
 MESH = "mesh"
 """Key of the parallel degrees in a rank's state. It is absent if every rank held the full model."""
@@ -152,30 +146,8 @@ def resize_sync_state(read_rank_state: RankStateReader, old: int) -> dict[str, A
         read_rank_state: Returns the per-rank tensors and the state of an old rank.
         old: The previous number of ranks.
     """
-    states: list[dict[str, Any]] = []
-    for rank in range(old):
-        tensors, state = read_rank_state(rank)
-        states.append(attach_tensors(state["sync"], tensors))
-        states[-1].pop(AHEAD, None)  # all new ranks start from the shared weights
-    if not any(extract_residuals(each)["own"] or extract_residuals(each)["answer"] for each in states):
-        return {name: value for name, value in states[0].items() if name != PER_WORLD_SIZE_KEY}
-    residual = _mean_residuals([extract_residuals(each) for each in states])
-    restored = {
-        name: value for name, value in states[0].items() if name not in (PER_WORLD_SIZE_KEY, "own", "answer", "moment")
-    }
-    return {**restored, **residual}
-
-
-def _mean_residuals(states: list[ResidualState]) -> ResidualState:
-    own: dict[str, Tensor] = {}
-    for name in dict.fromkeys(name for state in states for name in state["own"]):
-        own |= redistribute_residuals([residuals_of(state, name) for state in states], 1)[0]["own"]
-    return extract_residuals({"own": own, "moment": moments(states[0])})
-
-
-def residuals_of(state: Mapping[str, Any], name: str) -> ResidualState:
-    """Select one parameter's residuals, so that converting them needs no model-sized temporaries."""
-    return extract_residuals({kind: {name: values[name]} for kind, values in state.items() if name in values})
+    saved = map(read_rank_state, range(old))
+    return SyncState.resize([attach_tensors(state["sync"], tensors) for tensors, state in saved])
 
 
 def read_rank(snapshot: LocatedSnapshot, rank: int) -> tuple[dict[str, Tensor], dict[str, Any]]:

@@ -27,12 +27,11 @@ from trainingkit.recovery.journal.survey import JournalScan
 from trainingkit.recovery.training_state import unwrap_model
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.gradients.residuals import extract_residuals, to_gradient_units
+from trainingkit.sync.gradients.residuals import extract_residuals, residuals_of, to_gradient_units
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.protocols import BucketMessages, FragmentMessages, LoopHooks
 from trainingkit.trainer.checkpoint.journal import unsupported_feature
 from trainingkit.trainer.checkpoint.optimizer_settings import OPTIMIZER, PARAMETERS, probe, set_hyperparameters
-from trainingkit.trainer.checkpoint.rank_state import residuals_of
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.lr_schedule import PlateauSchedule

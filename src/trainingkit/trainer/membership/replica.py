@@ -40,10 +40,10 @@ from trainingkit.recovery.journal import Step, cover, scan, slots
 from trainingkit.recovery.pretrained import PRETRAINED
 from trainingkit.recovery.reading import materialize, open_tensors, read_state
 from trainingkit.recovery.training_state import unwrap_model
-from trainingkit.sync.contract import AHEAD, UNFINISHED, UNSENT, is_local_steps
+from trainingkit.sync.contract import UNFINISHED, UNSENT, is_local_steps
 from trainingkit.sync.gradients.residuals import ResidualState, extract_residuals, on_host
-from trainingkit.sync.local_steps.state import GRADIENTS_KEY
 from trainingkit.sync.replay import GradientDecoder, apply_round
+from trainingkit.sync.state import AGREED, GRADIENTS_KEY, SyncState
 from trainingkit.trainer.checkpoint.backlog import Cursor, Entry, global_cursor
 from trainingkit.trainer.checkpoint.optimizer_settings import (
     PARAMETERS,
@@ -51,12 +51,10 @@ from trainingkit.trainer.checkpoint.optimizer_settings import (
     probe,
     set_hyperparameters,
 )
-from trainingkit.trainer.checkpoint.rank_state import AGREED, OPTIMIZER, RestoredState, restore_rank_state
+from trainingkit.trainer.checkpoint.rank_state import OPTIMIZER, RestoredState, restore_rank_state
 from trainingkit.trainer.checkpoint.replay import apply_recorded, journal_base, set_learning_rate
 from trainingkit.trainer.state.lr_schedule import adopt_schedule
 from trainingkit.trainer.state.train_state import TrainState
-
-_OWN_KEYS = ("own", "answer", "values", "update", "local", "launched", "abandoned", "landed", AHEAD, UNSENT)
 
 
 @dataclass
@@ -122,7 +120,7 @@ class SharedState:
     def from_live_state(state: TrainState, sync_state: Mapping[str, Any], omitted: Container[str]) -> SharedState:
         """Return views (not copies) of the current training state, without the parameters named in `omitted`."""
         training, rest = training_tensors(state.model, state.optimizer)
-        sync, sync_outline = detach_tensors(_shared_part(sync_state), "sync")
+        sync, sync_outline = detach_tensors(SyncState(sync_state).shared, "sync")
         in_global_model = sync_state[AGREED]["parameters"] if is_local_steps(sync_state) else ()
         tensors = {
             name: tensor.detach()
@@ -172,7 +170,7 @@ class Replica:
         self.received_bytes = self.copied_bytes = self.replayed_steps = 0
         local = on_host(sync_state.get("local", {}), copy=True)
         sync_state = on_host({key: value for key, value in sync_state.items() if key != "local"}, copy=False)
-        self._shared = _shared_part(sync_state)
+        self._shared = SyncState(sync_state).shared
         self._residuals = extract_residuals(sync_state.get(GRADIENTS_KEY, sync_state))
         self._update = extract_residuals(sync_state.get("update", {}))
         self._unsent = sync_state.get(UNSENT)
@@ -366,15 +364,6 @@ def _wire_format_and_ranks(recorded: Entry | Step) -> tuple[list[Any], int] | No
         rows = {name.rpartition("/")[2] for each in recorded.entries.values() for name in each.blobs if "row/" in name}
         return recorded.shared["wire"], max(1, len(rows))
     return None
-
-
-def _shared_part(sync_state: Mapping[str, Any]) -> dict[str, Any]:
-    shared = {key: value for key, value in sync_state.items() if key not in _OWN_KEYS}
-    if GRADIENTS_KEY in shared:
-        shared[GRADIENTS_KEY] = _shared_part(shared[GRADIENTS_KEY])
-    if AGREED in shared:
-        shared[AGREED] = {**shared[AGREED], "mean": {}}
-    return shared
 
 
 def _fold_residuals(residuals: ResidualState, ranks: int) -> dict[str, Any]:
