@@ -65,3 +65,10 @@ def test_attach_settings_can_extend_a_bundled_recipe(tmp_path):
     with pytest.raises(ConfigError) as caught:
         load_kit_config(config)
     assert caught.value.next_step == 'Did you mean extends = "wan-10mbit"?'
+
+
+def test_attach_inherits_the_global_batch_of_settings_but_not_of_a_recipe(tmp_path):
+    (tmp_path / "base.toml").write_text("[batch]\nglobal = 6\n")
+    for text, expected in [('"base.toml"', 6), ('"finetune"', None), ('"wan-10mbit"\nbatch.global = 5', 5)]:
+        (tmp_path / "kit.toml").write_text(f"extends = {text}\n")
+        assert load_kit_config(tmp_path / "kit.toml").batch.global_size == expected

@@ -288,4 +288,8 @@ def _drop_inherited_recipe_keys(explicit: Mapping[str, Any], merged: toml.Table)
     """Drop recipe-only settings that were inherited. Explicit ones are kept, so that validation rejects them."""
     if isinstance(merged.get("run"), dict) and "epochs" not in explicit.get("run", {}):
         merged = {**merged, "run": {key: value for key, value in merged["run"].items() if key != "epochs"}}
+    if isinstance(batch := merged.get("batch"), dict) and (
+        RECIPE_ONLY_KEYS & merged.keys() or batch.keys() - {"global"}
+    ):
+        merged = {**merged, "batch": explicit.get("batch", {})}  # A recipe's batch suits its own model and data.
     return {key: value for key, value in merged.items() if key in explicit or key not in RECIPE_ONLY_KEYS}

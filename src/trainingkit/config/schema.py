@@ -12,6 +12,7 @@ from trainingkit.config.sections import (
     AUTO_BALANCE,
     BatchSection,
     EvalSection,
+    GlobalBatchSection,
     JournalSection,
     MembershipSection,
     MemorySection,
@@ -59,6 +60,7 @@ class KitConfig(Section):
     )
     run: RunSection = RunSection()
     step: StepSection = StepSection()
+    batch: GlobalBatchSection = GlobalBatchSection()
     precision: PrecisionSection = PrecisionSection()
     memory: MemorySection = MemorySection()
     sync: SyncSection = SyncSection()
@@ -115,7 +117,7 @@ class Recipe(KitConfig):
     schedule: dict[str, Any] = Field(default={"kind": "cosine"}, description="the learning-rate schedule")
     lora: LoraSection = LoraSection(rank=0)
     parallel: ParallelSection = ParallelSection()
-    batch: BatchSection = BatchSection()
+    batch: BatchSection = BatchSection()  # pyright: ignore[reportIncompatibleVariableOverride] - sections are frozen
     eval: EvalSection = EvalSection()
 
     @field_validator(*REGISTRIES)

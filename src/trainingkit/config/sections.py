@@ -161,7 +161,16 @@ _GLOBAL_FIELD: dict[str, Any] = {
 _WithGlobal = create_model("_WithGlobal", __base__=Section, **_GLOBAL_FIELD)  # A class body cannot name a keyword.
 
 
-class BatchSection(_WithGlobal):
+class GlobalBatchSection(_WithGlobal):
+    """The `[batch]` table of a script, whose loader determines everything else."""
+
+    @property
+    def global_size(self) -> int | None:
+        """The value of `global`, which Python reserves as a keyword."""
+        return getattr(self, "global")
+
+
+class BatchSection(GlobalBatchSection):
     """The `[batch]` table: batch size, packing and prefetching."""
 
     OLDER_DEFAULTS: ClassVar = {"packing": "off"}
@@ -179,11 +188,6 @@ class BatchSection(_WithGlobal):
     )
     threads: int = Field(default=1, ge=1, description="background threads that read samples")
     depth: int = Field(default=4, ge=1, description="batches read ahead")
-
-    @property
-    def global_size(self) -> int | None:
-        """The value of `global`, which Python reserves as a keyword."""
-        return getattr(self, "global")
 
     @property
     def has_size(self) -> bool:

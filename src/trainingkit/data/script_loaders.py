@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import zlib
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sized
 from numbers import Integral
 from typing import Any
 
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch import Tensor
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
 
 from trainingkit.compat.data_loader import restart_workers, with_indices
 
 PAD_AT_THE_END = ("torch", "transformers", "lightning", "lightning_fabric", "pytorch_lightning")
 """The packages whose kinds of `DistributedSampler` deal samples in turn, and put their padding last."""
+CHECKED_ITEMS = 16
+"""The number of rows in a dataset's checksum, and of values in each row."""
 
 
 def iter_samplers(loader: Any) -> Iterator[Any]:
@@ -40,6 +44,36 @@ def count_batches(loader: Any) -> int:
     with contextlib.suppress(TypeError, NotImplementedError):
         return 0 if isinstance(getattr(loader, "dataset", loader), IterableDataset) else len(loader)
     return 0
+
+
+def describe_divided_data(loader: Any, ranks: int) -> str | None:
+    """Describe the dataset that a `DistributedSampler` divides among all `ranks`. Return None for other loaders.
+
+    The dataset's own code does not read a sample, because that could advance a random generator.
+    """
+    for sampler in iter_samplers(loader):
+        dataset = getattr(sampler, "dataset", None)
+        if isinstance(sampler, DistributedSampler) and isinstance(dataset, Sized) and sampler.num_replicas == ranks:
+            order = f"shuffled with seed {sampler.seed}" if getattr(sampler, "shuffle", False) else "in order"
+            checksum = _checksum_rows(dataset)
+            return f"{len(dataset):,} samples {order}" + (f", checksum {checksum:08x}" if checksum else "")
+    return None
+
+
+def _checksum_rows(rows: Any, checksum: int = 0, depth: int = 4) -> int:
+    """Checksum some integers and texts of a dataset in memory. Floats are skipped, because CPUs round differently."""
+    if isinstance(rows, (str, int)):
+        return zlib.crc32(ascii(rows).encode(), checksum)
+    if isinstance(rows, TensorDataset):
+        rows = rows.tensors
+    elif isinstance(rows, dict):
+        rows = list(rows.values())
+    if isinstance(rows, Tensor) and not rows.dim():
+        return _checksum_rows(rows.item(), checksum)
+    if depth and (type(rows) in (list, tuple) or (isinstance(rows, Tensor) and not rows.is_floating_point())):
+        for index in range(0, len(rows), len(rows) // CHECKED_ITEMS + 1):
+            checksum = _checksum_rows(rows[index], checksum, depth - 1)
+    return checksum
 
 
 class EpochSetter:

@@ -3,17 +3,23 @@
 Every rank knows the sampler's global order, so each can take a larger or smaller slice of a global batch. An equal
 split yields the original loader's batches. With prefetching, a new split applies after the prefetched batches, at the
 same batch on every rank. Rewinding creates a new iterator that starts at the repeated batch.
+
+With `batch.global`, one batch of the loader is a rank's share of a whole step, as a list of micro-batches.
 """
 
 from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+
+from trainingkit.compat.data_loader import restart_workers
+from trainingkit.core.errors import ConfigError
 
 
 class UnevenBatchSampler:
@@ -34,6 +40,7 @@ class UnevenBatchSampler:
         self.global_batch = batch_size * sampler.num_replicas
         self.counts: Sequence[int] = (batch_size,) * sampler.num_replicas
         self.rewound = False
+        self._samples = sampler.total_size
         self._drop_last = drop_last
         self._next_counts = tuple(self.counts)
         self._prefetched_counts: deque[tuple[int, ...]] = deque()
@@ -67,27 +74,56 @@ class UnevenBatchSampler:
             piece = order[start : start + self.global_batch]
             if len(piece) < self.global_batch and self._drop_last:
                 return
-            counts = self._next_counts if len(piece) == self.global_batch else (len(piece) // ranks,) * ranks
+            counts = self._next_counts if len(piece) == self.global_batch else self._split_equally(len(piece))
             by_rank = [index for each in range(ranks) for index in piece[each::ranks]]
             self._prefetched_counts.append(counts)
             first = sum(counts[:rank])
-            yield by_rank[first : first + counts[rank]]
+            yield by_rank[first : first + counts[rank]] or piece[:1]
 
     def __len__(self) -> int:
-        whole, rest = divmod(self.sampler.total_size, self.global_batch)
+        whole, rest = divmod(self._samples, self.global_batch)
         return whole + (rest > 0 and not self._drop_last)
+
+    def _split_equally(self, samples: int) -> tuple[int, ...]:
+        ranks = self.sampler.num_replicas
+        return tuple(len(range(rank, samples, ranks)) for rank in range(ranks))
 
     def _global_sample_order(self) -> list[int]:
         """Return this epoch's global sample order, by running the sampler as a single replica."""
         alone = copy.copy(self.sampler)
-        alone.rank, alone.num_replicas, alone.num_samples = 0, 1, self.sampler.total_size
+        alone.rank, alone.num_replicas = 0, 1
+        alone.num_samples = alone.total_size = self._samples
         return list(alone)
+
+
+class GlobalBatchSampler(UnevenBatchSampler):
+    """Yields one rank's share of each global batch. These batches are the same on any number of ranks.
+
+    An epoch's last batch may have no sample for this rank, which then repeats another rank's (see `is_padding`).
+    """
+
+    def __init__(self, sampler: DistributedSampler[Any], global_batch: int, *, drop_last: bool) -> None:
+        super().__init__(sampler, 1, drop_last=drop_last)
+        dataset: Any = sampler.dataset
+        self._samples = len(dataset)
+        self.global_batch = global_batch
+        self.deal(self._split_equally(global_batch))
+
+    @property
+    def is_padding(self) -> bool:
+        """Whether the latest batch holds only a repeated sample, which must not count."""
+        return not self.counts[self.sampler.rank]
 
 
 class _UnequalLoader(DataLoader[Any]):
     """A DataLoader over `UnevenBatchSampler`."""
 
     batch_sampler: Any
+
+    @property
+    def any_world_size(self) -> bool:
+        """Whether a position, counted in batches, is valid for any number of ranks."""
+        return isinstance(self.batch_sampler, GlobalBatchSampler)
 
     def __iter__(self) -> Any:
         """Iterate over one epoch. After a rewind, loader workers restart with the same seeds."""
@@ -129,6 +165,8 @@ def prefetched_batches(loader: object) -> int:
 
 def with_unequal_batches(loader: object, ranks: int) -> tuple[Any, UnevenBatchSampler] | None:
     """Return a copy of `loader` that supports unequal splits and its batch sampler, or None if unsupported."""
+    if isinstance(loader, _UnequalLoader):
+        return loader, loader.batch_sampler
     if not isinstance(loader, DataLoader) or type(loader.batch_sampler) is not BatchSampler:
         return None
     sampler = loader.sampler
@@ -139,3 +177,36 @@ def with_unequal_batches(loader: object, ranks: int) -> tuple[Any, UnevenBatchSa
     uneven_loader.__dict__["batch_sampler"] = batches  # DataLoader forbids assigning this attribute.
     uneven_loader.__class__ = type(type(loader).__name__, (_UnequalLoader, type(loader)), {})
     return uneven_loader, batches
+
+
+def with_global_batches(loader: object, ranks: int, global_batch: int) -> tuple[Any, GlobalBatchSampler]:
+    """Return a copy of `loader` that yields this rank's micro-batches of each step, and its batch sampler.
+
+    Raises:
+        ConfigError: If the loader's order is not known on all ranks, or there are more ranks than samples per step.
+    """
+    if (unequal := with_unequal_batches(loader, ranks)) is None:
+        raise ConfigError(
+            "`batch.global` needs a DataLoader with a `batch_size` and a DistributedSampler over all ranks.",
+            field="batch.global",
+            found=type(getattr(loader, "sampler", loader)).__name__,
+            next_step="Use DataLoader(data, batch_size, sampler=DistributedSampler(data, kit.world_size, kit.rank)).",
+        )
+    if ranks > global_batch:
+        raise ConfigError(
+            "`batch.global` is smaller than the number of workers.",
+            field="batch.global",
+            found=global_batch,
+            expected=f"at least {ranks}",
+            next_step="Raise batch.global, or use fewer workers.",
+        )
+    steps = unequal[0]
+    shares = GlobalBatchSampler(steps.sampler, global_batch, drop_last=steps.drop_last)
+    steps.__dict__["batch_sampler"] = shares
+    steps.collate_fn = partial(_collate_micro_batches, steps.collate_fn, steps.batch_size)
+    restart_workers(steps)  # Persistent workers of the original loader have its collate function.
+    return steps, shares
+
+
+def _collate_micro_batches(collate: Callable[[Any], Any], size: int, samples: Sequence[Any]) -> list[Any]:
+    return [collate(samples[start : start + size]) for start in range(0, len(samples), size)]

@@ -405,7 +405,7 @@ class Checkpointer:
             )
         elif old_world_size != ranks:
             sync = rank_state.resize_sync_state(partial(read_rank, snapshot), old_world_size)
-            is_global = isinstance(self._config, Recipe) and self._config.batch.global_size is not None
+            is_global = self._config.batch.global_size is not None
             text = rank_state.describe_resize(old_world_size, ranks, scales_batch=not is_global)
             restored = replace(restored, sync=sync)
         else:

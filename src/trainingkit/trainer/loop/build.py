@@ -101,7 +101,7 @@ def build_state(
         ranks=session.data_ranks,
         notify=events.notify,
     )
-    paced_ranks = session.data_ranks if config.run.steps is None else None
+    paced_ranks = session.data_ranks if config.run.steps is None and config.batch.global_size is None else None
     return TrainState(
         config=config,
         model=model,

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import math
+import socket
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Any
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import Recipe
-from trainingkit.data.script_loaders import count_batches
+from trainingkit.core.errors import ConfigError, StepError
+from trainingkit.data.script_loaders import count_batches, describe_divided_data
+from trainingkit.trainer.balance.dealer import Dealer
+from trainingkit.trainer.balance.torch_loader import GlobalBatchSampler, with_global_batches
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.loop.loop import Loop
 from trainingkit.trainer.loss import LossFn
@@ -25,22 +29,67 @@ def iterate_batches(loop: Loop, loader: Iterable[Any]) -> Generator[Any]:
     loop.runtime.saving.save_due()
     if isinstance(state.rate, ScriptSchedule):
         state.rate.begin_pass(loop.session.data_ranks, state.config.step.accumulate, count_batches(loader))
+    if state.data is None:
+        _compare_data(loop, loader)
+    loader, shares = _apply_global_batch(loop, loader)
     with cpu_default_device():
         loader, split = state.balance.wrap_loader(loader, loop.session.control_group)
     loop.report_split(split)
     for batch in loop.skipper.filter(state.position.batches(loader, loop.is_finished), partial(_next_step, loop)):
-        with state.clock.phase("input"):
-            on_device = loop.runtime.engine.load_batch(batch)
-        state.in_loop_body = state.data is None
-        try:
-            yield on_device
-        finally:
-            state.in_loop_body = False
+        for micro_batch in [batch] if shares is None else _iterate_share(loop, batch, shares):
+            with state.clock.phase("input"):
+                on_device = loop.runtime.engine.load_batch(micro_batch)
+            state.in_loop_body = state.data is None
+            try:
+                yield on_device
+            finally:
+                state.in_loop_body = False
         if not loop.is_closed:
             loop.runtime.saving.end_loop_body(loop.runtime.collectives.any)
     if not loop.is_closed and loop.runtime.sync.hidden is not None:  # the code after the loop may use the weights
         with cpu_default_device(), loop.session.watched():
             loop.runtime.sync.finish_update()
+
+
+def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
+    """Warn if the ranks of a script divide datasets that differ. All ranks call it."""
+    own = describe_divided_data(loader, loop.session.world_size)
+    with cpu_default_device():
+        hosts = loop.runtime.collectives.gather((socket.gethostname(), own), doing="comparing the data")
+    first_ranks = {data: f"rank {rank} ({host})" for rank, (host, data) in reversed(list(enumerate(hosts))) if data}
+    if len(first_ranks) > 1:
+        found = "; ".join(sorted(f"{rank} has {data}" for data, rank in first_ranks.items()))
+        loop.events.notify(
+            "data",
+            f"Warning: The ranks' data differ: {found}. Some samples are trained twice, and others never. Give every "
+            "host the same files and the same seed.",
+        )
+
+
+def _apply_global_batch(loop: Loop, loader: Iterable[Any]) -> tuple[Iterable[Any], GlobalBatchSampler | None]:
+    """Make a script's DataLoader follow `batch.global`, if that is set. Also return the sampler of its shares."""
+    config = loop.state.config
+    if config.batch.global_size is None or isinstance(config, Recipe) or isinstance(loop.state.balance, Dealer):
+        return loader, None
+    if config.step.accumulate > 1:
+        raise ConfigError(
+            "A script cannot set both `step.accumulate` and `batch.global`.",
+            field="step.accumulate",
+            found=config.step.accumulate,
+            next_step="Remove step.accumulate. Each rank accumulates as many of the loader's batches as it needs.",
+        )
+    return with_global_batches(loader, loop.session.world_size, config.batch.global_size)
+
+
+def _iterate_share(loop: Loop, micro_batches: list[Any], shares: GlobalBatchSampler) -> Generator[Any]:
+    """Yield the micro-batches of one step under `batch.global`, and check that the script trains on all of them."""
+    loop.runtime.engine.expect_micro_batches(len(micro_batches), are_padding=shares.is_padding)
+    yield from micro_batches
+    if not (loop.is_closed or loop.runtime.engine.between_steps):
+        raise StepError(
+            "With `batch.global`, the loop must call kit.step once for each batch.",
+            next_step="To ignore a batch, call kit.step(loss_fn, batch, weight=0).",
+        )
 
 
 def _next_step(loop: Loop) -> int | None:

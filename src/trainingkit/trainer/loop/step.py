@@ -164,7 +164,7 @@ class StepEngine:
         self._gradient_clock = GradientClock(state.model, state.clock, on_gradient) if sync.ranks > 1 else None
         self._out_of_memory = OutOfMemoryCatcher(session.device, self._survives_out_of_memory)
         self._weighting = StepWeights(sync, state.model, self._accumulate)
-        self._is_retry = self._has_sent_control = False
+        self._is_retry = self._has_sent_control = self._is_padding = False
         self._weight_at_start = 0.0
         self._update_began: Any = None
         self._reset_step()
@@ -183,7 +183,7 @@ class StepEngine:
             with self._session.watched():
                 if not self._done.losses:
                     self._begin_step(is_retry=False)
-                if not self._run_until_it_fits(loss_fn, batch, weight):
+                if not self._run_until_it_fits(loss_fn, batch, 0.0 if self._is_padding else weight):
                     return None
                 step = self._check_and_update()
                 while step is not None and isinstance(step.verdict, Retry):
@@ -222,12 +222,17 @@ class StepEngine:
             if can_repeat:  # Otherwise, the repetition only sends NaN, and the guards decide.
                 self._out_of_memory.reset()
 
+    def expect_micro_batches(self, count: int, *, are_padding: bool = False) -> None:
+        """Make the next step consist of `count` micro-batches from one loader batch. Padding gets a weight of zero."""
+        self._accumulate, self._loader_batches = count, 1
+        self._infers_weights = self._reduces_loss or self._accumulate > 1
+        self._weighting.resize(self._accumulate)
+        self._is_padding = are_padding
+
     def _run_rank_batch(self, loss_fn: LossFn, batch: RankBatch, weight: float | None, *, can_repeat: bool) -> None:
         """Run all micro-batches of this rank's share of a global batch."""
         micro_batches = batch.micro_batches if self._fitter is None else self._fitter.micro_batches(batch)
-        self._accumulate, self._loader_batches = len(micro_batches), 1
-        self._infers_weights = self._reduces_loss or self._accumulate > 1
-        self._weighting.resize(self._accumulate)
+        self.expect_micro_batches(len(micro_batches))
         for micro_batch in micro_batches:
             self._expire_logits()
             with self._clock.phase("input"):

@@ -44,7 +44,7 @@ class Standby:
         is_open = bool(membership.elastic and membership.elastic.open_run)
         self._is_enabled = is_open and config.balance != NO_BALANCE and not loop.session.data_per_host
         self._judges_speed = self._is_enabled and is_adaptive_split(config.balance)
-        self._max_workers = config.batch.global_size if isinstance(config, Recipe) else None
+        self._max_workers = config.batch.global_size
         self._pace_before: Pace | None = None
         self._is_new = self._was_recalled = False
         self._announced: set[tuple[str, str]] = set()
