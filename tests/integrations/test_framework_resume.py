@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 from ranks import Context, Pool
 from support.compressed_models import FEATURES, INT4, digest, net
 from support.resumed_scripts import logged_warnings
+from trainingkit.core.errors import ConfigError
 
 DILOCO = f"every(3, delay=1, outer_lr=0.7, outer_momentum=0.9, nesterov=true)|{INT4}"
 CODECS = (DILOCO, INT4, f"hidden|{INT4}")
@@ -41,7 +42,7 @@ class Regression(nn.Module):
         return {"loss": (self.net(x) - x[:, :5]).square().mean()}
 
 
-def with_trainer(codec: str, folder: Path, checkpoint: Path | None) -> tuple[nn.Module, Path]:
+def with_trainer(codec: str, folder: Path, checkpoint: Path | None, *, use_cpu: bool = True) -> tuple[nn.Module, Path]:
     """Train with the transformers Trainer, and return the model and the path of a mid-run checkpoint."""
     from transformers import Trainer, TrainingArguments
 
@@ -58,8 +59,8 @@ def with_trainer(codec: str, folder: Path, checkpoint: Path | None) -> tuple[nn.
         learning_rate=3e-3,
         report_to="none",
         disable_tqdm=True,
-        use_cpu=True,
-        ddp_backend="gloo" if dist.get_world_size() > 1 else None,
+        use_cpu=use_cpu,
+        ddp_backend="gloo" if use_cpu and dist.get_world_size() > 1 else None,
         ddp_find_unused_parameters=False,
     )
     rows = [{"x": row, "labels": row} for row in ROWS]
@@ -206,3 +207,15 @@ def test_hf_trainer_resumes_a_two_rank_checkpoint_in_one_process(pool: Pool, tmp
         assert "saved by 2 ranks, and 1 continue" in message
     finally:
         pool.close()
+
+
+def train_without_use_cpu(context: Context) -> str:
+    set_torchrun_environment(context)
+    with pytest.raises(ConfigError) as caught, warnings.catch_warnings(action="ignore"):
+        with_trainer("auto", context.tmp, None, use_cpu=False)
+    return str(caught.value)
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="the Trainer connects ranks that have GPUs")
+def test_cpu_ranks_without_use_cpu_are_refused_by_name(pool: Pool) -> None:
+    assert all("use_cpu=True" in text for text in pool.run(train_without_use_cpu, 2))

@@ -12,6 +12,7 @@ from accelerate import DistributedDataParallelKwargs
 from transformers import TrainerCallback
 
 from trainingkit.compat.transformers import trainer_output_dir
+from trainingkit.core.errors import ConfigError
 from trainingkit.integrations.accelerate import SkipInitialBroadcast
 from trainingkit.integrations.rank_files import FOLDER, load_rank_files, save_rank_file, start_compression
 from trainingkit.optim.check_optimizer import unwrap_optimizer
@@ -51,6 +52,8 @@ class Compress(TrainerCallback):
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Compress the model that the Trainer has wrapped, and restore this rank's state if the Trainer resumes."""
         trainer = self.trainer
+        if trainer.model_wrapped is trainer.model:
+            _check_trainer_is_distributed(args)
         if trainer.model_wrapped is not self._model:  # a second call of `train` keeps the wrapper
             if self._model is not None:
                 self.sync.close()
@@ -103,3 +106,14 @@ class Compress(TrainerCallback):
             return train(*args, **kwargs)
 
         return watched
+
+
+def _check_trainer_is_distributed(args: Any) -> None:
+    """Raise ConfigError if several CPU ranks were launched, but the Trainer does not connect them."""
+    if args.device.type == "cpu" and not args.use_cpu and os.environ.get("WORLD_SIZE", "1") != "1":
+        raise ConfigError(
+            "Without a GPU, the Trainer connects its ranks only if use_cpu is set. Each would train a separate model.",
+            field="use_cpu",
+            found=False,
+            next_step="Pass use_cpu=True to TrainingArguments, or remove Compress and run `trainingkit train SCRIPT`.",
+        )
