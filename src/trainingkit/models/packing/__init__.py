@@ -69,7 +69,7 @@ def remove_padding(
     """
     if not is_token_batch(batch):
         return PackingResult(Form.PADDED, "its batches hold more than token ids and labels")
-    reason = "" if sort_only else _packing_obstacle(model)
+    reason = "" if sort_only else packing_obstacle(model)
     forms = [Form.SORTED] if sort_only or reason else [Form.SHARED, Form.PACKED, Form.SORTED]
     remover, trial = PaddingRemover(model), _trial_batch(model, batch)
     device = trial["input_ids"].device
@@ -106,7 +106,7 @@ def padding_remover(model: nn.Module) -> PaddingRemover | None:
     return next((each for each in removers if each.form in (Form.SHARED, Form.PACKED)), None)
 
 
-def _packing_obstacle(model: Any) -> str:
+def packing_obstacle(model: Any) -> str:
     """Return why the model's architecture rules out packing, or "". A test on short samples would miss these cases."""
     config = model.config.get_text_config()
     stack = model.get_decoder() if config is not model.config else model

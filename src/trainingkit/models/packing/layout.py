@@ -24,20 +24,38 @@ class Layout:
         lengths: The number of leading tokens to compute in each sample, at least 1.
         width: The padded length.
         prefix: The number of leading tokens that are equal in all samples, at most the shortest length.
+        copies: For each sample, an earlier one and the number of leading tokens that they share. It replaces `prefix`.
+        starts: The amount of padding before each sample. Lengths, prefixes and `sources` do not count it.
 
     Attributes:
         batch_indices: For each token of the row, its index in the flattened batch.
         sources: For each position [samples, width], the token of the row that holds its value. Padding maps to token 0.
+        padded_sources: The same for the positions of the batch as it is padded.
     """
 
-    def __init__(self, lengths: np.ndarray, width: int, device: torch.device, prefix: int = 0) -> None:
+    def __init__(
+        self,
+        lengths: np.ndarray,
+        width: int,
+        device: torch.device,
+        prefix: int = 0,
+        *,
+        copies: Sequence[tuple[int, int]] = (),
+        starts: np.ndarray | None = None,
+    ) -> None:
         self.lengths, self.width, self.device, self.prefix = lengths, width, device, prefix
         self._in_row = np.arange(width) < lengths[:, None]
-        self._in_row[1:, :prefix] = False
+        copies = copies or [(0, prefix if sample else 0) for sample in range(len(lengths))]
+        self._in_row &= np.arange(width) >= np.array(copies)[:, 1:]
         self.batch_indices = np.flatnonzero(self._in_row)
         self.sources = np.zeros(self._in_row.shape, dtype=np.int64)
         self.sources[self._in_row] = np.arange(len(self.batch_indices))
-        self.sources[:, :prefix] = np.arange(prefix)
+        for sample, (original, count) in enumerate(copies):
+            self.sources[sample, :count] = self.sources[original, :count]
+        self.padded_sources = self.sources
+        if starts is not None:
+            self.batch_indices += starts[self.batch_indices // width]
+            self.padded_sources = shift_left(self.sources, -starts)
 
     def index(self, values: np.ndarray) -> Tensor:
         """Return host values as a tensor on the layout's device, without waiting for the copy."""
@@ -81,6 +99,11 @@ def right_padded_lengths(mask: np.ndarray) -> np.ndarray | None:
     lengths = (mask != 0).sum(1)
     is_right_padded = np.array_equal(mask, np.arange(mask.shape[1]) < lengths[:, None])
     return lengths if is_right_padded and lengths.all() else None
+
+
+def shift_left(values: np.ndarray, counts: np.ndarray) -> np.ndarray:
+    """Rotate each row of `values` [samples, width] to the left by its count."""
+    return np.take_along_axis(values, (np.arange(values.shape[1]) + counts[:, None]) % values.shape[1], 1)
 
 
 def last_positions(flags: np.ndarray) -> np.ndarray:

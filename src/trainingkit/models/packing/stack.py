@@ -53,19 +53,23 @@ class Form(enum.Enum):
 class PaddingRemover:
     """Wraps a model's layer stacks (encoder or decoder) so that they skip padding in the way that `form` selects.
 
+    Args:
+        caller: The module that receives the batches, if that is a wrapper which bypasses the hooks of `model`.
+
     Attributes:
         varlen: Where attention may use the variable-length kernel.
         call_cost: The number of padding tokens that are worth another call of a stack in the `SORTED` form.
         computed_tokens: The number of tokens that the stacks have computed in a form other than `PADDED`.
     """
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: Any, caller: nn.Module | None = None) -> None:
+        caller = caller or model
         self.form = Form.PADDED
         self.varlen = VarlenSupport()
         self.call_cost = 0
         self.computed_tokens = 0
         self._has_encoder = bool(model.config.is_encoder_decoder)
-        self._has_dropout = any(map(_has_dropout, model.modules()))
+        self._has_dropout = any(map(dropout_rates, model.modules()))
         self._layouts: dict[bool, Layout] = {}
         self._base_attention = attention_implementation(model.config.get_text_config())
         configs = {id(each.config): each.config for each in model.modules() if hasattr(each, "config")}
@@ -77,8 +81,8 @@ class PaddingRemover:
             names = list(inspect.signature(stack.forward).parameters)
             wrap_forward(stack, Slot.PACKING, partial(self._run_stack, stack, names, reads_labels))
         self._hooks = (
-            model.register_forward_pre_hook(self._before_model_forward, with_kwargs=True),
-            model.register_forward_hook(self._after_model_forward, always_call=True),
+            caller.register_forward_pre_hook(self._before_model_forward, with_kwargs=True),
+            caller.register_forward_hook(self._after_model_forward, always_call=True),
         )
 
     def set_form(self, form: Form) -> None:
@@ -169,7 +173,7 @@ class PaddingRemover:
         if memory is not None:
             packed[_MEMORY] = _pack_into_row(inputs[_MEMORY], memory, memory.index(memory.batch_indices))
             packed[_MEMORY_MASK] = Segments(layout, memory, self.varlen).as_mask()
-        output = _to_padded([forward(**packed)], layout, layout.sources)
+        output = _to_padded([forward(**packed)], layout, layout.padded_sources)
         self.computed_tokens += len(layout.batch_indices)
         if getattr(stack, "pooler", None) is not None:
             output["pooler_output"] = stack.pooler(output["last_hidden_state"])
@@ -215,14 +219,15 @@ def _find_stacks(model: Any) -> list[tuple[nn.Module, bool]]:
     return [(stack, False) for stack in inner if not stack.can_generate()]
 
 
-def _has_dropout(module: nn.Module) -> bool:
-    rates = [module.p] if isinstance(module, nn.Dropout) else []
-    rates += [
-        value
+def dropout_rates(module: nn.Module) -> dict[str, float]:
+    """Return the module's own nonzero rates of dropout and router noise, by the name of their attribute."""
+    names = ["p"] if isinstance(module, nn.Dropout) else []
+    names += [
+        name
         for name, value in vars(module).items()
         if ("dropout" in name or "jitter" in name) and isinstance(value, float)
     ]
-    return any(rates)
+    return {name: rate for name in names if (rate := getattr(module, name))}
 
 
 def _rotary_limit(module: Any) -> float:

@@ -1,0 +1,118 @@
+"""Compare the loss and gradient of a few samples with those of the script's unmodified model.
+
+Rounding and noise would hide errors, so the comparison runs without dropout, and in fp32 if the weights are. Zeros
+hide them too: LoRA's B matrices get random values, and so does a loss's gradient if it vanishes, as GRPO's can.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from trainingkit.device import is_gpu
+from trainingkit.models.fused import random_tensor
+from trainingkit.models.masking import IGNORED
+from trainingkit.models.packing.stack import dropout_rates
+
+Probe = Callable[[int], Any]
+"""Runs the script's forward and backward on at most that many samples of the first batch, and returns the loss."""
+
+SAMPLES = 2
+FP32_TOLERANCE, TF32_TOLERANCE, HALF_TOLERANCE = 1e-3, 0.02, 0.15
+"""The relative error of a gradient that rounding can explain."""
+COMPARED_ELEMENTS = 1 << 14
+"""About this many elements of each gradient are kept, since a whole copy may not fit."""
+ADAPTER_SCALE = 0.003
+
+
+class GradientCheck:
+    """Records the script's own result on construction. The first of `models` is the one that is trained.
+
+    Args:
+        in_fp32: Whether to disable autocast.
+
+    Attributes:
+        tolerance: The largest `error` of an exact computation.
+        reads_padding: Whether the loss depends on the hidden states of padding.
+        labels: The number of labels that the model receives, at least 1.
+    """
+
+    def __init__(self, models: Sequence[nn.Module], probe: Probe, device: torch.device, *, in_fp32: bool) -> None:
+        self._models, self._probe, self._device, self._in_fp32 = models, probe, device, in_fp32
+        has_tf32 = is_gpu(device) and torch.backends.cuda.matmul.fp32_precision == "tf32"
+        self.tolerance = (TF32_TOLERANCE if has_tf32 else FP32_TOLERANCE) if in_fp32 else HALF_TOLERANCE
+        self.reads_padding, self.labels = False, 1
+        self._loss, self._gradient = self.run()
+        if not 0 < self._gradient.norm() < torch.inf:
+            raise FloatingPointError("the gradient is zero, NaN or Inf")
+
+    def error(self) -> float:
+        """Return the larger relative error of the loss and the gradient, with the models as they are now."""
+        loss, gradient = self.run()
+        errors = (
+            (loss - self._loss).abs() / self._loss.abs().clamp_min(1),
+            gradient.dist(self._gradient) / self._gradient.norm(),
+        )
+        return float(torch.stack(errors).max().nan_to_num(torch.inf, torch.inf))
+
+    def run(self) -> tuple[Tensor, Tensor]:
+        """Return the loss and a sample of the gradient. The model is left without gradients."""
+        model = self._models[0]
+        model.zero_grad()
+        try:
+            with self._comparable():
+                loss = torch.as_tensor(self._probe(SAMPLES)).detach().cpu().double().sum()
+            return loss, torch.cat([_sample_gradient(each) for each in model.parameters() if each.requires_grad])
+        finally:
+            model.zero_grad()
+
+    @contextlib.contextmanager
+    def _comparable(self) -> Iterator[None]:
+        from transformers import PreTrainedModel
+
+        with contextlib.ExitStack() as undo:
+            undo.enter_context(self._models[0].register_forward_pre_hook(self._count_labels, with_kwargs=True))
+            outermost = {child for model in self._models for child in model.children()}
+            for module in (each for model in self._models for each in model.modules()):
+                for name, rate in dropout_rates(module).items():
+                    undo.callback(setattr, module, name, rate)
+                    setattr(module, name, 0.0)
+                if isinstance(module, PreTrainedModel):
+                    undo.enter_context(module.register_forward_hook(self._watch_output, with_kwargs=True))
+                if self._in_fp32 and (module in outermost or isinstance(module, PreTrainedModel)):
+                    undo.enter_context(module.register_forward_pre_hook(self._leave_autocast))
+            for seed, (name, weight) in enumerate(self._models[0].named_parameters()):
+                if "lora_B" in name and weight.requires_grad and not weight.any():
+                    undo.callback(weight.data.zero_)
+                    weight.data.copy_(ADAPTER_SCALE * random_tensor(weight.shape, weight.device, seed))
+            yield
+
+    def _leave_autocast(self, *_: object) -> None:
+        """Disable autocast for the rest of the enclosing context, which accelerate enters inside `forward`."""
+        torch.set_autocast_enabled(self._device.type, False)
+
+    def _count_labels(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
+        if isinstance(labels := kwargs.get("labels"), Tensor):
+            self.labels = max(1, int((labels != IGNORED).sum()))
+
+    def _watch_output(self, _stack: nn.Module, _args: Any, kwargs: dict[str, Any], output: Any) -> None:
+        hidden, mask = getattr(output, "last_hidden_state", None), kwargs.get("attention_mask")
+        is_aligned = hidden is not None and getattr(mask, "shape", None) == hidden.shape[:-1]
+        if hidden is not None and is_aligned and hidden.requires_grad and "encoder_last_hidden_state" not in output:
+            hidden.register_hook(partial(self._watch_gradient, torch.as_tensor(mask == 0).to(hidden.device)))
+
+    def _watch_gradient(self, is_padding: Tensor, gradient: Tensor) -> Tensor:
+        self.reads_padding |= bool(gradient[is_padding].any())
+        if gradient.any():
+            return gradient
+        return random_tensor(gradient.shape, gradient.device).to(gradient.dtype).masked_fill(is_padding[..., None], 0)
+
+
+def _sample_gradient(parameter: Tensor) -> Tensor:
+    gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+    return gradient.flatten()[:: gradient.numel() // COMPARED_ELEMENTS | 1].cpu().double()
