@@ -34,6 +34,7 @@ nav:
   - Home: README.md
   - Tutorials:
       - A home machine and a rented GPU: tutorials/two-machines.md
+      - DPO and GRPO with an unchanged script: tutorials/trl.md
       - Compress your own script: tutorials/script.md
       - Attach to your loop: tutorials/attach.md
       - Train from a recipe: tutorials/training.md
@@ -46,6 +47,7 @@ nav:
       - LoRA: guides/lora.md
       - Chat and export: guides/export.md
       - Data: guides/data.md
+      - Run a Trainer or TRL script: guides/scripts.md
       - Using compress: guides/compress.md
       - Choosing compression: guides/choosing-compression.md
       - Trainer, TRL, Lightning, Accelerate: guides/integrations.md

@@ -27,7 +27,8 @@ RETURNED_CLASSES = ("trainer.kit.Kit", "sync.contract.Sync")
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the references, the full results, the examples and the pages from the repository's root."""
-    examples = sorted([*ROOT.glob("examples/*.py"), *ROOT.glob("examples/*.yaml")])
+    examples = sorted([*ROOT.glob("examples/**/*.py"), *ROOT.glob("examples/*.yaml")])
+    example_names = [path.relative_to(ROOT / "examples").as_posix() for path in examples]
     design = {path.name: _read(path).splitlines()[0].lstrip("# ") for path in sorted(DOCS.glob("design/*.md"))}
     tables = results.site_files()
     stored = {name.removeprefix("results/"): Path(name).parent.name for name in tables if name.endswith(".md")}
@@ -35,7 +36,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     pages = {
         **{name: _read(ROOT / name) for name in ROOT_PAGES},
         **{_site_path(path): f"# {path.name}\n\n```\n{_read(path)}```\n" for path in (*examples, ROOT / "LICENSE")},
-        "examples/README.md": _index("Examples", {f"{path.name}.md": path.name for path in examples}),
+        "examples/README.md": _index("Examples", {f"{name}.md": name for name in example_names}),
         "design/README.md": _index("Design", design),
         **tables,
         "results/README.md": _index("Full results", stored),

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from support.wheel_commands import DEADLINE_S
+
 
 @pytest.fixture(scope="session")
 def wheel_bin(tmp_path_factory, pytestconfig):
@@ -22,3 +24,27 @@ def wheel_bin(tmp_path_factory, pytestconfig):
     run("venv/bin/pip", "install", "-qq", "--no-compile", "-c", root / "constraints.txt", *folder.glob("*.whl"))
     yield folder / "venv/bin"
     shutil.rmtree(folder / "venv")
+
+
+@pytest.fixture
+def start_installed(wheel_bin, tmp_path):
+    """Yield a function that starts a command in a host's folder, and returns the process and its log."""
+    processes = []
+
+    def start_command(host, program, *words, offline=True):
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
+        environment |= {
+            "XDG_CACHE_HOME": str(host / "cache"),
+            "HF_HUB_OFFLINE": str(int(offline)),
+            "OMP_NUM_THREADS": "1",
+        }
+        log = tmp_path / f"{len(processes)}.log"
+        with open(log, "wb") as output:
+            command = [wheel_bin / program, *words]
+            processes.append(subprocess.Popen(command, cwd=host, env=environment, stdout=output, stderr=output))
+        return processes[-1], log
+
+    yield start_command
+    for process in processes:
+        process.terminate()
+        process.wait(DEADLINE_S)

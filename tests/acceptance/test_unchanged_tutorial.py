@@ -1,0 +1,47 @@
+"""The installed wheel follows docs/tutorials/trl.md. This file runs last, because it adds TRL to the environment."""
+
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from support.ports import reserve_port
+from support.wheel_commands import DEADLINE_S, finish, wait_for_invitation
+
+pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(1500)]
+
+ROOT = Path(__file__).parents[2]
+ADAPTER = "adapter_model.safetensors"
+
+
+def test_dpo_on_one_host_and_grpo_on_two(start_installed, tmp_path):
+    def start(*words):
+        return start_installed(*words, offline=False)
+
+    tutorial = (ROOT / "docs/tutorials/trl.md").read_text().replace("--steps 20", "--steps 2")
+    make_data, dpo, grpo, look, join = map(shlex.split, re.findall(r"(?m)^(?:trainingkit|python) .*", tutorial))
+    first, second = shutil.copytree(ROOT / "examples/trl", tmp_path / "first"), tmp_path / "second"
+    second.mkdir()
+    finish(*start(first, "pip", "install", "-qq", "--no-compile", "-c", ROOT / "constraints.txt", "trl"))
+    finish(*start(first, *make_data))
+
+    output = finish(*start(first, *dpo))
+    losses = [float(each) for each in re.findall(r"'loss': '?([\d.]+)", output)]
+    assert losses[0] == pytest.approx(0.693, abs=1e-3) and losses[1] < losses[0]
+    assert "script.unpad:" in output and (first / "dpo-adapter" / ADAPTER).is_file()
+
+    # Two steps would be over before the second host has joined, so the first one waits for it.
+    inviter = start(first, *grpo[:3], "--hosts", "2", "--listen", f"127.0.0.1:{reserve_port()}", *grpo[3:])
+    look[2] = join[2] = wait_for_invitation(*inviter)
+    process, log = start(second, *look)
+    assert process.wait(DEADLINE_S) != 0 and "--allow-code" in log.read_text() and not list(second.rglob("*.py"))
+    finish(*start(second, *join))
+    finish(*inviter)
+    (received,) = second.glob(f"runs/*/work/grpo-adapter/{ADAPTER}")
+    weights = load_file(first / "grpo-adapter" / ADAPTER)
+    torch.testing.assert_close(load_file(received), weights)
+    assert all(weight.any() for weight in weights.values())
