@@ -25,12 +25,12 @@ VALUE_NAMES = {
     "NAME": "--text-column --winner",
     "N|MIN:MAX": "--hosts --workers",
     "OWNER/NAME": "--push-to-hub",
-    "PATH": "--disks",
+    "PATH": "--disks --share",
     "PERCENT": "--loss",
     "RATE": "--link --between",
     "SIZE": "--bucket --max-data --shard-bytes",
     "TEXT": "--system --title --separator",
-    "TIME": "--between-delay --delay --grace --mtbf --step --wait",
+    "TIME": "--between-delay --delay --grace --mtbf --start-wait --step --wait",
     "[IP][:PORT]": "--listen",
 }
 """The options that show each placeholder instead of STR. Any other one shows its own name, as in `--model MODEL`."""

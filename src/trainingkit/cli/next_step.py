@@ -12,7 +12,7 @@ from trainingkit.core.runfolder import RunFolder
 
 def resume_command(run: RunFolder) -> str:
     """Return the shell command that resumes the run on as many hosts as before, listening on the same address."""
-    from trainingkit.launch.host_record import HostRecord  # It loads pydantic, which --help must not wait for.
+    from trainingkit.launch.host_record import HostRecord, ScriptRecord  # --help must not wait for pydantic.
 
     record, folder = HostRecord.read(run), short_path(run.root)
     if record.is_open and not (record.listen or record.origin):  # `resume` would make a joined host a second hub.
@@ -20,7 +20,10 @@ def resume_command(run: RunFolder) -> str:
 
         if (invitation := saved_path(run.root.resolve())).is_file():
             listen = ["--listen", "none"] if record.refuses_links else []
-            return shlex.join(["trainingkit", "join", str(invitation), "--folder", folder, *listen])
+            if (script := ScriptRecord.read(run)) and script.is_launched:
+                return shlex.join(["trainingkit", "launch", "--join", str(invitation), *listen, "--", *script.command])
+            consent = ["--allow-code"] if script else []
+            return shlex.join(["trainingkit", "join", str(invitation), "--folder", folder, *listen, *consent])
     return shlex.join(["trainingkit", "resume", folder, *record.resume_options])
 
 

@@ -49,7 +49,6 @@ def recipe_overrides(
     """Translate command-line options into recipe overrides. `settings` come last, so they take precedence."""
     from trainingkit.config.local_settings import as_overrides
     from trainingkit.config.recipe import source_overrides
-    from trainingkit.core.units import parse_seconds
 
     targets = {"pretrain.size": size, "pretrain.tokens": tokens}
     return [
@@ -58,6 +57,17 @@ def recipe_overrides(
         *as_overrides({key: value for key, value in targets.items() if value is not None}),
         *([] if task is None else [f"data.task={task}"]),
         *plan_overrides(plan, hosts),
+        *run_overrides(workers=workers, grace=grace, tune=tune, settings=settings),
+    ]
+
+
+def run_overrides(
+    *, workers: int | str | None, grace: str | None = None, tune: bool = True, settings: Sequence[str] | None
+) -> list[str]:
+    """Translate the options that apply to recipes and scripts alike."""
+    from trainingkit.core.units import parse_seconds
+
+    return [
         *workers_overrides(workers),
         *([] if grace is None else [f"run.grace_s={parse_seconds(grace, field='--grace')}"]),
         *([] if tune else ["run.tune=false"]),

@@ -15,6 +15,7 @@ from trainingkit.cli.next_step import newest_step, resume_command
 from trainingkit.cli.options import run_folder
 from trainingkit.cli.output import print_text
 from trainingkit.core import run_index
+from trainingkit.core.errors import RunFolderError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
 from trainingkit.core.runfolder import RunFolder
@@ -71,9 +72,13 @@ def status(
 def _find_run(path: Path) -> RunFolder:
     from trainingkit.report.status import find_runs
 
-    if (run := RunFolder(path.resolve())).hosts.is_file():  # it has no recipe while it waits for its hosts
+    run = RunFolder(path.resolve())
+    if run.hosts.is_file() or run.script.is_file():  # it has no recipe before it trains
         return run
-    named = [] if path.exists() else [each for each in find_runs() if each.root.parts[-len(path.parts) :] == path.parts]
+    named = [] if path.exists() else [each for each in find_runs() if each.root.name == str(path)]
+    if len(named) > 1:
+        folders = ", ".join(short_path(each.root) for each in named)
+        raise RunFolderError("Several runs have this name.", field="RUN", found=folders, next_step="Pass one's path.")
     return named[0] if named else run_folder(path)
 
 
@@ -128,8 +133,8 @@ def _details(run: RunFolder, status: RunStatus) -> list[str]:
         details["process"] = str(status.pid or "unknown")
         details["stop"] = f"trainingkit stop {shlex.quote(short_path(run.root))}"
     elif status.state != "finished" and newest_step(run) is not None:
-        from trainingkit.trainer.resume_advice import describe_how_to_resume, made_by_script
+        from trainingkit.trainer.resume_advice import describe_how_to_resume, is_resumed_by_script
 
-        details["continue"] = describe_how_to_resume(run) if made_by_script(run) else resume_command(run)
+        details["continue"] = describe_how_to_resume(run) if is_resumed_by_script(run) else resume_command(run)
     uses = [f"    {name}: {text}" for name, text in status.uses.items()]
     return [*(["  uses:", *uses] if uses else ()), *(f"  {name + ':':<12}{text}" for name, text in details.items())]

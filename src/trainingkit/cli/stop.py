@@ -75,7 +75,7 @@ def _wait_until_stopped(folder: RunFolder, wait_s: float) -> None:
 
 def _report_end(folder: RunFolder) -> int:
     from trainingkit.cli.next_step import resume_command
-    from trainingkit.trainer.resume_advice import describe_how_to_resume, made_by_script
+    from trainingkit.trainer.resume_advice import describe_how_to_resume, is_resumed_by_script
 
     outcomes = outcome.read(folder)
     verdict = outcome.verdict(outcomes, 0, {})
@@ -88,6 +88,6 @@ def _report_end(folder: RunFolder) -> int:
     if verdict.exit_code == exitcodes.DONE:
         print_line("The run finished before it could stop.")
     else:
-        advice = describe_how_to_resume(folder) if made_by_script(folder) else resume_command(folder)
+        advice = describe_how_to_resume(folder) if is_resumed_by_script(folder) else resume_command(folder)
         print_line(f"{verdict.message}\n  next step: {advice}")
     return exitcodes.DONE

@@ -23,7 +23,14 @@ from trainingkit.cli.host_options import (
 )
 from trainingkit.cli.options import Flag, run_folder
 from trainingkit.cli.output import announce_loading
-from trainingkit.cli.recipe_options import DataPaths, Settings, path_overrides, recipe_overrides, workers_overrides
+from trainingkit.cli.recipe_options import (
+    DataPaths,
+    Settings,
+    path_overrides,
+    recipe_overrides,
+    run_overrides,
+    workers_overrides,
+)
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.units import parse_bytes
@@ -47,7 +54,7 @@ Detach = Annotated[
 
 def train(
     recipe: str = "default",
-    *,
+    *arguments: str,
     model: str | None = None,
     data: DataPaths = None,
     validation_data: str | None = None,
@@ -57,6 +64,7 @@ def train(
     tokenizer: str | None = None,
     hosts: int | str = 1,
     invite: Invite = False,
+    share: DataPaths = None,
     share_data: ShareData = False,
     share_model: ShareModel = False,
     invite_file: InviteFile = None,
@@ -72,7 +80,7 @@ def train(
     dry_run: Flag = False,
     tune: Annotated[bool, Parameter(name="--tune", negative="--no-tune")] = True,
 ) -> int:
-    """Train or fine-tune a model from a recipe, on one machine or several, and write an HTML report.
+    """Train or fine-tune a model from a recipe or a script, on one machine or several, and write an HTML report.
 
     Training continues if the terminal closes, and the output is also written to RUN/output.log.
     Under torchrun or srun, the command joins that job instead of starting workers.
@@ -82,6 +90,7 @@ def train(
       trainingkit train pretrain --data corpus/ --size 30M
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl
       trainingkit train finetune --model HuggingFaceTB/SmolLM2-135M-Instruct --data chats.jsonl --invite --share-data
+      trainingkit train dpo.py --invite --share pairs.jsonl -- --lr 1e-5
       trainingkit train my.toml --hosts 2 --invite --share-data --public 203.0.113.5:40123
       trainingkit train finetune --model ./base --data a.jsonl --data b.parquet --set data.chat_template=chatml
       trainingkit train my.toml --workers 4 --set optimizer.lr=0.001 --set run.steps=500
@@ -94,13 +103,20 @@ def train(
 
     Exit codes: 0 finished, 1 training failed, 2 bad input, 75 stopped and saved (by `trainingkit stop`, SIGTERM,
     SIGUSR1 or Ctrl-C). With --invite, SIGTERM and Ctrl-C make only this machine leave the run, also with code 75.
+    A script that fails keeps its own exit code.
 
     Parameters
     ----------
     recipe
         A TOML file or a bundled recipe: default (a small decoder trained on Python's source), quickstart (a smaller
         one, with compression and a text sample), finetune (LoRA on a pretrained model), pretrain (a new model on your
-        text), or datacentre, lan-100mbit and wan-10mbit (10 to 25 Mbit/s) for those links.
+        text), or datacentre, lan-100mbit and wan-10mbit (10 to 25 Mbit/s) for those links. Or a .py script that uses a
+        Trainer of transformers or TRL, or `attach`.
+    arguments
+        The script's arguments, after "--".
+    share
+        With a script and --invite, a file or folder below the current one that invited machines receive. May be
+        repeated. The script, and the modules beside it that it imports, are always sent.
     model
         A pretrained model: a Hugging Face Hub name or a folder. With pretrain, only its configuration and tokenizer
         are used, and a config.json is enough.
@@ -150,6 +166,31 @@ def train(
     """
     if new and resume:
         raise ConfigError("`--new` cannot be combined with `--resume`.", field="--new", next_step="Remove one of them.")
+    if is_script := recipe.endswith(".py"):
+        _refuse_recipe_options(
+            model=model,
+            data=data,
+            validation_data=validation_data,
+            task=task,
+            size=size,
+            tokens=tokens,
+            tokenizer=tokenizer,
+            hosts=str(hosts) != "1",
+            share_data=share_data,
+            share_model=share_model,
+            plan=plan,
+            dry_run=dry_run,
+        )
+        prepare_multi_host("train SCRIPT")
+        if (share or listen) and not (invite or invite_file):
+            option = "--share" if share else "--listen"
+            raise ConfigError(f"`{option}` needs `--invite`.", field=option, next_step="Add --invite.")
+    elif share:
+        advice = "With a recipe, use --share-data or --share-model."
+        raise ConfigError("`--share` applies only to a script.", field="--share", next_step=advice)
+    elif arguments:
+        advice = "To change a recipe, use --set section.key=value."
+        raise ConfigError("Only a .py script takes further arguments.", found=" ".join(arguments), next_step=advice)
     multi_host = parse_host_options(
         hosts,
         listen,
@@ -163,6 +204,14 @@ def train(
     )
     if not dry_run:
         console.outlive_terminal("train", detach=detach)
+    if is_script:
+        announce_loading()
+        from trainingkit.launch.host_record import ScriptRecord
+        from trainingkit.launch.script import start_script
+
+        overrides = run_overrides(workers=workers, grace=grace, tune=tune, settings=set_)
+        record = ScriptRecord([recipe, *arguments], str(Path.cwd()), share or [], overrides)
+        return run_launcher(partial(start_script, record, multi_host, resume=resume))
     with contextlib.ExitStack() as stack:
         if multi_host and multi_host.invite and not (multi_host.is_open or dry_run or resume):
             from trainingkit.launch.invitations import invite_early
@@ -190,14 +239,14 @@ def train(
             settings=set_,
         )
         if resume and not dry_run:
-            return _run_launcher(partial(start_or_resume, recipe, overrides, multi_host))
+            return run_launcher(partial(start_or_resume, recipe, overrides, multi_host))
         loaded = load_for_host(recipe, overrides, multi_host)
         if dry_run:
             from trainingkit.cli.train_output import print_dry_run
 
             is_range = multi_host is not None and (multi_host.is_open or multi_host.min_hosts > 0)
             return print_dry_run(loaded, hosts=count, is_range=is_range, resuming=resume)
-        return _run_launcher(partial(start_run, loaded, multi_host))
+        return run_launcher(partial(start_run, loaded, multi_host))
 
 
 def join(
@@ -223,6 +272,9 @@ def join(
     --share-data; a local model likewise, with --share-model. A model from the Hugging Face Hub is downloaded. Network
     failures are retried for an hour, or for --set membership.wait_s=SECONDS. The exit codes are those of `train`.
 
+    If the run trains a script, its command and files are shown, and it runs only with --allow-code. Its working folder
+    is RUN/work. --data and --model link a relative path on this machine into that folder.
+
     With an invitation, this machine needs no open port, so it may be behind NAT. Ctrl-C or SIGTERM then makes it leave
     the run, and the same command joins again.
 
@@ -231,6 +283,7 @@ def join(
 
     Examples:
       trainingkit join tk1://203.0.113.5:29400/SECRET
+      trainingkit join team.invite --allow-code
       trainingkit join team.invite --max-data 100GB
       TRAININGKIT_INVITE=tk1://203.0.113.5:29400/SECRET trainingkit join
       trainingkit join 192.168.1.10 --data /datasets/chats.jsonl --folder /scratch/my-run
@@ -251,7 +304,7 @@ def join(
     workers
         Worker processes on this machine. Default: one per GPU, or one without a GPU.
     allow_code
-        Allow the received recipe to import and run Python code (model.ref, data.ref).
+        Run the received script, or the Python code that a recipe names (model.ref, data.ref).
     new
         Use a new run folder, instead of continuing in the one that an earlier `join` left for this run.
     max_data
@@ -279,8 +332,8 @@ def join(
     overrides = [*paths, *workers_overrides(workers), *(set_ or [])]
     if isinstance(target, InviteOptions) and (hosted := hosted_run(target, folder)):
         run, options = hosted
-        return _run_launcher(partial(resume_run, run, overrides, options))
-    return _run_launcher(partial(join_run, target, overrides, folder=folder, allow_code=allow_code, download=download))
+        return run_launcher(partial(resume_run, run, overrides, options))
+    return run_launcher(partial(join_run, target, overrides, folder=folder, allow_code=allow_code, download=download))
 
 
 def resume(
@@ -332,7 +385,12 @@ def resume(
         Change a setting, as section.key=value; the report lists the change. May be repeated. Settings that the snapshot
         or the data order depend on, such as the model, the type of optimizer and the seed, cannot change.
     """
+    from trainingkit.launch.host_record import ScriptRecord
+
     folder = run_folder(run)
+    if record := ScriptRecord.read(folder):
+        _refuse_recipe_options(tokens=tokens, hosts=str(hosts) != "1", share_data=share_data, share_model=share_model)
+        prepare_multi_host("resume")
     multi_host = parse_host_options(
         hosts,
         listen,
@@ -345,14 +403,34 @@ def resume(
     )
     console.outlive_terminal("resume", detach=detach)
     announce_loading()
+    if record is not None:
+        from trainingkit.launch.script import run_script
+        from trainingkit.launch.script_workload import ScriptWorkload
+
+        script = ScriptWorkload(record.with_overrides(run_overrides(workers=workers, settings=set_)))
+        return run_launcher(partial(run_script, script, folder, multi_host, resuming=True))
     from trainingkit.launch.extension import token_overrides
     from trainingkit.launch.start import resume_run
 
     overrides = [*token_overrides(folder, tokens), *workers_overrides(workers), *(set_ or [])]
-    return _run_launcher(partial(resume_run, folder, overrides, multi_host))
+    return run_launcher(partial(resume_run, folder, overrides, multi_host))
 
 
-def _run_launcher(launcher: Callable[[Conclude], int]) -> int:
+def _refuse_recipe_options(**options: object) -> None:
+    """Raise `ConfigError` for the first of these options that was given, because a script cannot use it."""
+    if name := next((name for name, value in options.items() if value not in (None, False)), None):
+        option, advice = (
+            "--" + name.replace("_", "-"),
+            'Remove it. If it is an option of the script, put it after "--".',
+        )
+        if name == "hosts":
+            advice = "Use --invite alone. The script then trains at once, and machines join at any time."
+        elif name.startswith("share"):
+            advice = "Name each file or folder with `train SCRIPT --share PATH`."
+        raise ConfigError(f"`{option}` applies to recipes, and not to a script.", field=option, next_step=advice)
+
+
+def run_launcher(launcher: Callable[[Conclude], int]) -> int:
     """Call `launcher` with the callback that prints how the run has ended, and return the exit code."""
     from trainingkit.cli.train_output import conclude, conclude_interrupted
     from trainingkit.launch.supervisor import RunInterrupted

@@ -10,6 +10,7 @@ import itertools
 import sys
 import textwrap
 from collections.abc import Iterator
+from pathlib import Path
 
 from trainingkit.cli.next_step import command_after_training, newest_step, next_step, resume_alone_lines, resume_command
 from trainingkit.cluster.channel import printable
@@ -27,7 +28,7 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_bytes, format_count, format_plural
 from trainingkit.launch.checks import show_warnings
 from trainingkit.launch.extension import extension_command
-from trainingkit.launch.host_record import HostRecord
+from trainingkit.launch.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.layout import check_with_layout
 from trainingkit.launch.supervisor import DEPARTED, RunInterrupted, ignore_stop_signals
 from trainingkit.trainer.memory.check import minimum_memory
@@ -43,6 +44,10 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
     """Print the result and the next command, write the HTML report, and return the exit code."""
     from trainingkit.report.page import print_run_and_report, write_and_print_path
 
+    script = ScriptRecord.read(run)
+    if verdict.exit_code == exitcodes.DONE and script is not None:  # its kit has printed the report's path
+        _print_script_result(run, Path(script.folder))
+        return verdict.exit_code
     if verdict.exit_code == exitcodes.DONE:
         for line in itertools.chain(sample_lines(run), answer_lines(run), traffic_lines(run)):
             print_line(line)
@@ -72,8 +77,16 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
             f"  logs:      {short_path(run.root)}/logs/",
         ]
         sys.stderr.write("\n".join(lines) + "\n")
-    write_and_print_path(run)
+    if script is None:
+        write_and_print_path(run)
     return verdict.exit_code
+
+
+def _print_script_result(run: RunFolder, folder: Path) -> None:
+    for line in traffic_lines(run):
+        print_line(line)
+    if folder != Path.cwd():
+        print_line(printable(f"The script's outputs are in {short_path(folder)}"))
 
 
 def conclude_interrupted(interrupt: RunInterrupted) -> int:

@@ -17,6 +17,8 @@ skips.json              batches to skip                  written by recover, rea
 history.json            run ID and rollbacks             compared between hosts with separate disks
 branches.json           the branches of an open run      written by each disk's first rank, compared at a join
 hosts.json              this host's place in the run     written by the launcher, read by resume and join
+script.json             the command of a script          written by the launcher, read by resume and join
+work/                   a received script, its outputs   written by join and by the script
 precision.json          number format of each layer      written by rank 0, read by another run's precision.policy
 preprocessing/          tokenizer or image processor     written at the start, read by export
 tracker-id              the run's ID in trackers         written by rank 0, read by resume
@@ -93,6 +95,16 @@ class RunFolder:
     def hosts(self) -> Path:
         """The file that records this host's position in a run started with `--hosts`."""
         return self.root / "hosts.json"
+
+    @property
+    def script(self) -> Path:
+        """The file that records the command of a script that the launcher runs."""
+        return self.root / "script.json"
+
+    @property
+    def work(self) -> Path:
+        """The working folder of a script that this host has received."""
+        return self.root / "work"
 
     @property
     def stop(self) -> Path:

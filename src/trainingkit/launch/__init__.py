@@ -10,8 +10,11 @@
     shared_data                send the data and a local model to invited hosts that lack them
     open_run, open_peers       run one host of an open run, and exchange statuses and the result with the others
     continuation, retry        find the run that a repeated command continues, and retry a failed join
-    script, script_worker      start a user's script instead of the trainer
-    supervisor                 launch the workers, judge how they ended, and restart them
+    workload, script_workload  what a host trains: a recipe or a user's script
+    script, script_worker      start a script, and run one of its ranks
+    script_files               find a script's modules and packages, and copy its files on a joining host
+    policy                     decide with whom the workers train, and whether they restart
+    supervisor                 launch the workers as a policy says, and judge how they ended
     pool, fork_server          start the worker processes, and forward signals to them
     console, console_tee       keep the command alive without its terminal, log its output, and detach it
     elastic                    replace single workers of a run that continues without them

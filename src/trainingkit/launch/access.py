@@ -39,6 +39,7 @@ from trainingkit.launch.invitations import (
 from trainingkit.launch.lobby import (
     CONNECT_S,
     JOIN_COMMANDS,
+    LAUNCH,
     REMINDER_S,
     RETRY_S,
     JoinServer,
@@ -162,6 +163,9 @@ class Access:
                 print_line(OPEN_PORT_WARNING.format(port=server.address.port))
             yield
 
+    def announce_joins(self) -> None:
+        """Let hosts find the server of `serving_joins`, even if none can be admitted. An address needs no lookup."""
+
     def how_to_return(self, member_ip: str) -> str:
         """Return advice on how to rejoin a run after dropping out. `member_ip` is the address of one of its members."""
         if command := self.rejoin_command(member_ip):
@@ -270,6 +274,12 @@ class InvitedAccess(Access):
         """Advertise to current and future hosts that they can fetch the run's `Offer` at `port`."""
         self._tunnel.announce(port)
 
+    def announce_joins(self) -> None:
+        """Let hosts find the server of `serving_joins`, even if none can be admitted."""
+        if self._announced_port != self._join_port:
+            self._announced_port = self._join_port
+            self.announce(self._join_port)
+
     def reachable_hosts(self) -> list[Address]:
         """Return the join address of each other reachable host, with port 0 if it has none yet. Omit a relay."""
         with contextlib.suppress(ClusterError):  # the workers end with the agent
@@ -368,7 +378,10 @@ class InvitedAccess(Access):
         with contextlib.closing(server):
             self._tunnel.claim(launch_id)
             self._join_port, self._announced_port = server.address.port, 0
-            print_line("If a host fails or a place is free, another host can join with the same invitation.")
+            condition = ", provided that the script uses `attach`" if self._command == LAUNCH else ""
+            print_line(
+                f"If a host fails or a place is free, another host can join with the same invitation{condition}."
+            )
             try:
                 yield
             finally:

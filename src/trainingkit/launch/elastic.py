@@ -28,6 +28,7 @@ from trainingkit.launch.access import Access
 from trainingkit.launch.host_record import HostRecord
 from trainingkit.launch.offer import Offer
 from trainingkit.launch.pool import Worker, WorkerPool, describe_exit
+from trainingkit.launch.script_worker import FIXED_HOSTS
 
 POLL_S = 0.1
 HUB_POLL_S = 1.0
@@ -68,6 +69,8 @@ class ElasticJob:
 
     Attributes:
         members: The run's members as this host's workers last reported them. Empty until they have met.
+        joins_late: Whether the workers join running members.
+        refusal: Why the script that the workers run cannot admit hosts, or "".
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
         departure: A sentence that says when this host left a run that continues, or "".
         exclusion: A sentence that says why this host was excluded as faulty, or "".
@@ -83,8 +86,9 @@ class ElasticJob:
         compare: Callable[[ReadStatuses], Interruption | None] | None = None,
     ) -> None:
         self.was_told_to_leave = False
+        self.joins_late = bool(elastic.join)
         self._compare = compare
-        self.rejoin_reason = self.departure = self.exclusion = ""
+        self.rejoin_reason = self.departure = self.exclusion = self.refusal = ""
         self._access = access
         self._next_hub_poll = 0.0
         self.members: list[Member] = []
@@ -103,7 +107,14 @@ class ElasticJob:
         """The address of a member on another host, or "" if there is none."""
         return next((member.ip for member in self.members if member.host_id != self.host_id), "")
 
-    def run(self, pool: WorkerPool, should_kill: Callable[[], bool], on_change: Callable[[], None]) -> WorkerResults:
+    def run(
+        self,
+        pool: WorkerPool,
+        should_kill: Callable[[], bool],
+        on_change: Callable[[], None],
+        *,
+        needs_first: bool = False,
+    ) -> WorkerResults:
         """Start the workers, wait for them, and return how they ended.
 
         The result omits workers that dropped out while the run continued.
@@ -111,8 +122,9 @@ class ElasticJob:
         Args:
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.
             on_change: Called after `members` has changed.
+            needs_first: Whether the first worker writes the outputs after training, so that only its result counts.
         """
-        results, fatal = WorkerResults(), None
+        results, fatal, first = WorkerResults(), None, None
         with tempfile.TemporaryDirectory() as reports, contextlib.ExitStack() as stack:
             self._elastic = replace(self._elastic, reports=reports)
             with contextlib.suppress(OSError):
@@ -125,6 +137,7 @@ class ElasticJob:
                 if self._read_members(pool.running):
                     on_change()
                     self._next_hub_poll = 0.0
+                self.refusal = self.refusal or self._elastic.read_report(pool.running[0].process.pid, FIXED_HOSTS) or ""
                 leaves = self.other_ip and self._elastic.read_report(pool.running[0].process.pid, LEAVES)
                 pool.leave_notice = LEAVE_NOTICE if leaves else ""
                 if fatal is None and self._stop_to_rejoin(pool):
@@ -139,13 +152,16 @@ class ElasticJob:
                     if fatal is None and not self._continues_without(worker, result, pool):
                         fatal = result
                         pool.stop(signal.SIGTERM if self.members else signal.SIGKILL)
-                    if any(each.status != "failed" for each in result.outcomes.values()):
+                    if needs_first and worker.local_rank == 0:
+                        first = result
+                    is_first_busy = needs_first and any(each.local_rank == 0 for each in pool.running)
+                    if not is_first_busy and any(each.status != "failed" for each in result.outcomes.values()):
                         pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
                     results.outcomes |= result.outcomes
                     results.crashed |= result.crashed
         self.was_told_to_leave = pool.signal not in (None, signal.SIGUSR1)
         finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
-        return fatal or (WorkerResults(finished) if finished else results)
+        return fatal or first or (WorkerResults(finished) if finished else results)
 
     def _stop_to_rejoin(self, pool: WorkerPool) -> bool:
         """Stop the workers if this host must rejoin the run with new ones, and return whether they were stopped."""
@@ -161,6 +177,9 @@ class ElasticJob:
 
     def _follow_run(self, pool: WorkerPool) -> Interruption | None:
         if self._access is None:
+            return None
+        if self.refusal and not self.members:
+            self._access.announce_joins()
             return None
         is_blocked = all(self._elastic.read_report(worker.process.pid, BLOCKED) for worker in pool.running)
         reason = self._access.follow_run([member.ip for member in self.members], is_blocked=is_blocked)
@@ -221,10 +240,12 @@ def accepting_joins(
     announced: set[str] = set()
 
     def current_offer(peer_ip: str) -> dict[str, Any] | None:
+        if job.refusal and not job.members:
+            return asdict(replace(offer, refusal=job.refusal))
         return asdict(replace(offer, members=job.addresses, seen_as=peer_ip)) if job.members else None
 
     def announce_joiner(peer_ip: str) -> None:
-        if peer_ip not in announced:  # a joiner asks twice
+        if job.members and peer_ip not in announced:  # a joiner asks twice
             announced.add(peer_ip)
             print_line(f"A host at {peer_ip} is preparing to join. Training continues meanwhile.")
 

@@ -248,14 +248,21 @@ def _become_worker(environment: Mapping[str, str]) -> None:
 
 
 def import_without_cuda(modules: Sequence[str]) -> None:
-    """Import modules, making `torch.cuda.is_available` ask NVML instead of initializing the CUDA driver."""
+    """Import modules without initializing the CUDA driver."""
+    with without_cuda_driver():
+        for module in modules:
+            with contextlib.suppress(Exception):  # whoever needs the module reports the error
+                importlib.import_module(module)
+
+
+@contextlib.contextmanager
+def without_cuda_driver() -> Iterator[None]:
+    """Make `torch.cuda.is_available` ask NVML instead of initializing the CUDA driver."""
     name = "PYTORCH_NVML_BASED_CUDA_CHECK"
     before = os.environ.get(name)
     os.environ[name] = "1"
     try:
-        for module in modules:
-            with contextlib.suppress(Exception):  # whoever needs the module reports the error
-                importlib.import_module(module)
+        yield
     finally:
         del os.environ[name]
         if before is not None:

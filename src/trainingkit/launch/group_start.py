@@ -29,7 +29,9 @@ from trainingkit.launch.host_record import HostRecord
 from trainingkit.launch.layout import agree_layout
 from trainingkit.launch.lost_stage import StageWait
 from trainingkit.launch.offer import Offer, host_fingerprint, shared_table
+from trainingkit.launch.policy import GroupPolicy
 from trainingkit.launch.supervisor import LOST_STAGE, Supervisor
+from trainingkit.launch.workload import RecipeWorkload
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.trainer.session.agreement import compare_fingerprints
 
@@ -137,8 +139,10 @@ def train_with_group(
         features = {*features_of(recipe, len(host_of_rank)), Feature.HOST_RANGE}
         if HOST_RANGE_RESTARTS.matches(features):
             print_line(notice(HOST_RANGE_RESTARTS, features))
-    supervisor = Supervisor(recipe, run, group, offer, owns_folder=owns_folder, access=access)
-    verdict = supervisor.train(host_of_rank, restarts)
+    supervisor = Supervisor(RecipeWorkload(recipe), run, group, offer, owns_folder=owns_folder, access=access)
+    verdict = supervisor.train(
+        GroupPolicy(recipe, run, host_of_rank, restarts, index=group.index, offer=offer, access=access)
+    )
     if verdict.status == LOST_STAGE:
         wait.begin(run, recipe, verdict, owns_folder=owns_folder)
     return verdict
@@ -153,8 +157,10 @@ def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Of
             save_recipe(run, recipe)
     announce_folder(run)
     print_line("The run is already training. This host starts alone, catches up, and is then admitted.")
-    supervisor = Supervisor(recipe, run, HostGroup.alone(ip), offer, owns_folder=owns_folder, access=access)
-    return supervisor.train([0] * recipe.workers, restarts=0)
+    supervisor = Supervisor(
+        RecipeWorkload(recipe), run, HostGroup.alone(ip), offer, owns_folder=owns_folder, access=access
+    )
+    return supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, restarts=0, offer=offer, access=access))
 
 
 def rank_order(previous: Sequence[int | None]) -> list[int]:

@@ -1,9 +1,10 @@
-"""The options of a run's first host, and the record of a run's latest launch in `hosts.json`."""
+"""The options of a run's first host, and the records of a run's latest launch in `hosts.json` and `script.json`."""
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from pydantic import TypeAdapter
@@ -107,6 +108,41 @@ class HostRecord:
         """Replace the record atomically."""
         with run.written():
             write_atomic(run.hosts, json.dumps(asdict(self)))
+
+
+@dataclass(frozen=True)
+class ScriptRecord:
+    """How this host runs a script.
+
+    Args:
+        command: The script and its arguments.
+        folder: The absolute path of its working folder.
+        share, overrides: The values of `--share` and `--set`.
+        is_launched: Whether `launch` runs it, instead of `train` or `join`.
+    """
+
+    command: list[str]
+    folder: str
+    share: list[str] = field(default_factory=list)
+    overrides: list[str] = field(default_factory=list)
+    is_launched: bool = False
+
+    def with_overrides(self, overrides: Sequence[str]) -> ScriptRecord:
+        """Return the record with further settings, which take precedence."""
+        return replace(self, overrides=[*self.overrides, *overrides])
+
+    @staticmethod
+    def read(run: RunFolder) -> ScriptRecord | None:
+        """Read the record, or return None if the file is missing or damaged."""
+        try:
+            return TypeAdapter(ScriptRecord).validate_json(run.script.read_bytes())
+        except (OSError, ValueError):
+            return None
+
+    def write(self, run: RunFolder) -> None:
+        """Replace the record atomically."""
+        with run.written():
+            write_atomic(run.script, json.dumps(asdict(self)))
 
 
 def is_model_parallel(run: RunFolder) -> bool:

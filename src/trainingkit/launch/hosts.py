@@ -1,5 +1,8 @@
 """Start a multi-host run, as its first host (`--hosts`) or as a joining one (`join`).
 
+Every host runs the loop of `run_host`: meet the others, train a `Workload` under a `MembershipPolicy`, judge the
+result, and meet again if that can help.
+
 Each host checks its inputs and locks its run folder. Once the `lobby` has admitted it, it continues in `group_start`.
 
 With an invitation, `--hosts N` starts with N hosts and continues with any number, because machines on the internet come
@@ -11,20 +14,22 @@ An open run has no lobby. Each host checks its inputs here, and then continues i
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import math
 import os
 import socket
 import uuid
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.network import Address, parse_address
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.compatibility import check_compatibility, continues_in_process
-from trainingkit.config.recipe import Recipe, load_run_recipe
+from trainingkit.config.recipe import KitConfig, Recipe, load_run_recipe
 from trainingkit.core import exitcodes
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.files import short_path
@@ -35,11 +40,11 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
 from trainingkit.launch import console
 from trainingkit.launch.access import Access, InvitedAccess, first_host, joining_host
-from trainingkit.launch.checks import announce_checks, check_host, has_snapshots, report_changes, show_warnings
+from trainingkit.launch.checks import announce_checks, report_changes, show_warnings
 from trainingkit.launch.continuation import joined_run, joining_folder
 from trainingkit.launch.fork_server import preload_workers
 from trainingkit.launch.group_start import gather_and_train, join_late, train_with_group
-from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
+from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord, ScriptRecord
 from trainingkit.launch.invitations import InviteOptions, saved_path
 from trainingkit.launch.layout import check_or_postpone, chosen_settings
 from trainingkit.launch.lobby import LobbyClient
@@ -57,12 +62,56 @@ from trainingkit.launch.offer import (
     shared_table,
     summarize_recipe,
 )
-from trainingkit.launch.open_run import NEWCOMER_S, SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
+from trainingkit.launch.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
 from trainingkit.launch.retry import JoinRetry
+from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script
 from trainingkit.launch.supervisor import DISCONNECTED, LOST_STAGE, REJOINING, Conclude, interruptible
 from trainingkit.launch.worker_count import with_host_workers
+from trainingkit.launch.workload import RecipeWorkload, Workload
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.trainer.session.agreement import compare_fingerprints
+
+
+class Meeting(NamedTuple):
+    """How a host's part in one meeting of the hosts has ended."""
+
+    run: RunFolder
+    access: Access
+    config: KitConfig
+    verdict: Verdict
+
+
+class Host(abc.ABC):
+    """The way in which one command meets the other hosts."""
+
+    @abc.abstractmethod
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        """Connect, check the inputs and train. The connections and the folder's lock last until `stack` closes."""
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        """Return the host that attends the next meeting."""
+        return self
+
+    def wait_or_raise(self, error: TrainingKitError) -> None:
+        """Wait until another attempt is due, or raise the error if none can help."""
+        raise error
+
+
+def run_host(host: Host, conclude: Conclude) -> int:
+    """Take part in a run until it is over for this host, and return the exit code."""
+    with StageWait(conclude) as wait:
+        while True:
+            try:
+                with contextlib.ExitStack() as stack:
+                    meeting = host.meet_and_train(stack, wait)
+                    if meeting.verdict.status not in (REJOINING, LOST_STAGE):
+                        code = conclude_meeting(meeting, conclude)
+                        if not _awaits_hub(meeting):
+                            return code
+                host = host.prepare_return(meeting)
+            except TrainingKitError as error:
+                host.wait_or_raise(error)
+    return wait.exit_code
 
 
 def coordinate_run(
@@ -79,8 +128,7 @@ def coordinate_run(
     Args:
         changes: The settings that this resume changes.
     """
-    options, earlier = _with_earlier_invitation(options, run) if resuming else (options, None)
-    invite, timeout_s = options.invite, math.inf
+    invite = options.invite
     if invite is not None and invite.share_data and recipe.data_section().per_host:
         raise ConfigError(
             "`--share-data` cannot be combined with `data.per_host`, with which each host trains on its own data.",
@@ -89,41 +137,11 @@ def coordinate_run(
         )
     if is_open := options.is_open:
         if continues_in_process(recipe) and not recipe.data_section().per_host:
-            return _host_open_run(recipe, run, options, earlier, conclude, resuming=resuming, changes=changes)
+            check_compatibility(recipe, world_size=recipe.workers)
+            return run_host(OpenHost(RecipeWorkload(recipe), run, options, resuming, changes), conclude)
         options = with_majority_rule(options, recipe)
     max_hosts = options.count if options.min_hosts or (invite is not None and continues_in_process(recipe)) else 0
-    with StageWait(conclude) as wait:
-        while True:
-            with first_host(options, earlier=earlier, timeout_s=timeout_s) as access, contextlib.ExitStack() as stack:
-                announce_checks()
-                may_split = options.count > 1 and not options.min_hosts
-                info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
-                show_warnings(info)
-                offer = Offer(
-                    shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, max_hosts
-                )
-                shared = serve_inputs(recipe, inputs_to_share(recipe, invite), access.lobby.address.host, stack)
-                offer = replace(offer, data=shared)
-                if resuming and access.invited and recipe.parallel.spreads:
-                    offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
-                    offer = replace(offer, fingerprint=host_fingerprint(recipe, info))
-                stack.enter_context(_lock_folder(run, offer, access, is_open=is_open, wait=wait))
-                verdict = gather_and_train(recipe, run, access, options.count, offer, info, changes, is_postponed, wait)
-                if settings := chosen_settings(recipe, run):
-                    recipe, max_hosts = recipe.with_layout(settings), 0
-                if verdict.status == LOST_STAGE:
-                    recipe = load_run_recipe(run)  # the workers may have chosen the layout
-                elif verdict.status != REJOINING:
-                    code = _conclude(run, verdict, conclude)
-                    if not _awaits_hub(access, verdict, recipe):
-                        return code
-            if verdict.status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
-                target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or run
-                return join_run(target, (), conclude, folder=run.root, allow_code=bool(named_code(offer.recipe)))
-            options = replace(options, invite=options.invite and replace(options.invite, early_port=None))
-            options, earlier = _with_earlier_invitation(options, run)
-            resuming, changes, timeout_s = True, (), recipe.membership.wait_s
-    return wait.exit_code
+    return run_host(_FirstHost(recipe, run, options, resuming, changes, max_hosts, is_open), conclude)
 
 
 def join_run(
@@ -141,100 +159,185 @@ def join_run(
         download: Fetches the data that the run shares with invited hosts.
     """
     preload_workers()
-    retry, folders = JoinRetry.from_overrides(overrides), {}
-    print_line(
-        f"If the run does not answer or the network fails, this host retries for {format_seconds(retry.limit_s)}."
-    )
-    if isinstance(target, InviteOptions):
-        repeated = (*(("--folder", str(folder)) if folder else ()), *["--allow-code"] * allow_code)
-        target = replace(target, join_options=repeated)
-    invite = target if isinstance(target, InviteOptions) else None
-    with StageWait(conclude) as wait:
-        while True:
-            try:
-                earlier = _run_to_continue(invite, folder)
-                route = replace(invite, needs_hub=False) if invite and earlier else target
-                with joining_host(route, timeout_s=retry.remaining_s) as access, contextlib.ExitStack() as stack:
-                    if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
-                        verdict = _continue_alone(earlier, access, overrides, stack, allow_code=allow_code)
-                        return _conclude(earlier, verdict, conclude)
-                    lobby = stack.enter_context(contextlib.closing(access.connect()))
-                    offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
-                    print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
-                    with _reporting_failure(lobby):
-                        if offer.run_name not in folders:
-                            folders[offer.run_name] = joining_folder(offer, invite, folder).root
-                        run = local_run_folder(offer, folders[offer.run_name])
-                        check_own_shards(offer, run)
-                        fetch = download if access.invited else None
-                        recipe = local_recipe(offer, run, overrides, allow_code=allow_code, download=fetch)
-                        recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
-                    verdict = _prepare_and_train(recipe, run, access, lobby, offer, stack, wait)
-                    if verdict.status not in (REJOINING, LOST_STAGE):
-                        code = _conclude(run, verdict, conclude)
-                        if not _awaits_hub(access, verdict, recipe):
-                            return code
-                retry = JoinRetry(recipe.membership.wait_s)
-            except TrainingKitError as error:
-                retry.wait_or_raise(error)
-    return wait.exit_code
+    return run_host(_JoiningHost(target, overrides, folder, allow_code=allow_code, download=download), conclude)
 
 
-def _host_open_run(
-    recipe: Recipe,
-    run: RunFolder,
-    options: HostOptions,
-    earlier: Path | None,
-    conclude: Conclude,
-    *,
-    resuming: bool,
-    changes: Sequence[SettingChange],
-) -> int:
-    """Start or resume an open run, print its invitation, and return the exit code."""
-    assert options.invite is not None
-    check_compatibility(recipe, world_size=recipe.workers)
-    options = replace(options, invite=replace(options.invite, needs_hub=False))
-    with first_host(options, earlier=earlier) as access, contextlib.ExitStack() as stack:
+@dataclass
+class _FirstHost(Host):
+    """Waits in a lobby for the hosts of `--hosts`. `is_open` marks an open run that needs the majority rule."""
+
+    recipe: Recipe
+    run: RunFolder
+    options: HostOptions
+    resuming: bool
+    changes: Sequence[SettingChange]
+    max_hosts: int
+    is_open: bool
+    timeout_s: float = math.inf
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        recipe, run, resuming = self.recipe, self.run, self.resuming
+        options, earlier = _with_earlier_invitation(self.options, run) if resuming else (self.options, None)
+        access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
+        announce_checks()
+        may_split = options.count > 1 and not options.min_hosts
+        info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
+        show_warnings(info)
+        offer = Offer(
+            shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, self.max_hosts
+        )
+        shared = serve_inputs(recipe, inputs_to_share(recipe, options.invite), access.lobby.address.host, stack)
+        offer = replace(offer, data=shared)
+        if resuming and access.invited and recipe.parallel.spreads:
+            offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
+            offer = replace(offer, fingerprint=host_fingerprint(recipe, info))
+        stack.enter_context(_lock_folder(run, offer, access, is_open=self.is_open, wait=wait))
+        verdict = gather_and_train(recipe, run, access, options.count, offer, info, self.changes, is_postponed, wait)
+        return Meeting(run, access, recipe, verdict)
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        invite, access, status = self.options.invite, meeting.access, meeting.verdict.status
+        if status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
+            target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or run
+            return _JoiningHost(target, (), self.run.root, allow_code=bool(named_code(shared_table(self.recipe))))
+        if settings := chosen_settings(self.recipe, self.run):
+            self.recipe, self.max_hosts = self.recipe.with_layout(settings), 0
+        if status == LOST_STAGE:
+            self.recipe = load_run_recipe(self.run)  # the workers may have chosen the layout
+        options = replace(self.options, invite=invite and replace(invite, early_port=None))
+        return replace(self, options=options, resuming=True, changes=(), timeout_s=self.recipe.membership.wait_s)
+
+
+@dataclass
+class OpenHost(Host):
+    """Starts or resumes an open run."""
+
+    workload: Workload
+    run: RunFolder
+    options: HostOptions
+    resuming: bool
+    changes: Sequence[SettingChange] = ()
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        """Print the invitation, and train at once."""
+        workload, run, resuming = self.workload, self.run, self.resuming
+        options, earlier = _with_earlier_invitation(self.options, run) if resuming else (self.options, None)
+        assert options.invite is not None
+        options = replace(options, invite=replace(options.invite, needs_hub=False))
+        access = stack.enter_context(first_host(options, workload.command, workload.join_arguments, earlier=earlier))
         assert isinstance(access, InvitedAccess)
         access.lobby.close()
-        announce_checks()
-        info = check_host(recipe, run, resuming=resuming)
-        show_warnings(info)
+        fingerprint = workload.check(run, resuming=resuming)
         if access.has_relay and not resuming and access.finds_run(0.0):
             raise ConfigError(
                 "A run with this invitation is still training on other hosts.",
                 next_step="To join it, run `trainingkit join INVITE` here. To start another, stop it first.",
             )
-        offer = open_offer(recipe, run, resuming=resuming)
-        offer = replace(offer, data=serve_inputs(recipe, inputs_to_share(recipe, options.invite), access.ip, stack))
+        shared = workload.serve(options.invite, access.ip, stack)
+        offer = replace(open_offer(run, resuming=resuming), fingerprint=fingerprint, data=shared)
         owns_folder = stack.enter_context(_lock_folder(run, offer, access))
-        report_changes(run, changes, record=owns_folder)
+        report_changes(run, self.changes, record=owns_folder)
         access.show_invitation(OPEN_RUN_HOSTS)
         search_s = SEARCH_S if earlier else 0.0
-        verdict = train_open(recipe, run, access, offer, info, stack, owns_folder=owns_folder, search_s=search_s)
-        return _conclude(run, verdict, conclude)
+        verdict = train_open(workload, run, access, offer, stack, owns_folder=owns_folder, search_s=search_s)
+        return Meeting(run, access, workload.config, verdict)
+
+
+class _JoiningHost(Host):
+    """Receives the workload from another host, and retries after network failures. See `join_run`."""
+
+    def __init__(
+        self,
+        target: Address | InviteOptions,
+        overrides: Sequence[str],
+        folder: Path | None,
+        *,
+        allow_code: bool,
+        download: Download | None = None,
+    ) -> None:
+        if isinstance(target, InviteOptions):
+            repeated = (*(("--folder", str(folder)) if folder else ()), *["--allow-code"] * allow_code)
+            target = replace(target, join_options=repeated)
+        self._target, self._overrides, self._folder, self._allow_code = target, overrides, folder, allow_code
+        self._invite = target if isinstance(target, InviteOptions) else None
+        self._download = download if self._invite else None
+        self._folders: dict[str, Path] = {}
+        self._retry = JoinRetry.from_overrides(overrides)
+        limit = format_seconds(self._retry.limit_s)
+        print_line(f"If the run does not answer or the network fails, this host retries for {limit}.")
+
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+        earlier = _run_to_continue(self._invite, self._folder)
+        route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
+        access = stack.enter_context(joining_host(route, timeout_s=self._retry.remaining_s))
+        if earlier and isinstance(access, InvitedAccess) and not access.finds_run(2 * SEARCH_S):
+            print_line(
+                printable(f"No other host answers. Continuing the unfinished run {short_path(earlier.root)} alone.")
+            )
+            return join_open_run(self._stored_workload(earlier), earlier, access, None, stack)
+        lobby = stack.enter_context(contextlib.closing(access.connect()))
+        offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
+        print_line(f"Connected to {lobby.peer}. Looking for the model and the data on this host.")
+        with _reporting_failure(lobby):
+            if offer.run_name not in self._folders:
+                self._folders[offer.run_name] = joining_folder(offer, self._invite, self._folder).root
+            run = local_run_folder(offer, self._folders[offer.run_name])
+            if offer.script is not None and isinstance(access, InvitedAccess):
+                script = receive_script(
+                    offer, run, self._overrides, allow_code=self._allow_code, download=self._download
+                )
+                return join_open_run(script, run, access, offer, stack)
+            check_own_shards(offer, run)
+            recipe = self._local_recipe(offer, run)
+        print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n{summarize_recipe(recipe, run)}"))
+        if offer.is_open and isinstance(access, InvitedAccess):
+            return join_open_run(RecipeWorkload(recipe), run, access, offer, stack)
+        return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
+
+    def prepare_return(self, meeting: Meeting) -> Host:
+        self._retry = JoinRetry(meeting.config.membership.wait_s)
+        return self
+
+    def wait_or_raise(self, error: TrainingKitError) -> None:
+        self._retry.wait_or_raise(error)
+
+    def _local_recipe(self, offer: Offer, run: RunFolder) -> Recipe:
+        recipe = local_recipe(offer, run, self._overrides, allow_code=self._allow_code, download=self._download)
+        return with_host_workers(recipe, self._overrides, keep="workers" in recipe.model_fields_set)
+
+    def _stored_workload(self, run: RunFolder) -> Workload:
+        if (record := ScriptRecord.read(run)) is None:
+            offer = replace(open_offer(run, resuming=True), recipe=shared_table(load_run_recipe(run)))
+            return RecipeWorkload(self._local_recipe(offer, run))
+        script = ScriptWorkload(record.with_overrides(link_local_inputs(run, self._overrides)))
+        script.require_consent(allow_code=self._allow_code)
+        return script
+
+
+def join_open_run(
+    workload: Workload, run: RunFolder, access: InvitedAccess, offer: Offer | None, stack: contextlib.ExitStack
+) -> Meeting:
+    """Train the open run that another host offers, or without an offer, the one that this host has joined earlier."""
+    fingerprint = workload.check(run, resuming=True)
+    search_s, is_sharing = (SEARCH_S, offer.data is not None) if offer else (0.0, True)
+    offer = offer or replace(open_offer(run, resuming=True), fingerprint=fingerprint)
+    check_open_run(run, offer, fingerprint)
+    owns_folder = stack.enter_context(_lock_folder(run, offer, access))
+    if is_sharing:
+        shared = workload.serve(None, access.ip, stack)  # the sharing host may leave
+        if shared and set(shared.keys) >= set(offer.data.keys if offer.data else ()):
+            offer = replace(offer, data=shared)
+    with interruptible(run, "join again"):
+        verdict = train_open(
+            workload, run, access, offer, stack, owns_folder=owns_folder, search_s=search_s, is_joiner=True
+        )
+    return Meeting(run, access, workload.config, verdict)
 
 
 def _run_to_continue(invite: InviteOptions | None, folder: Path | None) -> RunFolder | None:
     """Return the open run that a repeated `join` can continue even if no host answers."""
     run = joined_run(invite.invitation, folder) if invite and invite.invitation and not invite.new else None
     return run if run is not None and run.recipe.is_file() and read_lineage(run) else None
-
-
-def _continue_alone(
-    run: RunFolder, access: InvitedAccess, overrides: Sequence[str], stack: contextlib.ExitStack, *, allow_code: bool
-) -> Verdict:
-    """Train the open run that this host has joined earlier, with its stored recipe."""
-    print_line(printable(f"No other host answers. Continuing the unfinished run {short_path(run.root)} alone."))
-    offer = open_offer(load_run_recipe(run), run, resuming=True)
-    recipe = local_recipe(offer, run, overrides, allow_code=allow_code)
-    recipe = with_host_workers(recipe, overrides, keep="workers" in recipe.model_fields_set)
-    announce_checks()
-    info = check_host(recipe, run, resuming=True)
-    offer = replace(offer, data=serve_inputs(recipe, downloaded_inputs(recipe), access.ip, stack))
-    owns_folder = stack.enter_context(_lock_folder(run, offer, access))
-    with interruptible(run, "join again"):
-        return train_open(recipe, run, access, offer, info, stack, owns_folder=owns_folder, search_s=0.0)
 
 
 def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[HostOptions, Path | None]:
@@ -265,7 +368,6 @@ def _prepare_and_train(
     wait: StageWait,
 ) -> Verdict:
     """Check and load the inputs of a joining host, and train. The run folder stays locked until `stack` closes."""
-    print_line(printable(f"Recipe from {lobby.peer}, with this host's paths:\n{summarize_recipe(recipe, run)}"))
     if not access.invited:
         print_line(
             "Warning: This run has no --invite. Anyone who can reach its port can join, and nothing is encrypted."
@@ -280,9 +382,7 @@ def _prepare_and_train(
         announce_checks()
         may_split = not (offer.min_hosts or offer.members)
         info, is_postponed = check_or_postpone(recipe, run, resuming=offer.resuming, may_split=may_split)
-        if offer.is_open:
-            check_open_run(recipe, run, offer, info)
-        elif offer.fingerprint:
+        if offer.fingerprint:
             compare_fingerprints([lobby.peer, "the joining host"], [offer.fingerprint, host_fingerprint(recipe, info)])
         owns_folder = stack.enter_context(_lock_folder(run, offer, access, wait=wait))
     show_warnings(info)
@@ -290,10 +390,6 @@ def _prepare_and_train(
         inputs = downloaded_inputs(recipe)
         if inputs.keys() >= set(offer.data.keys):
             offer = replace(offer, data=serve_inputs(recipe, inputs, lobby.local_ip, stack))
-    if offer.is_open and isinstance(access, InvitedAccess):
-        search_s = SEARCH_S if has_snapshots(run) else NEWCOMER_S
-        with interruptible(run, "join again"):
-            return train_open(recipe, run, access, offer, info, stack, owns_folder=owns_folder, search_s=search_s)
     if offer.members:
         with interruptible(run, "join again"):
             return join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
@@ -313,8 +409,9 @@ def _reporting_failure(lobby: LobbyClient) -> Iterator[None]:
         raise
 
 
-def _conclude(run: RunFolder, verdict: Verdict, conclude: Conclude) -> int:
+def conclude_meeting(meeting: Meeting, conclude: Conclude) -> int:
     """Report the end of a launch. The invitation of a finished run is deleted, so that it is never used again."""
+    run, verdict = meeting.run, meeting.verdict
     if verdict.exit_code == exitcodes.DONE:
         _forget_invitation(run)
     with interruptible(run):
@@ -326,13 +423,14 @@ def _forget_invitation(run: RunFolder) -> None:
         saved_path(run.root.resolve()).unlink()
 
 
-def _awaits_hub(access: Access, verdict: Verdict, recipe: Recipe) -> bool:
+def _awaits_hub(meeting: Meeting) -> bool:
     """Return whether the launch ended only because the hub was lost, and if so, print what happens next."""
-    if verdict.status != DISCONNECTED or not access.has_lost_hub():
+    access = meeting.access
+    if meeting.verdict.status != DISCONNECTED or not access.has_lost_hub():
         return False
     how = "`trainingkit relay` is started again" if access.has_relay else "the inviting host resumes it with --invite"
     print_line(
-        f"The run continues by itself if {how} within {format_seconds(recipe.membership.wait_s)}. "
+        f"The run continues by itself if {how} within {format_seconds(meeting.config.membership.wait_s)}. "
         "To continue it from this host's newest snapshot instead, press Ctrl-C and use the command above."
     )
     return True

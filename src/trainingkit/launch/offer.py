@@ -66,6 +66,23 @@ _PATH_OPTIONS = {
 
 
 @dataclass(frozen=True)
+class ScriptOffer:
+    """The script of `train SCRIPT`, as joining hosts learn it.
+
+    Args:
+        command: The script's name and its arguments.
+        settings: The values of `--set`, by dotted key.
+        digests: The SHA-256 of each file or folder that is sent, by name (see `script_files`).
+        packages: The packages that the script imports, some with their version.
+    """
+
+    command: list[str]
+    settings: dict[str, Any]
+    digests: dict[str, str]
+    packages: dict[str, str]
+
+
+@dataclass(frozen=True)
 class Offer:
     """The description of a run, including its recipe, that the first host sends to each joining host.
 
@@ -83,6 +100,8 @@ class Offer:
         fingerprint, status_port: In an open run, what must be equal on all hosts, and this host's status port.
         split_snapshots: The times of the snapshots of which a joining host must bring a part, if it must.
         worker_counts: While a run waits for a lost stage, the numbers of workers that a joining host may have.
+        script: Replaces the recipe under `train SCRIPT`.
+        refusal: Why a running job admits no host, or "".
     """
 
     recipe: dict[str, Any]
@@ -100,6 +119,8 @@ class Offer:
     status_port: int = 0
     split_snapshots: list[float] = field(default_factory=list)
     worker_counts: list[int] = field(default_factory=list)
+    script: ScriptOffer | None = None
+    refusal: str = ""
 
 
 Download = Callable[[Address, Sequence[str]], Mapping[str, Path]]

@@ -17,14 +17,14 @@ import time
 import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 from trainingkit.cluster.membership.membership import YIELD_SIGNAL, Elastic
 from trainingkit.cluster.membership.states import Action, BranchComparison, Choice, HostStatus, State, choose_action
 from trainingkit.config.compatibility import continues_in_process
-from trainingkit.config.recipe import Recipe, save_recipe
+from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import MembershipSection
 from trainingkit.core import exitcodes
-from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ClusterError, TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
@@ -37,9 +37,11 @@ from trainingkit.launch.elastic import ElasticJob, Interruption, ReadStatuses
 from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
 from trainingkit.launch.lobby import REMINDER_S
-from trainingkit.launch.offer import Offer, host_fingerprint, shared_table
+from trainingkit.launch.offer import Offer
 from trainingkit.launch.open_peers import Peers, Reply, fetch_result
+from trainingkit.launch.policy import Attempt, Launch
 from trainingkit.launch.supervisor import REJOINING, Supervisor
+from trainingkit.launch.workload import Workload
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.layout import list_snapshot_folders, verify_snapshot
@@ -49,7 +51,7 @@ POLL_S = 0.5
 SEARCH_S = 3.0
 """How long a host looks for others before it trains alone. It keeps looking afterwards."""
 NEWCOMER_S = 60.0
-"""The search time of a joining host without a snapshot. A finished host also waits this long for a loading one."""
+"""How long a finished host waits for one that is still loading."""
 MAX_FAILURES, AVOID_S = 3, 600.0
 """After this many failures to join a host or to copy its result, it is ignored for this long."""
 _DONE = Verdict(exitcodes.DONE, "done", "")
@@ -58,17 +60,30 @@ _Goal = tuple[str, bool]
 
 
 class OpenRun:
-    """Starts and restarts this host's workers in an open run. It answers other hosts until `close`.
+    """The `MembershipPolicy` of an open run. It answers other hosts until `close`.
 
     Args:
         offer: What joining hosts receive. Its `launch_id` is the run's ID.
         owns_folder: False if another host maintains the run folder. This host then only joins that host's branch.
+        search_s: How long to look for other hosts before training alone for the first time.
+        is_joiner: Whether this host needs the run's state from another before it may train alone.
     """
 
     def __init__(
-        self, recipe: Recipe, run: RunFolder, access: InvitedAccess, offer: Offer, *, owns_folder: bool
+        self,
+        workload: Workload,
+        run: RunFolder,
+        access: InvitedAccess,
+        offer: Offer,
+        *,
+        owns_folder: bool,
+        search_s: float,
+        is_joiner: bool,
     ) -> None:
-        self._recipe, self._run, self._access, self._offer = recipe, run, access, offer
+        self._workload, self._run, self._access, self._offer = workload, run, access, offer
+        self._search_s, self._is_joiner = search_s, is_joiner
+        self._launched: tuple[ElasticJob, HostStatus | None] | None = None
+        self._has_copied_result = False
         self._owns_folder = self._may_train_alone = owns_folder
         self._host_id = uuid.uuid4().hex[:12]
         self._replies: dict[str, Reply] = {}
@@ -78,28 +93,17 @@ class OpenRun:
         self._comparison = BranchComparison()
         self._peers = Peers(access, offer, self._stored_status(State.SEARCHING))
 
-    def train(self, *, search_s: float) -> Verdict:
+    def train(self) -> Verdict:
         """Return when the run has finished, has failed on this host, or was stopped.
-
-        Args:
-            search_s: How long to look for other hosts before training alone for the first time.
 
         Raises:
             ClusterError: If this host must not train alone, and finds no other within `membership.wait_s`.
         """
-        verdict = None
-        while verdict is None:
-            action, other = self._search(search_s)
-            if action == Action.STOP:
-                verdict = Verdict(exitcodes.PREEMPTED, "preempted", "The run was stopped while this host was joining.")
-                with contextlib.suppress(OSError):
-                    self._run.stop.unlink()
-            elif action == Action.FETCH:
-                assert other is not None
-                verdict = _DONE if self._fetch(other) else None
-            else:
-                verdict = self._run_workers(other)
-            search_s = SEARCH_S
+        group = HostGroup.alone(self._access.ip)
+        supervisor = Supervisor(
+            self._workload, self._run, group, self._offer, owns_folder=self._owns_folder, access=self._access
+        )
+        verdict = supervisor.train(self)
         with _until_signal():
             if verdict.exit_code == exitcodes.DONE:
                 self._share_result()
@@ -107,7 +111,27 @@ class OpenRun:
                 self._wait_for_joiners_to_stop()
         if verdict.exit_code != exitcodes.DONE:
             self._peers.status = HostStatus(self._host_id, State.LEFT)
+        elif self._has_copied_result and (remainder := self._workload.after_copied_result()):
+            print_line("Running the script on the final snapshot, so that it writes its outputs on this host too.")
+            launch = Launch([0], ElasticJob(Elastic(max_hosts=1), max_replacements=0))
+            return Supervisor(remainder, self._run, group).launch(launch).verdict
         return verdict
+
+    def next_launch(self, previous: Attempt | None) -> Launch | Verdict:
+        """Search for the other hosts, and join them, train alone, or copy their result."""
+        if previous is not None and not self._should_rejoin(previous.verdict):
+            return previous.verdict
+        while True:
+            action, other = self._search(self._search_s)
+            self._search_s = SEARCH_S
+            if action == Action.STOP:
+                with contextlib.suppress(OSError):
+                    self._run.stop.unlink()
+                return Verdict(exitcodes.PREEMPTED, "preempted", "The run was stopped while this host was joining.")
+            if action != Action.FETCH:
+                return self._prepare_launch(other)
+            if other is not None and self._fetch(other):
+                return _DONE
 
     def close(self) -> None:
         """Stop answering other hosts."""
@@ -118,16 +142,24 @@ class OpenRun:
         own = self._stored_status(State.SEARCHING)
         # Workers finish their step after their branch has lost. Ignore that step, or the branch could win after all.
         own = self._peers.status = replace(own, step=int(min(own.step, self._lost_at_step)))
-        self._lost_at_step, wait_s = math.inf, self._recipe.membership.wait_s
+        self._lost_at_step, wait_s = math.inf, self._workload.config.membership.wait_s
+        lacks_state = self._is_joiner and not (own.step or own.branch)
+        may_train_alone = self._may_train_alone and not lacks_state
         began_s = reminded_s = time.monotonic()
         while not self._run.stop.exists():
             others, waited_s = self._poll_peers(), time.monotonic() - began_s
-            choice = choose_action(own, others, may_start=self._may_train_alone and waited_s >= search_s)
+            choice = choose_action(own, others, may_start=may_train_alone and waited_s >= search_s)
             if choice.action != Action.CONTINUE:
                 return choice
             if waited_s > wait_s:
-                if self._may_train_alone:
+                if may_train_alone:
                     return Choice(Action.START)
+                if lacks_state:
+                    raise ClusterError(
+                        f"This host lacks the run's state, and could not join a host within {format_seconds(wait_s)}.",
+                        field="membership.wait_s",
+                        next_step="Continue the run on a host that has trained it, and join again.",
+                    )
                 raise ClusterError(
                     f"No host that uses this run folder has answered within {format_seconds(wait_s)}.",
                     field="membership.wait_s",
@@ -135,30 +167,32 @@ class OpenRun:
                 )
             if time.monotonic() > reminded_s:
                 reminded_s = time.monotonic() + REMINDER_S
-                if choice.other is None and self._may_train_alone:
+                if choice.other is None and may_train_alone:
                     print_line(f"Looking for other hosts for {format_seconds(search_s)} before training alone.")
                 else:
                     print_line(f"Waiting up to {format_seconds(wait_s - waited_s)} for another host to start training.")
             time.sleep(POLL_S)
         return Choice(Action.STOP)
 
-    def _run_workers(self, other: HostStatus | None) -> Verdict | None:
-        """Run workers that join `other`, or train alone if it is None. Return None to search for the run again."""
-        recipe, members = self._recipe, other.members if other else ()
+    def _prepare_launch(self, other: HostStatus | None) -> Launch:
+        """Return a launch whose workers join `other`, or train alone if it is None."""
+        workers, members = self._workload.workers, other.members if other else ()
         if other is None:
-            print_line(f"Starting {format_plural(recipe.workers, 'worker')}. Invited machines can join at any time.")
+            print_line(f"Starting {format_plural(workers, 'worker')}. Invited machines can join at any time.")
         else:
             print_line(f"The run is training at step {other.step}. This host catches up, and is then admitted.")
         print_line("The workers load the model and compile uncached kernels, which can take a minute.")
         self._peers.status = self._stored_status(State.JOINING if other else State.STARTING)
-        offer, shares_folder = replace(self._offer, members=list(members)), not self._owns_folder
+        offer, shares_folder = self._offer, not self._owns_folder
         elastic = Elastic(1, offer.max_hosts, join=members, open_run=offer.launch_id, shares_folder=shares_folder)
-        job = ElasticJob(elastic, recipe.run.restarts, compare=self._compare_branches)
-        group = HostGroup.alone(self._access.ip)
-        supervisor = Supervisor(
-            recipe, self._run, group, offer, owns_folder=self._owns_folder, access=self._access, job=job
-        )
-        verdict = supervisor.train([0] * recipe.workers, restarts=0)
+        job = ElasticJob(elastic, self._workload.config.run.restarts, compare=self._compare_branches)
+        self._launched = job, other
+        return Launch([0] * workers, job)
+
+    def _should_rejoin(self, verdict: Verdict) -> bool:
+        """Publish how the last launch has ended, and return whether to search for the run again."""
+        assert self._launched is not None
+        job, other = self._launched
         if job.members:
             self._may_train_alone = not any(member.shares_folder for member in job.members)
         if job.exclusion:
@@ -167,10 +201,10 @@ class OpenRun:
         if verdict.status == REJOINING:
             if other is not None and not job.rejoin_reason:
                 self._count_failure(other)
-            return None
+            return True
         if verdict.status == "preempted" and not job.was_told_to_leave:
             self._peers.status = HostStatus(self._host_id, State.STOPPED)
-        return verdict
+        return False
 
     def _compare_branches(self, read_workers: ReadStatuses) -> Interruption | None:
         """Publish the status of this host's workers, and return an interruption if they must end."""
@@ -208,11 +242,12 @@ class OpenRun:
         if aside is not None:
             print_line(f"The steps that this host trained separately are set aside in {short_path(aside)}.")
         self._peers.status = replace(self._peers.status, members=other.members)
+        self._has_copied_result = True
         return True
 
     def _share_result(self) -> None:
         """Stay until all connected hosts have the same result. Hosts that are away are not waited for."""
-        began_s, wait_s = time.monotonic(), self._recipe.membership.wait_s
+        began_s, wait_s = time.monotonic(), self._workload.config.membership.wait_s
         reminded_s, own = SEARCH_S, self._publish_result()
         while True:
             others, waited_s = self._poll_peers(), time.monotonic() - began_s
@@ -235,7 +270,7 @@ class OpenRun:
 
     def _wait_for_joiners_to_stop(self) -> None:
         """Wait until joining hosts have learned that the run was stopped. They would otherwise train alone."""
-        deadline = time.monotonic() + self._recipe.membership.open_grace_s
+        deadline = time.monotonic() + self._workload.config.membership.open_grace_s
         while any(each.state in (State.SEARCHING, State.JOINING) for each in self._poll_peers()) or self._peers.unknown:
             if time.monotonic() > deadline:
                 return
@@ -305,43 +340,44 @@ def with_majority_rule(options: HostOptions, recipe: Recipe) -> HostOptions:
     return replace(options, count=count)
 
 
-def open_offer(recipe: Recipe, run: RunFolder, *, resuming: bool) -> Offer:
+def open_offer(run: RunFolder, *, resuming: bool) -> Offer:
     """Describe the open run in this folder. It keeps its ID and its name, by which the other hosts recognize it."""
     record = HostRecord.read(run) if resuming else HostRecord()
     stored_id = read_history(run).run if has_snapshots(run) else ""
     run_id = stored_id or (record.launch_id if record.is_open else uuid.uuid4().hex)
-    return Offer(shared_table(recipe), record.run_name or run.root.name, run_id, True, 1, OPEN_RUN_HOSTS, is_open=True)
+    return Offer({}, record.run_name or run.root.name, run_id, True, 1, OPEN_RUN_HOSTS, is_open=True)
 
 
-def check_open_run(recipe: Recipe, run: RunFolder, offer: Offer, data: DataInfo) -> None:
+def check_open_run(run: RunFolder, offer: Offer, fingerprint: dict[str, Any]) -> None:
     """Raise `ConfigError` unless this host would train the same run as the one that has sent the offer."""
     run_id = (read_history(run).run or offer.launch_id) if has_snapshots(run) else offer.launch_id
     expected = {"run ID": offer.launch_id} | offer.fingerprint
-    found = {"run ID": run_id} | host_fingerprint(recipe, data)
+    found = {"run ID": run_id} | fingerprint
     compare_fingerprints(["the inviting host", socket.gethostname()], [expected, found])
 
 
 def train_open(
-    recipe: Recipe,
+    workload: Workload,
     run: RunFolder,
     access: InvitedAccess,
     offer: Offer,
-    data: DataInfo,
     stack: contextlib.ExitStack,
     *,
     owns_folder: bool,
     search_s: float,
+    is_joiner: bool = False,
 ) -> Verdict:
     """Take part in an open run, and keep answering its other hosts until `stack` closes."""
     if owns_folder:
         replace(HostRecord.read(run), hosts=offer.max_hosts, min_hosts=offer.min_hosts).write(run)
         with run.written():
-            save_recipe(run, recipe)
+            workload.save(run)
     announce_folder(run)
-    if recipe.batch.global_size is None:
-        print_line("Note: Each machine that joins enlarges the batch. To keep the training the same, set batch.global.")
-    if recipe.membership.grace_s != MembershipSection().grace_s:
+    workload.announce_open_run()
+    if workload.config.membership.grace_s != MembershipSection().grace_s:
         print_line("Note: An open run uses membership.open_grace_s instead of grace_s, unless hosts share a folder.")
-    offer = replace(offer, recipe=shared_table(recipe), fingerprint=host_fingerprint(recipe, data))
-    open_run = stack.enter_context(contextlib.closing(OpenRun(recipe, run, access, offer, owns_folder=owns_folder)))
-    return open_run.train(search_s=search_s)
+    open_run = OpenRun(
+        workload, run, access, workload.describe(offer), owns_folder=owns_folder, search_s=search_s, is_joiner=is_joiner
+    )
+    stack.callback(open_run.close)
+    return open_run.train()

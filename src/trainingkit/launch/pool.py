@@ -22,6 +22,7 @@ import time
 import uuid
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -81,6 +82,7 @@ class WorkerPool:
         grace_s: Seconds between forwarding a signal and SIGKILL.
         slot: This host's part in a multi-host or elastic run. Workers must call `apply_host_slot`. Without a slot,
             they listen on loopback only.
+        variables, folder: Further environment variables, and the working folder, of the workers from `start`.
         on_interrupt: Called when the first Ctrl-C is forwarded.
 
     Attributes:
@@ -97,6 +99,8 @@ class WorkerPool:
         threads: int,
         grace_s: float,
         slot: HostSlot | None = None,
+        variables: Mapping[str, str] | None = None,
+        folder: Path | None = None,
         on_interrupt: Callable[[], None] = lambda: None,
     ) -> None:
         self.size = size
@@ -107,6 +111,7 @@ class WorkerPool:
         self._leaving_since: float | None = None
         self._arguments = tuple(arguments)
         self._environment = _worker_environment(threads, slot)
+        self._variables, self._folder = variables or {}, folder
         self._grace_s = grace_s
         self._on_interrupt = on_interrupt
         self._kill_at = float("inf")
@@ -191,9 +196,11 @@ class WorkerPool:
             "LOCAL_RANK": str(local_rank),
             "LOCAL_WORLD_SIZE": str(self.size),
             "TORCHELASTIC_USE_AGENT_STORE": "True",
+            **self._variables,
             **environment,
         }
-        handler = get_subprocess_handler(sys.executable, ("-u", *self._arguments), variables, "", "", local_rank)
+        with contextlib.chdir(self._folder) if self._folder else contextlib.nullcontext():
+            handler = get_subprocess_handler(sys.executable, ("-u", *self._arguments), variables, "", "", local_rank)
         self.running.append(Worker(local_rank, handler.proc))
 
     def poll(self) -> list[Worker]:

@@ -1,49 +1,133 @@
-"""The process in which `trainingkit launch` runs one rank of a script: `python -m MODULE SCRIPT [ARGUMENTS]`."""
+"""Run one rank of a script, and record how it has ended. `launch` starts `python -m MODULE SCRIPT [ARGUMENTS]`."""
 
 from __future__ import annotations
 
+import contextlib
+import os
 import runpy
 import signal
 import sys
-from dataclasses import asdict
+from collections.abc import Iterator
+from dataclasses import asdict, replace
 from pathlib import Path
+
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.network import Address, connect_store
 from trainingkit.cluster.rank import apply_host_slot, find_place
 from trainingkit.cluster.worker_exit import die_with_parent
+from trainingkit.config.script_settings import launcher_settings
 from trainingkit.core import exitcodes, outcome
+from trainingkit.core.errors import ConfigError, TrainingKitError
+from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
 
 STORE_TIMEOUT_S = 60.0
+FIXED_HOSTS = "fixed-hosts"
+"""The kind of a worker's report of the sentence that its script cannot survive a change of hosts."""
+TRAIN_ADVICE = "To let hosts join and leave a Trainer or TRL script, start it with `trainingkit train SCRIPT --invite`."
 _STATUS = {exitcodes.DONE: "done", exitcodes.PREEMPTED: "preempted"}
 
 
-def main(script: str, *arguments: str) -> None:
-    """Run the script as `__main__`, and tell the launcher of an elastic job how it has ended."""
-    elastic = Elastic.from_environment()
-    die_with_parent(signal.SIGKILL if elastic else signal.SIGTERM)
+def main(script: str, *arguments: str, around: contextlib.AbstractContextManager[object] | None = None) -> None:
+    """Run the script as `__main__`, and tell the launcher how it has ended.
+
+    Args:
+        around: A context for the script, which is entered once the rank's environment variables are set.
+
+    Raises:
+        SystemExit: If the script exits or fails. Its error has then been printed.
+    """
+    elastic, store, pid = Elastic.from_environment(), None, os.getpid()
+    folder = launcher_settings().get("run", {}).get("folder")
     apply_host_slot()
     place = find_place()
-    # Connecting opens the tunnel to the store, so that the script may also create a Gloo group by itself.
-    address = Address(place.master_addr, place.master_port)
-    store = None if elastic and elastic.join else connect_store(address, timeout_s=STORE_TIMEOUT_S)
+    if not place.alone:
+        die_with_parent(signal.SIGKILL if elastic else signal.SIGTERM)
+        # Connecting opens the tunnel to the store, so that the script may also create a Gloo group by itself.
+        address = Address(place.master_addr, place.master_port)
+        store = None if elastic and elastic.join else connect_store(address, timeout_s=STORE_TIMEOUT_S)
+    path = str(Path(script).absolute())
     sys.argv = [script, *arguments]
     sys.path.insert(0, str(Path(script).resolve().parent))
     result = outcome.Outcome(place.rank, "done", exitcodes.DONE, 0)
     try:
-        runpy.run_path(script, run_name="__main__")
+        with around or contextlib.nullcontext():
+            runpy.run_path(path, run_name="__main__")
     except SystemExit as request:
         code = request.code if isinstance(request.code, int) else int(request.code is not None)
-        result = outcome.Outcome(place.rank, _STATUS.get(code, "failed"), code, 0, f"exit code {code}")
-        raise
+        if not isinstance(request.code, int | None):
+            sys.stderr.write(f"{request.code}\n")
+        result = outcome.Outcome(
+            place.rank, _STATUS.get(code, "failed"), code, 0, f"The script exited with code {code}."
+        )
+        raise SystemExit(code) from None
     except BaseException as error:
-        result = outcome.failed(place.rank, 0, error)
-        raise
+        result = replace(outcome.failed(place.rank, 0, error), traceback="")
+        if folder is None or isinstance(error, KeyboardInterrupt):
+            raise
+        if not isinstance(error, TrainingKitError):  # the launcher prints those
+            _print_traceback(error, path)
+        raise SystemExit(result.exit_code) from None
     finally:
         del store
+        if folder is not None and os.getpid() == pid:  # the script may have forked
+            result = _record_outcome(RunFolder(Path(folder)), result, is_joiner=bool(elastic and elastic.join))
         if elastic is not None:
             elastic.report("outcome", asdict(result))
 
 
+def _print_traceback(error: BaseException, script: str) -> None:
+    """Print the error as `python SCRIPT` does, without the frames that have started the script."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename != script:
+        frames = frames.tb_next
+    if frames is not None or isinstance(error, SyntaxError):
+        error = error.with_traceback(frames)
+    sys.excepthook(type(error), error, error.__traceback__)
+
+
+def _record_outcome(run: RunFolder, result: outcome.Outcome, *, is_joiner: bool) -> outcome.Outcome:
+    """Combine the script's outcome with its kit's. A run has finished only if both have."""
+    own = next((each for each in outcome.read(run).values() if each.pid == os.getpid()), None)
+    if own is not None:
+        was_stopped = own.status == "preempted" and result.status == "done"
+        result = own if was_stopped else replace(result, rank=own.rank, step=own.step)
+    if own is not None or not is_joiner:  # a joiner has no rank before it is admitted
+        with contextlib.suppress(OSError):
+            result.write(run)
+    return result
+
+
+@contextlib.contextmanager
+def _checking_first_step() -> Iterator[None]:
+    """At the first optimizer step of a script without `attach`, say what `launch` cannot do for it."""
+    elastic, place, is_checked = Elastic.from_environment(), find_place(), False
+
+    def check(*_: object) -> None:
+        nonlocal is_checked
+        if is_checked or "trainingkit.trainer.kit" in sys.modules:
+            return
+        is_checked = True
+        problem = (
+            "The script does not use `attach`, so under `launch` no host can join it later, and a lost host ends it."
+        )
+        if elastic is not None and elastic.open_run:
+            raise ConfigError(problem, field="--invite", next_step=f"{TRAIN_ADVICE} For a fixed job, add --hosts N.")
+        if elastic is not None:
+            elastic.report(FIXED_HOSTS, problem)
+            print_line(f"Note: {problem} {TRAIN_ADVICE}")
+        if place.world_size > 1 and not dist.is_initialized():
+            print_line(
+                "Warning: The script has no process group, so each rank trains a separate model. On CPUs, a Trainer "
+                f"needs use_cpu=True to create one. {TRAIN_ADVICE}"
+            )
+
+    with register_optimizer_step_pre_hook(check):
+        yield
+
+
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(*sys.argv[1:], around=_checking_first_step())

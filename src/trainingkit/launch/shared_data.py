@@ -173,11 +173,20 @@ class DataServer:
         inputs: A file, folder or glob for each setting. Hidden files in folders are not served.
         subset: If given, only this subfolder of `data.path` is served.
         copy: Whether to keep copies in case the user changes the files. Downloads in the cache never need one.
+        list_files: Returns the files of one input.
     """
 
-    def __init__(self, ip: str, inputs: Mapping[str, Path], *, subset: str | None = None, copy: bool = True) -> None:
+    def __init__(
+        self,
+        ip: str,
+        inputs: Mapping[str, Path],
+        *,
+        subset: str | None = None,
+        copy: bool = True,
+        list_files: Callable[[str, Path], list[DataFile]] = input_files,
+    ) -> None:
         self._inputs = dict(inputs)
-        self._files = {key: input_files(key, path) for key, path in inputs.items()}
+        self._files = {key: list_files(key, path) for key, path in inputs.items()}
         if subset and "data.path" in inputs:
             folder = inputs["data.path"] / subset
             self._files["data.path"] = [file for file in self._files["data.path"] if file.path.is_relative_to(folder)]

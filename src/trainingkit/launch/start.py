@@ -55,6 +55,7 @@ from trainingkit.launch.host_group import HostGroup
 from trainingkit.launch.host_record import HostOptions, HostRecord
 from trainingkit.launch.hosts import coordinate_run
 from trainingkit.launch.layout import check_with_layout, chosen_settings
+from trainingkit.launch.policy import GroupPolicy
 from trainingkit.launch.supervisor import Conclude, Supervisor, ignore_stop_signals, interruptible
 from trainingkit.launch.worker_count import (
     file_sets_workers,
@@ -64,6 +65,7 @@ from trainingkit.launch.worker_count import (
     with_host_workers,
     workers_given,
 )
+from trainingkit.launch.workload import RecipeWorkload
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data_once
 
@@ -236,8 +238,8 @@ def run_recipe(
         console.detach()
         if recipe.workers == 1:
             return conclude(run, _train_in_process(recipe, run))
-        supervisor = Supervisor(recipe, run, HostGroup.alone())
-        return conclude(run, supervisor.train([0] * recipe.workers, recipe.run.restarts))
+        supervisor = Supervisor(RecipeWorkload(recipe), run, HostGroup.alone())
+        return conclude(run, supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, recipe.run.restarts)))
 
 
 def _record_start(recipe: Recipe, run: RunFolder, *, resuming: bool, changes: Sequence[SettingChange]) -> None:

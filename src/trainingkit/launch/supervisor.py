@@ -16,21 +16,17 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.machine import available_memory, memory_kills, threads_per_worker
-from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.network import DEFAULT_PORT, serve_store
 from trainingkit.cluster.rank import HostSlot, find_place
-from trainingkit.config.compatibility import continues_in_process, restart_hosts, restart_world_size
-from trainingkit.config.recipe import Recipe, resolved_text
-from trainingkit.core import decisions, exitcodes, outcome, timeline
+from trainingkit.config.recipe import Recipe
+from trainingkit.core import exitcodes, outcome, timeline
 from trainingkit.core.errors import OutOfMemory
 from trainingkit.core.logging import print_line
 from trainingkit.core.outcome import Outcome, Verdict
@@ -38,29 +34,12 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_bytes
 from trainingkit.launch.access import Access, InvitedAccess
 from trainingkit.launch.elastic import ElasticJob, accepting_joins
-from trainingkit.launch.fork_server import WORKER_MODULE
 from trainingkit.launch.host_group import GATHER_S, HostGroup
 from trainingkit.launch.host_record import is_model_parallel
-from trainingkit.launch.offer import Offer, shared_table
+from trainingkit.launch.offer import Offer
+from trainingkit.launch.policy import Attempt, Launch, MembershipPolicy
 from trainingkit.launch.pool import WorkerPool, print_notice
-
-
-@dataclass(frozen=True)
-class Attempt:
-    """The result of one launch.
-
-    Args:
-        lost_ranks: The ranks that died without writing an outcome.
-        should_restart: Whether a restart could help.
-        step: The last step that any rank reported, or 0.
-        lost_hosts: The hosts whose launchers have disconnected, if that is all that went wrong.
-    """
-
-    verdict: Verdict
-    lost_ranks: tuple[int, ...] = ()
-    should_restart: bool = False
-    step: int = 0
-    lost_hosts: tuple[int, ...] = ()
+from trainingkit.launch.workload import Workload
 
 
 def judge_launch(
@@ -149,84 +128,47 @@ class Supervisor:
         offer: What the hosts of a run with `--hosts` have agreed on. None for a run on this host only.
         owns_folder: False if another host maintains the run folder on a shared disk.
         access: How this host reaches the others. It is required with an offer.
-        job: In an open run, the job to run. The caller then answers the hosts that join.
     """
 
     def __init__(
         self,
-        recipe: Recipe,
+        workload: Workload,
         run: RunFolder,
         group: HostGroup,
         offer: Offer | None = None,
         *,
         owns_folder: bool = True,
         access: Access | None = None,
-        job: ElasticJob | None = None,
     ) -> None:
-        self._recipe = recipe
+        self._workload = workload
+        self._config = workload.config
         self._run = run
         self._group = group
         self._offer = offer
         self._owns_folder = owns_folder
         self._access = access
-        self._job = job
+        self._is_open = offer is not None and offer.is_open
         self._listened_at = 0.0
         self._store: object = None  # referenced here, because other hosts' workers may outlive this host's pool
 
-    def train(self, host_of_rank: list[int], restarts: int) -> Verdict:
-        """Launch the workers, and restart all of them up to `restarts` times.
+    def train(self, policy: MembershipPolicy) -> Verdict:
+        """Launch the workers for as long as the policy asks for it."""
+        attempt = None
+        while isinstance(decision := policy.next_launch(attempt), Launch):
+            attempt = self.launch(decision)
+        return decision
 
-        Args:
-            host_of_rank: For each rank, the index of its host in the group.
-        """
-        index, attempt = self._group.index, self._launch(host_of_rank)
-        for number in range(1, restarts + 1):
-            if not (remaining := self._ranks_of_restart(attempt, host_of_rank)):
-                break
-            reason = f"{attempt.verdict.message.splitlines()[0]} Restart {number} of at most {restarts}."
-            if len(remaining) < len(host_of_rank):
-                reason += f" {len(remaining)} of {len(host_of_rank)} workers continue."
-            if remaining[0] == index:
-                value = {"workers": len(remaining)}
-                decisions.record(self._run.decisions, step=attempt.step, choice="restart", value=value, reason=reason)
-            print_line(reason)
-            if index not in remaining:
-                return Verdict(exitcodes.PREEMPTED, "preempted", "The smaller mesh has no place for this host.")
-            host_of_rank, attempt = remaining, self._launch(remaining)
-        return attempt.verdict
-
-    def _ranks_of_restart(self, attempt: Attempt, host_of_rank: list[int]) -> list[int]:
-        """Return each rank's host index for a restart, or an empty list if a restart cannot help."""
-        if self._offer is not None and attempt.lost_hosts:
-            return restart_hosts(self._recipe, host_of_rank, attempt.lost_hosts, self._offer.min_hosts)
-        if not attempt.should_restart:
-            return []
-        if self._offer is not None:
-            return host_of_rank
-        return [0] * restart_world_size(self._recipe, len(host_of_rank), len(attempt.lost_ranks))
-
-    def _launch(self, host_of_rank: list[int]) -> Attempt:
+    def launch(self, launch: Launch) -> Attempt:
         """Run the workers once."""
-        workers = host_of_rank.count(self._group.index)
-        kills = MemoryKills(self._recipe, self._run)
-        if (elastic := self._elastic_limits(workers)) is None:
-            attempt, crashed = self._run_together(host_of_rank)
+        kills = MemoryKills(self._config, self._run) if isinstance(self._config, Recipe) else None
+        if launch.job is None:
+            attempt, crashed = self._run_together(launch.host_of_rank)
         else:
-            attempt, crashed = self._run_elastic(host_of_rank, elastic)
-        verdict = kills.explain_verdict(attempt.verdict, crashed)
+            attempt, crashed = self._run_elastic(launch.host_of_rank, launch.job)
+        verdict = kills.explain_verdict(attempt.verdict, crashed) if kills else attempt.verdict
         if self._offer is not None:  # the message may come from another host
             verdict = replace(verdict, message=printable(verdict.message))
         return replace(attempt, verdict=verdict)
-
-    def _elastic_limits(self, workers: int) -> Elastic | None:
-        """Return the size limits of an elastic run, or None if losing a worker requires a restart."""
-        recipe, offer = self._recipe, self._offer
-        if offer is None:
-            min_workers = recipe.run.min_workers or workers
-            is_elastic = min_workers < workers and continues_in_process(recipe)
-            return Elastic(max_hosts=1, min_workers=min_workers) if is_elastic else None
-        is_elastic = offer.members or (offer.max_hosts and continues_in_process(recipe))
-        return Elastic(offer.min_hosts or 1, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None
 
     def _run_together(self, host_of_rank: list[int]) -> tuple[Attempt, dict[int, str]]:
         """Run non-elastic workers, which all stop if one dies. Return the overall result and this host's crashes."""
@@ -248,7 +190,9 @@ class Supervisor:
 
     def _waits_for_stages(self) -> bool:
         """Return whether to wait for lost hosts, as a model-parallel run with an invitation and a fixed size does."""
-        offer, parallel = self._offer, self._recipe.parallel
+        if not isinstance(self._config, Recipe):
+            return False
+        offer, parallel = self._offer, self._config.parallel
         if offer is None or not isinstance(self._access, InvitedAccess) or offer.min_hosts not in (0, offer.max_hosts):
             return False
         return parallel.spreads or (parallel.auto and is_model_parallel(self._run))  # the workers store their choice
@@ -269,15 +213,14 @@ class Supervisor:
         message = f"Lost {group.names[lost[0]]}, which has a part of the model.\n{advice}"
         return Verdict(exitcodes.FAILED, LOST_STAGE, message, step=attempt.verdict.step)
 
-    def _run_elastic(self, host_of_rank: list[int], elastic: Elastic) -> tuple[Attempt, dict[int, str]]:
+    def _run_elastic(self, host_of_rank: list[int], job: ElasticJob) -> tuple[Attempt, dict[int, str]]:
         """Run elastic workers, which keep training if one dies. Return this host's result and crashes."""
-        job = self._job or ElasticJob(elastic, self._recipe.run.restarts, self._access)
         with (
-            self._open_pool(host_of_rank, needs_store=not elastic.join) as pool,
+            self._open_pool(host_of_rank, needs_store=not job.joins_late, joins_late=job.joins_late) as pool,
             self._accepting_joins(job) as on_change,
         ):
             try:
-                results = job.run(pool, self._should_kill, on_change)
+                results = job.run(pool, self._should_kill, on_change, needs_first=self._workload.needs_first_worker)
             except KeyboardInterrupt:
                 if self._access is not None and pool.leave_notice:
                     print_line(self._access.how_to_return(job.other_ip))
@@ -286,9 +229,9 @@ class Supervisor:
         if self._access is None:
             return attempt, results.crashed
         self._group.abort()  # only hosts whose workers have not met yet act on this
-        if job.exclusion and self._job is None:  # an open run first tells the other hosts that this one has left
+        if job.exclusion and not self._is_open:  # an open run first tells the other hosts that this one has left
             self._access.keep_forwarding()
-        if job.departure and not (self._job and job.rejoin_reason):
+        if job.departure and not (self._is_open and job.rejoin_reason):
             command = self._access.rejoin_command(job.other_ip)
             message = f"{job.departure} Later steps are saved only on the other hosts."
             message += f"\n  to return: {command}" if command else ""
@@ -300,7 +243,9 @@ class Supervisor:
         if not (results.outcomes or results.crashed):
             message = "Another host failed before training began. See its output."
             return Attempt(Verdict(exitcodes.FAILED, "failed", message)), {}
-        if self._job and attempt.should_restart and not attempt.lost_ranks:  # only other hosts or the link have failed
+        if (
+            self._is_open and attempt.should_restart and not attempt.lost_ranks
+        ):  # only other hosts or the link have failed
             print_line(printable(next(iter(results.outcomes.values())).message.partition("\n")[0]))
             return Attempt(replace(attempt.verdict, status=REJOINING)), {}
         if (
@@ -312,21 +257,22 @@ class Supervisor:
         return Attempt(attempt.verdict), results.crashed  # a host returns by joining, not by a restart
 
     def _accepting_joins(self, job: ElasticJob) -> contextlib.AbstractContextManager[Callable[[], None]]:
-        if self._offer is None or self._access is None or self._job:
+        if self._offer is None or self._access is None or self._is_open:
             return contextlib.nullcontext(lambda: None)
-        offer = replace(self._offer, recipe=shared_table(self._recipe), resuming=True)
+        offer = self._workload.describe(replace(self._offer, resuming=True))
         return accepting_joins(job, self._access, self._group.local_ip, offer, self._run if self._owns_folder else None)
 
     @contextlib.contextmanager
-    def _open_pool(self, host_of_rank: list[int], *, needs_store: bool) -> Iterator[WorkerPool]:
+    def _open_pool(
+        self, host_of_rank: list[int], *, needs_store: bool, joins_late: bool = False
+    ) -> Iterator[WorkerPool]:
         """Yield the worker pool for one launch attempt. All participating hosts must call this.
 
         Args:
             needs_store: Whether the coordinator serves the store at which the workers meet. Otherwise they meet at the
                 store of their agent, or join a run that is already training.
         """
-        recipe, group, workers = self._recipe, self._group, host_of_rank.count(self._group.index)
-        joins_late = self._offer is not None and bool(self._offer.members)
+        config, group, workers = self._config, self._group, host_of_rank.count(self._group.index)
         if self._owns_folder and not joins_late:
             outcome.clear(self._run)
         slot = HostSlot(0, workers, group.local_ip, DEFAULT_PORT, group.local_ip) if joins_late else None
@@ -336,17 +282,15 @@ class Supervisor:
             first_rank = host_of_rank.index(group.index)
             slot = HostSlot(first_rank, len(host_of_rank), group.coordinator_ip, port, group.local_ip)
         with contextlib.ExitStack() as stack:
-            arguments = ["-m", WORKER_MODULE, str(self._run.root)]
-            if self._offer is not None:  # on a shared disk, the stored recipe has another host's paths
-                recipe_file = Path(stack.enter_context(tempfile.TemporaryDirectory()), "recipe.toml")
-                recipe_file.write_text(resolved_text(recipe), encoding="utf-8")
-                arguments.append(str(recipe_file))
+            command = self._workload.worker_command(self._run, stack, has_peers=self._offer is not None)
             pool = WorkerPool(
-                arguments,
+                command.arguments,
                 workers,
-                threads=threads_per_worker(workers, wanted=recipe.run.threads),
-                grace_s=recipe.run.grace_s,
+                threads=threads_per_worker(workers, wanted=config.run.threads),
+                grace_s=config.run.grace_s,
                 slot=slot,
+                variables=command.variables,
+                folder=command.folder,
                 on_interrupt=lambda: print_notice(INTERRUPT_NOTICE),
             )
             yield stack.enter_context(pool)
@@ -356,8 +300,8 @@ class Supervisor:
             self._listened_at = time.monotonic()
             if self._waits_for_stages():
                 heard = [each.host for each in self._access.reachable_hosts()]
-                self._group.drop_silent(heard, self._recipe.membership.grace_s)
-        return self._group.should_kill_workers(self._recipe.run.grace_s)
+                self._group.drop_silent(heard, self._config.membership.grace_s)
+        return self._group.should_kill_workers(self._config.run.grace_s)
 
     def _combine_results(self, results: list[_HostResult | None], host_of_rank: list[int]) -> Attempt:
         """Save the other hosts' outcome files locally, and combine the outcomes of all ranks into one result."""

@@ -21,9 +21,14 @@ def made_by_script(run: RunFolder) -> bool:
         return True
 
 
+def is_resumed_by_script(run: RunFolder) -> bool:
+    """Return whether `trainingkit resume` cannot continue the run, because it does not know the script's command."""
+    return made_by_script(run) and not run.script.is_file()
+
+
 def describe_how_to_resume(run: RunFolder) -> str:
     """Return a lowercase clause that tells the user how to resume the run."""
-    if made_by_script(run):
+    if is_resumed_by_script(run):
         return f"start the script again with run.folder = {str(run.root)!r}"
     return f"continue it with `trainingkit resume {shlex.quote(str(run.root))}`"
 

@@ -1,0 +1,126 @@
+"""Decide with whom this host's workers train, and whether they start again after they have ended.
+
+`GroupPolicy` serves the hosts that have met in a lobby: a fixed group, or an elastic one of which a majority continues.
+`open_run.OpenRun` is the policy under which any host continues.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.config.compatibility import continues_in_process, restart_hosts, restart_world_size
+from trainingkit.config.recipe import Recipe
+from trainingkit.core import decisions, exitcodes
+from trainingkit.core.logging import print_line
+from trainingkit.core.outcome import Verdict
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.access import Access
+from trainingkit.launch.elastic import ElasticJob
+from trainingkit.launch.offer import Offer
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """The result of one launch.
+
+    Args:
+        lost_ranks: The ranks that died without writing an outcome.
+        should_restart: Whether a restart could help.
+        step: The last step that any rank reported, or 0.
+        lost_hosts: The hosts whose launchers have disconnected, if that is all that went wrong.
+    """
+
+    verdict: Verdict
+    lost_ranks: tuple[int, ...] = ()
+    should_restart: bool = False
+    step: int = 0
+    lost_hosts: tuple[int, ...] = ()
+
+
+class Launch(NamedTuple):
+    """One start of this host's workers.
+
+    Args:
+        host_of_rank: For each rank, the index of its host in the group.
+        job: Runs workers that outlive each other. Without it, all workers stop if one dies.
+    """
+
+    host_of_rank: list[int]
+    job: ElasticJob | None = None
+
+
+class MembershipPolicy(Protocol):
+    """Tells a `Supervisor` what to launch."""
+
+    def next_launch(self, previous: Attempt | None) -> Launch | Verdict:
+        """Return the launch that follows `previous`, or the verdict if there is none. This may wait for other hosts."""
+        ...
+
+
+class GroupPolicy:
+    """Launches a recipe's workers on a known group of hosts, and restarts all of them up to `restarts` times.
+
+    Args:
+        index: This host's index in the group.
+        offer, access: What the hosts have agreed on, and how this one reaches them. None on a single host.
+    """
+
+    def __init__(
+        self,
+        recipe: Recipe,
+        run: RunFolder,
+        host_of_rank: list[int],
+        restarts: int,
+        *,
+        index: int = 0,
+        offer: Offer | None = None,
+        access: Access | None = None,
+    ) -> None:
+        self._recipe, self._run, self._offer, self._access = recipe, run, offer, access
+        self._host_of_rank, self._index = host_of_rank, index
+        self._restarts, self._max_restarts = 0, restarts
+
+    def next_launch(self, previous: Attempt | None) -> Launch | Verdict:
+        """Return the first launch, or a restart if one can help."""
+        if previous is not None:
+            may_restart = self._restarts < self._max_restarts
+            if not (may_restart and (remaining := self._ranks_of_restart(previous, self._host_of_rank))):
+                return previous.verdict
+            self._restarts += 1
+            self._announce_restart(previous, remaining)
+            if self._index not in remaining:
+                return Verdict(exitcodes.PREEMPTED, "preempted", "The smaller mesh has no place for this host.")
+            self._host_of_rank = remaining
+        elastic = self._elastic_limits(self._host_of_rank.count(self._index))
+        return Launch(self._host_of_rank, elastic and ElasticJob(elastic, self._recipe.run.restarts, self._access))
+
+    def _announce_restart(self, attempt: Attempt, remaining: list[int]) -> None:
+        reason = f"{attempt.verdict.message.splitlines()[0]} Restart {self._restarts} of at most {self._max_restarts}."
+        if len(remaining) < len(self._host_of_rank):
+            reason += f" {len(remaining)} of {len(self._host_of_rank)} workers continue."
+        if remaining[0] == self._index:
+            value = {"workers": len(remaining)}
+            decisions.record(self._run.decisions, step=attempt.step, choice="restart", value=value, reason=reason)
+        print_line(reason)
+
+    def _ranks_of_restart(self, attempt: Attempt, host_of_rank: list[int]) -> list[int]:
+        """Return each rank's host index for a restart, or an empty list if a restart cannot help."""
+        if self._offer is not None and attempt.lost_hosts:
+            return restart_hosts(self._recipe, host_of_rank, attempt.lost_hosts, self._offer.min_hosts)
+        if not attempt.should_restart:
+            return []
+        if self._offer is not None:
+            return host_of_rank
+        return [0] * restart_world_size(self._recipe, len(host_of_rank), len(attempt.lost_ranks))
+
+    def _elastic_limits(self, workers: int) -> Elastic | None:
+        """Return the size limits of an elastic run, or None if losing a worker requires a restart."""
+        recipe, offer = self._recipe, self._offer
+        if offer is None:
+            min_workers = recipe.run.min_workers or workers
+            is_elastic = min_workers < workers and continues_in_process(recipe)
+            return Elastic(max_hosts=1, min_workers=min_workers) if is_elastic else None
+        is_elastic = offer.members or (offer.max_hosts and continues_in_process(recipe))
+        return Elastic(offer.min_hosts or 1, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None

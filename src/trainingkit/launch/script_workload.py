@@ -1,0 +1,246 @@
+"""A user's script as a `Workload`, and how a joining host receives one.
+
+The offer holds the script's arguments and the digests of its files, and nothing from the environment. Without
+`--allow-code`, a joining host only prints it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from trainingkit.cluster.channel import printable
+from trainingkit.config.local_settings import as_overrides, covered_by, flatten
+from trainingkit.config.recipe import KitConfig
+from trainingkit.config.script_settings import SETTINGS_VARIABLE
+from trainingkit.core import toml
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import short_path
+from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.core.section import check
+from trainingkit.core.units import format_names
+from trainingkit.device import find_cuda
+from trainingkit.launch import script_files
+from trainingkit.launch.fork_server import stop_fork_server, without_cuda_driver
+from trainingkit.launch.host_record import ScriptRecord
+from trainingkit.launch.invitations import InviteOptions
+from trainingkit.launch.lobby import LAUNCH
+from trainingkit.launch.offer import Download, Offer, ScriptOffer
+from trainingkit.launch.shared_data import DataServer, SharedData
+from trainingkit.launch.workload import WorkerCommand, Workload
+from trainingkit.trainer.session.agreement import settings_fingerprint
+
+TRAIN_WORKER = "trainingkit.integrations.unchanged.worker"
+LAUNCH_WORKER = "trainingkit.launch.script_worker"
+COPIED_RESULT_VARIABLE = "TRAININGKIT_COPIED_RESULT"
+"""Set for a script that runs only to write the outputs of a run that other hosts have finished."""
+GRACE_S = 600.0
+"""Time that a script gets to end after a signal, or after the other ranks have ended."""
+_NEVER_SHARED = ("workers", "trackers", "run.folder", "extends")
+_LOCAL_INPUTS = ("model.path", "data.path", "data.validation_path")
+_HUB_TOKEN = re.compile(r"\bhf_[A-Za-z0-9]{30,}\b")
+
+
+class ScriptWorkload(Workload):
+    """Runs a script under `train`, which sends it to joining hosts, or under `launch`, where each has its own.
+
+    Raises:
+        ConfigError: If the script cannot be read, or a setting is invalid.
+    """
+
+    def __init__(self, record: ScriptRecord, *, has_copied_result: bool = False) -> None:
+        self.record = record
+        self._has_copied_result = has_copied_result
+        self._folder = Path(record.folder).resolve()
+        self._script = (self._folder / record.command[0]).resolve()
+        if not (self._script.is_file() and os.access(self._script, os.R_OK)):
+            raise ConfigError(
+                "The script cannot be read.", field="SCRIPT", found=str(self._script), next_step="Check its path."
+            )
+        self._settings = toml.apply_overrides({}, record.overrides)
+        workers = self._settings.pop("workers", None)
+        config = check(KitConfig, toml.overlay({"run": {"grace_s": GRACE_S}}, self._settings), options=True)
+        if workers is None:
+            with without_cuda_driver():  # the script may still set CUDA_VISIBLE_DEVICES
+                workers = 1 if config.run.device == "cpu" else max(1, find_cuda().count)
+        if not isinstance(workers, int) or workers < 1:
+            raise ConfigError(
+                "`--workers` must be at least 1.", field="--workers", found=workers, next_step="Remove it."
+            )
+        super().__init__(config, workers)
+        self.name = config.name if "name" in self._settings else self._script.stem.lstrip(".")
+        self.needs_first_worker = not record.is_launched
+        self.command = LAUNCH if record.is_launched else "train"
+        self.join_arguments = f" {shlex.join(record.command)}" if record.is_launched else " --allow-code"
+
+    @functools.cached_property
+    def _files(self) -> dict[str, Path]:
+        """The files and folders that joining hosts receive, by name."""
+        code, _ = script_files.find_code(self._script)
+        texts = {short_path(each): each.read_text(encoding="utf-8", errors="replace") for each in code}
+        for place, text in (texts | {"the script's arguments": " ".join(self.record.command)}).items():
+            if _HUB_TOKEN.search(text):
+                raise ConfigError(
+                    f"There is a Hugging Face token in {place}, which invited machines would receive.",
+                    next_step="Remove it, and set HF_TOKEN on each machine instead.",
+                )
+        files = {script_files.name_code(each, self._script, self._folder): each for each in code}
+        shared = [script_files.name_shared(each, self._folder) for each in self.record.share if each not in files]
+        return script_files.without_nested(files | {name: self._folder / name for name in shared})
+
+    @functools.cached_property
+    def _offer(self) -> ScriptOffer:
+        return ScriptOffer(
+            command=[script_files.name_code(self._script, self._script, self._folder), *self.record.command[1:]],
+            settings=_shared_settings(self._settings),
+            digests={name: script_files.digest_path(path) for name, path in self._files.items()},
+            packages=script_files.find_code(self._script)[1],
+        )
+
+    def origin(self) -> dict[str, str]:
+        """Return what a repeated command must have in common with this one to continue its run."""
+        digests = {"script": script_files.digest_path(self._script)} if self.record.is_launched else self._offer.digests
+        settings = {key: json.dumps(value) for key, value in _shared_settings(self._settings).items()}
+        return digests | settings | {"arguments": shlex.join(self.record.command[1:])}
+
+    def check(self, run: RunFolder, *, resuming: bool) -> dict[str, Any]:
+        """Return the fingerprint of the files, arguments and settings. Under `launch`, the workers compare theirs."""
+        if self.record.is_launched:
+            return {}
+        fingerprint = settings_fingerprint(self.config) | self._offer.digests | {"the command": self._offer.command}
+        return json.loads(json.dumps(fingerprint))
+
+    def describe(self, offer: Offer) -> Offer:
+        """Return `offer` with the script's command and files."""
+        return replace(offer, command=self.command, script=None if self.record.is_launched else self._offer)
+
+    def serve(self, invite: InviteOptions | None, ip: str, stack: contextlib.ExitStack) -> SharedData | None:
+        """Serve the script, its modules and the `--share` paths."""
+        if self.record.is_launched:
+            return None
+        server = DataServer(ip, self._files, list_files=lambda _name, path: script_files.list_files(path))
+        stack.callback(server.close)
+        print_line(printable(f"Invited hosts can download {server.describe()}: {', '.join(self._files)}."))
+        unshared = script_files.find_unshared(self._script, self.record.command[1:], self._folder, self._files)
+        if invite and unshared:
+            print_line(
+                f"Note: Other machines will not have {printable(format_names(unshared, 5))}. "
+                "For each that the script reads, use a relative path and add --share PATH."
+            )
+        return server.shared
+
+    def save(self, run: RunFolder) -> None:
+        """Store the command."""
+        self.record.write(run)
+
+    def announce_open_run(self) -> None:
+        """Say where the script runs, unless that is the current folder."""
+        if self._folder != Path.cwd():
+            print_line(printable(f"The script runs in {short_path(self._folder)}, and writes its outputs there."))
+
+    def variables(self, run: RunFolder) -> dict[str, str]:
+        """Return the environment variables that give the script's kit its settings."""
+        settings = toml.overlay(self._settings, {"run": {"folder": str(run.root)}})
+        variables = {SETTINGS_VARIABLE: json.dumps(settings)}
+        if self._has_copied_result:
+            variables[COPIED_RESULT_VARIABLE] = "1"
+        return variables
+
+    def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
+        """Return the command that runs the script in its working folder."""
+        # As with `python SCRIPT`, -P keeps the working folder off the module path.
+        module = ["-m", LAUNCH_WORKER] if self.record.is_launched else ["-P", "-m", TRAIN_WORKER]
+        return WorkerCommand([*module, *self.record.command], self.variables(run), self._folder)
+
+    def after_copied_result(self) -> Workload:
+        """Return the script again, because only the script can turn the final snapshot into its outputs."""
+        return ScriptWorkload(self.record.with_overrides(["workers=1"]), has_copied_result=True)
+
+    def require_consent(self, *, allow_code: bool) -> None:
+        """Show a script that was received earlier, and raise `ConfigError` unless this host may run it."""
+        _require_consent(self._offer, allow_code=allow_code)
+
+
+def receive_script(
+    offer: Offer, run: RunFolder, overrides: Sequence[str], *, allow_code: bool, download: Download | None
+) -> ScriptWorkload:
+    """Put the offered script and its files into the run's working folder.
+
+    Raises:
+        ConfigError: Without `allow_code`, if a package is missing, or if the files are not those that were shown.
+    """
+    assert offer.script is not None
+    script, folder = offer.script, run.work
+    stop_fork_server()  # a script may set variables that libraries read on import
+    script_files.require_inside([*script.digests, next(iter(script.command), "")])
+    _require_consent(script, allow_code=allow_code)
+    with run.written():
+        missing = [name for name, digest in script.digests.items() if script_files.digest_path(folder / name) != digest]
+        local = {name: Path(name) for name in missing if script_files.digest_path(Path(name)) == script.digests[name]}
+    remote = [name for name in missing if name not in local]
+    sources = local | dict(download(offer.data.address, remote) if remote and download and offer.data else {})
+    with run.written():
+        for name in missing:
+            if name not in sources or script_files.digest_path(sources[name]) != script.digests[name]:
+                raise ConfigError(
+                    f"The other host has not sent {name!r} with the digest that it has announced.",
+                    next_step="Start its command again, and join again.",
+                )
+            script_files.place_copy(sources[name], folder / name, may_link=name in remote)
+    overrides = [*as_overrides(_shared_settings(script.settings)), *link_local_inputs(run, overrides)]
+    return ScriptWorkload(ScriptRecord(script.command, str(folder), list(script.digests), overrides))
+
+
+def link_local_inputs(run: RunFolder, overrides: Sequence[str]) -> list[str]:
+    """Link the paths of `join --data` and `--model` into the working folder, and return the other overrides."""
+    settings = flatten(toml.apply_overrides({}, overrides))
+    for given in (settings.pop(key, []) for key in _LOCAL_INPUTS):
+        for name in map(os.path.relpath, given if isinstance(given, list) else [str(given)]):
+            script_files.require_inside([name])
+            if not Path(name).exists():
+                raise ConfigError("There is nothing at this path.", found=name, next_step="Check the spelling.")
+            if not os.path.lexists(link := run.work / name):
+                with run.written():
+                    link.parent.mkdir(parents=True, exist_ok=True)
+                    link.symlink_to(Path(name).absolute())
+    return as_overrides(settings)
+
+
+def _shared_settings(table: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in flatten(table).items() if not covered_by(key, _NEVER_SHARED)}
+
+
+def _require_consent(script: ScriptOffer, *, allow_code: bool) -> None:
+    """Print what would run. Raise `ConfigError` without consent, or if a package is missing."""
+    installed = {name: script_files.package_version(name) for name in script.packages}
+    missing = [name for name, version in installed.items() if version is None]
+    lines = ["The run trains a script:", f"  python {shlex.join(script.command)}"]
+    lines += [f"  with {each}" for each in as_overrides(script.settings)]
+    lines += ["Its files, with their SHA-256:", *(f"  {digest}  {name}" for name, digest in script.digests.items())]
+    lines += [
+        f"Warning: This host has {name} {installed[name]}, and the run has {version}. They may train differently."
+        for name, version in script.packages.items()
+        if installed[name] not in (None, version)
+    ]
+    lines += [f"Missing on this host: {name} {script.packages[name]}".rstrip() for name in missing]
+    print_line(printable("\n".join(lines)))
+    if not allow_code:
+        raise ConfigError(
+            "Joining would run the script above on this host, with your permissions. Nothing was run.",
+            field="--allow-code",
+            next_step="If you trust everyone who has the invitation, join again with --allow-code.",
+        )
+    if missing:
+        raise ConfigError(
+            printable(f"The script imports packages that this host lacks: {', '.join(missing)}."),
+            next_step="Install them, and join again. TrainingKit installs nothing.",
+        )

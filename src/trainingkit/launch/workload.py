@@ -1,0 +1,123 @@
+"""What a host trains: a recipe, or a user's script (`script_workload`). The launcher treats both alike."""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from trainingkit.config.recipe import KitConfig, Recipe, resolved_text, save_recipe
+from trainingkit.core.logging import print_line
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.checks import announce_checks, check_host, show_warnings
+from trainingkit.launch.fork_server import WORKER_MODULE
+from trainingkit.launch.invitations import InviteOptions
+from trainingkit.launch.offer import (
+    Offer,
+    downloaded_inputs,
+    host_fingerprint,
+    inputs_to_share,
+    serve_inputs,
+    shared_table,
+)
+from trainingkit.launch.shared_data import SharedData
+
+
+class WorkerCommand(NamedTuple):
+    """A worker's interpreter arguments, additional environment variables and working folder."""
+
+    arguments: list[str]
+    variables: dict[str, str] | None = None
+    folder: Path | None = None
+
+
+class Workload(abc.ABC):
+    """The training job of one host.
+
+    Attributes:
+        config: The settings that the launcher knows. A script may add its own.
+        command, join_arguments: The first host's command, and what follows the invitation in the command that joins.
+        needs_first_worker: Whether this host's outputs are written by its first worker, after training.
+    """
+
+    command, join_arguments = "train", ""
+    needs_first_worker = False
+
+    def __init__(self, config: KitConfig, workers: int) -> None:
+        self.config = config
+        self.workers = workers
+
+    @abc.abstractmethod
+    def check(self, run: RunFolder, *, resuming: bool) -> dict[str, Any]:
+        """Check this host's inputs, and return the fingerprint that all hosts must have."""
+
+    @abc.abstractmethod
+    def describe(self, offer: Offer) -> Offer:
+        """Return `offer` with what another host needs to train the same job."""
+
+    @abc.abstractmethod
+    def serve(self, invite: InviteOptions | None, ip: str, stack: contextlib.ExitStack) -> SharedData | None:
+        """Serve the files that `invite` shares, or without it those that were received, until `stack` closes."""
+
+    @abc.abstractmethod
+    def save(self, run: RunFolder) -> None:
+        """Store what `resume` needs in the run folder."""
+
+    @abc.abstractmethod
+    def announce_open_run(self) -> None:
+        """Print what the user should know before other hosts join."""
+
+    @abc.abstractmethod
+    def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
+        """Return how to start a worker. The command is valid until `stack` closes."""
+
+    def after_copied_result(self) -> Workload | None:
+        """Return the job that completes a result which was copied from another host, if one is needed."""
+        return None
+
+
+class RecipeWorkload(Workload):
+    """Trains a recipe with TrainingKit's trainer."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        super().__init__(recipe, recipe.workers)
+        self.recipe = recipe
+
+    def check(self, run: RunFolder, *, resuming: bool) -> dict[str, Any]:
+        """Check and download the model and the data, and return their fingerprint with that of the settings."""
+        announce_checks()
+        info = check_host(self.recipe, run, resuming=resuming)
+        show_warnings(info)
+        return host_fingerprint(self.recipe, info)
+
+    def describe(self, offer: Offer) -> Offer:
+        """Return `offer` with the recipe."""
+        return replace(offer, recipe=shared_table(self.recipe))
+
+    def serve(self, invite: InviteOptions | None, ip: str, stack: contextlib.ExitStack) -> SharedData | None:
+        """Serve the data and the model."""
+        inputs = inputs_to_share(self.recipe, invite) if invite else downloaded_inputs(self.recipe)
+        return serve_inputs(self.recipe, inputs, ip, stack)
+
+    def save(self, run: RunFolder) -> None:
+        """Store the recipe."""
+        save_recipe(run, self.recipe)
+
+    def announce_open_run(self) -> None:
+        """Say if the batch depends on the number of hosts."""
+        if self.recipe.batch.global_size is None:
+            print_line(
+                "Note: Each machine that joins enlarges the batch. To keep the training the same, set batch.global."
+            )
+
+    def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
+        """Return the command of the trainer's worker."""
+        arguments = ["-m", WORKER_MODULE, str(run.root)]
+        if has_peers:  # on a shared disk, the stored recipe has another host's paths
+            recipe_file = Path(stack.enter_context(tempfile.TemporaryDirectory()), "recipe.toml")
+            recipe_file.write_text(resolved_text(self.recipe), encoding="utf-8")
+            arguments.append(str(recipe_file))
+        return WorkerCommand(arguments)

@@ -1,0 +1,118 @@
+"""What a script's run sends to a joining host, and what that host does with it."""
+
+import contextlib
+import hashlib
+import json
+from dataclasses import asdict, replace
+from functools import partial
+
+import pytest
+
+from trainingkit.core.errors import ConfigError
+from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.host_record import ScriptRecord
+from trainingkit.launch.invitations import InviteOptions
+from trainingkit.launch.offer import Offer
+from trainingkit.launch.script_workload import ScriptWorkload, receive_script
+from trainingkit.launch.shared_data import fetch_data
+
+SENT = {
+    "code/main.py": "import numpy, helper\nfrom pack.a import x\ntry:\n import psutil\nfinally:\n open('big.bin')",
+    "code/helper.py": "import json",
+    "code/pack/__init__.py": "",
+    "code/pack/a.py": "from . import b",
+    "code/pack/b.py": "x = 1",
+    "data/rows/a.txt": "rows",
+    "data/empty": "",
+}
+KEPT = {"code/other.py": "private", "data/.env": "private", "big.bin": "large"}
+DOWNLOAD = partial(fetch_data, max_bytes=10**6, show=lambda _: None)
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def read(folder):
+    return {str(each.relative_to(folder)): each.read_text() for each in folder.rglob("*") if each.is_file()}
+
+
+@pytest.fixture
+def record(tmp_path, monkeypatch):
+    write(tmp_path / "first", SENT | KEPT)
+    write(tmp_path / "second", {"code/main.py": SENT["code/main.py"], "data/rows/a.txt": "mine", "big.bin": "copy"})
+    monkeypatch.chdir(tmp_path / "second")
+    monkeypatch.setenv("HF_TOKEN", "private")
+    overrides = ["snapshot.every=7", "run.folder=private"]
+    return ScriptRecord(["code/main.py", "--lr", "1"], str(tmp_path / "first"), ["./data/"], overrides)
+
+
+@pytest.fixture
+def offer(record, capsys):
+    script = ScriptWorkload(record)
+    with contextlib.ExitStack() as stack:
+        yield script.describe(Offer({}, "job", "id", True, data=script.serve(InviteOptions(), "127.0.0.1", stack)))
+
+
+@pytest.fixture
+def run(tmp_path):
+    return RunFolder(tmp_path / "run")
+
+
+def test_joiner_gets_only_imported_modules_and_shared_paths(record, offer, run, tmp_path, capsys):
+    before = read(tmp_path / "second")
+    received = receive_script(offer, run, ["data.path=big.bin"], allow_code=True, download=DOWNLOAD)
+    assert read(run.work) == SENT | {"big.bin": "copy"} and read(tmp_path / "second") == before
+    assert received.check(run, resuming=True) == ScriptWorkload(record).check(run, resuming=True)
+    assert received.config.snapshot.every == 7 and list(offer.script.packages) == ["numpy"]
+    assert "private" not in json.dumps(asdict(offer))
+    assert "will not have big.bin" in capsys.readouterr().out
+
+
+def test_script_outside_the_working_folder_is_received_with_its_modules(record, run, tmp_path):
+    script = ScriptWorkload(replace(record, command=["../code/main.py"], folder=str(tmp_path / "first/data"), share=[]))
+    with contextlib.ExitStack() as stack:
+        offer = script.describe(Offer({}, "job", "id", True, data=script.serve(None, "127.0.0.1", stack)))
+        received = receive_script(offer, run, [], allow_code=True, download=DOWNLOAD)
+    assert (run.work / received.record.command[0]).with_name("helper.py").is_file()
+    assert received.check(run, resuming=True) == script.check(run, resuming=True)
+
+
+def test_local_copy_does_not_replace_consent(offer, run, capsys):
+    with pytest.raises(ConfigError, match="--allow-code"):
+        receive_script(offer, run, [], allow_code=False, download=DOWNLOAD)
+    shown, digest = capsys.readouterr().out, hashlib.sha256(SENT["code/main.py"].encode()).hexdigest()
+    assert "python code/main.py --lr 1" in shown and f"{digest}  code/main.py" in shown
+    assert not run.root.exists()
+
+
+def test_missing_packages_and_other_versions_are_named(offer, run, capsys):
+    script = replace(offer.script, packages={"absent_package": "", "transformers": "1.0"})
+    with pytest.raises(ConfigError, match="lacks: absent_package"):
+        receive_script(replace(offer, script=script), run, [], allow_code=True, download=DOWNLOAD)
+    assert "and the run has 1.0" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("name", "message"), [("../x", "below its working folder"), ("data", "digest")])
+def test_received_file_with_a_bad_name_or_digest_is_refused(offer, run, name, message):
+    script = replace(offer.script, digests={name: "0"})
+    with pytest.raises(ConfigError, match=message):
+        receive_script(replace(offer, script=script), run, [], allow_code=True, download=DOWNLOAD)
+    assert not run.root.exists()
+
+
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [("../second", "below"), (".", "below"), ("data/.env", "hidden"), ("none", "no file"), ("data", "links to")],
+)
+def test_bad_shared_path_is_refused(record, tmp_path, path, message):
+    (tmp_path / "first/data/link").symlink_to(tmp_path / "second")
+    with pytest.raises(ConfigError, match=message):
+        ScriptWorkload(replace(record, share=[path])).origin()
+
+
+def test_hub_token_in_the_arguments_is_refused(record):
+    with pytest.raises(ConfigError, match="HF_TOKEN"):
+        ScriptWorkload(replace(record, command=["code/main.py", "--token=hf_" + "a" * 34])).origin()
