@@ -48,7 +48,7 @@ def _convert_text(kind: Any, text: str) -> Any:
 def run_folder(path: Path) -> RunFolder:
     """Return the run at `path`, or raise `RunFolderError` with the most recent runs nearby."""
     run = RunFolder(path.resolve())
-    if run.recipe.is_file():
+    if run.recipe.is_file() or run.script.is_file():
         return run
     if run.hosts.is_file() and run.is_in_use():
         raise RunFolderError(

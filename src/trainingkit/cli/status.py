@@ -72,8 +72,7 @@ def status(
 def _find_run(path: Path) -> RunFolder:
     from trainingkit.report.status import find_runs
 
-    run = RunFolder(path.resolve())
-    if run.hosts.is_file() or run.script.is_file():  # it has no recipe before it trains
+    if (run := RunFolder(path.resolve())).hosts.is_file():  # it has no recipe while it waits for its hosts
         return run
     named = [] if path.exists() else [each for each in find_runs() if each.root.name == str(path)]
     if len(named) > 1:

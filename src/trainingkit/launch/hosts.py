@@ -337,7 +337,7 @@ def join_open_run(
 def _run_to_continue(invite: InviteOptions | None, folder: Path | None) -> RunFolder | None:
     """Return the open run that a repeated `join` can continue even if no host answers."""
     run = joined_run(invite.invitation, folder) if invite and invite.invitation and not invite.new else None
-    return run if run is not None and run.recipe.is_file() and read_lineage(run) else None
+    return run if run and (run.recipe.is_file() or run.script.is_file()) and read_lineage(run) else None
 
 
 def _with_earlier_invitation(options: HostOptions, run: RunFolder) -> tuple[HostOptions, Path | None]:

@@ -157,9 +157,8 @@ class ScriptWorkload(Workload):
 
     def worker_command(self, run: RunFolder, stack: contextlib.ExitStack, *, has_peers: bool) -> WorkerCommand:
         """Return the command that runs the script in its working folder."""
-        # As with `python SCRIPT`, -P keeps the working folder off the module path.
-        module = ["-m", LAUNCH_WORKER] if self.record.is_launched else ["-P", "-m", TRAIN_WORKER]
-        return WorkerCommand([*module, *self.record.command], self.variables(run), self._folder)
+        module = LAUNCH_WORKER if self.record.is_launched else TRAIN_WORKER
+        return WorkerCommand(["-m", module, *self.record.command], self.variables(run), self._folder)
 
     def after_copied_result(self) -> Workload:
         """Return the script again, because only the script can turn the final snapshot into its outputs."""
