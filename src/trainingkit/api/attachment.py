@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import KitConfig, load_kit_config
-from trainingkit.config.script_settings import SETTINGS_VARIABLE, with_launcher_settings
+from trainingkit.config.script_settings import BEFORE_ATTACH, SETTINGS_VARIABLE, with_launcher_settings
 from trainingkit.core import outcome
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure, describe_missing_parameters
@@ -60,6 +60,8 @@ def attach(
             for batch in kit.batches(loader):
                 kit.step(lambda model, batch: loss(model(batch[0]), batch[1]), batch)
     """
+    for hook in BEFORE_ATTACH:
+        hook()
     check_optimizer(optimizer)
     check_steps_without_closure(optimizer)
     callbacks = check_callbacks(callbacks)

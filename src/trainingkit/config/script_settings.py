@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
 
 from trainingkit.config.local_settings import flatten, overrides_from
 from trainingkit.config.recipe import KitConfig, load_kit_config
@@ -11,6 +12,8 @@ from trainingkit.core import toml
 
 SETTINGS_VARIABLE = "TRAININGKIT_SCRIPT_SETTINGS"
 """The environment variable that holds them as a JSON mapping, nested or with dotted keys."""
+BEFORE_ATTACH: list[Callable[[], None]] = []
+"""Called by `attach`, so that a worker stops waiting for a Trainer."""
 
 
 def launcher_settings() -> toml.Table:

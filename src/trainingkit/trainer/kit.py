@@ -62,6 +62,7 @@ class Kit:
         notes: (event, text) pairs to report at the start.
         placed: The model's placement on a device mesh, with model parallelism.
         stop: The signal handler of a previous loop in this process, so that no request is lost in between.
+        first_step: The steps that a new run counts as done, because the caller has loaded a checkpoint of its own.
 
     Attributes:
         replayed: A summary of the steps that were replayed from the journal at the start, or None.
@@ -82,6 +83,7 @@ class Kit:
         notes: Iterable[tuple[str, str]] = (),
         placed: ParallelModel | None = None,
         stop: StopRequest | None = None,
+        first_step: int = 0,
     ) -> None:
         self._on_close = on_close
         self._stop = stop or StopRequest()
@@ -93,6 +95,8 @@ class Kit:
         build = partial(build_state, session, model, optimizer, config, rate=rate, data=data, parallel=placed)
         self._loop = Loop(session, self._events, self._stop, build)
         self._state = self._loop.state
+        if session.joins is None:
+            self._state.step = self._state.start_step = first_step
         self._changes: MembershipChanges | None = None
         if session.membership is not None and session.is_elastic:
             self._changes = MembershipChanges(self._loop, session.membership)
@@ -274,10 +278,10 @@ class Kit:
         for epoch in self._state.position.epochs(count, self._loop.is_finished):
             self._loop.rewind_random_state(is_final=not self._state.position.is_in_pass)
             if self._runtime.saving.is_due:  # deferred by an evaluation at the end of the previous epoch
-                self._run_collective(self._loop.save_due, otherwise=lambda: None)
+                self.run_collective(self._loop.save_due, otherwise=lambda: None)
             yield epoch
             if isinstance(self._state.rate, PlateauSchedule) and not self.finished:
-                self._run_collective(self._state.rate.after_epoch, otherwise=lambda: None)
+                self.run_collective(self._state.rate.after_epoch, otherwise=lambda: None)
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
         """Yield the loader's batches on the device, from the saved position, until `finished`.
@@ -347,14 +351,17 @@ class Kit:
             return compute_eval_metrics(self._loop, batches, loss_fn, alone=alone)
 
         with self.session.watched(), state.clock.excluded():
-            metrics, samples = self._run_collective(measure, otherwise=partial(measure, alone=True))
+            metrics, samples = self.run_collective(measure, otherwise=partial(measure, alone=True))
             if self._changes is None or self._changes.is_in_lockstep:
                 self._events.evaluation(metrics, samples, time.perf_counter() - begin)
-                self._run_collective(partial(after_evaluation, self._loop, metrics["loss"]), otherwise=lambda: None)
+                self.run_collective(partial(after_evaluation, self._loop, metrics["loss"]), otherwise=lambda: None)
         return metrics
 
-    def _run_collective(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
-        """Run a collective `operation`. A worker that joined after the others ran it calls `otherwise` instead."""
+    def run_collective(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
+        """Run a collective `operation`. A worker that joined after the others ran it calls `otherwise` instead.
+
+        Internal, and not in the API reference.
+        """
         return operation() if self._changes is None or self._loop.is_closed else self._changes.run(operation, otherwise)
 
     @cpu_default_device()
@@ -365,7 +372,7 @@ class Kit:
             Whether the model changed.
         """
         self._loop.drop_partial_step()
-        return self._run_collective(self._loop.settle, otherwise=bool)
+        return self.run_collective(self._loop.settle, otherwise=bool)
 
     def log(self, values: Mapping[str, SupportsFloat]) -> None:
         """Send custom metrics of the current step to this rank's records and callbacks, including the trackers.
@@ -441,7 +448,7 @@ class Kit:
         if self._loop.is_closed:
             return
         try:
-            self._run_collective(
+            self.run_collective(
                 partial(self._loop.end, in_script=self._on_close is not None), otherwise=self._end_alone
             )
         except BaseException as error:

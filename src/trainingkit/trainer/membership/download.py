@@ -442,7 +442,7 @@ def store_tracker_id(session: Session, run_id: str) -> None:
 
 def _fingerprint(state: TrainState, session: Session) -> dict[str, Any]:
     config = state.config
-    fingerprint = settings_fingerprint(config)
+    fingerprint = session.inputs | settings_fingerprint(config)
     if isinstance(config, Recipe) and state.data is not None:
         fingerprint |= inputs_fingerprint(config, state.data)
         if config.run.epochs is not None:

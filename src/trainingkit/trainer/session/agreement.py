@@ -45,6 +45,7 @@ _ADVICE = {
     "version": "Install the same version of TrainingKit on all hosts.",
     "torch": "Install the same build of PyTorch on all hosts, because NCCL connects them.",
     "data": "Copy the same data to all hosts. To train on different data on each, add --set data.per_host=true.",
+    "train_dataset": "Copy the same data to all hosts, or send it with --share. Give every random split a seed.",
     "run ID": "The run folders hold different runs. Join with --folder PATH, naming the right folder or a new one.",
     "tokenizer": "Use the same tokenizer and chat template on all hosts.",
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import os
 import shutil
 import socket
 import tempfile
@@ -58,6 +59,8 @@ TUNING_NOTICE = "Autotuning for this machine; the results are cached for later r
 THREADS_CHOICE = "threads per worker"
 SESSION_GROUPS, AUTO_GROUPS = 3, 3
 """How many Gloo groups of all ranks a session creates, and how many the codec "auto" usually adds."""
+OWN_GPU_VARIABLE = "TRAININGKIT_OWN_GPU"
+"""Set in a worker that sees only its own GPU, which therefore has the index 0."""
 RUNS = Path("runs")
 _OPENED = itertools.count()
 """Numbers this process's sessions, so that a restarted script gets the same run folder for each."""
@@ -87,6 +90,7 @@ class Session:
         tuning_budget: Limits all measurements before the first step, also those that are made without `tuner`.
         contention: Notices other work on the CPUs.
         unused: Why the model's preparation has not installed a speed-up, by its name in `models.speedups`.
+        inputs: The data and arguments of a Trainer script, which a joining worker must also have.
     """
 
     place: Place
@@ -112,6 +116,7 @@ class Session:
     tuning_budget: TuningBudget = dataclasses.field(default_factory=TuningBudget)
     contention: ContentionMonitor = dataclasses.field(default_factory=ContentionMonitor)
     unused: dict[str, str] = dataclasses.field(default_factory=dict)
+    inputs: dict[str, object] = dataclasses.field(default_factory=dict)
 
     @property
     def rank(self) -> int:
@@ -281,7 +286,7 @@ def _connect(config: KitConfig, rendezvous: Rendezvous, device: torch.device) ->
 def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *, capture: bool) -> Session:
     """Set up a worker that starts alone, in a temporary folder, so that the running members need not wait for it."""
     place = joining_place()
-    chosen = agree_device(config.run.device, None, first_index=place.local_rank)
+    chosen = agree_device(config.run.device, None, first_index=0 if OWN_GPU_VARIABLE in os.environ else place.local_rank)
     folder = run or RunFolder((config.run.folder or new_run_path(RUNS, config.name)).absolute())
     folder.create()
     with contextlib.ExitStack() as closing:

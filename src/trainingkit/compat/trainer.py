@@ -1,0 +1,84 @@
+"""The private names of transformers' Trainer and of TRL's trainers that `integrations.unchanged` needs."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+RUN_EPOCH = "_run_epoch"
+"""The method that is replaced. It receives everything by keyword."""
+LOOP_METHODS = ("_inner_training_loop", RUN_EPOCH, "_clip_grad_norm")
+SAVE_CHECKPOINT, PUSH_CHECKPOINT = "_save_checkpoint", "_push_from_checkpoint"
+PREPARE_INPUTS, GENERATE, SCORE = "_prepare_inputs", "_generate_single_turn", "_calculate_rewards"
+ROLLOUTS, MICRO_STEP = "_buffered_inputs", "_step"
+"""An online trainer's generated micro-batches, and its count of all micro-batches so far."""
+TOKEN_COUNT = "_total_train_tokens"
+START_COUNTERS = ("_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen", MICRO_STEP)
+"""Attributes whose initial values depend on the checkpoint from which a Trainer resumes."""
+LOSS_METHODS = ("training_step", "compute_loss", "_compute_loss", PREPARE_INPUTS)
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
+    """Set an attribute of an object or a class inside this context."""
+    was_own, previous = name in vars(owner), vars(owner).get(name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        if was_own:
+            setattr(owner, name, previous)
+        else:
+            delattr(owner, name)
+
+
+def trl_names(trainer: Any) -> set[str]:
+    """Return the names of TRL's public trainers among the trainer's classes, without importing TRL."""
+    names = {each.__name__ for each in type(trainer).__mro__ if each.__module__.startswith("trl.")}
+    return {name for name in names if not name.endswith("BaseTrainer")}
+
+
+def running_loss(trainer: Any) -> Any:
+    """Return the tensor that sums the losses since the last log entry."""
+    return trainer._tr_loss
+
+
+def steps_since_log(trainer: Any) -> int:
+    """Return the number of steps since the last log entry."""
+    return trainer.state.global_step - trainer._globalstep_last_logged
+
+
+def train_metrics(trainer: Any) -> dict[str, list[Any]]:
+    """Return the table in which TRL collects one value per micro-batch. Other trainers get a temporary one."""
+    metrics = getattr(trainer, "_metrics", None)
+    is_trl = isinstance(metrics, dict) and isinstance(metrics.get("train"), defaultdict)
+    return trainer._metrics["train"] if is_trl else defaultdict(list)
+
+
+def count_inputs(trainer: Any, inputs: Any) -> None:
+    """Add a micro-batch to the Trainer's counts of FLOPs and tokens."""
+    trainer.current_flos += float(trainer.floating_point_ops(inputs))
+    trainer._track_num_input_tokens(inputs)
+
+
+def learning_rate(trainer: Any) -> float:
+    """Return the learning rate that the Trainer would log."""
+    return trainer._get_learning_rate()
+
+
+def log_save_evaluate(trainer: Any, call: Mapping[str, Any], epoch: int, norm: float | None, lr: float | None) -> None:
+    """Do what `trainer.control` asks for. `call` holds the arguments of `RUN_EPOCH`."""
+    arguments = call["model"], call["trial"], epoch, call["ignore_keys_for_eval"], call["start_time"]
+    trainer._maybe_log_save_evaluate(trainer._tr_loss, norm, *arguments, learning_rate=lr)
+
+
+def load_random_state(trainer: Any, checkpoint: str) -> None:
+    """Restore the random generators from one of the Trainer's checkpoints."""
+    trainer._load_rng_state(checkpoint)
+
+
+def load_best_model(trainer: Any) -> None:
+    """Load the weights of `state.best_model_checkpoint`."""
+    trainer._load_best_model()

@@ -1,0 +1,14 @@
+"""Run an unchanged Trainer or TRL script, which believes that it is alone. See docs/design/trainer.md.
+
+worker        hides the other ranks from the script, and waits for its Trainer
+settings      refuses what cannot work, and opens a `Kit` for the rest
+epochs        replaces the Trainer's loop over steps
+batches       reads the plain run's micro-batches from any position
+step          deals a step's samples, and computes this worker's part of the gradient
+splitting     slices micro-batches, and checks whether the loss allows that
+rollouts      shares the generation of GRPO and RLOO
+team          the workers' messages and speeds
+state         the Trainer's counters and metrics
+outputs       decides who writes checkpoints, reports to trackers and pushes to the Hub
+savings*      speed up the model without changing its gradient
+"""

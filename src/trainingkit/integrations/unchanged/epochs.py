@@ -1,0 +1,267 @@
+"""The Trainer's loop over epochs and steps, on a `Kit`. Its setup, logging, evaluation and saving stay the Trainer's.
+
+Every worker runs all callbacks and follows the first worker's decisions. Outside their own samples, workers draw the
+same random numbers, so they read the same batches.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from trainingkit.compat import trainer as private
+from trainingkit.core.errors import ConfigError
+from trainingkit.integrations.unchanged.batches import MicroBatch, Position, StepReader
+from trainingkit.integrations.unchanged.outputs import Outputs
+from trainingkit.integrations.unchanged.state import TrainerCounters, as_json
+from trainingkit.integrations.unchanged.step import PartResult, SharedStep
+from trainingkit.integrations.unchanged.team import Superseded, Team
+from trainingkit.trainer.callbacks.base import Callback, StepMetrics
+from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.state.rng import preserved_random_state, random_state, set_random_state
+
+
+class _Ticks:
+    """An endless loader for `Kit.batches`, between whose items workers join and leave."""
+
+    any_world_size = True
+
+    def __iter__(self) -> Iterator[None]:
+        return itertools.repeat(None)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        pass
+
+
+class TrainerLoop(Callback):
+    """Runs all remaining epochs. As the Kit's callback, its state goes into snapshots and to joining workers.
+
+    Args:
+        call: The arguments with which the Trainer has asked for its first epoch.
+        balance: The setting `balance`.
+    """
+
+    def __init__(self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs, balance: str | Sequence[float]) -> None:
+        self._trainer, self._call, self._kit, self._outputs = trainer, call, kit, outputs
+        self._team = Team(kit, balance)
+        self._step = SharedStep(trainer, call["model"], self._team)
+        self._counters = TrainerCounters(trainer)
+        position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
+        self._reader = StepReader(trainer, call["train_dataloader"], call["steps_in_epoch"], position)
+        self._checkpoint = call["resume_from_checkpoint"]
+        self._batches: list[MicroBatch] = []
+        self._norm: float | None = None
+        self._lr: float | None = None
+        self._has_ended = self._is_outdated = False
+        if self._checkpoint and not position.batches:
+            self._load_checkpoint_random_state()
+        self._save_progress()
+
+    def run(self) -> None:
+        """Train until the Trainer would stop, or until the Kit does."""
+        kit, trainer = self._kit, self._trainer
+        kit.parts()[1].events.add(self, kit.keep)
+        if getattr(trainer.args, "sync_ref_model", False) and trainer.ref_model is not None:
+            kit.keep("reference", trainer.ref_model)
+        with contextlib.closing(self._step):
+            if self._is_outdated:
+                self._restore_progress()
+                if kit.rank == 0:
+                    self._outputs.trust_best(trainer)
+            for _ in () if self._has_ended else kit.batches(_Ticks()):
+                with contextlib.suppress(Superseded):
+                    self._advance()
+                if self._has_ended:
+                    break
+            if not (self._has_ended or kit.stopped):  # The snapshot was taken before its step's callbacks had run.
+                self._advance()
+        self._outputs.has_best(trainer)
+        trainer.control.should_training_stop = True
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the progress after the latest step whose callbacks have all run."""
+        return self._progress
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Continue from the progress of a snapshot or another worker, before the next step."""
+        for name, value in self._kit.session.inputs.items():
+            if state_dict["inputs"].get(name, value) != value:
+                raise ConfigError(
+                    f"The script's {name} has changed since this run began.",
+                    found=value,
+                    expected=str(state_dict["inputs"][name]),
+                    next_step="Undo the change, or start a new run in another run.folder.",
+                )
+        self._progress, self._is_outdated = state_dict, True
+
+    def on_step_end(self, kit: Any, metrics: StepMetrics) -> None:
+        """Note the gradient norm for the Trainer's log."""
+        self._norm = metrics.grad_norm
+
+    def _save_progress(self) -> None:
+        self._random = random_state()
+        self._progress: dict[str, Any] = {
+            "inputs": self._kit.session.inputs,
+            "position": dict(vars(self._reader.position)),
+            "random": self._random,
+            "counters": self._counters.read(),
+            "has_ended": self._has_ended,
+        }
+
+    def _restore_progress(self) -> None:
+        progress, self._is_outdated = self._progress, False
+        self._reader.move_to(Position(**progress["position"]))
+        self._counters.write(progress["counters"])
+        self._random, self._has_ended = progress["random"], progress["has_ended"]
+        self._batches, self._step.results = [], []
+        self._checkpoint = self._trainer.state.best_model_checkpoint = None
+        if self._step.rollouts is not None:
+            self._step.rollouts.end_step(is_current=False)
+
+    def _load_checkpoint_random_state(self) -> None:
+        private.load_random_state(self._trainer, self._checkpoint)
+        self._checkpoint = None
+
+    def _fire(self, event: str, *_: object) -> None:
+        trainer = self._trainer
+        trainer.control = getattr(trainer.callback_handler, event)(trainer.args, trainer.state, trainer.control)
+
+    def _advance(self) -> None:
+        """Take the next step, unless a failure interrupts it. Its batches are then kept for the next call."""
+        if self._is_outdated:
+            self._restore_progress()
+        set_random_state(self._random)
+        if not self._batches:
+            self._begin_step()
+        if self._has_ended:
+            return
+        if self._kit.step_number > self._trainer.state.global_step or self._update():
+            self._end_step()
+            self._save_progress()
+
+    def _begin_step(self) -> None:
+        self._batches, is_complete = self._reader.read()
+        while not is_complete:  # As in the Trainer, the last micro-batches of a stream count toward the next step.
+            self._trainer.control.should_training_stop |= not self._reader.position.batches
+            self._end_epoch()
+            self._save_progress()
+            if self._has_ended:
+                return
+            batches, is_complete = self._reader.read()
+            self._batches += batches
+        if self._checkpoint:
+            self._load_checkpoint_random_state()
+        self._fire("on_step_begin")
+        for _ in self._batches[1:]:
+            self._fire("on_substep_end")
+        self._random = random_state()
+
+    def _update(self) -> bool:
+        """Compute and apply the step, and return whether it was completed."""
+        kit, before, session = self._kit, self._counters.read(), self._kit.session
+        self._lr = private.learning_rate(self._trainer)
+
+        def fire_unless_replayed(event: str, *_: object) -> None:
+            if kit.session is session:
+                self._fire(event)
+
+        with (
+            kit.optimizer.register_step_pre_hook(partial(fire_unless_replayed, "on_pre_optimizer_step")),
+            kit.optimizer.register_step_post_hook(partial(fire_unless_replayed, "on_optimizer_step")),
+        ):
+            self._step.run(self._batches)
+        if self._is_outdated:
+            raise Superseded
+        if kit.step_number == self._trainer.state.global_step:
+            self._counters.write(before)
+            return False
+        return True
+
+    def _end_step(self) -> None:
+        trainer, reader, team = self._trainer, self._reader, self._team
+        for batch in self._batches:
+            private.count_inputs(trainer, batch.inputs)
+        self._batches = []
+        if self._step.rollouts is not None:
+            self._step.rollouts.end_step(is_current=True)
+        trainer.model.zero_grad()
+        trainer.state.global_step += 1
+        trainer.state.epoch = reader.position.epoch + reader.position.batches / reader.epoch_length
+        self._fire("on_step_end")
+        results, has_best = zip(*self._agree((list(map(list, self._step.results)), self._outputs.has_best(trainer))), strict=True)
+        self._step.record([PartResult(*each) for worker in results for each in worker])
+        if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
+            team.between_steps(partial(self._outputs.share_best, trainer, team))
+        self._log_save_evaluate()
+        control = trainer.control
+        control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
+        if control.should_epoch_stop or control.should_training_stop or reader.position.batches >= reader.epoch_length:
+            self._end_epoch()
+
+    def _end_epoch(self) -> None:
+        trainer = self._trainer
+        self._fire("on_epoch_end")
+        self._agree()
+        self._log_save_evaluate()
+        self._reader.next_epoch()
+        if trainer.control.should_training_stop or self._reader.position.epoch >= trainer.state.num_train_epochs:
+            self._end_training()
+        else:
+            self._fire("on_epoch_begin")
+
+    def _end_training(self) -> None:
+        """Load the best model before the Trainer does, so that the final snapshot holds the result too."""
+        trainer, team = self._trainer, self._team
+        wants_best = trainer.args.load_best_model_at_end and trainer.state.best_global_step
+        team.between_steps(partial(self._outputs.share_best if wants_best else self._outputs.choose_writers, trainer, team))
+        self._step.close()
+        if wants_best and self._outputs.has_best(trainer):
+            private.load_best_model(trainer)
+        elif wants_best:
+            step = trainer.state.best_global_step
+            team.notify_once(f"Warning: no host has the best checkpoint (step {step}), so the last model is kept.")
+        self._has_ended = self._kit.parts()[0].saving.changed = True
+
+    def _agree(self, message: Any = None) -> list[Any]:
+        """Adopt the first worker's requests to log, evaluate, save and stop. Return every worker's `message`."""
+        control = self._trainer.control
+        rows = self._team.between_steps(partial(self._team.gather, (as_json(vars(control)), message)))
+        vars(control).update(rows[0][0])
+        with preserved_random_state():
+            self._outputs.follow_rank(self._trainer, self._team)
+        return [each for _, each in rows]
+
+    def _log_save_evaluate(self) -> None:
+        trainer, control, team = self._trainer, self._trainer.control, self._team
+        if not (control.should_log or control.should_evaluate or control.should_save):
+            return
+        sends_random = control.should_evaluate and self._kit.rank == 0
+        with self._kit.parts()[1].state.clock.excluded():
+            if control.should_evaluate or control.should_save:
+                team.between_steps(partial(self._outputs.choose_writers, trainer, team))
+            with private.replaced(trainer, "evaluation_loop", partial(self._evaluate, trainer.evaluation_loop)):
+                private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
+            first = self._agree(random_state() if sends_random else None)[0]
+        if first:  # An evaluation that samples text draws other amounts of random numbers on other hardware.
+            set_random_state(first)
+
+    def _evaluate(self, evaluation_loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        """Return the first worker's metrics, so that rounding cannot make workers prefer different checkpoints."""
+        began = time.perf_counter()
+        output = evaluation_loop(*arguments, **keywords)
+        own = {name: as_json(value) for name, value in output.metrics.items() if isinstance(value, int | float)}
+        metrics = self._team.between_steps(partial(self._team.gather, own))[0]
+        output.metrics.update(metrics)
+        if "eval_loss" in metrics:
+            named = {name.removeprefix("eval_"): value for name, value in metrics.items()}
+            self._kit.parts()[1].events.evaluation(named, output.num_samples, time.perf_counter() - began)
+        else:
+            self._kit.log(metrics)
+        return output

@@ -1,0 +1,168 @@
+"""Translate a Trainer's arguments into a `Kit`, and refuse by name what cannot work."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import sys
+from typing import Any
+
+from torch.optim import Optimizer
+
+from trainingkit.cluster.default_device import cpu_default_device
+from trainingkit.compat import trainer as private
+from trainingkit.config.local_settings import covered_by, flatten
+from trainingkit.config.recipe import KitConfig, load_kit_config
+from trainingkit.config.script_settings import SETTINGS_VARIABLE, launcher_settings
+from trainingkit.config.sections import AUTO_BALANCE, NO_BALANCE
+from trainingkit.core import outcome, toml
+from trainingkit.core.errors import ConfigError
+from trainingkit.integrations.unchanged.batches import describe_dataset
+from trainingkit.integrations.unchanged.rollouts import is_online
+from trainingkit.integrations.unchanged.splitting import is_library_code
+from trainingkit.integrations.unchanged.state import TrainerSchedule
+from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure
+from trainingkit.recovery.pretrained import mark_pretrained
+from trainingkit.sync.every import takes_local_steps
+from trainingkit.trainer.kit import Kit
+from trainingkit.trainer.session.agreement import check_ranks_agree
+from trainingkit.trainer.session.session import open_session
+
+REFUSED_ARGUMENTS = {
+    "deepspeed": "DeepSpeed",
+    "fsdp": "FSDP",
+    "parallelism_config": "Model parallelism",
+    "use_vllm": "vLLM",
+    "auto_find_batch_size": "A search for the batch size",
+    "enable_jit_checkpoint": "The Trainer's own signal handler",
+    "use_adaptive_entropy": "Adaptive entropy control",
+}
+REFUSED_OPTIMIZERS = ("lomo", "layerwise", "galore", "apollo", "schedule_free")
+"""These update the weights outside `step`, or have a state that snapshots cannot store."""
+SINGLE_WORKER_FEATURES = ("tools", "environment_factories", "environments", "rollout_func")
+SCRIPT_DECIDES = ("step.accumulate", "step.clip_norm", "step.spikes", "batch", "precision", "memory")
+SCRIPT_DECIDES += ("run.steps", "run.compile", "run.fused_kernels")
+COMPARED_ARGUMENTS = ("seed", "data_seed", "train_batch_size", "gradient_accumulation_steps", "learning_rate")
+COMPARED_ARGUMENTS += ("lr_scheduler_type", "warmup_steps", "weight_decay", "loss_type", "beta", "num_generations")
+
+
+def refusal(subject: str, advice: str, *, is_shared: bool = False) -> ConfigError:
+    """Build the error for a feature that cannot work, or only cannot with several workers."""
+    if is_shared:
+        problem, other = "cannot be shared between workers", "run the script with one worker and without --invite"
+    else:
+        problem, other = "does not work with `trainingkit train SCRIPT`", "start the script without TrainingKit"
+    return ConfigError(f"{subject} {problem}.", next_step=f"{advice} Otherwise, {other}.")
+
+
+def check_arguments(args: Any) -> None:
+    """Raise ConfigError if `TrainingArguments` ask for something that cannot work."""
+    for name, feature in REFUSED_ARGUMENTS.items():
+        if getattr(args, name, None):
+            raise refusal(f"{feature} (`{name}`)", f"Remove `{name}` from the script's arguments.")
+    optimizer = str(getattr(args.optim, "value", args.optim))
+    if any(name in optimizer for name in REFUSED_OPTIMIZERS):
+        raise refusal(f"The optimizer {optimizer!r}", "Set `optim` to another one, such as 'adamw_torch'.")
+
+
+def check_trainer(trainer: Any, *, is_shared: bool) -> None:
+    """Raise ConfigError if this trainer would not give the result of its plain run."""
+    import transformers
+
+    check_arguments(trainer.args)
+    kind = type(trainer)
+    if (backend := trainer.accelerator.distributed_type.value) != "NO":
+        raise refusal(f"Accelerate's {backend} mode", "Remove the variables or the code that select it.")
+    for name in private.LOOP_METHODS:
+        if not hasattr(transformers.Trainer, name):
+            raise refusal(f"transformers {transformers.__version__}", "Install transformers 5.24.")
+        if getattr(kind, name) is not getattr(transformers.Trainer, name):
+            raise refusal(f"{kind.__name__}, which overrides `{name}`,", "Override `training_step` instead.")
+    if any(type(each).__module__.startswith("trainingkit.") for each in trainer.callback_handler.callbacks):
+        raise refusal("The callback `Compress`", "Remove it, since this command compresses gradients itself.")
+    if hasattr(trainer, private.ROLLOUTS) and not is_online(trainer):
+        raise refusal(kind.__name__, "Of the trainers that buffer generations, use GRPOTrainer or RLOOTrainer.")
+    for name in SINGLE_WORKER_FEATURES if is_shared and is_online(trainer) else ():
+        if getattr(trainer, name, None):
+            raise refusal(f"Generation with `{name}`", "Remove that argument.", is_shared=True)
+
+
+def kit_config(trainer: Any, call_number: int) -> KitConfig:
+    """Return the settings for one call of `train`. Each call after the first gets a folder inside the run folder."""
+    args, given = trainer.args, launcher_settings()
+    own: toml.Table = {
+        "balance": AUTO_BALANCE,
+        "run": {"steps": trainer.state.max_steps, "device": args.device.type},
+        "step": {"clip_norm": max(0.0, args.max_grad_norm or 0.0)},
+        "sync": {"max_every": 1, "timeout_s": args.ddp_timeout},
+        "snapshot": {"every": "5min"},
+    }
+    if sys.stderr.isatty() and not args.disable_tqdm:  # Two progress bars would overwrite each other.
+        own["run"]["log_every"] = 0
+    config = load_kit_config(toml.overlay(own, given))
+    conflicts = [key for key in flatten(given) if covered_by(key, SCRIPT_DECIDES)]
+    if conflicts or config.run.device != args.device.type:
+        raise ConfigError(
+            "A Trainer script takes this setting from its TrainingArguments.",
+            field=next(iter(conflicts), "run.device"),
+            next_step="Remove it from the command, and change the script's arguments instead.",
+        )
+    if takes_local_steps(config.sync.codec) or config.sync.hidden or config.sync.max_every != 1:
+        raise ConfigError(
+            "A Trainer script cannot take local or hidden steps, because its callbacks may read the weights at any step.",
+            field="sync.codec" if config.sync.max_every == 1 else "sync.max_every",
+            next_step="Remove this setting, or choose a gradient codec such as 'all|int4(block=64)'.",
+        )
+    if isinstance(config.balance, str) and config.balance not in (AUTO_BALANCE, NO_BALANCE):
+        raise refusal("A cluster file in `balance`", "Remove the setting, since the first step measures the speeds.")
+    if call_number > 1 and config.run.folder:
+        run = config.run.model_copy(update={"folder": config.run.folder / f"train-{call_number}"})
+        return config.model_copy(update={"run": run})
+    return config
+
+
+@cpu_default_device()
+def open_kit(trainer: Any, config: KitConfig) -> Kit:
+    """Start, resume or join the run with the Trainer's model, optimizer and scheduler."""
+    from trainingkit.report.page import print_run_and_report
+
+    optimizer, step = _unwrap_optimizer(trainer.optimizer), trainer.state.global_step
+    config = config.model_copy(update={"balance": NO_BALANCE})  # `Team` deals the samples.
+    inputs: dict[str, object] = {"train_dataset": describe_dataset(trainer.train_dataset)}
+    inputs |= {name: str(getattr(trainer.args, name, None)) for name in COMPARED_ARGUMENTS}
+    inputs["max_steps"] = trainer.state.max_steps
+    mark_pretrained(trainer.model, _constant_parameters(trainer, optimizer))
+    session = dataclasses.replace(open_session(config, joins=SETTINGS_VARIABLE in os.environ), inputs=inputs)
+    try:
+        check_ranks_agree(inputs | {"the step of resume_from_checkpoint": step}, session.control_group)
+        rate = TrainerSchedule(trainer.lr_scheduler, optimizer)
+        return Kit(session, trainer.model, optimizer, config, rate=rate, first_step=step, on_close=print_run_and_report)
+    except BaseException as error:
+        outcome.write_failure(session.run, session.rank, 0, error)
+        session.fail()
+        raise
+
+
+def _unwrap_optimizer(optimizer: Any) -> Optimizer:
+    while type(optimizer).__module__.startswith("accelerate."):
+        optimizer = optimizer.optimizer
+    check_optimizer(optimizer)
+    check_steps_without_closure(optimizer)
+    if callable(getattr(optimizer, "eval", None)):
+        raise refusal(f"The optimizer {type(optimizer).__name__}", "Use one that needs no `eval()`, such as AdamW.")
+    return optimizer
+
+
+def _constant_parameters(trainer: Any, optimizer: Optimizer) -> list[str]:
+    """Return the parameters that every host can load itself, and that snapshots therefore omit."""
+    code = [type(each) for each in (trainer, trainer.model, *trainer.callback_handler.callbacks)]
+    if not hasattr(trainer.model, "peft_config") and not all(map(is_library_code, code)):
+        return []  # The script may unfreeze layers later, or keep a moving average in them.
+    optimized = {each for group in optimizer.param_groups for each in group["params"]}
+    adapters = set(getattr(trainer.model, "peft_config", ()))  # A frozen adapter may follow the trained one.
+    return [
+        name
+        for name, parameter in trainer.model.named_parameters()
+        if not (parameter.requires_grad or adapters.intersection(name.split(".")))
+        and (adapters or parameter not in optimized)
+    ]

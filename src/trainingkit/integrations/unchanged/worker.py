@@ -1,0 +1,187 @@
+"""A worker of `trainingkit train SCRIPT`: `python -m MODULE SCRIPT [ARGUMENTS]`.
+
+It does not import transformers before the script does, because a script may first set variables such as `HF_HOME`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial, wraps
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from typing import Any
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.cluster.rank import find_place
+from trainingkit.compat.trainer import RUN_EPOCH, replaced
+from trainingkit.config.script_settings import BEFORE_ATTACH, launcher_settings
+from trainingkit.core.errors import ConfigError
+from trainingkit.integrations.unchanged.epochs import TrainerLoop
+from trainingkit.integrations.unchanged.outputs import Outputs
+from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
+from trainingkit.launch import script_worker
+from trainingkit.trainer.session.session import OWN_GPU_VARIABLE
+from trainingkit.trainer.state.rng import preserved_random_state, seed_all
+
+RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
+COPIED_RESULT_VARIABLE = "TRAININGKIT_COPIED_RESULT"
+_USES_ATTACH = re.compile(rb"^[^#\n]*(\b(tk|trainingkit)\.attach\(|from trainingkit\S* import .*\battach\b)", re.M)
+
+
+def main(script: str, *arguments: str) -> None:
+    """Run the script as `__main__`."""
+    script_worker.main(script, *arguments, around=_supervised(Path(script)))
+
+
+@contextlib.contextmanager
+def _supervised(script: Path) -> Iterator[None]:
+    if _USES_ATTACH.search(script.read_bytes()):  # Such a script may read its rank before it calls `attach`.
+        yield
+        return
+    with contextlib.ExitStack() as undo:
+        worker = Worker(undo)
+        yield
+    if not worker.has_trained:
+        raise _no_trainer_error("it ended without calling either")
+
+
+class Worker:
+    """Makes this process look like the only one, and takes over the training of any Trainer, until `undo` is closed."""
+
+    def __init__(self, undo: contextlib.ExitStack) -> None:
+        place, elastic = find_place(), Elastic.from_environment()
+        self.has_trained = False
+        self._undo, self._calls, self._local_rank = undo, 0, place.local_rank
+        self._has_hosts = elastic is not None or place.world_size > place.local_world_size
+        self._is_shared = self._has_hosts or place.world_size > 1
+        is_first = place.rank == 0 and not (elastic and elastic.join) and COPIED_RESULT_VARIABLE not in os.environ
+        self._outputs = Outputs(undo, reports=is_first)
+        self._hidden = {name: os.environ.pop(name) for name in RANK_VARIABLES if name in os.environ}
+        undo.callback(os.environ.update, self._hidden)
+        if self._is_shared:
+            _show_one_gpu(place.local_rank)
+        # Without this, an unseeded script would build other weights or splits on each host, and after each restart.
+        seed_all(int(launcher_settings().get("run", {}).get("seed", 0)))
+        undo.enter_context(register_optimizer_step_pre_hook(self._refuse_own_loop))
+        BEFORE_ATTACH.append(self._yield_to_attach)
+        undo.callback(BEFORE_ATTACH.clear)
+        undo.enter_context(_after_import("transformers.training_args", self._patch_arguments))
+        undo.enter_context(_after_import("transformers.trainer", self._patch_trainer))
+
+    def _yield_to_attach(self) -> None:
+        self.has_trained = True
+        self._undo.close()
+
+    def _refuse_own_loop(self, optimizer: object, *_: object) -> None:
+        if not self.has_trained and (self._is_shared or "transformers.trainer" not in sys.modules):
+            raise _no_trainer_error(f"a loop of its own that calls {type(optimizer).__name__}.step")
+
+    def _patch_arguments(self, module: Any) -> None:
+        original = module.TrainingArguments.__post_init__
+
+        def post_init(args: Any) -> None:
+            check_arguments(args)  # before transformers asks for a package that would not help
+            original(args)
+
+        self._undo.enter_context(replaced(module.TrainingArguments, "__post_init__", post_init))
+
+    def _patch_trainer(self, module: Any) -> None:
+        original = module.Trainer.train
+
+        @wraps(original)
+        def train(trainer: Any, *arguments: Any, **keywords: Any) -> Any:
+            return self._train(trainer, partial(original, trainer, *arguments, **keywords))
+
+        self._undo.enter_context(replaced(module.Trainer, "train", train))
+        self._outputs.guard_hub(module.Trainer)
+
+    def _train(self, trainer: Any, train: Callable[[], Any]) -> Any:
+        if self._calls and self._has_hosts:
+            raise refusal("A second call of `train()`", "Give each stage its own script.", is_shared=True)
+        check_trainer(trainer, is_shared=self._is_shared)
+        self.has_trained, self._calls = True, self._calls + 1
+        with self._outputs.during_training(trainer), replaced(trainer, RUN_EPOCH, partial(self._run_epochs, trainer)):
+            result = train()
+        if self._local_rank:  # The first worker of each host runs the rest of the script.
+            raise SystemExit(0)
+        return result
+
+    def _run_epochs(self, trainer: Any, **call: Any) -> None:
+        config = kit_config(trainer, self._calls)
+        os.environ.update(self._hidden if self._calls == 1 else {})
+        try:
+            with preserved_random_state():
+                kit = open_kit(trainer, config)
+        finally:
+            for name in self._hidden:
+                os.environ.pop(name, None)
+        with kit:
+            if self._calls > 1:
+                kit.parts()[1].stop.install(kit.folder.parent / kit.session.run.stop.name)
+                if self._is_shared:
+                    kit.event("script", "Only the first call of train() uses all workers. This one runs on the first.")
+            TrainerLoop(trainer, call, kit, self._outputs, config.balance).run()
+        if kit.stopped:
+            trainer.save_model = trainer.push_to_hub = lambda *_, **__: None  # in case a `finally` clause calls them
+            raise SystemExit(kit.exit_code)
+
+
+def _show_one_gpu(local_rank: int) -> None:
+    """Hide the other workers' GPUs, since a Trainer that sees several uses them all."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    own = str(local_rank) if visible is None else "".join(visible.split(",")[local_rank : local_rank + 1])
+    os.environ.update({"CUDA_VISIBLE_DEVICES": own, OWN_GPU_VARIABLE: "1"})
+
+
+def _no_trainer_error(found: str) -> ConfigError:
+    return ConfigError(
+        "The script uses neither a transformers Trainer nor `trainingkit.attach`.",
+        field="SCRIPT",
+        found=found,
+        expected="a call of Trainer.train or of attach",
+        next_step="Add `attach` to its loop (docs/tutorials/attach.md), or start a DDP script with `trainingkit launch`.",
+    )
+
+
+class _ImportWatcher:
+    """An import finder that passes one module to `patch` once it is loaded."""
+
+    def __init__(self, name: str, patch: Callable[[Any], None]) -> None:
+        self._name, self._patch = name, patch
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        if name != self._name:
+            return None
+        with replaced(self, "_name", ""):
+            spec: Any = importlib.util.find_spec(name)
+        load = spec.loader.exec_module
+
+        def load_and_patch(module: Any) -> None:
+            load(module)
+            self._patch(module)
+
+        spec.loader.exec_module = load_and_patch
+        return spec
+
+
+@contextlib.contextmanager
+def _after_import(name: str, patch: Callable[[Any], None]) -> Iterator[None]:
+    watcher: Any = _ImportWatcher(name, patch)
+    if name in sys.modules:
+        patch(sys.modules[name])
+    sys.meta_path.insert(0, watcher)
+    try:
+        yield
+    finally:
+        sys.meta_path.remove(watcher)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
