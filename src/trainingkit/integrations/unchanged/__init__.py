@@ -6,6 +6,7 @@ epochs        replaces the Trainer's loop over steps
 batches       reads the plain run's micro-batches from any position
 step          deals a step's samples, and computes this worker's part of the gradient
 splitting     slices micro-batches, and checks whether the loss allows that
+probing       makes two passes comparable
 rollouts      shares the generation of GRPO and RLOO
 team          the workers' messages and speeds
 state         the Trainer's counters and metrics

@@ -106,7 +106,7 @@ def _discard(iterator: Iterator[Any], count: int) -> None:
 
 
 def summarize(value: Any) -> tuple[int, float]:
-    """Return a checksum of the integers and texts in `value`, and a weighted sum of its floats, which may be rounded."""
+    """Return a checksum of the integers and texts in `value`, and a weighted sum of its floats."""
     checksum, total = 0, 0.0
     for leaf in _leaves(value):
         if isinstance(leaf, torch.Tensor) and leaf.is_floating_point():

@@ -48,7 +48,9 @@ class TrainerLoop(Callback):
         balance: The setting `balance`.
     """
 
-    def __init__(self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs, balance: str | Sequence[float]) -> None:
+    def __init__(
+        self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs, balance: str | Sequence[float]
+    ) -> None:
         self._trainer, self._call, self._kit, self._outputs = trainer, call, kit, outputs
         self._team = Team(kit, balance)
         self._step = SharedStep(trainer, call["model"], self._team)
@@ -195,7 +197,9 @@ class TrainerLoop(Callback):
         trainer.state.global_step += 1
         trainer.state.epoch = reader.position.epoch + reader.position.batches / reader.epoch_length
         self._fire("on_step_end")
-        results, has_best = zip(*self._agree((list(map(list, self._step.results)), self._outputs.has_best(trainer))), strict=True)
+        results, has_best = zip(
+            *self._agree((list(map(list, self._step.results)), self._outputs.has_best(trainer))), strict=True
+        )
         self._step.record([PartResult(*each) for worker in results for each in worker])
         if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
             team.between_steps(partial(self._outputs.share_best, trainer, team))
@@ -220,7 +224,9 @@ class TrainerLoop(Callback):
         """Load the best model before the Trainer does, so that the final snapshot holds the result too."""
         trainer, team = self._trainer, self._team
         wants_best = trainer.args.load_best_model_at_end and trainer.state.best_global_step
-        team.between_steps(partial(self._outputs.share_best if wants_best else self._outputs.choose_writers, trainer, team))
+        team.between_steps(
+            partial(self._outputs.share_best if wants_best else self._outputs.choose_writers, trainer, team)
+        )
         self._step.close()
         if wants_best and self._outputs.has_best(trainer):
             private.load_best_model(trainer)

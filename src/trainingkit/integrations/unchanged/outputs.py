@@ -40,7 +40,9 @@ class Outputs:
         from transformers.utils import PushToHubMixin
 
         def guarded(method: Callable[..., Any]) -> Callable[..., Any]:
-            return wraps(method)(lambda *arguments, **keywords: method(*arguments, **keywords) if self._reports else None)
+            return wraps(method)(
+                lambda *arguments, **keywords: method(*arguments, **keywords) if self._reports else None
+            )
 
         def push_or_save(trainer: Any, *arguments: Any, **keywords: Any) -> Any:
             if self._reports:
@@ -125,7 +127,9 @@ class Outputs:
         source, files = has_best.index(True), {}
         receivers = [rank for rank, is_writer in enumerate(writes) if is_writer and not has_best[rank]]
         if receivers and team.kit.rank == source:
-            paths = [path for pattern in WEIGHT_FILES for path in Path(trainer.state.best_model_checkpoint).glob(pattern)]
+            paths = [
+                path for pattern in WEIGHT_FILES for path in Path(trainer.state.best_model_checkpoint).glob(pattern)
+            ]
             files = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in paths if path.is_file()}
         files = team.send(files, source, receivers)
         for name, content in files.items() if team.kit.rank in receivers else ():

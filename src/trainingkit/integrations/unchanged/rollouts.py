@@ -36,7 +36,9 @@ class Rollouts:
         setattr(trainer, private.ROLLOUTS, self._unused_rollouts())
         trainer.model.train()
         with contextlib.ExitStack() as undo:
-            for name, shared in () if self._team.is_alone else ((private.GENERATE, self._generate), (private.SCORE, self._score)):
+            for name, shared in (
+                () if self._team.is_alone else ((private.GENERATE, self._generate), (private.SCORE, self._score))
+            ):
                 undo.enter_context(private.replaced(trainer, name, partial(shared, getattr(trainer, name))))
             for batch in prompts:
                 batches.append(batch._replace(inputs=getattr(trainer, private.PREPARE_INPUTS)(batch.inputs)))

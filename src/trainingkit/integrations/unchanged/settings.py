@@ -109,7 +109,7 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
         )
     if takes_local_steps(config.sync.codec) or config.sync.hidden or config.sync.max_every != 1:
         raise ConfigError(
-            "A Trainer script cannot take local or hidden steps, because its callbacks may read the weights at any step.",
+            "A Trainer script cannot take local or hidden steps, because it may read the weights at any step.",
             field="sync.codec" if config.sync.max_every == 1 else "sync.max_every",
             next_step="Remove this setting, or choose a gradient codec such as 'all|int4(block=64)'.",
         )

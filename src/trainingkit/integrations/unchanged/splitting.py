@@ -19,7 +19,7 @@ from trainingkit.compat import trainer as private
 from trainingkit.core.errors import TrainingKitError, is_out_of_memory
 from trainingkit.core.logging import LOG
 from trainingkit.integrations.unchanged.batches import MicroBatch
-from trainingkit.integrations.unchanged.savings_check import rounding_tolerance, sample_gradient, without_noise
+from trainingkit.integrations.unchanged.probing import rounding_tolerance, sample_gradient, without_noise
 from trainingkit.integrations.unchanged.state import diverted_metrics, preserved_attributes
 from trainingkit.trainer.batch import IGNORED
 from trainingkit.trainer.state.buffers import ModelBuffers
@@ -36,7 +36,13 @@ MAX_CLASSES = 64
 
 def is_library_code(code: Any) -> bool:
     """Return whether a class or function comes from one of the libraries, as opposed to the script."""
-    return str(getattr(code, "__module__", "")).partition(".")[0] in ("torch", "transformers", "trl", "peft", "bitsandbytes")
+    return str(getattr(code, "__module__", "")).partition(".")[0] in (
+        "torch",
+        "transformers",
+        "trl",
+        "peft",
+        "bitsandbytes",
+    )
 
 
 class Samples:
@@ -51,7 +57,9 @@ class Samples:
     def __init__(self, trainer: Any, batch: MicroBatch) -> None:
         self.batch = batch
         fields = dict(batch.inputs) if isinstance(batch.inputs, Mapping) else {}
-        self._sliced = {name: each for name, each in fields.items() if isinstance(each, list) or getattr(each, "ndim", 0)}
+        self._sliced = {
+            name: each for name, each in fields.items() if isinstance(each, list) or getattr(each, "ndim", 0)
+        }
         self._fold = 2 if private.trl_names(trainer) & PAIRED_TRAINERS else 1
         lengths = set(map(len, self._sliced.values()))
         self.size = max(lengths, default=0) // self._fold
@@ -129,7 +137,10 @@ class Splitter:
     def __init__(self, trainer: Any, backward: Callable[[MicroBatch], Tensor]) -> None:
         self._trainer, self._backward = trainer, backward
         modules = list(trainer.model.modules())
-        code = [*map(type, modules), *(getattr(trainer, name) for name in private.LOSS_METHODS if hasattr(trainer, name))]
+        code = [
+            *map(type, modules),
+            *(getattr(trainer, name) for name in private.LOSS_METHODS if hasattr(trainer, name)),
+        ]
         self._is_custom = trainer.compute_loss_func is not None or not all(map(is_library_code, code))
         self.has_batch_norm = any("BatchNorm" in type(each).__name__ and hasattr(each, "momentum") for each in modules)
         self.obstacle, self.is_stateful = self._known_obstacle(), False
@@ -173,7 +184,7 @@ class Splitter:
         distinct = {samples.costs[each]: each for each in order}
         chosen = list(dict.fromkeys([*distinct.values(), *order, *range(samples.size)]))[:max_samples]
         with self._without_side_effects():
-            return self._backward(samples.select(chosen))
+            return self._backward(_trim_padding(samples.select(chosen)))
 
     def _rules_agree(self, samples: Samples) -> bool:
         if not set(self._rules) <= {SUM, *samples.counts}:
@@ -185,7 +196,10 @@ class Splitter:
         models = [each for each in (self._trainer.model, getattr(self._trainer, "ref_model", None)) if each is not None]
         while True:
             try:
-                with self._without_side_effects(), without_noise(models, self._trainer.args.device, in_fp32=self._is_fp32):
+                with (
+                    self._without_side_effects(),
+                    without_noise(models, self._trainer.args.device, in_fp32=self._is_fp32),
+                ):
                     return check(samples)
             except TrainingKitError:
                 raise
@@ -223,7 +237,9 @@ class Splitter:
         else:  # Use the shortest pair that tells most rules apart.
             pairs = [[order[0], other] for other in order[1:]]
             digits = 6 if self._is_fp32 else 1
-            whole = max(pairs, key=lambda pair: len({round(samples.weight(each, pair[:1], pair), digits) for each in rules}))
+            whole = max(
+                pairs, key=lambda pair: len({round(samples.weight(each, pair[:1], pair), digits) for each in rules})
+            )
         parts = whole[:1], whole[1:]
         expected, first, rest = (self._gradient(samples, each) for each in (whole, *parts))
         if not (0 < expected.norm() < math.inf):
@@ -258,3 +274,14 @@ class Splitter:
             undo.enter_context(private.replaced(trainer, "log", lambda *_, **__: None))
             undo.enter_context(private.replaced(trainer.accelerator, "scaler", None))
             yield
+
+
+def _trim_padding(batch: MicroBatch) -> MicroBatch:
+    """Cut the trailing columns that hold only padding, except one, which shows whether the loss reads padding."""
+    mask = batch.inputs.get("attention_mask") if isinstance(batch.inputs, Mapping) else None
+    if isinstance(mask, Tensor) and mask.dim() == 2 and mask.any() and "input_ids" in batch.inputs:
+        length = int(mask.any(0).nonzero()[-1]) + 2
+        for name, values in list(batch.inputs.items()):
+            if isinstance(values, Tensor) and values.shape[:2] == mask.shape:
+                batch.inputs[name] = values[:, :length].contiguous()
+    return batch

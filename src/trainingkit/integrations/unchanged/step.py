@@ -147,7 +147,9 @@ class SharedStep:
         everything = [Part(number, range(each.size), WHOLE) for number, each in enumerate(step)]
         if team.is_alone:
             return step, everything
-        decision = ([splitter.rule(each) for each in step], splitter.obstacle, splitter.is_stateful) if rank == 0 else None
+        decision = (
+            ([splitter.rule(each) for each in step], splitter.obstacle, splitter.is_stateful) if rank == 0 else None
+        )
         agreed, messages = self._agree(batches, (self._pace.seconds_per_unit, decision), warns=self.rollouts is None)
         rules, obstacle, is_stateful = messages[0][1]
         if is_stateful:
@@ -155,7 +157,10 @@ class SharedStep:
             return step, everything if rank == 0 else []
         if agreed is not batches:
             step = [Samples(self._trainer, each) for each in agreed]
-        if step[0].size == 1 < self._trainer.args.train_batch_size and self._kit.step_number == self._kit.parts()[1].state.start_step:
+        if (
+            step[0].size == 1 < self._trainer.args.train_batch_size
+            and self._kit.step_number == self._kit.parts()[1].state.start_step
+        ):
             obstacle = obstacle or "they do not have one row per sample"
         if obstacle:
             team.notify_once(
@@ -216,7 +221,9 @@ class SharedStep:
             reason = self._splitter.obstacle or "the loss could not be checked"
         else:
             self._max_tokens = math.ceil(size / 2) * samples.width
-            self._team.notify_once(f"A pass over {size} samples ran out of memory. Trying {math.ceil(size / 2)} at a time.")
+            self._team.notify_once(
+                f"A pass over {size} samples ran out of memory. Trying {math.ceil(size / 2)} at a time."
+            )
             return
         raise OutOfMemory(
             f"A step ran out of memory. Micro-batches cannot be split further, because {reason}.",
@@ -225,7 +232,7 @@ class SharedStep:
         )
 
     def _accumulate(self, step: list[Samples], parts: list[Part], scale: float) -> None:
-        """Sum the weighted gradients. The script calls backward itself, so the sum is kept in units of the next part."""
+        """Sum the weighted gradients. The script calls backward itself, so the sum is rescaled before each part."""
         trainer, unit, self.results = self._trainer, 1.0, []
         for part in parts:
             samples, loss, metrics = step[part.number], 0.0, {}

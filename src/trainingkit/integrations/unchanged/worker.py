@@ -146,7 +146,7 @@ def _no_trainer_error(found: str) -> ConfigError:
         field="SCRIPT",
         found=found,
         expected="a call of Trainer.train or of attach",
-        next_step="Add `attach` to its loop (docs/tutorials/attach.md), or start a DDP script with `trainingkit launch`.",
+        next_step="Add `attach` to its loop (docs/tutorials/attach.md), or run a DDP script with `trainingkit launch`.",
     )
 
 

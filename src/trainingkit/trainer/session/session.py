@@ -286,7 +286,9 @@ def _connect(config: KitConfig, rendezvous: Rendezvous, device: torch.device) ->
 def _open_joining(config: KitConfig, elastic: Elastic, run: RunFolder | None, *, capture: bool) -> Session:
     """Set up a worker that starts alone, in a temporary folder, so that the running members need not wait for it."""
     place = joining_place()
-    chosen = agree_device(config.run.device, None, first_index=0 if OWN_GPU_VARIABLE in os.environ else place.local_rank)
+    chosen = agree_device(
+        config.run.device, None, first_index=0 if OWN_GPU_VARIABLE in os.environ else place.local_rank
+    )
     folder = run or RunFolder((config.run.folder or new_run_path(RUNS, config.name)).absolute())
     folder.create()
     with contextlib.ExitStack() as closing:

@@ -1,0 +1,354 @@
+"""`trainingkit train SCRIPT` against the plain run of the same Trainer or TRL script."""
+
+import contextlib
+import json
+import re
+import shutil
+import signal
+import statistics
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from ranks.cli import start_cli
+from support.elastic_runs import DEADLINE_S, Hosts
+from support.open_runs import INVITATION
+from trainingkit.recovery.layout import published_paths
+from trainingkit.recovery.store import Reader
+
+SCRIPT = Path(__file__).parents[1] / "support/trainer_script.py"
+TRAIN = ("train", SCRIPT.name, "--set", "run.folder=runs/job", "--set", "sync.codec=none")
+TWO = ("--workers", "2")
+ACCUMULATE = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 4}
+BEST = {
+    "load_best_model_at_end": True,
+    "metric_for_best_model": "loss",
+    "greater_is_better": True,
+    "save_total_limit": 1,
+}
+"""With these, an early checkpoint is the best one."""
+long, slow = pytest.mark.long, pytest.mark.slow
+
+
+def case(name, *values, mark=slow, **settings):
+    return pytest.param(name, settings, *values, marks=mark, id="-".join([name, *list(settings)[-1:]]))
+
+
+def prepare(folder, **controls):
+    folder.mkdir(exist_ok=True)
+    if not (folder / SCRIPT.name).exists():
+        shutil.copy(SCRIPT, folder)
+    for name, value in controls.items():
+        (folder / "new").write_text(str(value))
+        (folder / "new").replace(folder / name)
+    return folder
+
+
+def finish(command, code=0):
+    with contextlib.ExitStack() as stack:
+        stack.callback(command.kill)
+        found = command.wait(DEADLINE_S).code
+    output = command.stdout() + command.stderr()
+    assert found == code, output[-5000:]
+    return output
+
+
+def run_plain(folder, name, settings):
+    finish(start_cli([name, json.dumps(settings)], cwd=prepare(folder), command=(sys.executable, SCRIPT.name)))
+    return folder
+
+
+def train(folder, name, settings, *options, code=0):
+    return finish(start_cli([*TRAIN, *options, "--", name, json.dumps(settings)], cwd=prepare(folder)), code)
+
+
+def read_result(folder):
+    result = torch.load(folder / "result.pt")
+    log = [{key: value for key, value in each.items() if not re.search("time|second", key)} for each in result["log"]]
+    return result["weights"], log
+
+
+def assert_same_result(folder, plain, *, lost_step=False):
+    """With `lost_step`, a killed host may have taken its part of one step's training metrics with it."""
+    (weights, log), (plain_weights, plain_log) = read_result(folder), read_result(plain)
+    torch.testing.assert_close(weights, plain_weights, rtol=1e-4, atol=5e-5)
+    assert [each["step"] for each in log] == [each["step"] for each in plain_log]
+    for entry, expected in zip(log, plain_log, strict=True):
+        for key in entry | expected:
+            if not lost_step or re.match("eval_(?!num)|epoch|learning_rate", key):
+                assert entry[key] == pytest.approx(expected[key], rel=1e-3, abs=1e-4, nan_ok=True), (key, entry["step"])
+
+
+def passes(folder):
+    """Return each worker's (step, rows) for every forward pass."""
+    return [[tuple(map(int, line.split())) for line in path.read_text().splitlines()] for path in folder.glob("rows-*")]
+
+
+def checkpoints(folder):
+    return sorted(path.name for path in folder.glob("out/checkpoint-*"))
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        case("sft", mark=long),
+        case("dpo"),
+        case("reward"),
+        case("vit"),
+        case("sampled-grpo", max_steps=4),
+        case("mlm", calls=2),
+    ],
+)
+def test_one_worker_matches_the_plain_run(tmp_path, name, settings):
+    train(tmp_path, name, settings)
+
+    assert_same_result(tmp_path, run_plain(tmp_path / "plain", name, settings))
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        case("dpo", mark=()),
+        case("grpo", mark=long, max_steps=4, gradient_accumulation_steps=2),
+        case("sft"),
+        case("reward"),
+    ],
+)
+def test_two_workers_share_a_trl_trainer(tmp_path, name, settings):
+    output = train(tmp_path, name, settings, *TWO)
+
+    plain = run_plain(tmp_path / "plain", name, settings)
+    assert_same_result(tmp_path, plain)
+    assert "stay whole" not in output and "different batches" not in output
+    assert [worker[0][0] for worker in passes(tmp_path)] == [0, 0]
+    assert checkpoints(tmp_path) == checkpoints(plain)
+    assert (tmp_path / "tracked").read_text() == (plain / "tracked").read_text()
+    if name == "grpo":
+        shared, alone = (list(map(int, (each / "generated").read_text().split())) for each in (tmp_path, plain))
+        assert shared[:2] == [8, 8] and alone[0] == 16
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "notice"),
+    [
+        case("ClassWeighted", "do not add up", mark=long, train_sampling_strategy="sequential"),
+        case("Contrastive", "do not add up", **ACCUMULATE),
+        case("Counting", "depends on earlier passes"),
+        case("resnet", "BatchNorm", **ACCUMULATE),
+        case("Focal", None),
+        case("OwnStep", None, **ACCUMULATE),
+        case("seq2seq", None),
+        case("mlm", None, calls=2),
+        case(
+            "mlm",
+            None,
+            lr_scheduler_type="reduce_lr_on_plateau",
+            lr_scheduler_kwargs={"patience": 0, "threshold": 0.5},
+            num_train_epochs=4,
+        ),
+        case("stream", None, max_steps=5, **ACCUMULATE),
+        case("Focal", None, **BEST, num_train_epochs=9, patience=2),
+        case("dpo", "do not add up", loss_type=["sigmoid", "sft"]),
+        case("sft", "one row per sample", max_length=32, packing=True),
+        case("grpo", None, max_steps=5, beta=0.1, scale_rewards="batch", loss_type="bnpo", num_iterations=2),
+        case("rloo", None, max_steps=3),
+    ],
+)
+def test_two_workers_split_only_what_is_separable(tmp_path, name, settings, notice):
+    output = train(tmp_path, name, settings, *TWO)
+
+    plain = run_plain(tmp_path / "plain", name, settings)
+    assert_same_result(tmp_path, plain)
+    assert checkpoints(tmp_path) == checkpoints(plain)
+    assert notice in output if notice else "stay whole" not in output
+    assert "different batches" not in output
+
+
+@slow
+@pytest.mark.parametrize(("name", "settings"), [case("dpo", bf16=True), case("dropout")])
+def test_noise_does_not_prevent_splitting(tmp_path, name, settings):
+    output = train(tmp_path, name, settings, *TWO)
+
+    assert "stay whole" not in output
+    losses = [
+        read_result(each)[1][-2]["eval_loss"] for each in (tmp_path, run_plain(tmp_path / "plain", name, settings))
+    ]
+    assert losses[0] == pytest.approx(losses[1], rel=0.2)
+
+
+@slow
+def test_an_overflow_of_the_loss_scale_loses_no_step(tmp_path):
+    train(tmp_path, "Focal", {"loss_scale": 2.0**70}, *TWO)
+
+    assert_same_result(tmp_path, run_plain(tmp_path / "plain", "Focal", {}))
+
+
+@slow
+def test_resume_from_checkpoint_matches_the_plain_run(tmp_path):
+    settings = {"save_strategy": "steps", "save_steps": 2}
+    settings["resume"] = str(run_plain(tmp_path / "first", "mlm", settings) / "out/checkpoint-2")
+
+    train(tmp_path, "mlm", settings, *TWO)
+
+    assert_same_result(tmp_path, run_plain(tmp_path / "plain", "mlm", settings))
+
+
+@long
+def test_micro_batches_shrink_after_running_out_of_memory(tmp_path):
+    output = train(prepare(tmp_path, memory=3), "mlm", {})
+
+    assert "ran out of memory" in output
+    assert_same_result(tmp_path, run_plain(tmp_path / "plain", "mlm", {}))
+
+
+@slow
+def test_a_coupled_loss_is_not_split_to_save_memory(tmp_path):
+    assert "cannot be split further" in train(prepare(tmp_path, memory=4), "Contrastive", {}, code=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "settings", "message"),
+    [
+        case("vit", "DeepSpeed", mark=long, deepspeed="zero.json"),
+        case("vit", "FSDP", fsdp="full_shard"),
+        case("grpo", "vLLM", use_vllm=True),
+        case("OwnUpdate", "steps an optimizer"),
+    ],
+)
+def test_what_cannot_work_is_refused_by_name(tmp_path, name, settings, message):
+    output = train(tmp_path, name, settings, code=2)
+
+    assert message in output and "took step" not in output
+
+
+@pytest.mark.parametrize("source", ["pass", "import torch; torch.optim.SGD([torch.ones(1)]).step(); print('updated')"])
+def test_a_script_without_a_trainer_is_told_so(tmp_path, source):
+    (tmp_path / SCRIPT.name).write_text(source)
+
+    output = train(tmp_path, "", {}, code=2)
+
+    assert "neither a transformers Trainer nor" in output and "updated" not in output
+
+
+@slow
+def test_grpo_learns_as_fast_per_step(tmp_path):
+    settings = {
+        "max_steps": 40,
+        "learning_rate": 0.02,
+        "eval_strategy": "no",
+        "per_device_train_batch_size": 32,
+        "num_generations": 32,
+    }
+    train(tmp_path, "sampled-grpo", settings, *TWO)
+
+    folders = tmp_path, run_plain(tmp_path / "plain", "sampled-grpo", settings)
+    shared, plain = ([each["reward"] for each in read_result(folder)[1][:-1]] for folder in folders)
+    assert plain[-1] > 2 * plain[0]
+    assert statistics.fmean(shared) > 0.85 * statistics.fmean(plain)
+
+
+class ScriptHosts(Hosts):
+    """Hosts that each have their own folder and their own copy of the script."""
+
+    def folder(self, host, **controls):
+        return prepare(self.run(host).root.parents[1], **controls)
+
+    def launch(self, host, *words, **env):
+        self.start(
+            host,
+            *words,
+            env={"CONTROL": str(self.folder(host)), "XDG_CACHE_HOME": str(self.folder(host) / "cache")} | env,
+        )
+
+    def invite(self, name, settings):
+        """Start host 0, which waits after its second step, and return the arguments that join it."""
+        self.folder(0, hold=1, pace=0.05)
+        options = "--set", "membership.open_grace_s=4", "--invite", "--listen", "127.0.0.1:0"
+        self.launch(0, *TRAIN, *options, "--", name, json.dumps(settings))
+        self.expect(0, "took step 2")
+        return "join", self.expect(0, INVITATION)[1], "--allow-code"
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield ScriptHosts(tmp_path, stack)
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        case("dpo", mark=long),
+        case("sft", seeded=False),
+        case("reward"),
+        case("vit"),
+        case("grpo", num_iterations=3),
+        case("mlm"),
+        case("stream", **ACCUMULATE),
+        case("mlm", **BEST),
+    ],
+)
+def test_three_unequal_hosts_with_a_late_join_and_a_kill_of_the_first(hosts, tmp_path, name, settings):
+    settings = settings | {"max_steps": 60}
+    join = hosts.invite(name, settings)
+    for host, pace in ((1, 0.03), (2, 0.12)):
+        hosts.folder(host, pace=pace)
+        hosts.launch(host, *join)
+    for host in (1, 2):
+        hosts.expect(host, "The script is ready")
+    (hosts.folder(0) / "hold").unlink()
+    for host in (1, 2):
+        hosts.expect(host, r"(?s)(took step.*?){4}")
+    hosts.signal(0, signal.SIGKILL)
+    for host in (1, 2):
+        hosts.folder(host, pace=0)
+    hosts.finish(0, 1, 2)
+
+    plain = run_plain(tmp_path / "plain", name, settings | {"seeded": True})
+    for host in (1, 2):
+        assert_same_result(hosts.folder(host), plain, lost_step=True)
+        assert "different batches" not in hosts.commands[host].stdout()
+    assert not (hosts.folder(0) / "result.pt").exists()
+    assert sum("60" in path.read_text().split() for path in tmp_path.glob("h*/tracked")) == 1
+
+
+@slow
+def test_a_host_with_other_data_is_refused_and_one_that_leaves_saves_no_model(hosts, tmp_path):
+    join = hosts.invite("mlm", {"max_steps": 90})
+    hosts.launch(1, *join, ROWS="20")
+    hosts.folder(2, pace=0.05)
+    hosts.launch(2, *join)
+    for host in (1, 2):
+        hosts.expect(host, "The script is ready")
+    (hosts.folder(0) / "hold").unlink()
+    hosts.finish(2, 1)
+    hosts.expect(2, "took step")
+    hosts.commands[2].process.send_signal(signal.SIGTERM)
+    hosts.finish(75, 2)
+    hosts.folder(0, pace=0)
+    hosts.finish(0, 0)
+
+    assert "differ in train_dataset" in hosts.commands[1].stderr()
+    assert not list(hosts.folder(2).rglob("out/model.safetensors"))
+    assert_same_result(hosts.folder(0), run_plain(tmp_path / "plain", "mlm", {"max_steps": 90}))
+
+
+@pytest.mark.parametrize(("name", "settings"), [case("sft"), case("mlm", dataloader_num_workers=1)])
+def test_a_stopped_run_resumes_to_the_plain_result(hosts, tmp_path, name, settings):
+    settings = settings | {"per_device_train_batch_size": 4}
+    folder = hosts.folder(0, hold=1)
+    hosts.launch(0, *TRAIN, "--", name, json.dumps(settings))
+    hosts.expect(0, "took step 2")
+    hosts.commands[0].process.send_signal(signal.SIGTERM)
+    (folder / "hold").unlink()
+    hosts.finish(75, 0)
+    assert not (folder / "result.pt").exists()
+
+    assert "took step 2." not in train(folder, name, settings)
+    assert_same_result(folder, run_plain(tmp_path / "plain", name, settings))
+    assert "took step" not in train(folder, name, settings)
+    assert_same_result(folder, tmp_path / "plain")
+    stored = Reader(published_paths(hosts.run(0).snapshots)[-1]).specs
+    assert name != "sft" or all("lora_" in each for each in stored if each.startswith("model/"))
