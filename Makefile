@@ -103,7 +103,8 @@ test-versions: ## run the quick life-cycle tests on the oldest and the newest de
 	  folder="$(abspath $(VERSIONS_DIR))/$$versions"; echo "== installing the $$versions versions in $$folder"; \
 	  $(PYTHON) tests/versions.py $$versions "$$folder" $(PIP_ARGS) && \
 	  NUMBA_CACHE_DIR="$$folder/numba-cache" "$$folder/bin/python" -m pytest tests/lifecycle tests/cli/test_broken_environments.py \
-	    tests/parallel/test_pipeline_batches.py -k "quick_subset or after_its_summary or new_shape_on_one_shard" \
+	    tests/parallel/test_pipeline_batches.py tests/integrations/test_unchanged_scripts.py \
+	    -k "quick_subset or after_its_summary or new_shape_on_one_shard or share_a_trl_trainer" \
 	    -W default::DeprecationWarning -W default::FutureWarning $(ARGS) \
 	    || { echo "== FAILED on the $$versions versions"; code=1; }; \
 	done; exit $$code

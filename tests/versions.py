@@ -20,9 +20,9 @@ _REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,[^;]+)?(?P<mar
 
 
 def user_requirements() -> list[str]:
-    """Return the project's dependencies and those of every extra except the tools in `dev` and `bench`."""
+    """Return the project's dependencies and those of every extra except the tools in `dev`."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = [entries for name, entries in project["optional-dependencies"].items() if name not in ("dev", "bench")]
+    extras = [entries for name, entries in project["optional-dependencies"].items() if name != "dev"]
     return [entry for entries in [project["dependencies"], *extras] for entry in entries]
 
 
@@ -48,7 +48,9 @@ def main() -> int:
         venv.create(args.folder, with_pip=True, symlinks=True)
     pip = [str(args.folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
     uv = [str(args.folder / "bin/python"), "-m", "uv"]
-    wanted = pins if args.versions == "oldest" else ["--upgrade", *requirements]
+    floors = args.folder / "floors.txt"  # The oldest TRL asks for a newer `datasets` than this project does.
+    floors.write_text("\n".join(pins))
+    wanted = ["--override", str(floors), *pins] if args.versions == "oldest" else ["--upgrade", *requirements]
     install = [*uv, "pip", "install", "--python", uv[0], *args.pip_args, *wanted, *TEST_TOOLS, "--editable", str(ROOT)]
     if code := subprocess.call([*pip, "install", "--quiet", "uv"]) or subprocess.call(install):
         return code
