@@ -50,11 +50,11 @@ def steps_since_log(trainer: Any) -> int:
     return trainer.state.global_step - trainer._globalstep_last_logged
 
 
-def train_metrics(trainer: Any) -> dict[str, list[Any]]:
+def pending_metrics(trainer: Any, mode: str = "train") -> dict[str, list[Any]]:
     """Return the table in which TRL collects one value per micro-batch. Other trainers get a temporary one."""
     metrics = getattr(trainer, "_metrics", None)
-    is_trl = isinstance(metrics, dict) and isinstance(metrics.get("train"), defaultdict)
-    return trainer._metrics["train"] if is_trl else defaultdict(list)
+    is_trl = isinstance(metrics, dict) and isinstance(metrics.get(mode), defaultdict)
+    return trainer._metrics[mode] if is_trl else defaultdict(list)
 
 
 def count_inputs(trainer: Any, inputs: Any) -> None:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from trainingkit.compat import trainer as private
 from trainingkit.core.errors import ConfigError
 from trainingkit.integrations.unchanged.batches import MicroBatch, Position, StepReader
+from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
 from trainingkit.integrations.unchanged.state import TrainerCounters, as_json
 from trainingkit.integrations.unchanged.step import PartResult, SharedStep
@@ -119,6 +119,9 @@ class TrainerLoop(Callback):
 
     def _restore_progress(self) -> None:
         progress, self._is_outdated = self._progress, False
+        if progress["position"]["epoch"] != self._reader.position.epoch and not progress["has_ended"]:
+            self._counters.write(progress["counters"])
+            self._fire("on_epoch_begin")  # The saved counters already include this call, so they are written again.
         self._reader.move_to(Position(**progress["position"]))
         self._counters.write(progress["counters"])
         self._random, self._has_ended = progress["random"], progress["has_ended"]
@@ -252,22 +255,8 @@ class TrainerLoop(Callback):
         with self._kit.parts()[1].state.clock.excluded():
             if control.should_evaluate or control.should_save:
                 team.between_steps(partial(self._outputs.choose_writers, trainer, team))
-            with private.replaced(trainer, "evaluation_loop", partial(self._evaluate, trainer.evaluation_loop)):
+            with private.replaced(trainer, "evaluation_loop", SharedEvaluation(trainer, team, self._step.pace)):
                 private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
             first = self._agree(random_state() if sends_random else None)[0]
-        if first:  # An evaluation that samples text draws other amounts of random numbers on other hardware.
+        if first:  # A callback that samples text draws other amounts of random numbers on other hardware.
             set_random_state(first)
-
-    def _evaluate(self, evaluation_loop: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Return the first worker's metrics, so that rounding cannot make workers prefer different checkpoints."""
-        began = time.perf_counter()
-        output = evaluation_loop(*arguments, **keywords)
-        own = {name: as_json(value) for name, value in output.metrics.items() if isinstance(value, int | float)}
-        metrics = self._team.between_steps(partial(self._team.gather, own))[0]
-        output.metrics.update(metrics)
-        if "eval_loss" in metrics:
-            named = {name.removeprefix("eval_"): value for name, value in metrics.items()}
-            self._kit.parts()[1].events.evaluation(named, output.num_samples, time.perf_counter() - began)
-        else:
-            self._kit.log(metrics)
-        return output

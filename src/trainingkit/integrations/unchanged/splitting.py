@@ -142,6 +142,8 @@ class Splitter:
             *(getattr(trainer, name) for name in private.LOSS_METHODS if hasattr(trainer, name)),
         ]
         self._is_custom = trainer.compute_loss_func is not None or not all(map(is_library_code, code))
+        patches = [each for name, each in vars(trainer.model).items() if "forward" in name or "loss" in name]
+        self._is_custom |= any(getattr(each, "__module__", "") == "__main__" for each in patches)
         self.has_batch_norm = any("BatchNorm" in type(each).__name__ and hasattr(each, "momentum") for each in modules)
         self.obstacle, self.is_stateful = self._known_obstacle(), False
         self._rules: list[str] = []
@@ -220,7 +222,8 @@ class Splitter:
 
     @property
     def _tolerance(self) -> float:
-        return rounding_tolerance(self._trainer.args.device, in_fp32=self._is_fp32)
+        """The allowed error. It is tighter for an unknown loss, since a false alarm costs only speed."""
+        return rounding_tolerance(self._trainer.args.device, in_fp32=self._is_fp32) / (5 if self._is_custom else 1)
 
     def _check_state(self, samples: Samples) -> bool:
         first, second = (self._gradient(samples, range(min(2, samples.size))) for _ in range(2))

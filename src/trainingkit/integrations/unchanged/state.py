@@ -73,7 +73,7 @@ class TrainerCounters:
             "state": {name: as_json(getattr(trainer.state, name)) for name in SHARED_FIELDS},
             "log": self._log,
             "loss": float(private.running_loss(trainer)),
-            "metrics": as_json(private.train_metrics(trainer)),
+            "metrics": as_json(private.pending_metrics(trainer)),
         }
 
     def write(self, progress: Mapping[str, Any]) -> None:
@@ -83,8 +83,8 @@ class TrainerCounters:
             vars(owner).update(progress["numbers"].get(name, {}))
         vars(trainer.state).update(progress["state"], log_history=list(self._log))
         private.running_loss(trainer).fill_(progress["loss"])
-        private.train_metrics(trainer).clear()
-        private.train_metrics(trainer).update(as_json(progress["metrics"]))
+        private.pending_metrics(trainer).clear()
+        private.pending_metrics(trainer).update(as_json(progress["metrics"]))
 
 
 def numbers_of(owner: object) -> dict[str, Any]:
@@ -120,7 +120,7 @@ def preserved_attributes(owner: object) -> Iterator[None]:
 @contextlib.contextmanager
 def diverted_metrics(trainer: Any) -> Iterator[dict[str, float]]:
     """Collect what TRL records in this context, and leave its own table and counts unchanged."""
-    table, diverted = private.train_metrics(trainer), {}
+    table, diverted = private.pending_metrics(trainer), {}
     before = dict(table)
     table.clear()
     with contextlib.ExitStack() as undo:
@@ -136,7 +136,7 @@ def diverted_metrics(trainer: Any) -> Iterator[dict[str, float]]:
 
 def record_metrics(trainer: Any, parts: Sequence[Mapping[str, Sequence[float]]]) -> None:
     """Record TRL's metrics of one micro-batch, given a value and a weight by name for each of its parts."""
-    table, columns = private.train_metrics(trainer), defaultdict(list)
+    table, columns = private.pending_metrics(trainer), defaultdict(list)
     for part in parts:
         for name, (value, weight) in part.items():
             columns[name] += [] if math.isnan(value) else [(value, weight)]

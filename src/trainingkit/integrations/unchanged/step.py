@@ -72,7 +72,7 @@ class SharedStep:
 
     def __init__(self, trainer: Any, model: torch.nn.Module, team: Team) -> None:
         self._trainer, self._model, self._team, self._kit = trainer, model, team, team.kit
-        self._splitter, self._pace = Splitter(trainer, self._backward), Pace()
+        self._splitter, self.pace = Splitter(trainer, self._backward), Pace()
         self.rollouts = Rollouts(trainer, team) if is_online(trainer) else None
         self._savings: Savings | None = None
         self._max_tokens = math.inf
@@ -96,7 +96,7 @@ class SharedStep:
         for number in sorted({each.number for each in results}):
             record_metrics(trainer, [each.metrics for each in results if each.number == number])
         if self.rollouts is not None:
-            private.train_metrics(trainer)["step_time"].append(self._seconds)
+            private.pending_metrics(trainer)["step_time"].append(self._seconds)
 
     def close(self) -> None:
         """Restore the model."""
@@ -115,7 +115,7 @@ class SharedStep:
         share.samples = sum(len(part.indices) for part in parts)
         share.batch_size = sum(step[part.number].costs[index] for part in parts for index in part.indices)
         scale = sum(each.size for each in step) / max(1, share.samples)
-        with team.working(self._pace, share.batch_size, (self._trainer.args.seed,)):
+        with team.working(self.pace, share.batch_size, (self._trainer.args.seed,)):
             self._run_until_it_fits(step, parts, scale)
         if self._splitter.has_batch_norm:
             runtime.buffers.align()
@@ -150,7 +150,7 @@ class SharedStep:
         decision = (
             ([splitter.rule(each) for each in step], splitter.obstacle, splitter.is_stateful) if rank == 0 else None
         )
-        agreed, messages = self._agree(batches, (self._pace.seconds_per_unit, decision), warns=self.rollouts is None)
+        agreed, messages = self._agree(batches, (self.pace.seconds_per_unit, decision), warns=self.rollouts is None)
         rules, obstacle, is_stateful = messages[0][1]
         if is_stateful:
             team.notify_once(f"Warning: the first worker computes every step alone, because {obstacle}.")
