@@ -20,6 +20,7 @@ from trainingkit.recovery.store import Reader
 
 SCRIPT = Path(__file__).parents[1] / "support/trainer_script.py"
 TRAIN = ("train", SCRIPT.name, "--set", "run.folder=runs/job", "--set", "sync.codec=none")
+RELAY = 9
 TWO = ("--workers", "2")
 ACCUMULATE = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 4}
 BEST = {
@@ -265,10 +266,12 @@ class ScriptHosts(Hosts):
     def invite(self, name, settings):
         """Start host 0, which waits after its second step, and return the arguments that join it."""
         self.folder(0, hold=1, pace=0.05)
-        options = "--set", "membership.open_grace_s=4", "--invite", "--listen", "127.0.0.1:0"
+        self.launch(RELAY, "relay", "--listen", "127.0.0.1:0")
+        invitation = self.expect(RELAY, INVITATION)[1]
+        options = "--set", "membership.open_grace_s=4", "--invite", invitation
         self.launch(0, *TRAIN, *options, "--", name, json.dumps(settings))
         self.expect(0, "took step 2")
-        return "join", self.expect(0, INVITATION)[1], "--allow-code"
+        return "join", invitation, "--allow-code"
 
 
 @pytest.fixture
@@ -293,7 +296,7 @@ def hosts(tmp_path):
 def test_three_unequal_hosts_with_a_late_join_and_a_kill_of_the_first(hosts, tmp_path, name, settings):
     settings = settings | {"max_steps": 60}
     join = hosts.invite(name, settings)
-    for host, pace in ((1, 0.03), (2, 0.12)):
+    for host, pace in ((1, 0.03), (2, 0.08)):
         hosts.folder(host, pace=pace)
         hosts.launch(host, *join)
     for host in (1, 2):
@@ -312,6 +315,23 @@ def test_three_unequal_hosts_with_a_late_join_and_a_kill_of_the_first(hosts, tmp
         assert "different batches" not in hosts.commands[host].stdout()
     assert not (hosts.folder(0) / "result.pt").exists()
     assert sum("60" in path.read_text().split() for path in tmp_path.glob("h*/tracked")) == 1
+
+
+@slow
+def test_a_very_slow_host_gets_no_samples_but_the_result(hosts, tmp_path):
+    settings = {"max_steps": 120} | BEST
+    join = hosts.invite("mlm", settings)
+    hosts.folder(1, pace=1)
+    hosts.launch(1, *join)
+    hosts.expect(1, "The script is ready")
+    (hosts.folder(0) / "hold").unlink()
+    hosts.expect(1, "took step")
+    hosts.folder(0, pace=0.005)
+    hosts.finish(0, 0, 1)
+
+    assert "is a spare" in hosts.commands[0].stdout()
+    assert len({step for step, _ in passes(hosts.folder(1))[0]}) <= 3
+    assert_same_result(hosts.folder(1), run_plain(tmp_path / "plain", "mlm", settings))
 
 
 @slow
@@ -346,9 +366,9 @@ def test_a_stopped_run_resumes_to_the_plain_result(hosts, tmp_path, name, settin
     hosts.finish(75, 0)
     assert not (folder / "result.pt").exists()
 
-    assert "took step 2." not in train(folder, name, settings)
+    assert "took step 2." not in train(folder, name, settings, "--resume")
     assert_same_result(folder, run_plain(tmp_path / "plain", name, settings))
-    assert "took step" not in train(folder, name, settings)
+    assert "took step" not in train(folder, name, settings, "--resume")
     assert_same_result(folder, tmp_path / "plain")
     stored = Reader(published_paths(hosts.run(0).snapshots)[-1]).specs
     assert name != "sft" or all("lora_" in each for each in stored if each.startswith("model/"))

@@ -66,6 +66,8 @@ def attach(
     check_steps_without_closure(optimizer)
     callbacks = check_callbacks(callbacks)
     settings, notices = with_launcher_settings(load_kit_config(config))
+    if settings.script.model_dump(exclude_defaults=True):
+        notices.append("Note: the settings in [script] have no effect, because they apply only to a Trainer.")
     session = open_session(settings, optimizer=optimizer, joins=SETTINGS_VARIABLE in os.environ)
     try:
         missing = describe_missing_parameters(model, optimizer)

@@ -23,7 +23,7 @@ import torch
 from torch import nn
 
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.config.recipe import KitConfig
+from trainingkit.config.recipe import KitConfig, save_recipe
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.runfolder import RunFolder
@@ -112,6 +112,9 @@ class Kit:
         loop, state, changes, start = self._loop, self._state, self._changes, None
         if changes is not None and self.session.joins is not None:
             changes.join()
+            if self.session.disks.is_leader and not self.session.run.recipe.exists():
+                with self.session.run.written():
+                    save_recipe(self.session.run, state.config)
         else:
             start = loop.restore(changes.backlog if changes else None)
         runtime, session = loop.runtime, loop.session
@@ -433,6 +436,11 @@ class Kit:
             runtime = self._loop.build_runtime(handover, self._runtime.backlog)
             self.install(runtime)
             runtime.saving.begin(state.step, {}, None)
+
+    @property
+    def loop(self) -> Loop:
+        """The loop behind this facade. Internal, and not in the API reference."""
+        return self._loop
 
     def parts(self) -> tuple[Runtime, Loop]:
         """Return the current runtime and the loop. Internal, for benchmarks, and not in the API reference."""

@@ -9,7 +9,7 @@ splitting     slices micro-batches, and checks whether the loss allows that
 probing       makes two passes comparable
 rollouts      shares the generation of GRPO and RLOO
 evaluation    runs an evaluation on the fastest worker
-team          the workers' messages and speeds
+worker_group  the workers' messages and speeds
 state         the Trainer's counters and metrics
 outputs       decides who writes checkpoints, reports to trackers and pushes to the Hub
 savings*      speed up the model without changing its gradient

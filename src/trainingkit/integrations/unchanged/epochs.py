@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -19,13 +19,13 @@ from trainingkit.integrations.unchanged.evaluation import SharedEvaluation
 from trainingkit.integrations.unchanged.outputs import Outputs
 from trainingkit.integrations.unchanged.state import TrainerCounters, as_json
 from trainingkit.integrations.unchanged.step import PartResult, SharedStep
-from trainingkit.integrations.unchanged.team import Superseded, Team
+from trainingkit.integrations.unchanged.worker_group import StateReplaced, WorkerGroup
 from trainingkit.trainer.callbacks.base import Callback, StepMetrics
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.state.rng import preserved_random_state, random_state, set_random_state
 
 
-class _Ticks:
+class _EndlessLoader:
     """An endless loader for `Kit.batches`, between whose items workers join and leave."""
 
     any_world_size = True
@@ -45,15 +45,12 @@ class TrainerLoop(Callback):
 
     Args:
         call: The arguments with which the Trainer has asked for its first epoch.
-        balance: The setting `balance`.
     """
 
-    def __init__(
-        self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs, balance: str | Sequence[float]
-    ) -> None:
+    def __init__(self, trainer: Any, call: Mapping[str, Any], kit: Kit, outputs: Outputs) -> None:
         self._trainer, self._call, self._kit, self._outputs = trainer, call, kit, outputs
-        self._team = Team(kit, balance)
-        self._step = SharedStep(trainer, call["model"], self._team)
+        self._group = WorkerGroup(kit)
+        self._step = SharedStep(trainer, call["model"], self._group)
         self._counters = TrainerCounters(trainer)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
         self._reader = StepReader(trainer, call["train_dataloader"], call["steps_in_epoch"], position)
@@ -69,22 +66,22 @@ class TrainerLoop(Callback):
     def run(self) -> None:
         """Train until the Trainer would stop, or until the Kit does."""
         kit, trainer = self._kit, self._trainer
-        kit.parts()[1].events.add(self, kit.keep)
+        kit.loop.events.add(self, kit.keep)
         if getattr(trainer.args, "sync_ref_model", False) and trainer.ref_model is not None:
             kit.keep("reference", trainer.ref_model)
         with contextlib.closing(self._step):
             if self._is_outdated:
                 self._restore_progress()
                 if kit.rank == 0:
-                    self._outputs.trust_best(trainer)
-            for _ in () if self._has_ended else kit.batches(_Ticks()):
-                with contextlib.suppress(Superseded):
+                    self._outputs.accept_best_checkpoint(trainer)
+            for _ in () if self._has_ended else kit.batches(_EndlessLoader()):
+                with contextlib.suppress(StateReplaced):
                     self._advance()
                 if self._has_ended:
                     break
             if not (self._has_ended or kit.stopped):  # The snapshot was taken before its step's callbacks had run.
                 self._advance()
-        self._outputs.has_best(trainer)
+        self._outputs.locate_best_checkpoint(trainer)
         trainer.control.should_training_stop = True
 
     def state_dict(self) -> dict[str, Any]:
@@ -183,14 +180,14 @@ class TrainerLoop(Callback):
         ):
             self._step.run(self._batches)
         if self._is_outdated:
-            raise Superseded
+            raise StateReplaced
         if kit.step_number == self._trainer.state.global_step:
             self._counters.write(before)
             return False
         return True
 
     def _end_step(self) -> None:
-        trainer, reader, team = self._trainer, self._reader, self._team
+        trainer, reader, group = self._trainer, self._reader, self._group
         for batch in self._batches:
             private.count_inputs(trainer, batch.inputs)
         self._batches = []
@@ -201,11 +198,12 @@ class TrainerLoop(Callback):
         trainer.state.epoch = reader.position.epoch + reader.position.batches / reader.epoch_length
         self._fire("on_step_end")
         results, has_best = zip(
-            *self._agree((list(map(list, self._step.results)), self._outputs.has_best(trainer))), strict=True
+            *self._agree((list(map(list, self._step.results)), self._outputs.locate_best_checkpoint(trainer))),
+            strict=True,
         )
         self._step.record([PartResult(*each) for worker in results for each in worker])
         if trainer.args.load_best_model_at_end and any(has_best) and not all(has_best):
-            team.between_steps(partial(self._outputs.share_best, trainer, team))
+            group.between_steps(partial(self._outputs.share_best_checkpoint, trainer, group))
         self._log_save_evaluate()
         control = trainer.control
         control.should_training_stop |= trainer.state.global_step >= trainer.state.max_steps
@@ -225,37 +223,37 @@ class TrainerLoop(Callback):
 
     def _end_training(self) -> None:
         """Load the best model before the Trainer does, so that the final snapshot holds the result too."""
-        trainer, team = self._trainer, self._team
+        trainer, group = self._trainer, self._group
         wants_best = trainer.args.load_best_model_at_end and trainer.state.best_global_step
-        team.between_steps(
-            partial(self._outputs.share_best if wants_best else self._outputs.choose_writers, trainer, team)
+        group.between_steps(
+            partial(self._outputs.share_best_checkpoint if wants_best else self._outputs.choose_writers, trainer, group)
         )
         self._step.close()
-        if wants_best and self._outputs.has_best(trainer):
+        if wants_best and self._outputs.locate_best_checkpoint(trainer):
             private.load_best_model(trainer)
         elif wants_best:
             step = trainer.state.best_global_step
-            team.notify_once(f"Warning: no host has the best checkpoint (step {step}), so the last model is kept.")
-        self._has_ended = self._kit.parts()[0].saving.changed = True
+            group.notify_once(f"Warning: no host has the best checkpoint (step {step}), so the last model is kept.")
+        self._has_ended = self._kit.loop.runtime.saving.changed = True
 
     def _agree(self, message: Any = None) -> list[Any]:
         """Adopt the first worker's requests to log, evaluate, save and stop. Return every worker's `message`."""
         control = self._trainer.control
-        rows = self._team.between_steps(partial(self._team.gather, (as_json(vars(control)), message)))
+        rows = self._group.between_steps(partial(self._group.gather, (as_json(vars(control)), message)))
         vars(control).update(rows[0][0])
         with preserved_random_state():
-            self._outputs.follow_rank(self._trainer, self._team)
+            self._outputs.follow_rank(self._trainer, self._group)
         return [each for _, each in rows]
 
     def _log_save_evaluate(self) -> None:
-        trainer, control, team = self._trainer, self._trainer.control, self._team
+        trainer, control, group = self._trainer, self._trainer.control, self._group
         if not (control.should_log or control.should_evaluate or control.should_save):
             return
         sends_random = control.should_evaluate and self._kit.rank == 0
-        with self._kit.parts()[1].state.clock.excluded():
+        with self._kit.loop.state.clock.excluded():
             if control.should_evaluate or control.should_save:
-                team.between_steps(partial(self._outputs.choose_writers, trainer, team))
-            with private.replaced(trainer, "evaluation_loop", SharedEvaluation(trainer, team, self._step.pace)):
+                group.between_steps(partial(self._outputs.choose_writers, trainer, group))
+            with private.replaced(trainer, "evaluation_loop", SharedEvaluation(trainer, group, self._step.pace)):
                 private.log_save_evaluate(trainer, self._call, self._reader.position.epoch, self._norm, self._lr)
             first = self._agree(random_state() if sends_random else None)[0]
         if first:  # A callback that samples text draws other amounts of random numbers on other hardware.

@@ -15,7 +15,7 @@ import torch
 
 from trainingkit.cluster.disks import find_disks
 from trainingkit.compat import trainer as private
-from trainingkit.integrations.unchanged.team import Team
+from trainingkit.integrations.unchanged.worker_group import WorkerGroup
 
 WEIGHT_FILES = ("model*", "adapter_*", "pytorch_model*", "config.json")
 
@@ -81,11 +81,11 @@ class Outputs:
             with contextlib.suppress(OSError):  # Some network file systems cannot lock a folder.
                 fcntl.flock(folder, fcntl.LOCK_EX)
 
-    def follow_rank(self, trainer: Any, team: Team) -> None:
+    def follow_rank(self, trainer: Any, group: WorkerGroup) -> None:
         """Start or stop reporting if this worker has become, or no longer is, the first one."""
-        if self._reports == (team.kit.rank == 0):
+        if self._reports == (group.kit.rank == 0):
             return
-        self._reports, handler = team.kit.rank == 0, trainer.callback_handler
+        self._reports, handler = group.kit.rank == 0, trainer.callback_handler
         if not self._reports:
             handler.callbacks = [each for each in handler.callbacks if each not in self._trackers]
             return
@@ -97,46 +97,46 @@ class Outputs:
                 trainer.init_hf_repo()
         except Exception as error:  # This host may lack the credentials, which must not end the run.
             trainer.args.push_to_hub = False
-            team.notify_once(f"Warning: this host cannot take over the trackers or the push to the Hub: {error}")
+            group.notify_once(f"Warning: this host cannot take over the trackers or the push to the Hub: {error}")
 
-    def choose_writers(self, trainer: Any, team: Team) -> None:
+    def choose_writers(self, trainer: Any, group: WorkerGroup) -> None:
         """Let the first of the workers that see the same `output_dir` write to it. All workers call it."""
-        folder, place = Path(trainer.args.output_dir), team.kit.session.place
+        folder, place = Path(trainer.args.output_dir), group.kit.session.place
         folder.mkdir(parents=True, exist_ok=True)
-        disks = find_disks(folder, place.rank, lambda _key, value: team.gather(value))
+        disks = find_disks(folder, place.rank, lambda _key, value: group.gather(value))
         self._writes = disks.is_leader
         self._shares_folder = len(disks.local_ranks) > place.local_world_size and not place.local_rank
 
-    def trust_best(self, trainer: Any) -> None:
+    def accept_best_checkpoint(self, trainer: Any) -> None:
         """Accept the best checkpoint in `output_dir` as this run's, because this worker resumes its own work."""
         self._saved_steps.add(trainer.state.best_global_step)
 
-    def has_best(self, trainer: Any) -> bool:
+    def locate_best_checkpoint(self, trainer: Any) -> bool:
         """Return whether this worker has the best checkpoint, and point the Trainer to it."""
         state = trainer.state
         if state.best_global_step in self._saved_steps and _best_folder(trainer).is_dir():
             state.best_model_checkpoint = str(_best_folder(trainer))
         return state.best_model_checkpoint is not None
 
-    def share_best(self, trainer: Any, team: Team) -> None:
+    def share_best_checkpoint(self, trainer: Any, group: WorkerGroup) -> None:
         """Copy the best checkpoint's weights to the hosts that joined after it was saved. All workers call it."""
-        self.choose_writers(trainer, team)
-        has_best, writes = zip(*team.gather((self.has_best(trainer), self._writes)), strict=True)
+        self.choose_writers(trainer, group)
+        has_best, writes = zip(*group.gather((self.locate_best_checkpoint(trainer), self._writes)), strict=True)
         if not any(has_best):
             return
         source, files = has_best.index(True), {}
         receivers = [rank for rank, is_writer in enumerate(writes) if is_writer and not has_best[rank]]
-        if receivers and team.kit.rank == source:
+        if receivers and group.kit.rank == source:
             paths = [
                 path for pattern in WEIGHT_FILES for path in Path(trainer.state.best_model_checkpoint).glob(pattern)
             ]
             files = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in paths if path.is_file()}
-        files = team.send(files, source, receivers)
-        for name, content in files.items() if team.kit.rank in receivers else ():
+        files = group.send(files, source, receivers)
+        for name, content in files.items() if group.kit.rank in receivers else ():
             _best_folder(trainer).mkdir(exist_ok=True)
             content.numpy().tofile(_best_folder(trainer) / Path(name).name)
-        team.gather(None)  # No worker reads the files before they are complete.
-        self.trust_best(trainer)
+        group.gather(None)  # No worker reads the files before they are complete.
+        self.accept_best_checkpoint(trainer)
 
 
 def _best_folder(trainer: Any) -> Path:

@@ -15,7 +15,7 @@ import torch
 
 from trainingkit.compat import trainer as private
 from trainingkit.integrations.unchanged.batches import MicroBatch, summarize
-from trainingkit.integrations.unchanged.team import Pace, Team
+from trainingkit.integrations.unchanged.worker_group import Pace, WorkerGroup
 
 
 def is_online(trainer: Any) -> bool:
@@ -26,8 +26,8 @@ def is_online(trainer: Any) -> bool:
 class Rollouts:
     """Turns a step's prompts into micro-batches of scored completions."""
 
-    def __init__(self, trainer: Any, team: Team) -> None:
-        self._trainer, self._team, self._pace = trainer, team, Pace()
+    def __init__(self, trainer: Any, group: WorkerGroup) -> None:
+        self._trainer, self._group, self._pace = trainer, group, Pace()
         self._buffer = self._next_buffer = getattr(trainer, private.ROLLOUTS)
 
     def prepare(self, prompts: Sequence[MicroBatch]) -> list[MicroBatch]:
@@ -37,7 +37,7 @@ class Rollouts:
         trainer.model.train()
         with contextlib.ExitStack() as undo:
             for name, shared in (
-                () if self._team.is_alone else ((private.GENERATE, self._generate), (private.SCORE, self._score))
+                () if self._group.is_alone else ((private.GENERATE, self._generate), (private.SCORE, self._score))
             ):
                 undo.enter_context(private.replaced(trainer, name, partial(shared, getattr(trainer, name))))
             for batch in prompts:
@@ -52,27 +52,27 @@ class Rollouts:
 
     def _unused_rollouts(self) -> Any:
         """Return the completions of a round that spans several steps, which a new worker receives from a member."""
-        trainer, team = self._trainer, self._team
+        trainer, group = self._trainer, self._group
         round_length = trainer.args.steps_per_generation * trainer.num_iterations
-        if team.is_alone or trainer.args.gradient_accumulation_steps % round_length == 0:
+        if group.is_alone or trainer.args.gradient_accumulation_steps % round_length == 0:
             return self._buffer
-        is_missing, summaries = zip(*team.gather((self._buffer is None, summarize(self._buffer))), strict=True)
-        return None if all(is_missing) else team.unify(self._buffer, summaries, is_missing.index(False))[0]
+        is_missing, summaries = zip(*group.gather((self._buffer is None, summarize(self._buffer))), strict=True)
+        return None if all(is_missing) else group.unify(self._buffer, summaries, is_missing.index(False))[0]
 
     def _generate(self, generate: Callable[..., Any], prompts: list[Any], images: Any, fields: Any, *rest: Any) -> Any:
         """Generate this worker's share, and return all completions. Groups stay whole if each worker can have one."""
-        trainer, team = self._trainer, self._team
-        size = trainer.num_generations if len(prompts) >= trainer.num_generations * team.kit.world_size else 1
+        trainer, group = self._trainer, self._group
+        size = trainer.num_generations if len(prompts) >= trainer.num_generations * group.kit.world_size else 1
         if images or fields:
-            team.notify_once("Prompts with images are not divided, so one worker generates all completions.")
+            group.notify_once("Prompts with images are not divided, so one worker generates all completions.")
             size = len(prompts)
-        dealt = team.deal([size] * (len(prompts) // size), team.gather(self._pace.seconds_per_unit))
+        dealt = group.deal([size] * (len(prompts) // size), group.gather(self._pace.seconds_per_unit))
         shares = [[unit * size + offset for unit in units for offset in range(size)] for units in dealt]
-        own = [prompts[index] for index in shares[team.kit.rank]]
-        with team.working(self._pace, len(own), (trainer.args.seed, getattr(trainer, private.MICRO_STEP))):
+        own = [prompts[index] for index in shares[group.kit.rank]]
+        with group.working(self._pace, len(own), (trainer.args.seed, getattr(trainer, private.MICRO_STEP))):
             result = generate(own, images, fields, *rest) if own else []
         # GRPO returns the tokens together with values that only vLLM fills in. RLOO returns the tokens alone.
-        results = team.gather(list(result) if isinstance(result, tuple) else [result])
+        results = group.gather(list(result) if isinstance(result, tuple) else [result])
         completions = {}
         for share, (tokens, *_) in zip(shares, results, strict=True):
             completions.update(zip(share, tokens, strict=True))
@@ -82,4 +82,4 @@ class Rollouts:
     def _score(self, score: Callable[..., torch.Tensor], *arguments: Any, **keywords: Any) -> torch.Tensor:
         """Return the first worker's rewards, because a reward function need not be deterministic."""
         rewards = score(*arguments, **keywords)
-        return rewards.new_tensor(self._team.gather(rewards.tolist() if self._team.kit.rank == 0 else [])[0])
+        return rewards.new_tensor(self._group.gather(rewards.tolist() if self._group.kit.rank == 0 else [])[0])

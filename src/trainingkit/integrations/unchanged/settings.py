@@ -93,6 +93,7 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
     own: toml.Table = {
         "balance": AUTO_BALANCE,
         "run": {"steps": trainer.state.max_steps, "device": args.device.type},
+        "batch": {"global": args.train_batch_size * args.gradient_accumulation_steps},
         "step": {"clip_norm": max(0.0, args.max_grad_norm or 0.0)},
         "sync": {"max_every": 1, "timeout_s": args.ddp_timeout},
         "snapshot": {"every": "5min"},
@@ -127,7 +128,6 @@ def open_kit(trainer: Any, config: KitConfig) -> Kit:
     from trainingkit.report.page import print_run_and_report
 
     optimizer, step = _unwrap_optimizer(trainer.optimizer), trainer.state.global_step
-    config = config.model_copy(update={"balance": NO_BALANCE})  # `Team` deals the samples.
     inputs: dict[str, object] = {"train_dataset": describe_dataset(trainer.train_dataset)}
     inputs |= {name: str(getattr(trainer.args, name, None)) for name in COMPARED_ARGUMENTS}
     inputs["max_steps"] = trainer.state.max_steps

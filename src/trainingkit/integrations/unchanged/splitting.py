@@ -113,7 +113,7 @@ class Samples:
         useful = [each for each in range(self.size) if labels[each] and (advantages is None or advantages[each].any())]
         return sorted(useful, key=self.costs.__getitem__)
 
-    def variety(self) -> set[tuple[str, int]]:
+    def varying_values(self) -> set[tuple[str, int]]:
         """Return the classes and other per-sample values that vary here, since a loss may weight samples by them."""
         features = set()
         for name, values in self._tensors.items():
@@ -147,7 +147,7 @@ class Splitter:
         self.has_batch_norm = any("BatchNorm" in type(each).__name__ and hasattr(each, "momentum") for each in modules)
         self.obstacle, self.is_stateful = self._known_obstacle(), False
         self._rules: list[str] = []
-        self._variety: set[tuple[str, int]] = set()
+        self._varying_values: set[tuple[str, int]] = set()
         self._checked_step = 0
         self._max_samples: int | None = None
 
@@ -172,12 +172,12 @@ class Splitter:
             self._guarded(self._check_state, samples)
         if self.obstacle or samples.size == 1:
             return WHOLE
-        variety = samples.variety() if self._is_custom else set()
-        is_due = self._is_custom and (step >= 2 * self._checked_step or not variety <= self._variety)
+        varying_values = samples.varying_values() if self._is_custom else set()
+        is_due = self._is_custom and (step >= 2 * self._checked_step or not varying_values <= self._varying_values)
         if is_due or not self._rules_agree(samples):
             if not self._guarded(self._check_rules, samples):
                 return WHOLE
-            self._checked_step, self._variety = step, self._variety | variety
+            self._checked_step, self._varying_values = step, self._varying_values | varying_values
         return self._rules[0] if self._rules_agree(samples) else WHOLE
 
     def probe(self, samples: Samples, max_samples: int) -> Tensor:

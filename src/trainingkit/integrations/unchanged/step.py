@@ -26,7 +26,7 @@ from trainingkit.integrations.unchanged.savings import Savings
 from trainingkit.integrations.unchanged.settings import refusal
 from trainingkit.integrations.unchanged.splitting import WHOLE, Samples, Splitter
 from trainingkit.integrations.unchanged.state import diverted_metrics, record_metrics
-from trainingkit.integrations.unchanged.team import Pace, Team
+from trainingkit.integrations.unchanged.worker_group import Pace, WorkerGroup
 from trainingkit.trainer.balance.balancer import free_memory
 
 BATCHES_DIFFER = (
@@ -70,12 +70,13 @@ class SharedStep:
         results: This worker's parts of the latest step.
     """
 
-    def __init__(self, trainer: Any, model: torch.nn.Module, team: Team) -> None:
-        self._trainer, self._model, self._team, self._kit = trainer, model, team, team.kit
+    def __init__(self, trainer: Any, model: torch.nn.Module, group: WorkerGroup) -> None:
+        self._trainer, self._model, self._group, self._kit = trainer, model, group, group.kit
         self._splitter, self.pace = Splitter(trainer, self._backward), Pace()
-        self.rollouts = Rollouts(trainer, team) if is_online(trainer) else None
+        self.rollouts = Rollouts(trainer, group) if is_online(trainer) else None
         self._savings: Savings | None = None
         self._max_tokens = math.inf
+        self._reached: set[torch.nn.Parameter] = set()
         self._seconds = 0.0
         self.results: list[PartResult] = []
 
@@ -105,7 +106,7 @@ class SharedStep:
 
     def _compute(self, batches: list[MicroBatch], share: _Share) -> Tensor:
         """Leave the gradient of this worker's share in the model, and return its loss."""
-        team, (runtime, loop), waited_s = self._team, self._kit.parts(), self._team.waited_s
+        group, (runtime, loop), waited_s = self._group, self._kit.parts(), self._group.waited_s
         if self.rollouts is not None:
             batches = self.rollouts.prepare(self._agree(batches, None)[0])
         step = [Samples(self._trainer, each) for each in batches]
@@ -115,11 +116,15 @@ class SharedStep:
         share.samples = sum(len(part.indices) for part in parts)
         share.batch_size = sum(step[part.number].costs[index] for part in parts for index in part.indices)
         scale = sum(each.size for each in step) / max(1, share.samples)
-        with team.working(self.pace, share.batch_size, (self._trainer.args.seed,)):
+        with group.working(self.pace, share.batch_size, (self._trainer.args.seed,)):
             self._run_until_it_fits(step, parts, scale)
+        for parameter in () if group.is_alone else self._reached:
+            if parameter.grad is None:  # DDP expects a gradient even if only a check has reached the parameter.
+                parameter.grad = torch.zeros_like(parameter)
+        self._reached.clear()
         if self._splitter.has_batch_norm:
             runtime.buffers.align()
-        loop.state.clock.move("forward", "stall", team.waited_s - waited_s)
+        loop.state.clock.move("forward", "stall", group.waited_s - waited_s)
         loss = scale * sum(each.loss for each in self.results)
         return torch.tensor(loss, device=self._kit.device, requires_grad=True)
 
@@ -128,24 +133,24 @@ class SharedStep:
         self._savings.verify(partial(self._splitter.probe, samples))
         self._model.zero_grad()
         for line in self._savings.describe():
-            self._team.notify_once(line)
+            self._group.notify_once(line)
 
     def _agree(self, batches: list[MicroBatch], message: Any, *, warns: bool = True) -> tuple[list[MicroBatch], Any]:
         """Return the first worker's micro-batches, and every worker's `message`."""
-        if self._team.is_alone:
+        if self._group.is_alone:
             return batches, [message]
         own = [[dict(inputs) if isinstance(inputs, Mapping) else inputs, *rest] for inputs, *rest in batches]
-        summaries, messages = zip(*self._team.gather((summarize(own), message)), strict=True)
-        agreed, differed = self._team.unify(own, summaries)
+        summaries, messages = zip(*self._group.gather((summarize(own), message)), strict=True)
+        agreed, differed = self._group.unify(own, summaries)
         if differed and warns:
-            self._team.notify_once(BATCHES_DIFFER)
+            self._group.notify_once(BATCHES_DIFFER)
         return batches if agreed is own else [MicroBatch(*each) for each in agreed], messages
 
     def _deal(self, batches: list[MicroBatch], step: list[Samples]) -> tuple[list[Samples], list[Part]]:
         """Return the agreed micro-batches and this worker's parts. The first worker decides what may be split."""
-        team, splitter, rank = self._team, self._splitter, self._kit.rank
+        group, splitter, rank = self._group, self._splitter, self._kit.rank
         everything = [Part(number, range(each.size), WHOLE) for number, each in enumerate(step)]
-        if team.is_alone:
+        if group.is_alone:
             return step, everything
         decision = (
             ([splitter.rule(each) for each in step], splitter.obstacle, splitter.is_stateful) if rank == 0 else None
@@ -153,17 +158,17 @@ class SharedStep:
         agreed, messages = self._agree(batches, (self.pace.seconds_per_unit, decision), warns=self.rollouts is None)
         rules, obstacle, is_stateful = messages[0][1]
         if is_stateful:
-            team.notify_once(f"Warning: the first worker computes every step alone, because {obstacle}.")
+            group.notify_once(f"Warning: the first worker computes every step alone, because {obstacle}.")
             return step, everything if rank == 0 else []
         if agreed is not batches:
             step = [Samples(self._trainer, each) for each in agreed]
         if (
             step[0].size == 1 < self._trainer.args.train_batch_size
-            and self._kit.step_number == self._kit.parts()[1].state.start_step
+            and self._kit.step_number == self._kit.loop.state.start_step
         ):
             obstacle = obstacle or "they do not have one row per sample"
         if obstacle:
-            team.notify_once(
+            group.notify_once(
                 f"Micro-batches stay whole, because {obstacle}. Only as many workers can compute as there are "
                 f"gradient_accumulation_steps ({self._trainer.args.gradient_accumulation_steps})."
             )
@@ -174,7 +179,7 @@ class SharedStep:
         ]
         costs = [sum(step[number].costs[index] for index in indices) for number, indices in units]
         own: dict[int, list[int]] = {}
-        for unit in team.deal(costs, [pace for pace, _ in messages])[rank]:
+        for unit in group.deal(costs, [pace for pace, _ in messages])[rank]:
             own.setdefault(units[unit][0], []).extend(units[unit][1])
         if splitter.has_batch_norm and rank == 0:  # Its running statistics must see every micro-batch, in order.
             own = {number: own.get(number, []) for number in range(len(step))}
@@ -194,7 +199,7 @@ class SharedStep:
                     raise
                 failure = str(error).partition("\n")[0] or type(error).__name__
             self._model.zero_grad()
-            self._kit.parts()[0].buffers.restore()
+            self._kit.loop.runtime.buffers.restore()
             if failure:  # This comes after the handler, whose traceback holds the activations.
                 piece = pieces[min(len(self.results), len(pieces) - 1)]
                 self._reduce_memory(step[piece.number], piece, failure)
@@ -210,7 +215,7 @@ class SharedStep:
         free_memory(self._kit.device)
         if self._savings is not None and self._savings.reduce_memory():
             for line in self._savings.describe():
-                self._team.notify_once(line)
+                self._group.notify_once(line)
             return
         size = len(part.indices)
         if not self._kit.config.script.split_on_oom:
@@ -221,7 +226,7 @@ class SharedStep:
             reason = self._splitter.obstacle or "the loss could not be checked"
         else:
             self._max_tokens = math.ceil(size / 2) * samples.width
-            self._team.notify_once(
+            self._group.notify_once(
                 f"A pass over {size} samples ran out of memory. Trying {math.ceil(size / 2)} at a time."
             )
             return
@@ -264,6 +269,7 @@ class SharedStep:
         trainer = self._trainer
         trainer.current_gradient_accumulation_steps = batch.accumulation
         with contextlib.ExitStack() as undo:
+            undo.callback(lambda: self._reached.update(p for p in self._model.parameters() if p.grad is not None))
             undo.enter_context(register_optimizer_step_pre_hook(_refuse_update))
             if self.rollouts is not None:
                 undo.enter_context(private.replaced(trainer, private.PREPARE_INPUTS, lambda inputs: inputs))

@@ -18,7 +18,7 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from trainingkit.cluster.membership.membership import Elastic
+from trainingkit.cluster.membership.membership import ELASTIC_VARIABLE, Elastic
 from trainingkit.cluster.rank import find_place
 from trainingkit.compat.trainer import RUN_EPOCH, replaced
 from trainingkit.config.script_settings import BEFORE_ATTACH, launcher_settings
@@ -30,7 +30,7 @@ from trainingkit.launch import script_worker
 from trainingkit.trainer.session.session import OWN_GPU_VARIABLE
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
-RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
+RANK_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", ELASTIC_VARIABLE)
 COPIED_RESULT_VARIABLE = "TRAININGKIT_COPIED_RESULT"
 _USES_ATTACH = re.compile(rb"^[^#\n]*(\b(tk|trainingkit)\.attach\(|from trainingkit\S* import .*\battach\b)", re.M)
 
@@ -59,7 +59,7 @@ class Worker:
         place, elastic = find_place(), Elastic.from_environment()
         self.has_trained = False
         self._undo, self._calls, self._local_rank = undo, 0, place.local_rank
-        self._has_hosts = elastic is not None or place.world_size > place.local_world_size
+        self._has_hosts = elastic.max_hosts != 1 if elastic else place.world_size > place.local_world_size
         self._is_shared = self._has_hosts or place.world_size > 1
         is_first = place.rank == 0 and not (elastic and elastic.join) and COPIED_RESULT_VARIABLE not in os.environ
         self._outputs = Outputs(undo, reports=is_first)
@@ -124,10 +124,11 @@ class Worker:
                 os.environ.pop(name, None)
         with kit:
             if self._calls > 1:
-                kit.parts()[1].stop.install(kit.folder.parent / kit.session.run.stop.name)
+                kit.loop.stop.install(kit.folder.parent / kit.session.run.stop.name)
                 if self._is_shared:
                     kit.event("script", "Only the first call of train() uses all workers. This one runs on the first.")
-            TrainerLoop(trainer, call, kit, self._outputs, config.balance).run()
+            TrainerLoop(trainer, call, kit, self._outputs).run()
+        self._local_rank = kit.session.place.local_rank  # The first worker may have died.
         if kit.stopped:
             trainer.save_model = trainer.push_to_hub = lambda *_, **__: None  # in case a `finally` clause calls them
             raise SystemExit(kit.exit_code)

@@ -54,7 +54,7 @@ def make_balance(
     Raises:
         ConfigError: If manual shares do not match the number of ranks. A resumed run uses equal shares instead.
     """
-    setting: str | Sequence[float] = config.balance
+    setting: str | Sequence[float] = NO_BALANCE if session.has_trainer else config.balance
     ranks = session.world_size
     can_measure = is_adaptive_split(setting) and session.mesh is None and not session.data_per_host
     if config.membership.drop_slow and not can_measure:

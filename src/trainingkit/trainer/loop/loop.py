@@ -196,7 +196,8 @@ class Loop:
         metrics = self._collect_step_metrics(attempt, result)
         if self.session.membership is not None:
             busy_s = metrics.seconds - metrics.phases.get("stall", 0.0) - metrics.phases.get("wire", 0.0)
-            self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, state.balance.is_idle))
+            is_idle = state.balance.is_idle or (self.session.has_trainer and not result.tokens)
+            self.timed_steps.append(TimedStep(metrics.seconds, busy_s, result.tokens, is_idle))
         runtime.engine.unreported = None
         if runtime.backlog is not None and not result.is_hidden:  # a hidden step is added when it is applied
             runtime.backlog.add(state.step, result)
@@ -346,7 +347,8 @@ class Loop:
         if stopped:
             saved = "the run rolls back" if rolls_back else "the state is saved"
             text = f"Stopped by {stopped} after step {state.step}; {saved}."
-            text += f" To resume, {describe_how_to_resume(session.run)}." if in_script else ""
+            if in_script and not session.run.script.is_file():  # Otherwise the launcher names the command.
+                text += f" To resume, {describe_how_to_resume(session.run)}."
             events.event(state.step, "preempted", text, show=in_script)
             if session.disks.is_leader and not state.restarting:
                 session.run.stop.unlink(missing_ok=True)

@@ -13,7 +13,6 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.data.script_loaders import count_batches, describe_divided_data
-from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.torch_loader import GlobalBatchSampler, with_global_batches
 from trainingkit.trainer.evaluate import evaluate
 from trainingkit.trainer.loop.loop import Loop
@@ -69,7 +68,7 @@ def _compare_data(loop: Loop, loader: Iterable[Any]) -> None:
 def _apply_global_batch(loop: Loop, loader: Iterable[Any]) -> tuple[Iterable[Any], GlobalBatchSampler | None]:
     """Make a script's DataLoader follow `batch.global`, if that is set. Also return the sampler of its shares."""
     config = loop.state.config
-    if config.batch.global_size is None or isinstance(config, Recipe) or isinstance(loop.state.balance, Dealer):
+    if config.batch.global_size is None or isinstance(config, Recipe) or loop.session.has_trainer:
         return loader, None
     if config.step.accumulate > 1:
         raise ConfigError(

@@ -26,7 +26,7 @@ IDLE_DECAY = 0.98
 """An idle worker is assumed to get faster by this factor per step, so that it is eventually measured again."""
 
 
-class Superseded(BaseException):
+class StateReplaced(BaseException):
     """Signals that the others have trained on without this worker, which has received their newer state."""
 
 
@@ -49,18 +49,15 @@ class Pace:
             self._seconds *= IDLE_DECAY
 
 
-class Team:
+class WorkerGroup:
     """Collectives among the current workers. Call them inside `Kit.step` or `between_steps`, which survive failures.
-
-    Args:
-        balance: The setting `balance`.
 
     Attributes:
         waited_s: The time spent in `gather` so far.
     """
 
-    def __init__(self, kit: Kit, balance: str | Sequence[float]) -> None:
-        self.kit, self._balance = kit, balance
+    def __init__(self, kit: Kit) -> None:
+        self.kit, self._balance = kit, kit.config.balance
         self.waited_s = 0.0
         self._notices: set[str] = set()
 
@@ -78,17 +75,17 @@ class Team:
     def between_steps(self, operation: Callable[[], T]) -> T:
         """Run collectives, and repeat them if a worker is lost. The result must be equal on all workers."""
 
-        def supersede() -> T:
-            raise Superseded
+        def abandon_step() -> T:
+            raise StateReplaced
 
         with preserved_random_state():
-            return self.kit.run_collective(operation, otherwise=supersede)
+            return self.kit.run_collective(operation, otherwise=abandon_step)
 
     @cpu_default_device()
     def gather(self, value: T) -> list[T]:
         """Return each worker's JSON value."""
         began = time.perf_counter()
-        values = self.kit.parts()[1].collectives.gather(value, doing="sharing a step")
+        values = self.kit.loop.collectives.gather(value, doing="sharing a step")
         self.waited_s += time.perf_counter() - began
         return values
 
