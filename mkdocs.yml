@@ -28,7 +28,7 @@ plugins:
             show_root_full_path: false
             show_source: false
             members_order: source
-            filters: ["!^_", "!^(parts|install)$"]  # Two members of Kit are internal.
+            filters: ["!^_", "!^(parts|install|loop|run_collective)$"]  # These members of Kit are internal.
             docstring_options: {warn_unknown_params: false, warn_missing_types: false}
 nav:
   - Home: README.md

@@ -179,7 +179,7 @@ class Standby:
 
     def _pace(self) -> Pace | None:
         config, ranks, policy = self._loop.state.config, self._loop.session.world_size, self._loop.runtime.sync.policy
-        samples = config.samples_per_step(ranks) if isinstance(config, Recipe) else ranks
+        samples = config.samples_per_step(ranks) if isinstance(config, Recipe) else self._max_workers or ranks
         extra_steps = policy.extra_steps if isinstance(policy, AutoPolicy) else 0.0
         return Pace.measure([each.seconds for each in self._timed_steps()], samples / (1.0 + extra_steps))
 
