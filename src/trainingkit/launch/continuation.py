@@ -29,7 +29,7 @@ from trainingkit.core.runfolder import RunFolder, new_run_path
 from trainingkit.core.units import format_names
 from trainingkit.data.files import digest_files
 from trainingkit.launch.checks import folder_taken, has_snapshots
-from trainingkit.launch.host_record import HostOptions, HostRecord, is_model_parallel
+from trainingkit.launch.host_record import HostOptions, HostRecord, ScriptRecord, is_model_parallel
 from trainingkit.launch.invitations import InviteOptions, read_saved, saved_path
 from trainingkit.launch.offer import Offer, local_run_folder, shared_table
 from trainingkit.launch.shared_data import input_files
@@ -154,6 +154,11 @@ def _is_finished(run: RunFolder) -> bool:
     return any(each.status == "done" for each in outcome.read(run).values())
 
 
+def _is_launched(run: RunFolder) -> bool:
+    """Return whether the run belongs to `launch`, which has no `--new`."""
+    return (script := ScriptRecord.read(run)) is not None and script.is_launched
+
+
 def _require_idle(run: RunFolder, how_to_start_another: str) -> None:
     """Raise an error if a job still holds the folder after the time that a killed one needs to exit."""
     try:
@@ -163,6 +168,8 @@ def _require_idle(run: RunFolder, how_to_start_another: str) -> None:
         if not isinstance(error.__cause__, BlockingIOError):
             raise
         folder = shlex.quote(short_path(run.root))
+        if _is_launched(run):
+            how_to_start_another = "use another working folder"
         raise RunFolderError(
             f"The same command is already running in {folder}.",
             next_step=f"See its progress with `trainingkit status {folder}`. To run both, {how_to_start_another}.",
@@ -171,6 +178,8 @@ def _require_idle(run: RunFolder, how_to_start_another: str) -> None:
 
 def _announce(run: RunFolder, further_advice: str) -> None:
     advice = f"To start afresh instead, add --new{further_advice}."
+    if _is_launched(run):
+        advice = "To start afresh instead, remove that folder."
     print_line(printable(f"Continuing the unfinished run {short_path(run.root)}. {advice}"))
 
 

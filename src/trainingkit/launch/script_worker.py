@@ -66,7 +66,9 @@ def main(script: str, *arguments: str, around: contextlib.AbstractContextManager
         raise SystemExit(code) from None
     except BaseException as error:
         result = replace(outcome.failed(place.rank, 0, error), traceback="")
-        if folder is None or isinstance(error, KeyboardInterrupt):
+        if folder is not None and isinstance(error, KeyboardInterrupt):
+            folder = elastic = None  # without an outcome, the launcher reports the signal instead of a failure
+        if folder is None:
             raise
         if not isinstance(error, TrainingKitError):  # the launcher prints those
             _print_traceback(error, path)

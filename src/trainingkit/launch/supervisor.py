@@ -228,9 +228,10 @@ class Supervisor:
         attempt = judge_launch(results.outcomes, 0, results.crashed, pool.signal.name if pool.signal else None)
         if self._access is None:
             return attempt, results.crashed
-        self._group.abort()  # only hosts whose workers have not met yet act on this
-        if job.exclusion and not self._is_open:  # an open run first tells the other hosts that this one has left
-            self._access.keep_forwarding()
+        if not self._is_open:  # an open run launches this group again, and informs the other hosts itself
+            self._group.abort()  # only hosts whose workers have not met yet act on this
+            if job.exclusion:
+                self._access.keep_forwarding()
         if job.departure and not (self._is_open and job.rejoin_reason):
             command = self._access.rejoin_command(job.other_ip)
             message = f"{job.departure} Later steps are saved only on the other hosts."

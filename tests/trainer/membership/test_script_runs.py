@@ -179,6 +179,13 @@ def test_joiner_without_the_state_never_trains_alone(open_run):
 
 
 @pytest.mark.slow
+def test_ctrl_c_before_the_script_trains_is_not_a_failure(open_run):
+    hold_joiner(open_run, *invite(open_run))
+    open_run.hosts.commands[1].interrupt()
+    open_run.hosts.finish(75, 1)
+
+
+@pytest.mark.slow
 def test_launch_with_only_an_invitation_is_an_open_run(open_run):
     put(open_run, 0, 1)
     open_run.start(0, "launch", "--invite", *open_run.route, "loop.py")
