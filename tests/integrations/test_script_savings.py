@@ -189,8 +189,9 @@ def test_a_loss_that_reads_padding_keeps_it_even_if_the_first_batch_has_none(len
 @pytest.mark.parametrize("scale", [1, 0])
 def test_a_wrong_fusion_is_dropped_despite_zero_adapters_or_a_zero_loss(scale):
     model = get_peft_model(tiny_model("llama"), LoraConfig(lora_alpha=64, **LORA))
+    layer = model.get_base_model().model.layers[0].mlp.down_proj
 
-    class Linear(type(layer := model.get_base_model().model.layers[0].mlp.down_proj)):
+    class Linear(type(layer)):
         def forward(self, x):
             output = super().forward(x)
             return output + 1e4 * (output - self.base_layer(x)).square()  # flat where B is zero

@@ -62,7 +62,7 @@ class PaddingRemover:
         computed_tokens: The number of tokens that the stacks have computed in a form other than `PADDED`.
     """
 
-    def __init__(self, model: Any, caller: nn.Module | None = None) -> None:
+    def __init__(self, model: Any, caller: Any = None) -> None:
         caller = caller or model
         self.form = Form.PADDED
         self.varlen = VarlenSupport()

@@ -7,13 +7,18 @@ rewritten after each launch, and a later command runs only the launches that it 
 The chat case whole-job times a LoRA fine-tune with the defaults from launch to exit, in three alternating rounds: TRL's
 fastest settings, one host, and two invited hosts at 10 Mbit/s, with and without int8. It takes about an hour.
 
+The script cases time an unchanged TRL script under `trainingkit train`. script-sft and script-dpo compare one host with
+`python SCRIPT`, at TRL's default and fastest settings. script-dpo-hosts and script-grpo-hosts compare the steps of two
+hosts at 10 Mbit/s with those of one. Together they take about 25 minutes.
+
 The cases scratch, full and lora measure the time from launch to a target loss, with hand-picked codecs. They take about
 an hour, and cache their measurements.
 
-Both kinds download models, and need an idle machine and the right to create network namespaces.
+All kinds download models, and need an idle machine and the right to create network namespaces.
 
 Examples:
   trainingkit bench headline --cases whole-job --json job.json
+  trainingkit bench headline --cases script-sft,script-dpo --data chats.jsonl --json scripts.json
   trainingkit bench headline --cases chat-lora,chat-full,chat-lora-4 --json chats.json
   trainingkit bench headline --cases chat-lora --data chats.jsonl --links 2.5mbit --json chats.json
   trainingkit bench headline --cases chat-lora --contenders trainingkit --again --json chats.json
@@ -36,9 +41,11 @@ from pydantic import Field, model_validator
 from trainingkit.bench.benchmark import Benchmark, Context, Flag, Settings, one_of, option_name
 from trainingkit.bench.result import Result, finite_or_none, make_check, make_result, require_writable
 from trainingkit.bench.stats import Interval
-from trainingkit.bench.suite.headline import chats, whole_job
+from trainingkit.bench.store import MeasurementStore
+from trainingkit.bench.suite.headline import chats, scripts, whole_job
 from trainingkit.bench.suite.headline.cases import DELAY_S, FREE, LABELS, LINKS, PLANS, SLOW, STOCK, Job, Plan
 from trainingkit.bench.suite.headline.chats import CHAT_CASES, CHAT_LINKS, CONTENDERS, SLOWEST, ChatResults
+from trainingkit.bench.suite.headline.scripts import SCRIPT_CASES
 from trainingkit.bench.workers import TimeLimit
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import cache_folder
@@ -60,10 +67,13 @@ TARGET_OPTIONS = ("part", "repeats", "cache")
 class HeadlineSettings(Settings):
     """The options of `bench headline`."""
 
-    cases: tuple[Annotated[str, one_of([*CHAT_CASES, JOB, *PLANS])], ...] = Field(default=tuple(PLANS), min_length=1)
+    cases: tuple[Annotated[str, one_of([*CHAT_CASES, JOB, *SCRIPT_CASES, *PLANS])], ...] = Field(
+        default=tuple(PLANS), min_length=1
+    )
     """Workloads of one kind, separated by commas. Chat cases: chat-lora (SmolLM2-135M on 2 hosts), chat-full
     (distilgpt2 on 2 hosts) and chat-lora-4 (4 hosts), or whole-job alone. Cases with a target loss: scratch (a small
-    decoder on 4 hosts), full and lora (distilgpt2 on 2 hosts)."""
+    decoder on 4 hosts), full and lora (distilgpt2 on 2 hosts). Script cases: script-sft, script-dpo, script-dpo-hosts
+    and script-grpo-hosts, which also take --model, --data, --steps, --repeats and --again."""
     model: str | None = None
     """Chat cases: a causal language model on the Hub or in a folder, in place of each case's own."""
     data: str | None = None
@@ -97,14 +107,16 @@ class HeadlineSettings(Settings):
 
     @model_validator(mode="after")
     def _refuse_options_without_effect(self) -> Self:
-        if len({(name in CHAT_CASES, name == JOB) for name in self.cases}) > 1:
+        if len({(name in CHAT_CASES, name == JOB, name in SCRIPT_CASES) for name in self.cases}) > 1:
             raise ConfigError(
-                "whole-job, the other chat cases and cases with a target loss cannot share a result.",
+                "whole-job, the other chat cases, script cases and cases with a target loss cannot share a result.",
                 field="--cases",
                 found=",".join(self.cases),
                 next_step="Run the kinds separately, each with its own --json file.",
             )
         refused = ("part", "cache", "contenders") if JOB in self.cases else TARGET_OPTIONS
+        if self.cases[0] in SCRIPT_CASES:
+            refused = ("part", "cache", "contenders", "links", "side_by_side")
         unused = [name for name in (refused if self.is_chat else CHAT_OPTIONS) if name in self.model_fields_set]
         if unused or (SLOWEST in self.links and not self.is_chat):
             option = option_name(unused[0] if unused else "links")
@@ -118,7 +130,7 @@ class HeadlineSettings(Settings):
     @property
     def is_chat(self) -> bool:
         """Whether the selected workloads fine-tune on chats."""
-        return self.cases[0] in (*CHAT_CASES, JOB)
+        return self.cases[0] in (*CHAT_CASES, JOB, *SCRIPT_CASES)
 
     @property
     def chat_request(self) -> chats.ChatRequest:
@@ -134,8 +146,17 @@ class HeadlineSettings(Settings):
         return [PLANS[name] for name in dict.fromkeys(self.cases)]
 
 
-def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatResults, TimeLimit]:
+def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatResults | MeasurementStore, TimeLimit]:
     """Take the measurements that are missing from the cache, or from the `--json` file for chat workloads."""
+    if settings.cases[0] in SCRIPT_CASES:
+        context.store.resume(settings.json_, "headline", scripts.unpack, lambda: scripts.summarize(context.store))
+        with TimeLimit(settings.minutes) as limit:
+            if not settings.no_run:
+                context.show(Status("preparing the model and the rows"))
+                from trainingkit.bench.suite.headline import script_launches
+
+                script_launches.measure(settings, context)
+        return context.store, limit
     if settings.is_chat:
         results = ChatResults(context.store)
         context.store.resume(settings.json_, "headline", chats.unpack, lambda: _summarize_chats(results))
@@ -159,9 +180,11 @@ def measure(settings: HeadlineSettings, context: Context) -> tuple[Cache | ChatR
     return cache, limit
 
 
-def summarize(settings: HeadlineSettings, measured: tuple[Cache | ChatResults, TimeLimit]) -> Result:
+def summarize(settings: HeadlineSettings, measured: tuple[Cache | ChatResults | MeasurementStore, TimeLimit]) -> Result:
     """Build the result from the measurements. Whatever has not been measured is named in the notes."""
     cache, limit = measured
+    if isinstance(cache, MeasurementStore):
+        return limit.annotate(scripts.summarize(cache), "launches")
     if isinstance(cache, ChatResults):
         return limit.annotate(_summarize_chats(cache), "launches")
     checks, rows, notes, cases = [], [], [], {}

@@ -56,12 +56,28 @@ def rows_of(result: Result, kind: str, **values: object) -> list[Row]:
 
 def tables(result: Result) -> list[Table]:
     """Build the table of time ratios and a table of times per workload. `--part tune` adds the tuning trials."""
+    if "scripts" in result.facts:
+        return script_tables(result)
     if "chats" in result.facts:
         launches = [launch_table(result, case) for case in result.facts["chats"] if case != whole_job.CASE.name]
         job = job_tables(result) if whole_job.CASE.name in result.facts["chats"] else []
         return [*([chat_ratio_table(result), *launches] if launches or not job else []), *job]
     kinds = (time_table, trial_table) if "tune" in result.settings.get("part", ()) else (time_table,)
     return [ratio_table(result), *(table(result, case) for table in kinds for case in result.facts["cases"])]
+
+
+def script_tables(result: Result) -> list[Table]:
+    """Build the script cases' tables of speedups and of individual runs."""
+    ratios = {"case": cell("case"), "against": cell("against"), "in": cell("of")}
+    ratios |= {"speedup": cell("value", "{:.2f}".format), "90 % interval": bounds_cell("value", 2)}
+    launches = {name: cell(name) for name in ("case", "contender", "round")}
+    launches["launch to exit"] = cell("total_s", "{:.1f} s".format)
+    launches["steps"] = cell("step_s", lambda step_s: ", ".join(map("{:.1f} s".format, step_s.values())))
+    launches["last loss"] = cell("losses", lambda losses: f"{losses[-1]:.4f}")
+    return [
+        make_table("Speedups of unchanged scripts", ratios, rows_of(result, "script-ratio"), ""),
+        make_table("Launches", launches, rows_of(result, "script-launch"), "No host's first step is timed."),
+    ]
 
 
 def job_tables(result: Result) -> list[Table]:
