@@ -172,6 +172,12 @@ def test_a_custom_module_is_left_alone_without_a_probe():
     assert sum("is not used" in line for line in savings.describe()) == 4
 
 
+def test_neftune_keeps_the_padding_that_scales_its_noise():
+    args = transformers.TrainingArguments("out", use_cpu=True, neftune_noise_alpha=5.0)
+    with verified(prepare(transformers.Trainer(tiny_model("llama"), args)), tokens(SHORT)) as savings:
+        assert used(savings) == EXACT - {"unpad"}
+
+
 def test_prompt_tuning_keeps_its_padding():
     model = get_peft_model(tiny_model("llama"), PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3))
     with verified(plain_trainer(model), tokens(SHORT), tokens(LONG)) as savings:

@@ -106,7 +106,8 @@ class Savings:
         if args.n_gpu > 1:
             return "the script uses DataParallel"
         if name == UNPAD:
-            return next(filter(None, map(padding_obstacle, self._models)), "")
+            noise = "NEFTune's noise depends on the padded length" * bool(args.neftune_noise_alpha)
+            return next(filter(None, map(padding_obstacle, self._models)), noise)
         if name == KEEP:
             offloading = "the script offloads its activations" * getattr(args, "activation_offloading", False)
             return offloading if checkpointed_layers(model) else "the script recomputes no layer of transformers"

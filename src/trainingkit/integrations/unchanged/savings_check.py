@@ -14,19 +14,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from trainingkit.device import is_gpu
+from trainingkit.integrations.unchanged.probing import rounding_tolerance, sample_gradient, without_noise
 from trainingkit.models.fused import random_tensor
 from trainingkit.models.masking import IGNORED
-from trainingkit.models.packing.stack import dropout_rates
 
 Probe = Callable[[int], Any]
 """Runs the script's forward and backward on at most that many samples of the first batch, and returns the loss."""
 
 SAMPLES = 2
-FP32_TOLERANCE, TF32_TOLERANCE, HALF_TOLERANCE = 1e-3, 0.02, 0.15
-"""The relative error of a gradient that rounding can explain."""
-COMPARED_ELEMENTS = 1 << 14
-"""About this many elements of each gradient are kept, since a whole copy may not fit."""
 ADAPTER_SCALE = 0.003
 
 
@@ -44,8 +39,7 @@ class GradientCheck:
 
     def __init__(self, models: Sequence[nn.Module], probe: Probe, device: torch.device, *, in_fp32: bool) -> None:
         self._models, self._probe, self._device, self._in_fp32 = models, probe, device, in_fp32
-        has_tf32 = is_gpu(device) and torch.backends.cuda.matmul.fp32_precision == "tf32"
-        self.tolerance = (TF32_TOLERANCE if has_tf32 else FP32_TOLERANCE) if in_fp32 else HALF_TOLERANCE
+        self.tolerance = rounding_tolerance(device, in_fp32=in_fp32)
         self.reads_padding, self.labels = False, 1
         self._loss, self._gradient = self.run()
         if not 0 < self._gradient.norm() < torch.inf:
@@ -67,7 +61,7 @@ class GradientCheck:
         try:
             with self._comparable():
                 loss = torch.as_tensor(self._probe(SAMPLES)).detach().cpu().double().sum()
-            return loss, torch.cat([_sample_gradient(each) for each in model.parameters() if each.requires_grad])
+            return loss, torch.cat([sample_gradient(each) for each in model.parameters() if each.requires_grad])
         finally:
             model.zero_grad()
 
@@ -77,24 +71,15 @@ class GradientCheck:
 
         with contextlib.ExitStack() as undo:
             undo.enter_context(self._models[0].register_forward_pre_hook(self._count_labels, with_kwargs=True))
-            outermost = {child for model in self._models for child in model.children()}
+            undo.enter_context(without_noise(self._models, self._device, in_fp32=self._in_fp32))
             for module in (each for model in self._models for each in model.modules()):
-                for name, rate in dropout_rates(module).items():
-                    undo.callback(setattr, module, name, rate)
-                    setattr(module, name, 0.0)
                 if isinstance(module, PreTrainedModel):
                     undo.enter_context(module.register_forward_hook(self._watch_output, with_kwargs=True))
-                if self._in_fp32 and (module in outermost or isinstance(module, PreTrainedModel)):
-                    undo.enter_context(module.register_forward_pre_hook(self._leave_autocast))
             for seed, (name, weight) in enumerate(self._models[0].named_parameters()):
                 if "lora_B" in name and weight.requires_grad and not weight.any():
                     undo.callback(weight.data.zero_)
                     weight.data.copy_(ADAPTER_SCALE * random_tensor(weight.shape, weight.device, seed))
             yield
-
-    def _leave_autocast(self, *_: object) -> None:
-        """Disable autocast for the rest of the enclosing context, which accelerate enters inside `forward`."""
-        torch.set_autocast_enabled(self._device.type, False)
 
     def _count_labels(self, _model: nn.Module, _args: Any, kwargs: dict[str, Any]) -> None:
         if isinstance(labels := kwargs.get("labels"), Tensor):
@@ -111,8 +96,3 @@ class GradientCheck:
         if gradient.any():
             return gradient
         return random_tensor(gradient.shape, gradient.device).to(gradient.dtype).masked_fill(is_padding[..., None], 0)
-
-
-def _sample_gradient(parameter: Tensor) -> Tensor:
-    gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-    return gradient.flatten()[:: gradient.numel() // COMPARED_ELEMENTS | 1].cpu().double()
