@@ -146,10 +146,10 @@ def _start(launcher: LabLauncher, name: str, job: dict[str, Any], host: int, wra
     disk = launcher.lab.disk(host)
     shutil.copy(trl_script.__file__, disk.work / SCRIPT)
     settings = job["settings"] | (fastest_settings() if name == TUNED else {})
-    (disk.work / "job.json").write_text(json.dumps(job | {"settings": settings}), encoding="utf-8")
+    (disk.work / trl_script.JOB).write_text(json.dumps(job | {"settings": settings}), encoding="utf-8")
     if name == OURS:
-        own = [lambda argv: wraps[0]([*argv, "--", "job.json"]), lambda argv: wraps[1]([*argv, "--allow-code"])]
-        launcher.launch("", own, [SCRIPT, "--share", "job.json"])
+        own = [wraps[0], lambda argv: wraps[1]([*argv, "--allow-code"])]
+        launcher.launch("", own, [SCRIPT, "--share", trl_script.JOB])
     else:
-        command = [*TRAININGKIT, "train", SCRIPT, "--"] if name == OURS_ALONE else [sys.executable, SCRIPT]
-        launcher.start(host, wraps[0]([*command, "job.json"]))
+        command = [*TRAININGKIT, "train", SCRIPT] if name == OURS_ALONE else [sys.executable, SCRIPT]
+        launcher.start(host, wraps[0](command))

@@ -1,4 +1,4 @@
-"""The ordinary TRL script that the script cases time: python trl_script.py JOB.json.
+"""The ordinary TRL script that the script cases time. It reads job.json in the working folder.
 
 It imports nothing of TrainingKit. The job names the trainer, the model, the rows and the settings that differ from
 TRL's defaults. The end and the loss of each step are printed as JSON.
@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-STEP_MARK = "step ended: "
+JOB, STEP_MARK = "job.json", "step ended: "
 
 
 def variety(completions: list[Any], **_: object) -> list[float]:
@@ -43,4 +43,4 @@ def main(job: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    main(json.loads(Path(sys.argv[1]).read_bytes()))
+    main(json.loads(Path(JOB).read_bytes()))
