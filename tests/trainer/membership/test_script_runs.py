@@ -33,7 +33,8 @@ with tk.attach(model, torch.optim.SGD(model.parameters(), lr=0.001), settings) a
 pathlib.Path("weight.txt").write_text(str(model.weight.item()))
 """
 PLAIN = """
-import signal, torch
+import signal, sys, torch
+sys.modules.pop("trainingkit.trainer.kit", None)  # the zygote has imported it
 torch.optim.SGD([torch.zeros(1)]).step()
 print("STEP", flush=True)
 signal.pause()
@@ -206,7 +207,7 @@ def test_launch_says_when_a_script_cannot_admit_hosts(open_run, span):
         open_run.start(1, *join)
         open_run.expect(0, "each rank trains a separate model")
     if span:
-        open_run.expect(0, "STEP")
+        open_run.hosts.expect(0, "STEP")
         open_run.start(2, *join)
     open_run.hosts.finish(2, refused)
     assert "trainingkit train SCRIPT" in open_run.hosts.commands[refused].stderr()
