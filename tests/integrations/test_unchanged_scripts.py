@@ -88,7 +88,7 @@ def passes(folder):
 
 
 def checkpoints(folder):
-    return sorted(path.name for path in folder.glob("out/checkpoint-*"))
+    return sorted(path.relative_to(folder) for path in folder.glob("out/checkpoint-*/*"))
 
 
 @pytest.mark.parametrize(
@@ -141,6 +141,7 @@ def test_two_workers_share_a_trl_trainer(tmp_path, name, settings):
         case("Focal", None),
         case("OwnStep", None, **ACCUMULATE),
         case("seq2seq", None),
+        case("seq2seq", None, predict_with_generate=True, label_smoothing_factor=0.1, optim="adafactor"),
         case("mlm", None, calls=2),
         case(
             "mlm",
@@ -168,7 +169,10 @@ def test_two_workers_split_only_what_is_separable(tmp_path, name, settings, noti
 
 
 @slow
-@pytest.mark.parametrize(("name", "settings"), [case("dpo", bf16=True), case("dropout")])
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [case("dpo", bf16=True), case("dropout"), case("qlora", bf16=True), case("vit", optim="adamw_8bit")],
+)
 def test_noise_does_not_prevent_splitting(tmp_path, name, settings):
     output = train(tmp_path, name, settings, *TWO)
 
@@ -177,6 +181,23 @@ def test_noise_does_not_prevent_splitting(tmp_path, name, settings):
         read_result(each)[1][-2]["eval_loss"] for each in (tmp_path, run_plain(tmp_path / "plain", name, settings))
     ]
     assert losses[0] == pytest.approx(losses[1], rel=0.2)
+
+
+@slow
+def test_compressed_gradients_are_weighted_by_unequal_shares(tmp_path):
+    train(tmp_path, "Focal", {}, *TWO, "--set", "sync.codec=all|int4(block=64)", "--set", "balance=[7, 1]")
+
+    plain = run_plain(tmp_path / "plain", "Focal", {})
+    torch.testing.assert_close(read_result(tmp_path)[0], read_result(plain)[0], rtol=0, atol=1e-3)
+    assert min(max(rows for _, rows in worker) for worker in passes(tmp_path)) <= 3
+
+
+@slow
+def test_only_one_worker_pushes_to_the_hub(tmp_path):
+    train(tmp_path, "vit", {"push_to_hub": True}, *TWO)
+
+    requests = (tmp_path / "pushed").read_text().split()
+    assert len(requests) > 1 and len(set(requests)) == 1
 
 
 @slow
@@ -222,6 +243,16 @@ def test_what_cannot_work_is_refused_by_name(tmp_path, name, settings, message):
     output = train(tmp_path, name, settings, code=2)
 
     assert message in output and "took step" not in output
+
+
+@slow
+def test_an_invited_script_that_trains_twice_is_refused_at_the_start(tmp_path):
+    twice = SCRIPT.read_text().replace("trainer.train(resume)", "trainer.train(); trainer.train()")
+    (tmp_path / SCRIPT.name).write_text(twice)
+
+    output = train(tmp_path, "vit", {}, "--invite", "--listen", "127.0.0.1:0", code=2)
+
+    assert "A second call of `train()`" in output and "took step" not in output
 
 
 @pytest.mark.parametrize("source", ["pass", "import torch; torch.optim.SGD([torch.ones(1)]).step(); print('updated')"])
@@ -312,6 +343,8 @@ def test_three_unequal_hosts_with_a_late_join_and_a_kill_of_the_first(hosts, tmp
     plain = run_plain(tmp_path / "plain", name, settings | {"seeded": True})
     for host in (1, 2):
         assert_same_result(hosts.folder(host), plain, lost_step=True)
+        assert list(hosts.folder(host).rglob("out/*model.safetensors"))
+        assert all(list(each.glob("*model.safetensors")) for each in hosts.folder(host).rglob("out/checkpoint-*"))
         assert "different batches" not in hosts.commands[host].stdout()
     assert not (hosts.folder(0) / "result.pt").exists()
     assert sum("60" in path.read_text().split() for path in tmp_path.glob("h*/tracked")) == 1

@@ -10,11 +10,13 @@ import random
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import tokenizers
 import torch
 import transformers as hf
 from datasets import Dataset
+from huggingface_hub import HfApi
 from peft import LoraConfig, get_peft_model
 from torch.nn import functional as F
 
@@ -102,6 +104,12 @@ def trl_trainer(case, settings):
     if case == "sft":
         data = splits(lambda _: {"prompt": text(), "completion": text(WORDS[:5])})
         return trl.SFTTrainer(get_peft_model(llama(), lora), args=trl.SFTConfig(**settings), **data, **common)
+    if case == "qlora":
+        llama().save_pretrained(base := f"base-{os.getpid()}")
+        nf4 = hf.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+        model = hf.AutoModelForCausalLM.from_pretrained(base, quantization_config=nf4, dtype=torch.bfloat16)
+        data = splits(lambda _: {"text": text()})
+        return trl.SFTTrainer(model, args=trl.SFTConfig(**settings), peft_config=lora, **data, **common)
     if case == "dpo":
         return trl.DPOTrainer(llama(), args=trl.DPOConfig(**settings), peft_config=lora, **splits(preference), **common)
     kind, config = (trl.RLOOTrainer, trl.RLOOConfig) if case == "rloo" else (trl.GRPOTrainer, trl.GRPOConfig)
@@ -143,6 +151,7 @@ class ClassWeighted(Focal):
 
 class Contrastive(Focal):
     def loss(self, logits, labels):
+        assert not torch.distributed.is_initialized()  # Such a loss would then gather the other ranks' samples.
         return F.cross_entropy(logits @ logits.T, torch.arange(len(logits)))
 
 
@@ -203,6 +212,17 @@ def plain_trainer(case, settings):
     return kind(model, args, processing_class=tokenizer, optimizers=(optimizer, None), **data)
 
 
+def mock_hub():
+    """Record the process of each request in the file `pushed`, and send nothing."""
+
+    def request(*_, **__):
+        with open(CONTROL / "pushed", "a") as file:
+            print(os.getpid(), file=file)
+        return SimpleNamespace(repo_id="user/model", done=lambda: True, result=lambda: None)
+
+    HfApi.create_repo = HfApi.upload_folder = request
+
+
 def main(case, overrides="{}"):
     settings = {
         "output_dir": "out",
@@ -219,11 +239,13 @@ def main(case, overrides="{}"):
     resume, calls, patience = settings.pop("resume", None), settings.pop("calls", 1), settings.pop("patience", 0)
     loss_scale = settings.pop("loss_scale", None)
     torch.set_num_threads(1)
+    if settings.get("push_to_hub"):
+        mock_hub()
     if settings.pop("seeded", True):
         hf.set_seed(0)
-    trainer = (trl_trainer if case in ("sft", "dpo", "reward", "grpo", "sampled-grpo", "rloo") else plain_trainer)(
-        case, settings
-    )
+    trainer = (
+        trl_trainer if case in ("sft", "qlora", "dpo", "reward", "grpo", "sampled-grpo", "rloo") else plain_trainer
+    )(case, settings)
     for callback in [Host(), Tracker(), *([hf.EarlyStoppingCallback(patience)] if patience else [])]:
         trainer.add_callback(callback)
     if loss_scale:  # as `fp16=True` does on a GPU

@@ -63,6 +63,12 @@ def count_inputs(trainer: Any, inputs: Any) -> None:
     trainer._track_num_input_tokens(inputs)
 
 
+def mark_optimizer_stepped(scheduler: Any) -> None:
+    """Prevent a scheduler's warning about the order of calls. It watches accelerate's wrapper, which the Kit skips."""
+    if hasattr(scheduler, "optimizer"):
+        scheduler.optimizer._opt_called = True
+
+
 def learning_rate(trainer: Any) -> float:
     """Return the learning rate that the Trainer would log."""
     return trainer._get_learning_rate()

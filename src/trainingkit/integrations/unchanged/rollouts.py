@@ -34,7 +34,6 @@ class Rollouts:
         """Return the step's micro-batches, generating where TRL would. All workers call it, also to repeat a step."""
         trainer, batches = self._trainer, []
         setattr(trainer, private.ROLLOUTS, self._unused_rollouts())
-        trainer.model.train()
         with contextlib.ExitStack() as undo:
             for name, shared in (
                 () if self._group.is_alone else ((private.GENERATE, self._generate), (private.SCORE, self._score))

@@ -29,6 +29,7 @@ class TrainerSchedule:
     def step(self) -> None:
         """Advance by one update."""
         if not self._follows_metric:
+            private.mark_optimizer_stepped(self._scheduler)
             self._scheduler.step()
 
     def state_dict(self) -> dict[str, Any]:

@@ -107,6 +107,7 @@ class SharedStep:
     def _compute(self, batches: list[MicroBatch], share: _Share) -> Tensor:
         """Leave the gradient of this worker's share in the model, and return its loss."""
         group, (runtime, loop), waited_s = self._group, self._kit.parts(), self._group.waited_s
+        self._model.train()  # TRL chooses the metrics that it logs by this mode, also on an idle worker.
         if self.rollouts is not None:
             batches = self.rollouts.prepare(self._agree(batches, None)[0])
         step = [Samples(self._trainer, each) for each in batches]
@@ -260,7 +261,6 @@ class SharedStep:
     def _update_statistics(self, samples: Samples) -> None:
         """Run only the forward pass of another worker's micro-batch."""
         trainer, batch = self._trainer, samples.select(range(samples.size))
-        self._model.train()
         with torch.no_grad(), diverted_metrics(trainer), trainer.compute_loss_context_manager():
             inputs = getattr(trainer, private.PREPARE_INPUTS)(batch.inputs)
             trainer.compute_loss(self._model, inputs, num_items_in_batch=batch.items)

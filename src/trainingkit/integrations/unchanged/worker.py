@@ -5,6 +5,7 @@ It does not import transformers before the script does, because a script may fir
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import importlib.util
 import os
@@ -16,6 +17,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trainingkit.cluster.membership.membership import ELASTIC_VARIABLE, Elastic
@@ -46,7 +48,7 @@ def _supervised(script: Path) -> Iterator[None]:
         yield
         return
     with contextlib.ExitStack() as undo:
-        worker = Worker(undo)
+        worker = Worker(script.absolute(), undo)
         yield
     if not worker.has_trained:
         raise _no_trainer_error("it ended without calling either")
@@ -55,11 +57,12 @@ def _supervised(script: Path) -> Iterator[None]:
 class Worker:
     """Makes this process look like the only one, and takes over the training of any Trainer, until `undo` is closed."""
 
-    def __init__(self, undo: contextlib.ExitStack) -> None:
+    def __init__(self, script: Path, undo: contextlib.ExitStack) -> None:
         place, elastic = find_place(), Elastic.from_environment()
         self.has_trained = False
         self._undo, self._calls, self._local_rank = undo, 0, place.local_rank
         self._has_hosts = elastic.max_hosts != 1 if elastic else place.world_size > place.local_world_size
+        self._trains_repeatedly = self._has_hosts and _trains_repeatedly(script)
         self._is_shared = self._has_hosts or place.world_size > 1
         is_first = place.rank == 0 and not (elastic and elastic.join) and COPIED_RESULT_VARIABLE not in os.environ
         self._outputs = Outputs(undo, reports=is_first)
@@ -67,6 +70,7 @@ class Worker:
         undo.callback(os.environ.update, self._hidden)
         if self._is_shared:
             _show_one_gpu(place.local_rank)
+            undo.enter_context(_hidden_process_group())
         # Without this, an unseeded script would build other weights or splits on each host, and after each restart.
         seed_all(int(launcher_settings().get("run", {}).get("seed", 0)))
         undo.enter_context(register_optimizer_step_pre_hook(self._refuse_own_loop))
@@ -103,7 +107,7 @@ class Worker:
         self._outputs.guard_hub(module.Trainer)
 
     def _train(self, trainer: Any, train: Callable[[], Any]) -> Any:
-        if self._calls and self._has_hosts:
+        if self._trains_repeatedly or (self._calls and self._has_hosts):
             raise refusal("A second call of `train()`", "Give each stage its own script.", is_shared=True)
         check_trainer(trainer, is_shared=self._is_shared)
         self.has_trained, self._calls = True, self._calls + 1
@@ -132,6 +136,33 @@ class Worker:
         if kit.stopped:
             trainer.save_model = trainer.push_to_hub = lambda *_, **__: None  # in case a `finally` clause calls them
             raise SystemExit(kit.exit_code)
+
+
+def _trains_repeatedly(script: Path) -> bool:
+    """Return whether one block of the script plainly calls a trainer twice, so that it can be refused at the start."""
+    for node in ast.walk(ast.parse(script.read_bytes())):
+        values = [each.value for each in ast.iter_child_nodes(node) if isinstance(each, ast.Expr | ast.Assign)]
+        calls = sum(bool(re.match(r"(?i)\w*trainer\w*\.train\(", ast.unparse(each))) for each in values)
+        if calls > 1 and not isinstance(node, ast.If):
+            return True
+    return False
+
+
+@contextlib.contextmanager
+def _hidden_process_group() -> Iterator[None]:
+    """Hide the Kit's default process group from the script and its libraries.
+
+    Otherwise `save_pretrained` would write only on rank 0, and some losses would start collectives of their own. The
+    caller's module decides, because the Kit's threads use the group while the script runs.
+    """
+    original = dist.is_initialized
+
+    def is_initialized() -> bool:
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        return caller.startswith(("trainingkit.", "torch.distributed", "torch.nn.parallel")) and original()
+
+    with replaced(dist, "is_initialized", is_initialized):
+        yield
 
 
 def _show_one_gpu(local_rank: int) -> None:
