@@ -7,6 +7,7 @@ import shutil
 import signal
 import statistics
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -30,6 +31,9 @@ BEST = {
     "save_total_limit": 1,
 }
 """With these, an early checkpoint is the best one."""
+QLORA = {"eval_strategy": "no", "bf16": True}  # On a CPU, bitsandbytes repacks its weights in evaluation mode.
+ROUGH_METRICS = ("entropy",) if version("trl").startswith("1.0.") else ()
+"""That release averages the entropy over prompts too, so the parts of a micro-batch get slightly wrong weights."""
 long, slow = pytest.mark.long, pytest.mark.slow
 
 
@@ -79,7 +83,8 @@ def assert_same_result(folder, plain, *, lost_step=False):
     for entry, expected in zip(log, plain_log, strict=True):
         for key in entry | expected:
             if not lost_step or re.match("eval_(?!num)|epoch|learning_rate", key):
-                assert entry[key] == pytest.approx(expected[key], rel=1e-3, abs=1e-4, nan_ok=True), (key, entry["step"])
+                rel = 0.02 if key in ROUGH_METRICS else 1e-3
+                assert entry[key] == pytest.approx(expected[key], rel=rel, abs=1e-4, nan_ok=True), (key, entry["step"])
 
 
 def passes(folder):
@@ -171,14 +176,14 @@ def test_two_workers_split_only_what_is_separable(tmp_path, name, settings, noti
 @slow
 @pytest.mark.parametrize(
     ("name", "settings"),
-    [case("dpo", bf16=True), case("dropout"), case("qlora", bf16=True), case("vit", optim="adamw_8bit")],
+    [case("dpo", bf16=True), case("dropout"), case("qlora", **QLORA), case("vit", optim="adamw_8bit")],
 )
 def test_noise_does_not_prevent_splitting(tmp_path, name, settings):
     output = train(tmp_path, name, settings, *TWO)
 
     assert "stay whole" not in output
     losses = [
-        read_result(each)[1][-2]["eval_loss"] for each in (tmp_path, run_plain(tmp_path / "plain", name, settings))
+        read_result(each)[1][-1]["train_loss"] for each in (tmp_path, run_plain(tmp_path / "plain", name, settings))
     ]
     assert losses[0] == pytest.approx(losses[1], rel=0.2)
 
@@ -294,12 +299,12 @@ class ScriptHosts(Hosts):
             env={"CONTROL": str(self.folder(host)), "XDG_CACHE_HOME": str(self.folder(host) / "cache")} | env,
         )
 
-    def invite(self, name, settings):
+    def invite(self, name, settings, *options):
         """Start host 0, which waits after its second step, and return the arguments that join it."""
         self.folder(0, hold=1, pace=0.05)
         self.launch(RELAY, "relay", "--listen", "127.0.0.1:0")
         invitation = self.expect(RELAY, INVITATION)[1]
-        options = "--set", "membership.open_grace_s=4", "--invite", invitation
+        options += "--set", "membership.open_grace_s=4", "--invite", invitation
         self.launch(0, *TRAIN, *options, "--", name, json.dumps(settings))
         self.expect(0, "took step 2")
         return "join", invitation, "--allow-code"
@@ -348,6 +353,21 @@ def test_three_unequal_hosts_with_a_late_join_and_a_kill_of_the_first(hosts, tmp
         assert "different batches" not in hosts.commands[host].stdout()
     assert not (hosts.folder(0) / "result.pt").exists()
     assert sum("60" in path.read_text().split() for path in tmp_path.glob("h*/tracked")) == 1
+
+
+@slow
+def test_a_host_joins_a_qlora_script_with_the_default_codec(hosts):
+    join = hosts.invite("qlora", QLORA | {"max_steps": 60}, "--set", "sync.codec=auto")
+    hosts.launch(1, *join)
+    hosts.expect(1, "The script is ready")
+    (hosts.folder(0) / "hold").unlink()
+    hosts.expect(1, "took step")
+    hosts.folder(0, pace=0)
+    hosts.finish(0, 0, 1)
+
+    (first, log), (second, _) = (read_result(hosts.folder(host)) for host in (0, 1))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    assert log[-2]["loss"] < log[0]["loss"]
 
 
 @slow

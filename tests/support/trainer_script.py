@@ -195,9 +195,8 @@ def plain_trainer(case, settings):
             d_model=16, d_kv=4, d_ff=16, num_layers=1, dropout_rate=0.0, decoder_start_token_id=0, **TOKENS
         )
         data = splits(lambda _: dict(tokenizer(text(), text_target=text())))
-        return hf.Seq2SeqTrainer(
-            hf.T5ForConditionalGeneration(shape), args, hf.DataCollatorForSeq2Seq(tokenizer), **data
-        )
+        model = hf.T5ForConditionalGeneration(shape)
+        return hf.Seq2SeqTrainer(model, args, hf.DataCollatorForSeq2Seq(tokenizer, model), **data)
     if case in ("mlm", "stream"):
         data = splits(lambda _: dict(tokenizer(text())))
         if case == "stream":

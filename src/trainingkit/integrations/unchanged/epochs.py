@@ -54,7 +54,7 @@ class TrainerLoop(Callback):
         self._counters = TrainerCounters(trainer)
         position = Position(call["epoch"], call["steps_trained_in_current_epoch"])
         self._reader = StepReader(trainer, call["train_dataloader"], call["steps_in_epoch"], position)
-        self._checkpoint = call["resume_from_checkpoint"]
+        self._checkpoint: Any = call["resume_from_checkpoint"]
         self._batches: list[MicroBatch] = []
         self._norm: float | None = None
         self._lr: float | None = None

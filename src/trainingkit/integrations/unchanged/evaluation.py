@@ -44,7 +44,7 @@ class SharedEvaluation:
         trainer.callback_handler.eval_dataloader = dataloader
         numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
         if "eval_loss" in numbers:
-            named = {name.removeprefix("eval_"): value for name, value in numbers.items()}
+            named = {name.removeprefix("eval_"): float(value) for name, value in numbers.items()}
             group.kit.loop.events.evaluation(named, samples, time.perf_counter() - began)
         else:
             group.kit.log(numbers)

@@ -284,7 +284,8 @@ def _trim_padding(batch: MicroBatch) -> MicroBatch:
     mask = batch.inputs.get("attention_mask") if isinstance(batch.inputs, Mapping) else None
     if isinstance(mask, Tensor) and mask.dim() == 2 and mask.any() and "input_ids" in batch.inputs:
         length = int(mask.any(0).nonzero()[-1]) + 2
-        for name, values in list(batch.inputs.items()):
+        inputs: Any = batch.inputs
+        for name, values in list(inputs.items()):
             if isinstance(values, Tensor) and values.shape[:2] == mask.shape:
-                batch.inputs[name] = values[:, :length].contiguous()
+                inputs[name] = values[:, :length].contiguous()
     return batch
