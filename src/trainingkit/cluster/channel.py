@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import queue
 import socket
@@ -86,10 +87,15 @@ def encode(kind: str, body: Any) -> bytes:
     return json.dumps([kind, body]).encode() + b"\n"
 
 
+@functools.cache
+def _adapter(schema: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(schema)
+
+
 def parse_body(schema: type[T], body: Any) -> T:
     """Convert a message body to `schema`, or raise `ClusterError`."""
     try:
-        return TypeAdapter(schema).validate_python(body)
+        return _adapter(schema).validate_python(body)
     except ValidationError as error:
         raise ClusterError(
             "Another host sent a malformed message.",

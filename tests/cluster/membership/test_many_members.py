@@ -118,7 +118,7 @@ def cluster(monkeypatch):
     gc.collect()
 
 
-@pytest.mark.parametrize(("count", "direct"), [(2, None), (2, [HUB]), (9, [HUB])])
+@pytest.mark.parametrize(("count", "direct"), [(2, None), (2, [HUB]), (8, [HUB]), (9, [HUB])])
 def test_eight_joiners_that_finish_one_after_another_take_one_regrouping(cluster, count, direct):
     cluster.direct = direct
     members = cluster.begin(count)
@@ -171,12 +171,17 @@ def test_arrival_window_stays_open_while_workers_arrive_and_waits_for_each_only_
     assert [stream.should_wait([str(now)], now) for now in range(22)] == [True] * 21 + [False]
 
 
+def test_arrival_window_waits_longer_for_several_workers_that_share_a_link():
+    window = ArrivalWindow()
+    assert [window.should_wait("abcdefg", now) for now in (0, 6, 14, 16)] == [True, True, True, False]
+
+
 def count_connections(workers):
     return sum(len(each._heartbeats._watchers) for each in workers)
 
 
-def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch):
-    count = 16
+@pytest.mark.parametrize("count", [16, pytest.param(64, marks=pytest.mark.slow)])
+def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch, count):
     sent, write = [], asyncio.StreamWriter.write
     monkeypatch.setattr(
         asyncio.StreamWriter, "write", lambda self, data: write(self, data) or sent.append((self, data))
@@ -187,6 +192,8 @@ def test_heartbeats_behind_a_hub_grow_linearly(cluster, monkeypatch):
     wait_until(lambda: count_connections(workers) <= 4 * count)
     wait_until(lambda: len(sent) > 8 * count and all(data == b"\n" for _, data in sent[-8 * count :]))
     assert len({writer for writer, _ in sent[-8 * count :]}) <= 4 * count
+    if count > 16:  # a vote among that many threads takes too long
+        return
     sent.clear()
     assert regroup(workers, Phase.PAUSING) == ids_of(workers)
     wait_until(lambda: all(sees(each, workers, lambda peer: not peer.pending) for each in workers))

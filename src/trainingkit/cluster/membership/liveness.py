@@ -40,7 +40,7 @@ from trainingkit.core.logging import LOG
 
 TICK_S = 0.5
 """The interval between heartbeats. It doubles above `FEW_PEERS`, to limit the traffic."""
-FEW_PEERS = 16
+FEW_PEERS = 8
 REPORTERS = 2
 MAX_PEERS_BEHIND_HUB = 7
 """A worker with more peers behind the hub hears them through the reporters."""
@@ -248,12 +248,17 @@ class Heartbeats(LivenessService):
         return peer.exited or peer.silent_s > self.grace_s
 
     def publish(self, status: Status) -> None:
-        """Replace this worker's status, and send it to all peers if it has changed."""
+        """Replace this worker's status, and send any change to all peers by the next heartbeat."""
         with self.changed:
             status = replace(status, hears=frozenset(self.heard()))
             if status != self.status:
+                # Sending each newly heard peer at once would take N^3 messages while N workers meet.
+                is_urgent = len(self.peers) <= MAX_PEERS_BEHIND_HUB or status != replace(
+                    self.status, hears=status.hears
+                )
                 self.status = replace(status, version=self.status.version + 1)
-                self._send_soon()
+                if is_urgent:
+                    self._send_soon()
 
     def watch(self, *members: Member, are_newcomers: bool = False) -> None:
         """Start listening to the heartbeats of these workers."""
@@ -483,7 +488,9 @@ class Heartbeats(LivenessService):
         if peer.status is None or status.version > peer.status.version:
             peer.status = status
             self.watch(*(member for roster in status.rosters for member in roster.members))
-            self.watch(*(() if self.status.rosters else status.newcomers), are_newcomers=True)
+            # Newcomers that use reporters never connect to a member, so one without reporters learns of them only here.
+            if status.newcomers and (not self.status.rosters or peer.member in self.status.candidates):
+                self.watch(*status.newcomers, are_newcomers=True)
 
 
 class PeerWatch(LivenessService):

@@ -116,7 +116,7 @@ class Status:
         donors: The members from which it wants to download the training state.
         request: The sequence number of its latest download request.
         greetings: What it has told the other members since it adopted its latest roster, before they had any group.
-        newcomers: The workers that want to join, which the first member lists so that they can hear each other.
+        newcomers: The workers that want to join, which the first member lists so that all can hear them.
         spare, recalls: Why it is a spare, and the spares that it asks to join.
         version: Grows with each change, because statuses can arrive by several routes.
     """

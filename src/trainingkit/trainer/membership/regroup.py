@@ -66,6 +66,8 @@ from trainingkit.trainer.state.train_state import PLAIN, TENSORS
 
 CONNECT_S = 10.0
 """How long new groups may take to connect. All members are ready by then, so a longer wait means another failure."""
+CONNECT_S_PER_RANK = 2.5
+"""The limit for many ranks. Each connects to one after another, and the hub forwards all those connections."""
 COPY_LABEL = "Copying the training state"
 INLINE_BYTES, FIRST_CHUNK_BYTES = 8 << 10, 8 << 20
 """How much of a value's JSON and of its tensors is sent at once. The first fits into a new TCP connection's window."""
@@ -149,17 +151,18 @@ def _connect(membership: Membership, past: _PastSession, *, count: int) -> tuple
     """Connect the store and `count` Gloo backends in parallel. Return the store and all members' previous sessions."""
     roster, pasts = membership.roster, [past]
     first, rank, ranks = roster.members[0], roster.members.index(membership.member), len(roster.members)
+    timeout_s = max(CONNECT_S, CONNECT_S_PER_RANK * ranks)
 
     def all_gather(addresses: str) -> list[str]:
-        greetings = membership.all_gather(roster, json.dumps([past, addresses]), timeout_s=CONNECT_S)
+        greetings = membership.all_gather(roster, json.dumps([past, addresses]), timeout_s=timeout_s)
         pairs = [json.loads(each) for each in greetings]
         pasts[:] = [_PastSession(*each) for each, _ in pairs]
         return [each for _, each in pairs]
 
     with GROUP_SOCKETS.recording(), reachable_interface(first.ip):
-        connect = partial(connect_store, Address(first.ip, first.store_port), timeout_s=CONNECT_S)
+        connect = partial(connect_store, Address(first.ip, first.store_port), timeout_s=timeout_s)
         client = in_background(connect, name="store-connect")
-        batch = GlooBatch(count if ranks > 1 else 0, rank, ranks, all_gather, timeout_s=CONNECT_S)
+        batch = GlooBatch(count if ranks > 1 else 0, rank, ranks, all_gather, timeout_s=timeout_s)
         membership.wait_for([client, *batch.backends])
     groups.use_connected(batch)
     return client.result(), pasts
