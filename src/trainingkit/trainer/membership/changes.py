@@ -327,7 +327,7 @@ class MembershipChanges:
             self._failures = 0
             if time.monotonic() - self._reported_at > REPORT_S:
                 self._report_status()
-            if state.step == state.start_step + 1:
+            if state.step <= state.start_step + 2:  # a hidden step updates the optimizer one step late
                 self._donor.hello["state_bytes"] = download.state_bytes(state)
             if state.config.sync.codec == AUTO_CODEC:
                 self._donor.hello["level"] = download.current_level(self._loop.runtime)

@@ -17,11 +17,13 @@ from __future__ import annotations
 import math
 import threading
 import time
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -41,6 +43,7 @@ DONOR, JOINER = 0, 1
 MAX_COPY_MEMORY_SHARE = 0.5
 """The donor copies its state only if that takes at most this share of its host's available memory."""
 MAX_PROBE_BYTES = 64 << 20
+MIN_COMPRESSED_VALUES = 4096
 REPLY_BYTES = 12 << 20
 """The size of one donor's reply to "messages", unless its part of a single entry is larger."""
 LONG_POLL_S = 2.0
@@ -180,7 +183,9 @@ class Donor:
         own = [name for name in shared.tensors if shared.outline["local_steps"] and name.startswith(OPTIMIZER)]
         names = select_part(shared.tensors, *request["part"], first=own)
         part = SharedState({name: shared.tensors[name] for name in names}, shared.outline)
-        return part.missing_from(request, part.digests())
+        tensors = part.missing_from(request, part.digests())
+        compresses = request["compress"] and tensor_bytes(tensors) <= MAX_COPY_MEMORY_SHARE * available_memory()
+        return {name: compress_exponents(each) if compresses else each for name, each in tensors.items()}
 
     def _next_entries(self, request: Mapping[str, Any], joiner: _Joiner) -> dict[str, Any] | None:
         backlog, (index, parts) = self._backlog, request["part"]
@@ -222,6 +227,27 @@ def send_filler(group: dist.ProcessGroup, probe: Mapping[str, Any]) -> None:
     """Transfer dummy bytes to measure the link for a "probe" request. Both sides call this."""
     filler = torch.zeros(min(MAX_PROBE_BYTES, probe["bytes"]), dtype=torch.uint8)
     send_tensors([filler], group, source=probe["source"], label="", first_chunk_bytes=len(filler))
+
+
+def compress_exponents(tensor: torch.Tensor) -> Any:
+    """Huffman-code the high byte of each fp32 value, which saves a sixth without loss. Other tensors are unchanged."""
+    if tensor.dtype != torch.float32 or tensor.numel() < MIN_COMPRESSED_VALUES:
+        return tensor
+    columns = tensor.detach().contiguous().numpy()[..., None].view(np.uint8)
+    coder = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)
+    high = bytearray(coder.compress(columns[..., 3].tobytes()) + coder.flush())
+    return {"low": torch.from_numpy(columns[..., :3].copy()), "high": torch.frombuffer(high, dtype=torch.uint8)}
+
+
+def restore_exponents(sent: Any) -> torch.Tensor:
+    """Invert `compress_exponents`."""
+    if isinstance(sent, torch.Tensor):
+        return sent
+    tensor = torch.empty(sent["low"].shape[:-1], dtype=torch.float32, device="cpu")
+    columns = tensor.numpy()[..., None].view(np.uint8)
+    high = zlib.decompressobj().decompress(sent["high"].numpy(), tensor.numel())
+    columns[..., :3], columns[..., 3] = sent["low"].numpy(), np.frombuffer(high, np.uint8).reshape(tensor.shape)
+    return tensor
 
 
 def select_part(tensors: Mapping[str, torch.Tensor], index: int, parts: int, *, first: Sequence[str] = ()) -> set[str]:

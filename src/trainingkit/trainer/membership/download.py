@@ -26,7 +26,7 @@ import torch.distributed as dist
 
 from trainingkit.cluster.backends import required_versions
 from trainingkit.cluster.channel import printable
-from trainingkit.cluster.membership.arrivals import MAX_WAIT_S
+from trainingkit.cluster.membership.arrivals import MAX_PATIENCE, MAX_WAIT_S
 from trainingkit.cluster.membership.membership import POLL_S, Membership
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.network import Address, connect_store
@@ -50,7 +50,15 @@ from trainingkit.sync.transport import EXEMPT_CODEC, codec_device
 from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE, stored_run_id
 from trainingkit.trainer.checkpoint.backlog import tensor_bytes
 from trainingkit.trainer.loop.runtime import Runtime
-from trainingkit.trainer.membership.donor import DONOR, JOINER, MAX_PROBE_BYTES, connect_pair, join_parts, send_filler
+from trainingkit.trainer.membership.donor import (
+    DONOR,
+    JOINER,
+    MAX_PROBE_BYTES,
+    connect_pair,
+    join_parts,
+    restore_exponents,
+    send_filler,
+)
 from trainingkit.trainer.membership.regroup import CONNECT_S, catch_up, send_value
 from trainingkit.trainer.membership.replica import LoopProgress, Replica
 from trainingkit.trainer.session.agreement import compare_fingerprints, inputs_fingerprint, settings_fingerprint
@@ -66,8 +74,8 @@ MAX_STEPS_BEHIND = 2
 """A joiner asks to be admitted once it is at most this many entries behind."""
 MAX_STALLED_REQUESTS = 6
 """It also does so after this many requests in a row that have not brought it closer than before."""
-MAX_READY_REQUESTS = 30
-"""After this many further requests and `MAX_WAIT_S` it stops following, because the run may have no free place."""
+MAX_READY_REQUESTS, FOLLOW_S = 30, MAX_PATIENCE * MAX_WAIT_S
+"""After this many further requests and seconds it stops following, because the run may have no free place."""
 MIN_PROBED_STATE_BYTES = 16 << 20
 """A smaller state is downloaded whatever the link's rate."""
 MIN_COMPARED_STATE_BYTES = 2 << 20
@@ -77,6 +85,8 @@ FIRST_PROBE_BYTES, PROBE_S = 256 << 10, 1.0
 PROBE_SHARE = 1 / 8
 """The budget of all probes that a joiner receives, as a share of the state."""
 MIN_UPLOAD_PROBE_BYTES = 1_400_000
+MAX_COMPRESSED_RATE = 15e6
+"""Above these bytes per second, compressing the state takes longer than it saves."""
 MAX_MESSAGE_SHARE = 1.0
 """Replay cannot catch up if the run's messages exceed this share of what training leaves of the link."""
 COPY_NOTICE_S, COPY_MARGIN = 0.1, 0.25
@@ -229,7 +239,7 @@ class Download:
         self._position = {"cursor": replica.cursor(), "skip": 0}
         self._request_messages(is_first=True, is_cheapest_only=is_cheapest_only)
         closest, stalled, ready, ready_at = math.inf, 0, 0, math.inf
-        while (ready < MAX_READY_REQUESTS or time.monotonic() < ready_at + MAX_WAIT_S) and not should_stop():
+        while (ready < MAX_READY_REQUESTS or time.monotonic() < ready_at + FOLLOW_S) and not should_stop():
             try:
                 if not (replies := self._collect(until=self._membership.is_proposed)):
                     return True
@@ -274,7 +284,7 @@ class Download:
 
     def _copy_state(self, replica: Replica, progress: LoopProgress) -> bool:
         """Download the tensors that differ from the donors'. Return False if no donor has memory to copy its state."""
-        request = {"kind": "tensors", **replica.request()}
+        request = {"kind": "tensors", "compress": self._download_rate < MAX_COMPRESSED_RATE, **replica.request()}
         (clock,) = self._ask(self._connections[:1], {"kind": "step"})
         step = 1 + math.floor(COPY_MARGIN + clock["step"] + (COPY_NOTICE_S + self._round_trip_s) / clock["step_s"])
         copies = self._ask(self._connections, {"kind": "copy", "step": step})
@@ -287,8 +297,8 @@ class Download:
         tensors = {name: tensor for part in self._collect() for name, tensor in part.items()}
         rate = _transfer_rate(tensor_bytes(tensors), time.monotonic() - began_s, self._round_trip_s)
         self._download_rate = max(self._download_rate, rate)
-        replica.load(first["outline"], tensors)
         replica.received_bytes += tensor_bytes(tensors)
+        replica.load(first["outline"], {name: restore_exponents(tensors.pop(name)) for name in list(tensors)})
         progress.follow(replica.state, first["loop"])
         return True
 
