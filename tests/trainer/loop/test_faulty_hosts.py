@@ -8,6 +8,7 @@ import dataclasses
 import math
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -21,6 +22,7 @@ from trainingkit.core.errors import StepError
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.loop.faults import NormReport, find_suspects
+from trainingkit.trainer.state.update import Clipper
 
 STEPS, ONSET, LR = 24, 8, 0.05
 INT4 = "all|int4(block=64)"
@@ -72,8 +74,10 @@ def train(context: Context, folder: str, codec: str, case: dict[str, Any]) -> di
     optimizer, error = torch.optim.SGD(model.parameters(), lr=LR), ""
     with contextlib.closing(membership):
         kit = Kit(dataclasses.replace(session, membership=membership), model, optimizer, settings, data=info)
+        norms = [each[rank] for each in case.get("mean_norms", ())]
+        rounding = mock.patch.object(Clipper, "clip", side_effect=norms) if norms else contextlib.nullcontext()
         try:
-            with kit:
+            with rounding, kit:
                 for step in range(STEPS):
                     factor = case.get("factors", {}).get(step, 1.0) if is_affected else 1.0
                     kit.step(counted_loss, make_batch(step, rank, case.get("sizes", [8] * 3)[rank], factor))
@@ -144,6 +148,14 @@ def test_bad_batches_and_small_shares_do_not_incriminate_a_host(
     if codec == "none":
         torch.testing.assert_close(ends[0]["weights"], plain_pytorch(STEPS, sizes, factors), rtol=0, atol=1e-4)
     assert (ends[0]["passes"] > STEPS) == bool(factors), "only a suspect batch is repeated"
+
+
+def test_ranks_whose_norms_round_differently_agree_on_an_audit(pool: Pool, tmp_path: Path) -> None:
+    norms = [(1.0, 1.0)] * STEPS
+    norms[2], norms[12], norms[22] = (2.0, 2.000001), (2.000001, 2.0), (2.099999, 2.100001)
+    for end in pool.run(train, 2, str(tmp_path), "none", {"mean_norms": norms}):
+        assert (end["error"], end["step"]) == ("", STEPS)
+        torch.testing.assert_close(end["weights"], plain_pytorch(STEPS, [8, 8]), rtol=0, atol=1e-4)
 
 
 def test_run_that_diverges_on_all_hosts_blames_the_learning_rate(pool: Pool, tmp_path: Path) -> None:

@@ -32,9 +32,11 @@ from trainingkit.cluster.default_device import script_default_device
 from trainingkit.cluster.membership.membership import EXCLUDED, describe_members, host_names
 from trainingkit.cluster.transfer import send_tensors
 from trainingkit.compat.ddp import forget_used_parameters
+from trainingkit.compat.distributed import default_store
 from trainingkit.core.errors import PeerLost, StepError
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.sync.contract import NULL_CONTEXT, Sync
+from trainingkit.sync.control import detect_lost_peers
 from trainingkit.trainer.batch import to_device
 from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.loop.guards import Commit, OutOfMemoryCatcher, Skip, StepGuard, Verdict
@@ -50,6 +52,8 @@ FAR = 10.0
 """A norm is suspect if it is this many times the expected one."""
 JUMP = 2.0
 """A mean gradient is audited if its norm is this many times the largest of the last `JUMP_WINDOW`."""
+NORM_ROUNDING = 0.05
+"""Unequal devices get the norm of the same gradient within this fraction, even in bf16."""
 JUMP_WINDOW, AUDIT_EVERY, WATCHED_STEPS = 8, 100, 8
 MAX_UNVERIFIED = 5
 """A host is excluded after this many suspect batches in a row that no witness could repeat."""
@@ -145,6 +149,7 @@ class FaultGuard(StepGuard):
         self.repeats_samples = self.has_other_hosts and is_repeatable
         self._mean_norms: deque[float] = deque(maxlen=JUMP_WINDOW)
         self._audits_due, self._is_flagged = 1, False
+        self._comparisons = 0
         self._unverified: dict[int, int] = {}
         self._glitches: defaultdict[int, list[int]] = defaultdict(list)
 
@@ -197,7 +202,17 @@ class FaultGuard(StepGuard):
     def _is_audit_due(self, attempt: Attempt) -> bool:
         if self._audits_due or attempt.step % AUDIT_EVERY == 0:
             return True
-        return not (attempt.is_local or attempt.grad_norm <= JUMP * max(self._mean_norms, default=0.0))
+        if attempt.is_local:
+            return False
+        self._comparisons += 1
+        limit = JUMP * max(self._mean_norms, default=0.0)
+        has_jumped = not attempt.grad_norm <= limit
+        if not abs(attempt.grad_norm - limit) < NORM_ROUNDING * limit:
+            return has_jumped
+        # The first rank to ask decides. If any rank is too far from the limit to ask, all are on the same side of it.
+        key = f"trainingkit/audit/{self._roster.branch}/{self._session.attempt}/{attempt.step}/{self._comparisons}"
+        with detect_lost_peers():
+            return default_store().compare_set(key, "", str(has_jumped)) == b"True"
 
     def _audit(self, attempt: Attempt, reports: Sequence[NormReport]) -> set[int]:
         """Return the suspects whose batches do not explain their gradients. Raise if some of them are faulty."""
