@@ -8,11 +8,14 @@ from unittest import mock
 
 import pytest
 
+from ranks import Context, Pool
 from trainingkit.config.changed_settings import script_setting_changes
 from trainingkit.config.recipe import KitConfig, inherited_settings, load_kit_config, read_recipe
 from trainingkit.config.saved import save_recipe, with_stored_defaults
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch import start
+from trainingkit.trainer.loop.topology import agree_on_owners
+from trainingkit.trainer.session.agreement import settings_fingerprint
 
 
 def stored_run(folder: Path, config: KitConfig) -> RunFolder:
@@ -46,3 +49,21 @@ def test_resumed_script_keeps_the_stored_fused_kernel_version(
     assert (resumed.run.fused_version, resumed.precision.fused_sampling) == expected
     assert not script_setting_changes(run, resumed)
     assert load_kit_config({"run": settings | {"fused_version": 2}}).run.fused_version == 2
+
+
+def agreed_owners(context: Context, folders: list[str]) -> str:
+    config = load_kit_config({"run": {"folder": folders[context.rank]}})
+    session = mock.Mock(world_size=context.world_size, control_group=context.group)
+    return agree_on_owners(config, session, mock.Mock()).sync.owners
+
+
+def test_resumed_script_keeps_equal_shards_even_on_hosts_with_empty_folders(pool: Pool, tmp_path: Path) -> None:
+    old, new, empty = (str(tmp_path / name) for name in ("old", "new", "empty"))
+    run, _ = (stored_run(Path(each), load_kit_config({"run": {"folder": each}})) for each in (old, new))
+    run.recipe.write_text(re.sub(r"(?m)^(# crc32|owners =).*\n", "", run.recipe.read_text()))
+    resumed, fresh = (load_kit_config({"run": {"folder": each}}) for each in (old, empty))
+    assert not script_setting_changes(run, resumed)
+    assert settings_fingerprint(resumed) == settings_fingerprint(fresh)
+    assert pool.run(agreed_owners, 3, [empty, old, empty]) == ["all"] * 3
+    assert pool.run(agreed_owners, 3, [empty, new, empty]) == ["auto"] * 3
+    assert load_kit_config({"run": {"folder": old}, "sync": {"owners": "auto"}}).sync.owners == "auto"

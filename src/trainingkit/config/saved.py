@@ -130,15 +130,17 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherited: Co
 
 
 def stored_kernel_settings(run: RunFolder) -> toml.Table:
-    """Return the settings that preserve the rounding of a script's stored run, if that run uses fused kernels.
+    """Return the settings that preserve the rounding of a script's stored run.
 
-    Other runs get none, so that a host with an empty run folder still has the same settings as its peers.
+    Only a run that uses fused kernels gets theirs, so that a host with an empty run folder still has the same settings
+    as its peers. Such a host adopts `sync.owners` from them.
     """
-    stored = _resumable_table(run)
-    if stored.get("run", {}).get("fused_kernels") != "on":
+    if not (stored := _resumable_table(run)):
         return {}
-    values = _versioned_settings(stored)
-    return {name: {key: values[name][key]} for name, key in (("run", "fused_version"), ("precision", "fused_sampling"))}
+    values, keys = _versioned_settings(stored), [("sync", "owners")]
+    if stored.get("run", {}).get("fused_kernels") == "on":
+        keys += [("run", "fused_version"), ("precision", "fused_sampling")]
+    return {name: {key: values[name][key]} for name, key in keys}
 
 
 def _resumable_table(run: RunFolder | None) -> toml.Table:

@@ -64,6 +64,8 @@ def settings_fingerprint(config: KitConfig) -> dict[str, Any]:
     exempt = [*HOST_KEYS, *_COMPARED_BY_CONTENT]
     if not isinstance(config, Recipe) and config.precision.weights != "bf16":
         exempt.append("run.seed")  # a script orders its own data; only stochastic rounding needs a common seed
+    if not isinstance(config, Recipe):
+        exempt.append("sync.owners")  # see `agree_on_owners`
     return {"version": __version__} | {key: value for key, value in settings.items() if not covered_by(key, exempt)}
 
 
