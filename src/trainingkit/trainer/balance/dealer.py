@@ -51,6 +51,8 @@ USED_SLACK, MAX_SLACK = 0.7, 0.5
 """The deal uses this share of the time that a hidden exchange leaves of a step, and at most this share of the step."""
 FIRST_REFRESH, MAX_REFRESH = 4, 64
 """Unequal ranks adopt the latest fit silently, at intervals that double between these numbers of steps."""
+EARLY_GAIN, EARLY_GAIN_S = 0.5, 5.0
+"""After a change of members, a single step's timings are enough to save this share of a step, and these seconds."""
 OTHER_LOADER = "batch.global has no effect, and batches are not balanced, because this loop has a loader of its own."
 
 
@@ -94,6 +96,7 @@ class Dealer(Balancer):
         self._spare_s: deque[float] = deque(maxlen=MIN_WINDOW)
         self._batches: deque[tuple[Work, ...]] = deque(maxlen=2)
         self._age, self._refresh_at = 0, FIRST_REFRESH
+        self._has_new_members = False
 
     @property
     def width(self) -> int:
@@ -165,6 +168,7 @@ class Dealer(Balancer):
     def take_over(self, previous: Balancer) -> None:
         """Copy the previous balancer's state, including this rank's limits on micro-batch size and sample length."""
         super().take_over(previous)
+        self._has_new_members = True
         if isinstance(previous, Dealer):
             self._tokens, self._own_longest = previous._tokens, previous._own_longest
 
@@ -228,7 +232,9 @@ class Dealer(Balancer):
             for size, *scaling, fixed_s, labels, attention, _ in rows
         ]
         is_due, change = tracker.record(timings), None
-        if self._ranks > 1 and tracker.step_s:
+        if self._has_new_members and not tracker.step_s:
+            change = self._react_early(timings)
+        elif self._ranks > 1 and tracker.step_s:
             exchange_s = min(row[-1] for row in rows)  # The last rank to begin it waits for no other.
             self._spare_s.append(max(0.0, tracker.step_s - exchange_s) if exchange_s > 0 else 0.0)
             self._batches.append(self._dealt.latest.costs)
@@ -275,6 +281,20 @@ class Dealer(Balancer):
         self.speeds = agreed or self.speeds
         self._tracker.expect(self.speeds)
         return self._describe_speeds(f" {known.source if known else EARLIER_RUNS}") if from_known else None
+
+    def _react_early(self, timings: Sequence[StepTiming]) -> SplitChange | None:
+        """Relieve a far slower rank before speeds are fitted. It keeps a sample, as it may only be warming up."""
+        assert self._dealt is not None
+        if not all(each.samples and each.samples_s for each in timings):
+            return None
+        speeds = tuple(Speed(each.samples_s / each.work.samples) for each in timings)
+        gain = self._gain(self.speeds, speeds)
+        if gain < EARLY_GAIN or gain * max(each.samples_s for each in timings) < EARLY_GAIN_S:
+            return None
+        self.speeds = speeds
+        self._on_trial = {rank for rank, tokens in enumerate(self.longest) if tokens == max(self.longest)}
+        self._dealt.deal_by(speeds, self._required | self._on_trial, self._slack_s)
+        return self._describe_speeds(" in its first steps")
 
     def _schedule_trials(self, tracker: SpeedTracker, timings: Sequence[StepTiming]) -> None:
         """Periodically give an idle rank samples to measure its speed again, as in `split_policy`."""
